@@ -8,7 +8,7 @@
 //!
 //! Each route module defines `routes()`, and `http::server` merges the results. `http::routes` also
 //! passes their descriptions to `http::openapi`. Handlers are async functions that take
-//! `State<Shared>` and the extractors in `http::extract` (`Id`, `Params`, `Caller`, `ApiVersion`,
+//! `State<ApiState>` and the extractors in `http::extract` (`Id`, `Params`, `Caller`, `ApiVersion`,
 //! and `Json<T>`). Docker's routes fail with an `ApiError`, and Waxseal's with a `Problem`.
 
 mod cluster;

@@ -26,8 +26,8 @@ impl PartialEq for KeyCheck {
 
 impl Eq for KeyCheck {}
 
-/// The key that seals a key file. A new KEK is derived from the unlock key for every write, so a
-/// nonce is never reused with the same key.
+/// The key encryption key (KEK), which seals a key file. A new KEK is derived from the unlock key
+/// for every write, so a nonce is never reused with the same key.
 pub struct Kek {
     key: SecretBox<[u8; 32]>,
     check: KeyCheck,
@@ -77,8 +77,8 @@ impl fmt::Debug for DekId {
     }
 }
 
-/// The key for one manager's log, vote, and snapshots. `Debug` prints only the ID, and `Clone`
-/// isn't implemented.
+/// The data encryption key (DEK) for one manager's log, vote, and snapshots. `Debug` prints only
+/// the ID, and `Clone` isn't implemented.
 pub struct Dek {
     key: SecretBox<[u8; 32]>,
     id: DekId,
@@ -123,8 +123,7 @@ impl Dek {
         self.key.expose_secret()
     }
 
-    /// Derives the key for a segment, snapshot, or slot from a purpose, owner, and unique ID
-    /// (HKDF).
+    /// Derives the key for a segment, snapshot, or vote slot using HKDF.
     pub(crate) fn sealer(&self, purpose: &str, owner: &Owner, id: &[u8]) -> Sealer {
         let hkdf = Hkdf::<Sha256>::new(None, self.key.expose_secret());
         let raft_id = owner.raft_id.to_be_bytes();

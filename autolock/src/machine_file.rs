@@ -26,10 +26,10 @@ pub const MAX_MACHINE_FILE_BYTES: usize = 4096;
 
 const MAGIC: &[u8; 8] = b"WXSMACHN";
 const WHAT: &str = "the machine key file";
-/// While the secret is being replaced, there is one copy for the new secret and one for the old.
+/// While the peer unlock secret is being replaced, the old and new secrets each have a copy.
 const MAX_COPIES: usize = 2;
 
-/// The manager that a machine belongs to. A sealed copy can be opened only for this manager.
+/// The manager that a machine file belongs to. Its IDs are needed to open the sealed keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MachineOwner<'a> {
     /// The cluster ID.

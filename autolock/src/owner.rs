@@ -10,7 +10,7 @@ pub struct Owner {
     pub cluster_id: String,
     /// The node ID.
     pub node_id: String,
-    /// The random Raft ID for this membership.
+    /// The manager's random Raft ID.
     pub raft_id: u64,
 }
 

@@ -2,15 +2,15 @@
 
 use std::hint::black_box;
 
-/// An upper bound on the bytes that a copy holds in registers at one time.
+/// An upper bound on the bytes that a memory copy holds in registers at one time.
 const MAX_COPY_BYTES: usize = 4096;
 
-/// Overwrites this thread's vector registers by copying zeros in several lengths.
+/// Overwrites this thread's vector registers by copying zero-filled buffers of several lengths.
 ///
 /// Call this before a thread that has handled plaintext goes idle. An idle thread keeps its
-/// registers, so a core file could contain up to 256 bytes of the last copy. This is best effort
-/// because the compiler chooses the registers. The lengths match the copies that were observed to
-/// leave plaintext behind.
+/// registers, so a core dump could contain up to 256 bytes of the data that it last copied. This is
+/// best effort because the compiler chooses the registers. The lengths match the memory copies that
+/// were observed to leave plaintext behind.
 pub fn scrub_registers() {
     let zeros = black_box([0u8; MAX_COPY_BYTES]);
     let mut copy = [0u8; MAX_COPY_BYTES];

@@ -5,7 +5,7 @@ use time::{Duration, OffsetDateTime};
 use crate::BACKDATE;
 
 /// Describes the direction and amount of skew between this host's clock and a peer's. Returns
-/// `None` if the skew is within the backdate.
+/// `None` if the skew is at most `BACKDATE`, which certificates tolerate.
 pub fn describe_skew(local_now: OffsetDateTime, remote_now: OffsetDateTime) -> Option<String> {
     let ahead = local_now - remote_now;
     if ahead.unsigned_abs() <= BACKDATE {
@@ -29,8 +29,8 @@ pub fn describe_skew(local_now: OffsetDateTime, remote_now: OffsetDateTime) -> O
 /// Describes the skew if a manager's certificate isn't valid according to this host's clock.
 /// Returns `None` if it is valid.
 ///
-/// A certificate only bounds the manager's time, which is at least `not_before` plus the backdate,
-/// and before `not_after` unless the certificate really has expired.
+/// The manager's exact time is unknown. It is at least `not_before` plus `BACKDATE`, and it is
+/// before `not_after` unless the certificate really has expired.
 pub fn describe_validity_skew(
     local_now: OffsetDateTime,
     not_before: OffsetDateTime,
@@ -60,8 +60,8 @@ pub fn describe_validity_skew(
 }
 
 /// Describes the skew if the cluster's root isn't valid yet according to this host's clock. Returns
-/// `None` otherwise. The root's backdate is unknown because Waxseal uses an hour and swarmkit uses
-/// five minutes.
+/// `None` otherwise. The skew is a lower bound because the root may have been backdated by an hour
+/// (Waxseal) or five minutes (swarmkit).
 pub fn describe_root_skew(local_now: OffsetDateTime, not_before: OffsetDateTime) -> Option<String> {
     (local_now < not_before).then(|| {
         format!(
@@ -75,8 +75,8 @@ pub fn describe_root_skew(local_now: OffsetDateTime, not_before: OffsetDateTime)
     })
 }
 
-/// Describes the skew if a manager's clock is more than the backdate behind `newest`, the latest
-/// time recorded in the cluster. Returns `None` otherwise.
+/// Describes the skew if a manager's clock is more than `BACKDATE` behind `newest`, the latest time
+/// recorded in the cluster. Returns `None` otherwise.
 pub fn describe_set_back(local_now: OffsetDateTime, newest: OffsetDateTime) -> Option<String> {
     let behind = newest - local_now;
     (behind > BACKDATE).then(|| {

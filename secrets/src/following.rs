@@ -26,7 +26,7 @@ pub enum Mode {
 /// What happens if a task fails soon after its files change.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum OnFailure {
-    /// The other tasks keep their versions until the next change.
+    /// The rollout stops, and the remaining tasks keep their versions until the next change.
     #[default]
     Pause,
     /// The rollout continues.
@@ -98,7 +98,7 @@ impl Following {
         Ok(following)
     }
 
-    /// Sets one rule. On failure, returns a description of what was expected.
+    /// Sets one rule. On failure, returns a description of the valid values.
     fn set(&mut self, rule: &str, value: &str) -> Result<(), &'static str> {
         match rule {
             "" => {

@@ -21,7 +21,7 @@ pub const MAX_LABELS_BYTES: usize = 128 * 1024;
 pub enum Kind {
     /// A payload that only tasks can read.
     Secret,
-    /// A payload that the API returns.
+    /// A payload that API clients can read too.
     Config,
 }
 

@@ -164,7 +164,7 @@ impl TargetFiles {
     }
 }
 
-/// Returns the owner of this path, or of one of its ancestors or descendants.
+/// Returns the entry that already uses this path, or one of its ancestors or descendants.
 fn conflicting<'m, T>(taken: &'m BTreeMap<String, T>, path: &str) -> Option<&'m T> {
     let above = path
         .char_indices()

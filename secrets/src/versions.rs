@@ -6,11 +6,11 @@ use std::collections::BTreeSet;
 /// that daily automatic rotation doesn't pile up old keys.
 pub const KEPT_VERSIONS: usize = 10;
 
-/// Maximum number of versions of one secret or config, including those that tasks still hold.
+/// Maximum number of versions of one secret or config, including those that tasks still use.
 pub const MAX_VERSIONS: usize = 100;
 
 /// Returns the versions to drop so that the newest `keep` remain. The current version and versions
-/// that tasks hold are never dropped.
+/// that tasks still use are never dropped.
 pub fn surplus_versions(
     numbers: &BTreeSet<u64>,
     present: u64,

@@ -1,8 +1,8 @@
 //! The scenario harness, which runs real daemons, Docker Engines, and the `docker` CLI.
 //!
 //! Each scenario runs in a `Scene`, which owns a scratch directory, a loopback address, and the
-//! processes that the scenario starts. A passing scenario leaves nothing behind. A failing one keeps
-//! its directory and prints the path. A missing prerequisite is a failure, never a skip.
+//! processes that the scenario starts. A passing scenario leaves nothing behind. A failing one
+//! keeps its directory and prints the path. A missing prerequisite is a failure, never a skip.
 //!
 //! There are two kinds of scenarios. A `local_scenario` needs only the `waxseal` binary, so any
 //! user can run it with `cargo test`. A `scenario` needs root and Docker, so it is marked

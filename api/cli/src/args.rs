@@ -66,7 +66,7 @@ pub(crate) enum Command {
     JoinToken(Box<join_token::Command>),
     #[command(subcommand)]
     Secret(secret::Command),
-    /// Manage configs, which tasks see as files
+    /// Manage configs, which are mounted in tasks as files
     #[command(subcommand, mut_subcommands = secret::config_help)]
     Config(secret::Command),
     #[command(subcommand)]

@@ -8,7 +8,7 @@ pub(crate) use waxseal_cluster::chain_text as chain;
 /// Exit codes, as listed in `waxseal --help`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Exit {
-    /// The reader closed standard output, which is not an error.
+    /// The next program in a pipeline closed standard output, which is not an error.
     ClosedOutput = 0,
     /// The daemon rejected the request, or the action failed.
     Refused = 1,
@@ -173,7 +173,7 @@ fn failure_from_response(status: http::StatusCode, text: &str) -> Failure {
             return Failure::new(exit, message).hint(hint);
         }
     }
-    // The daemon's own messages have the form "problem; fix". More parts mean several errors.
+    // Waxseal's errors have the form "problem; fix". More semicolons mean a list of errors.
     match text.split_once("; ") {
         _ if text.is_empty() => Failure::refused(format!("the daemon responded with {status}")),
         Some((what, hint)) if !hint.contains("; ") => Failure::refused(what).hint(hint),

@@ -168,7 +168,7 @@ impl KeyFile {
         Ok(entries)
     }
 
-    /// Returns the file's only join token. The token sets the node's role, so this never guesses.
+    /// Returns the file's join token. Fails if there are several, because each implies a role.
     pub(crate) fn join_token(&self) -> Result<Zeroizing<String>, Failure> {
         match <[_; 1]>::try_from(self.entries(EntryKind::JoinToken)?) {
             Ok([token]) => Ok(token),

@@ -36,7 +36,7 @@ pub use crate::{
     memory::{LazyPages, MEMORY, Memory},
 };
 
-/// The daemon's dependencies on the system, which can't be changed with flags.
+/// The daemon's system dependencies, such as the disk and clock. Only tests replace them.
 #[derive(Debug)]
 pub struct Underlay {
     /// Disk that stores the daemon's state.
@@ -79,7 +79,7 @@ pub fn main_on(underlay: fn() -> Underlay) -> ExitCode {
 }
 
 fn run(args: Args, underlay: fn() -> Underlay) -> Result<(), Failure> {
-    // Clients also handle secrets and unlock keys, but only the daemon requires this to succeed.
+    // Clients also handle secrets and keys, but only the daemon fails if hardening doesn't work.
     let hardened = waxseal_mount::harden::harden_process();
     match args.command {
         Command::Daemon(daemon) => daemon::run(*daemon, args.hosts, underlay(), hardened),
@@ -90,7 +90,6 @@ fn run(args: Args, underlay: fn() -> Underlay) -> Result<(), Failure> {
     }
 }
 
-/// Runs a future on a single-threaded runtime.
 fn block_on(work: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()

@@ -1,4 +1,4 @@
-//! The global allocator, which wipes freed memory and keeps unused buffers from being resident.
+//! The global allocator, which wipes freed memory and keeps unused buffer pages out of RAM.
 
 use std::{
     alloc::{GlobalAlloc, Layout, System},

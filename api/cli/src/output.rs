@@ -1,4 +1,4 @@
-//! Prints tables, JSON, and times, and sanitizes text from peers for the terminal.
+//! Prints tables, JSON, and times, and sanitizes untrusted text for the terminal.
 
 use std::{
     io::{self, Write},
@@ -54,21 +54,21 @@ impl ListFormat {
     }
 }
 
-/// Decodes a response.
 pub(crate) fn decode_response<T: DeserializeOwned>(raw: Value) -> Result<T, Failure> {
     serde_json::from_value(raw)
         .map_err(|error| Failure::refused(format!("cannot parse the daemon's response: {error}")))
 }
 
-/// Maximum length of a peer's text in a cell or message, so it can't flood the terminal or a log.
+/// Maximum length of untrusted text in a table cell, so that it can't flood the terminal.
 const MAX_SHOWN_BYTES: usize = 256;
 
-/// Truncates text from a peer and escapes control characters, which could move the cursor or set
+/// Truncates untrusted text and escapes control characters, which could move the cursor or set
 /// colors.
 pub(crate) fn shown(text: &str) -> String {
     let mut safe = String::with_capacity(text.len().min(MAX_SHOWN_BYTES));
     for character in text.chars() {
-        // Our own messages also pass through here, and they can be longer than a peer's text.
+        // Allow more than a table cell, because Waxseal's own longer messages also pass through
+        // here.
         if safe.len() >= 4 * MAX_SHOWN_BYTES {
             safe.push('…');
             break;
@@ -119,7 +119,6 @@ pub(crate) fn raw(bytes: &[u8]) -> Result<(), Failure> {
         .map_err(|error| Failure::output(&error))
 }
 
-/// Pretty-prints a value as JSON.
 pub(crate) fn json<T: Serialize + ?Sized>(value: &T) -> Result<(), Failure> {
     let text = serde_json::to_string_pretty(value)
         .map_err(|error| Failure::refused(format!("cannot format the response: {error}")))?;

@@ -41,7 +41,7 @@ trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
-/// A client of the daemon behind one socket.
+/// A client for the daemon at one socket.
 #[derive(Clone, Debug)]
 pub struct Client {
     socket: Socket,
@@ -211,7 +211,8 @@ impl Client {
             Ok(Err(error)) => error,
             Err(_) => Error::Timeout(self.socket.clone(), RESPONSE_TIMEOUT),
         };
-        // Many commands read back a change. If that fails, the change must not appear rejected.
+        // Many commands read an object after changing it. If that read fails, report that the
+        // change itself succeeded.
         if is_read && self.has_changed.load(Ordering::Relaxed) {
             return Err(Error::AfterChange(Box::new(error)));
         }
@@ -257,7 +258,8 @@ impl Client {
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
             .await
             .map_err(|error| self.disconnected(error))?;
-        // The connection closes after the response, and its errors surface there.
+        // The connection closes after one response. The request or body reports any connection
+        // error.
         tokio::spawn(connection);
         let request = request.header(header::HOST, "waxseal").body(body);
         let request = request.map_err(|error| {

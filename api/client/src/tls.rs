@@ -25,7 +25,7 @@ const CERT_DIR: &str = ".docker";
 pub(crate) async fn connect(address: &TcpAddress) -> Result<TlsStream<TcpStream>, Error> {
     let config = config()?;
     let unreachable = |error| Error::ConnectTls(address.clone(), error);
-    // The zone of a link-local address only matters on this host.
+    // Strip the IPv6 zone (`%eth0`), which is local to this host and isn't in the certificate.
     let host = address.host.split('%').next().unwrap_or_default();
     let name = ServerName::try_from(host.to_owned())
         .map_err(|error| Error::InvalidRequest(format!("{}: {error}", address.host)))?;

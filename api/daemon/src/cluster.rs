@@ -128,8 +128,8 @@ impl NodeControl for DaemonCluster {
         detached(&self.0, async move |daemon| {
             let node_id = daemon.create(request).await?;
             daemon.wait_for_engine_join().await;
-            // An error would keep the client from printing the unlock key. The status shows a
-            // warning.
+            // Ignore a timeout, because an error would keep the client from printing the unlock
+            // key. `waxseal status` shows a warning instead.
             let _ = daemon.wait_until_self_unlockable().await;
             Ok(node_id)
         })
@@ -140,7 +140,7 @@ impl NodeControl for DaemonCluster {
         detached(&self.0, async move |daemon| {
             let restored = daemon.restore(request).await?;
             daemon.wait_for_engine_join().await;
-            // As in `init`.
+            // Ignore a timeout, as in `init`, so that the client prints the unlock key.
             let _ = daemon.wait_until_self_unlockable().await;
             Ok(restored)
         })
@@ -237,7 +237,8 @@ impl Store for DaemonCluster {
         let applied = self.propose(actor, Op::UpdateCluster(update)).await?;
         detached(&self.0, async move |daemon| daemon.sync_unlock_key().await).await?;
         if changes_key {
-            // An error would keep the client from printing the new key. The status shows a warning.
+            // Ignore a timeout so that the client prints the new key. `waxseal status` shows a
+            // warning.
             let _ = self.0.wait_until_unlockable(None).await;
             for warning in Warning::messages(&self.0.unlock_warnings()) {
                 tracing::warn!("{warning}");
@@ -312,7 +313,7 @@ fn cluster_error(error: ProposeError) -> ClusterError {
         ProposeError::Refused(refusal) => ClusterError::Refused(refusal),
         ProposeError::Malformed(error) => ClusterError::InvalidArgument(error.to_string()),
         ProposeError::NoLeader => ClusterError::NoLeader,
-        // The other managers may already have the entry.
+        // The other managers may already have the log entry, so it could still be committed.
         ProposeError::Stopped => ClusterError::Unavailable(format!(
             "{error}, so the change may or may not have taken effect; check on another manager \
              before you try again"
@@ -340,7 +341,7 @@ fn subscription(request: LogRequest) -> (LogSelector, LogSubscriptionOptions) {
     if request.stderr {
         streams.push(LogStream::Stderr.into());
     }
-    // 0 means all, -1 none, and -(n + 1) the last n.
+    // In swarmkit's `tail` field, 0 means all lines, -1 none, and -(n + 1) the last n.
     let tail = request
         .tail
         .map_or(0, |lines| -1 - i64::try_from(lines).unwrap_or(i64::MAX - 1));

@@ -14,7 +14,7 @@ pub struct DaemonConfig {
     pub hosts: Vec<PathBuf>,
     /// TCP addresses (`host:port`) to serve the Engine API on, and their mutual TLS files.
     pub tcp: Option<(Vec<String>, crate::TlsFiles)>,
-    /// Whether sockets from systemd are required. Any that it passes are served regardless.
+    /// Whether systemd must pass sockets (`-H fd://`). Passed sockets are served either way.
     pub activated: bool,
     /// Socket of the local Docker Engine, which runs this node's containers.
     pub engine: Option<PathBuf>,

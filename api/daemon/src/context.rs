@@ -24,14 +24,13 @@ use crate::{
 /// Number of changes that a slow subscriber can fall behind before it gets a lag error.
 const CHANGE_BACKLOG: usize = 4096;
 
-/// State shared by the daemon's components.
 pub(crate) struct DaemonContext {
     pub(crate) config: DaemonConfig,
     pub(crate) root: DataRoot,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) changes: broadcast::Sender<ChangeRecord>,
     pub(crate) executor: Arc<dyn Executor>,
-    /// The gate to this host's Docker Engine, if the daemon has one.
+    /// The local manager that this host's Docker Engine connects to, if an engine is configured.
     pub(crate) gate: Option<Arc<Gate>>,
     pub(crate) facts: HostFacts,
     pub(crate) info: DaemonInfo,
@@ -97,12 +96,10 @@ impl DaemonContext {
         }
     }
 
-    /// Returns the Raft log directory.
     pub(crate) fn raft_dir(&self) -> PathBuf {
         self.root.swarm().join("raft")
     }
 
-    /// Removes the Raft log.
     pub(crate) fn clear_raft_dir(&self) -> Result<(), MemberError> {
         let path = self.raft_dir();
         match std::fs::remove_dir_all(&path) {

@@ -204,8 +204,8 @@ fn start_executors(
     Ok((context, following))
 }
 
-/// Opens the API listeners. Until the returned handle is dropped, the TLS files are reloaded
-/// whenever the configuration is.
+/// Opens the API listeners. Until the returned handle is dropped, each configuration reload also
+/// reloads the TLS files.
 async fn listeners(
     config: &DaemonConfig,
     clock: &Arc<dyn Clock>,

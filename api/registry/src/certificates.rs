@@ -15,7 +15,6 @@ use zeroize::Zeroizing;
 
 use crate::tls::Identity;
 
-/// The certificates in a registry's directory.
 #[derive(Default)]
 pub(crate) struct RegistryCertificates {
     /// The registry's CAs, from `*.crt`.

@@ -24,7 +24,7 @@ pub(crate) fn unreachable(
 pub(crate) fn without_secrets(url: &Url) -> Url {
     let mut url = url.clone();
     url.set_query(None);
-    // These fail only for URLs that can't have a user.
+    // These setters fail only for URLs that can't contain credentials.
     let _ = (url.set_username(""), url.set_password(None));
     url
 }

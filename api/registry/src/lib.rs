@@ -36,7 +36,7 @@ const CERTIFICATES: &str = "/etc/docker/certs.d";
 #[derive(Clone, Debug)]
 pub struct Registries {
     /// Registries that may use plain HTTP or an untrusted certificate, as `host[:port]` or a
-    /// network (`10.0.0.0/8`). Loopback registries are always allowed to.
+    /// network (`10.0.0.0/8`). Loopback registries are always treated as insecure.
     /// [`Registries::from_settings`] normalizes the entries.
     pub insecure: Vec<String>,
     /// URLs of mirrors, which are tried before Docker Hub.

@@ -18,7 +18,7 @@ const MAX_REQUESTS: usize = 10;
 /// Maximum number of bytes to read from an error response.
 const MAX_ERROR_BYTES: usize = 64 << 10;
 
-/// The secret part of a request.
+/// The credentials to send with a request.
 #[derive(Clone, Copy)]
 pub(crate) enum Secret<'a> {
     None,
@@ -110,7 +110,6 @@ impl Request<'_> {
     }
 }
 
-/// Builds the error for a response with an unsuccessful status.
 pub(crate) async fn refused(response: Response) -> RegistryError {
     let status = response.status();
     let content = body(response, MAX_ERROR_BYTES).await.unwrap_or_default();

@@ -43,7 +43,6 @@ pub(crate) struct Session<'c> {
     identity_token: Zeroizing<String>,
 }
 
-/// A token server's response.
 #[derive(Default, Deserialize, Zeroize)]
 #[serde(default)]
 struct Token {
@@ -109,7 +108,6 @@ impl<'c> Session<'c> {
         Ok(())
     }
 
-    /// Checks that the registry accepts the credentials.
     pub(crate) async fn check(&self) -> Result<(), RegistryError> {
         let url = self.url("/v2/");
         let answer = self.call(&url, "").await?;
@@ -142,7 +140,6 @@ impl<'c> Session<'c> {
         Ok((media_type, content))
     }
 
-    /// Returns the identity token, or an empty string if there is none.
     pub(crate) fn into_identity_token(mut self) -> String {
         std::mem::take(&mut *self.identity_token)
     }
@@ -162,7 +159,6 @@ impl<'c> Session<'c> {
         request.send(&self.endpoint).await
     }
 
-    /// Requests a token from the token server.
     async fn token(
         &mut self,
         credentials: &RegistryCredentials,

@@ -62,7 +62,6 @@ fn insecure_registry(text: &str) -> Result<String, SettingError> {
     url.map(|url| authority(&url)).ok_or_else(invalid)
 }
 
-/// Validates a mirror URL.
 fn mirror(text: &str) -> Result<String, SettingError> {
     let invalid = |why| SettingError::Mirror {
         mirror: without_user(text),

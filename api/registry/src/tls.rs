@@ -18,7 +18,6 @@ use x509_parser::{parse_x509_certificate, time::ASN1Time};
 /// A client certificate chain with its key.
 pub(crate) type Identity = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
 
-/// Verifies a registry's certificate.
 #[derive(Debug)]
 struct Verifier {
     provider: Arc<CryptoProvider>,

@@ -1,4 +1,4 @@
-//! Errors of the store and the local node.
+//! Errors from requests to the cluster state and the local node.
 
 use waxseal_cluster::Refusal;
 

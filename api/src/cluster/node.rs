@@ -36,7 +36,8 @@ pub trait NodeControl: Send + Sync {
     /// Returns true once the daemon has loaded the node's saved state. Until then,
     /// [`NodeControl::local`] may report a member as inactive.
     fn is_settled(&self) -> bool;
-    /// Returns a token that is canceled once [`NodeControl::is_settled`], if requests should wait.
+    /// Returns a token that is canceled once [`NodeControl::is_settled`] is true, or `None` if
+    /// requests shouldn't wait for that.
     fn settled(&self) -> Option<CancellationToken>;
     /// Returns true if this node has a session with a manager.
     fn has_session(&self) -> bool;
@@ -78,8 +79,8 @@ pub trait NodeControl: Send + Sync {
     ) -> Result<ShareProgress, ClusterError>;
     /// Returns a locked manager's progress in collecting shares, or `None` if it has none.
     fn collected_shares(&self) -> Option<waxseal_autolock::ShareProgress>;
-    /// Waits until a new manager, or every reachable manager, would be unlocked as configured after
-    /// a restart.
+    /// Waits until the configured unlock methods would work after a restart, on `new_manager` if it
+    /// is given, or else on every reachable manager.
     async fn wait_until_unlockable(&self, new_manager: Option<String>) -> Result<(), ClusterError>;
     /// Returns this manager's unlock history, oldest first.
     fn unlocks(&self) -> Vec<Unlocked>;
@@ -128,7 +129,7 @@ pub struct UnlockMethodInfo {
     pub way: &'static str,
     /// The source of the key, such as `the key in /FILE`.
     pub from: String,
-    /// A description of the method's protection and its limits.
+    /// A description of which threats the method does and doesn't protect against.
     pub protection: &'static str,
     /// The reason that the method currently doesn't work, if any.
     pub problem: Option<String>,
@@ -265,7 +266,7 @@ pub struct Restored {
     pub root: &'static str,
     /// True if there is a new unlock key.
     pub autolock: bool,
-    /// One message for each other difference from the backup.
+    /// Messages that describe any other differences between the cluster and the backup.
     pub changes: Vec<String>,
 }
 

@@ -32,9 +32,9 @@ use crate::{
 const REGISTRY_AUTH: &str = "x-registry-auth";
 /// The suffix of a lookup path. The image name before it may contain slashes.
 const SUFFIX: &str = "/json";
-/// SHA-256 of the four bytes `host`. Pinned to this digest, the image is still treated as `host`.
+/// SHA-256 of the string `host`. An image pinned to this digest is still treated as `host`.
 const HOST_DIGEST: &str = "sha256:4740ae6347b0172c01254ff55bae5aff5199f4446e7f6d643d40185b3f475145";
-/// The length of the content behind that digest.
+/// The length of the string `host`, reported as the manifest size.
 const HOST_BYTES: u64 = 4;
 /// The media type that clients expect. There is no actual manifest to pull.
 const MEDIA_TYPE: &str = "application/vnd.oci.image.manifest.v1+json";

@@ -70,7 +70,7 @@ pub(crate) struct SystemInfo<'a> {
     generic_resources: Option<Vec<GenericResourceJson>>,
     swarm: Option<SwarmInfo<'a>>,
     warnings: Vec<String>,
-    // Returns the container fields, which are all empty or zero.
+    // Container fields, which are all empty or zero.
     containers: u64,
     containers_running: u64,
     containers_paused: u64,
@@ -85,13 +85,13 @@ pub(crate) struct SystemInfo<'a> {
     security_options: Vec<String>,
     #[serde(rename = "CDISpecDirs")]
     cdi_spec_dirs: Vec<String>,
-    // Returns the registry fields, which only matter for images.
+    // Registry fields, which only matter for images.
     index_server_address: &'a str,
     registry_config: Option<Map<String, Value>>,
     http_proxy: &'a str,
     https_proxy: &'a str,
     no_proxy: &'a str,
-    // Returns the kernel feature fields. All are true, since clients warn about any that are false.
+    // Kernel feature fields. All are true, since clients warn about any that are false.
     cgroup_driver: &'a str,
     cgroup_version: String,
     memory_limit: bool,
@@ -135,7 +135,6 @@ struct Commit {
     expected: String,
 }
 
-/// The `Swarm` section.
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct SwarmInfo<'a> {
@@ -291,7 +290,6 @@ fn swarm_info<'a>(
     }
 }
 
-/// Returns the Engine API name of a state.
 pub(crate) fn local_state_name(state: LocalNodeState) -> &'static str {
     match state {
         LocalNodeState::Inactive => "inactive",
@@ -302,8 +300,8 @@ pub(crate) fn local_state_name(state: LocalNodeState) -> &'static str {
     }
 }
 
-/// Returns the fields that are unrelated to the swarm. Every field that Docker Engine returns is
-/// included, since clients print whatever they find. Engine-only fields are empty.
+/// Returns the fields that are unrelated to the swarm. Clients expect every field that Docker
+/// Engine returns, so fields that don't apply to Waxseal are included but empty.
 fn engine_info_fields<'a>(daemon: &'a DaemonInfo, hub: &Hub, now: Time) -> SystemInfo<'a> {
     let offers: Vec<_> = daemon.generic_resources.iter().map(generic).collect();
     // Docker Engine returns `null` if there are no generic resources.

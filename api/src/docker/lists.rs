@@ -130,7 +130,7 @@ async fn disk_usage(version: ApiVersion, params: Params) -> Result<Response, Api
         )));
     }
     let has_sums = version >= SUMS_SINCE;
-    // A client that requests the new verbose format doesn't read the old one.
+    // A client that requests verbose summaries doesn't read the legacy lists.
     let has_lists = !has_sums || !params.lenient_bool("verbose");
     let mut usage = Map::new();
     for (_, list, sums) in DISK_USAGE_TYPES

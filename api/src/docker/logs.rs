@@ -46,7 +46,7 @@ const SYSTEM_ERROR: u8 = 3;
 const BATCH_BYTES: usize = 16 * 1024;
 /// Enough space for a line's timestamp and the usual details.
 const DETAILS_BYTES: usize = 256;
-/// How long live lines wait for a reader whose queue is full.
+/// How long to wait for a slow client when new log lines arrive and its queue is full.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// The error for a reader that stalls for longer than the timeout.
 const TOO_SLOW: &str = "log lines arrived faster than they were read, and the client read nothing for 10 s; \
@@ -143,7 +143,7 @@ async fn stream_logs(
         Some(until) => Either::Left(tokio::time::sleep((until - now).unsigned_abs())),
         None => Either::Right(future::pending()),
     };
-    // The task keeps running while the client isn't reading, and stops when the body is dropped.
+    // This Tokio task keeps running while the client isn't reading, until the body is dropped.
     let mut tasks = JoinSet::new();
     tasks.spawn(reading.run(lines.take_until(ended).boxed()));
     let content_type = version
@@ -172,14 +172,14 @@ struct LineSender {
     form: LineFormat,
     /// Lines after this time are omitted.
     until: Option<OffsetDateTime>,
-    /// Lines newer than this are live. `None` if the reader is not following.
+    /// Lines newer than this are live output rather than history. `None` without `follow`.
     live_since: Option<OffsetDateTime>,
     sender: ChunkSender,
 }
 
 impl LineSender {
-    /// Sends the lines. Past lines wait for the reader, which applies backpressure to the nodes.
-    /// Live lines end the stream if the reader stalls for too long.
+    /// Sends the lines. For history, waits as long as the client needs, which slows the nodes down.
+    /// For live output, ends the stream if the client stalls for too long.
     async fn run(self, mut lines: BoxStream<'static, Result<LogLine, ClusterError>>) {
         while let Some(first) = lines.next().await {
             let (mut frames, mut is_live) = (BytesMut::new(), false);

@@ -28,8 +28,8 @@ use crate::{
 
 const KIND: &str = "node";
 const FILTERS: &[&str] = &["id", "name", "label", "node.label", "role", "membership"];
-/// How long to ban a removed node that never received a certificate. This is the lifetime of a
-/// certificate that may still be in flight.
+/// How long to ban a removed node that has no recorded certificate. The ban must outlast any
+/// certificate that was being issued when the node was removed.
 const UNCERTIFIED_BAN: time::Duration = time::Duration::days(91);
 
 pub(crate) fn routes() -> Routes {
@@ -177,7 +177,7 @@ async fn remove(
     Caller(actor): Caller,
 ) -> Result<Response, ApiError> {
     let node = api.find(KIND, &id, |state, id| state.find_node(id)).await?;
-    // Use the time of the last command, because this host's clock may be wrong.
+    // Use the timestamp of the last Raft command, because this host's clock may be wrong.
     let recorded = api.read(|state| state.last_time().copied()).await?;
     let recorded = recorded.as_ref().and_then(date_time);
     let ban_expires_at = node.certified_until.unwrap_or_else(|| {

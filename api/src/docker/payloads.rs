@@ -108,7 +108,6 @@ trait Payload: Send + Sync + Sized + 'static {
 
     fn all(state: &ClusterState) -> impl Iterator<Item = &Arc<Self>>;
     fn find(state: &ClusterState, input: &str) -> Lookup<Self>;
-    /// Returns the object's API representation.
     fn view(&self) -> PayloadView<'_>;
     fn create(id: String, spec: PayloadSpec) -> Result<Op, Refusal>;
     fn update(&self, expected_version: u64, spec: PayloadSpec, digest_key: Vec<u8>) -> Op;
@@ -247,7 +246,7 @@ async fn create<P: Payload>(
     match P::create(id.clone(), spec) {
         Ok(op) => drop(api.propose(actor, op).await?),
         Err(refusal) => {
-            // Node state errors take precedence over validation errors.
+            // Report errors such as "not a manager" before validation errors.
             api.read(|_| ()).await?;
             return Err(refusal.into());
         }
@@ -289,10 +288,11 @@ async fn update<P: Payload>(
     Ok(respond::empty(StatusCode::OK))
 }
 
-/// Returns a new digest key if the update comes from `docker stack deploy`, or else an empty key.
+/// Returns a random key for hashing the data if the update comes from `docker stack deploy`, or
+/// else an empty key.
 ///
-/// The version label isn't stored. A client that sends it has copied the object from an earlier
-/// response, so the data did not come from a stack file.
+/// The version label appears only in responses. A client that sends it has copied the object from
+/// an earlier response, so the data did not come from a stack file.
 fn digest_key(labels: &mut Labels) -> Result<Vec<u8>, ApiError> {
     if labels.remove(VERSION_LABEL).is_some() || !labels.contains_key(STACK_LABEL) {
         return Ok(Vec::new());

@@ -91,7 +91,7 @@ const COMMIT: &str = match option_env!("WAXSEAL_COMMIT") {
 /// The compiler version, reported in Docker Engine's Go version field.
 const COMPILER: &str = env!("WAXSEAL_COMPILER");
 
-/// Formats the source date as RFC 3339, if the build sets it. Using it keeps builds reproducible
+/// Formats `SOURCE_DATE_EPOCH` as RFC 3339. Using it as the build time keeps builds reproducible
 /// (`https://reproducible-builds.org/specs/source-date-epoch/`).
 fn build_time(epoch: Option<&str>) -> String {
     let seconds = epoch.and_then(|epoch| epoch.parse().ok());

@@ -207,7 +207,6 @@ fn ipam_options(ipam: Option<&IpamOptions>) -> Option<IpamOptionsJson> {
     })
 }
 
-/// Converts `task` to JSON for the given API version.
 fn task_json(networks: &NetworkTable, task: &Task, version: ApiVersion) -> TaskJson {
     TaskJson {
         id: task.id.clone(),
@@ -273,7 +272,7 @@ fn attachment(attachment: &NetworkAttachment) -> Option<NetworkAttachmentJson> {
         return None;
     }
     let mut spec = network.spec.clone().unwrap_or_default();
-    // A stock manager also writes the gateways that it chose into the spec.
+    // Docker Engine also copies the allocated gateways into the spec.
     let asked = spec.ipam.iter_mut().flat_map(|ipam| &mut ipam.configs);
     let given = network.ipam.iter().flat_map(|ipam| &ipam.configs);
     for (asked, given) in asked.zip(given) {

@@ -102,7 +102,6 @@ async fn past(swarm: &mut Lines, engine: &mut Lines) -> Vec<Bytes> {
     past
 }
 
-/// Returns an event's timestamp in nanoseconds.
 fn event_time_nanos(line: &Bytes) -> i64 {
     #[derive(Deserialize)]
     struct Event {

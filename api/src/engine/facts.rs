@@ -46,7 +46,7 @@ pub(super) struct EngineInfoCache {
     /// True while `versions` describes the engine that is running.
     is_current: AtomicBool,
     is_outdated: Notify,
-    /// True from an engine's exit until its successor, whose version may differ, is queried.
+    /// True from when the engine exits until the restarted engine's version has been queried.
     has_ended: watch::Sender<bool>,
     /// The deadline for [`FIRST_RESPONSE_TIMEOUT`], measured from the first ping.
     first_answer_until: Mutex<Option<Instant>>,
@@ -156,7 +156,8 @@ impl EngineInfoCache {
             tokio::select! {
                 () = self.is_outdated.notified() => {}
                 () = engine.wait_for_exit() => {
-                    // Wait for a client first, since a query would make systemd start the engine.
+                    // Wait for a client request first, since querying the engine would make systemd
+                    // start it.
                     self.is_current.store(false, Ordering::Relaxed);
                     self.has_ended.send_replace(true);
                     self.is_outdated.notified().await;
@@ -173,7 +174,8 @@ impl EngineInfoCache {
             engine.send(request, if_down)
         };
         let ping = get("/_ping").await?.0.into_parts().0;
-        // An authorization plugin may deny the ping, but every response has the newest version.
+        // An authorization plugin may deny requests, but every response has an `Api-Version`
+        // header.
         let in_header = ping.headers.get(API_VERSION).and_then(|newest| {
             Some(VersionRange {
                 oldest: ApiVersion::MIN,

@@ -37,7 +37,7 @@ impl CombinedApi {
             .handshake(TokioIo::new(socket))
             .await
             .map_err(failed)?;
-        // The task ends with `sender`, and the connection closes with its only stream.
+        // The task ends once `sender` is dropped and this call has finished.
         tokio::spawn(connection);
         let response = sender.send_request(request).await.map_err(failed)?;
         Ok(response.map(Body::new))

@@ -43,7 +43,6 @@ pub(super) fn list_of(value: Value) -> Vec<Value> {
     }
 }
 
-/// Takes the array out of an object's field.
 pub(super) fn take_list(object: &mut Value, field: &str) -> Vec<Value> {
     list_of(object.get_mut(field).map(Value::take).unwrap_or_default())
 }

@@ -54,7 +54,7 @@ pub(crate) struct CombinedApi {
     swarm: SwarmApi,
     engine: EngineClient,
     facts: Arc<EngineInfoCache>,
-    /// True if the engine timed out on the last request that went to both sides.
+    /// True if the engine timed out on the last request that went to both it and the swarm.
     is_hung: Arc<AtomicBool>,
 }
 
@@ -105,7 +105,6 @@ impl CombinedApi {
         }
     }
 
-    /// Forwards a request that only the engine handles.
     async fn forward_to_engine(&self, mut request: Request) -> Response {
         if grpc::is_grpc(&request) {
             // Boxed, so that the futures of other requests stay small.

@@ -51,7 +51,7 @@ impl Negotiation {
             file,
             known: Mutex::new(known),
         };
-        // Clients may have outlived the previous daemon.
+        // Clients that negotiated this version before the daemon restarted may still be running.
         if let Some(saved) = saved {
             negotiation.promise(saved);
         }
@@ -76,7 +76,6 @@ impl Negotiation {
         self.served.set(known.versions());
     }
 
-    /// Records the versions that the engine supports.
     pub(super) async fn set_engine(&self, engine: VersionRange) {
         let saved = {
             let mut known = self.known.lock();

@@ -57,7 +57,7 @@ struct ResolvedNetwork {
     id: String,
     is_in_cluster: bool,
     is_in_engine: bool,
-    /// False if the input could also be the name of a network that wasn't listed.
+    /// False if the input matched as a short ID prefix but could also be a network's name.
     is_certain: bool,
 }
 
@@ -70,7 +70,8 @@ impl CombinedApi {
         };
         let is_complete = answer.extensions().get::<CompleteList>().is_some();
         let mut networks = list_of(BufferedJson::read(answer).await?.value);
-        // Drop the placeholders for the engine's networks, since the real engine lists them.
+        // Drop Waxseal's stand-ins for `host`, `none`, and `bridge`; the engine lists the real
+        // ones.
         networks.retain(|network| network["Scope"] == SWARM);
         Ok(is_complete.then_some(networks))
     }
@@ -140,7 +141,8 @@ pub(super) async fn list(
     let known: HashSet<String> = networks.iter().map(id).collect();
     let mut of_engine = list_of(answer.value.take());
     of_engine.retain(|network| !known.contains(&id(network)));
-    // A filter can match differently on each side, so detect leftovers without the filter.
+    // A filter can match a cluster network and the engine's copy differently, so detect leftover
+    // copies without the filter.
     if of_engine.iter().any(|network| network["Scope"] == SWARM)
         && let Some(all) = api
             .cluster_networks(&question.get(CLUSTER_NETWORKS_PATH))
@@ -193,7 +195,7 @@ pub(super) async fn inspect(
     Ok(answer.into_response())
 }
 
-/// Removes a network. A short ID prefix is accepted only if it can't be a name on either side.
+/// Removes a network. A short ID prefix is accepted only if no network could have that name.
 pub(super) async fn remove(
     State(api): State<Arc<CombinedApi>>,
     question: Question,
@@ -207,7 +209,8 @@ pub(super) async fn remove(
         return Err(ApiError::from(no_answer.clone()).into_response());
     }
     if networks.cluster.is_none() && !named.as_ref().is_ok_and(|named| named.is_certain) {
-        // A worker responds with 404. A manager either returns an error or was just slow.
+        // The cluster's networks couldn't be listed, so look up this one. A worker returns 404. A
+        // manager that was only slow finds the network; otherwise, it returns an error.
         let probe = question.get(&format!("{}?scope={SWARM}", question.path()));
         match BufferedJson::read(api.swarm.answer(probe.request()).await).await {
             Ok(found) if found.value["Name"] == input || found.value["Id"] == input => {
@@ -289,7 +292,7 @@ pub(super) async fn prune(
 ) -> Result<Response, Response> {
     const REMOVED: &str = "NetworksDeleted";
     let mut swarm = BufferedJson::read(api.swarm.answer(question.request()).await).await?;
-    // A timeout would cancel the prune, and removing many networks takes the engine a while.
+    // Don't use a timeout: removing many networks is slow, and a timeout would cancel it.
     let pruning = api
         .facts
         .send(&api.engine, question.request(), IfDown::Fail);

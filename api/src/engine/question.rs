@@ -15,8 +15,8 @@ use http::{
 
 use crate::http::version;
 
-/// A request's original URI and extensions. The local router matches the path without its version,
-/// and the extensions that it adds would confuse the swarm's router.
+/// A request's original URI and extensions. The combined router strips the version from the path
+/// and adds extensions, both of which must be undone before the request is forwarded.
 #[derive(Clone)]
 pub(super) struct OriginalRequest {
     uri: Uri,
@@ -79,7 +79,6 @@ impl Question {
         Request::from_parts(self.parts.clone(), body.into())
     }
 
-    /// Builds the request with an empty body.
     pub(super) fn request(&self) -> Request {
         self.with_body(Body::empty())
     }

@@ -1,5 +1,5 @@
-//! Requests whose responses are forwarded without parsing: image and file downloads, for speed, and
-//! `attach` and `exec` without an `Upgrade` header, since the engine still stops speaking HTTP.
+//! Forwards some responses as raw bytes. Image and file downloads are faster this way. For `attach`
+//! and `exec`, the engine switches to a raw stream even if the request has no `Upgrade` header.
 
 use axum::{body::to_bytes, extract::Request, response::Response};
 use bytes::{BufMut, BytesMut};
@@ -48,8 +48,8 @@ impl CombinedApi {
         let (mut head, body) = request.into_parts();
         let body = to_bytes(body, MAX_BODY_BYTES).await;
         let body = body.map_err(|error| ApiError::bad_request(error.to_string()))?;
-        // Otherwise the engine would also get the client's next request, which may be for the
-        // swarm.
+        // Close the connection afterward, or the engine would also get the client's next request,
+        // which may be a swarm request.
         let close = HeaderValue::from_static("close");
         head.headers.insert(header::CONNECTION, close);
         let host = head.headers.entry(header::HOST);
@@ -59,7 +59,6 @@ impl CombinedApi {
     }
 }
 
-/// Serializes a request for the wire.
 fn encode(head: &Parts, body: &[u8]) -> BytesMut {
     let mut request = BytesMut::new();
     let target = head.uri.path_and_query();

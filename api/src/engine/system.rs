@@ -56,8 +56,8 @@ impl CombinedApi {
         if let Ok(answer) = answer {
             return Ok(answer?.0);
         }
-        // A busy engine would never meet the short timeout, so a late response also clears the
-        // flag.
+        // Keep waiting in the background and clear `is_hung` on a late response. Otherwise, a busy
+        // engine would stay on the short timeout forever.
         let is_hung = Arc::clone(&self.is_hung);
         tokio::spawn(async move {
             if timeout(ENGINE_RESPONSE_TIMEOUT - limit, asking)

@@ -38,7 +38,6 @@ pub(crate) enum TrySendError {
 }
 
 impl ChunkSender {
-    /// Adds a chunk if there is space.
     pub(crate) fn try_send(&self, chunk: Bytes) -> Result<(), TrySendError> {
         let permit = self.room.try_acquire_many(cost(&chunk));
         permit

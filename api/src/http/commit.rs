@@ -29,7 +29,7 @@ pub(super) fn version() -> Option<u64> {
 /// Records the outcome of a proposal.
 pub(super) fn record(outcome: Result<Applied, ApiError>) -> Result<Applied, ApiError> {
     let applied = outcome.map_err(proposal_error)?;
-    // Outside of a request, there is no response to protect.
+    // This fails outside of a request, where there is nothing to track.
     let _ = COMMITTED.try_with(|committed| committed.set(Some(applied.version)));
     Ok(applied)
 }
@@ -50,7 +50,7 @@ fn proposal_error(error: ApiError) -> ApiError {
     if version().is_none() {
         return error;
     }
-    // Clients recognize a rejection by the gRPC wrapper, so it must not appear here.
+    // Strip the `rpc error:` prefix, which clients interpret as a rejected change.
     let wrapped = error.message.split_once(" desc = ");
     let cause = wrapped.map_or(error.message.as_str(), |(_, cause)| cause);
     let text = format!("part of the change took effect, but the rest failed: {cause}");

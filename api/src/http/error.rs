@@ -235,7 +235,7 @@ impl From<Refusal> for ApiError {
             }
             Refusal::Unimplemented { .. } => Code::Unimplemented,
             Refusal::TooNew { .. } => return ApiError::internal(refusal.to_string()),
-            // The other crate may add variants. An unhandled one is a bug here.
+            // `Refusal` is non-exhaustive. Each new variant should get its own arm above.
             _ => Code::Unknown,
         };
         ApiError::rpc(code, refusal)

@@ -82,7 +82,6 @@ impl Hub {
         self.inner.lock().recent.clear();
     }
 
-    /// Returns the number of connected readers.
     pub(crate) fn listeners(&self) -> usize {
         let mut inner = self.inner.lock();
         inner.readers.retain(|reader| !reader.lines.is_closed());

@@ -32,7 +32,7 @@ use crate::{
     json::decode::{DecodeError, TrailingBytes, decode},
 };
 
-/// Timeout for an entire body, since it holds part of a budget that other requests wait for.
+/// Timeout for an entire body, since a slow upload reserves memory that other requests need.
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum pause between parts of a body.
 const BODY_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -106,7 +106,7 @@ impl<S: Send + Sync> FromRequestParts<S> for NamedVersion {
     }
 }
 
-/// The peer of the API socket, as the actor to record in commands.
+/// The API client's identity, which is recorded in the commands that it proposes.
 pub(crate) struct Caller(pub(crate) Actor);
 
 impl<S: Send + Sync> FromRequestParts<S> for Caller {

@@ -8,7 +8,7 @@ use waxseal_cluster::objects::Annotations;
 
 use crate::http::{error::ApiError, version::ApiVersion};
 
-/// Filter values by key. Every key must match on one of its values, or on all of them for labels.
+/// Filter values by key. An object must match one value of every key (all values for labels).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Filters(BTreeMap<String, Vec<String>>);
 

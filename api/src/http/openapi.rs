@@ -79,8 +79,9 @@ pub(crate) fn build(operations: &[Operation]) -> Value {
     })
 }
 
-/// Named types become components. Their schemas don't list required fields, because an older daemon
-/// omits newer ones, or default values, which are all empty or zero.
+/// Creates a generator that turns named types into components. Schemas don't mark fields as
+/// required, because older daemons omit newer fields. They omit defaults, which are all zero or
+/// empty.
 fn schema_generator() -> SchemaGenerator {
     let settings = SchemaSettings::draft2020_12()
         .with(|settings| settings.definitions_path = "/components/schemas".into())

@@ -26,7 +26,6 @@ use crate::http::{
 /// Returns a type's schema, and registers any referenced types with the generator.
 pub(crate) type DeriveSchema = fn(&mut SchemaGenerator) -> Schema;
 
-/// Routes with their descriptions.
 pub(crate) struct Routes {
     router: Router<ApiState>,
     operations: Vec<Operation>,
@@ -91,7 +90,6 @@ impl Doc {
         self
     }
 
-    /// Sets the type of the response.
     pub(crate) const fn returns<T: JsonSchema>(self) -> Doc {
         self.answers_with(SchemaGenerator::subschema_for::<T>)
     }
@@ -107,7 +105,6 @@ impl Doc {
         self.returns::<Vec<T>>()
     }
 
-    /// Marks the response as having no body.
     pub(crate) const fn empty(mut self) -> Doc {
         self.media_type = None;
         self
@@ -118,7 +115,6 @@ impl Doc {
         self.success(StatusCode::CREATED).returns::<T>()
     }
 
-    /// Sets the response to 204.
     pub(crate) const fn no_content(self) -> Doc {
         self.success(StatusCode::NO_CONTENT).empty()
     }
@@ -201,7 +197,7 @@ impl Routes {
 
 /// A handler function whose parameters `T` can be described.
 pub(crate) trait Endpoint<T> {
-    /// Returns the handler without its type, and the description of its parameters.
+    /// Returns the type-erased handler and a description of its parameters.
     fn erase(self) -> (BoxedHandler, HandlerInputs);
 }
 

@@ -28,7 +28,7 @@ const BODY_BUDGET_KIB: usize = 64 << 10;
 const REPLACE_ATTEMPTS: usize = 10;
 /// Maximum number of clients that can stream events or logs concurrently.
 const MAX_READERS: usize = 256;
-/// Returns the timeout for control API calls.
+/// Timeout for control API calls.
 const CONTROL_TIMEOUT: Duration = Duration::from_secs(20);
 /// Docker's error text for a call that timed out.
 const READ_TIMED_OUT: &str = "context deadline exceeded";
@@ -106,7 +106,7 @@ impl Api {
         Ok(value.expect("a successful read calls its `StateReader` once"))
     }
 
-    /// The part of [`Api::read`] that is the same for every caller.
+    /// The non-generic part of [`Api::read`].
     async fn with_state(&self, read: StateReader<'_>) -> Result<(), ApiError> {
         if commit::version().is_some_and(|version| self.store.with_applied_state(version, read)) {
             return Ok(());
@@ -115,7 +115,6 @@ impl Api {
         reading.await.map_err(commit::read_error)
     }
 
-    /// Reads the current cluster object.
     pub(crate) async fn cluster_object(&self) -> Result<Arc<ClusterObject>, ApiError> {
         let cluster = self.read(|state| state.cluster().cloned()).await?;
         cluster.ok_or_else(|| ClusterError::Preparing.into())
@@ -165,7 +164,7 @@ impl Api {
         let replacing = async {
             for _ in 0..REPLACE_ATTEMPTS {
                 let version = self.store.read(|state| present(state, read)).await?;
-                // Fall through, so that the state machine reports the reason.
+                // The spec changed. Propose anyway, so that the state machine reports the error.
                 let Some(version) = version else { break };
                 match self.store.propose(actor.clone(), op(version)).await {
                     // Another part of the object changed in the meantime, so retry.

@@ -17,7 +17,7 @@ pub(crate) use waxseal_api_types::{Base64, LINE_ENDS};
 /// `{"Index":n}`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, JsonSchema)]
 pub(crate) struct Version {
-    /// The value of the cluster-wide counter.
+    /// The value of the cluster-wide version counter when the object last changed.
     #[serde(rename = "Index")]
     pub(crate) index: u64,
 }
@@ -111,7 +111,8 @@ pub(crate) fn time_text(time: OffsetDateTime) -> DateTime {
     DateTime(Time::from(time).to_string())
 }
 
-/// Formats a stored timestamp for a `/waxseal/v1` response, in the same way as [`Time::from_timestamp`].
+/// Formats a stored timestamp for a `/waxseal/v1` response, in the same way as
+/// [`Time::from_timestamp`].
 pub(crate) fn timestamp_text(timestamp: Option<&Timestamp>) -> DateTime {
     DateTime(Time::from_timestamp(timestamp).to_string())
 }

@@ -478,7 +478,7 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for Entries<'_, A> {
             return Ok(None);
         };
         self.field = field;
-        // No field has an empty name, so an unknown key is ignored.
+        // Map an unknown key to an empty name, which matches no field and is therefore ignored.
         seed.deserialize(StrDeserializer::new(field.unwrap_or("")))
             .map(Some)
     }
@@ -531,7 +531,6 @@ impl Visitor<'_> for FieldName {
     }
 }
 
-/// Reads a value leniently.
 struct Seed<'p, S> {
     seed: S,
     at: Option<&'p FieldPath<'p>>,

@@ -18,7 +18,7 @@ pub(crate) trait JsonName: Sized {
     fn from_json_name(name: &str) -> Option<Self>;
 }
 
-/// Responses use a variant's first name. Requests may use any of its names.
+/// Implements `JsonName`. Responses use a variant's first name; requests may use any of them.
 macro_rules! json_names {
     ($($type:ty { $($variant:ident => $name:literal $(| $alias:literal)?,)* })*) => {$(
         impl JsonName for $type {

@@ -109,7 +109,7 @@ pub(crate) struct PayloadSpec {
     /// The only field that an update may change.
     pub(crate) labels: Labels,
     pub(crate) data: Base64,
-    /// A plugin that would provide the data.
+    /// An external secret driver that provides the data.
     pub(crate) driver: Option<Driver>,
     /// The templating driver.
     pub(crate) templating: Option<Driver>,
@@ -160,6 +160,6 @@ impl From<PayloadSpec> for objects::ConfigSpec {
 }
 
 fn template_driver(driver: Option<Driver>) -> Option<objects::Driver> {
-    // Clients use an empty driver to mean none, but engines would fail the tasks.
+    // Clients send an empty driver name to mean no templating, but engines fail tasks that have it.
     driver.filter(|it| !it.name.is_empty()).map(Into::into)
 }

@@ -342,7 +342,7 @@ impl Spec {
     }
 
     /// Merges the settings into existing ones, as init does. Missing and zero fields keep their
-    /// existing values, except for the two limits where zero is meaningful.
+    /// values, except that the task history and snapshot retention limits can be set to zero.
     pub(crate) fn merged_into(self, mut spec: objects::ClusterSpec) -> objects::ClusterSpec {
         if let Some(limit) = self.orchestration.task_history_retention_limit {
             spec.orchestration

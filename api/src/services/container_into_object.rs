@@ -208,7 +208,7 @@ fn volume_options(options: VolumeOptionsJson) -> mount::VolumeOptions {
     }
 }
 
-/// Stores the options in a single string, which engines expect to be a JSON list.
+/// Encodes the tmpfs options as a JSON list in a single string, as Docker Engine expects.
 fn tmpfs_options(options: TmpfsOptionsJson) -> mount::TmpfsOptions {
     let text = if options.options.is_empty() {
         String::new()

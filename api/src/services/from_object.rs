@@ -37,7 +37,7 @@ pub(crate) fn service_spec(spec: &ServiceSpec) -> ServiceSpecJson {
     }
 }
 
-/// Converts a task spec to JSON. It is the same as in a service, except that it has no `Runtime`.
+/// Converts a task spec to JSON. Unlike a service's task template, the result has no `Runtime`.
 ///
 /// The container spec is always set, because the CLI dereferences it.
 pub(crate) fn task_spec(task: &TaskSpec) -> TaskSpecJson {
@@ -184,7 +184,6 @@ fn update_config(config: &UpdateConfig) -> UpdateConfigJson {
     }
 }
 
-/// Converts the endpoint spec of a service spec or an endpoint.
 pub(super) fn endpoint_spec(endpoint: &EndpointSpec) -> EndpointSpecJson {
     EndpointSpecJson {
         mode: endpoint.mode().json_name().to_owned(),
@@ -192,7 +191,6 @@ pub(super) fn endpoint_spec(endpoint: &EndpointSpec) -> EndpointSpecJson {
     }
 }
 
-/// Converts a port of an endpoint or a task status.
 pub(crate) fn port(port: &PortConfig) -> PortConfigJson {
     PortConfigJson {
         name: port.name.clone(),

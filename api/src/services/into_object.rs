@@ -78,7 +78,7 @@ fn check_runtime(task: &TaskSpecJson) -> Result<(), ApiError> {
     }
 }
 
-/// Checks the constraints. As in Docker Engine, their error code differs from other invalid values.
+/// Checks placement constraints. As in Docker Engine, a parse error has the code `Unknown`.
 fn check_constraints(task: &TaskSpecJson) -> Result<(), ApiError> {
     let placement = task.placement.as_ref();
     let constraints = placement.map_or(&[][..], |placement| &placement.constraints);

@@ -271,7 +271,7 @@ fn stored_registry_auth(state: &State, spec: Option<&ServiceSpec>) -> Option<Zer
     state.registry_auth(spec?.task.as_ref()?)
 }
 
-/// The effect of an update on the spec.
+/// How an update request changes a service's spec.
 enum Change {
     /// Replaces the spec, using credentials from the request or from a stored spec.
     Replace(Box<ServiceSpec>, Auth),
@@ -298,7 +298,6 @@ impl Auth {
         }
     }
 
-    /// Looks up the credentials, using the service's current state.
     fn resolve(
         self,
         state: &State,

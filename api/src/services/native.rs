@@ -14,7 +14,7 @@ use crate::http::error::ApiError;
 
 /// Log drivers that match the built-in logging of native tasks.
 const LOG_DRIVERS: [&str; 3] = ["", "json-file", "local"];
-/// The network that is available only to containers.
+/// Docker Engine's default network, which native tasks can't use.
 const ENGINE_NETWORK: &str = "bridge";
 
 /// Checks that a service with the image `host` has a command, because the image has no default.
@@ -34,7 +34,7 @@ pub(super) fn check_command(task: &TaskSpecJson) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Adds a single error that lists every option in the spec that native tasks don't support.
+/// Appends one message to `faults` that lists every option that native tasks don't support.
 pub(super) fn unsupported(
     container: &ContainerSpecJson,
     spec: &ServiceSpecJson,
@@ -99,7 +99,7 @@ fn container_parts(container: &ContainerSpecJson) -> [(bool, &'static str); 8] {
     ]
 }
 
-/// Native tasks have no security profiles, so a spec may only disable them.
+/// Native tasks don't support SELinux, seccomp, or AppArmor, so a spec may only disable them.
 fn privileges(privileges: Option<&PrivilegesJson>) -> [(bool, &'static str); 3] {
     let selinux = privileges.and_then(|privileges| privileges.selinux_context.as_ref());
     let seccomp = privileges.and_then(|privileges| privileges.seccomp.as_ref());

@@ -65,7 +65,6 @@ pub(crate) struct VirtualIpJson {
     addr: String,
 }
 
-/// Returns the virtual IPs for a service's current spec.
 pub(crate) fn virtual_ips(state: &State, service: &Service) -> Vec<VirtualIpJson> {
     let ips = state
         .virtual_ips(service)

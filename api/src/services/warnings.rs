@@ -13,7 +13,7 @@ const SELF_ASSERTED: [&str; 3] = ["node.hostname", "node.platform.", "engine.lab
 const MANAGER_CONTROLLED: [&str; 4] = ["node.id", "node.role", "node.labels.", "node.ip"];
 /// Prefix of the service labels that Waxseal reads. Validation rejects unknown ones.
 const SECRETS_LABEL: &str = "waxseal.secrets";
-/// Common octal modes that are still valid permissions when they are read as decimal numbers.
+/// Common modes that, without a leading 0, parse as valid but unintended decimal permissions.
 const DECIMAL_MODES: [u32; 4] = [400, 440, 444, 500];
 /// Maximum number of file and label warnings, which keeps the output readable.
 const MAX_MISTAKES: usize = 20;

@@ -76,7 +76,6 @@ pub(crate) fn routes() -> Routes {
         )
 }
 
-/// The data that a backup is written from.
 struct Source {
     head: BackupHead,
     state: FrozenState,
@@ -204,7 +203,8 @@ impl Drop for BackupBodyWriter {
             && let Err(TrySendError::Full(error)) =
                 self.sender.try_send(Err(io::ErrorKind::Interrupted.into()))
         {
-            // A slow client must still get the error. Only the writing thread fills the queue.
+            // Wait for space so that a slow client gets the error. Only the backup thread gets
+            // here.
             let _ = self.sender.blocking_send(error);
         }
     }

@@ -137,7 +137,7 @@ async fn revoke(
         let wanted = serial.clone();
         let lookup = api.read(move |state| find(state, &wanted)).await?;
         op.serials.push(match lookup {
-            // A certificate that predates the records can only be revoked by its full serial.
+            // A certificate issued before records were kept can be revoked only by its full serial.
             Lookup::NotFound => parse_full_serial(&serial)?,
             lookup => found(lookup, KIND, &serial)?.serial.to_vec(),
         });

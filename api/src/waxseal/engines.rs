@@ -1,5 +1,5 @@
-//! `POST /waxseal/v1/nodes/{id}/adopt`: moves a Docker Engine that joined as a separate node behind
-//! its host's daemon, without stopping its containers.
+//! `POST /waxseal/v1/nodes/{id}/adopt`: makes a Docker Engine that joined as a separate node use
+//! the Waxseal daemon on its host as its manager, without stopping its containers.
 
 use axum::{extract::State, response::Response};
 use waxseal_api_types::nodes::EngineHost;

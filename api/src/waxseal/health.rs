@@ -30,7 +30,6 @@ pub(crate) fn routes() -> Routes {
     )
 }
 
-/// The reason that a node is unhealthy.
 struct Cause {
     state: &'static str,
     status: StatusCode,

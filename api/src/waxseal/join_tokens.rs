@@ -79,7 +79,7 @@ async fn create(
             .into());
         }
     };
-    // 1. Read the root that joining nodes currently see.
+    // 1. Read the current root CA, whose digest goes into the token.
     let root = api
         .read(|state| {
             let root = state.cluster()?.root_ca.as_ref()?;

@@ -55,7 +55,7 @@ type RecordedManagers = BTreeMap<String, (String, Option<ManagerStatus>)>;
 
 async fn list(State(api): State<ApiState>) -> Result<Response, Problem> {
     let Some(group) = api.node.managers() else {
-        // If there is no manager, return the same error as other routes.
+        // This node isn't running a manager, so return the same error as other routes.
         api.read(|_| ()).await?;
         return Err(ApiError::from(ClusterError::Preparing).into());
     };

@@ -107,7 +107,7 @@ async fn rotate(
     Ok(respond::ok(&rotated)?)
 }
 
-/// Engines handle one rotation at a time, so all connected ones must have confirmed the last.
+/// Builds a key rotation. Fails until all connected engines have confirmed the previous one.
 async fn single_rotation(api: &ApiState) -> Result<Op, Problem> {
     let random: [u8; 2 * KEY_BYTES] = random_bytes()?;
     let (gossip, ipsec) = random.split_at(KEY_BYTES);

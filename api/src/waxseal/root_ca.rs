@@ -1,7 +1,7 @@
 //! `/waxseal/v1/ca`: shows and controls root CA rotation.
 //!
-//! Each node's progress is computed from this manager's state, using the same plan as the leader.
-//! No nodes are contacted.
+//! Each node's progress is computed from this manager's state with `rotation::plan`, which the
+//! leader also uses. No nodes are contacted.
 
 use axum::{extract::State, response::Response};
 use http::StatusCode;
@@ -173,7 +173,8 @@ fn summary(
     }
 }
 
-/// Describes a still-valid issuer. A compromised issuer is not kept valid for offline nodes.
+/// Describes a previous issuer that is still trusted, and the nodes that still depend on it.
+/// Offline nodes don't keep a compromised issuer trusted.
 fn open_issuer(past: &PastIssuer, nodes: &[NodeProgress]) -> OpenIssuer {
     let holds_open = |node: &&NodeProgress| {
         let waits =
@@ -250,7 +251,7 @@ fn wait_text(wait: Wait, rotation: Option<&RootRotation>) -> String {
     }
 }
 
-/// Information about a node that is not part of the plan.
+/// Inputs to a node's progress report that `Member` doesn't provide.
 struct NodeContext<'a> {
     rotating: bool,
     progress: Progress,
@@ -364,7 +365,7 @@ fn options(body: &RotateRequest, now: OffsetDateTime) -> Result<RotationOptions,
                 "a deadline has no effect with --laggards wait; use --laggards quarantine or evict",
             ));
         }
-        // A compromised key gets a deadline by default.
+        // If the root key is compromised, don't wait indefinitely for nodes by default.
         (None, None) if body.compromised => Laggards::Quarantine,
         (Some("wait") | None, None) => Laggards::Wait,
         (Some("quarantine"), _) | (None, Some(_)) => Laggards::Quarantine,
@@ -424,7 +425,6 @@ pub(crate) async fn rotate_to(api: &ApiState, actor: Actor, cert: String) -> Res
     change(api, actor, &edit).await
 }
 
-/// A change to the cluster object.
 enum Edit {
     Rotate {
         cert: String,
@@ -452,8 +452,8 @@ async fn apply_edit(
             };
             let wanted = parse_requested_ca(cert, key, forced)?;
             change_root(api, cluster, &wanted, *options).await?;
-            // Store the counter in the settings. A later `docker swarm update` sends them back, and
-            // that must not start another rotation.
+            // Store the forced-rotation counter in the cluster spec. `docker swarm update` sends
+            // the spec back, and a stale counter would start another rotation.
             if let Some(spec) = &mut cluster.spec {
                 spec.ca_config.get_or_insert_default().force_rotate = forced;
             }

@@ -125,7 +125,7 @@ fn role(local: &LocalNode) -> Option<&'static str> {
     }
 }
 
-/// Returns the steps for warnings that must be resolved first.
+/// Returns advice for urgent warnings, which is shown before any other advice.
 fn steps_for_warnings(local: &LocalNode) -> Vec<&'static str> {
     let mut steps = Vec::new();
     if has_warning(local, WarningCode::SplitCluster) {
@@ -149,7 +149,6 @@ fn has_warning(local: &LocalNode, code: WarningCode) -> bool {
     local.warnings.iter().any(|warning| warning.code == code)
 }
 
-/// Returns the suggested next steps for the node's state.
 fn next_steps<'a>(local: &'a LocalNode, group: Option<&GroupStatus>) -> Vec<&'a str> {
     match local.state {
         _ if !local.next.is_empty() => local.next.iter().map(String::as_str).collect(),

@@ -88,7 +88,8 @@ fn explain(state: &State, task: &Task, id: &str, outlook: Outlook) -> String {
     text.to_owned()
 }
 
-/// Describes the rejected version that blocks a task, which may belong to another object.
+/// Describes the failed version that paused a task's update. It can belong to any of the task's
+/// secrets or configs.
 fn explain_pause(state: &State, task: &Task) -> String {
     let rejected = objects_of(task).filter_map(|(kind, id)| {
         let history = state.history(kind, id)?;
@@ -107,7 +108,7 @@ fn explain_pause(state: &State, task: &Task) -> String {
     rejected.take(1).collect()
 }
 
-/// Lists the files that are protected because they may be newer than the backup.
+/// Lists tasks whose secret or config files may be newer than the restored backup.
 pub(super) fn restored_tasks(state: &State) -> Vec<RestoredTask> {
     let live = state
         .tasks()
@@ -135,7 +136,6 @@ pub(super) fn restored_tasks(state: &State) -> Vec<RestoredTask> {
     listed
 }
 
-/// Returns the name of a secret or config.
 pub(super) fn name_of(state: &State, kind: Kind, id: &str) -> String {
     let annotations = state.payload_annotations(kind, id);
     annotations.map_or_else(String::new, |annotations| annotations.name.clone())

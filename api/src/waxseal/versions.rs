@@ -198,7 +198,8 @@ async fn inspect(
 
 fn versions(state: &ClusterState, kind: Kind, id: String) -> Option<Versions> {
     let mut history = state.full_history(kind, &id)?;
-    // Failed tasks aren't listed, so show a pending rejection or the version would look healthy.
+    // Failed tasks aren't listed, so report a pending rejection here. Otherwise, the version would
+    // appear healthy.
     let current = history
         .versions
         .iter_mut()

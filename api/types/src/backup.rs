@@ -18,7 +18,7 @@ pub struct BackupRequest {
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct BackupRecipient {
-    /// The type and arguments of the recipient's stanza.
+    /// The recipient's type and arguments, as written in the backup's header.
     pub words: Vec<String>,
     /// The public key, in hex.
     pub key: String,
@@ -55,8 +55,8 @@ pub struct Restored {
     pub waiting: usize,
     /// The root CA's status: `kept`, `rotating`, or `replaced` (by a root that no node trusts yet).
     pub root: String,
-    /// True if there is a new unlock key.
+    /// True if the restore generated a new unlock key.
     pub autolock: bool,
-    /// One message for each other difference from the backup.
+    /// Descriptions of any other changes that the restore made to the backed-up state.
     pub changes: Vec<String>,
 }

@@ -28,7 +28,7 @@ pub struct RootStatus {
     pub deadline: Option<DateTime>,
     /// The policy for nodes that miss the deadline: `wait`, `quarantine`, or `evict`.
     pub laggards: String,
-    /// Maximum number of concurrent renewals. Omitted if the leader chooses the pace.
+    /// Maximum number of concurrent renewals. Omitted if the leader chooses the limit.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pace: Option<u32>,
     pub compromised: bool,
@@ -40,18 +40,18 @@ pub struct RootStatus {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub estimated_end: Option<DateTime>,
     pub past_roots: Vec<PastRoot>,
-    /// Previous issuers under the root whose certificates are still valid.
+    /// Previous issuers under this root. Certificates that they signed are still accepted.
     pub open_issuers: Vec<OpenIssuer>,
     pub nodes: Vec<NodeProgress>,
 }
 
-/// A previous issuer under the root whose certificates are still accepted.
+/// A previous issuer under the current root. Certificates that it signed are still accepted.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct OpenIssuer {
     /// SHA-256 of the issuer's PEM.
     pub digest: String,
-    /// True if this issuer was the target of an aborted root rotation.
+    /// True if this issuer is the new root from a rotation that was aborted.
     pub was_target: bool,
     pub compromised: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -60,7 +60,7 @@ pub struct OpenIssuer {
     /// Omitted if they stay valid until every node has renewed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub closes_at: Option<DateTime>,
-    /// The IDs of the nodes that keep this issuer valid.
+    /// IDs of the nodes that must renew before this issuer stops being trusted.
     pub kept_open_by: Vec<String>,
 }
 

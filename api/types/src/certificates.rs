@@ -21,7 +21,7 @@ pub struct Certificate {
     pub origin: String,
     /// Address that the request came from.
     pub address: Option<String>,
-    /// `worker`, `manager`, or the ID of a limited token.
+    /// The join token that was used: `worker`, `manager`, or the ID of a limited token.
     pub token: Option<String>,
     /// SHA-256 of the issuer's SubjectPublicKeyInfo, in hex.
     pub issuer: Option<String>,
@@ -36,7 +36,7 @@ pub struct Certificate {
     pub revoked: Option<Revoked>,
 }
 
-/// The time, author, and reason of a certificate's revocation.
+/// When and why a certificate was revoked, and who revoked it.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Revoked {
@@ -73,7 +73,7 @@ pub struct Revocation {
     pub revoked: Vec<String>,
     /// Nodes without a valid certificate after the revocation.
     pub cut_off: Vec<String>,
-    /// The managers among those nodes, which must be demoted before they are removed.
+    /// The managers in `cut_off`. They must be demoted before they are removed.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub managers: Vec<String>,
 }
@@ -90,8 +90,8 @@ pub struct NodeCertificate {
     pub state: String,
     pub serial: String,
     pub not_after: DateTime,
-    /// True if the node has connected with this certificate. Omitted for a Docker Engine, which
-    /// takes a minute to do so, and which callers therefore don't wait for.
+    /// True if the node has connected with this certificate. Omitted for a Docker Engine so that
+    /// callers don't wait for it, because an engine takes a minute to start using a certificate.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub in_use: Option<bool>,
     /// The reason that the certificate was not signed.

@@ -13,13 +13,13 @@ pub struct NetworkMtu {
     pub mtu: Option<u32>,
 }
 
-/// The engines' progress toward holding only the newest keys.
+/// Progress of replacing the network keys on all Docker Engines.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct NetworkKeyProgress {
     /// The number of rotations remaining until no retired key is in use.
     pub rotations_left: usize,
-    /// Nodes that the next rotation waits for.
+    /// Nodes that must confirm the newest keys before the next rotation can start.
     pub waiting: Vec<String>,
     /// Offline nodes that haven't confirmed the newest keys.
     pub offline: Vec<String>,

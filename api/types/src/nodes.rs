@@ -1,4 +1,4 @@
-//! Nodes that rejoin the cluster, and Docker Engines that move behind a daemon.
+//! Rejoining nodes, and switching a Docker Engine to the Waxseal daemon on its host.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -49,7 +49,8 @@ pub struct PossibleClone {
     pub at: DateTime,
     /// Number of times that the certificate was presented.
     pub count: u32,
-    /// True if the certificate was replaced. If false, another host has the node's current one.
+    /// True if the presented certificate has been replaced. False if another host is using the
+    /// node's current certificate.
     pub replaced: Option<bool>,
 }
 
@@ -65,7 +66,7 @@ pub struct ReturnWindowRequest {
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct ApproveRequest {
-    /// The key digest from the list, or a prefix of it. An empty string accepts any key.
+    /// The key digest from `/waxseal/v1/returns`, or a prefix. An empty string accepts any key.
     pub key: String,
 }
 
@@ -86,7 +87,7 @@ pub struct Approvals {
     pub node_ids: Vec<String>,
 }
 
-/// The node that adopts the engine.
+/// The Waxseal node that takes over the Docker Engine on its host.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct EngineHost {

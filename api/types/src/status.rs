@@ -98,7 +98,7 @@ pub struct UnlockMethod {
     pub way: String,
     /// The source of the key, such as `the key in /FILE`.
     pub from: String,
-    /// A description of the method's protection and its limits.
+    /// A description of what this method does and doesn't protect against.
     pub protection: String,
     pub works: bool,
 }

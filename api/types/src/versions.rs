@@ -74,11 +74,11 @@ pub struct TaskVersion {
     pub service: String,
     pub node_id: String,
     pub node: String,
-    /// The version in the task's files, or 0 if the managers don't have that data.
+    /// The version in the task's files, or 0 if it matches no version that the managers have.
     pub version: u64,
     /// The time when the files last changed, or else the task's start or creation time.
     pub since: DateTime,
-    /// True if the task will get the current version or stop without operator action.
+    /// True if no operator action is needed: the task will get the current version or stop.
     pub pending: bool,
     /// Whether the reload signal was sent.
     pub signal: String,

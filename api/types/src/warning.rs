@@ -74,7 +74,7 @@ pub enum WarningCode {
     UnlockKeyOutdated,
     /// Peer unlock is enabled, but it won't work for at least one manager.
     PeerUnlockUnavailable,
-    /// Peer unlock can't detect old disk copies until all managers are upgraded.
+    /// Until all managers are upgraded, peer unlock can't detect an old copy of a manager's disk.
     PeerUnlockNeedsUpgrade,
     /// A node is down or unreachable.
     NodeDown,

@@ -29,7 +29,7 @@ pub fn write_atomically(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> io::Resul
         disk.sync_dir(dir)
     });
     if result.is_err() {
-        // Free the space. If this fails, the next write replaces the file.
+        // Free the temporary file's space. If removal fails, the next write replaces the file.
         let _ = disk.remove(&temporary);
     }
     result

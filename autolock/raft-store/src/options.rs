@@ -57,8 +57,8 @@ pub struct LogLimits {
     pub reserve_bytes: u32,
     /// Whether a background thread allocates the next segment. Deterministic tests disable this.
     pub prepare_in_background: bool,
-    /// How long purged files are kept. A file-by-file copy of a live directory can be opened if it
-    /// finished within this time. If zero, a copy opens only if its files are consistent.
+    /// How long purged files are kept so that a running manager's directory can be copied. A copy
+    /// that finishes within this time can be opened. If zero, only a consistent copy can be opened.
     pub copy_time: Duration,
 }
 
@@ -78,7 +78,7 @@ impl Default for LogLimits {
     }
 }
 
-/// The size of the log after a given entry.
+/// The size of the part of the log that follows a given entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct LogUsage {
     /// Number of entries.
@@ -99,7 +99,7 @@ pub struct SnapshotPolicy {
     /// Number of segments that triggers a snapshot. This keeps files from piling up when the daemon
     /// restarts often.
     pub max_segments: usize,
-    /// Number of entries to keep before a snapshot, for followers that are slightly behind.
+    /// Number of entries to keep when purging after a snapshot, for lagging followers.
     pub keep_entries: u64,
     /// Maximum total size of the kept entries, in bytes.
     pub keep_bytes: u64,

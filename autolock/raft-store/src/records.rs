@@ -76,7 +76,7 @@ pub(crate) struct DiskState {
     /// Sequence number of the log's first segment. Earlier files are left over from a purge.
     #[prost(uint64, tag = "5")]
     pub(crate) first_sequence: u64,
-    /// A position that the log is known to have reached.
+    /// The log's head: a position that the log is known to have reached.
     #[prost(message, optional, tag = "6")]
     pub(crate) head: Option<DiskHead>,
     /// Creation time of the vote file, used to detect copies. 0 if unknown.
@@ -88,8 +88,8 @@ pub(crate) struct DiskState {
     /// Whether the log was closed cleanly, with no records after the head.
     #[prost(bool, tag = "9")]
     pub(crate) closed: bool,
-    /// Entries up to this index were committed several minutes before this write. Any copy that
-    /// finished within that time must contain them.
+    /// Entries up to this index were committed several minutes before this write. A copy of the
+    /// directory that took less time than that must contain them.
     #[prost(uint64, tag = "10")]
     pub(crate) settled: u64,
     /// The first entry from each recent leader, oldest first.

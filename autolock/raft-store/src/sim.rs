@@ -31,7 +31,6 @@ pub enum Fault {
     ShortWrites,
 }
 
-/// The number to assign to the next disk.
 static DISKS: AtomicU64 = AtomicU64::new(1);
 
 /// A simulated disk that loses unsynced writes. Cheap to clone; all clones share one disk.
@@ -45,7 +44,7 @@ struct Sim {
     durable_names: BTreeMap<PathBuf, usize>,
     unsynced_names: Vec<NameChange>,
     dirs: BTreeSet<PathBuf>,
-    /// Incremented on each simulated crash, which invalidates all open file handles.
+    /// Incremented on each simulated crash to invalidate all open file handles.
     generation: u64,
     /// Number of operations left before the power fails.
     cut_after: Option<u64>,

@@ -53,7 +53,6 @@ struct StoreState {
 /// Older snapshots that the operator chose to keep. The store never reads them.
 #[derive(Debug, Default)]
 struct OlderSnapshots {
-    /// Number of snapshots to keep.
     keep: usize,
     /// Oldest first.
     files: Vec<StoredSnapshot>,
@@ -148,7 +147,7 @@ impl SnapshotStore {
         })))
     }
 
-    /// Like [`Self::open`], but sets aside damaged snapshots, newest first, until one opens.
+    /// Like [`Self::open`], but renames damaged snapshots, newest first, until one opens.
     pub(crate) fn open_readable(
         options: &StoreOptions,
         keys: &Arc<Keys>,
@@ -183,7 +182,7 @@ impl SnapshotStore {
     pub(crate) fn latest_file(&self) -> Option<(PathBuf, bool)> {
         let latest = self.latest()?;
         let is_in_place = latest.0.named.is_in_place(&*self.0.disk);
-        // A newer snapshot may have replaced it in the meantime.
+        // The file may be gone only because a newer snapshot just replaced it.
         let is_latest = self
             .latest()
             .is_some_and(|now| Arc::ptr_eq(&now.0, &latest.0));
@@ -368,10 +367,8 @@ impl SnapshotDraft {
     }
 }
 
-/// The file behind a draft.
 #[derive(Debug)]
 struct Draft {
-    /// The store that created this draft.
     store: Weak<StoreState>,
     disk: Arc<dyn Disk>,
     path: PathBuf,

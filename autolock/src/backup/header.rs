@@ -22,8 +22,8 @@ use super::recipient::{
 /// Maximum header size in bytes, enough for about 300 recipients.
 pub const MAX_HEADER_BYTES: usize = 64 * 1024;
 
-/// Maximum number of passphrases in one header. Each adds a slow key derivation to every attempt.
-/// The CLI writes only one, but API clients can request more.
+/// Maximum number of passphrases in one header. Each one slows down decryption with another key
+/// derivation. The CLI writes only one, but API clients can request more.
 const MAX_PASSPHRASES: usize = 3;
 
 const INTRO: &str = "age-encryption.org/v1";
@@ -49,7 +49,7 @@ impl FileKey {
         FileKey(key)
     }
 
-    /// Returns the key bytes for the daemon that restores the backup.
+    /// Returns the key bytes, to send to the daemon that restores the backup.
     pub fn expose_bytes(&self) -> &[u8; FILE_KEY_BYTES] {
         &self.0
     }
@@ -154,7 +154,7 @@ pub enum HeaderError {
     /// The header exceeds the size limit.
     #[error("the backup header is larger than {MAX_HEADER_BYTES} bytes")]
     TooLong,
-    /// The backup accepts this kind of identity, but not this particular value.
+    /// The backup accepts this kind of key or passphrase, but the given one doesn't match.
     #[error("{given} is not the right one for this backup")]
     Wrong {
         /// The kind of identity that was tried.
@@ -176,7 +176,7 @@ pub enum HeaderError {
         "the backup is corrupt: checking a passphrase would require an unusual amount of memory"
     )]
     Cost,
-    /// Trying all of its passphrase entries would take too long.
+    /// The header has so many passphrase entries that trying them all would take too long.
     #[error("the backup has {found} passphrases, but the maximum is {MAX_PASSPHRASES}")]
     TooManyPassphrases {
         /// Number of passphrase entries.

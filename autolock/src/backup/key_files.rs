@@ -1,7 +1,7 @@
 //! Extracts recipients, identities, or a passphrase from a file.
 //!
 //! Parsing for encryption is strict because a bad line would go unnoticed until the backup is
-//! needed. Parsing for decryption is lenient because the backup itself shows which entry is right.
+//! needed. Parsing for decryption is lenient because a wrong entry just fails to decrypt.
 
 use zeroize::Zeroizing;
 
@@ -14,7 +14,7 @@ const RECIPIENT_CHARS: usize = 62;
 const SSH_PREFIXES: [&str; 3] = ["ssh-", "ecdsa-", "sk-"];
 /// Maximum number of lines to try as a passphrase. Each attempt is deliberately slow.
 const MAX_PASSPHRASE_LINES: usize = 3;
-/// Existing backups may use the first line within this many bytes as their passphrase.
+/// Existing backups may use a file's first line as the passphrase, up to this many bytes.
 const FIRST_LINE_BYTES: usize = 4097;
 
 /// An error from reading a key or passphrase file. Messages never include the file's contents.
@@ -202,7 +202,7 @@ pub fn read_passphrases(
     if let Some(first) = head_lines.find(|line| !line.is_empty())
         && !found.contains(&first)
     {
-        // Try this before the lines that are only guesses, which could exhaust the work limit.
+        // Try the first line early, because the other lines could use up the key derivation limit.
         found.insert(found.len().min(1), first);
     }
     if found.is_empty() {

@@ -51,7 +51,7 @@ impl Default for PassphraseCost {
 }
 
 impl PassphraseCost {
-    /// The maximum cost. Files that require more are rejected because they would tie up the reader.
+    /// The maximum cost. Backups that require more are rejected as too slow to decrypt.
     const MAX_COST: PassphraseCost = PassphraseCost {
         memory_kib: 1024 * 1024,
         passes: 16,

@@ -175,7 +175,7 @@ impl<R: Read> OpenReader<R> {
             self.number += 1;
             return Ok(());
         }
-        // If the chunk opens with the opposite last-chunk flag, entire chunks were cut or appended.
+        // If the chunk opens with the opposite last-chunk flag, chunks were removed or appended.
         let error = match (self.open_as(!is_last), is_last) {
             (true, true) => StreamError::Cut { bytes: to },
             (true, false) => StreamError::Trailing,

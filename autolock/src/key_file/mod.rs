@@ -69,7 +69,7 @@ pub struct KeyFileHeader {
 /// The keys for a manager's Raft log.
 #[derive(Debug)]
 pub struct RaftKeys {
-    /// The random Raft ID for this membership.
+    /// The manager's random Raft ID.
     pub raft_id: u64,
     /// The key used to seal new data.
     pub current: Dek,
@@ -415,7 +415,6 @@ pub enum Sealing {
     Sealed,
 }
 
-/// The PEM blocks in a key file.
 struct Parts {
     block: Zeroizing<Vec<u8>>,
     node_key: Option<Zeroizing<Vec<u8>>>,

@@ -41,7 +41,6 @@ pub(crate) fn parse(text: &str) -> Option<Vec<Block>> {
     Some(blocks)
 }
 
-/// Appends a block to `out`.
 pub(crate) fn encode(out: &mut Zeroizing<String>, label: &str, bytes: &[u8]) {
     let encoded_len = bytes.len().div_ceil(3) * 4;
     let mut encoded = Zeroizing::new(String::with_capacity(encoded_len));

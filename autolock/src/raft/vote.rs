@@ -21,7 +21,7 @@ use crate::{Dek, DekId, DekRing, Owner};
 /// The format version that this binary writes.
 pub const SLOT_FORMAT: u16 = 1;
 
-/// Number of bytes that a slot adds to its value.
+/// Number of bytes that a vote slot's header and tag add to the stored value.
 pub const SLOT_OVERHEAD: usize = HEAD_LEN + TAG_LEN;
 
 const HEAD_LEN: usize = CRC_AT + 4;

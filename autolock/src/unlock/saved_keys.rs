@@ -1,6 +1,6 @@
 //! Parses unlock keys saved in a file, a systemd credential, or a vault.
 //!
-//! There can be several keys because, during a rotation, a manager may be locked with either one.
+//! Several keys are allowed because a manager may need the old or the new key during a rotation.
 
 use zeroize::Zeroizing;
 
@@ -8,7 +8,7 @@ use crate::{ParseUnlockKeyError, SavedText, SavedTextError, UNLOCK_KEY_PREFIX, U
 
 /// Maximum size in bytes of the text that holds saved keys.
 pub const MAX_SAVED_KEYS_BYTES: usize = 64 * 1024;
-/// Maximum number of distinct keys. All are tried, so more would only obscure which is current.
+/// Maximum number of distinct keys. More would make it hard to tell which key is current.
 const MAX_KEYS: usize = 8;
 
 /// A non-empty list of distinct unlock keys, in the order that they were found.
@@ -108,7 +108,7 @@ impl SavedKeys {
 
 /// Decodes UTF-8, or UTF-16 with a byte order mark as written by Windows editors and shells.
 pub fn saved_text(bytes: &[u8]) -> Option<Zeroizing<String>> {
-    // Two bytes expand to at most three. Preallocate because a growing buffer leaves copies.
+    // Decoding turns two bytes into at most three. Preallocate to avoid leaving unwiped copies.
     let mut text = Zeroizing::new(String::with_capacity(2 * bytes.len()));
     let unit: fn([u8; 2]) -> u16 = match bytes {
         [0xff, 0xfe, ..] => u16::from_le_bytes,

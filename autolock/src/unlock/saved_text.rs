@@ -99,8 +99,8 @@ impl SavedText {
         lines.flat_map(move |line| kind.find_in(line))
     }
 
-    /// Returns the unlock keys. Comments are searched only if there are no keys elsewhere. This is
-    /// safe because every key is verified on use, and it keeps a manager from staying locked.
+    /// Returns the unlock keys. Comments are searched only if there are no keys elsewhere, so that
+    /// a commented-out key still works. This is safe because every key is verified on use.
     pub fn unlock_keys(&self) -> impl Iterator<Item = Entry<'_>> {
         let kind = EntryKind::UnlockKey;
         let searches_comments = self.entries(kind).next().is_none();
@@ -115,7 +115,7 @@ fn lossy(bytes: &[u8]) -> Option<Zeroizing<String>> {
     if bytes.contains(&0) {
         return None;
     }
-    // One byte expands to at most three. Preallocate because a growing buffer leaves copies.
+    // Decoding turns one byte into at most three. Preallocate to avoid leaving unwiped copies.
     let mut text = Zeroizing::new(String::with_capacity(3 * bytes.len()));
     for chunk in bytes.utf8_chunks() {
         text.push_str(chunk.valid());

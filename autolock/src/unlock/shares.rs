@@ -274,7 +274,6 @@ impl Share {
         &self.0
     }
 
-    /// Returns true if both shares come from the same split.
     fn is_same_split(&self, other: &Share) -> bool {
         self.bytes()[..13] == other.bytes()[..13]
     }
@@ -294,7 +293,7 @@ impl fmt::Debug for Share {
     }
 }
 
-/// The shares entered so far for one key. They may come from different splits.
+/// The shares entered so far for one key, which may have been split more than once.
 #[derive(Debug, Default)]
 pub struct CollectedShares(Vec<Share>);
 

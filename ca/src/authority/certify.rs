@@ -17,7 +17,6 @@ const EXTENDED_KEY_USAGE: &[u8] = &[0x55, 0x1d, 0x25];
 /// Field positions in a version 3 to-be-signed certificate (RFC 5280 §4.1).
 const SIGNATURE: usize = 2;
 const ISSUER: usize = 3;
-/// Tag of the extensions field.
 const EXTENSIONS: u8 = der::context(3);
 
 /// The name and key of a CA.

@@ -488,7 +488,7 @@ impl ExternalIssuer {
             return Err(ExternalCertificateError::SameName);
         }
         check_validity(&certificate, now)?;
-        // Nodes that trust only the current root need this certificate in their peers' chains.
+        // Nodes that trust only the current root need this certificate, so it must not expire soon.
         if certificate.validity().not_after.to_datetime() < now + MIN_ROOT_LIFETIME {
             return Err(other("remaining lifetime to less than a year"));
         }
@@ -502,8 +502,8 @@ impl ExternalIssuer {
         let Ok(([], certificate)) = X509Certificate::from_der(der) else {
             return Err(ExternalCertificateError::Unreadable);
         };
-        // Nodes verify with webpki, which parses more strictly, for example the algorithm outside
-        // of the signed part.
+        // Nodes verify certificates with webpki, whose parser is stricter. For example, it also
+        // checks the signature algorithm field outside the signed data.
         EndEntityCert::try_from(der).map_err(|_| ExternalCertificateError::Unreadable)?;
         let other = ExternalCertificateError::OtherIssuer;
         if certificate.issuer().as_raw() != self.info.subject_der {

@@ -44,7 +44,7 @@ const ROOT_VALIDITY: time::Duration = time::Duration::seconds(630_720_000);
 /// Maximum size of a PEM key in bytes. A 4,096-bit RSA key takes about 3,300.
 const MAX_KEY_PEM_BYTES: usize = 16 * 1024;
 
-/// Added to a leaf's lifetime to make up for backdating its start by the same amount.
+/// Added to a leaf's lifetime because its start time is backdated by the same amount.
 const LEAF_BACKDATE: time::Duration = time::Duration::HOUR;
 
 /// A root certificate and its signing key, which belongs to either the root or an intermediate.
@@ -256,7 +256,7 @@ impl RootAuthority {
         now: OffsetDateTime,
     ) -> Result<Self, RootAuthorityError> {
         let key = read_key(key_pem)?;
-        // The bundle accepts only ASCII PEM, so this preserves the exact bytes for the digest.
+        // `TrustBundle` accepts only ASCII, so the conversion never changes a valid root's digest.
         let cert_pem = String::from_utf8_lossy(cert_pem).into_owned();
         Self::assemble(cert_pem, key, now)
     }
@@ -460,14 +460,12 @@ impl fmt::Debug for RootAuthority {
     }
 }
 
-/// Parses a single PKCS#8 block.
 fn read_key(key_pem: &[u8]) -> Result<SigningKey, RootAuthorityError> {
     let block = pem::read_one(key_pem, MAX_KEY_PEM_BYTES, &["PRIVATE KEY"]);
     let block = block.map_err(|problem| RootAuthorityError::KeyPem { problem })?;
     Ok(SigningKey::from_pkcs8(block.der)?)
 }
 
-/// Compares a certificate with its profile before it is signed.
 fn check_draft(expected: &ExpectedLeaf<'_>, draft: &[u8]) -> Result<(), ProfileViolation> {
     match TbsCertificate::from_der(draft) {
         Ok(([], tbs)) => expected.check(&tbs),

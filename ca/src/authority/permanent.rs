@@ -14,7 +14,7 @@ use crate::node::role::Role;
 use crate::x509::csr::Csr;
 use crate::x509::serial::Serial;
 
-/// Start of the root's validity. A host without a clock battery boots with this time.
+/// Start of the root's validity. A host without a clock battery boots with its clock set to this.
 const BEGIN: OffsetDateTime = datetime!(1970-01-01 00:00 UTC);
 /// The latest time that a certificate can represent (RFC 5280 §4.1.2.5).
 const END: OffsetDateTime = datetime!(9999-12-31 23:59:59 UTC);

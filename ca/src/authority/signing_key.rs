@@ -182,7 +182,6 @@ fn ecdsa_pair(
     Ok((Pair::Ecdsa(Box::new(pair), algorithm), public))
 }
 
-/// Parses a P-521 `ECPrivateKey` (RFC 5915).
 fn p521_pair(key: &[u8]) -> Result<(Pair, Vec<u8>), SigningKeyError> {
     let parts = der::sequence(key).ok_or(SigningKeyError::Malformed)?;
     let number = parts.get(1).ok_or(SigningKeyError::Malformed)?;

@@ -82,7 +82,7 @@ fn pkcs8_for(
     match SigningKey::from_pkcs8(Zeroizing::new(pkcs8.to_vec())) {
         Ok(read) if read.spki_der() == public.raw => Ok(pkcs8),
         Ok(_) | Err(SigningKeyError::Mismatch) => Err(ImportError::KeyMismatch),
-        // The key may still work for TLS. Callers that need a CA key check it again.
+        // A key that can't sign as a CA may still work for TLS. Callers check CA keys again.
         Err(SigningKeyError::Unsupported) => Ok(pkcs8),
         Err(error) => Err(error.into()),
     }
@@ -143,7 +143,7 @@ fn pkcs8(algorithm: &[&[u8]], key: &[u8]) -> Zeroizing<Vec<u8>> {
     der::write(SEQUENCE, &[&parts[0], &parts[1], &parts[2]])
 }
 
-/// Returns the most helpful error for blocks that contain no readable key.
+/// Returns the most helpful error for a file that contains no readable private key.
 fn missing_key_error(blocks: &[Block]) -> ImportError {
     let has = |part: &str| blocks.iter().any(|block| block.label.contains(part));
     match () {

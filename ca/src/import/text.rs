@@ -112,7 +112,7 @@ fn boundary(line: &[u8]) -> Result<Option<(Edge, &[u8])>, PemError> {
         _ if dashes < 2 => return Ok(None),
         _ if words.starts_with(b"BEGIN ") => Edge::Begin,
         _ if words.starts_with(b"END ") => Edge::End,
-        // This is just a separator line in surrounding text.
+        // The dashes are only a separator line in the text around the blocks.
         _ => return Ok(None),
     };
     let label = line
@@ -127,7 +127,6 @@ fn boundary(line: &[u8]) -> Result<Option<(Edge, &[u8])>, PemError> {
     }
 }
 
-/// A block whose end line hasn't been read yet.
 struct PendingBlock<'t> {
     label: &'t [u8],
     encrypted: bool,

@@ -168,7 +168,7 @@ pub enum ChainError {
          with a token from this cluster"
     )]
     ForeignIssuer,
-    /// The issuer was signed by the root, but its certificates are no longer accepted.
+    /// The root cross-signed the issuer, but the issuer's certificates are no longer accepted.
     #[error(
         "the certificate was issued by a root that the cluster no longer accepts; renew it, or \
          run `docker swarm leave --force` on that node and join again"
@@ -359,13 +359,12 @@ pub(crate) fn check_limits(certs: &[CertificateDer<'_>]) -> Result<(), ChainLimi
     Ok(())
 }
 
-/// Extracts the subject and key from a DER-encoded CA certificate.
 pub(crate) fn issuer_info(der: &[u8]) -> Result<IssuerInfo, ChainError> {
     Ok(IssuerInfo::of(&parse(der)?))
 }
 
-/// Checks that every certificate is currently valid and signed by the next, even if no path uses
-/// it. Nodes store and serve their entire chain, and Docker Engine applies the same check.
+/// Checks that every certificate is valid and signed by the next, even if verification skips it.
+/// Nodes store and serve their entire chain, and Docker Engine applies the same check.
 pub(crate) fn check_every_certificate(
     chain: &[CertificateDer<'_>],
     now: OffsetDateTime,

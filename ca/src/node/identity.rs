@@ -126,7 +126,7 @@ pub fn peer_identity(certs: &[CertificateDer<'_>]) -> Result<NodeIdentity, Ident
         Ok(([], certificate)) => NodeIdentity::from_tbs(&certificate.tbs_certificate),
         _ => Err(IdentityError::Malformed),
     };
-    // A certificate that can't be parsed can't be the verified issuer.
+    // Skip certificates that can't be parsed, since none of them can be the verified issuer.
     let above = above.iter().filter_map(|der| chain::issuer_info(der).ok());
     let above = above.map(|issuer| PublicKeyDigest::of_spki(&issuer.public_key_der));
     Ok(NodeIdentity {

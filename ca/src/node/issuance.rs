@@ -67,7 +67,7 @@ pub struct IssuanceView<'a> {
     pub limited_role: Option<Role>,
     /// The cluster's nodes.
     pub nodes: &'a dyn NodeTable,
-    /// Whether the caller advertised that it can be a manager. A stock Docker Engine doesn't.
+    /// Whether the joining node reported that it can be a manager. A stock Docker Engine doesn't.
     pub managers_allowed: bool,
     /// Whether this leader has applied all entries committed before its term.
     pub caught_up: bool,
@@ -76,7 +76,7 @@ pub struct IssuanceView<'a> {
 /// The node that a certificate is issued for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum IssuedNode {
-    /// A node that isn't in the table yet. The caller assigns an ID.
+    /// A node that isn't in the table yet. The manager must assign it an ID.
     New {
         /// The role granted by the token.
         role: Role,
@@ -109,7 +109,7 @@ pub enum IssuanceDecision {
         /// The verified request.
         csr: Csr,
     },
-    /// Hold the call open, or let the node retry.
+    /// Delay the response, or let the node retry.
     Wait(WaitReason),
     /// Reject the request.
     Refuse(IssuanceRefusal),

@@ -139,7 +139,6 @@ impl NodeKey {
         rcgen::SigningKey::sign(&self.signer, message).map_err(|_| KeyError::Signing)
     }
 
-    /// Returns the key in rustls's format.
     pub(crate) fn tls_key(&self) -> PrivateKeyDer<'_> {
         PrivatePkcs8KeyDer::from(self.pkcs8.as_slice()).into()
     }
@@ -148,7 +147,6 @@ impl NodeKey {
         self.pkcs8
     }
 
-    /// Returns the key as an rcgen signer.
     pub(crate) fn signer(&self) -> &EcdsaSigner {
         &self.signer
     }

@@ -1,8 +1,8 @@
 //! Lets a locked manager prove to the other managers that it is running on its original machine.
 //!
-//! The certificate's key is sealed, so the machine has a separate key that the managers have
-//! recorded. As in a [reclaim](crate::node::reclaim), that key signs a statement that is valid only
-//! for the current connection and time.
+//! A locked manager can't read its certificate's key, so it uses a separate machine key that the
+//! other managers have recorded. As in a [reclaim](crate::node::reclaim), the machine key signs a
+//! statement that is valid only for the current connection and time.
 
 use time::OffsetDateTime;
 use webpki::ring as algorithms;
@@ -12,7 +12,6 @@ use x509_parser::x509::SubjectPublicKeyInfo;
 use crate::node::key::{KeyError, NodeKey};
 use crate::node::reclaim::{ChannelBinding, RECLAIM_SKEW, signed_message};
 
-/// Context string at the start of the signed message.
 const CONTEXT: &[u8] = b"waxseal unlock of a manager by the others, version 1";
 
 /// The statement that the machine's key signs.

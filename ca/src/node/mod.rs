@@ -1,4 +1,4 @@
-//! The identity of a node: its key and certificate, and how it gets, renews, and reclaims them.
+//! A node's key and certificate, and how the node obtains them, renews them, and rejoins.
 
 pub mod chain;
 pub mod identity;

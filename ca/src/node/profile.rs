@@ -103,9 +103,8 @@ impl Default for CertificateExpiry {
     }
 }
 
-/// Rounds `now` to the nearest minute (half up) and subtracts the backdate.
-///
-/// Returns `None` if the result is out of range.
+/// Rounds `now` to the nearest minute (half up) and subtracts `BACKDATE`. Returns `None` if the
+/// result is out of range.
 pub(crate) fn backdated(now: OffsetDateTime) -> Option<OffsetDateTime> {
     let minute = time::Duration::MINUTE;
     let half_up = now.checked_add(minute / 2)?;
@@ -157,7 +156,6 @@ pub(crate) fn dns_names(profile: &NodeProfile) -> Vec<&str> {
 }
 
 impl ExpectedLeaf<'_> {
-    /// Returns the encoder parameters.
     pub(crate) fn params(&self) -> Result<CertificateParams, ProfileViolation> {
         let violation = |field| move |_| ProfileViolation { field };
         for (id, field) in [

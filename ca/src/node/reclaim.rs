@@ -45,7 +45,6 @@ pub const RECLAIM_SKEW: Duration = Duration::minutes(5);
 /// may have been lost if the process that was waiting for it exited.
 pub const RECLAIM_RETRY: Duration = Duration::minutes(10);
 
-/// Context string at the start of the signed message.
 const CONTEXT: &[u8] = b"waxseal reclaim of a node identity, version 1";
 /// Maximum DER size of the old certificate in bytes.
 const MAX_CERTIFICATE_BYTES: usize = 4 * 1024;
@@ -193,11 +192,11 @@ pub struct ReclaimRecord {
     pub accepted: bool,
     /// The most recently requested certificate, whether or not it has been signed.
     pub newest: Option<KnownCertificate>,
-    /// The certificate from the node's latest session. Equals `newest` unless that was never used.
+    /// The certificate from the node's latest session. Equals `newest` once the node has used it.
     pub in_use: Option<KnownCertificate>,
     /// The node's most recent rejoin.
     pub last_reclaim: Option<LastReclaim>,
-    /// The key whose holder an operator has approved to rejoin.
+    /// Digest of an old key that an operator has approved for rejoining.
     pub approved: Option<PublicKeyDigest>,
 }
 
@@ -211,7 +210,7 @@ pub trait ReclaimTable {
     fn node_of_key(&self, key: &PublicKeyDigest) -> Option<String>;
     /// Returns whether an operator revoked a certificate.
     fn is_revoked(&self, serial: &Serial) -> bool;
-    /// Returns when the managers recovered from a long total outage, during which rejoins failed.
+    /// Returns when the cluster last recovered from a long period with all managers offline.
     fn managed_since(&self) -> Option<OffsetDateTime>;
 }
 
@@ -263,7 +262,8 @@ pub enum ReclaimDecision {
         node_id: String,
         /// Serial number of the certificate that the node presented.
         presented: Serial,
-        /// The latest recorded serial number. It must be unchanged when the decision is recorded.
+        /// Serial of the node's latest certificate. Record the decision only if this hasn't
+        /// changed.
         expected: Serial,
         /// The verified request.
         csr: Csr,
@@ -410,7 +410,7 @@ fn decide(
     if identity.cluster_id != view.cluster_id {
         return Err(ReclaimRefusal::OtherCluster);
     }
-    // 2. Verify the proof before any response can depend on the cluster's records.
+    // 2. Verify the proof first, so that an unauthenticated caller learns nothing about any node.
     let statement = ReclaimStatement {
         binding,
         csr_pem: request.csr_pem,

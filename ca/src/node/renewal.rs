@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use time::OffsetDateTime;
 
-/// Base of the maximum delay after a failure; [`BACKOFF_FACTOR`] is added to it. Matches swarmkit.
+/// Constant part of the maximum retry delay. Matches swarmkit.
 const BACKOFF_BASE: Duration = Duration::from_secs(5);
-/// Added to the maximum delay, doubling with each consecutive failure.
+/// Growing part of the maximum retry delay, which doubles with each consecutive failure.
 const BACKOFF_FACTOR: Duration = Duration::from_secs(5);
 /// Upper limit on the delay.
 const BACKOFF_MAX: Duration = Duration::from_secs(60 * 60);
@@ -42,7 +42,7 @@ pub fn renewal_backoff(failures: u32, random: u64) -> Duration {
     let ceiling = BACKOFF_FACTOR
         .saturating_mul(growth)
         .saturating_add(BACKOFF_BASE);
-    let ceiling = ceiling.min(BACKOFF_MAX).as_millis() as u64; // at most an hour, so the cast can't overflow
+    let ceiling = ceiling.min(BACKOFF_MAX).as_millis() as u64; // The ceiling is at most an hour, so the cast can't overflow.
     Duration::from_millis(random % ceiling)
 }
 

@@ -15,7 +15,7 @@ use crate::skew::time_text;
 use crate::x509::root::{ROOT_SIGNATURES, TrustBundle, TrustError, may_sign_certificates};
 use crate::x509::signature;
 
-/// Maximum number of steps in a path, equal to the number of previous roots that a cluster keeps.
+/// Maximum number of steps (cross-signed certificates) in a path, one per stored previous root.
 pub const MAX_PATH_STEPS: usize = 16;
 /// Maximum DER size of a step's certificate in bytes. A generated root takes about 400.
 const MAX_STEP_BYTES: usize = 4 * 1024;
@@ -26,38 +26,41 @@ const MAX_STEP_BYTES: usize = 4 * 1024;
 pub enum RootPathError {
     /// The path has too many steps, or a step is too large.
     #[error(
-        "the path to the cluster's current root has more than 16 steps, or a step is too large"
+        "the manager sent more than 16 cross-signed root certificates, or one of them is too large"
     )]
     TooLong,
     /// The current root is invalid.
     #[error("the managers' current root cannot be used: {0}")]
     Present(#[source] TrustError),
     /// There are several current roots.
-    #[error("the managers have several current roots, but a path can lead to only one")]
+    #[error(
+        "the managers have several current roots, but cross-signed certificates can verify only \
+         one"
+    )]
     SeveralRoots,
     /// A step is not a certificate.
-    #[error("step {step} of the path to the cluster's current root is malformed")]
+    #[error("cross-signed root certificate {step} from the manager is malformed")]
     Malformed {
         /// The step number.
         step: usize,
     },
     /// A step isn't signed by the previous root.
     #[error(
-        "step {step} of the path to the cluster's current root is not signed by the previous root"
+        "cross-signed root certificate {step} from the manager is not signed by the previous root"
     )]
     NotSigned {
         /// The step number.
         step: usize,
     },
     /// A step is not a CA certificate, or has unknown critical extensions.
-    #[error("step {step} of the path to the cluster's current root is not a root certificate")]
+    #[error("cross-signed certificate {step} from the manager is not a root certificate")]
     NotARoot {
         /// The step number.
         step: usize,
     },
     /// A step isn't currently valid.
     #[error(
-        "step {step} of the path to the cluster's current root is not valid at {}", time_text(*now)
+        "cross-signed root certificate {step} from the manager is not valid at {}", time_text(*now)
     )]
     NotValid {
         /// The step number.
@@ -66,7 +69,9 @@ pub enum RootPathError {
         now: OffsetDateTime,
     },
     /// A step leads to a CA that isn't accepted or is no longer accepted.
-    #[error("step {step} leads to a root that the cluster does not accept: {source}")]
+    #[error(
+        "cross-signed certificate {step} is for a root that the cluster does not accept: {source}"
+    )]
     Issuer {
         /// The step number.
         step: usize,
@@ -74,7 +79,9 @@ pub enum RootPathError {
         source: ChainError,
     },
     /// The path ends at a root other than the managers' root.
-    #[error("the path does not end at the managers' current root")]
+    #[error(
+        "the cross-signed certificates from the manager do not lead to the cluster's current root"
+    )]
     Elsewhere,
 }
 
@@ -125,7 +132,7 @@ pub fn follow_root_path(
         rules.only = None;
         from = vec![next];
     }
-    // 3. The last step must match the current, self-signed root.
+    // 3. The last cross-signed certificate must match the current, self-signed root.
     if from.first() == Some(present.issuer_info()) {
         Ok(present)
     } else {
@@ -230,7 +237,7 @@ pub fn root_path(
         .ok_or(NoRootPath::UnknownRoot)?;
     let mut steps = Vec::new();
     for root in former.get(start..).unwrap_or_default() {
-        // Any certificates after the first one lead to older roots.
+        // Use only the first certificate. The others link to older roots.
         let step = first_certificate(root.next_cross_signed_pem);
         steps.push(step.ok_or(NoRootPath::Dropped)?);
     }

@@ -25,7 +25,6 @@ const PREFIX: &str = "SWMTKN";
 const VERSION: &str = "1";
 const DIGEST_CHARS: usize = 50;
 const SECRET_CHARS: usize = 25;
-/// Total length of a token in characters.
 const TOKEN_CHARS: usize = PREFIX.len() + 1 + VERSION.len() + 1 + DIGEST_CHARS + 1 + SECRET_CHARS;
 
 /// A join token. `Debug` hides its secret, and its text is wiped on drop.

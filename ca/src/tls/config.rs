@@ -107,7 +107,7 @@ pub fn client_tls(live: &Arc<LiveTls>, options: TlsOptions) -> Result<Arc<Client
     let verifier = ServerVerifier::new(Trust::Live(Arc::clone(live)));
     let config = ClientConfig::builder_with_details(provider(), time)
         .with_protocol_versions(options.versions())?
-        .dangerous() // our verifier reads the live trust bundle and checks root validity
+        .dangerous() // The custom verifier reads the current trust bundle and checks root validity.
         .with_custom_certificate_verifier(Arc::new(verifier))
         .with_client_cert_resolver(Arc::new(LiveResolver(Arc::clone(live))));
     Ok(finish(config))
@@ -149,7 +149,7 @@ pub fn join_tls(
     let verifier = ServerVerifier::new(Trust::Fixed(trust));
     let config = ClientConfig::builder_with_details(provider(), Arc::new(ClockTime(clock)))
         .with_protocol_versions(TLS13_ONLY)?
-        .dangerous() // as in `client_tls`
+        .dangerous() // The custom verifier checks root validity, which rustls doesn't.
         .with_custom_certificate_verifier(Arc::new(verifier))
         .with_no_client_auth();
     Ok(finish(config))

@@ -144,8 +144,8 @@ impl ResolvesServerCert for LiveResolver {
 }
 
 impl rustls::client::ResolvesClientCert for LiveResolver {
-    /// Ignores the root hints. A node has only one chain, and a server reports a clearer error for
-    /// a rejected chain than for a missing one.
+    /// Ignores the server's list of acceptable CAs. A node has only one chain, and a server reports
+    /// a clearer error for a rejected chain than for a missing one.
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
         self.0.certified()
     }

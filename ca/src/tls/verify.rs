@@ -68,8 +68,8 @@ impl ClientCertVerifier for ClientVerifier {
         self.certificates == ClientCertificates::Required
     }
 
-    /// Returns no hints because the trust bundle can change, and Docker Engine sends a certificate
-    /// only if there are no hints or a hint matches its issuer byte for byte.
+    /// Returns no acceptable CA names because the trust bundle can change, and Docker Engine sends
+    /// a certificate only if this list is empty or contains its exact issuer.
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &[]
     }
@@ -96,7 +96,8 @@ pub(super) enum Trust {
     Fixed(Arc<TrustBundle>),
 }
 
-/// Verifies a manager's chain, server name, and role, and its cluster once that is known.
+/// Verifies a manager's chain, server name, and role. If this node has a certificate, also checks
+/// that the manager is in the same cluster.
 #[derive(Debug)]
 pub(super) struct ServerVerifier {
     trust: Trust,

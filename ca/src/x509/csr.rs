@@ -115,7 +115,6 @@ impl Csr {
         })
     }
 
-    /// Returns the key in rcgen's format.
     pub(crate) fn key(&self) -> &rcgen::SubjectPublicKeyInfo {
         &self.key
     }
@@ -130,7 +129,7 @@ impl Csr {
         &self.spki_der
     }
 
-    /// Returns true if there is no subject or attribute, as in Docker Engine and Waxseal requests.
+    /// Returns true if the request has no subject or attributes, like Docker's and Waxseal's.
     pub fn has_only_key(&self) -> bool {
         self.has_only_key
     }

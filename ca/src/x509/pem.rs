@@ -130,8 +130,8 @@ fn boundary<'a>(line: &'a str, kind: &str) -> Option<&'a str> {
     line.strip_prefix(kind)?.strip_suffix(DASHES)
 }
 
-/// Reads up to the end line for `label`. `capacity` is an upper bound on the contents, which keeps
-/// buffers from growing and leaving copies of a key in memory.
+/// Reads up to the end line for `label`. Allocates `capacity` bytes up front, because a growing
+/// buffer would leave copies of a key in memory.
 fn read_body<'a>(
     label: &str,
     lines: &mut impl Iterator<Item = &'a str>,

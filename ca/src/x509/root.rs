@@ -158,7 +158,6 @@ pub struct IssuerInfo {
 }
 
 impl IssuerInfo {
-    /// Extracts the subject and key from a CA certificate.
     pub(crate) fn of(certificate: &X509Certificate<'_>) -> IssuerInfo {
         IssuerInfo {
             subject_der: certificate.subject().as_raw().to_vec(),
@@ -281,7 +280,6 @@ impl TrustBundle {
         1 + self.others.len()
     }
 
-    /// Returns the roots in DER format.
     pub(crate) fn ders(&self) -> impl Iterator<Item = &[u8]> {
         self.roots().map(|root| root.der.as_slice())
     }

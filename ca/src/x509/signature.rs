@@ -44,7 +44,6 @@ static P521_SHA512: P521 = P521 {
     signature: alg_id::ECDSA_SHA512,
 };
 
-/// ECDSA on P-521 with a specific hash function.
 #[derive(Debug)]
 struct P521 {
     hash: &'static digest::Algorithm,
@@ -122,7 +121,6 @@ pub(crate) fn is_unverifiable_root(certificate: &X509Certificate<'_>) -> bool {
             .contains(&named_curve_oid(certificate.public_key()))
 }
 
-/// Returns the named curve of an EC key.
 pub(crate) fn named_curve_oid<'k>(key: &'k SubjectPublicKeyInfo<'_>) -> Option<Oid<'k>> {
     if key.algorithm.algorithm != OID_KEY_TYPE_EC_PUBLIC_KEY {
         return None;

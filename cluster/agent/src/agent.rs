@@ -88,8 +88,8 @@ impl Agent {
         Renewals(Arc::clone(&self.context))
     }
 
-    /// Replaces the known managers, such as after they are lost. The manager in the next session
-    /// sends its own list.
+    /// Replaces the list of managers, such as after all known managers are lost. The next session
+    /// replaces it again with the list from that session's manager.
     pub fn use_managers(&self, managers: Vec<ManagerAddress>) {
         if !managers.is_empty() {
             self.context
@@ -103,8 +103,8 @@ impl Agent {
         KnownManagers(Arc::clone(&self.context))
     }
 
-    /// Subscribes to the number of certificate renewals, each of which may change the role. The
-    /// count is updated once the new identity is in use.
+    /// Subscribes to the number of certificate renewals. A renewal may change this node's role. The
+    /// count is updated once the new certificate is in use.
     pub fn renewed(&self) -> watch::Receiver<u64> {
         self.context.renewals.subscribe()
     }

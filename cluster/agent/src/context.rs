@@ -69,13 +69,13 @@ pub(crate) struct AgentContext {
     pub(crate) assigned: watch::Sender<Option<AssignedSet>>,
     /// Notified when a manager requests an early renewal.
     pub(crate) renew: Notify,
-    /// Notified when no manager accepts this node's certificate, or the node trusts none of theirs.
+    /// Notified when this node must rejoin because certificate checks fail with every manager.
     pub(crate) reclaim_needed: Notify,
     /// Notified when an operator adds managers.
     pub(crate) new_managers: Notify,
     /// Renewal requests that originate on this node.
     pub(crate) renewal_requests: RenewalRequests,
-    /// The number of renewals. A session that uses an older identity is restarted.
+    /// The number of renewals so far. When it changes, the session restarts.
     pub(crate) renewals: watch::Sender<u64>,
     /// The latest certificate request, used to recognize the responses that belong to it.
     newest_csr: Mutex<Option<String>>,
@@ -211,7 +211,7 @@ impl AgentContext {
     }
 }
 
-/// Pending renewal requests. Only a key generated after a request satisfies it.
+/// Pending renewal requests. A renewal satisfies only requests made before it generated its key.
 #[derive(Debug, Default)]
 pub(crate) struct RenewalRequests {
     open: AtomicBool,

@@ -45,8 +45,8 @@ pub enum SessionStatus {
         since: OffsetDateTime,
     },
     /// The managers reject this node because it was removed or its certificate isn't accepted. The
-    /// agent keeps retrying. Tasks keep running unless the node was removed and its executor stops
-    /// orphans.
+    /// agent keeps retrying. Tasks keep running unless the node was removed and is configured to
+    /// stop its tasks on removal.
     Refused {
         /// A description of the problem and how to fix it.
         error: String,

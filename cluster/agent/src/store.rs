@@ -36,8 +36,8 @@ pub struct SelfIssuedChain {
 
 /// Stores a node's identity and its known managers.
 ///
-/// The agent uses a new identity or trust bundle only after storing it, so a restarted node is
-/// never behind what the managers have seen.
+/// The agent uses a new identity or trust bundle only after storing it, so a restart never reverts
+/// the node to an older one than the managers have seen.
 pub trait IdentityStore: Send + Sync {
     /// Atomically stores the certificate chain, key, and trust bundle. Called once per certificate,
     /// in order. From then on, the node has the role in that certificate.

@@ -1,8 +1,8 @@
 //! Takes over an engine that was a separate node, without stopping its containers.
 //!
-//! The managers redirect the engine to the gate. It connects with its previous certificate, which
-//! the gate accepts for this one node. The gate keeps the engine on hold until its tasks have been
-//! reassigned to this node. The engine then renews its certificate and gets one from the gate.
+//! The managers redirect the engine to the gate. The engine connects with its previous certificate,
+//! which the gate accepts for this one node. The gate sends it no updates until its tasks have been
+//! reassigned to this node. The engine then gets a new certificate from the gate.
 
 use std::{fs, io, path::Path, sync::Arc};
 

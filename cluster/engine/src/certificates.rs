@@ -24,7 +24,7 @@ pub(crate) struct Certificates {
     pub(crate) tls: Arc<LiveTls>,
 }
 
-/// Creates a record with a new CA and new IDs for a gate at this address.
+/// Creates the gate's on-disk record, with a new CA and new IDs.
 pub(crate) fn new_record(address: Ipv4Addr) -> Result<GateRecord, AnyError> {
     let root = RootAuthority::generate_permanent()?;
     let id = || random_id(getrandom::fill);
@@ -39,7 +39,6 @@ pub(crate) fn new_record(address: Ipv4Addr) -> Result<GateRecord, AnyError> {
 }
 
 impl Certificates {
-    /// Loads the CA from a record and issues a new certificate for the gate.
     pub(crate) fn load(
         record: &GateRecord,
         clock: Arc<dyn Clock>,

@@ -45,11 +45,10 @@ pub(crate) struct GateContext {
     pub(crate) cluster: watch::Sender<ClusterUpdates>,
     /// The connection to this node's manager, if there is one.
     pub(crate) manager: watch::Sender<Option<ManagerChannel>>,
-    /// True if a request has already timed out waiting for that connection.
+    /// True if a request has already timed out waiting for a manager connection.
     pub(crate) manager_overdue: AtomicBool,
     /// Signals that standalone containers may have failed to attach to their networks.
     pub(crate) restart_due: Notify,
-    /// The engine's desired membership.
     pub(crate) wanted: watch::Sender<Wanted>,
     pub(crate) status: watch::Sender<EngineStatus>,
     pub(crate) statuses: Statuses,
@@ -60,8 +59,8 @@ pub(crate) struct GateContext {
     pub(crate) arrived: watch::Sender<bool>,
     /// When the engine was last heard from, or when the gate started waiting for it.
     pub(crate) heard: Mutex<Instant>,
-    /// The number of the last key set sent to the engine process. This is 0 if its keys predate
-    /// this daemon process, and `None` if the engine process is new.
+    /// Sequence number of the last set of network keys sent to the engine. This is 0 if the
+    /// engine's keys predate this daemon process, and `None` if the engine has just started.
     pub(crate) keys_given: Mutex<Option<u64>>,
     /// True until the engine process has been sent its node object.
     pub(crate) engine_is_new: AtomicBool,
@@ -69,8 +68,8 @@ pub(crate) struct GateContext {
     pub(crate) joining: Mutex<Option<OpenJoin>>,
 }
 
-/// The data that the cluster has sent for the engine. Until there is a node, the gate keeps the
-/// engine on hold, so it stays connected and its containers keep running.
+/// The data that the cluster has sent for the engine. Until the node object arrives, the gate sends
+/// the engine no updates but keeps it connected, so its containers keep running.
 #[derive(Clone, Default)]
 pub(crate) struct ClusterUpdates {
     pub(crate) node: Option<Arc<Node>>,
@@ -212,7 +211,7 @@ impl GateContext {
         self.record.lock().data_path.clone()
     }
 
-    /// Returns the roots for the previous certificate of an engine that is being taken over.
+    /// Returns the roots that verify the engine's previous certificate during a takeover.
     pub(crate) fn former_roots(&self) -> Vec<u8> {
         self.record.lock().former_roots.clone()
     }
@@ -238,13 +237,13 @@ impl GateContext {
         }
     }
 
-    /// Records that the engine was just heard from.
     pub(crate) fn heard_now(&self) {
         *self.heard.lock() = Instant::now();
     }
 
-    /// Returns true if the host's address has changed since the engine joined, which breaks overlay
-    /// networks. Only a newly started engine joins again, since it has no tasks to lose.
+    /// Returns true if the engine has just started and the host's address has changed since it
+    /// joined. The old address breaks overlay networks, and a new engine has no tasks to lose by
+    /// rejoining.
     pub(crate) fn must_join_again(&self) -> bool {
         let address = self.wanted.borrow().address();
         let joined = self.record.lock().engine_address.parse::<IpAddr>();

@@ -108,7 +108,6 @@ pub enum ContainerState {
     Stopped,
 }
 
-/// The part of a container inspect response that holds its state.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 struct Inspected {

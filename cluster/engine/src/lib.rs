@@ -106,7 +106,7 @@ pub struct Gate {
 }
 
 impl Gate {
-    /// Starts the gate, which keeps the engine on hold until this node is a cluster member.
+    /// Starts the gate, which sends the engine no updates until this node is a cluster member.
     ///
     /// # Errors
     /// See [`GateError`].
@@ -261,7 +261,7 @@ impl Gate {
         self.context.manager.send_replace(manager);
     }
 
-    /// Subscribes to container output. Returns `None` if the engine is offline, unless following.
+    /// Subscribes to container output. Returns `None` if the engine is offline and `follow` is off.
     pub fn logs(&self, subscription: SubscriptionMessage) -> Option<LogStream> {
         self.context.logs.open(subscription)
     }

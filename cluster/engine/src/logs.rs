@@ -9,7 +9,6 @@ use waxseal_wire::swarmkit::{PublishLogsMessage, SubscriptionMessage};
 /// Number of batches buffered between the engine and a reader before the engine has to wait.
 const QUEUE: usize = 2;
 
-/// The subscribers to container output.
 #[derive(Clone, Default)]
 pub(crate) struct Subscriptions(Arc<Mutex<OpenSubscriptions>>);
 
@@ -17,7 +16,7 @@ pub(crate) struct Subscriptions(Arc<Mutex<OpenSubscriptions>>);
 struct OpenSubscriptions {
     /// The engine's subscription stream.
     engine: Option<mpsc::UnboundedSender<SubscriptionMessage>>,
-    /// While the engine is disconnected, these readers wait for it.
+    /// The open subscriptions by ID. While the engine is disconnected, they wait for it to connect.
     readers: HashMap<String, Reader>,
     next_id: u64,
 }
@@ -38,7 +37,7 @@ struct Reader {
 /// A guard that detects when an engine's stream ends.
 pub(crate) struct Disconnection {
     subscriptions: Subscriptions,
-    /// Stays alive until the engine opens a newer stream.
+    /// Can be upgraded until the engine opens a newer stream.
     engine: mpsc::WeakUnboundedSender<SubscriptionMessage>,
 }
 

@@ -17,7 +17,6 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// The first major engine version that supports overlay networks between IPv6 addresses.
 const OVERLAY_OVER_IPV6: u32 = 29;
 
-/// The next action to take.
 #[derive(Debug, PartialEq, Eq)]
 enum Step {
     /// The engine is in the desired state.
@@ -36,7 +35,6 @@ enum Step {
     },
 }
 
-/// The engine's state after a step.
 enum StepOutcome {
     /// The engine is in the desired state. `limit` describes anything that doesn't work.
     Reached {
@@ -81,7 +79,6 @@ async fn reconnected(context: &GateContext) {
     }
 }
 
-/// Takes one step toward the desired state.
 async fn step(context: &GateContext, docker: &DockerSocket) -> Result<StepOutcome, String> {
     let wanted = context.wanted.borrow().clone();
     if wanted == Wanted::Unknown {
@@ -89,7 +86,7 @@ async fn step(context: &GateContext, docker: &DockerSocket) -> Result<StepOutcom
     }
     let info = match docker.info().await {
         Ok(info) => info,
-        // The engine starts after the gate.
+        // The engine may not be up yet because it starts after the gate.
         Err(_) if context.is_starting() => return Ok(StepOutcome::OnItsWay),
         Err(error) => return Err(unreachable(&error)),
     };
@@ -115,7 +112,7 @@ async fn step(context: &GateContext, docker: &DockerSocket) -> Result<StepOutcom
             });
         }
         Step::Wait => {}
-        // Leaving now doesn't stop any tasks.
+        // The engine has no running tasks, so it can leave and rejoin with the new address.
         Step::Moved { .. } if context.must_join_again() || context.has_no_tasks() => {
             leave(context, docker).await?;
         }
@@ -178,7 +175,7 @@ fn next_step(swarm: &SwarmInfo, wanted: &Wanted, gate: &str, known_id: &str) -> 
     }
 }
 
-/// Describes any limitation of this engine version at this address.
+/// Returns a warning if this engine version can't run overlay networks at this address.
 fn version_limitation(version: &str, address: IpAddr) -> Option<String> {
     let major: u32 = version.split('.').next()?.parse().ok()?;
     let is_old = address.is_ipv6() && major < OVERLAY_OVER_IPV6;
@@ -268,7 +265,6 @@ fn unreachable(error: &DockerError) -> String {
 }
 
 impl GateContext {
-    /// Forgets an engine that has left.
     fn forget_engine(&self) {
         self.change_record(|record| {
             record.node_id.clear();

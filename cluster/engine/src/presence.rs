@@ -15,8 +15,8 @@ use crate::context::{GateContext, START_TIMEOUT};
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The engine is considered offline after this much silence (three heartbeats).
 const TIMEOUT: Duration = Duration::from_secs(16);
-/// A longer gap between checks means that this process was paused. A shorter pause leaves the
-/// engine's session open and enough of [`TIMEOUT`] for its next heartbeat.
+/// A longer interval between checks means that this process was suspended. After a shorter
+/// suspension, the engine's next heartbeat still arrives within [`TIMEOUT`].
 const PAUSE_THRESHOLD: Duration = Duration::from_secs(5);
 
 /// Watches the engine. Never returns.

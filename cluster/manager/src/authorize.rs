@@ -47,7 +47,7 @@ pub(crate) fn check_manager(
     }
 }
 
-/// Checks that another manager belongs to the same cluster incarnation. 0 means not yet known.
+/// Checks that another manager has the same cluster incarnation, or 0 if it has none yet.
 pub(crate) fn check_incarnation(state: &State, incarnation: u64) -> Result<(), Status> {
     let own = state.cluster().map_or(0, |cluster| cluster.incarnation);
     if incarnation == 0 || incarnation == own {
@@ -141,7 +141,7 @@ pub(crate) fn check_identity<'a>(
     // 4. The node must have a record.
     let node = state.node(node_id);
     let node = node.ok_or_else(|| unknown_node_status(node_id))?;
-    // 5. A record restored from a backup doesn't show what has happened to the node since.
+    // 5. After a restore from a backup, the record may be outdated, so the node may need approval.
     if awaits_approval(node) {
         return Err(Status::unavailable(format!(
             "the cluster was restored from a backup and this node is waiting for approval; run \
@@ -201,7 +201,6 @@ pub(crate) fn check_certificate(
     }
 }
 
-/// Returns true if a certificate's issuer is retired.
 fn has_retired_issuer(state: &State, record: &Record) -> bool {
     let issuer = record.issuer.as_deref().and_then(|key| key.try_into().ok());
     let issuer = issuer.map(PublicKeyDigest::from_bytes);

@@ -49,7 +49,6 @@ impl Disconnector {
         self.tls.set_issuer_rules(rules.unwrap_or_default());
     }
 
-    /// Runs until the manager stops.
     pub(crate) async fn follow(self, mut changes: broadcast::Receiver<ChangeRecord>) {
         // The first check also covers certificates superseded before this manager started.
         let mut recheck_at = Some(Instant::now() + SUPERSEDED_DELAY);

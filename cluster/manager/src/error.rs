@@ -119,7 +119,7 @@ pub enum StartError {
     /// The TLS configuration for the port could not be built.
     #[error("failed to set up TLS for the swarm port")]
     Tls(#[from] waxseal_ca::TlsError),
-    /// The first command was rejected.
+    /// The command that creates the cluster was rejected.
     #[error("failed to create the cluster")]
     Bootstrap(#[source] ProposeError),
     /// The root CA in the state is unusable.

@@ -71,8 +71,8 @@ impl RaftNode {
         }
     }
 
-    /// Loads from the state the members that split off into their own swarm while this one kept
-    /// running.
+    /// Loads from the state the members that split off into their own swarm while the original
+    /// swarm kept running.
     pub(crate) fn load_parted(&self, core: &Core) {
         let members = self.members().into_iter();
         let parted = members.filter(|member| {
@@ -220,7 +220,7 @@ impl RaftNode {
         all.into_iter()
             .filter_map(|(raft_id, condition)| {
                 let text = match condition {
-                    // The rejection message already includes the fix.
+                    // The warning that another host holds this membership already includes the fix.
                     Condition::Unverified
                         if raft_id == self.me.raft_id && self.held_elsewhere().is_some() =>
                     {
@@ -313,12 +313,11 @@ fn describe_own_condition(condition: Condition, is_alone: bool, others: &[String
     }
 }
 
-/// Appended for a single manager, whose memory holds the only copy of the data.
+/// Warning suffix for a single manager, whose memory holds the only copy of the data.
 const DO_NOT_RESTART: &str = "Do not restart this manager, because the only copy of the data is in its memory. First join \
      another manager with the command that `docker swarm join-token manager` prints, then demote \
      this one";
 
-/// Describes another manager's problem.
 fn describe_peer_condition(condition: Condition, name: &str) -> String {
     match condition {
         Condition::RolledBack(upto) => format!(

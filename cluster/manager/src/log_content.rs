@@ -21,7 +21,6 @@ use crate::{
     memory_vault::PageVault,
 };
 
-/// Number of entries to read at a time.
 const CHUNK: u64 = 64;
 
 /// The state and Raft membership that result from replaying a log.

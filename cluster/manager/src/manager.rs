@@ -34,11 +34,11 @@ use crate::{
     warning::WarningKind,
 };
 
-/// How long shutdown waits for open calls to finish and for peers to be notified. Callers that are
-/// cut off retry, and a proposed command is either committed or not.
+/// How long shutdown waits for open calls to finish and for peers to be notified. Cutting off a
+/// call is safe, because the caller retries and commands commit atomically.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A leadership transfer may use the shutdown deadline divided by this number.
+/// A leadership transfer may take at most `1 / TRANSFER_SHARE` of the shutdown timeout.
 const TRANSFER_SHARE: u32 = 3;
 
 /// A running manager. Dropping it stops it immediately. See also [`Manager::shutdown`].

@@ -107,8 +107,8 @@ pub(crate) fn serve(
         })
 }
 
-/// Creates the connection tracker. It rejects removed nodes even though their certificates are
-/// still valid, and it keeps access open for known node addresses under load from other callers.
+/// Creates the connection tracker. It rejects removed nodes even if their certificates are still
+/// valid, and it reserves capacity for known node addresses when other callers flood the port.
 pub(crate) fn member_connections(core: &Arc<Core>) -> Connections {
     let known = core.read(|state| {
         let address = |node: &Node| node.status.as_ref()?.addr.parse::<IpAddr>().ok();
@@ -118,8 +118,8 @@ pub(crate) fn member_connections(core: &Arc<Core>) -> Connections {
     let asked = Arc::clone(core);
     let connections = Connections::admitting(Arc::new(move |identity| {
         let node_id = &identity.node_id;
-        // A new node may be recorded on the leader but not here yet. The leader authorizes its
-        // requests, and a later removal closes its connections.
+        // A new node's record may not have replicated to this manager yet. The leader authorizes
+        // the node's requests, and removing the node later closes its connections.
         let may_be_new = !asked.leader_client.leads();
         let is_known = |state: &State| may_be_new || state.node(node_id).is_some();
         let now = asked.clock.now();

@@ -8,7 +8,7 @@ use std::{
 
 use parking_lot::Mutex;
 
-/// Interval between log lines for one node, which retries every few seconds.
+/// Minimum interval between log messages about a node. Nodes retry every few seconds.
 const LOG_INTERVAL: Duration = Duration::from_secs(600);
 /// Maximum number of nodes logged per interval. This limits both memory use and log volume.
 const MAX_NODES: usize = 1024;

@@ -7,7 +7,7 @@ pub enum WarningKind {
     DiskFull,
     /// A manager's Raft log is unwritable, damaged, or missing entries.
     RaftLog,
-    /// A forced new cluster and the original cluster are both running.
+    /// The original cluster and one created with `--force-new-cluster` are both running.
     SplitCluster,
     /// A Docker Engine's overlay network ports are unreachable.
     PortsClosed,

@@ -27,13 +27,13 @@ use crate::shim::PROBE;
 use crate::shims::{self, SHIM, Shim};
 use crate::types::{HostReport, NativeConfig, OrphanPolicy, TaskLaunch};
 
-/// Timeout for starting a task, which may involve mirroring directories and copying large files.
+/// Timeout for starting a task, which may involve many mounts and copying large files.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Maximum size of a shim's response, in bytes.
 const MAX_ANSWER_BYTES: u64 = 64 << 10;
 
-/// Timeout for a shim to restore its records.
+/// Timeout for a shim to re-create its deleted state files.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Polling interval for a shim that isn't ready.
@@ -42,11 +42,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum number of tasks from an earlier daemon that are adopted concurrently.
 const CONCURRENT_ADOPTIONS: usize = 64;
 
-/// Exit message for a task that has only its log left.
+/// Exit message for a task whose state directory is gone but whose log remains.
 const STATE_LOST: &str = "the task's state was lost, for example because the host rebooted";
 
-/// Log message for a task whose shim has no socket. This happens to shims from the first release
-/// after the exec root is cleaned.
+/// Log message for a task whose shim has no socket. Shims from the first release can't re-create
+/// their socket after the exec root is cleaned.
 const NO_SOCKET: &str = "the records and socket of a running task were deleted; the task keeps running and can be \
      stopped as usual, but its exit status will be unknown";
 
@@ -328,9 +328,8 @@ impl NativeExecutor {
     }
 
     /// Returns the tasks of earlier daemons that are still running or that exited but weren't
-    /// removed. Cleans up interrupted launches. A task with only a log, as after a reboot, is
-    /// treated as exited. A task whose shim is alive is treated as running, regardless of its
-    /// records.
+    /// removed. Cleans up interrupted launches. A task is considered running if its shim is alive,
+    /// and exited if only its log remains, as after a reboot.
     ///
     /// # Errors
     /// Fails if the records or processes can't be listed. A task that isn't running and has

@@ -106,7 +106,7 @@ impl TaskDirs {
     }
 
     /// Creates both directories. The state directory must not exist yet. Missing parents are also
-    /// created, because exec roots are under `/run`, which users and programs may clean up.
+    /// created, because the exec root is under `/run` and may have been cleaned up.
     pub(crate) fn create(&self) -> io::Result<()> {
         if let Some(tasks) = self.state.parent() {
             create_private(tasks)?;
@@ -117,7 +117,7 @@ impl TaskDirs {
         })
     }
 
-    /// Deletes both directories. The state goes last, so that an interrupted removal is retried.
+    /// Deletes the log directory, then the state directory, so an interrupted removal is retried.
     pub(crate) fn delete(&self) -> io::Result<()> {
         for dir in [&self.logs, &self.state] {
             match fs::remove_dir_all(dir) {
@@ -156,7 +156,6 @@ fn private() -> DirBuilder {
     builder
 }
 
-/// Writes `meta.json` into a state directory.
 pub(crate) fn write_meta(dir: &Path, meta: &Meta) -> io::Result<()> {
     write_once(dir, META, &serde_json::to_vec(meta)?)
 }
@@ -181,7 +180,7 @@ fn write_once(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
     match renameat_with(CWD, &temporary, CWD, &target, RenameFlags::NOREPLACE) {
         Ok(()) => {}
         Err(rustix::io::Errno::EXIST) => fs::remove_file(&temporary)?,
-        // Not every file system supports the flag.
+        // Not every file system supports `RENAME_NOREPLACE`.
         Err(rustix::io::Errno::INVAL) if target.exists() => fs::remove_file(&temporary)?,
         Err(rustix::io::Errno::INVAL) => fs::rename(&temporary, &target)?,
         Err(error) => return Err(error.into()),

@@ -28,7 +28,7 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for a status request. Only a shim that is still starting takes longer.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Polling interval for a state that is about to change. It doubles if the wait may be long.
+/// Initial polling interval. It doubles after each poll while waiting for a task to exit.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -49,9 +49,10 @@ pub enum Adopted {
     Running(RunningTask),
     /// The task exited while no daemon was running, or an earlier daemon didn't call `remove`.
     Ended {
-        /// Returns the task ID.
+        /// The task ID.
         task_id: String,
-        /// The exit status, which every adoption returns until `remove` is called.
+        /// The exit status. It is reported again after each daemon restart until `remove` is
+        /// called.
         exit: Exit,
     },
 }
@@ -112,7 +113,7 @@ impl RunningTask {
         self.connection.task.meta.pid
     }
 
-    /// Returns one sentence for each protection that this task lacks.
+    /// Returns a warning for each isolation feature that is unavailable to this task.
     pub fn notes(&self) -> &[String] {
         &self.connection.task.meta.notes
     }
@@ -155,7 +156,7 @@ impl ShimTask {
         self.is_from_this_boot() && is_alive(self.meta.shim_pid, self.meta.shim_start)
     }
 
-    /// After a reboot, the same PIDs and start times belong to other processes.
+    /// Returns false after a reboot, when the recorded PIDs may belong to other processes.
     fn is_from_this_boot(&self) -> bool {
         records::boot_id().is_ok_and(|boot| boot == self.meta.boot_id)
     }
@@ -375,7 +376,6 @@ async fn connect(state: &Path) -> io::Result<UnixStream> {
     Ok(stream)
 }
 
-/// Sends a request and waits for the reply.
 async fn request(stream: &mut UnixStream, request: &Request) -> io::Result<Reply> {
     stream.write_all(&control::line(request)?).await?;
     let mut line = Vec::new();

@@ -23,7 +23,6 @@ pub(crate) const SHIM: &str = "shim";
 /// Suffix that the kernel adds to the path of a deleted directory.
 const DELETED: &[u8] = b" (deleted)";
 
-/// A shim's process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Shim {
     pub(crate) pid: u32,
@@ -34,7 +33,7 @@ pub(crate) struct Shim {
 struct Candidate {
     shim: Shim,
     task_id: String,
-    /// Shims from the first release don't have this on their command line.
+    /// The daemon's data root. Shims from the first release don't have this argument.
     data_root: Option<PathBuf>,
 }
 
@@ -44,7 +43,7 @@ pub(crate) fn find(config: &NativeConfig) -> io::Result<BTreeMap<String, Shim>> 
         .into_iter()
         .filter_map(|pid| Some((pid, candidate(pid)?)))
         .collect();
-    // A shim's child has the shim's command line until it runs its program. An init keeps it.
+    // A shim's child has the shim's command line until it calls exec, which an init never does.
     let is_child = |candidate: &Candidate| {
         parent_of(candidate.shim.pid)
             .and_then(|parent| found.get(&parent))
@@ -107,7 +106,7 @@ fn belongs_to_this_daemon(candidate: &Candidate, config: &NativeConfig) -> bool 
     }
 }
 
-/// Returns whether `path`, as that process sees it, is the same directory as our `own`, or `None`
+/// Returns whether `path`, as process `pid` sees it, is the same directory as our `own`, or `None`
 /// if that can't be determined.
 fn is_same_directory(pid: u32, path: &Path, own: &Path) -> Option<bool> {
     let inner = path.strip_prefix("/").ok()?;
@@ -159,7 +158,7 @@ impl Shim {
         }
     }
 
-    /// Reconstructs the shim's record from `/proc`. Returns `None` until its program is running.
+    /// Rebuilds the shim's record from `/proc`. Returns `None` until the task's program starts.
     pub(crate) fn meta(self, task_id: &str) -> Option<Meta> {
         let mut pid = *children_of(self.pid).ok()?.first()?;
         // An init has the shim's command line, and the main process is its child.

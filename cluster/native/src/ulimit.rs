@@ -48,7 +48,6 @@ impl Ulimit {
         })
     }
 
-    /// Applies the limit to this process.
     pub(crate) fn apply(&self) -> std::io::Result<()> {
         let resource = resource(&self.name).ok_or(std::io::ErrorKind::InvalidInput)?;
         let value_of = |value: i64| u64::try_from(value).ok();

@@ -114,8 +114,8 @@ impl State {
         Ok(self.delete_task(&task).into())
     }
 
-    /// Returns true if another standalone container on the same node holds the fixed address that
-    /// `op` requests.
+    /// Returns true if another standalone container on the same node is using the fixed address
+    /// that `op` requests.
     pub fn is_address_held_on_node(&self, op: &AttachContainer) -> bool {
         let wanted = op.network.as_ref().and_then(|asked| {
             Some(NetworkAddress {
@@ -168,7 +168,7 @@ impl State {
         }
     }
 
-    /// Returns the address that the user requested, if any. `held` is the container's current one.
+    /// Returns the address that the user requested, if any. `held` is the container's address now.
     fn fixed_address(
         &self,
         network: &Network,

@@ -106,8 +106,8 @@ fn check_required_parts(cluster: &Cluster) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Checks the counters that must never decrease, because a lower value could bring back a retired
-/// key or binary.
+/// Checks that the unlock key epoch, feature level, and incarnation don't decrease. A lower value
+/// could allow a retired key or an older binary to be used again.
 fn check_counters(old: &Cluster, new: &Cluster) -> Result<(), Refusal> {
     let key = |cluster: &Cluster| cluster.unlock_key.clone().unwrap_or_default();
     let (old_key, new_key) = (key(old), key(new));

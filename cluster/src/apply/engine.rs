@@ -1,4 +1,4 @@
-//! Moves a Docker Engine that is a separate node, with its tasks, behind the daemon on its host.
+//! Merges a Docker Engine's node and its tasks into the Waxseal node on the same host.
 
 use std::sync::Arc;
 

@@ -154,7 +154,6 @@ impl State {
         )))
     }
 
-    /// Drops removed networks that are no longer in use.
     pub(super) fn forget_removed_networks(&mut self) {
         let is_unused = |id: &&String| self.address_book.is_unused(id);
         let unused: Vec<String> = self

@@ -218,7 +218,7 @@ impl State {
     /// Skips observations of removed nodes and observations that change nothing.
     pub(super) fn observe_nodes(&mut self, op: ObserveNodes, stamp: &Stamp) -> Effect {
         let mut effect = Effect::default();
-        // Managers below this level don't support `state_since`.
+        // Managers below `ROTATION_LEVEL` don't support `state_since`.
         let dated = self.feature_level() >= ROTATION_LEVEL;
         for observation in op.nodes {
             if self.nodes.contains_key(&observation.node_id) {
@@ -262,7 +262,7 @@ fn set_role(node: &mut Node, role: NodeRole) -> Result<(), Refusal> {
     }
     match role {
         NodeRole::Manager => node.ever_manager = true,
-        // The plan has already ensured that the node isn't in the Raft group.
+        // The role loop has already checked that the node isn't in the Raft group.
         NodeRole::Worker => {
             node.manager_status = None;
             node.parted_at = None;
@@ -284,8 +284,8 @@ fn observe(node: &Node, observation: NodeObservation, stamp: &Stamp, dated: bool
             engine.plugins.shrink_to_fit();
         }
         new.description = Some(description);
-        // Until its first description, the node could have been a Docker Engine. An engine that is
-        // only temporarily offline keeps its addresses.
+        // The first description shows whether the node runs containers and so needs addresses.
+        // Later ones never release them, because the node's engine may only be temporarily offline.
         if node.description.is_none() && !runs_containers(&new) {
             new.addresses.clear();
         }
@@ -310,12 +310,12 @@ fn observe(node: &Node, observation: NodeObservation, stamp: &Stamp, dated: bool
     if !is_same {
         new.meta = stamp.updated(node.meta.as_ref());
     }
-    // Older managers ignore this field, so it must not change the object's version.
+    // Older managers ignore `parted`, so it must not change the object's version.
     let parts = observation.parted && node.parted_at.is_none();
     if parts {
         new.parted_at = Some(stamp.time);
     }
-    // Operators don't see this field, so the version doesn't change.
+    // Operators don't see `network_keys_seen`, so it doesn't change the object's version.
     let has_keys = observation
         .network_keys_seen
         .is_some_and(|seen| seen != node.network_keys_seen);

@@ -23,7 +23,7 @@ use crate::{
     trust::root::{RotationOptions, start_rotation},
 };
 
-/// Object versions resume this far past the backup's version, so that none is used twice.
+/// How far object versions skip ahead after a restore, so that no version is reused.
 const VERSION_GAP: u64 = 1 << 32;
 const AWAITING_APPROVAL: &str =
     "this node was restored from a backup: run `waxseal node approve NODE` to readmit it";
@@ -32,7 +32,7 @@ const AWAITING_APPROVAL: &str =
 pub enum RestoredRoot {
     /// The root from the backup is kept.
     Kept,
-    /// A new root, which the nodes reach through a rotation from the previous root.
+    /// A new root, to which nodes migrate through a root rotation.
     Rotated(Box<NewRoot>),
     /// A new root that existing nodes don't trust, because the backup has no key to cross-sign it.
     Replaced(Box<RootCa>),

@@ -197,7 +197,7 @@ fn check_none_missing<'a>(
     }
 }
 
-/// Checks the parts that the plans rely on. The API validates the complete spec.
+/// Checks the fields that the orchestrator relies on. The API validates the complete spec.
 fn check_required_parts(spec: &ServiceSpec) -> Result<(), Refusal> {
     if names::name_of(spec.annotations.as_ref()).is_empty() {
         return Err(Refusal::missing("service name"));
@@ -212,7 +212,6 @@ fn check_required_parts(spec: &ServiceSpec) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Checks that the name and mode don't change.
 fn check_name_and_mode(old: Option<&ServiceSpec>, new: &ServiceSpec) -> Result<(), Refusal> {
     let Some(old) = old else { return Ok(()) };
     let mode = |spec: &ServiceSpec| spec.mode.as_ref().map(discriminant::<Mode>);

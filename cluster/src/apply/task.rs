@@ -1,4 +1,4 @@
-//! Applies task changes from the plans and task reports from the nodes.
+//! Applies the leader's task changes and the nodes' task status reports.
 
 use std::sync::Arc;
 
@@ -21,12 +21,12 @@ use crate::{
 const MAX_STATUS_TEXT_BYTES: usize = 1024;
 /// Maximum length of a stored container ID. Docker Engine's IDs are 64 bytes.
 const MAX_CONTAINER_ID_BYTES: usize = 128;
-/// Maximum number of versions in a report. Only objects that have changed are listed.
+/// Maximum number of secret and config versions in a report, which lists only changed ones.
 const MAX_HELD_VERSIONS: usize = 1024;
 
 impl State {
     /// Applies each change independently, skipping any that another command has made stale. The
-    /// plan runs again after every change and picks up the rest.
+    /// leader recomputes its changes after every state change, so skipped work is retried.
     pub(super) fn change_tasks(&mut self, op: ChangeTasks, stamp: &Stamp) -> Effect {
         let mut effect = Effect::default();
         for TaskChange { change } in op.changes {
@@ -228,7 +228,7 @@ impl State {
         if level < VERSIONS_LEVEL {
             status.contents = None;
         } else if status.contents.is_none() {
-            // A daemon that has just started doesn't have this information, so keep ours.
+            // A daemon that has just started reports no versions, so keep the stored ones.
             let known = old.status.as_ref();
             status.contents = known.and_then(|known| known.contents.clone());
         }

@@ -1,4 +1,4 @@
-//! Applies changes to the versions of secrets and configs, and orders for tasks.
+//! Changes secret and config versions, and instructs tasks to switch to the new versions.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -37,7 +37,7 @@ struct Step {
 
 /// A validated file from `docker stack deploy`.
 pub(super) struct Deployment {
-    /// Set if the file creates a version.
+    /// The change to apply, if the file creates a new version.
     step: Option<Step>,
 }
 
@@ -86,13 +86,13 @@ impl State {
             StackFile::Unchanged => None,
             _ if self.is_current_data(kind, id, data) => None,
             _ if !is_own => return Ok(None),
-            // It may be the original file, which must not undo a rotation.
+            // This may be the original file, and deploying it must not revert newer data.
             StackFile::Unknown => None,
             StackFile::Changed => {
                 let mut step = self.empty_step(kind, id.to_owned())?;
                 self.add_version(&mut step, Wiped::new(data.to_vec()), true, stamp)?;
-                // Don't record this as a decision. After a restore, the file may be older than a
-                // task's data.
+                // Don't set `decided_at`, which marks an operator's explicit choice. After a
+                // restore, the file may be older than a task's data.
                 Some(step)
             }
         };
@@ -291,7 +291,7 @@ impl State {
         })
     }
 
-    /// Skips tasks that no longer exist, have ended, or don't need an order.
+    /// Tells tasks to switch to the current versions. Skips missing, ended, and up-to-date tasks.
     pub(super) fn order_versions(&mut self, op: OrderVersions, stamp: &Stamp) -> Effect {
         let mut effect = Effect::default();
         for task_id in op.task_ids {

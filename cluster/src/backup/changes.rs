@@ -17,7 +17,7 @@ use crate::{
     url_without_credentials,
 };
 
-/// Maximum number of names in one message. The others are only counted.
+/// Maximum number of names in one message. The rest appear as "and N more".
 const MAX_NAMES: usize = 10;
 
 /// Returns one message for each difference between a backup and the cluster restored from it.

@@ -29,7 +29,7 @@ use crate::{
 pub const BACKUP_FORMAT: u32 = 1;
 
 const MAGIC: &[u8; 8] = b"WXSBACKU";
-/// Maximum size of a piece, which is a snapshot piece plus its last object.
+/// Maximum size of one snapshot piece, allowing for its last object to exceed the target.
 const MAX_PIECE_BYTES: usize = 4 * 1024 * 1024;
 
 /// An error reading a backup.
@@ -58,7 +58,7 @@ pub enum BackupError {
     State(#[from] Refusal),
 }
 
-/// Writes a backup's content. Only one piece's payloads are in plaintext at a time.
+/// Writes a backup's content, decrypting the secrets of only one snapshot piece at a time.
 ///
 /// # Errors
 /// Fails if writing to `out` fails.

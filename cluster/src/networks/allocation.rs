@@ -38,7 +38,7 @@ const DEFAULT_SUBNET_SIZE: u8 = 24;
 pub(crate) const MAX_SUBNET_PREFIX: u8 = 30;
 
 impl State {
-    /// Allocates everything that the network's spec leaves unset. Returns the updated cursors.
+    /// Allocates whatever the network's spec leaves unset. Returns the new allocation cursors.
     pub(crate) fn allocate_network(
         &self,
         network: &mut Network,
@@ -253,7 +253,7 @@ impl State {
     }
 }
 
-/// Returns true if an engine can't have both networks at the same time.
+/// Returns true if two networks share a name or VXLAN ID, or have overlapping subnets.
 pub(super) fn networks_conflict(one: &Network, other: &Network) -> bool {
     let overlap = |net: Ipv4Net| {
         nets(other).any(|other| net.contains(&other.network()) || other.contains(&net.network()))

@@ -66,7 +66,7 @@ impl State {
             return None;
         }
         let change = self.connect_node(&node, &networks);
-        // Collect the list so that it has no spare capacity, since every task has one.
+        // Avoid spare capacity in this list, because every task stores one.
         let addresses = networks.iter().map(|network| {
             Some(NetworkAddress {
                 network_id: network.id.clone(),
@@ -197,7 +197,6 @@ impl State {
     }
 }
 
-/// Returns true if a node has an address in a network.
 pub(crate) fn has_address(node: &Node, network_id: &str) -> bool {
     let mut addresses = node.addresses.iter();
     addresses.any(|address| address.network_id == network_id)

@@ -119,7 +119,7 @@ impl State {
         networks.map(|network| network.id.as_str()).collect()
     }
 
-    /// Returns true if tasks from an earlier spec still serve a virtual IP.
+    /// Returns true if tasks from an earlier service spec still receive traffic on a virtual IP.
     fn is_vip_in_use(&self, service_id: &str, ip: &VirtualIp) -> bool {
         let mut tasks = self.tasks_of_service(service_id);
         tasks.any(|task| !references::is_final(task) && uses_vip(task, &ip.network_id))
@@ -177,7 +177,7 @@ impl State {
     }
 }
 
-/// Returns true if a task serves its service's virtual IP in a network.
+/// Returns true if a task is a backend for its service's virtual IP in a network.
 pub(super) fn uses_vip(task: &Task, network_id: &str) -> bool {
     let endpoint = task
         .endpoint

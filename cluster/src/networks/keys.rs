@@ -22,7 +22,7 @@ const KEY_BYTES: usize = 16;
 /// The keys for one message to a node.
 #[derive(Clone, Copy, Debug)]
 pub struct KeySet<'a> {
-    /// The time of the newest gossip key, which identifies the set.
+    /// The Lamport time of the newest gossip key, which identifies the set.
     pub time: u64,
     /// Gossip keys, oldest first.
     pub gossip: &'a [NetworkKey],
@@ -36,8 +36,8 @@ impl NetworkKeys {
         self.set(self.gossip.len().checked_sub(KEYS_IN_USE)?)
     }
 
-    /// Returns the next keys for a node whose newest gossip key has the time `seen`, or `None` if
-    /// the node is up to date.
+    /// Returns the next keys for a node whose newest gossip key has the Lamport time `seen`, or
+    /// `None` if the node is up to date.
     pub fn next_after(&self, seen: u64) -> Option<KeySet<'_>> {
         let newest = self.gossip.iter().skip(KEYS_IN_USE - 1);
         let step = newest.take_while(|key| key.lamport_time <= seen).count();
@@ -90,7 +90,7 @@ impl NetworkKeys {
         if [&op.gossip, &op.ipsec].map(Vec::len) != [KEY_BYTES; 2] {
             return Err(Refusal::invalid("malformed command: network keys"));
         }
-        // A restored state may lack keys that engines still have.
+        // Use the clock to stay ahead of keys that engines have but a restored state lacks.
         let clock = u64::try_from(stamp.time.seconds).unwrap_or(0);
         let time = newest(&self.gossip).max(newest(&self.ipsec)).max(clock);
         for (keys, key, lamport_time) in [

@@ -86,7 +86,8 @@ pub fn attachments_of(networks: &NetworkTable, task: &Task) -> Vec<NetworkAttach
     });
     let named = asked.iter().filter_map(|asked| {
         let Some(network) = networks.get(&asked.target) else {
-            // This is one of the engine's own networks, which the task was created with.
+            // A predefined network, such as `host`, was stored in the task when the task was
+            // created.
             let is_it = |one: &&NetworkAttachment| {
                 let network = one.network.as_ref();
                 network.is_some_and(|network| network.id == asked.target)
@@ -109,7 +110,7 @@ fn attachment(
         let allocated = address.map(|address| with_prefix(network.summary(), address.address));
         allocated.into_iter().collect()
     } else {
-        // Only the engine has the subnet. It requires a prefix length but ignores the value.
+        // Only the engine knows the subnet. It requires a prefix length but ignores the value.
         let fixed = asked.addresses.iter();
         let fixed = fixed.filter_map(|text| text.parse::<IpAddr>().ok());
         fixed.map(|ip| IpNet::from(ip).to_string()).collect()

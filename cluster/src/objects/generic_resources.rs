@@ -26,7 +26,7 @@ enum Free<'a> {
         all: Vec<&'a str>,
         free: BTreeSet<&'a str>,
     },
-    /// Never negative.
+    /// The number of free units, which is never negative.
     Count(i64),
 }
 

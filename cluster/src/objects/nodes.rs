@@ -77,7 +77,6 @@ pub fn is_reachable(node: &Node) -> bool {
     status.is_some_and(|status| status.leader || status.reachability() == Reachability::Reachable)
 }
 
-/// Returns true if the node's spec has this availability.
 pub(crate) fn has_availability(node: &Node, availability: Availability) -> bool {
     let spec = node.spec.as_ref();
     spec.is_some_and(|spec| spec.availability == availability as i32)

@@ -20,7 +20,7 @@ pub fn config_ids(spec: &TaskSpec) -> impl Iterator<Item = &str> {
         .map(|reference| reference.config_id.as_str())
 }
 
-/// The secrets and then the configs of a task spec. An object with several targets is repeated.
+/// Returns a task spec's secrets, then its configs, with one entry per target.
 pub(crate) fn payloads_of(spec: &TaskSpec) -> impl Iterator<Item = (Kind, &str)> {
     let secrets = secret_ids(spec).map(|id| (Kind::Secret, id));
     secrets.chain(config_ids(spec).map(|id| (Kind::Config, id)))
@@ -49,8 +49,8 @@ pub fn observed_state(task: &Task) -> TaskState {
         .map_or(TaskState::New, |status| status.state())
 }
 
-/// The task specs of a service: the current one and the previous one, which a rollback would
-/// restore. Their secrets and configs can't be removed.
+/// Returns a service's current task spec and the previous one, which a rollback would restore. The
+/// secrets and configs that either spec uses can't be removed.
 pub(crate) fn task_specs(service: &Service) -> impl Iterator<Item = &TaskSpec> {
     let specs: [Option<&ServiceSpec>; 2] = [service.spec.as_ref(), service.previous_spec.as_ref()];
     specs

@@ -20,7 +20,7 @@ use super::{NodeDescription, TaskSpec};
 #[derive(Clone, Default)]
 pub struct Shared<T: Summary>(Arc<Held<T>>);
 
-/// A message with a derived value that is cached, because it is needed thousands of times.
+/// A message type with a derived value that is cached to avoid recomputing it on each use.
 pub trait Summary {
     /// The derived value, or `()` if there is none.
     type Summary: Clone + Default + Send + Sync;

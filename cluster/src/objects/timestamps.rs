@@ -29,7 +29,7 @@ pub(crate) fn later(a: Timestamp, b: Timestamp) -> Timestamp {
     if instant(&a) >= instant(&b) { a } else { b }
 }
 
-/// Converts a time to microseconds since the Unix epoch, which is the unit of order numbers.
+/// Converts a time to microseconds since the Unix epoch, as used in `TaskVersions.changed`.
 pub(crate) fn micros(time: &Timestamp) -> u64 {
     let seconds = u64::try_from(time.seconds).unwrap_or(0);
     let micros = u64::try_from(time.nanos / 1000).unwrap_or(0);

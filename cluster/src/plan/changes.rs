@@ -17,8 +17,8 @@ pub const MAX_CHANGES: usize = 1_000;
 /// Maximum size of a task in bytes. Validation rejects service specs that exceed it.
 pub const MAX_TASK_BYTES: usize = 1024 * 1024;
 
-/// Size limit in bytes for a plan's new tasks and assigned generic resources. A plan that exceeds
-/// it by the largest possible task still fits in one command. A node's resources are smaller still.
+/// Size limit in bytes for a plan's new tasks and assigned generic resources. The last item added
+/// may exceed it, but even with the largest possible task, the plan fits in one command.
 const MAX_BYTES: usize = 256 * 1024;
 const _: () = assert!(MAX_BYTES + MAX_TASK_BYTES + 200 * MAX_CHANGES < MAX_COMMAND_BYTES);
 
@@ -31,8 +31,8 @@ pub(super) struct Changes {
 }
 
 impl Changes {
-    /// Returns true if the plan has space for more changes. If it does, a group of related changes
-    /// can be added in full.
+    /// Returns true if the plan has space for more changes. The limits are soft, so the caller may
+    /// then add an entire group of related changes.
     pub(super) fn has_capacity(&self) -> bool {
         self.existing.len() + self.created.len() < MAX_CHANGES && self.bytes < MAX_BYTES
     }

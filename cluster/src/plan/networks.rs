@@ -36,8 +36,8 @@ pub fn new_ingress(id: String) -> Network {
 }
 
 /// Returns the names of the nodes that must confirm the newest keys before the next rotation. This
-/// includes nodes that are still looking for a new leader, because engines that are two rotations
-/// ahead couldn't decrypt their traffic.
+/// includes nodes still looking for a new leader, because up-to-date engines can't decrypt traffic
+/// from a node that has missed two rotations.
 pub fn nodes_without_newest_keys(state: &State) -> Vec<&str> {
     let nodes = nodes_behind(state).filter(|node| is_awaited(node));
     nodes.map(node_name).collect()

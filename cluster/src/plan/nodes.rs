@@ -52,8 +52,8 @@ pub struct Heartbeat {
     pub age: Duration,
     /// The heartbeat period that was last sent to the node.
     pub period: Duration,
-    /// True if this manager has been interrupted since the last heartbeat, so the node may need to
-    /// find it again.
+    /// True if this manager has stalled since the last heartbeat, so the node may have to
+    /// reconnect.
     pub interrupted: bool,
     /// True if the session is open.
     pub open: bool,
@@ -112,8 +112,8 @@ impl NodesPlan {
     }
 }
 
-/// How long an approved node of a restored cluster can stay silent before tasks that may hold newer
-/// data are replaced. The operator may first need to give the node the new manager's address.
+/// How long to wait for an approved node after a restore before replacing tasks whose secrets or
+/// configs may be newer than the backup. The node may first need the new manager's address.
 const RESTORED_NODE_TIMEOUT: Duration = Duration::hours(1);
 
 /// Determines the state of all nodes.
@@ -175,15 +175,15 @@ pub fn check_nodes(
     plan
 }
 
-/// Returns how much longer to wait for a node whose tasks may hold the only copy of newer data.
-/// Once the node is marked down, those tasks are replaced, and they stop when it reconnects.
+/// Returns how much longer to wait for a node whose tasks may have secret or config data newer than
+/// the backup. Marking the node down replaces those tasks, which would lose that data.
 fn time_to_save_data(state: &State, node: &Node, now: OffsetDateTime) -> Duration {
     let Some(gap) = opt_date_time(state.history_gap().as_ref()) else {
         return Duration::ZERO;
     };
     let waited = time_since_approval(node, now).unwrap_or(now - gap);
     let mut tasks = state.tasks_of_node(&node.id);
-    // After a forced new cluster, a silent node is usually lost, and its tasks must move.
+    // Wait only after a restore. After `--force-new-cluster`, silent nodes are usually lost.
     let is_restored = state
         .cluster()
         .is_some_and(|cluster| cluster.restoration.is_some());

@@ -31,7 +31,8 @@ pub(super) fn retention(state: &State) -> u64 {
 }
 
 /// Deletes a task that is marked for removal once it has terminated, or if it was never assigned.
-/// Orphans it first if its node is gone or down. A node that reconnects stops any unlisted tasks.
+/// If its node is gone or down, the task is first marked as orphaned. This is safe because a node
+/// that reconnects stops any task that is no longer assigned to it.
 pub(super) fn reap_task(state: &State, task: &Task, now: OffsetDateTime, changes: &mut Changes) {
     if is_final(task) || observed_state(task) < TaskState::Assigned {
         changes.remove(task);

@@ -207,8 +207,8 @@ fn membership_step(state: &State, members: &[MemberView], plan: &mut RolesPlan) 
             continue;
         }
         if !member.leader {
-            // Update the record first, so that this member isn't counted toward the quorum if
-            // another manager is demoted in the meantime.
+            // Update the node's record first, so that this member isn't counted toward the quorum
+            // if another manager is demoted in the meantime.
             plan.steps.extend(record_removal(state, members, member));
             let raft_id = member.raft_id;
             plan.steps.push(RoleStep::RemoveMember { raft_id });

@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// Returns all nodes that were ever issued a certificate, and the options of any rotation in
-/// progress. Other nodes will get their first certificate from the new root anyway.
+/// progress. Nodes without a certificate don't need to rotate, as the new root will sign theirs.
 ///
 /// `target` is the root that should sign every leaf certificate. `window` is the default limit on
 /// concurrent renewals.

@@ -72,7 +72,7 @@ pub(super) fn updated_at(task: &Task) -> Option<OffsetDateTime> {
 /// Builds a service's task in state NEW. Its desired state is RUNNING, or COMPLETE for a job.
 ///
 /// As in swarmkit, the name is left empty. Engines and [`crate::task_name`] derive it from the
-/// service, place, and task ID.
+/// service name, the slot or node ID, and the task ID.
 ///
 /// # Errors
 /// Returns [`Refusal::Invalid`] if the service has no spec or no task template.
@@ -176,7 +176,6 @@ fn builtin_attachment(name: &str) -> NetworkAttachment {
     }
 }
 
-/// Returns true if a task belongs to the job's current iteration.
 pub(super) fn is_in_current_iteration(service: &Service, task: &Task) -> bool {
     let status = service.job_status.as_ref();
     status.is_some_and(|status| status.job_iteration == task.job_iteration)

@@ -61,8 +61,8 @@ pub const PARTED_LEVEL: u32 = 6;
 /// Minimum level for allocating networks, virtual IPs, and published ports.
 pub const NETWORKS_LEVEL: u32 = 7;
 
-/// Minimum level at which a container's attachment replaces its previous one, can be in a
-/// node-local network, and can have a fixed address outside the network's IP range.
+/// Minimum level at which a container's network attachment can replace an earlier attachment, use a
+/// node-local network, or have a fixed address outside the network's IP range.
 pub(crate) const ATTACHMENTS_LEVEL: u32 = 10;
 
 /// Minimum level for retiring all network keys with one command.
@@ -74,8 +74,8 @@ pub(crate) const ENGINES_LEVEL: u32 = 8;
 /// Minimum level for changing the data of secrets and configs.
 pub(crate) const VERSIONS_LEVEL: u32 = 9;
 
-/// Minimum level for recording which version was current when, which changes tasks received, and
-/// which file a stack supplied.
+/// Minimum level for recording when each secret or config version was current, which version
+/// changes reached each task, and which file `docker stack deploy` last supplied.
 pub(crate) const VERSION_HISTORY_LEVEL: u32 = 10;
 
 /// Minimum level for recording when specs changed.
@@ -90,8 +90,8 @@ pub const UNLOCK_LEVEL: u32 = 9;
 /// Minimum level for recording the time of the last backup.
 pub(crate) const LAST_BACKUP_LEVEL: u32 = 10;
 
-/// Minimum level at which a new unlock key invalidates peer unlock enrollments, and managers
-/// confirm their unlock key and their presence.
+/// Minimum level at which a new unlock key invalidates peer unlock enrollments, and managers report
+/// which unlock key they have and that they are still running.
 pub(crate) const UNLOCK_ROTATION_LEVEL: u32 = 10;
 
 /// The level assumed for Waxseal nodes that don't report one.
@@ -166,7 +166,7 @@ impl State {
         self.cluster().map_or(0, |cluster| cluster.feature_level)
     }
 
-    /// A variant of [`runs_containers`] for decisions that must be the same on all managers.
+    /// Like [`runs_containers`], but also checks the feature level, so that all managers agree.
     pub(crate) fn connects_to_overlays(&self, node: &Node) -> bool {
         !is_waxseal_node(node) || (self.feature_level() >= ENGINES_LEVEL && runs_containers(node))
     }

@@ -53,7 +53,6 @@ impl VersionHistory {
             .is_some_and(|kept| !kept.problem.is_empty())
     }
 
-    /// Records why a version is rejected.
     pub(crate) fn set_problem(&mut self, number: u64, problem: &str) {
         if let Some(kept) = self.versions.iter_mut().find(|kept| kept.number == number) {
             problem.clone_into(&mut kept.problem);
@@ -69,7 +68,8 @@ impl VersionHistory {
         }
     }
 
-    /// Marks the outgoing current version as the most recently current one.
+    /// Records that the current version is being replaced, which makes it the next rollback target
+    /// unless it is rejected.
     pub(crate) fn record_end_of_current(&mut self) {
         let latest = self.versions.iter().map(|kept| kept.last_current).max();
         let present = self.present;
@@ -78,7 +78,7 @@ impl VersionHistory {
         }
     }
 
-    /// Returns the most recent previously current version that wasn't rejected, if it was retained.
+    /// Returns the version to roll back to: the last retained, unrejected version that was current.
     pub(crate) fn rollback_target(&self) -> Option<u64> {
         let earlier = self.by_usefulness().into_iter().nth(1)?;
         self.is_usable(earlier).then_some(earlier.number)
@@ -92,7 +92,7 @@ impl VersionHistory {
         rest.filter(|number| !in_use.contains(number)).collect()
     }
 
-    /// Returns true if a deploy created a version between two versions, in either direction.
+    /// Returns true if a stack deploy created a version between `one` and `other`, in either order.
     pub(crate) fn has_deploy_between(&self, one: u64, other: u64) -> bool {
         let (low, high) = (one.min(other), one.max(other));
         let mut versions = self.versions.iter();

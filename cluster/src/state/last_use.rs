@@ -79,7 +79,7 @@ struct PreviousUser<'a> {
 }
 
 fn user_from_task(task: &Task) -> PreviousUser<'_> {
-    // A task that had already terminated wasn't using anything.
+    // A task that had already terminated wasn't using any secrets or configs.
     let spec = task.spec.as_deref().filter(|_| !references::is_final(task));
     PreviousUser {
         service: names::name_of(task.service_annotations.as_ref()),

@@ -85,7 +85,6 @@ impl State {
 
     /// Finds a task by ID, generated name, or ID prefix.
     pub fn find_task(&self, input: &str) -> Lookup<Task> {
-        // A generated name ends with the task ID.
         let named = || {
             let (_, id) = input.rsplit_once('.')?;
             self.task(id).filter(|task| names::task_name(task) == input)
@@ -97,7 +96,6 @@ impl State {
     }
 }
 
-/// Returns the only match or the number of matches, or `None` if there are no matches.
 fn choose<'a, T: 'a>(mut matches: impl Iterator<Item = &'a Arc<T>>) -> Option<Lookup<T>> {
     let first = matches.next()?;
     match matches.count() {

@@ -100,7 +100,7 @@ impl State {
         (read == now || (since..=now).contains(&read)).then_some(now)
     }
 
-    /// Returns the `spec_changed` value for a new spec. Older managers don't record it.
+    /// Returns the `spec_changed` value for a new spec, or 0 if some managers can't record it.
     pub(crate) fn version_of_spec(&self, stamp: &Stamp) -> u64 {
         if self.feature_level() >= SPEC_CHANGES_LEVEL {
             stamp.version

@@ -68,7 +68,6 @@ impl State {
         )
     }
 
-    /// The services and tasks that use a secret or config.
     pub(crate) fn users_of(&self, kind: Kind, id: &str) -> impl Iterator<Item = &User> {
         match kind {
             Kind::Secret => self.secret_users.get(id),

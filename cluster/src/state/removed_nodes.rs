@@ -48,7 +48,6 @@ impl Bans {
         self.by_node.insert(ban.node_id.clone(), ban);
     }
 
-    /// Drops the bans that have expired at `now`.
     pub(crate) fn expire(&mut self, now: &Timestamp) {
         while self
             .by_end

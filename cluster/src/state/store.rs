@@ -151,7 +151,7 @@ impl State {
             .shift(id, &service(before), &service(after));
         self.shift_task_users(id, before, after);
         self.shift_task_addresses(before, after);
-        // A task that is created in a final state uses no credentials.
+        // A task that is created already terminated never uses its credentials, so drop them.
         if let Some(handle) = after.and_then(|task| handle_of(task.spec.as_deref())) {
             self.credentials.drop_unused(handle);
         }
@@ -199,8 +199,8 @@ impl State {
         (old.is_some() || new.is_some()).then_some(Change::Network { old, new })
     }
 
-    /// A task holds its addresses until it terminates. Its engine keeps its networks until the
-    /// task's record is deleted.
+    /// Updates the address book. A task uses its addresses until it terminates, but the Docker
+    /// Engine on its node keeps the task's networks until the task is deleted.
     fn shift_task_addresses(&mut self, before: Option<&Task>, after: Option<&Task>) {
         fn live(task: Option<&Task>) -> &[NetworkAddress] {
             let task = task.filter(|task| !references::is_final(task));
@@ -251,7 +251,6 @@ impl State {
     }
 }
 
-/// Replaces or removes an object. Returns the old one and the new one.
 fn replace<T>(
     objects: &mut BTreeMap<String, Arc<T>>,
     id: &str,
@@ -277,16 +276,15 @@ fn ports_of(service: Option<&Service>) -> &[PortConfig] {
     endpoint.map_or(&[], |endpoint| &endpoint.ports)
 }
 
-/// Returns a task's spec if the task still uses the objects that it refers to. A task that is
-/// marked for removal doesn't, because its node already has everything that it needs to stop, and
-/// `docker stack rm` removes secrets right after services.
+/// Returns a task's spec if the task still counts as using its secrets and configs. A task that is
+/// marked for removal doesn't count: its node can stop it without them, and `docker stack rm`
+/// removes secrets right after services.
 fn live_spec(task: Option<&Task>) -> Option<&TaskSpec> {
     task.filter(|task| !references::is_final(task) && task.desired_state() < TaskState::Remove)?
         .spec
         .as_deref()
 }
 
-/// Returns a service's virtual IPs as network addresses.
 pub(crate) fn vip_addresses(service: &Service) -> Vec<NetworkAddress> {
     let ips = service
         .endpoint

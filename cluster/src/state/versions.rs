@@ -17,7 +17,7 @@ use crate::{
     state::{State, history::present_version, index::User, secrecy::vault::Vault},
 };
 
-/// The digest and its key are sealed and stored like the data of a version with this number.
+/// Reserved version number under which an object's stack file digest and HMAC key are stored.
 pub(crate) const DIGEST_SLOT: u64 = u64::MAX;
 
 /// The data of non-current versions, by object ID and version. Config data is sealed too, because
@@ -71,7 +71,6 @@ impl EarlierVersions {
         }
     }
 
-    /// Drops all versions of a removed object.
     pub(crate) fn forget(&mut self, object_id: &str) {
         self.0.remove(object_id);
     }
@@ -125,11 +124,8 @@ impl State {
     }
 
     /// Checks the size of new data, and its syntax if the object is a template. This runs before
-    /// the command is proposed, because all managers must apply it regardless of their template
-    /// support.
-    ///
-    /// # Errors
-    /// Returns [`Refusal::Invalid`]. The message never includes the data.
+    /// the command is proposed, because managers that support different template features must
+    /// still apply the command identically.
     pub fn check_new_versions(&self, op: &ChangeVersions) -> Result<(), Refusal> {
         for change in &op.changes {
             let Some(Change::Data(data)) = &change.change else {

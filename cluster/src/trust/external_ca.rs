@@ -21,7 +21,7 @@ pub fn signer_urls(cas: &[ExternalCa], wanted: &[u8], current: &[u8]) -> Vec<Str
 pub fn url_without_credentials(url: &str) -> String {
     let (scheme, rest) = url.split_once("://").unwrap_or(("", url));
     let end = rest.find(['/', '?', '#']).unwrap_or(rest.len());
-    // An unescaped password may contain one of these characters. In that case, the text before the
+    // An unescaped password may contain `/`, `?`, or `#`. In that case, the text before that
     // character doesn't look like a host and port.
     let is_host = |text: &str| {
         let port = text.rsplit_once(':').map_or("", |(_, port)| port);

@@ -246,7 +246,6 @@ fn reserved_at(reservation: &crate::objects::Reservation) -> i64 {
     at.map_or(0, |at| at.seconds)
 }
 
-/// Returns true if a reservation has expired without being spent.
 pub(crate) fn is_reservation_expired(reservation: &crate::objects::Reservation, now: i64) -> bool {
     now.saturating_sub(reserved_at(reservation)) >= RESERVATION_SECS
 }

@@ -30,8 +30,8 @@ pub const MAX_PER_DAY: u32 = 100;
 /// Maximum number of networks in a policy.
 pub const MAX_NETWORKS: usize = 32;
 
-/// Number of confirmations per `max_absence`. Offline time is measured from the last confirmation,
-/// so it can be overestimated by up to one confirmation interval.
+/// How many times per `max_absence` a manager confirms that it is running. Offline time is measured
+/// from the last confirmation, so it can be overestimated by up to one interval.
 const CONFIRMATIONS_PER_ABSENCE: u32 = 20;
 const MIN_CONFIRMATION_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_CONFIRMATION_INTERVAL: Duration = Duration::from_secs(60 * 60);
@@ -135,13 +135,14 @@ pub fn enrollment(node: &Node) -> Option<&MachineRecord> {
         .filter(|machine| !machine.secret.is_empty())
 }
 
-/// Returns the interval at which a running manager confirms its presence.
+/// Returns how often a manager confirms that it is still running.
 pub fn confirmation_interval(policy: &PeerUnlockPolicy) -> Duration {
     (max_absence(policy) / CONFIRMATIONS_PER_ABSENCE)
         .clamp(MIN_CONFIRMATION_INTERVAL, MAX_CONFIRMATION_INTERVAL)
 }
 
-/// Returns true if the last confirmation precedes the latest command by more than `limit`.
+/// Returns true if the manager last confirmed it was running over `limit` before the latest
+/// command.
 pub(super) fn is_unseen_for(state: &State, machine: &MachineRecord, limit: Duration) -> bool {
     let now = state.last_time();
     now.is_some_and(|now| is_older(machine.seen_at.as_ref(), limit, now))

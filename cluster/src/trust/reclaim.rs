@@ -33,7 +33,7 @@ pub const MAX_RETURN_WINDOW: Duration = Duration::from_secs(100 * 365 * DAY_SECS
 pub const PENDING_REJOIN_LIFETIME: Duration = Duration::from_secs(7 * DAY_SECS);
 /// How long a possible clone is shown after it was last seen.
 pub const CLONE_RECORD_LIFETIME: Duration = Duration::from_secs(30 * DAY_SECS);
-/// A host that keeps presenting a node's identity is recorded again within this interval.
+/// While a possible clone keeps connecting, its record is refreshed at least this often.
 const CLONE_REFRESH_INTERVAL: Duration = Duration::from_secs(20 * 60);
 /// Maximum number of nodes waiting for approval, chosen so that a person can still review them.
 pub const MAX_PENDING_REJOINS: usize = 256;
@@ -66,7 +66,7 @@ pub fn pending_return<'n>(node: &'n Node, now: &Timestamp) -> Option<&'n Pending
     node.pending_return.as_ref().filter(is_live)
 }
 
-/// Returns the host that presented one of the node's certificates, unless that record has expired.
+/// Returns the record of another host that presented this node's certificate, unless it expired.
 pub fn possible_clone<'n>(node: &'n Node, now: &Timestamp) -> Option<&'n PossibleClone> {
     let life = i64::try_from(CLONE_RECORD_LIFETIME.as_secs()).unwrap_or(i64::MAX);
     let is_live = |clone: &&PossibleClone| {
@@ -96,7 +96,7 @@ pub fn is_approved(node: &Node, public_key_digest: &[u8], now: &Timestamp) -> bo
 }
 
 /// Returns true if a node may rejoin with this certificate. It must be the node's newest
-/// certificate or, if that hasn't been used yet, the certificate from its latest session.
+/// certificate or, if the node hasn't used that one yet, the certificate from its latest session.
 pub fn may_rejoin_with(node: &Node, serial: &[u8]) -> bool {
     let newest = node.certificate.as_ref().map(|newest| &newest.serial);
     let in_use = node.in_use.as_ref().map(|in_use| &in_use.serial);
@@ -125,7 +125,6 @@ pub fn status_message(node: &Node, cluster: &Cluster, now: &Timestamp) -> Option
     }
 }
 
-/// Describes the problem if a node's certificate prevents it from opening a session.
 fn certificate_problem(node: &Node, cluster: &Cluster, now: &Timestamp) -> Option<String> {
     let id = &node.id;
     if let Some(pending) = pending_return(node, now) {
@@ -142,23 +141,23 @@ fn certificate_problem(node: &Node, cluster: &Cluster, now: &Timestamp) -> Optio
     Some(
         match (is_waxseal_node(node), return_window(cluster).is_zero()) {
             (false, _) => format!(
-                "{why}, and a Docker Engine cannot rejoin automatically; run `docker swarm leave` on \
-             it, join it again with the command from `docker swarm join-token worker`, then \
-             remove this record with `docker node rm {id}`"
+                "{why}, and a Docker Engine cannot rejoin automatically; run `docker swarm leave` \
+                 on it, join it again with the command from `docker swarm join-token worker`, \
+                 then remove this record with `docker node rm {id}`"
             ),
             (true, false) => {
                 format!("{why}; it will rejoin with its existing key when it is back online")
             }
             (true, true) => {
                 format!(
-                    "{why}; when it is back online, run `waxseal node approve {id}` to let it rejoin"
+                    "{why}; when it is back online, run `waxseal node approve {id}` to let it \
+                     rejoin"
                 )
             }
         },
     )
 }
 
-/// Returns the reason why a node's certificate is no longer valid.
 fn invalidity_reason(node: &Node, cluster: &Cluster, now: &Timestamp) -> Option<String> {
     let certificate = node.certificate.as_ref();
     let ended = certificate.and_then(|certificate| certificate.not_after.as_ref());

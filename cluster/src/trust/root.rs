@@ -220,7 +220,7 @@ pub enum Renewed {
 }
 
 /// Stops accepting previous issuers whose certificates are no longer needed and, if `now` is given,
-/// those whose closing time has passed. Returns `None` if there are no issuers to close.
+/// issuers whose deadline has passed. Returns `None` if nothing changes.
 pub fn close_issuers(
     cluster: &Cluster,
     renewed: Renewed,
@@ -245,7 +245,7 @@ pub fn close_issuers(
     Some(new)
 }
 
-/// Returns the deadline, if any, at which a previous issuer closes even if nodes haven't renewed.
+/// Returns when a previous issuer stops being accepted even if nodes haven't renewed, if ever.
 pub fn closing_time(past: &PastIssuer) -> Option<OffsetDateTime> {
     let time = |at: &Option<_>| at.as_ref().and_then(date_time);
     let retired = time(&past.retired_at).filter(|_| past.compromised);
@@ -358,8 +358,8 @@ pub fn keeps_cross_signed(past: &PastRoot, cluster: &Cluster, now: OffsetDateTim
     retired_at.is_none_or(|at| (now - at).max(time::Duration::ZERO).unsigned_abs() <= window)
 }
 
-/// Drops the cross-signed certificates that [`keeps_cross_signed`] no longer keeps. Returns `None` if there
-/// are none to drop.
+/// Drops the cross-signed certificates that [`keeps_cross_signed`] no longer keeps. Returns `None`
+/// if there are none to drop.
 pub fn prune_cross_signed(cluster: &Cluster, now: OffsetDateTime) -> Option<Cluster> {
     let is_over =
         |past: &PastRoot| !past.cross_signed.is_empty() && !keeps_cross_signed(past, cluster, now);
@@ -408,8 +408,8 @@ pub fn finish_rotation(
         }
     }
     new.signer_trouble = None;
-    // Issuers under the replaced root are no longer accepted anyway. Keep the records of roots that
-    // it cross-signed, because it may become the cluster's root again.
+    // Issuers under the replaced root are no longer accepted anyway. Keep the records of aborted
+    // rotations, because the root that cross-signed them may become the cluster's root again.
     new.past_issuers.retain(|past| past.target);
     for past in &mut new.past_issuers {
         past.closed = true;

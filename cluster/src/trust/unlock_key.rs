@@ -9,7 +9,7 @@ use crate::{
     trust::peer_unlock,
 };
 
-/// The smallest group that still has a quorum while one manager restarts.
+/// The fewest managers that still have a quorum while one of them restarts.
 const MIN_MANAGERS_FOR_PEER_UNLOCK: usize = 3;
 
 /// The reason why a manager that restarts now would not be unlocked as configured.
@@ -28,7 +28,7 @@ pub fn epoch(cluster: &Cluster) -> u64 {
     cluster.unlock_key.as_ref().map_or(0, |record| record.epoch)
 }
 
-/// Returns true if all managers are recent enough to confirm their unlock key and their presence.
+/// Returns true if all managers support confirming their unlock key and that they are running.
 pub fn is_tracked(cluster: &Cluster) -> bool {
     cluster.feature_level >= UNLOCK_ROTATION_LEVEL
 }
@@ -65,8 +65,8 @@ pub fn pending(state: &State, node: &Node) -> Option<Pending> {
     lacks_key.then_some(Pending::Confirmation)
 }
 
-/// Returns true if a manager other than `node_id` may still need a key other than the current one
-/// and the one with `held_epoch`.
+/// Returns true if a manager other than `node_id` may still need an older unlock key: any key
+/// except the current key and the key for `held_epoch`.
 pub fn others_need_older_keys(state: &State, node_id: &str, held_epoch: u64) -> bool {
     let Some(cluster) = state.cluster() else {
         return true;

@@ -51,8 +51,8 @@ pub fn validate_config_spec(spec: &ConfigSpec) -> Result<(), Refusal> {
     check_payload_template(Kind::Config, templating, &spec.data)
 }
 
-/// Checks a new secret or config, but not its template: newer versions support more template
-/// features, and all managers must apply a command alike.
+/// Checks a new secret or config, except for its template syntax. Newer releases support more
+/// template features, and all managers must get the same result when they apply a command.
 pub(crate) fn validate_payload(
     kind: Kind,
     annotations: Option<&Annotations>,

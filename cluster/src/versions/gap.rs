@@ -1,5 +1,5 @@
-//! Gaps in the version history. After a restore, running tasks may hold the only copy of newer
-//! data.
+//! Handles gaps: periods of version history that the managers have lost, usually in a restore.
+//! After a gap, running tasks may have the only copy of newer data.
 
 use prost_types::Timestamp;
 use waxseal_secrets::Kind;
@@ -16,7 +16,7 @@ use crate::{
     state::feature_level::VERSION_HISTORY_LEVEL,
 };
 
-/// Maximum number of version numbers to skip because a task holds a higher version.
+/// Maximum number of version numbers to skip when a task has a version unknown to the managers.
 const MAX_LOST_VERSIONS: u64 = 1_000_000;
 
 /// The reason why the managers must not overwrite one of a task's files.
@@ -54,8 +54,8 @@ impl State {
         self.cluster()?.history_gap
     }
 
-    /// Returns the time for a new gap, which is never before a known change, even if the clock is
-    /// slow.
+    /// Returns the timestamp for a new history gap. It is never earlier than the last command or
+    /// the previous gap, even if the clock is behind.
     pub(crate) fn next_history_gap(&self, now: Timestamp) -> Timestamp {
         let known = [self.last_time, self.history_gap()].into_iter().flatten();
         known.fold(now, later)
@@ -67,14 +67,14 @@ impl State {
         let gap = self
             .history_gap()
             .filter(|_| is_older && self.records_version_history());
-        // After an unrecorded gap, only tasks reveal the higher numbers. The range is capped so
-        // that a node's report can't exhaust all numbers.
+        // If the managers lost history without recording a gap, only tasks reveal which numbers
+        // were used. The range is capped so that a node's report can't exhaust all version numbers.
         let in_use = self.versions_in_use(kind, id);
         let highest = in_use.range(last..last + MAX_LOST_VERSIONS).next_back();
         (highest.unwrap_or(&last) + 1).max(gap.as_ref().map_or(0, first_number_after))
     }
 
-    /// Returns the number of the check that follows the latest gap, or 0 if there is no gap.
+    /// Returns the ID of the file check that nodes run after the latest history gap, or 0 if none.
     pub(super) fn check_number(&self) -> u64 {
         self.history_gap().as_ref().map_or(0, micros)
     }
@@ -85,14 +85,15 @@ impl State {
         gap != 0 && created.is_none_or(|created| micros(created) <= gap)
     }
 
-    /// Returns true if a task existed before the latest gap and hasn't been given an order since.
+    /// Returns true if a task predates the latest history gap and has had no version update since.
     pub(super) fn predates_gap(&self, task: &Task) -> bool {
         order_number(task) < self.check_number() && self.is_older_than_gap(task.meta.as_ref())
     }
 
-    /// Returns the order number and check number to send to a task's node, where 0 means none.
+    /// Returns the numbers of the version update and file check to send to a task's node (0 for
+    /// none).
     ///
-    /// An order from before a gap is never sent, because a node could apply it over newer data.
+    /// An update from before a history gap is never sent, because it could overwrite newer data.
     pub fn order_for_node(&self, task: &Task) -> (u64, u64) {
         if !self.predates_gap(task) {
             return (order_number(task), 0);
@@ -105,7 +106,7 @@ impl State {
         }
     }
 
-    /// Fills in the order of a task that is about to be sent to its node.
+    /// Sets the version update and file check numbers on a task that is about to be sent.
     pub(crate) fn insert_order(&self, task: &mut Task) {
         let (changed, check) = self.order_for_node(task);
         if task.contents.is_some() || check != 0 {
@@ -115,7 +116,7 @@ impl State {
         }
     }
 
-    /// Returns true if the task's files may have changed during a gap and haven't been checked.
+    /// Returns true if the task's files may have changed in lost history and haven't been checked.
     pub fn is_unchecked(&self, task: &Task) -> bool {
         self.predates_gap(task)
             && report_of(task).is_none_or(|report| report.checked != self.check_number())
@@ -125,13 +126,13 @@ impl State {
             && can_change(self, task)
     }
 
-    /// Returns the objects for which a task's files may have newer data, pending an operator's
-    /// decision.
+    /// Returns the secrets and configs for which a task may have newer data than the managers, and
+    /// for which no operator has chosen which data to keep.
     pub fn doubts<'t>(&self, task: &'t Task) -> Vec<(Kind, &'t str, Doubt)> {
         let completed = report_of(task).map_or(0, |report| report.changed);
         let is_unchecked = self.is_unchecked(task);
-        // If a node has completed an unknown order, there was an unrecorded gap, for example
-        // because a manager's data directory was replaced with a copy.
+        // If a node reports a version update that the managers have no record of, they have lost
+        // state, for example because a manager's data directory was replaced with a copy.
         let is_ahead = completed > order_number(task);
         let gap = if self.predates_gap(task) {
             self.check_number()
@@ -183,7 +184,7 @@ impl State {
             .collect()
     }
 
-    /// Returns true if any task is keeping its data for this object until an operator decides.
+    /// Returns true if an operator must choose between a task's data and the managers' data.
     pub(crate) fn awaits_decision(&self, kind: Kind, id: &str) -> bool {
         let mut tasks = self.tasks_with(kind, id);
         tasks.any(|task| {

@@ -1,4 +1,4 @@
-//! The node's side of an order: the work that is due on a task's files, and the resulting report.
+//! How a node handles an order (a request to update a task's secret and config files).
 
 use prost_types::Timestamp;
 
@@ -8,15 +8,16 @@ use crate::objects::{HeldVersions, Task, VersionReport, tasks::is_wanted};
 /// The work that a node must do on a task's files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FileWork {
-    /// Compare the files with the ordered versions.
+    /// Compare the files with the versions that the managers requested.
     Check,
-    /// Write the ordered versions, and then send the signal.
+    /// Write the requested versions, and then signal the task.
     Write,
 }
 
-/// The report is also the node's own record of a task. Each method takes the task as it was sent.
+/// A node also uses the report to track its own progress. `task` is the task as the manager sent
+/// it.
 impl VersionReport {
-    /// Returns the work that the task's order still requires.
+    /// Returns the file check or file update that the node still has to perform, if any.
     pub fn due(&self, task: &Task) -> Option<FileWork> {
         let order = task.contents.as_ref().filter(|_| is_wanted(task))?;
         if order.check != 0 && order.check != self.checked {
@@ -26,20 +27,20 @@ impl VersionReport {
         (order.changed > self.changed && !has_given_up).then_some(FileWork::Write)
     }
 
-    /// Records that the ordered versions may be visible to the program from now on.
+    /// Records that the task's process may see the requested versions from now on.
     pub fn begin(&mut self, task: &Task) {
         self.fail(task, String::new(), false);
         self.arriving = Some(ordered(task));
     }
 
-    /// Records that the files have the ordered versions.
+    /// Records that the files now contain the requested versions.
     pub fn confirm(&mut self, task: &Task, at: Timestamp, signal: String) {
         self.fail(task, String::new(), false);
         self.held = Some(ordered(task));
         (self.changed, self.at, self.signal) = (order_number(task), Some(at), signal);
     }
 
-    /// Records why the order isn't complete. If it is `impossible`, the node doesn't try again.
+    /// Records why the file update failed. If it is `impossible`, the node doesn't try again.
     pub fn fail(&mut self, task: &Task, problem: String, impossible: bool) {
         (self.attempt, self.problem) = (order_number(task), problem);
         (self.impossible, self.arriving) = (impossible, None);

@@ -1,4 +1,4 @@
-//! Tracks what a task was ordered to have, what it holds, and which changes it received.
+//! Tracks orders (requests to update a task's secret and config files) and their results.
 
 use std::collections::BTreeSet;
 
@@ -34,7 +34,7 @@ pub fn objects_of(task: &Task) -> impl Iterator<Item = (Kind, &str)> {
     task.spec.as_deref().into_iter().flat_map(payloads_of)
 }
 
-/// Returns the version of a secret or config that a task was ordered to have.
+/// Returns the version of a secret or config that the managers want a task to have.
 pub fn wanted_version(task: &Task, object_id: &str) -> u64 {
     let contents = task.contents.as_ref();
     version_in(contents.map_or(&[], |order| &order.versions), object_id)
@@ -43,7 +43,7 @@ pub fn wanted_version(task: &Task, object_id: &str) -> u64 {
 /// Returns the version of a secret or config in a task's files, according to its node.
 pub fn held_version(task: &Task, object_id: &str) -> u64 {
     let (order, report) = (order_number(task), report_of(task));
-    // A program can exit because of new data before its node has confirmed the order.
+    // A task can exit because of new data before its node has confirmed the update.
     let arriving = report.and_then(|report| report.arriving.as_ref());
     if let Some(arriving) = arriving.filter(|_| is_final(task)) {
         return version_in(&arriving.versions, object_id);
@@ -62,14 +62,14 @@ pub fn held_version(task: &Task, object_id: &str) -> u64 {
     }
 }
 
-/// Returns true if the task's node has completed its latest order, or if it has none.
+/// Returns true if the task's node has completed the latest version update, or there was none.
 pub fn is_confirmed(task: &Task) -> bool {
     order_number(task) == report_of(task).map_or(0, |report| report.changed)
 }
 
-/// Returns the node's report if it explains why the task's latest order isn't complete.
+/// Returns the node's report if it explains why the latest version update isn't complete.
 pub fn order_problem(task: &Task) -> Option<&VersionReport> {
-    // Nodes below feature level 10 don't report which order they attempted.
+    // Nodes below feature level 10 don't report which update they attempted.
     let is_latest = |attempt| attempt == 0 || attempt == order_number(task);
     let report = report_of(task).filter(|_| !is_confirmed(task));
     report.filter(|report| !report.problem.is_empty() && is_latest(report.attempt))
@@ -80,7 +80,7 @@ pub fn report_of(task: &Task) -> Option<&VersionReport> {
     task.status.as_ref()?.contents.as_deref()
 }
 
-/// Returns the number of a task's latest order, or 0 if it has none.
+/// Returns the number of a task's latest version update, or 0 if it has none.
 pub(crate) fn order_number(task: &Task) -> u64 {
     task.contents.as_ref().map_or(0, |order| order.changed)
 }
@@ -147,21 +147,21 @@ impl State {
         }))
     }
 
-    /// Returns true if a task holds the current versions of all its secrets and configs.
+    /// Returns true if a task's files have the current versions of all its secrets and configs.
     pub(crate) fn holds_current_versions(&self, task: &Task) -> bool {
-        // In most clusters, nothing has ever changed.
+        // Fast path: in most clusters, no secret or config has ever changed.
         self.versioned.is_empty()
             || objects_of(task)
                 .all(|(kind, id)| held_version(task, id) == self.current_version(kind, id))
     }
 
-    /// Returns true if a task was ordered to have the current versions of all its objects.
+    /// Returns true if the managers have already requested all current versions for a task.
     pub(crate) fn has_current_order(&self, task: &Task) -> bool {
         objects_of(task)
             .all(|(kind, id)| wanted_version(task, id) == self.current_version(kind, id))
     }
 
-    /// Returns true if a task needs a new order to get the current versions, and can be given one.
+    /// Returns true if a task needs a version update and no operator decision is blocking it.
     pub(crate) fn needs_order(&self, task: &Task) -> bool {
         if !self.records_version_history() {
             return !self.has_current_order(task);
@@ -175,7 +175,7 @@ impl State {
         is_due && self.doubts(task).is_empty()
     }
 
-    /// Returns the versions of a secret or config that tasks hold or were ordered to have.
+    /// Returns the versions of a secret or config that tasks have or are being updated to.
     pub(crate) fn versions_in_use(&self, kind: Kind, id: &str) -> BTreeSet<u64> {
         let tasks = || self.tasks_with(kind, id);
         let held = tasks().filter(|_| self.records_version_history());
@@ -198,8 +198,8 @@ impl State {
             .len()
     }
 
-    /// Returns a new task's initial order. The plan has set `received` to what its predecessor
-    /// held.
+    /// Returns the versions that a new task starts with. The planner has already set `received` to
+    /// the versions that the task's predecessor had.
     pub(crate) fn first_order(&self, task: &Task) -> Option<Box<TaskVersions>> {
         let versions = list_versions(task, |kind, id| self.current_version(kind, id));
         let planned = task
@@ -216,7 +216,7 @@ impl State {
         (order != TaskVersions::default()).then(|| Box::new(order))
     }
 
-    /// Orders the current versions for a task.
+    /// Builds a request to update a task's files to the current versions.
     pub(crate) fn new_order(&self, task: &Task, signal: &str, stamp: &Stamp) -> TaskVersions {
         let mut order = task.contents.as_deref().cloned().unwrap_or_default();
         let versions = list_versions(task, |kind, id| self.current_version(kind, id));
@@ -257,7 +257,7 @@ impl State {
         }
     }
 
-    /// Records the changes that a report confirms, so that a failure can be traced to them.
+    /// Records the version changes that a node confirmed, so that failures can be traced to them.
     pub(crate) fn record_received(&self, old: &Task, new: &mut Task, stamp: &Stamp) {
         if new.contents.is_none() || !self.records_version_history() {
             return;

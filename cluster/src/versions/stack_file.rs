@@ -22,7 +22,7 @@ use crate::{
 /// The label that the Docker CLI puts on every object in a stack.
 pub const STACK_LABEL: &str = "com.docker.stack.namespace";
 
-/// Length of an HMAC-SHA-256 digest, which precedes its key in the slot.
+/// Length of the HMAC-SHA-256 digest, which is stored in front of its key.
 const DIGEST_BYTES: usize = 32;
 
 /// How a deployed file compares with the previously deployed file.
@@ -34,7 +34,6 @@ pub(crate) enum StackFile {
     Unknown,
 }
 
-/// Returns the name of the stack that an object belongs to.
 pub(crate) fn stack_of(annotations: Option<&Annotations>) -> Option<&String> {
     annotations?.labels.get(STACK_LABEL)
 }
@@ -112,7 +111,6 @@ impl State {
         }
     }
 
-    /// Records the file that was just deployed.
     pub(crate) fn record_stack_file(&mut self, kind: Kind, id: &str, data: &[u8], key: &[u8]) {
         if self.compare_stack_file(kind, id, data) != StackFile::Unchanged {
             self.store_digest(id, data, key);

@@ -210,7 +210,6 @@ impl Acceptor {
 struct Server {
     context: Arc<ListenerContext>,
     tls: TlsAcceptor,
-    /// Connections with a handshake in progress.
     handshakes: Handshakes,
     /// Connections from callers that are not members.
     anonymous: Arc<ConnectionLimit>,
@@ -222,7 +221,6 @@ struct Server {
 /// The HTTP/2 stream, boxed because it moves from one future to the next.
 type Stream = Box<Prefaced<TlsStream<TcpStream>>>;
 
-/// A connection that has completed its handshake.
 struct Established {
     stream: Stream,
     peer: Arc<Peer>,
@@ -250,7 +248,8 @@ impl Server {
                     });
                 }
                 Err(error) => {
-                    // Most errors affect only one connection. The delay is for those that don't.
+                    // Most errors affect only one connection. The delay avoids a busy loop on
+                    // persistent errors.
                     warn!(%error, "failed to accept a connection");
                     time::sleep(ACCEPT_RETRY_DELAY).await;
                 }
@@ -348,8 +347,9 @@ impl Server {
         drop(registration);
     }
 
-    /// Serves a caller that has no certificate or is no longer admitted, so that the services can
-    /// return the reason. The caller keeps its handshake slot while it waits for a connection slot.
+    /// Serves a caller that has no certificate or is no longer a member, so that the services can
+    /// explain the rejection. The caller keeps its handshake slot while waiting for a connection
+    /// slot.
     async fn serve_anonymous(&self, stream: Stream, peer: Arc<Peer>, waiting_slot: Arc<Slot>) {
         let address = peer.address;
         let turn = self.anonymous.acquire(address.ip());
@@ -450,7 +450,7 @@ fn http2_builder(streams: StreamTasks, caller: Caller) -> http2::Builder<StreamT
     let mut builder = http2::Builder::new(streams);
     builder
         .timer(TokioTimer::new())
-        // Each date would add an entry to the HPACK table, and gRPC doesn't need the header.
+        // gRPC doesn't need the Date header, and each new value would grow the HPACK table.
         .auto_date_header(false)
         .max_header_list_size(limits::HEADER_LIST_LIMIT)
         .max_concurrent_streams(limits::STREAMS_PER_NODE)

@@ -136,8 +136,8 @@ impl ManagerChannel {
         self.server.as_deref()
     }
 
-    /// Returns the exporter value that a rejoining node's proof of identity is bound to. It is
-    /// available on TLS 1.3 connections without a client certificate.
+    /// Returns the TLS exporter value, which ties a rejoining node's proof of identity to this
+    /// connection. It is available on TLS 1.3 connections without a client certificate.
     pub fn binding(&self) -> Option<&ChannelBinding> {
         self.binding.as_ref()
     }
@@ -293,8 +293,8 @@ async fn connect(
 
 /// Per-stream receive window in bytes. A large assignment set fits without window updates.
 const STREAM_WINDOW: u32 = 1024 * 1024;
-/// Per-connection receive window. It is many times the stream window, so that a relayed call that
-/// its node isn't reading doesn't block the others.
+/// Per-connection receive window. It is many times the stream window, so that a node that stops
+/// reading a relayed call doesn't block other calls.
 const CONNECTION_WINDOW: u32 = limits::MANAGER_WINDOW;
 
 fn server_name(name: &'static str) -> Result<ServerName<'static>, DialError> {

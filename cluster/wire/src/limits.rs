@@ -12,7 +12,7 @@ pub const ASSIGNMENTS_LIMIT: usize = 3 * 1024 * 1024;
 pub const SERVER_MESSAGE_LIMIT: usize = 4 * 1024 * 1024;
 
 /// Maximum message size for calls that don't need a certificate. A certificate request is about 500
-/// bytes, and the rest allows for other clients' keys and encodings.
+/// bytes, but other clients may use larger keys or encodings.
 pub const JOIN_MESSAGE_LIMIT: usize = 32 * 1024;
 
 /// Timeout for the TLS handshake and HTTP/2 preface combined.
@@ -26,17 +26,17 @@ pub(crate) const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(1);
 /// which must not happen when many nodes join or reconnect at the same time.
 pub(crate) const LISTEN_BACKLOG: u32 = 4096;
 
-/// Maximum concurrent handshakes. Beyond this, the address with the most loses its oldest. Many
-/// nodes may join or reconnect at the same time, and a handshake costs about 20 KiB. A process with
-/// a low file descriptor limit uses a quarter of that limit instead.
+/// Maximum concurrent handshakes. At the limit, the oldest handshake from the busiest address is
+/// closed. Many nodes may connect at the same time, and a handshake costs about 20 KiB. A process
+/// with a low file descriptor limit allows only a quarter of its descriptors instead.
 pub(crate) const HANDSHAKES: usize = 2048;
 
 /// Lower bound for [`HANDSHAKES`], regardless of the process's file descriptor limit.
 pub(crate) const MIN_HANDSHAKES: usize = 256;
 
 /// Maximum concurrent connections with no certificate or a removed node's certificate. At the
-/// limit, the address with the most connections loses one. If no address has more than the others,
-/// a new connection waits.
+/// limit, a connection from the busiest address is closed. If no address has more connections than
+/// the others, a new connection waits.
 pub const ANONYMOUS_CONNECTIONS: usize = 256;
 
 /// Maximum idle connections without a certificate per address. Connections that made a call within
@@ -73,8 +73,8 @@ pub const STREAMS_PER_NODE: u32 = 128;
 /// Maximum concurrent streams for a manager's own calls, including those for its API clients.
 pub(crate) const STREAMS_PER_MANAGER: u32 = 4096;
 
-/// Maximum concurrent streams on a manager's connection, including relayed streams. A node needs
-/// four, and each is also charged to that node's budget.
+/// Maximum concurrent streams on a manager's connection, including relayed streams. Each relayed
+/// node needs four streams, which are also charged to that node's budget.
 pub(crate) const RELAYED_STREAMS: u32 = 64 * 1024;
 
 /// Maximum concurrent relayed calls from callers without a certificate, across all managers.

@@ -24,9 +24,9 @@ pub struct Peer {
     pub chain: Arc<[CertificateDer<'static>]>,
     /// Node ID of the manager that relayed the call, if any.
     pub relayed_by: Option<String>,
-    /// The exporter value that a rejoining node's proof of identity is bound to. It is set for TLS
-    /// 1.3 connections without a client certificate. For a relayed call, it comes from the relaying
-    /// manager, whose certificate has been verified.
+    /// The TLS exporter value, which ties a rejoining node's proof of identity to the connection.
+    /// It is set for TLS 1.3 connections without a client certificate. For a relayed call, it comes
+    /// from the verified relaying manager.
     pub binding: Option<ChannelBinding>,
     /// The keys that seal content for the caller. Set only on a direct connection from a manager.
     pub sealing: Option<Arc<Sealing>>,

@@ -26,7 +26,7 @@ pub fn peer_text(text: &str) -> String {
     shown
 }
 
-/// Escapes characters in a name that a terminal would interpret or hide, in place.
+/// Escapes, in place, any characters in a name that a terminal would interpret or hide.
 pub fn clean_name(name: &mut String) {
     clean(name, is_safe_to_display);
 }

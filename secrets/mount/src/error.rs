@@ -45,7 +45,7 @@ pub enum MountError {
         /// The mount target.
         path: PathBuf,
     },
-    /// A directory has too many entries to be mirrored.
+    /// A directory has too many entries to be re-created in a tmpfs for the task.
     #[error(
         "cannot add a file to `{path}` because the directory has more than {limit} entries and is \
          too large to mirror; choose a target in a smaller directory"

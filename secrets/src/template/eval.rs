@@ -25,7 +25,7 @@ pub(super) fn expand<'v>(
         work: 0,
     };
     evaluator.nodes(nodes)?;
-    // Allocate once, because a growing buffer leaves copies behind.
+    // Allocate once, because a growing buffer leaves unwiped copies of secrets behind.
     let mut whole = Zeroizing::new(Vec::with_capacity(evaluator.bytes));
     for part in &evaluator.parts {
         whole.extend_from_slice(part.as_slice());
@@ -158,7 +158,8 @@ impl<'v> Evaluator<'v> {
         self.count(read, line)?;
         let value = match function {
             Function::Secret | Function::Config | Function::Env => {
-                // Errors name a target only if it is a literal in the template.
+                // Errors name the secret or config only if it is a literal. A computed name may be
+                // secret.
                 let written = match call.arguments.first() {
                     Some(Operand::Text(text)) => str::from_utf8(text).ok(),
                     _ => None,
@@ -174,8 +175,8 @@ impl<'v> Evaluator<'v> {
         Ok(value)
     }
 
-    /// `and` returns the first empty argument and `or` the first non-empty one. Both default to the
-    /// last.
+    /// Evaluates `and`, which returns its first empty argument, or `or`, which returns its first
+    /// non-empty argument. If there is no such argument, both return the last one.
     fn short_circuit(
         &mut self,
         call: &'v Call<'_>,

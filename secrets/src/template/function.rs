@@ -73,12 +73,11 @@ impl Function {
         self.entry().0
     }
 
-    /// Returns true if only payloads may call the function.
+    /// Returns true if the function is available only in secrets and configs.
     pub(super) fn is_payload_only(self) -> bool {
         matches!(self, Function::Secret | Function::Config | Function::Env)
     }
 
-    /// Returns the minimum and maximum number of arguments.
     pub(super) fn arity(self) -> (usize, usize) {
         let (_, _, least, most) = self.entry();
         (least, most)
@@ -285,7 +284,7 @@ fn owned_text<'v>(bytes: Zeroizing<Vec<u8>>) -> Value<'v> {
     Value::Text(Bytes::Made(bytes))
 }
 
-/// Allocates once, because a growing buffer leaves copies behind.
+/// Concatenates in one allocation, because a growing buffer leaves unwiped copies behind.
 fn concat(parts: &[&[u8]]) -> Zeroizing<Vec<u8>> {
     let length = parts.iter().map(|part| part.len()).sum();
     let mut whole = Zeroizing::new(Vec::with_capacity(length));
@@ -346,7 +345,7 @@ fn escape_html(text: &[u8]) -> Zeroizing<Vec<u8>> {
 /// Escapes text for a URL query. A space becomes a plus sign.
 fn escape_query(text: &[u8]) -> Zeroizing<Vec<u8>> {
     const HEXADECIMAL: &[u8; 16] = b"0123456789ABCDEF";
-    // Each byte expands to at most three characters.
+    // Each byte expands to at most three characters, so the buffer never grows.
     let mut escaped = Zeroizing::new(Vec::with_capacity(3 * text.len()));
     for byte in text {
         match byte {

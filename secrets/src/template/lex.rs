@@ -220,7 +220,7 @@ impl<'t> Lexer<'t> {
         let digits = &word[sign..];
         let is_decimal = !digits.is_empty()
             && digits.bytes().all(|byte| byte.is_ascii_digit())
-            // A leading zero means octal.
+            // Reject a leading zero, which means octal in Go.
             && (digits == "0" || !digits.starts_with('0'))
             && !self.rest.starts_with(b".");
         match word.parse() {
@@ -259,7 +259,7 @@ impl<'t> Lexer<'t> {
 
 /// Decodes the escapes in a Go interpreted string. Returns `None` for an invalid escape.
 fn unescape(text: &str) -> Option<Zeroizing<Vec<u8>>> {
-    // Every escape is at least as long as its value.
+    // No escape is shorter than its decoded value, so the buffer never grows.
     let mut bytes = Zeroizing::new(Vec::with_capacity(text.len()));
     let mut rest = text;
     while let Some((before, escape)) = rest.split_once('\\') {

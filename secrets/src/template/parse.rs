@@ -32,7 +32,6 @@ pub(super) struct Pipeline<'t> {
     pub(super) calls: Vec<Call<'t>>,
 }
 
-/// The first stage of a pipeline.
 pub(super) enum Stage<'t> {
     Operand(Operand<'t>),
     Call(Call<'t>),
@@ -67,11 +66,9 @@ pub(super) enum Field<'t> {
     TaskSlot,
 }
 
-/// Go action keywords that are not supported.
 const UNSUPPORTED_ACTIONS: [&str; 7] = [
     "range", "with", "define", "template", "block", "break", "continue",
 ];
-/// Go functions that are not supported.
 const UNSUPPORTED_FUNCTIONS: [&str; 3] = ["call", "js", "slice"];
 
 type Parsed<T> = Result<T, TemplateError>;

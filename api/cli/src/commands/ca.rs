@@ -18,16 +18,13 @@ use crate::{
 };
 
 const ROUTE: &str = "/waxseal/v1/ca";
-/// Polling interval while watching a rotation.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Width of the progress bar, in characters.
 const BAR_WIDTH: usize = 32;
 
 /// Rotate the cluster's root certificate
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Replace the root certificate; all nodes renew their certificates, then the join tokens
-    /// change
+    /// Replace the root certificate, renew all node certificates, and replace the join tokens
     Rotate(Box<RotateArgs>),
     /// Show the root certificate and, during a rotation, the nodes that have not renewed and why
     Status(StatusArgs),
@@ -37,9 +34,9 @@ pub(crate) enum Command {
 enum Laggards {
     /// Keep waiting for the nodes
     Wait,
-    /// Finish without the nodes, which rejoin with their old key when they are back online
+    /// Finish without these nodes; they can rejoin with their old keys once they are online
     Quarantine,
-    /// Remove workers and quarantine managers
+    /// Remove these nodes if they are workers, or quarantine them if they are managers
     Evict,
 }
 
@@ -52,7 +49,7 @@ pub(crate) struct RotateArgs {
     /// Show which nodes would renew and which would delay the rotation, without changing anything
     #[arg(long, conflicts_with_all = ["abort", "running", "cert"])]
     plan: bool,
-    /// Finish after this time, such as 90s, 10m or 2h, even if some nodes have not renewed
+    /// Finish after this time, such as 90s, 10m, or 2h, even if some nodes have not renewed
     /// [default: 10m with --compromised or --laggards, else none]
     #[arg(long, value_name = "TIME", value_parser = duration)]
     deadline: Option<Duration>,
@@ -73,7 +70,7 @@ pub(crate) struct RotateArgs {
     /// Cancel the rotation in progress and keep the current root
     #[arg(long, conflicts_with_all = ["deadline", "laggards", "pace", "compromised", "cert"])]
     abort: bool,
-    /// Your own root certificate, or an intermediate certificate (with its chain) issued by the
+    /// Use your own root certificate, or an intermediate certificate (with its chain) issued by the
     /// current root. An intermediate takes over signing without changing the root or the join
     /// tokens
     #[arg(long, value_name = "FILE", requires = "key")]

@@ -22,7 +22,7 @@ pub(crate) enum Command {
     /// List certificates, newest first
     #[command(visible_alias = "list")]
     Ls(ListArgs),
-    /// Show certificate details, including the address and token used for the request
+    /// Show certificate details, including the address and token used to request it
     Inspect(InspectArgs),
     /// Revoke certificates; all managers reject them and close the connections that use them
     Revoke(RevokeArgs),

@@ -21,7 +21,7 @@ use crate::{
 
 const ROUTE: &str = "/waxseal/v1/join-tokens";
 
-/// Manage join tokens that expire or admit only certain nodes
+/// Manage limited join tokens, which have an expiration time and a maximum number of uses
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Create a token and print the join command; the token is shown only once
@@ -29,7 +29,7 @@ pub(crate) enum Command {
     /// List limited join tokens
     #[command(visible_alias = "list")]
     Ls(ListArgs),
-    /// Revoke tokens and cancel their incomplete joins
+    /// Revoke tokens and cancel any joins in progress that use them
     Revoke(RevokeArgs),
 }
 
@@ -37,7 +37,7 @@ pub(crate) enum Command {
 #[command(after_help = "\
 Example: waxseal join-token create --uses 3 --ttl 30m --cidr 10.0.0.0/8
 
-A use is consumed when the node connects. If a join doesn't complete within 10 minutes, its use is released. Rotating the root certificate invalidates the token. To print the cluster's regular tokens, which have no limits, run `waxseal swarm join-token`.")]
+Each joining node reserves one use of the token, and consumes that use when it connects. If the join doesn't complete within 10 minutes, the use becomes available again. Rotating the root certificate invalidates the token. To print the cluster's regular tokens, which have no limits, run `waxseal swarm join-token`.")]
 pub(crate) struct CreateArgs {
     /// Role of the joining nodes; a stock Docker Engine can only be a worker
     #[arg(long, default_value = "worker", value_parser = ["worker", "manager"])]

@@ -18,7 +18,7 @@ pub(crate) enum Command {
     /// List the managers, the leader, and the quorum; works even without a leader
     #[command(visible_alias = "list")]
     Ls(ListArgs),
-    /// Point this node to a manager after the managers' addresses have changed
+    /// Connect this node to a manager at a new address, after the managers have moved
     Peer(PeerArgs),
 }
 

@@ -149,7 +149,7 @@ fn suggested_steps(status: &NodeStatus) -> Vec<String> {
     if !status.next.is_empty() {
         return status.next.clone();
     }
-    // An older daemon sends no codes, so its warning is recognized by the text.
+    // Older daemons send no warning codes, so also match the text of the "no session" warning.
     let mut codes = status.warning_details.iter().map(|warning| warning.code);
     let is_cut_off = |warning: &String| warning.contains("no session with a manager");
     if codes.any(|code| code == WarningCode::NoSession) || status.warnings.iter().any(is_cut_off) {

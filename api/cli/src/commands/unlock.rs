@@ -21,8 +21,8 @@ use crate::{failure::Failure, input::KeyFile, objects::SwarmInfo, output};
 
 Don't store the unlock key on this host's disk, or it won't protect the data on that disk.")]
 pub(crate) struct Args {
-    /// Enter one share from `waxseal unlock-key split`; the manager unlocks once it has enough
-    /// shares
+    /// Enter one key share from `waxseal unlock-key split` instead of the full key; the manager
+    /// unlocks once it has enough shares
     #[arg(long)]
     share: bool,
     #[arg(hide = true)]

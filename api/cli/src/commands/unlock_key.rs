@@ -31,10 +31,10 @@ enum Command {
     Log(LogArgs),
 }
 
-/// Split the unlock key into shares, a set number of which can unlock a manager
+/// Split the unlock key into shares, so that unlocking a manager takes several people
 ///
-/// The shares are shown only once. Enter them one at a time with `waxseal unlock --share`. Rotating
-/// the unlock key invalidates them.
+/// The shares are shown only once. To unlock a manager, enter --threshold of them, one at a time,
+/// with `waxseal unlock --share`. Rotating the unlock key invalidates the shares.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Example: waxseal unlock-key split --shares 5 --threshold 3
@@ -63,9 +63,9 @@ Example: waxseal unlock-key peers --enable --max-absence 4h --per-day 3
 
 A copied or stolen disk is not unlocked if it is started at another address, on other hardware,
 while the original manager is running, after --max-absence, or after an unlock key rotation.
-This doesn't stop an attacker who takes over both the disk and its address within that time and can
-reach the other managers. If more than half of the managers are down, you must unlock some of them
-manually or with another method.")]
+This doesn't stop an attacker who takes over both the disk and the manager's address within
+--max-absence and can reach the other managers. If more than half of the managers are down, you
+must unlock some of them manually or with another method.")]
 struct PeersArgs {
     /// Let managers unlock each other, within the limits below
     #[arg(long, conflicts_with = "disable")]
@@ -134,7 +134,7 @@ async fn split(client: &Client, args: &SplitArgs) -> Result<(), Failure> {
 async fn peers(client: &Client, args: PeersArgs) -> Result<(), Failure> {
     const ROUTE: &str = "/waxseal/v1/unlock-key/peers";
     if args.enable || args.disable {
-        // Changing one limit must not loosen the others.
+        // Start from the current policy, so that changing one limit doesn't reset the others.
         let old: PeerUnlock = client.get(ROUTE).await?;
         let (max_absence_secs, per_day, networks) = if old.enabled {
             (old.max_absence_secs, old.per_day, old.networks)

@@ -37,8 +37,8 @@ pub(crate) struct Args {
     /// [default: docker, if it exists]
     #[arg(short = 'G', long, value_name = "GROUP")]
     pub(super) group: Option<String>,
-    /// Socket of the local Docker Engine that runs this node's containers: unix:///PATH, auto to
-    /// detect it, or none to run without an engine [default: $WAXSEAL_ENGINE, else none]
+    /// Docker Engine that runs this node's containers: a socket (unix:///PATH), auto to detect the
+    /// socket, or none to run without an engine [default: $WAXSEAL_ENGINE, else none]
     #[arg(long, value_name = "SOCKET")]
     pub(super) engine: Option<String>,
     /// Set an engine label on this node (repeatable)
@@ -68,10 +68,10 @@ pub(crate) struct Args {
     /// Shutdown timeout in seconds, or -1 for no limit [default: 15]
     #[arg(long, value_name = "SECONDS", allow_negative_numbers = true)]
     pub(super) shutdown_timeout: Option<i64>,
-    /// Users that native tasks (image host) may run as on this node [default: any]
+    /// Users that native tasks (services with --image host) may run as on this node [default: any]
     #[arg(long, value_enum, value_name = "WHO")]
     pub(super) native_tasks: Option<NativeTasks>,
-    /// What to do with tasks after 24 hours without a daemon, or when their node is removed
+    /// What to do with running tasks if the daemon is down for 24 hours or this node is removed
     /// [default: keep]
     #[arg(long, value_enum, value_name = "WHAT")]
     pub(super) orphan_tasks: Option<OrphanTasks>,
@@ -99,7 +99,7 @@ pub(crate) struct Args {
     /// Accept TLS 1.2 from older Docker Engines and TCP clients; `docker info` shows a warning
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = parse_bool_flag, value_name = "BOOL")]
     pub(super) tls12: Option<bool>,
-    /// Must be false unless --tlsverify is set, because TLS alone would accept any client
+    /// Use TLS; requires --tlsverify, because TLS alone would accept any client
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = parse_bool_flag, value_name = "BOOL")]
     pub(super) tls: Option<bool>,
     /// Serve tcp:// addresses, and require a client certificate signed by a CA in --tlscacert
@@ -115,7 +115,7 @@ pub(crate) struct Args {
     /// Private key for --tlscert
     #[arg(long, value_name = "FILE")]
     pub(super) tlskey: Option<String>,
-    /// Start from the intact part of a damaged Raft log. Later entries are lost, and the daemon
+    /// Recover from a damaged Raft log by discarding all entries from the damage onward. The daemon
     /// logs the last entry that it kept. Use this flag for one start only
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = parse_bool_flag, value_name = "BOOL")]
     pub(super) recover_log: Option<bool>,
@@ -182,7 +182,6 @@ impl Args {
     }
 }
 
-/// Returns the command-line spelling of a value.
 fn flag_value_name<V: ValueEnum>(value: V) -> String {
     let value = value.to_possible_value();
     value.map_or_else(String::new, |value| value.get_name().to_owned())

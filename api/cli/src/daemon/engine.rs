@@ -54,8 +54,8 @@ pub(super) fn socket(
     }
 }
 
-/// Returns the first standard socket that exists and isn't the daemon's own. An installed engine
-/// may start after the daemon, so `is_installed` falls back to the first unused standard path.
+/// Returns the first standard socket that exists and isn't the daemon's own. The engine may start
+/// after the daemon, so if `is_installed` is true, falls back to the first unused standard path.
 fn detect_engine_socket(
     hosts: &[PathBuf],
     exists: impl Fn(&Path) -> bool,

@@ -64,10 +64,10 @@ pub(super) struct Log {
 }
 
 impl Log {
-    /// Returns the filter directives. Waxseal's crates log at the configured level. Libraries log
-    /// one level less, because their most detailed messages are about bytes, not the cluster.
-    /// openraft's replication log is off because it reports an offline manager five times a second,
-    /// while the leader reports it once. Reports requested with a signal are always logged.
+    /// Returns the filter directives. Waxseal's crates log at the configured level. Libraries are
+    /// one level quieter, because their detailed messages are about low-level I/O. openraft's
+    /// replication log is off because it reports an offline manager five times a second, and
+    /// Waxseal already reports it once. Reports requested with a signal are always logged.
     fn directives(&self) -> &'static str {
         match self.level {
             Level::Trace => "debug,waxseal=trace",
@@ -112,8 +112,8 @@ pub(super) fn start(log: &Log) -> Result<(Filter, LogThread), Failure> {
     let (filter, handle) = reload::Layer::new(log.filter()?);
     let lines = tracing_subscriber::fmt::layer()
         .with_writer(RateLimited::new(thread.queue(), log.format))
-        // By default, these errors go to standard error, and the calling thread panics if that
-        // fails.
+        // By default, logging errors go to standard error, and the calling thread panics if that
+        // write fails too.
         .log_internal_errors(false)
         .with_ansi(std::io::stderr().is_terminal());
     let log_to = tracing_subscriber::registry().with(filter);

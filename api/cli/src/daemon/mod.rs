@@ -27,10 +27,9 @@ pub use file::KEYS as CONFIG_KEYS;
 /// Thread limit for disk syncs and file reads. Syncs are batched, so few run concurrently.
 const MAX_BLOCKING_THREADS: usize = 32;
 
-/// A manager with thousands of nodes needs more open files than this.
+/// Open file limit below which the daemon warns, because each connected node needs a file.
 const MIN_OPEN_FILES: u64 = 8192;
 
-/// Runs a daemon until it is stopped.
 pub(crate) fn run(
     args: Args,
     hosts: Vec<String>,

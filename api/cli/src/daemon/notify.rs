@@ -28,7 +28,6 @@ pub(super) fn reloading(read: impl FnOnce()) {
 }
 
 fn notify(states: &[NotifyState<'_>]) -> io::Result<()> {
-    // An empty variable is treated as unset.
     if std::env::var_os("NOTIFY_SOCKET").is_some_and(|socket| !socket.is_empty()) {
         sd_notify::notify(states)
     } else {

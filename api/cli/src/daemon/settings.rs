@@ -22,7 +22,7 @@ const DATA_ROOT: &str = "/var/lib/waxseal";
 const EXEC_ROOT: &str = "/run/waxseal/exec";
 /// Same default as dockerd.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
-/// The timeout used for "no limit".
+/// Timeout used when `--shutdown-timeout` is -1 (no limit).
 const MAX_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 #[derive(Debug)]
@@ -153,7 +153,7 @@ fn live(args: &Args, file: &FileSettings, level: Level) -> Result<LiveConfig, Fa
             Some(Ok(seconds)) => Duration::from_secs(seconds).min(MAX_SHUTDOWN_TIMEOUT),
             Some(Err(_)) => MAX_SHUTDOWN_TIMEOUT,
         },
-        // Set by systemd for this process.
+        // systemd sets `CREDENTIALS_DIRECTORY` for this process.
         unlock: unlock::settings(args, file, std::env::var_os("CREDENTIALS_DIRECTORY"))?,
         registries: Registries::from_settings(
             list(&args.insecure_registries, &file.insecure_registries),
@@ -168,7 +168,7 @@ fn live(args: &Args, file: &FileSettings, level: Level) -> Result<LiveConfig, Fa
     })
 }
 
-/// Rejects options set both as a flag and in the file. Like dockerd, it doesn't guess which wins.
+/// Rejects options that are set both as a flag and in the file, as dockerd does.
 fn reject_duplicate_options(
     args: &Args,
     hosts: &[String],

@@ -18,8 +18,8 @@ use crate::failure::Failure;
 const FORCED_STOP_SIGNALS: u32 = 3;
 
 /// Signals that are ignored because they would otherwise terminate the process. The kernel never
-/// sends SIGSTKFLT. With the resource limit signals (SIGXCPU, SIGXFSZ), a system call fails as
-/// well.
+/// sends SIGSTKFLT. Exceeding the file size limit (SIGXFSZ) also fails the system call, so that
+/// error is still reported.
 const IGNORED: [i32; 9] = [
     libc::SIGUSR2,
     libc::SIGALRM,
@@ -70,7 +70,8 @@ pub(super) fn answer(daemon: SignalTargets) -> Result<(), Failure> {
     thread.spawn(answering).map(drop).map_err(refused)
 }
 
-/// Returns the real-time signals, which are ignored as in dockerd. The C library reserves two more.
+/// Returns the real-time signals, except the two that libc reserves. They are ignored, as in
+/// dockerd.
 fn real_time() -> RangeInclusive<i32> {
     libc::SIGRTMIN()..=libc::SIGRTMAX()
 }

@@ -14,7 +14,7 @@ use crate::{
     objects::Node,
 };
 
-/// Starts a manager and a worker and joins them. Returns the unlock key.
+/// Starts a manager and a worker, and forms a cluster from them. Returns the unlock key.
 pub(super) async fn create(
     demo: &mut DemoCluster,
     log: &mut StepLog,

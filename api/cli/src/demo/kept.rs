@@ -22,11 +22,11 @@ pub(super) fn leave_running(mut demo: DemoCluster) -> Result<(), Failure> {
     output::line(format!("  waxseal demo --remove {}", dir.display()))
 }
 
-/// Stops a kept demo's nodes and tasks, and deletes its directory.
+/// Stops the nodes and tasks that `--keep` left running, and deletes the demo's directory.
 pub(super) async fn remove(dir: &Path) -> Result<(), Failure> {
     let not_removed =
         |error: io::Error| Failure::refused(format!("cannot remove {}: {error}", dir.display()));
-    // 1. Make sure this is a demo's directory. Its processes are found by the absolute path.
+    // 1. Make sure this is a demo directory. Use the absolute path, to match command lines later.
     let dir = dir.canonicalize().map_err(not_removed)?;
     let name = dir.file_name().unwrap_or_default().to_string_lossy();
     if !name.starts_with(DIR_PREFIX) || !dir.join("manager/data").is_dir() {

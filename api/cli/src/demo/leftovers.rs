@@ -12,9 +12,9 @@ use tokio::time::{Instant, sleep};
 
 use crate::failure::Failure;
 
-/// A killed shim and its task normally exit within milliseconds.
+/// Time to wait after SIGKILL. A shim and its task normally exit within milliseconds.
 const KILL_TIMEOUT: Duration = Duration::from_secs(5);
-/// A daemon finishes its open requests before it exits.
+/// Time to wait after SIGTERM, because a daemon finishes its open requests before it exits.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -129,12 +129,10 @@ async fn terminate(left: impl Fn() -> Vec<Pid>, signal: Signal, timeout: Duratio
     }
 }
 
-/// Returns true if a process with this ID exists.
 pub(super) fn is_alive(pid: i64) -> bool {
     Path::new("/proc").join(pid.to_string()).exists()
 }
 
-/// Lists all processes with their command lines.
 fn processes() -> Vec<(Pid, Vec<String>)> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let process = |entry: fs::DirEntry| {

@@ -27,14 +27,14 @@ use node::{DemoCluster, DemoNode};
 use step_log::StepLog;
 
 const DIR_PREFIX: &str = "waxseal-demo-";
-/// Longest parent directory that leaves room for a socket path, which is limited to 108 bytes.
+/// Maximum length of the parent directory, so that socket paths fit in 108 bytes.
 const MAX_DIR_BYTES: usize = 80;
 
 /// Run a tour of Waxseal on this machine, then clean up
 ///
-/// Starts a manager and a worker on 127.0.0.1 in a temporary directory. It delivers a secret to a
-/// task, changes the secret while the task runs, rotates the root certificate, verifies a backup,
-/// and restarts and unlocks the manager. Each step prints the command that does the same on a real
+/// Starts a manager and a worker on 127.0.0.1 in a temporary directory. The demo delivers a secret
+/// to a task, changes the secret while the task runs, rotates the root certificate, verifies a
+/// backup, and restarts and unlocks the manager. Each step prints the equivalent command for a real
 /// host. You don't need root if the kernel allows user namespaces.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -117,7 +117,7 @@ async fn show(args: Args) -> Result<(), Failure> {
     let is_stopped = stop.was_received || is_unread;
     // 1. Always clean up. Ignore signals meanwhile, so that nothing is left half removed.
     let torn_down = tear_down(&mut demo).await;
-    // 2. Delete the directory, except for the logs if they are useful.
+    // 2. Delete the directory, but keep the logs after a failure or with `--keep-logs`.
     let keep = (result.is_err() && !is_stopped) || torn_down.is_err() || args.keep_logs;
     let logs = remove(demo.dir, keep)?;
     let logs_hint = |failure: Failure| match (&logs, &failure.hint) {

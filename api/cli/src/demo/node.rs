@@ -21,11 +21,11 @@ use waxseal_client::{Client, Socket};
 use super::leftovers::Leftovers;
 use crate::{commands::swarm, failure::Failure};
 
-/// The first response takes milliseconds, unless the machine is under load.
+/// Timeout for a daemon's first response, which takes milliseconds on an idle machine.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
-/// Leaving stops the tasks, which can take their whole grace period (10 s by default).
+/// Timeout for leaving, which can take the tasks' whole stop grace period (10 s by default).
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(15);
-/// Longer than the daemon's own shutdown timeout.
+/// Timeout for a daemon to exit. Must be longer than the daemon's own shutdown timeout.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 const SHUTDOWN_TIMEOUT_SECS: &str = "5";
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -38,7 +38,6 @@ pub(super) struct DemoCluster {
     pub(super) leftovers: Leftovers,
 }
 
-/// A daemon and its directories.
 pub(super) struct DemoNode {
     name: &'static str,
     dir: PathBuf,

@@ -44,9 +44,9 @@ impl Workload<'_> {
         self.image == service::HOST_IMAGE
     }
 
-    /// Returns a script that reports on the secret, without printing it, at startup and on `HUP`.
+    /// Returns a script that prints the secret's digest and mount details at startup and on `HUP`.
     fn script(&self) -> String {
-        // In a container, the directory itself belongs to the image and is writable.
+        // In a container, `/run/secrets` itself belongs to the image and is writable.
         let new_file = " || (echo x >/run/secrets/new) 2>/dev/null";
         let new_file = if self.is_native() { new_file } else { "" };
         format!(
@@ -185,7 +185,7 @@ async fn service_tasks(client: &Client, service_id: &str) -> Result<Vec<Task>, F
 }
 
 impl Reader {
-    /// Waits for the task's report with this number, and checks that the task sees `data`.
+    /// Waits for the task to print report `number`, and checks that the task sees `data`.
     async fn report(
         &self,
         client: &Client,
@@ -225,7 +225,6 @@ impl Reader {
         Ok(format!("the task kept running as process {}", self.pid))
     }
 
-    /// Removes the service and the secret.
     pub(super) async fn remove(self, log: &mut StepLog, client: &Client) -> Result<(), Failure> {
         let work = async {
             client.delete(&format!("/services/{SERVICE_NAME}")).await?;

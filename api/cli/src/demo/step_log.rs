@@ -10,7 +10,7 @@ use crate::{
 };
 
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
-/// Shorter than a step's timeout, so that the error can name what didn't happen.
+/// Shorter than a step's timeout, so that the error can name the condition that wasn't met.
 const POLL_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 

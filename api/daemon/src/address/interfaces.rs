@@ -10,9 +10,9 @@ use rustix::net::{
     sockopt::{Timeout, set_socket_timeout},
 };
 
-/// The kernel normally responds immediately.
+/// Timeout for the kernel's netlink response, which is normally immediate.
 const NETLINK_TIMEOUT: Duration = Duration::from_secs(2);
-/// The kernel's maximum size for one part of a dump.
+/// Maximum size of one datagram in a multipart netlink response.
 const PART_BYTES: usize = 32 << 10;
 /// Maximum number of parts to read. Each part holds about 20 interfaces.
 const MAX_PARTS: usize = 4096;
@@ -115,7 +115,6 @@ fn split_message(part: &[u8]) -> Option<(u16, &[u8], &[u8])> {
     Some((u16_at(part, 4)?, message, rest))
 }
 
-/// Parses an `RTM_NEWLINK` message.
 fn parse_link_message(message: &[u8]) -> Option<InterfaceInfo> {
     let attributes = message.get(INFO_BYTES..)?;
     let kind =

@@ -61,8 +61,8 @@ pub(crate) fn is_local(address: &SocketAddr) -> bool {
     local.iter().any(|entry| entry.address == address.ip())
 }
 
-/// Returns new addresses for a restarting manager if its advertised address used to be assigned to
-/// this host but no longer is. Otherwise returns `None`.
+/// Returns new addresses for a restarting manager if the host no longer has the manager's
+/// advertised address. Returns `None` if the address is still local or never was (NAT).
 pub(crate) fn restart_addresses(
     context: &DaemonContext,
     file: &NodeFile,
@@ -84,7 +84,7 @@ fn moved_addresses(
     if is_here(former.ip()) || !file.advertise_local {
         return None;
     }
-    // A requested IP address is gone by now, but an interface name can be resolved again.
+    // An explicit IP address is no longer valid here, but an interface name can be resolved again.
     let asked = if is_ip_literal(&file.advertise_asked) {
         ""
     } else {

@@ -191,8 +191,8 @@ pub(crate) fn with_default_port(remote: &str) -> String {
 }
 
 /// Returns the local address that routes to the first remote. Connecting a UDP socket sends no
-/// packets. Returns `None` for a hostname, because the lookup may be slow and the real connection
-/// reveals the address later.
+/// packets. Returns `None` for a hostname, because a DNS lookup may be slow. In that case, the
+/// address is determined later, after connecting to a manager.
 pub(crate) fn source_address(remotes: &[String]) -> Option<IpAddr> {
     let remote: SocketAddr = with_default_port(remotes.first()?).parse().ok()?;
     let any: IpAddr = match remote {

@@ -61,7 +61,7 @@ impl Addresses {
     }
 }
 
-/// A validated request.
+/// A validated `swarm init` request.
 pub(crate) struct InitPlan {
     addresses: Addresses,
     request: InitRequest,
@@ -119,8 +119,8 @@ pub(crate) async fn create_cluster(
 
 /// Starts the first manager of a new or restored cluster.
 ///
-/// The log with the initial state is durable before a certificate is written to disk. If the daemon
-/// crashes before `node.pb` marks the node as a member, the next start removes everything.
+/// The initial state is synced to the Raft log before a certificate is written to disk. If the
+/// daemon crashes before `node.pb` marks the node as a member, the next start removes everything.
 pub(crate) async fn start_first(
     context: &Arc<DaemonContext>,
     addresses: &Addresses,
@@ -313,7 +313,7 @@ fn cluster_object(
     unlock_key: Option<&UnlockKey>,
 ) -> Result<Cluster, AnyError> {
     let digest = BundleDigest::of(authority.cert_pem().as_bytes());
-    // The operator's signing certificate and key are stored in one place only.
+    // Store the operator's signing certificate and key only in `root_ca`, not also in the spec.
     let mut spec = request.spec.clone();
     let forced = spec.ca_config.as_ref().map_or(0, |ca| ca.force_rotate);
     if let Some(settings) = &mut spec.ca_config {
@@ -328,7 +328,8 @@ fn cluster_object(
             ca_cert_hash: digest.to_string(),
             join_tokens: Some(new_tokens(authority)?),
             root_rotation: None,
-            // The root is new, so sending this spec back must not trigger a rotation.
+            // Match the spec's counter, so that an update with the same spec doesn't force a
+            // rotation.
             last_forced_rotation: forced,
         },
         spec,

@@ -27,7 +27,6 @@ use crate::{
     unlock::cluster_key::fetch_unlock_key,
 };
 
-/// Error message for a join without a token.
 const NO_TOKEN: &str =
     "rpc error: code = InvalidArgument desc = A valid join token is necessary to join this cluster";
 /// How long to wait for a new member's first session. The join succeeds even without one.
@@ -76,8 +75,8 @@ impl Daemon {
         }
     }
 
-    /// Applies the result of a join. A transition that cancels the join holds the control lock
-    /// while it waits for this function, so cancellation must interrupt the wait for that lock.
+    /// Applies the result of a join. Code that cancels a join holds the control lock while it waits
+    /// for this function. To avoid a deadlock, cancellation must interrupt the wait for that lock.
     async fn finish_join(
         self: &Arc<Daemon>,
         told: &CancellationToken,
@@ -91,7 +90,8 @@ impl Daemon {
         };
         match (control, joined) {
             (Some(mut control), Ok(member)) => {
-                // Report a manager that is still joining the Raft group as a slow join.
+                // If the manager is still joining the Raft group, report a timeout; the join
+                // continues.
                 let goes_on =
                     member.local_manager.is_manager() && member.local_manager.manager().is_none();
                 self.enter_member_state(&mut control, member);
@@ -276,9 +276,9 @@ impl WrittenJoin {
         })
     }
 
-    /// Starts the node. A manager also requests to join the Raft group. From just before that
-    /// request, neither a crash nor a lost response undoes the join, because the group may count
-    /// this node toward its quorum. The node stays a member, and its manager keeps retrying.
+    /// Starts the node. A manager also requests to join the Raft group. Once that request may have
+    /// been sent, the group may count this node toward its quorum, so neither a crash nor a lost
+    /// response undoes the join. The node stays a member, and its manager keeps retrying.
     async fn start(mut self, context: &Arc<DaemonContext>) -> Result<Member, MemberError> {
         let is_manager = self.node_file.manager;
         let phase = if is_manager {

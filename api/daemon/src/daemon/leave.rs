@@ -62,7 +62,7 @@ impl Daemon {
             }
             _ => {}
         }
-        // From this point on, missing files are expected.
+        // Remove the membership marker, so that the next start doesn't report the files as lost.
         let noted = self.context.root.record_role(None);
         noted.map_err(|error| {
             ClusterError::Internal(format!("cannot write to the data directory: {error}"))
@@ -80,7 +80,7 @@ impl Daemon {
             tracing::warn!(%error, "failed to update node.pb; removing the directory anyway");
         }
         let left = std::mem::replace(&mut *control, Control::Inactive);
-        // Readers hold the manager only for the duration of a call.
+        // Requests hold the manager only during a call, so clearing the view releases it soon.
         self.set_view(View::bare(self.after(LocalNodeEvent::Leave)));
         self.release_engine();
         match left {
@@ -248,7 +248,8 @@ async fn demote_before_leaving(manager: &Manager, node_id: &str) {
         return;
     }
     if manager.has_waiting_copy().await {
-        // Demoting the node would turn the copy on the remaining host into a worker.
+        // Another host has a copy of this manager's disk. Demotion would make that host a worker
+        // too.
         return tracing::info!(
             "another host has a copy of this manager's disk and will take its place"
         );

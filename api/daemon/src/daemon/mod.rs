@@ -66,7 +66,7 @@ pub(crate) enum Control {
         task: JoinHandle<()>,
     },
     Member(Box<Member>),
-    /// Keeps running tasks connected so that their shims don't consider themselves orphaned.
+    /// A locked manager. Stays connected to its tasks so that their shims don't act as orphans.
     Locked {
         _tasks: Vec<Found>,
     },
@@ -148,7 +148,7 @@ impl Daemon {
     ) {
         tracing::error!(error = %cause, "the node is not running");
         *control = Control::Error;
-        // An unreadable node file goes directly from inactive to error.
+        // If `node.pb` is unreadable, the node goes directly from inactive to error.
         let state = self
             .view()
             .state
@@ -218,8 +218,7 @@ impl Daemon {
     }
 
     /// Fails if cluster state appeared after the daemon started, such as from a disk mounted late
-    /// or a copied backup. This protects that state, because a failed init or join clears the
-    /// directory.
+    /// or a copied backup. Otherwise, a failed init or join would delete that state.
     pub(crate) fn ensure_no_cluster_state(&self) -> Result<(), ClusterError> {
         let swarm = self.context.root.swarm();
         match self.context.root.has_swarm() {
@@ -370,7 +369,7 @@ impl Daemon {
         self.view.store(Arc::new(view));
     }
 
-    /// Applies an event to the state that readers see.
+    /// Updates the published view with the node's state after `event`.
     pub(crate) fn publish_transition(&self, event: LocalNodeEvent) {
         let view = self.view();
         self.set_view(View {

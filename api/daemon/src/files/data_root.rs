@@ -56,13 +56,13 @@ pub enum DataRootError {
 /// The file that records the node's membership.
 pub(crate) const NODE_FILE: &str = "node.pb";
 
-/// Marker that exists while this node is a member. It's outside `swarm`, which may be a mount
-/// point.
+/// Marker file that exists while this node is in a cluster. It's outside the `swarm` directory so
+/// that it survives if that directory is an unmounted disk.
 const MEMBER: &str = "swarm.member";
 /// Content of the marker on a manager. On a worker, the marker is empty.
 const MANAGER: &[u8] = b"manager\n";
 
-/// Name prefix for cluster state that was set aside, followed by a Unix timestamp.
+/// Name prefix for a state directory kept after leaving. A Unix timestamp follows it.
 const ASIDE: &str = "swarm.left-";
 
 /// Paths that exist in a Docker Engine's data root but never in Waxseal's.

@@ -1,4 +1,4 @@
-//! Stores the latest issuer rules from the managers in
+//! Stores the managers' latest rules for which certificate issuers to accept, in
 //! `<data-root>/swarm/certificates/swarm-issuers`.
 //!
 //! The file is line-based, with digests in hex. It starts with `format 1`, then `below` with the
@@ -26,8 +26,8 @@ pub(crate) fn encode(below: &BundleDigest, rules: &IssuerRules) -> String {
     text + END + "\n"
 }
 
-/// Decodes the rules for the given roots. Rules saved for other roots don't pin any issuer. Returns
-/// `None` if the text is malformed.
+/// Decodes the rules for the given roots. If they were saved for other roots, only the `refused`
+/// entries apply. Returns `None` if the text is malformed.
 pub(crate) fn decode(text: &str, present: &BundleDigest) -> Option<IssuerRules> {
     let mut lines = text.strip_suffix('\n')?.split('\n');
     if lines.next() != Some(FORMAT) || lines.next_back() != Some(END) {

@@ -24,8 +24,8 @@ use crate::files::issuer_rules;
 
 /// The file names match Docker Engine's so that `openssl` commands and scripts keep working.
 const KEY: &str = "swarm-node.key";
-/// First line of a sealed key file. Tools look for its first word to detect autolock, as they do in
-/// Docker Engine's key file.
+/// First line of a sealed key file. External tools detect autolock by searching for `ENCRYPTED`,
+/// which also appears in Docker Engine's key file.
 const SEALED_NOTE: &str = "ENCRYPTED with the unlock key of the swarm\n";
 const CERTIFICATE: &str = "swarm-node.crt";
 const NEXT_CERTIFICATE: &str = ".swarm-node.crt";
@@ -121,7 +121,7 @@ pub enum KeysError {
     /// This node's unlock key conflicts with the cluster's.
     #[error(transparent)]
     Conflict(#[from] KeyConflict),
-    /// Too many rotations are unfinished.
+    /// Too many rotations of the Raft log's data encryption key (DEK) are unfinished.
     #[error(transparent)]
     Rotations(#[from] TooManyRetiredDeks),
     /// The system's random number generator failed.
@@ -130,8 +130,8 @@ pub enum KeysError {
 }
 
 impl KeysError {
-    /// Returns true if a public file is missing or damaged. A certificate that is only outside its
-    /// validity period is considered intact.
+    /// Returns true if a certificate file is missing or damaged. A certificate that is only outside
+    /// its validity period is considered intact.
     pub(crate) fn is_lost_public_file(&self) -> bool {
         let is_of_time = |problem: &TrustError| {
             matches!(
@@ -368,7 +368,7 @@ impl Keys {
         self.rename_next()
     }
 
-    /// Replaces the Raft keys after a Raft membership has ended.
+    /// Replaces the Raft keys after this node has left a Raft group.
     pub(crate) fn renew_raft_keys(&mut self, raft: RaftKeys) -> Result<(), KeysError> {
         let former = self.file.raft.replace(raft);
         self.write().inspect_err(|_| self.file.raft = former)
@@ -384,7 +384,6 @@ impl Keys {
         (former, self.replace_unlock_state(unlock))
     }
 
-    /// Returns the previous state.
     fn replace_unlock_state(&mut self, unlock: UnlockState) -> UnlockState {
         UnlockState {
             key: std::mem::replace(&mut self.unlock_key, unlock.key),
@@ -453,8 +452,8 @@ impl Keys {
         self.write_public(&self.dir.join(ROOT), pem)
     }
 
-    /// Applies the cluster's unlock key by atomically rewriting the key file, with a new DEK if
-    /// necessary. Returns the change that was made.
+    /// Applies the cluster's unlock key by atomically rewriting the key file, with a new data
+    /// encryption key (DEK) if necessary. Returns the change that was made.
     pub(crate) fn follow(&mut self, cluster: UnlockState) -> Result<KeyChange, KeysError> {
         let change = self.due(cluster.as_ref())?;
         if !change.rewrites_file() {
@@ -492,9 +491,9 @@ impl Keys {
         (!raft.retired.is_empty()).then(|| raft.current.duplicate())
     }
 
-    /// Discards the retired DEKs once all files are sealed with `sealing`. Does nothing if
-    /// `sealing` has been replaced in the meantime, because the log still needs it. The later
-    /// rotation then discards all of them.
+    /// Discards the retired DEKs once all log files use the DEK `sealing`. Does nothing if another
+    /// rotation has retired `sealing` in the meantime, because the log still needs that key. The
+    /// later rotation then discards all retired DEKs.
     pub(crate) fn forget_retired_deks(&mut self, sealing: DekId) -> Result<(), KeysError> {
         if let Some(raft) = &mut self.file.raft
             && raft.current.id() == sealing
@@ -526,7 +525,6 @@ impl Keys {
         write_atomically(&*self.disk, &path, text.as_bytes()).map_err(io_error(&path))
     }
 
-    /// Writes a world-readable file.
     fn write_public(&self, path: &Path, bytes: &[u8]) -> Result<(), KeysError> {
         write_atomically(&*self.disk, path, bytes)
             .and_then(|()| std::fs::set_permissions(path, Permissions::from_mode(0o644)))

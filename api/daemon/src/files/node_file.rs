@@ -21,7 +21,6 @@ pub(crate) struct NodeFile {
     /// Format version; see [`NODE_FILE_FORMAT`].
     #[prost(uint32, tag = "1")]
     pub(crate) format: u32,
-    /// The [`Phase`] of the membership.
     #[prost(enumeration = "Phase", tag = "2")]
     pub(crate) phase: i32,
     /// Cluster ID, once known.
@@ -112,11 +111,11 @@ pub(crate) enum Phase {
     Incomplete = 1,
     /// The node is a member. Its files are removed only when it leaves.
     Member = 2,
-    /// The node's manager has requested to join the Raft group and may already be in it. The group
-    /// may depend on its log, so it keeps retrying and no files are removed.
+    /// The node's manager has asked to join the Raft group and may already be in it. The group may
+    /// depend on this manager's log, so the join is retried and no files are removed.
     JoiningRaft = 3,
-    /// The manager is becoming the only manager of a new cluster. It can't start in any other mode
-    /// until the other managers belong to a different incarnation.
+    /// `--force-new-cluster` is making this the only manager. Every start repeats that operation
+    /// until the new incarnation, which excludes the other managers, is recorded.
     ForcingNewCluster = 4,
 }
 
@@ -180,7 +179,6 @@ impl NodeFile {
         }
     }
 
-    /// Returns the addresses of all known managers.
     pub(crate) fn remotes(&self) -> Vec<String> {
         self.managers.iter().map(|m| m.addr.clone()).collect()
     }
@@ -191,7 +189,8 @@ impl NodeFile {
         others.map(|m| m.addr.clone()).collect()
     }
 
-    /// Creates a placeholder for a lost file from the IDs in the key file. The rest is in the log.
+    /// Creates a placeholder for a lost `node.pb` from the IDs in the key file. The remaining
+    /// fields must be restored from the Raft log.
     pub(crate) fn lost(cluster_id: &str, node_id: &str) -> NodeFile {
         NodeFile {
             phase: Phase::Member.into(),

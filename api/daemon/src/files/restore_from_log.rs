@@ -84,11 +84,11 @@ pub(crate) async fn restore_certificates(
     Ok((trust, credentials))
 }
 
-/// Rebuilds a manager's `node.pb` from its key file and its log.
+/// Rebuilds a manager's `node.pb` from its key file and its Raft log.
 ///
 /// # Errors
-/// Returns [`MemberError::NotInLog`] if the log doesn't list this manager as a voter, because its
-/// progress is unknown in that case.
+/// Returns [`MemberError::NotInLog`] if the log doesn't list this manager as a voter, because there
+/// is then no way to tell whether it finished joining.
 pub(crate) async fn restore_node_file(
     context: &DaemonContext,
     keys: &KeyFile,
@@ -126,7 +126,8 @@ pub(crate) async fn restore_node_file(
         listen_asked: listen.to_string(),
         listen_addr: listen.to_string(),
         advertise_addr: advertise.to_string(),
-        // The host may have lost its address, so treat a private address as local, not as NAT.
+        // Assume that a private address was this host's own, not a NAT address, even if the host no
+        // longer has it.
         advertise_local: is_local(&advertise) || is_private(advertise.ip()),
         incarnation: content.incarnation().unwrap_or_default(),
         ..file

@@ -12,8 +12,8 @@ use crate::{
 };
 
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// Number of consecutive identical checks before a new address is used. An interface can briefly
-/// lose its address while its lease is renewed.
+/// Number of consecutive checks that must find the same new address before it is used. An interface
+/// can briefly lose its address while its DHCP lease is renewed.
 const STABLE_POLLS: u32 = 3;
 
 /// Updates the manager's address when the host's address changes.
@@ -76,7 +76,6 @@ impl AddressFollower {
     }
 }
 
-/// Debounces address changes.
 pub(super) struct AddressDebouncer<T> {
     addresses: Option<T>,
     times: u32,

@@ -31,8 +31,8 @@ pub(super) async fn follow_engine_address(local_manager: Arc<LocalManager>) {
 }
 
 /// Returns the local address for the engine to listen on: the advertised address, or else the
-/// source address for reaching the managers. A worker's advertised address dates from its join and
-/// may be gone.
+/// source address for reaching the managers. A worker records its advertised address only when it
+/// joins, so the host may no longer have that address.
 pub(crate) fn engine_address(node: &NodeFile) -> Option<IpAddr> {
     let advertised = host_of(&node.advertise_addr).parse().ok();
     advertised

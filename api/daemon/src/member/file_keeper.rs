@@ -49,7 +49,7 @@ async fn restore(
     let LocalManager {
         context, tls, keys, ..
     } = local_manager;
-    // 1. Wait for the init or join, which writes files in its own order and `node.pb` last.
+    // 1. Wait until the init or join has written all of its files. It writes `node.pb` last.
     if known.is_none() {
         let file = context.node_file().ok();
         *known = file.filter(|file| file.phase() != Phase::Incomplete);
@@ -66,7 +66,7 @@ async fn restore(
         report(name);
     }
     match (context.node_file(), &*known) {
-        // Never cache an incomplete phase, which makes the next start remove all files.
+        // Never cache `Phase::Incomplete`: restoring it would make the next start remove all files.
         (Ok(file), _) if file.phase() == Phase::Incomplete => {}
         (Ok(file), _) => *known = Some(file),
         (Err(error), Some(file)) if error.is_missing() => {
@@ -85,7 +85,6 @@ fn report(file: &str) {
     );
 }
 
-/// Returns a directory's device and inode.
 fn device_and_inode(path: &Path) -> Option<(u64, u64)> {
     let metadata = path.metadata().ok()?;
     Some((metadata.dev(), metadata.ino()))

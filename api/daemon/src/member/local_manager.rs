@@ -39,7 +39,8 @@ pub(crate) struct LocalManager {
     /// it before `keys`.
     pub(crate) saving: Mutex<()>,
     pub(crate) stores: StoreHistory,
-    /// Held while replacing the machine file and its record. Acquire it after `saving`.
+    /// Held while replacing `machine.key` and its record in the cluster state. Acquire it after
+    /// `saving`.
     pub(crate) enrollment: Mutex<Option<EnrollmentTimes>>,
     /// Notified each time the key file has been checked against the cluster's unlock key.
     pub(crate) key_followed: watch::Sender<()>,
@@ -59,7 +60,6 @@ pub(crate) struct LocalManager {
 }
 
 impl LocalManager {
-    /// Creates a `LocalManager` without starting a manager.
     pub(crate) fn new(
         context: &Arc<DaemonContext>,
         keys: Keys,
@@ -155,7 +155,7 @@ impl LocalManager {
     }
 
     /// Starts a new manager and waits for it to join the Raft group. If the outcome is unknown, the
-    /// join is retried in the background, because the group may depend on its log.
+    /// join is retried in the background, because the group may already count on this manager.
     ///
     /// # Errors
     /// Returns a [`MemberError`] only if the manager is definitely not in the group.

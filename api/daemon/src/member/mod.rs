@@ -32,7 +32,6 @@ use crate::{
 /// The default listen address of `docker swarm init`.
 const DEFAULT_LISTEN: &str = "0.0.0.0:2377";
 
-/// A running member.
 pub(crate) struct Member {
     pub(crate) node_file: NodeFile,
     pub(crate) agent: Agent,
@@ -50,7 +49,7 @@ impl Member {
             // While the node is joining, the supervisor starts the manager in the background.
             local_manager.start().await?;
         }
-        // Starting the manager may have changed the file.
+        // Starting the manager may have changed `node.pb`.
         let node_file = context.node_file()?;
         let agent = start_agent(&node_file, &local_manager)?;
         let tasks = TaskTracker::new();
@@ -146,7 +145,7 @@ impl Member {
         } else {
             self.agent.shutdown().await;
         }
-        // API readers may still hold the manager briefly, but it stops regardless.
+        // The manager stops even if API requests still have a reference to it.
         self.local_manager.stop().await;
     }
 }

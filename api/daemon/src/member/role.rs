@@ -17,7 +17,7 @@ use crate::{
 };
 
 impl LocalManager {
-    /// Promotes this worker. With autolock, all manager files are sealed from the first write.
+    /// Promotes this worker. With autolock, the manager's files are never written unencrypted.
     async fn promote(
         &self,
         credentials: &Arc<NodeCredentials>,

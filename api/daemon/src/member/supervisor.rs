@@ -115,7 +115,7 @@ impl Supervisor {
         match find_membership_status(&others, &local_manager.tls, raft_id, incarnation).await {
             RaftMembershipStatus::Unknown => {}
             RaftMembershipStatus::Member => left_behind.store(false, Ordering::Relaxed),
-            // The warnings already explain that there are two swarms and how to keep either one.
+            // Another warning already explains that the swarm has split and how to fix that.
             RaftMembershipStatus::LeftBehind if manager.raft.has_parted() => {}
             RaftMembershipStatus::LeftBehind => self.report_left_behind(),
             RaftMembershipStatus::Removed => {
@@ -152,7 +152,6 @@ impl Supervisor {
 enum RaftMembershipStatus {
     /// No manager responded with a status.
     Unknown,
-    /// The manager is in the Raft group.
     Member,
     /// The manager was removed from the Raft group and should join it again.
     Removed,

@@ -21,7 +21,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 impl LocalManager {
-    /// Applies the cluster's unlock key to the key file. [`UnlockKeyFollower`] does the rest.
+    /// Reseals the key file with the cluster's unlock key. [`UnlockKeyFollower`] then replaces the
+    /// DEK and the TLS key.
     pub(crate) async fn apply_unlock_key(&self, manager: &Manager) -> Result<(), MemberError> {
         let applied = self.switch_unlock_key(manager).await;
         self.key_followed.send_replace(());
@@ -42,12 +43,12 @@ impl LocalManager {
             match self.store_next_key(manager, &unlock).await {
                 Ok(()) => break unlock,
                 Err(NotStored::Superseded) => {}
-                // The stores can't accept the new key yet, so keep using the key that they have.
+                // The new unlock key can't be saved yet, so keep using the saved one.
                 Err(_) => return Ok(()),
             }
         };
         let mut keys = self.keys.lock().await;
-        // A worker's file is never sealed, and this manager may have just been demoted.
+        // A worker's key file is never sealed, and this manager may have just been demoted.
         if keys.file().raft.is_none() {
             return Ok(());
         }
@@ -59,7 +60,7 @@ impl LocalManager {
         }
         let former = keys.unlock_key().map(UnlockKey::duplicate);
         keys.follow(unlock)?;
-        // If there is no store to remove the previous key from, it is wiped now.
+        // Keep the previous key only if it must later be removed from an unlock key store.
         let has_stores = self.context.config.live.borrow().unlock.ways().count() > 0;
         if let Some(former) = former.filter(|_| has_stores) {
             self.stores.retire(former);

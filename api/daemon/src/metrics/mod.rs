@@ -25,7 +25,6 @@ use text_format::Page;
 
 use crate::daemon::{Daemon, status::view::View};
 
-/// Renders all metrics.
 fn page(daemon: &Daemon) -> String {
     let mut page = Page::default();
     let view = daemon.view();

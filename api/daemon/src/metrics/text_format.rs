@@ -6,7 +6,6 @@ use waxseal_raft_store::DurationHistogram;
 
 pub(super) const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// Builder for a metrics page.
 #[derive(Debug, Default)]
 pub(super) struct Page(String);
 
@@ -84,7 +83,6 @@ impl Page {
     }
 }
 
-/// Escapes a label value for use in quotes.
 fn escaped(value: &str) -> String {
     value
         .replace('\\', "\\\\")

@@ -14,9 +14,9 @@ pub const ENGINE_SOCKET_USUAL: &str = "/run/docker.sock";
 /// The socket that the engine listens on after `waxseal engine attach`.
 pub const ENGINE_SOCKET_BEHIND: &str = "/run/docker-engine.sock";
 
-/// Resolves the `--engine` setting. If systemd passed the standard socket to the daemon, this
-/// returns the alternate socket, so the same setting works before and after `waxseal engine
-/// attach`.
+/// Resolves the `--engine` setting. If it names `/run/docker.sock` and systemd passed that socket
+/// to this daemon, returns `/run/docker-engine.sock` instead. The same setting therefore works
+/// before and after `waxseal engine attach`.
 pub(crate) fn resolve_engine_socket(setting: PathBuf, activated: &[PathBuf]) -> PathBuf {
     let is_usual = is_same(&setting, Path::new(ENGINE_SOCKET_USUAL));
     if is_usual && activated.iter().any(|own| is_same(own, &setting)) {

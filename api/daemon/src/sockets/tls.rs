@@ -30,8 +30,8 @@ use zeroize::Zeroizing;
 /// The files for mutual TLS: the client CAs and the daemon's own certificate and key.
 #[derive(Clone, Debug)]
 pub struct TlsFiles {
-    /// CAs whose client certificates are accepted. The cluster's root is trusted only if it is in
-    /// this file, because these clients get full access, which nodes should not have.
+    /// CAs that may sign client certificates. The cluster's root CA is not trusted unless it is in
+    /// this file, because that would give every node full access to the API.
     pub ca: PathBuf,
     /// The daemon's certificate, followed by any intermediates.
     pub cert: PathBuf,
@@ -125,7 +125,6 @@ impl TlsFiles {
         Ok(Arc::new(server))
     }
 
-    /// Loads the daemon's certificate chain, leaf first, and its key.
     fn identity(&self) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>), TlsError> {
         let flag = "--tlskey";
         let certificates = certificates("--tlscert", &self.cert)?;
@@ -180,7 +179,6 @@ impl TlsFiles {
     }
 }
 
-/// A CA from `--tlscacert`.
 #[derive(Debug)]
 struct Anchor {
     der: CertificateDer<'static>,

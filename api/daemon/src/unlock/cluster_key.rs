@@ -38,7 +38,8 @@ pub(crate) async fn fetch_unlock_key(
     credentials: &Arc<NodeCredentials>,
     clock: &Arc<dyn Clock>,
 ) -> Result<UnlockState, FetchKeyError> {
-    // The node's own TLS state gets this certificate only after its keys are on disk.
+    // Use a separate `LiveTls`, because the node must not adopt this certificate until its keys are
+    // on disk.
     let tls = LiveTls::new(
         Arc::clone(trust),
         Some(Arc::clone(credentials)),

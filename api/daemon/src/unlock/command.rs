@@ -28,8 +28,8 @@ const SHELL_CHARACTERS: &[char] = &[
     '\'', '"', '\\', '$', '`', '|', '&', ';', '<', '>', '(', ')', '*', '?', '~', '\n',
 ];
 
-pub(super) const PROTECTION: &str = "this protects disks that are taken where the command can't fetch the key, but not a host \
-     that can still run the command";
+pub(super) const PROTECTION: &str = "this protects a stolen disk if the thief can't use the command to fetch the key, but not a \
+     host that can still run the command";
 
 /// A program and its arguments.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -216,7 +216,7 @@ impl Drop for ProcessGroup {
     }
 }
 
-/// The start of a program's output, kept in a buffer that is never reallocated.
+/// The first bytes of a program's output, kept in a buffer that is never reallocated.
 struct Buffer(Zeroizing<Vec<u8>>);
 
 impl Buffer {

@@ -53,7 +53,7 @@ impl LocalManager {
         self.stopped.run_until_cancelled(keeping).await;
     }
 
-    /// Returns the time until the next check.
+    /// Checks the enrollment once and returns the time until the next check.
     async fn check_enrollment(&self) -> Duration {
         let is_sealed = self.held_key().await.key.is_some();
         let pause = match self.manager() {
@@ -151,8 +151,8 @@ impl LocalManager {
         Ok(())
     }
 
-    /// Registers a new secret. The file keeps the copy sealed with the old secret until that
-    /// commits.
+    /// Registers a new peer unlock secret with the cluster. Until that change commits,
+    /// `machine.key` also keeps the unlock key sealed with the old secret.
     async fn enroll(
         &self,
         manager: &Manager,
@@ -191,7 +191,7 @@ impl LocalManager {
             machine: Some(machine),
             key_epoch: if is_tracked { epoch } else { 0 },
         });
-        // The command may still be applied after a timeout, so keep both copies on failure.
+        // The proposal may still commit after a timeout, so keep both sealed copies on failure.
         propose_unlock_op(manager, op).await?;
         file.keep_only(&secret, owner);
         write(disk, &path, &file)

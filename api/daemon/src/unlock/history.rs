@@ -52,7 +52,6 @@ impl UnlockHistory {
         write_atomically(disk, &root.join(FILE), encode(&entries).as_bytes())
     }
 
-    /// Returns all entries, oldest first.
     pub(crate) fn entries(&self) -> Vec<Unlocked> {
         self.0.lock().clone()
     }

@@ -36,7 +36,6 @@ const FOLLOW_UP_DELAY: Duration = Duration::from_secs(45);
 /// Grace period for a running save command at shutdown. The next start may need the key.
 const LAST_SAVE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Periodically checks the saved keys.
 pub(crate) struct SavedKeyKeeper {
     pub(crate) local_manager: Arc<LocalManager>,
 }
@@ -50,7 +49,7 @@ struct CommandCheck {
     obsolete: usize,
 }
 
-/// This manager is behind, so the check must be repeated once it has caught up.
+/// This manager's state lags behind the cluster, so the check must be repeated later.
 struct Behind;
 
 impl SavedKeyKeeper {
@@ -196,8 +195,8 @@ impl SavedKeyKeeper {
         if is_behind { Err(Behind) } else { Ok(()) }
     }
 
-    /// Adds the held key to a store and removes obsolete ones. `found` is `None` if the store could
-    /// not be read. Returns true if it was written.
+    /// Adds `held`, the unlock key in use, to a store and removes obsolete keys. `found` is `None`
+    /// if the store could not be read. Returns true if the store was written.
     async fn update(
         &self,
         store: Store<'_>,

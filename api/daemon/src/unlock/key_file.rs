@@ -192,7 +192,6 @@ fn check_access(path: &Path, metadata: &Metadata, forbidden: u32) -> Result<(), 
     Ok(())
 }
 
-/// Quotes a path for use in a shell command.
 pub(super) fn shell_quote_path(path: &Path) -> String {
     let text = path.display().to_string();
     let is_plain = |character: char| {

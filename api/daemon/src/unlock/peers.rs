@@ -30,7 +30,7 @@ use crate::{
 };
 
 const FILE: &str = "machine.key";
-/// Timeout for a request to one manager, which must first get agreement from the others.
+/// Timeout for an unlock request to one manager, which needs a quorum before it can respond.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// A hardware identifier that is not stored on disk. Only root can read it.
 const HARDWARE_ID: &str = "/sys/class/dmi/id/product_uuid";

@@ -11,8 +11,8 @@ use waxseal_autolock::UnlockKey;
 /// Maximum number of keys in a store; `SavedKeys::parse` rejects more.
 pub(super) const MAX_STORED_KEYS: usize = 8;
 
-/// The times when this process enrolled and last confirmed its enrollment. They are not persisted,
-/// so every unlock replaces the secret.
+/// The times when this process enrolled for peer unlock and last confirmed its enrollment. They are
+/// not persisted, so the manager enrolls again with a new secret after every restart.
 #[derive(Clone, Copy)]
 pub(crate) struct EnrollmentTimes {
     pub(super) enrolled: Instant,

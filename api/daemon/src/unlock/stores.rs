@@ -71,11 +71,12 @@ impl LocalManager {
         }
     }
 
-    /// Stores the cluster's new key for every unlock method before the key file is sealed with it.
-    /// A failed write is reported but is not an error, because the old key may be compromised.
+    /// Saves the cluster's new unlock key for every unlock method before the key file is sealed
+    /// with it. A failed write is reported but doesn't stop the rotation, because the old key may
+    /// be compromised.
     ///
     /// # Errors
-    /// On [`NotStored::Unconfirmed`] or [`NotStored::Superseded`], the key file must keep its key.
+    /// On [`NotStored::Unconfirmed`] or [`NotStored::Superseded`], don't reseal the key file.
     pub(crate) async fn store_next_key(
         &self,
         manager: &Manager,
@@ -91,8 +92,8 @@ impl LocalManager {
         let held = self.held_key().await;
         let obsolete = self.obsolete_keys(held.epoch);
         let settings = self.unlock_settings();
-        // Handle the command first. If a credential shares the save command, the key command is the
-        // only way to read that store.
+        // Handle the key command first. A systemd credential may be updated by the same save
+        // command, and only the key command can read back what was saved.
         for way in settings.ways().collect::<Vec<_>>().into_iter().rev() {
             let Some(store) = settings.store(way) else {
                 continue;
@@ -101,7 +102,7 @@ impl LocalManager {
             if matches!(store, Store::Command(_)) && last_saved.contains(next) {
                 continue;
             }
-            // The store may hold keys for another cluster, such as the source of a restore.
+            // The store may hold another cluster's keys, for example after a restore from backup.
             let found = self.read_store(&settings, way).await.ok();
             let keys = match &found {
                 Some(found) => plan_keys(next, found, &obsolete),
@@ -123,7 +124,7 @@ impl LocalManager {
         settings: &UnlockSettings,
         way: UnlockMethod,
     ) -> Result<Vec<UnlockKey>, String> {
-        // A running process doesn't see that its credential was replaced.
+        // A replaced systemd credential isn't visible until a restart, so use the keys last saved.
         if way == UnlockMethod::KeyFile && matches!(settings.store(way), Some(Store::Command(_))) {
             let saved = self.stores.last_saved();
             if !saved.is_empty() {

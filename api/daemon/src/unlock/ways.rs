@@ -7,7 +7,6 @@ use std::{
 
 use parking_lot::Mutex;
 
-/// A method of unlocking a manager.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum UnlockMethod {
     /// An operator entered the unlock key.

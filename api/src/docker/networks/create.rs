@@ -134,7 +134,6 @@ fn invalid(version: ApiVersion, text: String) -> ApiError {
     }
 }
 
-/// Builds the 409 error for a network name that is already in use.
 pub(crate) fn name_conflict(name: &str) -> ApiError {
     ApiError::new(
         StatusCode::CONFLICT,

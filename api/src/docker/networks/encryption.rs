@@ -60,7 +60,7 @@ fn encrypts_other_ports(release: Release) -> bool {
     release >= (24, 0, 3) || release.0 == 23 && release >= (23, 0, 7)
 }
 
-/// Returns true for versions that number their encrypted connections differently.
+/// Returns true for versions whose IPsec connection IDs (SPIs) don't match other versions'.
 fn numbers_differently(release: Release) -> bool {
     matches!(
         release,

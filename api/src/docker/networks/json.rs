@@ -162,7 +162,6 @@ struct SubnetJson {
 }
 
 impl NetworkJson {
-    /// Converts a cluster network.
     pub(super) fn from_network(
         network: &Network,
         details: Option<Details>,
@@ -290,7 +289,7 @@ fn status(usage: Vec<SubnetUsage>) -> StatusJson {
     }
 }
 
-/// Lists a network's services. Ports appear only in the network that publishes them.
+/// Lists a network's services. Published ports are listed only for the ingress network.
 fn services(state: &State, network: &Network) -> BTreeMap<String, ServiceJson> {
     let is_ingress = network.spec.as_ref().is_some_and(|spec| spec.ingress);
     let in_network = |service: &Service| {

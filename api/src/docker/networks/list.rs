@@ -72,7 +72,9 @@ fn check_filters(filters: &Filters, version: ApiVersion) -> Result<(), ApiError>
         return Err(ApiError::bad_request(if version.is_modern() {
             format!("invalid filter 'dangling={other}'")
         } else {
-            "invalid value for filter 'dangling', must be \"true\" (or \"1\"), or \"false\" (or \"0\")".to_owned()
+            "invalid value for filter 'dangling', must be \"true\" (or \"1\"), or \"false\" (or \
+             \"0\")"
+                .to_owned()
         }));
     }
     let types = filters.values("type");

@@ -124,7 +124,7 @@ async fn inspect(
     if !["", "swarm"].contains(&scope.as_str()) || !has_networks(&api) {
         return Err(ApiError::not_found("network", &id));
     }
-    // For an unversioned path, `version` is the engine's, which may predate the status field.
+    // Without a version in the path, `version` is the engine's, which may be too old for `Status`.
     let has_status = version >= STATUS_SINCE || (is_verbose && named.is_none());
     let lookup = move |state: &State| {
         let network = lookup_network(state, &id)?;

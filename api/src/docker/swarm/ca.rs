@@ -88,7 +88,7 @@ pub(crate) async fn change_root(
         other => other,
     };
     apply(cluster, change, options, timestamp(now));
-    // Any recorded error applied to the previous signer.
+    // Clear any signing error, which came from the previous CA.
     cluster.signer_trouble = None;
     if let Some(root) = &mut cluster.root_ca {
         root.last_forced_rotation = wanted.forced();

@@ -24,7 +24,6 @@ use crate::{
 /// Maximum attempts to update the cluster object, which the new leader also modifies.
 const MAX_ATTEMPTS: usize = 10;
 
-/// The settings specified in the request.
 pub(super) struct ForcedSettings {
     spec: Spec,
     external_cas: Vec<ExternalCa>,

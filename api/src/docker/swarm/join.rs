@@ -67,8 +67,8 @@ pub(super) async fn init(
     respond::ok(&node_id)
 }
 
-/// Rejects a node that is already in a swarm. A node that failed to start is left for the cluster
-/// to reject, which reports the cause for a manager, since leaving would not help.
+/// Rejects a node that is already in a swarm. A node in the error state passes this check so that
+/// the daemon can report why its manager failed to start, instead of advising it to leave.
 fn check_not_in_swarm(local: &LocalNode) -> Result<(), ApiError> {
     match local.state {
         LocalNodeState::Inactive | LocalNodeState::Error => Ok(()),
@@ -144,7 +144,6 @@ fn signing_ca(spec: &Spec) -> Result<CaConfig, ApiError> {
     })
 }
 
-/// Handles `POST /swarm/join`.
 pub(super) async fn join(
     State(api): State<ApiState>,
     Json(body): Json<JoinBody>,

@@ -8,8 +8,8 @@ use waxseal_cluster::objects::Cluster;
 
 use crate::{http::error::ApiError, json::swarm::InitBody};
 
-/// Docker Engine's default if the request omits the pools. An empty list, which the CLI sends, is
-/// stored as empty and has the same meaning.
+/// The default address pool, as in Docker Engine. The CLI sends an empty list instead, which is
+/// stored as is and also means this pool.
 const DEFAULT_POOL: &str = "10.0.0.0/8";
 /// Docker Engine's default prefix length for subnets allocated from the pool.
 const DEFAULT_SUBNET_SIZE: u32 = 24;
@@ -22,7 +22,6 @@ const DEFAULT_DATA_PATH_PORT: u32 = 4789;
 /// The data path ports that Docker Engine allows.
 const DATA_PATH_PORTS: RangeInclusive<u32> = 1024..=49151;
 
-/// Overlay network settings for a new cluster.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Settings {
     pub(super) pools: Vec<String>,

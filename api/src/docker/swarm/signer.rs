@@ -42,8 +42,8 @@ fn external_ca(given: &ExternalCa) -> Result<objects::ExternalCa, ApiError> {
             given.protocol
         )));
     }
-    // The text is stored as written, because configuration tools compare it with what they read
-    // back. The exception is a file that includes a private key, which must never be returned.
+    // Store the certificate as written, because configuration tools compare it with what they read
+    // back. If it includes a private key, strip the key so that the API never returns it.
     let ca_cert = if given.ca_cert.contains("PRIVATE KEY") {
         import::certificates_pem(given.ca_cert.as_bytes()).map_err(|error| {
             ApiError::invalid_argument(format!("invalid external CA certificate: {error}"))
@@ -78,7 +78,6 @@ pub(super) fn check_addresses(cas: &[objects::ExternalCa]) -> Result<(), ApiErro
     }
 }
 
-/// Returns the external CAs in a cluster's settings.
 pub(super) fn external_cas_of(cluster: &ClusterObject) -> Vec<objects::ExternalCa> {
     let settings = cluster
         .spec

@@ -82,10 +82,10 @@ pub(super) async fn update(
         settings.external_cas = cas;
     }
     validate_cluster_spec(&spec)?;
-    // 4. Update only if the client's settings and the object read above are still current.
+    // 4. Reject the update if the cluster's settings changed since the client or step 2 read them.
     let present = api.read(move |state| state.cluster_version_to_replace(read));
     let expected_version = version_of(old.meta.as_ref());
-    // A duplicate rotation request must not invalidate the result of the first.
+    // If a rotation request is sent twice, the second must not replace the new token or key.
     let is_outdated = rotate.is_any() && read != expected_version;
     if is_outdated || present.await? != Some(expected_version) {
         return Err(Refusal::Stale.into());
@@ -110,12 +110,12 @@ pub(super) async fn with_settings(
         .as_ref()
         .is_some_and(|encryption| encryption.auto_lock_managers);
     new.spec = Some(spec);
-    // The key is stored once, with the root, and never with the settings.
+    // The CA key is stored only with the root CA, never in the cluster spec.
     change_root(api, &mut new, wanted, RotationOptions::default()).await?;
     let cas = external_cas_of(&new);
     check_addresses(&cas)?;
     if cas != external_cas_of(old) {
-        // Any recorded error applied to the previous external CAs.
+        // Clear any signing error, which came from the previous external CAs.
         new.signer_trouble = None;
     }
     rotate_tokens(&mut new, rotate)?;

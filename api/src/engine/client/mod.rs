@@ -28,7 +28,7 @@ use self::{
 };
 use crate::http::{error::ApiError, socket::unix};
 
-/// How long to wait for a starting engine to open its socket. After that, it queues requests.
+/// How long to wait for a starting engine to open its socket. Once open, it queues requests.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between connection attempts while the engine is starting.
 const CONNECT_INTERVAL: Duration = Duration::from_millis(50);
@@ -165,7 +165,8 @@ impl EngineClient {
     pub(super) async fn wait_for_exit(&self) {
         let held = async {
             let mut connection = UnixStream::connect(&self.socket).await?;
-            // Send a ping, because a stopping engine waits for connections with no request yet.
+            // Send a ping, because a connection that never sent a request delays the engine's
+            // shutdown.
             let ping = b"HEAD /_ping HTTP/1.1\r\nHost: docker\r\n\r\n";
             connection.write_all(ping).await?;
             copy(&mut connection, &mut sink()).await
@@ -174,7 +175,6 @@ impl EngineClient {
         let _ = held.await;
     }
 
-    /// Returns true if the engine accepts connections.
     pub(super) async fn is_listening(&self) -> bool {
         UnixStream::connect(&self.socket).await.is_ok()
     }

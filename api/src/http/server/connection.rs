@@ -129,7 +129,7 @@ impl ConnectionServer {
         };
         let service = self.service.for_peer(peer);
         if is_http2 {
-            // Boxed, because most connections don't need the space.
+            // Boxed, so that this large future doesn't take up memory in HTTP/1 connections.
             let served = http2::serve(join(reader, writer), service, self.api.stopped());
             return Box::pin(served).await;
         }

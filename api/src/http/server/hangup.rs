@@ -53,7 +53,7 @@ impl CurrentResponse {
 
 /// Completes when the client has closed the connection.
 pub(crate) fn unix_closed(stream: &UnixStream) -> impl Future<Output = ()> + Send + use<> {
-    // With only this interest, the socket becomes ready only when it is fully closed.
+    // With only `PRIORITY` interest, the socket becomes ready only when it is fully closed.
     let watched = second_descriptor(stream, Interest::PRIORITY);
     pending_on_error(async { watched?.ready(Interest::PRIORITY).await.map(drop) })
 }

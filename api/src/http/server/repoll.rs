@@ -33,7 +33,7 @@ pub(crate) async fn repoll<F: Future + Unpin>(mut future: F) -> F::Output {
                 break;
             }
         }
-        // This order loses no wakeups: an earlier one set the flag, and a later one finds the task.
+        // Register before checking the flag, so that a wakeup in between can't be lost.
         wakes.task.register(cx.waker());
         if wakes.is_woken.load(Ordering::SeqCst) {
             wakes.task.wake();

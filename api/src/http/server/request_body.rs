@@ -31,12 +31,11 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct RequestBody {
     /// `None` once the body has been read to the end.
     body: Option<Incoming>,
-    /// True if the client waits for a read before it sends the body (`Expect: 100-continue`).
+    /// True if the client won't send the body until it gets `100 Continue`.
     is_awaited: bool,
 }
 
 impl RequestBody {
-    /// Wraps the body of `request`.
     pub(crate) fn wrap(request: Request<Incoming>) -> Request<RequestBody> {
         let is_awaited = request.headers().contains_key(EXPECT);
         request.map(|body| RequestBody {

@@ -19,7 +19,6 @@ pub struct EngineService {
     peer: Option<Peer>,
 }
 
-/// The backend that handles requests.
 #[derive(Clone)]
 pub(super) enum ApiBackend {
     /// Only the swarm API is served.

@@ -9,6 +9,6 @@ pub(crate) mod upgrade;
 
 /// Maximum amount of unread data per stream. This bounds the memory in use.
 pub(crate) const STREAM_WINDOW_BYTES: u32 = 256 << 10;
-/// `h2` counts each unread DATA frame as 256 bytes, and closes a connection when they exceed half
-/// of this window. At this size, a stream window full of tiny frames doesn't reach that limit.
+/// HTTP/2 connection window. `h2` closes a connection if its unread DATA frames, counted as 256
+/// bytes each, exceed half of this window. One stream's tiny frames can't reach that limit.
 pub(crate) const CONNECTION_WINDOW_BYTES: u32 = 512 * STREAM_WINDOW_BYTES;

@@ -30,7 +30,7 @@ impl RawHandoff {
     /// Forwards everything from `source`, including the response head, and then closes the client's
     /// connection. Never returns to the handler.
     pub(crate) async fn hand_off(self, source: UnixStream, traffic: Traffic) -> Infallible {
-        // The server outlives its handlers.
+        // This can't fail, because the server outlives its handlers.
         let _ = self.0.send((traffic, source)).await;
         pending().await
     }

@@ -1,8 +1,8 @@
 //! Copies a large response from one Unix socket to another inside the kernel.
 //!
-//! Docker Engine writes an image in about 100,000 small chunks per GiB. A reader that waits on the
-//! socket is woken for almost every chunk, at the engine's expense, and wakes the client in turn.
-//! Instead, a dedicated thread collects the chunks at intervals too short for the runtime's timers.
+//! Docker Engine writes an image in about 100,000 small chunks per GiB. Waking a reader for each
+//! chunk slows the engine down and wakes the client just as often. Instead, a dedicated thread
+//! reads in batches, with pauses that are too short for tokio's timers.
 
 use std::{
     io,
@@ -26,12 +26,12 @@ use crate::http::socket::unix::enlarge_send_buffer;
 
 /// Maximum amount of data in flight between the sockets.
 const PIPE_BYTES: usize = 1 << 20;
-/// Target amount of data per pause. The sender blocks at about 200 KiB.
+/// Target number of bytes to accumulate during a pause. The sender blocks at about 200 KiB.
 const BATCH_BYTES: usize = 128 << 10;
 const MAX_PAUSE: Duration = Duration::from_micros(200);
 /// The amount by which the pause is adjusted between batches.
 const PAUSE_STEP: Duration = Duration::from_micros(5);
-/// How late the kernel may end a pause, in nanoseconds. The default is as long as a pause.
+/// How much the kernel may extend a pause, in nanoseconds. The default would double a pause.
 const TIMER_SLACK: Option<NonZeroU64> = NonZeroU64::new(1_000);
 
 /// Forwards data from `from` until its peer closes. Both sockets must be non-blocking, and both are
@@ -47,7 +47,7 @@ pub(crate) async fn pass(from: UnixStream, to: Arc<UnixStream>) -> io::Result<()
     result.await.map_err(io::Error::other)?
 }
 
-/// Unblocks the thread, whichever socket it is waiting on.
+/// Shuts down both sockets on drop, which unblocks the copying thread.
 struct ShutdownOnDrop([Arc<UnixStream>; 2]);
 
 impl Drop for ShutdownOnDrop {

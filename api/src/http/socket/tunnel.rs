@@ -7,7 +7,7 @@ use tokio::{
     time::timeout,
 };
 
-/// Initial buffer size per direction. Most tunnels carry little data, and freed memory is wiped.
+/// Initial buffer size per direction. It is small because wiping it on free takes time.
 const SMALL_BUFFER_BYTES: usize = 2 << 10;
 /// The size that a buffer grows to after it first fills up.
 const LARGE_BUFFER_BYTES: usize = 64 << 10;

@@ -46,7 +46,6 @@ pub(crate) fn connect(path: &Path) -> io::Result<UnixStream> {
     Ok(socket.into())
 }
 
-/// Splits a non-blocking connection into its two halves.
 pub(crate) fn split(stream: UnixStream) -> io::Result<(UnixReader, UnixWriter)> {
     let socket = Arc::new(stream);
     let reader = UnixReader {
@@ -111,7 +110,6 @@ fn receive(socket: &UnixStream, buffer: &mut ReadBuf<'_>) -> io::Result<()> {
 }
 
 impl UnixWriter {
-    /// Returns the underlying non-blocking socket.
     pub(crate) fn socket(&self) -> Arc<UnixStream> {
         Arc::clone(&self.socket)
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-/// How long after server startup requests stop waiting.
+/// Time after server startup at which requests stop waiting for the node.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 /// Paths that don't depend on node startup, or that report its progress.
 const STARTUP_EXEMPT_PATHS: [&str; 4] = [

@@ -10,16 +10,15 @@ use waxseal_cluster::{
     plan::is_revoked,
 };
 
-/// Maximum number of nodes to name in a step. `waxseal node ls` lists all of them.
+/// Maximum number of nodes to name in one message. `waxseal node ls` lists all of them.
 const MAX_NAMED: usize = 3;
-/// Maximum time to detect that a node has left. It may have joined again by then.
+/// Maximum time to detect that a node has left. Its host may join again during this delay.
 const MAX_DETECTION_DELAY: Duration = Duration::seconds(20);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Remedy {
     /// The node has been in a different swarm since `--force-new-cluster`.
     JoinThisSwarm,
-    /// The node must be started.
     Start,
     /// The node's certificate was revoked.
     JoinAgain,
@@ -27,8 +26,8 @@ enum Remedy {
     RemoveRecord,
 }
 
-/// Returns one step for each remedy that applies. If `two_swarms` is set, both swarms have a
-/// leader, so steps that would abandon one of them are omitted.
+/// Returns one warning for each remedy that applies. `two_swarms` means that the cluster has split
+/// into two swarms that each have a leader, so advice to abandon either one is omitted.
 pub(super) fn steps(state: &State, now: OffsetDateTime, two_swarms: bool) -> Vec<Warning> {
     let mut due: BTreeMap<Remedy, Vec<&Node>> = BTreeMap::new();
     for node in state.nodes() {
@@ -56,7 +55,7 @@ fn remedy(state: &State, node: &Node, now: OffsetDateTime) -> Option<Remedy> {
         return None;
     }
     let revoked = is_revoked(state, node, now);
-    // A split and a revocation are both recorded immediately.
+    // Unlike an outage, a cluster split or a revocation is recorded without any delay.
     let found_after = if parted || revoked {
         Duration::ZERO
     } else {

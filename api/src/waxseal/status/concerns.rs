@@ -9,7 +9,6 @@ use waxseal_cluster::{
 use super::absent;
 use crate::{json::common::timestamp_text, waxseal::root_ca::rotation_wait_reason};
 
-/// The cluster's health, derived from its state.
 pub(super) struct Health {
     /// The number of managers that the leader can reach, including itself.
     pub(super) managers_up: usize,
@@ -22,7 +21,7 @@ pub(super) struct Health {
     pub(super) steps: Vec<Warning>,
 }
 
-/// Returns the step for nodes that have been locked out since the cluster was restored.
+/// Returns advice if any nodes need approval to rejoin after a cluster restore.
 fn restored_nodes(state: &State) -> Option<String> {
     let waiting = state.nodes().filter(|node| awaits_approval(node)).count();
     (waiting > 0).then(|| {
@@ -34,7 +33,7 @@ fn restored_nodes(state: &State) -> Option<String> {
     })
 }
 
-/// Returns the step for a task that may hold the only copy of a secret's or config's data.
+/// Returns advice if a task may have the only copy of a secret's or config's latest data.
 fn newer_data(state: &State) -> Option<String> {
     let live = state.tasks().filter(|task| !is_final(task));
     let mut doubts = live.flat_map(|task| state.doubts(task));

@@ -211,7 +211,7 @@ impl Core {
     pub(crate) fn purge(&self, log_id: LogId<u64>, done: Done) -> Result<(), StoreError> {
         let mut state = self.lock();
         self.check_writable(&state)?;
-        // A log ID past the end of the log comes from a snapshot.
+        // Purging past the end of the log means that a snapshot was installed. Record its leader.
         if state.index.last() < Some(log_id) && state.leaders.record(log_id) {
             self.save_leaders(&state)?;
         }
@@ -316,7 +316,7 @@ impl Core {
             if index > committed.index {
                 return false;
             }
-            // Terms never decrease along a log.
+            // Terms never decrease along a log, so an earlier entry can't have a later term.
             if entry.leader_id > committed.leader_id {
                 return true;
             }
@@ -375,7 +375,7 @@ impl Core {
     pub(crate) fn rotate_dek(&self, new: Dek, done: Done) -> Result<(), StoreError> {
         let mut state = self.lock();
         self.check_writable(&state)?;
-        // Make sure that the next segment's file is allocated, or the log would stop.
+        // Starting a segment whose file isn't allocated would stop the log, so check first.
         self.retired
             .clear()
             .map_err(|err| StoreError::io(&self.dir, "remove files in", err))?;
@@ -395,7 +395,7 @@ impl Core {
     pub(crate) fn begin_segment(&self, done: Done) -> Result<(), StoreError> {
         let mut state = self.lock();
         self.check_writable(&state)?;
-        // Make sure that the next segment's file is allocated, or the log would stop.
+        // Starting a segment whose file isn't allocated would stop the log, so check first.
         let next = state.tail.segment.sequence + 1;
         if !self.spare.is_ready_for(next) {
             let file = self.dir.join(segment_name(next));
@@ -480,7 +480,7 @@ impl Core {
         state.index.purge_target(snapshot_index, entries, bytes)
     }
 
-    /// Returns the entries in a range, limited to `budget` bytes if set but always at least one.
+    /// Returns the entries in a range, up to `budget` bytes. The first entry is always included.
     pub(crate) fn find(&self, range: Range<u64>, budget: Option<usize>) -> Vec<Sealed> {
         let state = self.lock();
         let mut bytes = 0;
@@ -524,7 +524,7 @@ impl Core {
         done: Option<Done>,
     ) -> Result<(), StoreError> {
         self.seal_and_queue(state, records, done).inspect_err(|_| {
-            // Some records were already assigned numbers but will never be written.
+            // Some records were assigned numbers but will never be written, so stop the log.
             state.closed = true;
         })
     }

@@ -18,7 +18,7 @@ pub(crate) struct EntryLocation {
     /// Offset of the record header in the segment.
     pub(crate) offset: u32,
     pub(crate) header: RecordHeader,
-    /// The tag of the previous record.
+    /// The authentication tag of the previous record.
     pub(crate) previous: Tag,
 }
 
@@ -178,7 +178,7 @@ pub(crate) struct Point {
 /// A cache of the most recent entries. Each is stored as a sealed body followed by its tag.
 #[derive(Debug, Default)]
 pub(crate) struct Cache {
-    /// The entries are consecutive.
+    /// Cached entries, in index order with no gaps.
     bodies: VecDeque<Cached>,
     bytes: usize,
 }
@@ -197,8 +197,8 @@ impl Cache {
             .back()
             .is_some_and(|last| last.index + 1 != index)
         {
-            // This happens only after a purge past the end of the log, so all cached entries are
-            // synced.
+            // The indexes skip ahead only after a purge past the end of the log. All cached entries
+            // are synced by then, so they can be dropped.
             *self = Self::default();
         }
         self.bytes += body.len();

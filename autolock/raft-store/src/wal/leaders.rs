@@ -1,11 +1,10 @@
-//! Tracks the first entry from each recent leader.
+//! Tracks the first log entry from each recent leader.
 //!
-//! These entries are eventually purged from the log, but a manager that was disconnected needs them
-//! to detect that the other managers continued without entries that it had committed.
+//! These entries are eventually purged from the log. A manager that reconnects still needs them to
+//! detect that the other managers have lost entries that it had committed.
 
 use openraft::LogId;
 
-/// Maximum number of leaders to track.
 const MAX_LEADERS: usize = 64;
 
 /// The first known entry from each leader, oldest first. A snapshot may cover earlier entries.

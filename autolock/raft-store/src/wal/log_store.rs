@@ -188,7 +188,7 @@ impl<C: StoreConfig> LogStore<C> {
 
     /// Deletes the retired keys that no file uses anymore.
     pub fn forget_retired(&self) {
-        // Purged segments that are kept for backups would be useless without their keys.
+        // Remove the purged segments kept for backups, which are unreadable without these keys.
         if let Err(error) = self.core.retired.clear() {
             tracing::warn!(%error, "failed to remove a purged Raft log file");
         }
@@ -227,7 +227,7 @@ impl<C: StoreConfig> LogStore<C> {
         }))?;
         match answer.await {
             Ok(Ok(())) => Ok(()),
-            // The cause is reported through `failed` and in the daemon's log.
+            // The underlying error is reported by `failed` and in the daemon's log.
             Ok(Err(_)) | Err(_) => Err(StoreError::Stopped),
         }
     }
@@ -353,7 +353,6 @@ impl<C: StoreConfig> RaftLogStorage<C> for LogStore<C> {
     }
 }
 
-/// An entry about to be sealed.
 struct EntryRecord<C: StoreConfig> {
     entry: Entry<C>,
     /// The encoded membership, if this is a membership entry.
@@ -433,7 +432,7 @@ fn open_entry<C: StoreConfig>(sealed: &Sealed) -> Result<Entry<C>, Unreadable> {
         RecordKind::Membership => {
             EntryPayload::Membership(decode_membership(&body).map_err(unreadable)?.into())
         }
-        // The index contains only entries, so the last two kinds can't occur.
+        // `Truncate` and `Committed` records are never indexed, so they can't occur here.
         RecordKind::Blank | RecordKind::Truncate | RecordKind::Committed => EntryPayload::Blank,
     };
     Ok(Entry { log_id, payload })

@@ -39,7 +39,7 @@ pub struct Opened<C: StoreConfig> {
     pub log: LogStore<C>,
     /// The snapshot store.
     pub snapshots: SnapshotStore,
-    /// The state that the files were found in.
+    /// The results of checking the files at startup.
     pub recovery: Recovery,
 }
 
@@ -85,7 +85,6 @@ fn open_all(options: StoreOptions) -> Result<(Core, SnapshotStore, Recovery), St
     Ok((core, snapshots, recovery))
 }
 
-/// The contents of a store directory.
 struct DirContents {
     vote_file: VoteFile,
     state: DiskState,
@@ -118,11 +117,11 @@ fn read_all(
     })
 }
 
-/// Opens a damaged directory up to the last intact entry, provided that it was copied while in use
-/// or the operator requested recovery.
+/// Opens a damaged directory up to the last intact entry, provided that the directory was copied
+/// while in use or the operator requested recovery.
 ///
 /// # Errors
-/// Returns `damage` in all other cases, or if a copy is missing entries that predate it.
+/// Returns `damage` otherwise, or if a copy lacks entries committed before the copying began.
 fn open_intact_part(
     options: &StoreOptions,
     keys: &Arc<Keys>,
@@ -404,7 +403,7 @@ fn start(
     })
 }
 
-/// The leaders of purged entries come from the vote file, and the rest come from the log.
+/// Rebuilds the leader history from the vote file (for purged entries) and the log.
 fn known_leaders(state: &DiskState, index: &Index) -> Leaders {
     let purged = index.purged();
     let known = state.leaders.iter().map(|first| LogId::from(*first));

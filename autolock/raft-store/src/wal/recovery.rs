@@ -84,7 +84,8 @@ pub(crate) fn read_log(
         .collect();
     // 1. Skip segments that are left over from a purge.
     let kept = present.split_off(&state.first_sequence.max(1));
-    // 2. Read the headers. A segment after the head may be only partly initialized.
+    // 2. Read the headers. Segments after the head (the log position saved in the vote file) may be
+    //    only partly initialized.
     let mut spare = None;
     let mut opened: Vec<Opened> = Vec::new();
     for (expected, (sequence, name)) in (state.first_sequence.max(1)..).zip(kept) {
@@ -194,8 +195,8 @@ pub(super) fn open_segment(
     })
 }
 
-/// Handles a file after the head that has no complete header and thus no acknowledged entries. A
-/// blank, full-length file is reused as the next segment. Any other file is removed.
+/// Handles a segment file after the log's recorded head that has no complete header, and thus no
+/// acknowledged entries. Reuses the file if it is blank and full-length, or else removes it.
 fn reuse_or_remove(
     options: &StoreOptions,
     sequence: u64,
@@ -277,7 +278,6 @@ pub(super) enum Stop<'a> {
     Anywhere,
 }
 
-/// Collects entries from segments.
 #[derive(Default)]
 pub(super) struct Replay {
     /// All entries, including those that a later record deletes.

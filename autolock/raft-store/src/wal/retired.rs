@@ -15,7 +15,7 @@ use crate::Disk;
 
 /// Maximum total size of the purged segments that are kept.
 const MAX_SEGMENT_BYTES: u64 = 1 << 30;
-/// Purged segments and old snapshots may each use at most the free space divided by this value.
+/// Purged segments and old snapshots may each use at most 1/8 of the free disk space.
 const FREE_SPACE_DIVISOR: u64 = 8;
 
 #[derive(Debug)]
@@ -62,8 +62,8 @@ impl RetiredFiles {
         self.prune(now)
     }
 
-    /// Keeps a replaced snapshot temporarily. One snapshot is kept per `copy_time`, for twice that
-    /// long, so that some snapshot always exists for the full duration of a copy.
+    /// Keeps a replaced snapshot temporarily. One snapshot per `copy_time` is kept for twice that
+    /// long, so at least one snapshot exists from the start to the end of any directory copy.
     pub(crate) fn snapshot(&self, path: PathBuf, bytes: u64, now: Instant) -> io::Result<()> {
         let mut files = self.files.lock();
         let is_recent =

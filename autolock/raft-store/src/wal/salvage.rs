@@ -15,8 +15,8 @@ use crate::options::StoreOptions;
 use crate::records::DiskState;
 use crate::{OpenMode, StoreError};
 
-/// Suffix for files that aren't part of the opened log. They can no longer be decrypted after the
-/// next key rotation.
+/// Suffix for files that were excluded from the log during recovery. These files can no longer be
+/// decrypted after the next key rotation.
 pub(crate) const UNUSED_SUFFIX: &str = ".unused";
 
 /// A run of consecutive intact segments and their entries.
@@ -53,7 +53,7 @@ pub(crate) fn read_intact_part(
             Err(err) => return Err(err),
         }
     }
-    // 2. Pick the run that continues from the snapshot and reaches the highest entry.
+    // 2. Pick the segment run that continues from the snapshot and reaches the highest index.
     let mut best: Option<Run> = None;
     while !opened.is_empty() {
         let later = opened.split_off(run_len(&opened));

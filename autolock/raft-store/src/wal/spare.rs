@@ -19,11 +19,9 @@ const MIN_SEGMENT_BYTES: u32 = 1024;
 enum Slot {
     /// No file has been requested.
     Empty,
-    /// The file is being allocated.
     Preparing,
     /// The file is allocated, and its directory entry is durable.
     Ready(u64, Arc<dyn DiskFile>),
-    /// The allocation failed.
     Failed(u64, StoreError),
 }
 
@@ -61,7 +59,7 @@ impl SegmentAllocator {
             worker: Mutex::new(None),
         });
         if background {
-            // A strong reference would keep the worker's own channel open.
+            // Use a weak reference, or the worker would keep its own channel open and never exit.
             let weak = Arc::downgrade(&spare);
             let worker = std::thread::Builder::new()
                 .name("raft-segments".into())
@@ -127,7 +125,7 @@ impl SegmentAllocator {
         matches!(&*self.slot.lock(), Slot::Preparing)
     }
 
-    /// Adds a file that is already allocated.
+    /// Supplies an already allocated file for segment `sequence`.
     pub(crate) fn offer(&self, sequence: u64, file: Arc<dyn DiskFile>) {
         *self.slot.lock() = Slot::Ready(sequence, file);
     }

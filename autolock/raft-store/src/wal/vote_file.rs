@@ -59,7 +59,7 @@ impl VoteFile {
         let file = disk
             .open(&path, OpenMode::ReadWrite)
             .map_err(|err| StoreError::io(&path, "open", err))?;
-        // The next write saves this value, before anything is acknowledged.
+        // The next write saves the creation time, before any vote or entry is acknowledged.
         state.born = creation_time(disk, &path)?;
         Ok(Self {
             path,
@@ -184,7 +184,7 @@ fn pick_newer_slot(
     second: Result<DiskState, FormatError>,
 ) -> Result<(usize, DiskState), (usize, FormatError)> {
     match (first, second) {
-        // A newer version or a different node wrote the file, so neither slot may be used.
+        // A newer Waxseal version or another node wrote the file, so neither slot may be used.
         (Err(err @ (FormatError::TooNew { .. } | FormatError::Foreign { .. })), _) => Err((0, err)),
         (_, Err(err @ (FormatError::TooNew { .. } | FormatError::Foreign { .. }))) => Err((1, err)),
         (Ok(first), Ok(second)) if first.generation >= second.generation => Ok((1, first)),

@@ -3,7 +3,6 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Number of recent writes to track.
 const SAMPLES: usize = 15;
 /// Minimum number of samples needed for a median.
 const MIN_SAMPLES: usize = 5;

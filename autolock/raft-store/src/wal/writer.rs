@@ -67,7 +67,7 @@ pub(crate) struct Write {
     pub(crate) bytes: Vec<u8>,
     /// The offsets of the records in `bytes`.
     pub(crate) records: Vec<u32>,
-    /// The end of the chain after these records.
+    /// The segment's record count and last authentication tag after these records.
     pub(crate) end: ChainLink,
     pub(crate) done: Option<Done>,
 }
@@ -77,7 +77,6 @@ pub(crate) struct Write {
 pub(crate) struct Progress {
     /// The synced position: sequence number in the upper 32 bits, offset in the lower 32 bits.
     synced: AtomicU64,
-    /// The error that stopped the log, if any.
     pub(crate) failure: OnceLock<Arc<StoreError>>,
     /// Notified when `failure` is set.
     pub(crate) failed: tokio::sync::Notify,
@@ -129,7 +128,6 @@ impl Progress {
     }
 }
 
-/// The writer's state, owned by its thread.
 pub(crate) struct Writer {
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) vote_file: VoteFile,
@@ -188,7 +186,7 @@ impl Writer {
                 self.write_batch(write, &mpsc::channel().1);
             }
             Op::Begin { segment, header } => {
-                // Later writes to the segment report the failure.
+                // If this fails, later writes to the segment report the error.
                 let _ = self.run_unless_failed(|writer| writer.begin(&segment, &header));
             }
             Op::Vote { vote, done } => done(self.run_unless_failed(|writer| {
@@ -228,8 +226,8 @@ impl Writer {
         self.save_state()
     }
 
-    /// Writes the vote file. The `settled` index predates any copy in progress, so a copy can only
-    /// be missing entries that were written while it was being made.
+    /// Writes the vote file. The `settled` index lags the commit index by `copy_time`, so a copy of
+    /// the directory can only lack entries that were written while the copy was being made.
     fn save_state(&mut self) -> Result<(), StoreError> {
         let now = Instant::now();
         let below = self.progress.committed.load(Ordering::Relaxed);
@@ -365,7 +363,7 @@ impl Writer {
     }
 }
 
-/// Records in each record's header that the segment is synced up to `offset`.
+/// Stores `offset`, the position that the segment is synced up to, in each record's header.
 fn mark_synced_to(write: &mut Write, offset: u32) {
     for start in &write.records {
         let header = write

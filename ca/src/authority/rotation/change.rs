@@ -41,7 +41,7 @@ pub struct CurrentCa<'a> {
 /// The CA that an operator requests.
 pub struct RequestedCa {
     cert_pem: String,
-    /// An error in the key is reported only if the certificate is valid.
+    /// The key, or its parse error. The error is reported only if the certificate is valid.
     key_pem: Result<zeroize::Zeroizing<String>, ImportError>,
     forced: u64,
 }

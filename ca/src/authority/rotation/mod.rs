@@ -2,8 +2,8 @@
 //!
 //! [`plan()`] is pure and idempotent. It takes a view of the members and the current time, and
 //! returns the actions that are due. The leader runs it after every change, and if the leader fails
-//! between two actions, the next leader carries out the rest. As in swarmkit, the issuer switches
-//! before any planning, and the trust bundle and join tokens switch last, with [`Action::Finish`].
+//! between two actions, the next leader carries out the rest. As in swarmkit, the new root starts
+//! signing first, and the trust bundle and join tokens switch last, with [`Action::Finish`].
 
 mod change;
 mod pace;
@@ -48,11 +48,11 @@ pub enum Laggards {
 /// The operator's options for a rotation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Options {
-    /// When the issuer switched.
+    /// When the new root started signing certificates.
     pub started_at: OffsetDateTime,
     /// When to apply `laggards` to members that haven't renewed. `None` means never.
     pub deadline: Option<OffsetDateTime>,
-    /// How to handle those members.
+    /// How to handle members that haven't renewed by the deadline.
     pub laggards: Laggards,
 }
 
@@ -93,7 +93,7 @@ pub enum CertificateState {
     Failed,
 }
 
-/// A member's record.
+/// A cluster node's role, connection status, and certificate state.
 #[derive(Debug, Clone)]
 pub struct Member<'a> {
     /// The node ID.
@@ -106,7 +106,7 @@ pub struct Member<'a> {
     pub kind: Kind,
     /// Whether the member is connected.
     pub contact: Contact,
-    /// The DER subject and key of the issuer of the certificate that the member reports using.
+    /// The issuer (DER subject and public key) of the certificate that the member reports using.
     pub holds: Option<(&'a [u8], &'a [u8])>,
     /// The state of the latest certificate.
     pub on_record: CertificateState,
@@ -120,7 +120,7 @@ pub struct Member<'a> {
     pub clock_ahead: Option<Duration>,
 }
 
-/// The input to a plan.
+/// The cluster state that is used to decide a rotation's next actions.
 #[derive(Debug, Clone)]
 pub struct View<'a> {
     /// The root that must issue every leaf.
@@ -144,7 +144,7 @@ pub enum Action {
     Quarantine(Vec<String>),
     /// Remove these workers.
     Evict(Vec<String>),
-    /// Switch the trust bundle and the join tokens.
+    /// Finish the rotation by switching the trust bundle and the join tokens to the new root.
     Finish,
 }
 
@@ -198,13 +198,13 @@ pub enum Wait {
 pub struct Plan {
     /// The actions, in order.
     pub actions: Vec<Action>,
-    /// Each member's progress, in the same order as the view.
+    /// Each member's progress, in the same order as `View::members`.
     pub progress: Vec<Progress>,
     /// Whether the managers that have renewed form a quorum on their own.
     pub has_quorum: bool,
     /// The reason that the rotation hasn't finished. `None` if there is no rotation.
     pub wait: Option<Wait>,
-    /// When to plan again if nothing changes before then.
+    /// When to recompute the next actions if the cluster state doesn't change before then.
     pub wake_at: Option<OffsetDateTime>,
 }
 

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-/// Window size at the start of a rotation. A renewal takes about 1 s, half of which is a deliberate
-/// delay on the member, and a two-core leader handles about 400 in that time.
+/// Number of members that may renew concurrently when a rotation starts. A renewal takes about 1 s,
+/// half of it a deliberate delay, and a two-core leader handles about 400 in that time.
 const INITIAL_WINDOW: usize = 512;
 /// Minimum window size, no matter how slow renewals are.
 const MIN_WINDOW: usize = 16;
@@ -13,10 +13,9 @@ pub const MAX_WINDOW: usize = 4096;
 const SLOW_RENEWAL: Duration = Duration::from_secs(4);
 /// The window grows if renewals take less time than this.
 const FAST_RENEWAL: Duration = Duration::from_secs(2);
-/// Interval between window adjustments.
 const ADJUST_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A window that adapts to how long renewals take.
+/// A limit on concurrent renewals (the window) that adapts to how long renewals take.
 #[derive(Debug)]
 pub struct Pace {
     window: usize,

@@ -62,14 +62,15 @@ fn member_progress(view: &View<'_>, member: &Member<'_>) -> Progress {
         }
         CertificateState::RenewalRequested => Progress::Asked,
         CertificateState::Failed => Progress::Failed,
-        // The new root signed it, but the member must open a new session before it can report that.
+        // The new root signed the certificate, but the member can't report it until its next
+        // session.
         CertificateState::Issued if member.issued_by_target == Some(true) => Progress::Renewing,
         CertificateState::Issued | CertificateState::Nothing => Progress::Queued,
     }
 }
 
 fn is_done(view: &View<'_>, member: &Member<'_>) -> bool {
-    // The member is about to install its latest certificate, regardless of what it reports now.
+    // The latest certificate is from another root, and the member is about to install it.
     if member.issued_by_target == Some(false) {
         return false;
     }
@@ -180,7 +181,7 @@ fn completion(
             None => (Some(Action::Finish), None),
         };
     }
-    // 3. After the deadline, drop the remaining members that have had time to renew.
+    // 3. After the deadline, quarantine or evict the remaining members that had time to renew.
     let waiting = || {
         let away = |member: &&&Member<'_>| member.contact != Contact::Here;
         let count = open.len();
@@ -217,7 +218,7 @@ fn had_time_to_renew(view: &View<'_>, member: &Member<'_>) -> bool {
     }
 }
 
-/// Evicts late workers first if the operator chose that. The next plan quarantines the rest.
+/// Evicts late workers first if the operator chose eviction. A later call quarantines the rest.
 fn drop_laggards(laggards: Laggards, late: &[&Member<'_>]) -> Option<Action> {
     let ids = |members: &mut dyn Iterator<Item = &&Member<'_>>| -> Vec<String> {
         members.map(|member| member.node_id.to_owned()).collect()

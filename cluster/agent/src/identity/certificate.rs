@@ -71,8 +71,8 @@ impl CertificateError {
     pub(crate) fn is_temporary(&self) -> bool {
         match self {
             CertificateError::Unavailable(_) | CertificateError::Superseded => true,
-            // Renewals are accepted for any role, so this rejection must apply to the relaying
-            // manager, which may have just been demoted.
+            // Renewals are accepted for any role, so a role error must refer to the manager that
+            // relayed the request, which may have just been demoted.
             CertificateError::Refused(status) => is_role_change(status),
             _ => false,
         }
@@ -93,7 +93,6 @@ impl CertificateError {
     }
 }
 
-/// A key and its certificate request.
 pub(crate) struct PreparedRequest {
     key: NodeKey,
     csr_pem: String,
@@ -138,7 +137,7 @@ impl PreparedRequest {
         Ok(IssuedChain { chain_pem })
     }
 
-    /// Polls until the certificate is issued. The manager may hold each call open.
+    /// Polls until the certificate is issued. The manager may delay each response (long polling).
     async fn wait(
         &self,
         channel: &ManagerChannel,

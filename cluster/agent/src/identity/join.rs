@@ -27,12 +27,11 @@ use crate::{
     session::managers::ManagerAddress,
 };
 
-/// Maximum number of rounds through all addresses, for the root and certificate combined.
+/// Maximum number of times that a join tries the list of manager addresses.
 const MAX_ROUNDS: u32 = 5;
-/// Interval between rounds.
 const ROUND_INTERVAL: Duration = Duration::from_secs(2);
-/// No new round starts after this time, so that the user gets a specific error before the daemon's
-/// caller times out at 20 s. A connection attempt can take 5 s.
+/// Time after which a join stops retrying, so that the user gets a specific error before the API
+/// call times out at 20 s. A connection attempt can take 5 s.
 const LAST_ROUND_START: Duration = Duration::from_secs(12);
 
 /// The parameters for a join.
@@ -155,7 +154,7 @@ impl JoinError {
 /// Joins a cluster. A manager can delay this indefinitely, so the caller must set a timeout.
 ///
 /// # Errors
-/// Returns a [`JoinError`]. Nothing is left behind, except for any node record that it mentions.
+/// Returns a [`JoinError`]. If the managers kept a record for this node, the error mentions it.
 pub fn join(
     request: JoinRequest,
     clock: Arc<dyn Clock>,
@@ -180,7 +179,7 @@ struct Joiner {
     clock: Arc<dyn Clock>,
 }
 
-/// The result of the first connection.
+/// The roots fetched from a manager, and whether that manager is a stock Docker Engine.
 struct FetchedRoot {
     trust: Arc<TrustBundle>,
     stock_manager: bool,
@@ -369,7 +368,6 @@ fn from_certificate_error(error: CertificateError) -> JoinError {
     JoinError::Certificate(error)
 }
 
-/// Maps a connection error caused by clock skew to [`JoinError::Clock`].
 fn unreachable(error: DialError) -> JoinError {
     match error.cause {
         Unreachable::Clock { skew } => JoinError::Clock { skew },

@@ -1,4 +1,4 @@
-//! The node's certificate: joining a cluster, renewing the certificate, and reclaiming it.
+//! The node's certificate: joining a cluster, renewing the certificate, and rejoining.
 
 pub(crate) mod certificate;
 pub(crate) mod join;

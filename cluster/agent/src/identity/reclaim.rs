@@ -72,7 +72,6 @@ pub(crate) enum ReclaimError {
 }
 
 impl ReclaimError {
-    /// Returns true if the node is waiting for approval.
     pub(crate) fn is_waiting(&self) -> bool {
         matches!(self, ReclaimError::Waiting(_))
     }
@@ -173,7 +172,7 @@ pub fn connect_without_certificate<'a>(
 }
 
 /// Connects to a manager without using this node's certificate. The manager must verify against the
-/// trust bundle, or against a newer root reached through a signed path.
+/// trust bundle, or against a newer root that is linked to it by cross-signed certificates.
 async fn connect_verified(
     verifier: Verifier<'_>,
     manager: &ManagerAddress,
@@ -235,7 +234,7 @@ async fn reclaim_from(
         None => prepared.insert(PreparedRequest::new()?),
     };
     let chain = prove(context, &channel, request).await?;
-    // 4. The manager's own certificate may predate the root that is signing now.
+    // 4. The new certificate may come from a newer root than the manager's own certificate.
     let now = context.now();
     let trust = if chain.chains_to(&trust, now) {
         trust
@@ -258,8 +257,8 @@ async fn dial(
     ManagerChannel::dial(&manager.address, Credentials::Member(&anonymous)).await
 }
 
-/// Returns the issuer rules to use with `trust`. The list of accepted issuers applies only to the
-/// root that it was sent for.
+/// Returns the issuer rules to use with `trust`. If `trust` is a new root, drops the list of
+/// accepted issuers, which applied only to the previous root.
 pub(crate) fn issuer_rules_for(tls: &LiveTls, trust: &TrustBundle) -> IssuerRules {
     let rules = tls.issuer_rules();
     let is_held = trust.digest() == tls.trust().digest();
@@ -269,7 +268,7 @@ pub(crate) fn issuer_rules_for(tls: &LiveTls, trust: &TrustBundle) -> IssuerRule
     }
 }
 
-/// Fetches the current root by following a signed path from the trusted root.
+/// Fetches the current root and verifies it using cross-signed certificates.
 async fn fetch_trust(
     verifier: Verifier<'_>,
     manager: &ManagerAddress,
@@ -280,7 +279,7 @@ async fn fetch_trust(
     Ok(trust)
 }
 
-/// Requests and verifies the path to the current root. The manager doesn't need to be trusted.
+/// Requests and verifies the cross-signed certificates that lead to the current root.
 async fn fetch_root_path(
     verifier: Verifier<'_>,
     channel: &ManagerChannel,

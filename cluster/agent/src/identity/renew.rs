@@ -23,7 +23,7 @@ use crate::{
     store::SelfIssuedChain,
 };
 
-/// Delay before a requested renewal, so that it picks up any further changes by the manager.
+/// Delay before a requested renewal, in case the manager makes more changes to this node.
 const REQUEST_DELAY: Duration = Duration::from_millis(500);
 /// How often to check the wall clock, which may jump.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -75,10 +75,10 @@ impl RenewError {
         matches!(self, RenewError::Unreachable(error) if error.is_certificate_failure())
     }
 
-    /// Returns true if, after this many failures, no manager is able to renew the certificate.
-    /// Either this manager is the leader and can't issue a regular certificate, or it couldn't
-    /// reach another manager that has a leader. If it did reach such a manager, that manager's
-    /// decision is final.
+    /// Returns true if this manager should assume that no manager can renew its certificate. Either
+    /// it is the leader and can't issue a regular certificate, or it repeatedly failed to reach
+    /// another manager that has a leader. A rejection from such a manager doesn't count as
+    /// isolation.
     fn is_isolated(&self, failures: u32) -> bool {
         match self {
             RenewError::Call(_) => true,
@@ -126,8 +126,8 @@ pub(crate) async fn run_renewals(context: Arc<AgentContext>) {
         let _ = context.reclaim_needed.notified().now_or_never();
         if outcome == Outcome::Changed {
             renewed_at = Some(context.now());
-            // If a manager's request still applies, it is repeated in the new session. This node's
-            // own requests are tracked separately and aren't discarded.
+            // If a manager still wants a renewal, it asks again in the new session. This node's own
+            // renewal requests are tracked separately and aren't discarded.
             let _ = context.renew.notified().now_or_never();
         }
     }
@@ -143,7 +143,6 @@ enum RenewalMethod {
     Reclaim,
 }
 
-/// The result of an attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Outcome {
     /// This node has a new certificate or trust bundle, so its session is restarted.
@@ -235,9 +234,9 @@ fn is_confirmed(context: &AgentContext) -> bool {
     )
 }
 
-/// Returns true if the session confirms a requested renewal, or if there is no session.
-/// Confirmation is needed because a demoted relaying manager forwards rejections that apply only to
-/// itself.
+/// Returns true if this node's record shows that it needs a renewal, or if there is no session. A
+/// role error alone isn't enough, because a demoted manager that relays this node's calls also
+/// forwards errors about its own role.
 fn is_confirmed_by(status: &AgentStatus, role: Role, newest_csr: Option<&str>) -> bool {
     match &status.node {
         Some(node) if status.session.is_registered() => {
@@ -247,7 +246,6 @@ fn is_confirmed_by(status: &AgentStatus, role: Role, newest_csr: Option<&str>) -
     }
 }
 
-/// Returns the role in a node's record.
 pub(crate) fn recorded_role(node: &Node) -> Role {
     match node.role() {
         NodeRole::Worker => Role::Worker,
@@ -261,7 +259,7 @@ async fn renew_with_timeout(
     prepared: &mut Option<PreparedRequest>,
 ) -> Result<Outcome, RenewError> {
     let renewing = async {
-        // This certificate satisfies all requests made so far.
+        // The upcoming renewal satisfies all renewal requests made so far.
         context.renewal_requests.clear();
         // 1. The leader renews its own certificate, even if it has expired. Keep a valid
         //    certificate if the session is restored soon, since managers briefly reject callers
@@ -283,7 +281,7 @@ async fn renew_with_timeout(
                 Err(error) => return Err(error),
             }
         }
-        // 3. Rejoin using only the key.
+        // 3. Rejoin by proving possession of the old certificate's key.
         reclaim(context, prepared).await
     };
     match timer::timeout(ATTEMPT_TIMEOUT, renewing).await {
@@ -292,8 +290,8 @@ async fn renew_with_timeout(
     }
 }
 
-/// Issues a short-lived certificate to this manager using the root key from its own log. It is kept
-/// only in memory. The previous certificate stays on disk in case only the clock was wrong.
+/// Issues a short-lived certificate to this manager using the root key from its Raft log. The new
+/// certificate is kept only in memory. The old one stays on disk in case the clock was wrong.
 fn issue_temporary_certificate(context: &AgentContext) -> Result<(), RenewError> {
     let Some(authority) = &context.local_ca else {
         return Ok(());
@@ -346,7 +344,7 @@ async fn renew_by_local_ca(context: &AgentContext) -> Result<bool, RenewError> {
     let now = context.now();
     let mut trust = context.tls.trust();
     if !chain.chains_to(&trust, now) {
-        // The root in this node's own log is trusted.
+        // This root comes from this node's own Raft log, so it can be trusted.
         trust = Arc::new(TrustBundle::from_pem(&root_pem, now)?);
     }
     let credentials = chain.check(prepared, &trust, now)?;
@@ -362,7 +360,7 @@ async fn reclaim(
     let reason = if context.is_out_of_validity() {
         "its certificate is not valid according to this host's clock"
     } else if context.has_session() {
-        // The problem has been resolved.
+        // The session has recovered, so there is no need to rejoin.
         return Ok(Outcome::StillAccepted);
     } else {
         "the managers do not accept its certificate, or it does not trust theirs"

@@ -23,7 +23,6 @@ const ROUND_INTERVAL: Duration = Duration::from_millis(200);
 /// A guard that withdraws a join when dropped, unless [`Withdrawal::keep`] is called.
 pub struct Withdrawal(Option<IssuedIdentity>);
 
-/// The parts of the issued identity that are needed to withdraw.
 struct IssuedIdentity {
     trust: Arc<TrustBundle>,
     credentials: Arc<NodeCredentials>,
@@ -73,8 +72,8 @@ impl IssuedIdentity {
     async fn withdraw(self) -> bool {
         let tls = LiveTls::new(self.trust, Some(self.credentials), self.clock);
         let withdrawing = async {
-            // A withdrawing manager loses its role and then its record, and each step disconnects
-            // it before it gets a response. On the next attempt, the managers report that the
+            // If this node joined as a manager, it is demoted and then removed. Each change closes
+            // its connection before it gets a response, so retry until the managers report that its
             // record is gone.
             for _ in 0..ROUNDS {
                 for remote in &self.remotes {

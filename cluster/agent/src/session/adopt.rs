@@ -1,4 +1,4 @@
-//! Moves a Docker Engine that was a separate node behind this node's gate (`waxseal engine adopt`).
+//! Merges a Docker Engine that was a separate node into this node (`waxseal engine adopt`).
 
 use std::{convert::Infallible, error::Error, time::Duration};
 

@@ -1,7 +1,7 @@
 //! Sends task logs to managers that have subscribed to them.
 //!
-//! Flow control is the only rate limit. A call ends with a closing message only if all output was
-//! sent. Otherwise, the manager reports an error to the reader.
+//! Flow control is the only rate limit. A `PublishLogs` call ends with a closing message only if
+//! all output was sent. Otherwise, the manager reports an error to the client reading the logs.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -38,7 +38,7 @@ use crate::context::AgentContext;
 
 /// Number of batches buffered between a subscription's tasks and its call.
 const QUEUE_BATCHES: usize = 2;
-/// Maximum concurrent calls for rejecting subscriptions. The session needs the remaining streams.
+/// Maximum concurrent calls that reject subscriptions, leaving HTTP/2 streams for the session.
 const MAX_REJECTIONS: usize = 16;
 /// Approximate size of a line's IDs and timestamp on the wire.
 const LINE_OVERHEAD_BYTES: usize = 128;
@@ -111,7 +111,7 @@ pub(crate) async fn serve(
     }
 }
 
-/// Ends a subscription's call without a closing message so that the reader doesn't wait forever.
+/// Ends a subscription with an error so that the client reading the logs doesn't wait forever.
 async fn reject(channel: ManagerChannel, subscription_id: String) {
     let empty = PublishLogsMessage {
         subscription_id,
@@ -326,7 +326,7 @@ impl TaskLogSender {
     }
 
     async fn run(self) -> Result<(), Incomplete> {
-        // A gap note reuses the previous line's timestamp so that the task's lines stay in order.
+        // A missing-output warning reuses the last line's timestamp to keep the lines in order.
         let mut time = timestamp(self.agent.now());
         let mut records = match self.open().await {
             Ok(records) => records,
@@ -367,8 +367,7 @@ impl TaskLogSender {
         outcome
     }
 
-    /// Appends a record, preceded by a note if lines were dropped. An empty record adds only the
-    /// note.
+    /// Appends a record's data, if any, preceded by a warning if lines were dropped.
     fn push(&self, lines: &mut Vec<LogMessage>, record: LogRecord) {
         let time = timestamp(record.time);
         if record.lost > 0 {

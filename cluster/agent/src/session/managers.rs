@@ -32,7 +32,6 @@ impl ManagerAddress {
         }
     }
 
-    /// Gives the manager the maximum weight.
     pub(crate) fn preferred(self) -> ManagerAddress {
         ManagerAddress {
             weight: WEIGHT_LIMIT,
@@ -67,7 +66,7 @@ pub(crate) struct RecentFailures {
     failures: HashMap<String, u32>,
 }
 
-/// Number of failures after which the chance stops decreasing.
+/// Number of failures after which a manager's chance of being chosen stops decreasing.
 const FAILURE_LIMIT: u32 = 6;
 /// Scale factor that keeps a weight of one nonzero after [`FAILURE_LIMIT`] halvings.
 const WEIGHT_SCALE: u64 = 1 << FAILURE_LIMIT;

@@ -77,12 +77,12 @@ enum SessionEnd {
     Ended(&'static str),
     #[error(transparent)]
     Chain(#[from] SequenceError),
-    /// The session must restart with new data. This isn't a failure.
+    /// The session must restart because the certificate, root, or node description changed.
     #[error("{0}")]
     Renewed(&'static str),
 }
 
-/// Returns a generic hint unless the manager's message already includes one.
+/// Returns generic advice to append, unless the manager's message already suggests a fix.
 fn hint(status: &Status) -> &'static str {
     if status.message().contains("; ") {
         ""
@@ -125,7 +125,7 @@ impl SessionEnd {
         )
     }
 
-    /// Returns true if the manager's message includes a hint.
+    /// Returns true if the manager's error message already suggests a fix.
     fn has_advice(&self) -> bool {
         matches!(self, SessionEnd::Call { status, .. } if hint(status).is_empty())
     }
@@ -242,8 +242,8 @@ impl SessionLoop {
         }
     }
 
-    /// Returns the delay before the next attempt. It is short while there are untried managers and
-    /// grows with each round.
+    /// Returns the delay before the next connection attempt. The delay is short while there are
+    /// untried managers, and it grows each time that all managers have failed.
     fn pause(&mut self) -> Duration {
         let managers = self.context.status.borrow().managers.len();
         if !self.tried.is_empty() && self.tried.len() < managers {
@@ -299,8 +299,7 @@ impl SessionLoop {
             let advice = if end.has_advice() {
                 ""
             } else {
-                ": if the node was removed, run `docker swarm leave` and join the cluster \
-                     again"
+                ": if the node was removed, run `docker swarm leave` and join the cluster again"
             };
             let error =
                 format!("the managers rejected this node ({end}); its tasks were {tasks}{advice}");
@@ -311,7 +310,7 @@ impl SessionLoop {
                 error: end.to_string(),
             }
         };
-        // A closed connection doesn't carry a reason, but the next attempt reveals it.
+        // A closed connection gives no reason, so also log the first rejection that follows it.
         let is_refused = end.is_refusal() || end.is_duplicate_session();
         if failures == 1 || (is_refused && !self.logged_refusal) {
             self.logged_refusal = is_refused;
@@ -322,7 +321,7 @@ impl SessionLoop {
         self.context
             .status
             .send_modify(|status| status.session = session);
-        // Every manager has been tried since the last session.
+        // Rejoin on a certificate error only after every manager has been tried.
         let managers = self.context.status.borrow().managers.len();
         if end.is_certificate_failure() && failures as usize >= managers {
             self.context.reclaim_needed.notify_one();
@@ -395,9 +394,9 @@ async fn follow_message(
     follow_root(context, &message.root_ca).await
 }
 
-/// Applies the issuer rules from the manager. They stay in effect until a manager sends new rules.
-/// A message with invalid rules or no rules, such as from a stock manager, changes nothing. A
-/// manager uses the rules from its own state, but saves these in case it is demoted.
+/// Applies the issuer rules from the manager. They stay in effect until a manager sends new rules,
+/// so missing or invalid rules change nothing. Stock managers send none. If this node is a manager,
+/// it uses the rules from its cluster state, but saves these in case it is demoted.
 async fn follow_issuers(context: &AgentContext, message: &SessionMessage) {
     let rules = parse_issuer_rules(message);
     if let Err(InvalidRules) = rules
@@ -446,8 +445,8 @@ fn parse_issuer_keys(keys: &[Vec<u8>]) -> Result<Vec<PublicKeyDigest>, InvalidRu
         .collect()
 }
 
-/// Requests a renewal if the role in the node's record differs from its certificate. A Waxseal node
-/// can't become a manager in a stock swarm because it doesn't support that Raft protocol.
+/// Requests a renewal if the role in the node's record differs from its certificate. Promotions in
+/// a stock swarm are ignored because Waxseal doesn't support swarmkit's Raft protocol.
 async fn follow_role(context: &AgentContext, channel: &ManagerChannel, node: &Node) {
     let Some(identity) = context.tls.identity() else {
         return;

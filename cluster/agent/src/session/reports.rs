@@ -33,7 +33,7 @@ pub(crate) struct Reports {
 struct ReportState {
     last: BTreeMap<String, TaskStatus>,
     unsent: BTreeSet<String>,
-    /// The latest report on each task's file updates.
+    /// The latest report on updates to each task's secret and config files.
     versions: BTreeMap<String, VersionReport>,
 }
 
@@ -64,7 +64,7 @@ impl StatusReceiver for Reports {
 }
 
 impl Reports {
-    /// Records a report on a task's files, to be sent with the task's next status.
+    /// Records a report on a task's secret and config versions, to send with its next status.
     pub(crate) fn set_versions(&self, task_id: &str, report: Option<VersionReport>) {
         let versions = &mut self.kept.lock().versions;
         match report {
@@ -73,7 +73,7 @@ impl Reports {
         };
     }
 
-    /// Records a report on a task's files and sends it with the task's latest status.
+    /// Records a report on a task's secret and config versions and resends its latest status.
     pub(crate) fn report_versions(&self, task_id: &str, report: VersionReport) {
         self.set_versions(task_id, Some(report));
         self.kept.lock().unsent.insert(task_id.to_owned());
@@ -84,7 +84,6 @@ impl Reports {
         self.kept.lock().last.get(task_id).cloned()
     }
 
-    /// Returns the latest status of each task.
     pub(crate) fn all(&self) -> BTreeMap<String, TaskStatus> {
         self.kept.lock().last.clone()
     }

@@ -10,7 +10,6 @@ use waxseal_wire::{ManagerChannel, assignments::AssignedSet, swarmkit::SessionMe
 
 use crate::tasks::executor::Executor;
 
-/// The gate, if this node has one.
 pub(crate) struct Containers {
     pub(crate) gate: Option<Arc<Gate>>,
     pub(crate) native: Arc<dyn Executor>,
@@ -54,8 +53,8 @@ impl Containers {
         ManagerLease(self)
     }
 
-    /// Forwards a message's network settings to the gate. Returns false if it has network keys but
-    /// this node has no gate.
+    /// Forwards a session message's network settings to the gate. Returns false if the message has
+    /// network keys but this node has no gate.
     pub(crate) fn follow(&self, message: &mut SessionMessage) -> bool {
         let keys = std::mem::take(&mut message.network_bootstrap_keys);
         match (&self.gate, &message.node) {

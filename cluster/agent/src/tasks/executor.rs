@@ -54,7 +54,7 @@ pub trait Executor: Send + Sync {
     /// Fails if anything can't be removed.
     fn remove<'a>(&'a self, task_id: &'a str) -> BoxFuture<'a, io::Result<()>>;
 
-    /// Reads a task's log, oldest record first. An error in the channel marks a gap.
+    /// Reads a task's log, oldest record first. An error in the channel means records are missing.
     ///
     /// # Errors
     /// Returns `NotFound` if the task has no log.

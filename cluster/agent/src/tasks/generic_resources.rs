@@ -22,10 +22,10 @@ pub enum GenericResourceError {
     /// The number is negative.
     #[error("could not parse GenericResource: cannot ask for negative resource {0}")]
     Negative(String),
-    /// A kind has a number combined with names or other numbers.
+    /// A resource kind has a count and also has names or a second count.
     #[error("could not parse GenericResource: mixed discrete and named resources of kind {0}")]
     Mixed(String),
-    /// The same name appears twice. Docker Engine would assign it to two tasks.
+    /// The same resource name appears twice. Docker Engine would give that resource to two tasks.
     #[error("could not parse GenericResource: {0} is specified twice")]
     Twice(String),
 }

@@ -26,7 +26,6 @@ pub(crate) enum SpecError {
     Failed(String),
 }
 
-/// Identifies the node that runs the task.
 pub(crate) struct NodeNames<'a> {
     pub(crate) node_id: &'a str,
     pub(crate) hostname: &'a str,
@@ -78,8 +77,7 @@ pub(crate) fn build_task_launch(
     let expander = Expander::new(task, set, node);
     let mut spec = expander.container(spec)?;
     let files = build_task_files(task, &spec, set, &expander)?;
-    // Add these after expanding the payloads so that templates can't read them, as in Docker
-    // Engine.
+    // As in Docker Engine, add the resource variables last so that templates can't read them.
     spec.env.extend(generic_resources::environment(task));
     Ok(TaskLaunch {
         task_id: task.id.clone(),
@@ -124,7 +122,7 @@ pub(crate) fn updated_files(
                 .map_err(|error| SpecError::Rejected(error.to_string()))?;
             Ok(updated)
         }
-        // Docker Engine uses a single file for all references to the same object.
+        // Docker Engine uses a single file for all references to the same secret or config.
         FileOrigin::Container => {
             let mut seen = BTreeSet::new();
             Ok(updated

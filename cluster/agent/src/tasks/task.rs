@@ -38,7 +38,7 @@ const DEFAULT_GRACE: Duration = Duration::from_secs(10);
 /// Grace period assumed for an adopted task whose real grace period is known only to its shim.
 const UNKNOWN_GRACE: Duration = Duration::from_secs(120);
 
-/// The manager's intent for a task.
+/// Whether the manager still assigns a task to this node, and with which desired state.
 #[derive(Clone)]
 pub(crate) enum TaskIntent {
     /// The task is assigned, with a desired state.
@@ -260,7 +260,7 @@ impl TaskDriver {
             None => tokio::select! {
                 exit = execution.wait() => exit,
                 never = stop_with_retries(execution, &self.task.id) => match never {},
-                // `remove` then kills whatever is left and reports any failure.
+                // Stop waiting. `remove` kills any remaining processes and reports any failure.
                 () = self.leave_deadline() => return,
             },
         };
@@ -297,7 +297,6 @@ impl TaskDriver {
         self.report(state, message, &error, Some(container));
     }
 
-    /// Reports a status with the current time.
     fn report(
         &self,
         state: TaskState,

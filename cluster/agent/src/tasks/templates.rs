@@ -1,8 +1,8 @@
 //! Expands the templates in a task's fields, secrets, and configs on the node that runs it.
 //!
-//! As in Docker Engine, fields are expanded first, so payloads see the expanded environment.
-//! Payloads can also access only the node's ID and no other node details, so that a task behaves
-//! the same on every kind of node.
+//! As in Docker Engine, fields are expanded first, so secrets and configs (payloads) see the
+//! expanded environment. The only node detail that payloads can access is the node ID, so that a
+//! task behaves the same on every kind of node.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! Carries out the managers' orders for files in running tasks. It writes new versions of secrets
-//! and configs and sends the reload signal, or it checks the files after a restore.
+//! Updates secrets and configs in running tasks. A manager's instruction (an order) either writes
+//! new versions and sends the reload signal, or checks the files after a restore.
 //!
 //! Each task is handled independently, so a task that hangs doesn't delay the others.
 
@@ -29,15 +29,15 @@ use crate::{
     tasks::launch::{NodeNames, SpecError, updated_files},
 };
 
-/// Maximum number of changes that start concurrently. Each change needs its own thread.
+/// Maximum number of file updates that start concurrently. Each needs its own thread.
 const MAX_CHANGES: usize = 16;
-/// A change that takes longer than this no longer counts toward [`MAX_CHANGES`].
+/// A file update that takes longer than this no longer counts toward [`MAX_CHANGES`].
 const SLOW_CHANGE: Duration = Duration::from_millis(250);
 /// How often to check whether a starting task is running.
 const START_INTERVAL: Duration = Duration::from_millis(200);
 /// Interval between attempts after a failure.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// How long a change can fail or hang before the node reports it as impossible.
+/// How long a file update can fail or hang before the node reports it as impossible.
 const GIVE_UP_TIMEOUT: Duration = Duration::from_secs(15);
 
 type Assignments = watch::Receiver<Option<AssignedSet>>;
@@ -66,7 +66,7 @@ impl From<ChangeError> for Obstacle {
     }
 }
 
-/// Carries out the orders for all assigned tasks. Never returns.
+/// Applies secret and config updates to all assigned tasks. Never returns.
 pub(crate) async fn deliver_versions(
     context: Arc<AgentContext>,
     mut assigned: Assignments,
@@ -104,7 +104,7 @@ pub(crate) async fn deliver_versions(
     }
 }
 
-/// Carries out the orders for one task for as long as the task is assigned.
+/// Applies secret and config updates to one task for as long as it is assigned.
 struct TaskUpdater {
     context: Arc<AgentContext>,
     permits: Arc<Semaphore>,
@@ -166,7 +166,7 @@ impl TaskUpdater {
             Err(Obstacle::Failed(problem) | Obstacle::Impossible(problem)) => (problem, true),
         };
         if impossible && work == FileWork::Check {
-            // Unreadable files may contain newer data.
+            // Report the versions as unknown, since unreadable files may contain newer data.
             self.report.record_check(task, |_| UNKNOWN_VERSION);
         } else if !problem.is_empty() {
             self.report.fail(task, problem.clone(), impossible);
@@ -200,7 +200,7 @@ impl TaskUpdater {
             return Err(Obstacle::Idle);
         }
         if status.state() < TaskState::Starting {
-            // The task will start with the ordered versions but may fail before confirming them.
+            // Record the update now, as the task will start with the new versions and may fail.
             self.begin(task);
             return Err(Obstacle::NotStarted);
         }
@@ -243,7 +243,7 @@ impl TaskUpdater {
         Ok(())
     }
 
-    /// Records the start of this order so that the managers can attribute later failures to it.
+    /// Records that the update has started so that the managers can attribute later failures to it.
     fn begin(&mut self, task: &Task) {
         self.report.begin(task);
         self.context
@@ -281,14 +281,14 @@ impl TaskUpdater {
     }
 }
 
-/// Returns the secrets and configs sent for a task, once they match its order.
+/// Returns a task's secrets and configs once the requested versions have all arrived.
 fn ordered_data(task: &Task, assigned: &Assignments) -> Result<AssignedSet, Obstacle> {
     let set = assigned
         .borrow()
         .as_ref()
         .map(|set| set.part(|other| other.id == task.id));
     let set = set.unwrap_or_default();
-    // The data can arrive in a later message than the order.
+    // The data can arrive in a later message than the request to update the task.
     let versions = versions_in(task, &set);
     if objects_of(task).all(|(_, id)| versions.get(id) == Some(&wanted_version(task, id))) {
         Ok(set)
@@ -297,7 +297,7 @@ fn ordered_data(task: &Task, assigned: &Assignments) -> Result<AssignedSet, Obst
     }
 }
 
-/// Returns the version of each of the task's objects in `set`, keyed by object ID.
+/// Returns the version of each of the task's secrets and configs in `set`, keyed by ID.
 fn versions_in(task: &Task, set: &AssignedSet) -> HashMap<String, u64> {
     let versions = objects_of(task).filter_map(|(kind, id)| {
         let payload = set.payload(kind, id, &task.id)?;
@@ -306,7 +306,6 @@ fn versions_in(task: &Task, set: &AssignedSet) -> HashMap<String, u64> {
     versions.collect()
 }
 
-/// Returns the contents of a task's files, with templates expanded.
 fn render_task_files(
     context: &AgentContext,
     task: &Task,
@@ -336,7 +335,6 @@ fn send_signal(process: &RunningProcess, name: &str) -> String {
     }
 }
 
-/// Returns a task's main process.
 async fn task_main_process(
     context: &AgentContext,
     task: &Task,

@@ -23,7 +23,7 @@ pub(super) struct EngineAssignments<'a> {
     statuses: BTreeMap<&'a str, TaskStatus>,
 }
 
-/// Compares payloads by address. A version number doesn't identify the data if a manager's data
+/// Compares payloads by pointer. A version number doesn't identify the data if a manager's data
 /// directory was replaced with an older copy.
 pub(super) struct PayloadIdentity(Weak<Payload>);
 
@@ -62,7 +62,7 @@ impl AssignmentSource for EngineAssignments<'_> {
         self.assigned.tasks.contains_key(task_id)
     }
 
-    /// The agent updates a container's files, so the engine never needs to know.
+    /// Returns a constant because the agent, not the engine, updates a container's files.
     fn file_order(&self, _task: &Task) -> (u64, u64) {
         (0, 0)
     }

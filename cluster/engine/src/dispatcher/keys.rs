@@ -29,9 +29,10 @@ impl KeySets {
         self.newest += 1;
     }
 
-    /// Returns the numbered set for the engine's next message: the set after `given`, or the newest
-    /// set again. An engine with no keys gets the newest set. If its keys predate this daemon
-    /// process, `given` is 0, and the managers start with the set that follows those keys.
+    /// Returns the next key set to send and its number. `given` is the engine's current set. An
+    /// engine that has no keys or is up to date gets the newest set. If its keys predate this
+    /// daemon process, `given` is 0, and it gets the oldest set, which the managers chose to follow
+    /// its keys.
     pub(crate) fn next(&self, given: Option<u64>) -> Option<(u64, Arc<[EncryptionKey]>)> {
         if self.sets.is_empty() {
             return None;

@@ -16,8 +16,8 @@ use crate::{
     dispatcher::session::CertificateOrigin,
 };
 
-/// Delay before the routing mesh message is repeated. The engine sometimes misses its own address
-/// while setting up the mesh, and any later message fixes that.
+/// Delay before resending the message that sets up the routing mesh. The engine sometimes misses
+/// its own address during that setup, and any later message fixes the problem.
 const REPEAT_AFTER: Duration = Duration::from_secs(5);
 /// A label that makes the repeated message differ, since the engine ignores identical messages.
 const REPEAT_LABEL: &str = "waxseal.gate";
@@ -37,7 +37,6 @@ pub(crate) struct SessionMessages {
     repeats: u32,
 }
 
-/// A message to send.
 pub(crate) struct Next {
     pub(crate) message: SessionMessage,
     /// The number of the key set in the message.
@@ -50,8 +49,8 @@ impl SessionMessages {
         certified: CertificateOrigin,
         context: &GateContext,
     ) -> SessionMessages {
-        // Put the previous roots first, exactly as the engine has them. Other text would end its
-        // session.
+        // Put the previous roots first, exactly as the engine stores them. Any difference would end
+        // its session.
         let mut root_ca = match certified {
             CertificateOrigin::Here => Vec::new(),
             CertificateOrigin::Before => context.former_roots(),
@@ -173,7 +172,8 @@ fn for_engine(node: &Node, certified: CertificateOrigin) -> Node {
     match check_outgoing_networks(&sent.attachments) {
         Ok(()) => sent,
         Err(fault) => {
-            tracing::error!(%fault, "not sending networks that the Docker Engine would fail on");
+            tracing::error!(%fault, "not sending this node's networks to the Docker Engine because it would fail to \
+                 set them up");
             Node {
                 attachments: Vec::new(),
                 ..sent

@@ -41,10 +41,10 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 const MOVED_TASKS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay after a change so that changes in quick succession are sent together.
 const COALESCE_DELAY: Duration = Duration::from_millis(50);
-/// How long to wait for keys that this node missed, since a new engine starts with the newest.
+/// How long to wait for missed network keys, so that a new engine starts with the newest set.
 const KEYS_DELAY: Duration = Duration::from_millis(50);
-/// Delay between sending the engine its address in a network and sending it tasks. They travel on
-/// separate streams, and the engine fails any task that arrives before the address.
+/// Delay between sending the engine its network addresses and sending it tasks. The two use
+/// separate streams, and the engine fails any task that arrives before the address for its network.
 const ADDRESS_LEAD: Duration = Duration::from_millis(100);
 /// How long tasks wait for the session stream to send the addresses.
 const ADDRESS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -240,7 +240,7 @@ fn attached_network_ids(cluster: &ClusterUpdates) -> BTreeSet<String> {
         .collect()
 }
 
-/// Waits until the engine has had its addresses in these networks for [`ADDRESS_LEAD`].
+/// Waits until [`ADDRESS_LEAD`] after the engine was sent its addresses in these networks.
 async fn wait_for_addresses(session: &Session, networks: &BTreeSet<String>) {
     let mut sent = session.networks.subscribe();
     let has_all = sent.wait_for(|(sent, _)| networks.is_subset(sent));

@@ -12,7 +12,6 @@ use waxseal_cluster::{
 };
 use waxseal_wire::swarmkit::SessionRequest;
 
-/// A session with the engine.
 pub(crate) struct Session {
     pub(super) id: String,
     pub(super) certified: CertificateOrigin,

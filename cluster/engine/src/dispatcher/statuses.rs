@@ -132,8 +132,8 @@ impl Statuses {
         }
     }
 
-    /// Completes the attachments that an earlier engine process started. Their containers stopped
-    /// with that process.
+    /// Marks network attachment tasks from an earlier engine process as complete. Their containers
+    /// stopped with that process.
     pub(crate) fn end_started_attachments(&self, assigned: &AssignedSet) {
         for task in assigned.tasks.values().filter(|task| is_attachment(task)) {
             let state = self.latest(task).state();

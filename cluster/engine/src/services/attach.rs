@@ -26,8 +26,9 @@ const MANAGER_TIMEOUT: Duration = Duration::from_secs(15);
 pub(crate) struct Attachments(pub(crate) Arc<GateContext>);
 
 impl Attachments {
-    /// Returns the manager channel. Only the first requests wait for a missing manager, because a
-    /// starting engine attaches containers one by one and doesn't serve its API until it is done.
+    /// Returns the manager connection. Once a request has timed out waiting for it, later requests
+    /// fail fast, because a starting engine doesn't serve its API until it has tried every
+    /// attachment.
     async fn manager(&self) -> Result<ManagerChannel, Status> {
         let mut manager = self.0.manager.subscribe();
         if !self.0.manager_overdue.load(Ordering::Relaxed) {
@@ -56,7 +57,7 @@ impl resource_allocator_server::ResourceAllocator for Attachments {
         let attached = manager.resource_allocator().attach_network(request).await;
         let is_rejection =
             |status: &Status| matches!(status.code(), Code::NotFound | Code::PermissionDenied);
-        // The session can survive a failure such as an election.
+        // Schedule a restart here, since a failure such as an election may not cause a reconnect.
         if attached.as_ref().is_err_and(|status| !is_rejection(status)) {
             self.0.restart_due.notify_one();
         }

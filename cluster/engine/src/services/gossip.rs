@@ -1,4 +1,4 @@
-//! Introduces this host's engine to other engines, which it looks for at the gate's address.
+//! Connects this host's engine to another engine when it tries to gossip with the gate's address.
 //!
 //! Gossip doesn't use TLS, so the engine can't present its certificate here. Instead, the gate
 //! accepts connections only from root, and a connection that sends nothing doesn't delay others.
@@ -19,14 +19,14 @@ use crate::{context::GateContext, services::local_peer};
 const BUSY_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval between attempts to find another engine.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// The engine's timeout for an exchange, minus some time for the exchange itself.
+/// The engine's timeout for a gossip exchange, minus some time for the exchange itself.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(7);
 /// Maximum number of concurrent connections. The engine needs only one.
 const MAX_CONNECTIONS: usize = 16;
 /// The UID that Docker Engine runs as in swarm mode.
 const ROOT: u32 = 0;
 
-/// Listens for the engine's first exchange. Never returns.
+/// Accepts the engine's gossip connections and forwards them to another engine. Never returns.
 pub(crate) async fn introduce_engine(context: Arc<GateContext>) {
     let mut was_busy = false;
     let listener = loop {

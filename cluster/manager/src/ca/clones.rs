@@ -13,7 +13,7 @@ use waxseal_cluster::{
 
 use crate::context::Core;
 
-/// Minimum interval in seconds between records of the same suspected clone.
+/// Minimum interval in seconds before the same suspected clone is recorded again.
 const REFRESH_SECS: i64 = 10 * 60;
 
 /// A host that may be a copy of a node.
@@ -28,8 +28,8 @@ pub(crate) struct Sighting {
     pub(crate) what: &'static str,
 }
 
-/// Returns true if this host was seen while the node was running on another host. It must wait
-/// until that host is down, because both connect at once after a leader change or a restart.
+/// Returns true if `addr` is a suspected clone and the node is up at another address. The clone
+/// must wait until that host is down, because both reconnect after a leader change or a restart.
 pub(crate) fn is_known(core: &Core, node_id: &str, addr: &str) -> bool {
     let now = timestamp(core.clock.now());
     let is_beside = |node: &Node| {

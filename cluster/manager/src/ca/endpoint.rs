@@ -63,7 +63,7 @@ impl Endpoint {
         let stream = connect_tcp(&self.host, self.port)
             .await
             .map_err(|error| error.to_string())?;
-        // Messages are small, and each one waits for a response.
+        // Disable Nagle's algorithm because messages are small and each waits for a response.
         let _ = stream.set_nodelay(true);
         TlsConnector::from(Arc::clone(tls))
             .connect(name, stream)

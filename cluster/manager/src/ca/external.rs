@@ -99,8 +99,8 @@ pub struct ExternalSigner {
 }
 
 impl ExternalSigner {
-    /// Creates a client for the CA that holds the key for `wanted`. Its servers are verified
-    /// against `trusted`.
+    /// Creates a client for the CA that holds the key for the certificate `wanted`. The CA's
+    /// servers are verified against the roots in `trusted`.
     ///
     /// # Errors
     /// See [`ExternalConfigError`].
@@ -122,7 +122,6 @@ impl ExternalSigner {
         })
     }
 
-    /// Returns the CA's URLs in the order that they are tried.
     pub(super) fn urls(&self) -> &[String] {
         &self.urls
     }

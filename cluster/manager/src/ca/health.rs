@@ -55,8 +55,8 @@ struct CaFailure {
     error: String,
     failures: u32,
     retry_at: Instant,
-    /// Set if the CA returns errors for only this node's request. That request may be the cause, so
-    /// other requests don't have to wait.
+    /// ID of the only node whose request the CA fails on, if any. That request may be the cause, so
+    /// other nodes' requests skip the backoff.
     only: Option<String>,
 }
 
@@ -149,7 +149,7 @@ impl Health {
         }
     }
 
-    /// Waits for a failure and its backoff to end, or for the addresses to change.
+    /// Waits until a retry is due: the backoff after a failure has ended, or the CA's URLs changed.
     pub(super) async fn due(&self) {
         self.changed.notified().await;
         loop {

@@ -23,7 +23,7 @@ const MAX_LIFETIME: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
 /// root. This lets a node that was offline for up to a day accept managers that have renewed.
 const CROSS_SIGNED_PERIOD: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Maximum number of such roots. The leaf and the current rotation's root take the other two slots.
+/// Maximum cross-signed roots from past rotations. The leaf and a current rotation use two slots.
 const MAX_CROSS_SIGNED_ROOTS: usize = MAX_CHAIN_CERTIFICATES - 2;
 
 /// The CA's parsed view of the cluster object.
@@ -42,7 +42,6 @@ pub(crate) struct Issuer {
     intermediates: Vec<Intermediate>,
 }
 
-/// The signer for certificates.
 pub(crate) enum Signer {
     /// This manager signs with the key in the cluster state.
     Local(Box<RootAuthority>),
@@ -51,7 +50,6 @@ pub(crate) enum Signer {
 }
 
 impl Signer {
-    /// Returns the external CA's URLs, if any.
     pub(super) fn urls(&self) -> &[String] {
         match self {
             Signer::Local(_) => &[],
@@ -81,7 +79,7 @@ pub(crate) struct IssuedChain {
     pub(crate) pem: String,
     /// The identity in the leaf.
     pub(crate) identity: NodeIdentity,
-    /// The leaf's serial number, if it differs from the recorded serial number.
+    /// The serial number that an external CA assigned to the leaf. Empty if this manager signed it.
     pub(crate) foreign_serial: Vec<u8>,
 }
 

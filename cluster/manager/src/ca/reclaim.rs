@@ -1,11 +1,10 @@
-//! Serves rejoining nodes a path to the current root, and a new certificate for proof of an old
-//! key.
+//! Serves rejoining nodes, which prove possession of their old key to get a new certificate.
 //!
-//! Every manager serves the path, which requires no trust because the node verifies its signatures.
-//! Only the leader evaluates a proof. Other managers relay the proof along with the TLS exporter
-//! value from the node's connection. The leader accepts that value only from current managers,
-//! which hold the root key and could sign anything anyway. Other callers, such as a removed manager
-//! whose certificate hasn't expired, can relay a proof but not the connection that it is bound to.
+//! Every manager serves the cross-signed certificates that lead to the current root, which the node
+//! verifies itself. Only the leader evaluates a proof. Other managers relay the proof along with
+//! the TLS exporter value from the node's connection. The leader accepts that value only from
+//! current managers, which hold the root key and could sign anything anyway. A proof relayed by
+//! anyone else, such as a removed manager, fails because it is bound to a different connection.
 
 use std::{sync::Arc, time::Instant};
 
@@ -47,7 +46,7 @@ use crate::{
     error::{ProposeError, propose_status},
 };
 
-/// Number of times to attempt a decision if the record keeps changing.
+/// Maximum attempts to decide on a rejoin if the node's record keeps changing.
 const TRIES: u32 = 3;
 /// Minimum interval in seconds between updates to a waiting node's last request time.
 const PENDING_REFRESH_SECS: i64 = 60 * 60;
@@ -112,7 +111,7 @@ impl reclaim_server::Reclaim for ReclaimService {
     ) -> Result<Response<WithdrawResponse>, Status> {
         let identity = Peer::from_request(&request)?.member()?.clone();
         let core = Arc::clone(&self.0.core);
-        // Run in a separate task because the role change closes the caller's connection and this
+        // Use a separate task because demoting the caller closes its connection, which cancels this
         // call.
         let withdrawing = self.0.tasks.spawn(withdraw::withdraw(core, identity));
         withdrawing
@@ -341,7 +340,7 @@ impl Ca {
     }
 }
 
-/// The reason for stopping without an outcome.
+/// The reason that a rejoin decision couldn't be applied.
 enum Halt {
     /// The record changed after the decision.
     Changed,
@@ -365,7 +364,7 @@ fn known_issuers(cluster: &Cluster) -> Vec<KnownIssuer> {
         retired_at: None,
         compromised: false,
     };
-    // Under an operator's root, only this cluster's signing intermediate can admit members.
+    // If the operator supplied the root, accept only the intermediate that this cluster signs with.
     let now = match (&cluster.signing_way, root) {
         (chain, _) if !chain.is_empty() => parse_known_issuers(chain, present)
             .into_iter()
@@ -407,7 +406,6 @@ fn parse_known_issuers(
     issuers.into_iter().map(as_known).collect()
 }
 
-/// The view of the node table used for rejoin decisions.
 struct RejoinNodeTable<'a> {
     state: &'a State,
     now: OffsetDateTime,

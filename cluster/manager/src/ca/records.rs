@@ -8,11 +8,10 @@ use super::Ca;
 
 /// How long a node has to open a session with its new certificate, in seconds.
 const MOVE_AFTER_SECS: i64 = 60;
-/// Requests older than this many seconds are ignored, so a node that never received its certificate
-/// is left alone.
+/// Maximum age in seconds of a renewal that causes a disconnect. After that, the node is assumed
+/// not to have received its new certificate.
 const MOVE_WITHIN_SECS: i64 = 60 * 60;
 
-/// A node whose connections must be replaced.
 struct OutdatedConnections {
     node_id: String,
     newest: Serial,

@@ -28,17 +28,16 @@ use crate::{context::Core, error::ProposeError};
 /// Renewal reason shown in the node records.
 const REASON: &str = "root rotation";
 const NODES_PER_COMMAND: usize = 1024;
-/// Planning reads all nodes, so each run is followed by a pause this many times as long as the run.
-/// This keeps renewals that finish one by one from each triggering a run.
+/// Ratio of the pause after each iteration to that iteration's duration. Each iteration reads all
+/// nodes, so the pause keeps every completed renewal from triggering its own iteration.
 const PAUSE_FACTOR: u32 = 16;
 const MIN_PAUSE: Duration = Duration::from_millis(20);
 const MAX_PAUSE: Duration = Duration::from_millis(200);
-/// Maximum interval between runs. A node can become overdue without any state change.
+/// Maximum interval between iterations. A node can become overdue without any state change.
 const MAX_INTERVAL: Duration = Duration::from_secs(10);
 /// Delay before retrying a failed write.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The root rotation loop.
 pub(crate) struct Rotation {
     pub(crate) core: Arc<Core>,
     /// Notified when a node or the cluster object changes.
@@ -80,7 +79,8 @@ impl Rotation {
                 }
             }
         };
-        // An interrupted action was either recorded or not. Planning can resume in both cases.
+        // Canceling is safe because the next leader can resume whether or not an action was
+        // recorded.
         stopped.run_until_cancelled(keep).await;
     }
 
@@ -103,8 +103,8 @@ impl Rotation {
         for action in plan.actions {
             self.carry_out(action, &cluster, now).await?;
         }
-        // Close a compromised issuer only after a majority of managers have certificates from
-        // another issuer, so that the cluster survives it.
+        // Stop accepting a compromised issuer only after a majority of managers have certificates
+        // from another issuer, so that the cluster keeps its quorum.
         let end = plan.has_quorum.then_some(now);
         if let Some(new) = prune_cross_signed(&cluster, now) {
             self.update(&cluster, new).await?;
@@ -250,7 +250,7 @@ impl Rotation {
     async fn propose(&self, op: Op) -> Result<(), ProposeError> {
         match self.core.propose_as("rotation", op).await {
             Ok(_) => Ok(()),
-            // The plan is stale. The change that made it stale triggers a new plan.
+            // The cluster state changed after planning, and that change triggers another iteration.
             Err(ProposeError::Refused(refusal)) => {
                 tracing::debug!(%refusal, "root rotation step was rejected");
                 Ok(())

@@ -56,12 +56,12 @@ use crate::{
     error::{ProposeError, propose_status},
 };
 
-/// Maximum number of status calls held open for callers without a certificate. There is one for
+/// Maximum number of long-polling status calls from callers without a certificate. There is one for
 /// each anonymous connection, because nodes that join together wait for the same log entry.
 /// Additional calls return the current status immediately.
 const HELD_CALLS: usize = limits::ANONYMOUS_CONNECTIONS;
-/// Maximum number of status calls held open for cluster members. There is one for each node that a
-/// root rotation can ask to renew concurrently.
+/// Maximum number of long-polling status calls from cluster members. There is one for each node
+/// that a root rotation can ask to renew concurrently.
 const HELD_MEMBER_CALLS: usize = rotation::MAX_WINDOW;
 /// Maximum number of concurrent certificate requests. This is the only limit on valid joins.
 const MAX_ISSUING: usize = 256;
@@ -89,7 +89,7 @@ pub(crate) struct Ca {
     signing_nodes: SigningNodes,
     /// Times of each node's recent renewal requests.
     renewals: Mutex<HashMap<String, VecDeque<Instant>>>,
-    /// For each node, the new certificate that it has already been disconnected to pick up.
+    /// For each node, the serial of the new certificate that it was last disconnected to switch to.
     pub(super) moved: Mutex<HashMap<String, Serial>>,
     pub(super) tasks: TaskTracker,
     /// Cancels open calls.
@@ -157,8 +157,9 @@ impl Ca {
         }
     }
 
-    /// Returns the issuer for the current state. A rotated token must be valid as soon as the
-    /// rotation request returns, which can be before the change is published.
+    /// Returns the issuer for the current state, reloading it if it is stale. A rotated join token
+    /// must work as soon as the rotation returns, which can be before the change notification
+    /// arrives.
     fn current_issuer(&self) -> Arc<Issuer> {
         let issuer = self.issuer.load_full();
         let version = self.core.read(|state| {

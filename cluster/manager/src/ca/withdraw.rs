@@ -17,8 +17,8 @@ use crate::{
     error::{ProposeError, propose_status},
 };
 
-/// How long to spend removing the record of a rejected join before responding. The leader's plan
-/// removes any leftover records.
+/// How long to spend removing the record of a rejected join before responding. If this times out,
+/// the leader removes the record later.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Removes a node at its own request, provided that it has never had a session.

@@ -44,10 +44,7 @@ pub(crate) struct AddressReport {
 }
 
 impl RaftNode {
-    /// Accepts a member's address unless another host holds that membership.
-    ///
-    /// # Errors
-    /// Returns `AlreadyExists`. The caller retries and succeeds once the other host is gone.
+    /// Accepts a member's reported address unless another host is running as that member.
     pub(crate) async fn check_holder(
         &self,
         core: &Arc<Core>,
@@ -100,7 +97,7 @@ impl RaftNode {
             holder: known.addr.clone(),
             at: Instant::now(),
         };
-        // 4. Record the sighting so that operators can see it on every manager.
+        // 4. Record the suspected copy so that operators can see it on every manager.
         let is_new = self.hosts.refuse(raft_id, refused);
         if is_new && is_another && matches!(leader, Leader::Me { .. }) {
             let sighting = Sighting {
@@ -140,7 +137,7 @@ impl RaftNode {
         };
         match timeout(REPLY_TIMEOUT, channel.raft().probe(request)).await {
             Ok(Ok(answer)) => Ok(Some(answer.into_inner().process)),
-            // A host responded, but it isn't that member, or isn't anymore.
+            // A host responded, but it isn't currently that member.
             Ok(Err(status)) if is_refusal(&status) => Ok(None),
             Ok(Err(_)) | Err(_) => Err(Status::unavailable(format!(
                 "a host with the identity of node {} is at {} but is not responding; try again",

@@ -92,7 +92,7 @@ fn membership_in(membership: RaftMembership) -> Result<Membership<RaftId, Member
         .into_iter()
         .map(|voters| voters.ids.into_iter().collect())
         .collect();
-    // openraft relies on both of these conditions.
+    // openraft requires that every voter is a member and that no voter set is empty.
     let is_named = configs.iter().flatten().all(|id| members.contains_key(id));
     if !is_named || configs.iter().any(|voters| voters.is_empty()) {
         return Err(Status::invalid_argument(
@@ -159,7 +159,7 @@ pub(crate) fn append_in(
         .into_iter()
         .map(|entry| entry_in(entry, sealing))
         .collect::<Result<Vec<_>, _>>()?;
-    // openraft relies on the following conditions.
+    // openraft requires consecutive entries that come from an elected leader.
     let mut next = prev_log_id.map_or(0, |id| id.index.saturating_add(1));
     let mut before = prev_log_id;
     for entry in &entries {
@@ -224,7 +224,6 @@ pub(crate) fn appended_in(
     }
 }
 
-/// Summary of an append request.
 pub(crate) struct SentAppend {
     pub(crate) vote: Vote<RaftId>,
     pub(crate) prev: Option<LogId<RaftId>>,

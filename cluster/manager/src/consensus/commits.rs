@@ -21,7 +21,7 @@ const MAX_DELAY: Duration = Duration::from_millis(20);
 /// A follower that had a waiting reader within this window is expected to have another soon.
 const AWAITED_WINDOW: Duration = Duration::from_millis(50);
 
-/// State shared by the senders and the code that sees waiting readers. Cloning shares the state.
+/// Tracks readers that are waiting for a follower to apply entries. Clones share state.
 #[derive(Clone, Debug)]
 pub(crate) struct Commits(Arc<WaitingReaders>);
 

@@ -32,9 +32,8 @@ pub(crate) struct Monitor {
 }
 
 impl Monitor {
-    /// Records a failure. Only the first failure is kept.
     pub(crate) fn fail(&self, cause: Failure) {
-        // Later failures are consequences of the first.
+        // Later failures are only consequences of the first one.
         let _ = self.cause.set(cause);
     }
 

@@ -14,7 +14,8 @@ use crate::consensus::RaftId;
 
 /// How long a rejected host stays rejected without being checked again.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// How long a rejection stays in effect. Members repeat it for as long as the cause persists.
+/// How long this manager considers itself rejected. Other members repeat the rejection for as long
+/// as the cause persists.
 const REFUSAL_LIFETIME: Duration = Duration::from_secs(12);
 
 /// Tracks which host holds each Raft membership. All clones of this value share state.

@@ -27,7 +27,7 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(300);
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// Interval at which a manager reports its new address.
+/// Interval between attempts to report this manager's new address to the leader.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 impl RaftNode {
@@ -129,8 +129,8 @@ impl RaftNode {
         committed.is_some() && applied >= committed
     }
 
-    /// Reports this manager's address to the leader whenever the membership has a different one.
-    /// Runs until `stopped` is canceled.
+    /// Reports this manager's address to the leader whenever the membership lists a different
+    /// address. Runs until `stopped` is canceled.
     pub(crate) async fn keep_address(self, stopped: CancellationToken) {
         let telling = async {
             loop {
@@ -250,7 +250,6 @@ impl RaftNode {
     }
 }
 
-/// Errors collected while trying to join.
 struct JoinProblems {
     reason: String,
     /// Whether a leader may have made this manager a voter even though its response was lost.
@@ -272,7 +271,7 @@ impl JoinProblems {
         self.may_count |= !is_refusal(status);
     }
 
-    /// Keeps `may_count`, because a rejection doesn't reveal what happened to an earlier request.
+    /// Keeps `may_count`, because an earlier join request may still have succeeded.
     fn refused(self, status: &Status) -> StartError {
         StartError::Join {
             reason: status.message().to_owned(),

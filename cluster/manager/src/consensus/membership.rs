@@ -277,7 +277,6 @@ impl RaftNode {
         Ok(answer.into_inner())
     }
 
-    /// Waits for a learner to catch up.
     async fn await_learner(&self, raft_id: RaftId) -> Result<(), MembershipError> {
         let mut progress = (None, Instant::now());
         loop {

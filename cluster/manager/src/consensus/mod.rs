@@ -139,7 +139,6 @@ impl Identity {
         self.incarnation.fetch_max(incarnation, Ordering::Relaxed);
     }
 
-    /// Returns this manager's membership entry.
     pub(crate) fn member(&self) -> Member {
         Member {
             node_id: self.node_id.clone(),

@@ -99,7 +99,7 @@ impl RaftNetwork<TypeConfig> for Client {
             // liveness checks rely on `lease` instead.
             return Ok(AppendEntriesResponse::Success);
         }
-        // This append includes the notification.
+        // This append carries the commit index, so cancel the pending notification.
         self.note = None;
         // On a slow link, send fewer entries at a time so that they arrive before the timeout.
         let before = std::mem::take(&mut self.unanswered);
@@ -306,7 +306,7 @@ async fn stream_snapshot(
 
 type Chunk = Option<zeroize::Zeroizing<Vec<u8>>>;
 
-/// Reads from the disk on a blocking thread.
+/// Reads the next snapshot chunk on a blocking thread.
 async fn next_chunk(mut reader: SnapshotReader) -> Result<(Chunk, SnapshotReader), Status> {
     let reading = move || {
         let chunk = reader.next_chunk();

@@ -184,7 +184,7 @@ impl RaftNode {
     }
 
     /// Reserves disk space for a snapshot plus `more` bytes, because Raft shuts down if it can't
-    /// write a snapshot. A snapshot is at most as large as the previous one plus the log since.
+    /// write a snapshot. The size is at most the last snapshot plus the log entries after it.
     pub(crate) async fn reserve(&self, more: u64) -> Result<(), StoreError> {
         let latest = self.snapshots.latest();
         let index = latest

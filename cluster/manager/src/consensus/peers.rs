@@ -111,7 +111,7 @@ impl Peers {
         &self,
         is_accepted: impl Fn(&NodeIdentity) -> bool + Send + Sync + 'static,
     ) {
-        // Set once, when the state is loaded.
+        // This is called only once, when the state is loaded.
         let _ = self.0.is_accepted.set(Box::new(is_accepted));
     }
 
@@ -137,7 +137,7 @@ impl Peers {
             .or_insert_with(|| Arc::new(Peer::new(&member.node_id)));
         let mut addr = peer.addr();
         if addr.member != member.addr {
-            // The membership is newer than the reported address.
+            // The address in the membership supersedes any address reported earlier.
             *addr = Addr {
                 member: member.addr.clone(),
                 moved: None,

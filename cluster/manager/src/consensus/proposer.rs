@@ -25,7 +25,6 @@ use crate::{
     health::timings::Timings,
 };
 
-/// Maximum number of commands in one entry.
 const MAX_BATCH_COMMANDS: usize = 256;
 /// Maximum number of queued commands. Additional callers wait for space in the queue.
 const MAX_WAITING_COMMANDS: usize = 4 * MAX_BATCH_COMMANDS;
@@ -38,7 +37,6 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 const QUORUM_CANNOT_STORE: &str = "a majority of managers cannot store changes, possibly because their disks are full; run \
      `waxseal status` to see which ones, then free up space to resume changes";
 
-/// An encoded command and the channel for its outcome.
 struct Proposal {
     command: Wiped,
     reply: Reply,
@@ -73,7 +71,6 @@ impl From<Rejected> for ProposeError {
     }
 }
 
-/// Sends commands to the batching loop.
 #[derive(Clone)]
 pub(crate) struct Proposer {
     queue: mpsc::Sender<Proposal>,

@@ -47,7 +47,7 @@ const MAX_APPENDS: usize = 2;
 const PIECE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum number of leaders that the sender of a snapshot may list.
 const MAX_LEADERS: usize = 256;
-/// Maximum length of an address, enough for a DNS name and a port.
+/// Maximum address length, which is enough for a DNS name and a port.
 const MAX_ADDR: usize = 260;
 
 /// The `Raft` gRPC service.
@@ -140,9 +140,9 @@ impl RaftService {
         if matches!(answer, AppendEntriesResponse::HigherVote(_)) {
             self.raft_node.lease.forget_leader(&vote);
         }
-        // Entries written to a deleted file are lost on restart. The leader may rely on them only
-        // if the other managers can't form a quorum without this one, for example after a second
-        // manager joins a manager that had lost its log.
+        // Entries written to a deleted log file are lost on restart, so don't acknowledge them
+        // unless the other managers can't form a quorum without this one. That can happen after a
+        // second manager joins a manager that had lost its log.
         let raft_node = &self.raft_node;
         let can_do_without = |quorum: &Quorum<'_>| quorum.is_reached(|id| *id != quorum.me);
         if raft_node.with_quorum(can_do_without) {
@@ -213,7 +213,7 @@ impl RaftService {
             Err(why) => return Ok(self.refusal(why)),
         };
         let raft = raft_node.raft.clone();
-        // Finish even if the caller is gone. Until then, no previous leader is followed.
+        // Finish voting even if the caller disconnects. No leader is followed in the meantime.
         let voting = self.tasks.spawn(async move {
             let answer = raft.vote(VoteRequest::new(vote, last)).await;
             match &answer {
@@ -444,7 +444,7 @@ impl raft_server::Raft for RaftService {
         if !probe.addr.is_empty() && probe.addr.len() <= MAX_ADDR {
             let arrival = arrival(probe.header, identity, probe.addr, host);
             let (raft_node, core) = (raft_node.clone(), Arc::clone(&self.core));
-            // Finish even if the caller is gone, because it will retry.
+            // Finish even if the caller disconnects, so that its retry can use the result.
             let placing = self.tasks.spawn(async move {
                 raft_node.check_holder(&core, &arrival).await?;
                 raft_node
@@ -522,7 +522,6 @@ fn arrival(
     }
 }
 
-/// Writes a snapshot piece on a blocking thread.
 async fn write(draft: SnapshotDraft, chunk: Wiped) -> Result<(), Status> {
     let writing = move || {
         let written = draft.write(&chunk);

@@ -28,7 +28,7 @@ const ERASE_AFTER: Duration = Duration::from_secs(60);
 /// Maximum delay between publishing a removal and openraft reporting its entry as applied.
 const MAX_ANNOUNCEMENT_LEAD: Duration = CHECK_INTERVAL;
 
-/// Tracks removed payloads that are still on disk.
+/// Tracks removed secret and config data that is still on disk.
 #[derive(Debug, Default)]
 struct Erasure {
     /// Time of the first removal that hasn't been erased yet.
@@ -72,8 +72,8 @@ impl RaftNode {
         let (removals, removed) = watch::channel(None);
         tokio::select! {
             () = self.take_snapshots(core, removed, stopped) => {}
-            // Keep watching while a snapshot waits for the disk, because missed changes are treated
-            // as a removal.
+            // Keep watching while a snapshot waits for the disk. Missed changes would have to be
+            // treated as a removal.
             () = watch_removals(changes, removals) => {}
         }
     }
@@ -112,9 +112,9 @@ impl RaftNode {
             };
             let now = Instant::now();
             let taken_index = taken.map(|id| id.index);
-            // Another snapshot may not be due once the current one is written. The first snapshot
-            // is due immediately, so that a copy of the directory taken during writes can be
-            // opened.
+            // Skip this while a snapshot is being written, since another may not be needed. The
+            // first snapshot is due immediately, so that a copy of the directory taken during
+            // writes can be opened.
             let usage = self.log.usage_since(taken_index);
             let is_first = taken.is_none() && usage.entries > 0;
             let is_due = policy.is_due(usage) || is_first || erasure.is_due(now);

@@ -68,8 +68,8 @@ impl SessionClock {
     }
 }
 
-/// Returns the timestamp of a task's status if its state is new. A node repeats known statuses when
-/// a session starts.
+/// Returns the timestamp of a status report if the task's state has advanced. Nodes resend old
+/// statuses when a session starts.
 fn new_status_time(state: &State, report: &TaskReport) -> Option<OffsetDateTime> {
     let status = report.status.as_ref()?;
     let known = state.task(&report.task_id)?;

@@ -1,9 +1,9 @@
 //! Detects multiple processes that share one node's identity.
 //!
-//! A restarted node requests a session exactly as a copy of its disk on another host would. The two
-//! cases differ in the process that holds the current session: if it has exited, its session closes
-//! or misses a heartbeat. As long as it sends heartbeats, no other process gets a session, so that
-//! neither stops the other's tasks.
+//! A restarted node requests a session exactly as a copy of its disk on another host would. To tell
+//! them apart, watch the current session: if its process has exited, it closes or misses a
+//! heartbeat. While heartbeats continue, no other process gets a session, so that the two processes
+//! don't stop each other's tasks.
 
 use std::time::Duration;
 
@@ -81,8 +81,8 @@ impl Dispatcher {
         }
     }
 
-    /// Records a host that requests a session with a superseded certificate. Waxseal nodes and
-    /// Docker Engines use their latest certificate, but a disk copied before the renewal lacks it.
+    /// Records a host that requests a session with a superseded certificate. A node always uses its
+    /// latest certificate, so this host may be running on a disk copied before the renewal.
     pub(super) fn record_superseded_use<T>(&self, request: &Request<T>) {
         let Ok(peer) = Peer::from_request(request) else {
             return;

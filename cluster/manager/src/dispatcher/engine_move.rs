@@ -19,7 +19,7 @@ const ROOT_PAUSE: Duration = Duration::from_secs(2);
 /// Time for an engine to apply its new list of managers.
 const MANAGERS_PAUSE: Duration = Duration::from_millis(500);
 
-/// Returns the roots for a node: the cluster's root, plus the gate's if the node is moving.
+/// Returns a node's root CAs: the cluster's, plus the gate's if it is moving to a gate.
 pub(super) fn roots(node: &Node, cluster: &Cluster) -> Vec<u8> {
     let root = cluster.root_ca.as_ref();
     let mut roots = root.map(|root| root.ca_cert.clone()).unwrap_or_default();
@@ -29,7 +29,7 @@ pub(super) fn roots(node: &Node, cluster: &Cluster) -> Vec<u8> {
     roots
 }
 
-/// Returns the node's pending move once the gate's root is known.
+/// Returns the node's pending move to a gate, once the gate's root CA is known.
 fn ready(node: &Node) -> Option<&EngineMove> {
     let gate = node.engine_move.as_ref();
     gate.filter(|gate| !gate.gate_root.is_empty())

@@ -36,7 +36,7 @@ const MANAGER_WEIGHT: i64 = 10;
 const ROOT_TURN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Time for a manager to release the gossip port to a Docker Engine on the same host. The engine
-/// tries the port only once, when it gets the first message.
+/// tries to bind the port only once, when it receives its first session message.
 const PORT_PAUSE: Duration = Duration::from_millis(1200);
 
 /// A node's turn to receive a new root, and its deadline.
@@ -61,14 +61,13 @@ struct Hashes {
     issuers: Vec<Vec<u8>>,
 }
 
-/// What to do with a message. Boxed, because the idle task would otherwise always hold the space.
+/// What to do with a message. Messages are boxed to keep idle sessions small.
 #[derive(Debug, PartialEq)]
 enum Verdict {
     /// Nothing has changed.
     Same,
-    /// Send the message.
     Send(Box<SessionMessage>),
-    /// The new root has to wait. If anything else changed, send the message without the root.
+    /// It isn't this node's turn for the new root. Any other changes are sent without it.
     Later(Option<Box<SessionMessage>>),
 }
 

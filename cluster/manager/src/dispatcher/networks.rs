@@ -33,7 +33,8 @@ const REPEAT_LABEL: &str = "waxseal.message";
 pub(super) struct NetworkUpdates {
     /// True if the node's process restarted since its last session. A new engine accepts any keys.
     is_new_process: bool,
-    /// Time of the newest gossip key in the last message built (`offered`) and sent (`sent`).
+    /// Lamport time of the newest gossip key in the last message built (`offered`) and sent
+    /// (`sent`).
     offered: u64,
     sent: u64,
     /// ID of the ingress network in the last message.
@@ -43,18 +44,18 @@ pub(super) struct NetworkUpdates {
     repeats: u32,
 }
 
-/// Time of the keys sent to a node but not yet confirmed by a heartbeat, or 0 if there are none.
+/// Lamport time of the keys sent to a node but not yet confirmed by a heartbeat, or 0.
 #[derive(Debug, Default)]
 pub(super) struct UnconfirmedKeys(AtomicU64);
 
 impl UnconfirmedKeys {
-    /// Takes the time of the newest key so that it can be recorded.
+    /// Takes the Lamport time of the unconfirmed keys, to store it in the node's record.
     pub(super) fn take(&self) -> Option<u64> {
         let time = self.0.swap(0, Ordering::AcqRel);
         (time != 0).then_some(time)
     }
 
-    /// Puts the time back for the next heartbeat, unless a newer time has been set.
+    /// Restores `time` so that the next heartbeat retries, unless newer keys were sent.
     pub(super) fn put_back(&self, time: u64) {
         let _ = self
             .0

@@ -162,7 +162,7 @@ impl Reports {
         }
     }
 
-    /// Takes the next reports and their callers. Returns `None` to stop the writer if no one waits.
+    /// Takes the queued reports and their callers, or `None` if no callers are waiting.
     fn take(&self) -> Option<(Latest, Vec<Caller>)> {
         let mut queue = self.0.lock();
         if queue.callers.is_empty() {

@@ -50,7 +50,6 @@ const ASSIGNMENT_INTERVAL: Duration = Duration::from_millis(20);
 /// Minimum interval between commands that carry one node's reports.
 const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Serves sessions and assignments.
 pub(crate) struct Dispatcher {
     pub(crate) core: Arc<Core>,
     pub(crate) sessions: Arc<Sessions>,
@@ -64,9 +63,9 @@ impl Dispatcher {
             .ok_or_else(|| Status::invalid_argument("session invalid"))
     }
 
-    /// Returns a node's address, which is the source of its call. A manager calls itself on a local
-    /// address, so its advertised address is used instead. A copy of its disk on another host still
-    /// gets its own address.
+    /// Returns the address to record for a node, normally the source address of its call. A manager
+    /// calls itself on a local address, so its advertised address is used instead. A copy of that
+    /// manager on another host is still recorded with the other host's address.
     fn shown_address(&self, node_id: &str, caller: SocketAddr) -> IpAddr {
         let advertised: Option<SocketAddr> = self.core.advertise_addr.parse().ok();
         match advertised {
@@ -310,7 +309,7 @@ fn is_local_address(address: IpAddr) -> bool {
 }
 
 /// A session that has no stream yet. If the caller disconnects or the node can't be recorded,
-/// dropping this ends the session. It stays in the table, because the node did make contact.
+/// dropping this ends the session. The session stays in the table as proof of recent contact.
 struct PendingSession {
     session: Option<Arc<Session>>,
 }

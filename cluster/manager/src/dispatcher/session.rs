@@ -91,7 +91,6 @@ pub(crate) enum Holder {
     Alive,
 }
 
-/// The assignment streams of a session.
 #[derive(Debug, Default)]
 struct RecentStreams {
     /// Cancels the latest stream.
@@ -105,7 +104,6 @@ struct RecentStreams {
 #[error("too many assignment streams; open at most {RATE_LIMIT} in {} s", RATE_WINDOW.as_secs())]
 pub(crate) struct TooManyStreams;
 
-/// Signals for an assignment stream.
 #[derive(Debug)]
 pub(crate) struct StreamSignals {
     /// Signals that the node's tasks may have changed since the stream started.
@@ -129,7 +127,6 @@ impl Session {
         })
     }
 
-    /// Signals that the node's tasks may have changed.
     pub(crate) fn wake_assignments(&self) {
         self.tasks_changed.send_replace(());
     }
@@ -181,7 +178,7 @@ impl Session {
         self.is_open() && age <= beat.period * OVERDUE_TENTHS / 10
     }
 
-    /// Returns the heartbeat status for the node plan.
+    /// Returns the heartbeat status that the leader uses to decide whether the node is down.
     pub(crate) fn heartbeat(&self) -> Heartbeat {
         let beat = *self.beat.lock();
         let age = self.attendance.now().saturating_sub(beat.last);
@@ -189,7 +186,7 @@ impl Session {
             age: signed(age),
             period: signed(beat.period),
             interrupted: self.attendance.was_interrupted_since(beat.last),
-            // Until the session is recorded, the plan would overwrite the record.
+            // Until the session is recorded, the leader's node checks would overwrite the record.
             open: self.is_open() && self.recorded.load(Ordering::Acquire),
         }
     }
@@ -230,7 +227,6 @@ struct Table {
     registrations: BTreeMap<String, VecDeque<Instant>>,
 }
 
-/// The node registered too often.
 #[derive(Debug, thiserror::Error)]
 #[error("node {node_id} exceeded rate limit count of registrations")]
 pub(crate) struct TooManyRegistrations {

@@ -1,8 +1,8 @@
 //! Decides when a manager runs for election.
 //!
 //! openraft's timer isn't used, because it stalls while the disk syncs. A manager runs only after
-//! its promise to a silent leader has expired, and only if a quorum would vote for it. That way, a
-//! manager that is partitioned in one direction never deposes a working leader.
+//! the leader has been silent for `PROMISE_DURATION`, and only if a quorum would vote for it. That
+//! way, a manager that is partitioned in one direction never deposes a working leader.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -271,10 +271,9 @@ impl RaftNode {
             .has(|condition| *condition == Condition::Unverified)
     }
 
-    /// Returns true if no other member can have evidence of more entries that this manager had. On
-    /// the original disk, a quorum that includes this manager is enough. On a copy, its own log
-    /// can't be trusted, so it needs a response from a member that has a leader, or from all
-    /// members.
+    /// Returns true if enough members have responded to establish which entries this manager had.
+    /// On the original disk, a quorum that includes this manager is enough. A copied disk can't be
+    /// trusted, so all members must respond, or one member that has a leader.
     fn has_enough_answers(&self, answers: &BTreeMap<RaftId, ProbeResponse>) -> bool {
         let is_unverified = self.is_unverified();
         self.with_quorum(|quorum| {
@@ -319,7 +318,7 @@ impl RaftNode {
             Err(status) if is_old_incarnation_error(status) => self.conditions.begin(former),
             Err(status) if is_refusal(status) => {
                 self.conditions.record_refusal();
-                // A member that has removed this manager responds only to its greeting.
+                // A member that has removed this manager only responds to `Hello` calls from it.
                 let mut hello = channel.hello();
                 let greeting = hello.greet(HelloRequest::default());
                 let ours = self.me.incarnation();
@@ -334,8 +333,9 @@ impl RaftNode {
         }
     }
 
-    /// Returns true if the swarm was re-created without this manager while it had no leader. It
-    /// then stays out of elections, or the old swarm would resume alongside the new one.
+    /// Returns true if the swarm was re-created without this manager while it had no leader. This
+    /// manager must then stay out of elections, or the old swarm would resume alongside the new
+    /// one.
     pub fn is_left_behind(&self) -> bool {
         *self.leader.borrow() == Leader::None && self.conditions.was_recreated()
     }

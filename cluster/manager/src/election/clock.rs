@@ -26,8 +26,8 @@ use crate::election::lease::LeaderLease;
 const TRUSTED_AFTER: Duration = Duration::from_secs(2 * 60);
 /// A clock that deviates from the monotonic clock by more than this must have been set.
 const SET_THRESHOLD: time::Duration = time::Duration::MINUTE;
-/// Gap between the log and the clock that triggers a warning. Certificates expire within this time.
-/// Hosts are rarely offline for that long, but clocks are often set incorrectly.
+/// Warn if the clock is this far ahead of the last log entry, which is enough for certificates to
+/// expire. Hosts are rarely offline for that long, but clocks are often set incorrectly.
 const FAR_AHEAD: time::Duration = time::Duration::days(90);
 /// How long after the manager starts the far-ahead warning is shown.
 const FAR_AHEAD_WARNING_PERIOD: Duration = Duration::from_secs(60 * 60);
@@ -37,14 +37,14 @@ pub(crate) struct LeaderClock {
     clock: Arc<dyn Clock>,
     lease: LeaderLease,
     state: Arc<RwLock<State>>,
-    /// The latest time recorded since this manager became leader, in seconds. A later entry with an
-    /// earlier time doesn't lower it.
+    /// The latest command timestamp seen since this manager became leader, in Unix seconds. It
+    /// never decreases.
     newest: AtomicI64,
     /// The time when this manager started, or when it last noticed that the clock had been set.
     steady_since: Mutex<(OffsetDateTime, Instant)>,
     /// The time when this manager started.
     started: (OffsetDateTime, Instant),
-    /// The latest recorded time when this manager first became leader.
+    /// The log's latest timestamp at the time this manager first became leader.
     last_before: OnceLock<OffsetDateTime>,
 }
 
@@ -78,7 +78,7 @@ impl LeaderClock {
         now
     }
 
-    /// Loads the latest recorded time. Must be called before a new leader writes anything.
+    /// Loads the log's latest timestamp. Must be called before a new leader writes anything.
     pub(crate) fn load_newest(&self) {
         if let Some(last) = self.last_applied() {
             self.last_before.get_or_init(|| last);
@@ -92,7 +92,7 @@ impl LeaderClock {
         !self.lease.clock_jumped(self.clock.now(), Instant::now())
     }
 
-    /// Returns a warning if the clock is behind the latest recorded time.
+    /// Returns a warning if the clock is behind the log's latest timestamp.
     pub(crate) fn behind_log_warning(&self) -> Option<String> {
         if self.is_trusted(Instant::now()) {
             return None;

@@ -33,7 +33,6 @@ impl DiskSpace {
         is_requested
     }
 
-    /// Waits until a leadership transfer is requested.
     pub(crate) async fn transfer_requested(&self) {
         self.0.transfer_requested.notified().await;
     }

@@ -27,7 +27,7 @@ use crate::{
     election::{Leader, clock::LeaderClock, lease::VoteRejection},
 };
 
-/// Interval between checks that the leader still has its role.
+/// Interval at which the leader checks that it is still the leader.
 const CHECK_INTERVAL: Duration = Duration::from_millis(25);
 /// Check interval for a single voter, which no other manager can depose.
 const SINGLE_VOTER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -37,8 +37,8 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(500);
 /// The connection is replaced after this many consecutive lost heartbeats.
 const MAX_LOST_HEARTBEATS: u32 = 2;
-/// openraft's timer ticks more often than this, so a longer silence means that it is hung, usually
-/// on the disk. A leader in that state stops sending heartbeats.
+/// openraft is considered hung, usually on disk I/O, if its metrics don't change for this long. A
+/// leader in that state stops sending heartbeats.
 const HANGING_AFTER: Duration = Duration::from_secs(4);
 /// A leader transfers leadership if its median disk write takes longer than this.
 const SLOW_DISK_THRESHOLD: Duration = Duration::from_millis(500);
@@ -117,7 +117,7 @@ impl RaftNode {
     pub(crate) fn publish(&self, leader: Leader) {
         self.leader.send_if_modified(|known| {
             let leader = match leader {
-                // The value was computed before the transfer started.
+                // `leader` is stale, because a leadership transfer has started since.
                 Leader::Me { .. } if self.lease.is_transferring() => Leader::None,
                 leader => leader,
             };

@@ -21,8 +21,8 @@ use crate::consensus::RaftId;
 /// How long after a heartbeat from its leader a manager won't help elect another leader. The
 /// election timeout must be between 600 and 1,200 ms.
 pub(crate) const PROMISE_DURATION: Duration = Duration::from_millis(1_000);
-/// How long a leader relies on the promise, measured from when it sent the acknowledged heartbeat.
-/// Shorter than [`PROMISE_DURATION`] because clocks run at different speeds.
+/// How long a leader's lease lasts, measured from when it sent the acknowledged heartbeat. Shorter
+/// than [`PROMISE_DURATION`] because clocks run at different speeds.
 pub(crate) const LEASE_DURATION: Duration = Duration::from_millis(850);
 /// A member is considered reachable if it responded within this window.
 pub(crate) const REACHABLE_WINDOW: Duration = Duration::from_secs(3);
@@ -38,8 +38,8 @@ pub(crate) struct LeaderLease(Arc<Mutex<State>>);
 
 #[derive(Debug)]
 struct State {
-    /// The last heartbeat from a leader. Initially the manager's start time, because any promises
-    /// made before the restart are unknown.
+    /// The last heartbeat from a leader. Initially the manager's start time, because the manager
+    /// may have acknowledged a heartbeat just before it restarted.
     last_heartbeat: Heartbeat,
     /// The vote that openraft is currently deciding on.
     considering: Option<Vote<RaftId>>,
@@ -91,7 +91,6 @@ pub(crate) struct PreviousLog {
 /// The reason for rejecting a vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum VoteRejection {
-    /// There is a leader.
     HasLeader,
     /// The other managers haven't yet reported which entries this manager had.
     Unverified,
@@ -180,7 +179,6 @@ impl LeaderLease {
         true
     }
 
-    /// Returns true if this manager has been the leader or heard from a leader since it started.
     pub(crate) fn had_leader(&self) -> bool {
         self.0.lock().had_leader
     }
@@ -300,8 +298,7 @@ impl LeaderLease {
         });
     }
 
-    /// Records a member's promise, which is its response to a heartbeat sent at time `at` under
-    /// `vote`.
+    /// Records that a member acknowledged a heartbeat sent at time `at` under `vote`.
     pub(crate) fn record_ack(&self, member: RaftId, vote: &Vote<RaftId>, at: Instant) {
         let mut state = self.0.lock();
         state.answered.insert(member, Instant::now());
@@ -388,7 +385,7 @@ impl LeaderLease {
         answered.is_some_and(|at| now.saturating_duration_since(*at) < within)
     }
 
-    /// Returns true if this manager is the leader and a quorum's promises are still in effect.
+    /// Returns true if this manager is the leader and a quorum has acknowledged it recently.
     pub(crate) fn has_lease(&self, quorum: &Quorum<'_>, now: Instant) -> bool {
         self.0.lock().has_lease(quorum, now)
     }
@@ -401,7 +398,6 @@ impl LeaderLease {
         }
     }
 
-    /// Returns how long this manager has been the leader.
     pub(crate) fn time_as_leader(&self) -> Duration {
         let state = self.0.lock();
         let leading = state.leading.as_ref();
@@ -481,7 +477,7 @@ impl State {
         let is_fresh = now.saturating_duration_since(self.last_heartbeat.at) < PROMISE_DURATION;
         let led_by_other = match &self.last_heartbeat.vote {
             Some(heard) => is_fresh && heard.leader_id.node_id != candidate,
-            // Promises made before the start are not known.
+            // This manager may have acknowledged a leader just before it restarted.
             None => is_fresh && self.leading.is_none() && self.committed.is_none(),
         };
         let leads = self

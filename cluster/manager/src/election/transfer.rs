@@ -61,7 +61,7 @@ impl RaftNode {
             });
         }
         // openraft rejects other candidates during its own lease, which starts at this manager's
-        // election. Remain the leader until it expires. The successor must also hear from us first.
+        // election, so wait for that to expire. The successor also needs a heartbeat from us first.
         time::sleep(PROMISE_DURATION.saturating_sub(self.lease.time_as_leader())).await;
         let successors = self.successors(to)?;
         let begun = Instant::now();

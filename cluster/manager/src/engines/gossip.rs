@@ -31,7 +31,6 @@ use crate::context::Core;
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval between attempts to listen while another process is using the port.
 const BUSY_INTERVAL: Duration = Duration::from_secs(10);
-/// Maximum number of concurrent exchanges.
 const MAX_EXCHANGES: usize = 64;
 /// Forwards gossip from new engines to existing engines.
 pub(crate) struct GossipRelay {

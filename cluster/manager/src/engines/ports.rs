@@ -70,7 +70,7 @@ pub(crate) async fn check_engine_ports(core: Arc<Core>, stopped: CancellationTok
     stopped.run_until_cancelled(checking).await;
 }
 
-/// Returns the names and addresses of connected engines that have keys and so take part in gossip.
+/// Returns the names and addresses of connected engines that have received gossip keys.
 fn engines(state: &State) -> Vec<(String, IpAddr)> {
     let is_connected = |node: &Node| {
         let status = node.status.as_ref();

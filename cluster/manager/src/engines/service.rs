@@ -19,7 +19,7 @@ use crate::{authorize, context::Core, engines::gossip, error::propose_status};
 pub(crate) struct Engines(pub(crate) Arc<Core>);
 
 impl Engines {
-    /// Proposes a command for a node. It only applies to an engine that an operator assigned to it.
+    /// Proposes a command for a node, which may only act on an engine assigned to that node.
     async fn propose(&self, node_id: String, op: Op) -> Result<(), Status> {
         let actor = Actor {
             who: Some(actor::Who::NodeId(node_id)),

@@ -39,7 +39,7 @@ impl LeaderConnection {
     pub(crate) async fn follow(mut self) {
         let stopped = self.stopped.clone();
         stopped.run_until_cancelled(self.keep()).await;
-        // Calls to a local leader continue until it shuts down, but relayed calls are canceled.
+        // Calls handled by this manager continue until shutdown. Relayed calls are canceled.
         self.route.send_if_modified(|route| match route {
             LeaderRoute::Local => false,
             route => {

@@ -72,7 +72,6 @@ pub(crate) struct LeaderClient {
     time: Arc<LeaderClock>,
 }
 
-/// Outcome of one attempt to execute a command.
 type Attempt = Result<Applied, Rejected>;
 
 impl LeaderClient {

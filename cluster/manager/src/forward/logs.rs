@@ -121,7 +121,7 @@ where
             () = sender.batches.closed() => {}
             () = stopped.cancelled() => {}
         }
-        // Dropping the sender reports the interruption, so the task must own all of it until now.
+        // Dropping the sender reports the interruption to the reader, so keep it alive until here.
         drop(sender);
     });
     receiver

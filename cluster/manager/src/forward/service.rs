@@ -55,7 +55,8 @@ impl control_server::Control for ControlService {
         let encoded = self.core.leader_client.stamped(&encoded).map_err(|error| {
             Status::failed_precondition(format!("the command cannot be proposed: {error}"))
         })?;
-        // Notify both before and after, because the caller applies the command before it responds.
+        // Record the waiting reader both before and after proposing, because the calling manager
+        // must apply the command before it responds to its client.
         self.raft_node.commits.record_waiting_reader();
         let outcome = self.core.leader_client.propose_locally(encoded).await;
         self.raft_node.commits.record_waiting_reader();
@@ -70,7 +71,7 @@ impl control_server::Control for ControlService {
         request: Request<ReadIndexRequest>,
     ) -> Result<Response<ReadIndexResponse>, Status> {
         self.check(&request, request.get_ref().incarnation)?;
-        // Check the lease first, so that everything it covers is applied when the version is read.
+        // Check the lease first, so that the version includes every acknowledged command.
         if !self.core.leader_client.holds_lease() {
             return Err(not_leader_status());
         }

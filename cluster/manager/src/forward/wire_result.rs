@@ -79,8 +79,7 @@ pub(crate) fn from_wire(outcome: Option<Outcome>, command: Wiped) -> Result<Appl
     })
 }
 
-/// Encodes a rejection. Kinds that clients distinguish by more than their text get their own
-/// message.
+/// Encodes a rejection. Kinds that clients need to tell apart get their own wire variant.
 fn encode_refusal(refusal: Refusal, text: String) -> Why {
     let object = |kind: &str, name| Object {
         kind: kind.to_owned(),

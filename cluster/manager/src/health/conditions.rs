@@ -15,7 +15,6 @@ use waxseal_wire::waxseal::{RaftCondition, raft_condition::Kind};
 
 use crate::consensus::RaftId;
 
-/// Maximum number of conditions accepted from one member.
 const MAX_PER_MEMBER: usize = 8;
 /// Maximum number of conditions accepted from a leader.
 const MAX_CONDITIONS: usize = 128;
@@ -29,12 +28,11 @@ const CONDITION_LIFETIME: Duration = Duration::from_secs(10);
 pub(crate) enum Condition {
     /// The member is missing entries up to this index that it had acknowledged.
     RolledBack(u64),
-    /// The directory is a copy that may lack acknowledged entries, and the others haven't
-    /// responded.
+    /// The data directory is a copy that may lack acknowledged entries, and the other managers
+    /// haven't yet confirmed which entries it had.
     Unverified,
     /// The member has committed entries up to this index that the others are missing.
     Diverged(u64),
-    /// The disk has no space for commands.
     DiskFull,
     /// New files can't be created.
     DiskFails,
@@ -54,12 +52,12 @@ struct KnownConditions {
     of: BTreeMap<RaftId, BTreeSet<Condition>>,
     /// The last entry that each member acknowledged while this manager was the leader.
     confirmed: BTreeMap<RaftId, LogId<RaftId>>,
-    /// Members recorded as having created their own swarm while the others had a leader. They are
-    /// not a reason to stop.
+    /// Members recorded as having created their own swarm while the others had a leader. The
+    /// remaining managers keep running without them.
     parted: BTreeSet<RaftId>,
     /// The leader of the previous swarm and the time of its last call.
     former_leader: Option<(String, Instant)>,
-    /// Time of the last rejection by a member.
+    /// Time when another member last rejected this manager.
     refused: Option<Instant>,
 }
 
@@ -144,7 +142,6 @@ impl Conditions {
         self.0.lock().refused = Some(Instant::now());
     }
 
-    /// Returns true if a member has rejected this manager recently.
     pub(crate) fn is_refused(&self) -> bool {
         let refused = self.0.lock().refused;
         refused.is_some_and(|at| at.elapsed() < CONDITION_LIFETIME)

@@ -2,8 +2,8 @@
 //!
 //! A paused process (SIGSTOP, a debugger, swapping, or a suspended host) receives no heartbeats
 //! while the clock keeps running, and would wrongly mark its nodes as down. So a node's silence is
-//! measured only while this process is running. A node that was last heard from before a pause gets
-//! as much time as nodes get to find a new leader.
+//! measured only while this process is running. After a pause, nodes get the same grace period as
+//! after a leader change.
 
 use std::{
     fs,
@@ -17,7 +17,6 @@ use tokio_util::sync::CancellationToken;
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// A gap this long between checks means that the process was paused.
 const PAUSE_THRESHOLD: Duration = Duration::from_secs(2);
-/// Pauses longer than this are logged.
 const LOGGED_PAUSE: Duration = Duration::from_secs(5);
 
 /// A clock that only advances while this process is running.
@@ -46,7 +45,7 @@ impl AwakeClock {
         self.at(Instant::now())
     }
 
-    /// Advances the clock. The first caller after a pause detects it, before any decision is made.
+    /// Advances the clock. The first call after a pause detects it, before any node is marked down.
     fn at(&self, now: Instant) -> Duration {
         let mut state = self.0.lock();
         let passed = now.saturating_duration_since(state.looked);

@@ -1,6 +1,6 @@
-//! Unlocks managers after a restart. A manager gets the cluster's half of the secret that opens its
-//! unlock key if its machine proves its identity, no other process is running as the node, and the
-//! policy allows it.
+//! Unlocks managers after a restart. A locked manager receives the cluster's half of the secret
+//! that decrypts its unlock key. The machine must prove its identity, no other process may be
+//! running as that node, and the policy must allow the unlock.
 
 use std::{
     net::IpAddr,
@@ -49,7 +49,7 @@ impl Machines {
         let binding = peer.binding.as_ref().ok_or_else(|| {
             Status::failed_precondition("a machine can only prove its identity over TLS 1.3")
         })?;
-        // Don't copy the secret out of the state.
+        // Copy only these fields, so that the machine's secret stays in the state.
         let known = self.core.read(|state| {
             let machine = state.node(&request.node_id)?.machine.as_ref()?;
             Some((machine.public_key.clone(), machine.hardware.clone()))

@@ -83,7 +83,6 @@ impl LeaderSlot {
     }
 }
 
-/// The dependencies needed to start an [`ActiveLeader`].
 #[derive(Clone)]
 pub(crate) struct LeaderTasks {
     pub(crate) core: Arc<Core>,
@@ -116,7 +115,7 @@ impl LeaderTasks {
                 Err(error) => {
                     tracing::error!(%error, "this manager cannot act as leader; transferring leadership");
                     self.trouble.send_replace(Some(Arc::new(error)));
-                    // There may be no other manager.
+                    // Ignore the error, since there may be no other manager to take over.
                     let _ = self.raft_node.transfer_leadership(None).await;
                     stopped
                         .run_until_cancelled(tokio::time::sleep(RETRY_INTERVAL))

@@ -18,7 +18,6 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// Delay before retrying a failed command.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The overlay network loop.
 pub(crate) struct Networks {
     pub(crate) core: Arc<Core>,
     /// Notified when the cluster object or a node changes.
@@ -91,8 +90,8 @@ fn start_networks() -> Option<Op> {
     let keys = random_keys::<6>()?;
     let mut start = [0; 4];
     getrandom::fill(&mut start).ok()?;
-    // Start at a random value so that the counters differ from any cluster that an engine was in
-    // before. Rotations continue from the clock's seconds, which are larger.
+    // Start at a random Lamport time, so that it differs from the times in any cluster that an
+    // engine was in before. Rotations use the Unix time in seconds, which is larger.
     let first = 1 + u64::from(u32::from_le_bytes(start) >> 2);
     let keys = keys.into_iter().zip(first..);
     let mut keys = keys.map(|(key, lamport_time)| NetworkKey { key, lamport_time });

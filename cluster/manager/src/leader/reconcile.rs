@@ -1,4 +1,4 @@
-//! Control loops that run the plans and notify the services of changes.
+//! Control loops that reconcile the cluster state and notify the services of changes.
 
 use std::{
     sync::Arc,
@@ -57,7 +57,7 @@ pub(crate) struct Loops {
     pub(crate) stopped: CancellationToken,
 }
 
-/// When to run the plans again.
+/// When to run the next reconciliation.
 struct NextRun {
     /// Maximum delay before the next run.
     wake: Duration,
@@ -209,7 +209,7 @@ impl Loops {
         }
     }
 
-    /// Runs the plans until none has work to do. Returns when to run them again.
+    /// Reconciles nodes, versions, services, and placement until nothing is left to change.
     async fn plan_until_settled(&self, serving_since: Duration) -> Result<NextRun, ProposeError> {
         let mut wake = MAX_INTERVAL;
         for _ in 0..MAX_ROUNDS {

@@ -1,5 +1,5 @@
 //! The leader's loop that keeps roles, node records, and the Raft membership consistent.
-//! [`plan_roles`] decides what to do, and this loop does it.
+//! [`plan_roles`] computes the steps, and this loop executes them.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,7 +26,6 @@ const MAX_ROUNDS: usize = 16;
 /// added it is gone. If the node comes back online, it asks to join again.
 const ABANDONED_AFTER: Duration = Duration::from_secs(20);
 
-/// The role reconciliation loop.
 pub(crate) struct Roles {
     pub(crate) core: Arc<Core>,
     pub(crate) raft_node: RaftNode,
@@ -66,14 +65,14 @@ impl Roles {
                 }
             }
         };
-        // An interrupted step was either recorded or not. Planning can resume in both cases.
+        // Canceling is safe, because each step is either fully committed or not at all.
         stopped.run_until_cancelled(keep).await;
     }
 
     /// Plans and executes steps until none are left.
     async fn settle(&self, waiting: &mut BTreeSet<String>) -> Result<(), StepError> {
         for _ in 0..MAX_ROUNDS {
-            // No node may become a voter between planning and the update of its record.
+            // Lock the membership so that no node becomes a voter before its record is updated.
             let still = self.raft_node.hold_membership().await;
             let members = self.raft_node.members();
             let plan = self

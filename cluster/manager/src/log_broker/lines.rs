@@ -44,7 +44,7 @@ pub struct LogLines {
     batches: mpsc::Receiver<Vec<LogMessage>>,
     /// `None` once the sender has finished or was dropped.
     outcome: Option<oneshot::Receiver<Result<(), IncompleteLogs>>>,
-    /// Reported after the remaining batches.
+    /// The error to return once the remaining batches have been read.
     error: Option<IncompleteLogs>,
 }
 

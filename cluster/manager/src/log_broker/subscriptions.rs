@@ -28,7 +28,7 @@ use waxseal_wire::{
 use super::lines::{LinesSender, LogLines, MAX_SUBSCRIPTIONS, TooManyReaders};
 use crate::context::Core;
 
-/// Maximum number of messages queued for a node. A subscription needs up to three.
+/// Maximum number of messages queued for a node. Each subscription needs up to three.
 const LISTENER_BACKLOG: usize = 3 * MAX_SUBSCRIPTIONS;
 /// Delay before resubscribing to a node whose followed output was interrupted.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -81,7 +81,7 @@ struct Subscription {
     next_request: u64,
     asked: BTreeSet<String>,
     missing: BTreeSet<String>,
-    /// In follow mode, the position of every node that was ever sent the subscription.
+    /// In follow mode, the log position of every node that has received the subscription.
     positions: BTreeMap<String, LogPosition>,
     /// Stops the task that watches the reader when the subscription is removed.
     _ended: DropGuard,
@@ -118,7 +118,8 @@ impl Subscription {
         if let Some(position) = self.positions.get_mut(node_id) {
             message.options = Some(position.resume());
         }
-        // Close first, because Docker Engine ignores an ID it has seen, even in an earlier session.
+        // Send a close first, because Docker Engine ignores a subscription ID that it has already
+        // seen, even in an earlier session.
         let is_reset = !self.positions.contains_key(node_id) || node.send(self.message(id, true));
         if !(is_reset && node.send(message)) {
             self.missing.insert(node_id.to_owned());
@@ -135,8 +136,8 @@ impl Subscription {
         self.missing.remove(node_id);
     }
 
-    /// Records that a node has finished its part or won't send it. In follow mode, the node can be
-    /// sent the subscription again.
+    /// Records that a node has finished sending output or has failed to. In follow mode, the
+    /// subscription can then be sent to the node again.
     fn end_part(&mut self, node_id: &str, complete: bool) {
         if self.open.remove(node_id).is_some() && (!complete || self.follow()) {
             self.missing.insert(node_id.to_owned());
@@ -166,7 +167,7 @@ impl Table {
         served.count() >= LOG_SUBSCRIPTIONS_PER_NODE
     }
 
-    /// Marks a node's open parts as missing after its stream closes.
+    /// Marks a node's unfinished output as missing after its stream closes.
     fn end_node_parts(&mut self, node_id: &str) {
         for subscription in self.active.values_mut() {
             subscription.end_part(node_id, false);
@@ -314,7 +315,7 @@ impl Subscriptions {
         (receiver, listener)
     }
 
-    /// Unregisters a node that stopped listening and marks its unfinished parts as missing.
+    /// Unregisters a node that stopped listening and marks its unfinished output as missing.
     fn unlisten(&self, node_id: &str, number: u64) {
         {
             let mut table = self.table();
@@ -329,7 +330,7 @@ impl Subscriptions {
         self.end_done();
     }
 
-    /// Starts a node's part of a subscription. Returns `None` if the part wasn't requested.
+    /// Starts accepting a node's output for a subscription. Returns `None` if it wasn't requested.
     pub(super) fn publish(this: &Arc<Self>, id: &str, node_id: &str) -> Option<Part> {
         let table = this.table();
         let subscription = table.active.get(id)?;
@@ -371,7 +372,7 @@ impl Subscriptions {
         }
     }
 
-    /// Removes the subscription of a disconnected reader and stops its nodes.
+    /// Removes a disconnected reader's subscription and tells the nodes to stop sending.
     fn close(&self, id: &str) {
         let mut table = self.table();
         let Some(subscription) = table.active.remove(id) else {
@@ -425,7 +426,6 @@ impl Part {
         &self.id
     }
 
-    /// Marks the node's output as complete.
     pub(super) fn complete(&mut self) {
         self.complete = true;
     }

@@ -143,11 +143,10 @@ impl Manager {
             stopped: stopped.clone(),
             trouble: watch::Sender::default(),
         };
-        // 1. Start the tasks that every manager runs. It is a follower until it is confirmed
-        //    leader.
+        // 1. Start the common tasks. The manager is a follower until confirmed as leader.
         spawn_common_tasks(config, &leader_tasks, time, &tasks, &ended);
-        // 2. With `ForceNew`, mark the previous managers before they can reach this one, which they
-        //    still consider a member of their cluster.
+        // 2. With `ForceNew`, record that the previous managers are no longer members before they
+        //    can connect, since they still consider this manager part of their cluster.
         if matches!(start, Start::ForceNew) {
             raft_node.catch_up().await?;
             raft_node.monitor.go_live();
@@ -190,7 +189,7 @@ impl Manager {
             let created = raft_node.raft.initialize(members).await;
             created.map_err(refused)?;
         }
-        // This is also needed when joining, since the cluster may rely on an earlier attempt's log.
+        // Also check the log when joining, since an earlier attempt may have acknowledged entries.
         if !raft_node.lease.has_former_log() {
             let asking = raft_node.clone().ask_former_log(self.stopped.clone());
             self.tasks.spawn(asking);
@@ -339,8 +338,7 @@ async fn open_raft_node(
     }
 }
 
-/// Marks the previous managers. They must leave and join again rather than be restarted as they
-/// are.
+/// Marks the previous managers as non-members, so they must leave and join again.
 async fn mark_former_managers(core: &Core) -> Result<(), StartError> {
     let nodes: Vec<_> = core.read(|state| {
         let others = state.nodes().filter(|node| node.id != core.node_id);
@@ -389,7 +387,6 @@ async fn raise_incarnation(core: &Core, raft_node: &RaftNode) -> Result<(), Star
     Ok(())
 }
 
-/// Starts the tasks that every manager runs.
 fn spawn_common_tasks(
     config: &ManagerConfig,
     leader_tasks: &LeaderTasks,

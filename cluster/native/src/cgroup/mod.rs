@@ -157,7 +157,6 @@ impl Delegation {
         }
     }
 
-    /// Returns the path of a task's cgroup.
     pub(crate) fn path(&self, task_id: &str) -> PathBuf {
         match self {
             Self::Below(root) => root.join(format!("task-{task_id}")),
@@ -215,7 +214,6 @@ pub(crate) fn create(cgroup: &Path) -> io::Result<()> {
     }
 }
 
-/// Moves a process into a cgroup.
 pub(crate) fn enter(cgroup: &Path, pid: u32) -> io::Result<()> {
     fs::write(cgroup.join("cgroup.procs"), pid.to_string())
 }

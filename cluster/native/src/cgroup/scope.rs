@@ -36,8 +36,8 @@ pub(crate) struct Scopes {
 }
 
 impl Scopes {
-    /// Returns `Some` if systemd manages this host and the hierarchy has the required controllers.
-    /// A slice gets the controllers when one of its units does.
+    /// Returns `Some` if systemd manages this host and the cgroup root has the required
+    /// controllers. The slice isn't checked, because it only gets them once one of its units does.
     pub(crate) fn find(mount: &Path) -> Option<Self> {
         cgroup::check_controllers(mount).ok()?;
         let systemd = Systemd::find()?;
@@ -49,18 +49,16 @@ impl Scopes {
         self.slice.join(unit(task_id))
     }
 
-    /// Returns the path of the shim's cgroup.
     pub(crate) fn shim(&self, task_id: &str) -> PathBuf {
         self.scope(task_id).join("shim")
     }
 
-    /// Returns the path of the task's cgroup.
     pub(crate) fn task(&self, task_id: &str) -> PathBuf {
         self.scope(task_id).join("task")
     }
 
-    /// Moves a shim into its task's scope and creates the task's cgroup with its limits. Reuses any
-    /// that already exist. Blocks until systemd responds.
+    /// Moves a shim into its task's scope and creates the task's cgroup with its limits. Reuses the
+    /// scope and cgroups if they exist. Blocks until systemd responds.
     ///
     /// # Errors
     /// Fails if systemd or the kernel rejects the change.

@@ -56,8 +56,8 @@ impl Systemd {
         }
     }
 
-    /// Creates a scope that contains process `pid` and whose cgroup the caller may subdivide. The
-    /// process may only be moved shortly after this returns.
+    /// Creates a scope that contains process `pid` and whose cgroup the caller may subdivide.
+    /// systemd may not have moved the process yet when this returns.
     ///
     /// # Errors
     /// Fails if systemd is unreachable or rejects the request.
@@ -68,9 +68,9 @@ impl Systemd {
             ("Slice", Property::Text("system.slice")),
             ("PIDs", Property::Pids(&[pid])),
             ("Delegate", Property::Flag(true)),
-            // Apply the task's own limit instead of the default for services.
+            // Disable systemd's default PID limit, so that only the task's own limit applies.
             ("TasksMax", Property::Number(u64::MAX)),
-            // A failed scope must release its name.
+            // Remove the scope even if it fails, so that its name can be reused.
             ("CollectMode", Property::Text("inactive-or-failed")),
         ];
         let mut body = Encoder::default();

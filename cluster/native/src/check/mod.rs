@@ -1,8 +1,8 @@
 //! Checks that a task can run on this node and translates its spec for the shim.
 //!
-//! Every field in the spec is either applied or rejected by name. The exceptions, marked by
-//! comments, are the few ignored fields that have no meaning for a plain process (labels, pull
-//! options, and a mount's consistency).
+//! Every field in the spec is either applied or rejected with an error that names it. The
+//! exceptions have no meaning for a plain process and are ignored: labels, pull options, and a
+//! mount's consistency.
 
 pub(crate) mod signal;
 pub(crate) mod users;
@@ -28,7 +28,7 @@ const DEFAULT_GRACE: Duration = Duration::from_secs(10);
 /// Docker Engine's default PATH.
 const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// The kernel's limit (`__NEW_UTS_LEN`).
+/// The kernel's limit on hostname length (`__NEW_UTS_LEN`).
 const MAX_HOSTNAME_BYTES: usize = 64;
 
 /// Signals that would stop the init (PID 1) instead of the task, or that the init needs for itself.

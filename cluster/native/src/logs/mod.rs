@@ -184,7 +184,6 @@ fn decode(bytes: &[u8]) -> Result<Option<(LogRecord, usize)>, NotARecord> {
     )))
 }
 
-/// The data is not a log record.
 #[derive(Debug, PartialEq, Eq)]
 struct NotARecord;
 

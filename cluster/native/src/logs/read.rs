@@ -21,8 +21,9 @@ const CHUNK_BYTES: usize = 64 << 10;
 /// Interval between reads of a followed log.
 const POLL_INTERVAL: Duration = Duration::from_millis(150);
 
-/// Reads the log in `dir` into a channel, where an error marks a gap. When following, continues
-/// until `ended` returns true and everything has been read. Must be called within a Tokio runtime.
+/// Reads the log in `dir` into a channel. An error item means that records were missed. When
+/// following, continues until `ended` returns true and everything has been read. Must be called
+/// within a Tokio runtime.
 ///
 /// # Errors
 /// Returns `NotFound` if there is no log.
@@ -52,7 +53,7 @@ async fn send_records(
     let mut tail = options.tail.map(Tail::with_count);
     let mut lost = LossCount::default();
     loop {
-        // Check before reading, so that the last round sees everything written before the exit.
+        // Check for exit before reading, so that the final read sees all of the task's output.
         let last = !options.follow || ended();
         loop {
             let (back, batch) = blocking(reader, LogReader::batch).await?;
@@ -125,7 +126,7 @@ impl Tail {
     }
 }
 
-/// Accumulates the loss counts of filtered-out records, to report with the next matching record.
+/// Carries the `lost` counts of filtered-out records over to the next matching record.
 #[derive(Default)]
 struct LossCount {
     count: u32,
@@ -147,7 +148,7 @@ impl LossCount {
         None
     }
 
-    /// Returns the remaining count as a record without data.
+    /// Returns a record without data that reports any remaining lost records.
     fn rest(self) -> Option<LogRecord> {
         let time = self.since.filter(|_| self.count > 0)?;
         Some(LogRecord {
@@ -248,8 +249,7 @@ fn invalid(what: &str) -> io::Error {
 
 impl LogReader {
     fn open(dir: &Path) -> io::Result<Self> {
-        // Open the newer file first. If it is rotated in between, we find it again as the older
-        // file.
+        // Open the newer file first. If it is rotated next, it is found again as the older file.
         let current = Source::open(&dir.join(CURRENT))?;
         let older = Source::open(&dir.join(OLDER))?;
         let (file, next) = match (older, current) {

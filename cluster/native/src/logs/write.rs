@@ -24,7 +24,8 @@ pub(crate) struct LogWriter {
     file: Option<File>,
     written: u64,
     pending: Vec<u8>,
-    /// Number of records lost if `pending` can't be written, including earlier losses it reports.
+    /// Number of records to count as lost if `pending` can't be written. Includes earlier losses
+    /// that `pending` would have reported.
     pending_records: u32,
     /// Number of lost records that haven't been reported yet.
     lost: u32,

@@ -132,7 +132,7 @@ fn prepare(
     if pid_namespace {
         view.mount_proc()?;
     }
-    // Do this before mounting anything else, because bind mounts copy the view's current state.
+    // Protect cgroups before adding other mounts, because bind mounts copy the existing mounts.
     view.protect_cgroups()?;
     view.hide(&launch.hidden)?;
     view.bind(&launch.binds)?;
@@ -144,8 +144,8 @@ fn prepare(
         .map_err(failed("report the mounts to the shim"))
 }
 
-/// Reports the view to the shim. If the files' pages must be locked, also passes their directory,
-/// because this process's own locks are released when the program starts.
+/// Reports the task's mounts to the shim. If the files' pages must be locked, also passes their
+/// directory so the shim can lock them. This process's own locks are released on exec.
 fn report_view(shim: &ChildEnd, view: &ViewReport, tmpfs: Option<&FilesTmpfs>) -> io::Result<()> {
     let mut notes = Vec::new();
     for path in &view.mirrored {
@@ -162,7 +162,7 @@ fn report_view(shim: &ChildEnd, view: &ViewReport, tmpfs: Option<&FilesTmpfs>) -
         }
         _ => None,
     };
-    // Too many notes about mirrored directories wouldn't fit in the message.
+    // Limit the number of warnings so that they fit in one message.
     notes.truncate(MAX_NOTES);
     shim.ask(
         &Message::View { notes },
@@ -170,7 +170,7 @@ fn report_view(shim: &ChildEnd, view: &ViewReport, tmpfs: Option<&FilesTmpfs>) -
     )
 }
 
-/// Number of notes that fit in a message. Each contains a path of up to 4 KiB.
+/// Number of warnings that fit in a message. Each contains a path of up to 4 KiB.
 const MAX_NOTES: usize = 6;
 
 fn die_with_parent() -> io::Result<()> {
@@ -212,7 +212,7 @@ fn become_task(
     Fault::Failed(format!("exec: \"{name}\": {}", describe(&error)))
 }
 
-/// Does the process setup that follows building the view, and returns the program's path.
+/// Finishes setting up the process after its mounts are ready. Returns the program's path.
 fn set_up_process(launch: &Launch, one_uid: bool) -> Result<PathBuf, Fault> {
     let failed = |doing: &'static str| move |error: io::Error| Fault::failed(doing, &error);
     let _ = rustix::process::setsid();
@@ -246,7 +246,7 @@ fn set_up_process(launch: &Launch, one_uid: bool) -> Result<PathBuf, Fault> {
             .map_err(failed("drop capabilities"))?;
     }
     let program = find_program(launch)?;
-    // Set this again, because the kernel clears it when the user changes.
+    // Set the parent-death signal again, because the kernel clears it when the user changes.
     die_with_parent().map_err(failed("tie the task to its shim"))?;
     Ok(program)
 }

@@ -142,7 +142,7 @@ fn begin(input: File, one_uid: bool) -> Result<serve::Server, Fault> {
             .map_err(|error| Fault::failed("enter the shims' cgroup", &error))?;
     }
     let started = start::start(&launch, files, one_uid)?;
-    // The task has its own copy of these values, and the shim must not keep them.
+    // The environment and arguments may contain secrets, and the task has its own copy.
     launch.env.clear();
     launch.argv.clear();
     serve::Server::new(launch, listener, started)

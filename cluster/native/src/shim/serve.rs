@@ -56,7 +56,6 @@ struct Client {
     open: bool,
 }
 
-/// The state of a running task's shim.
 pub(super) struct Server {
     launch: Launch,
     listener: UnixListener,

@@ -24,7 +24,6 @@ pub(super) const SHARED_PROC: &str = "without a PID namespace, tasks that run as
 pub(super) const NO_NOSWAP: &str = "the kernel cannot keep a tmpfs out of swap on this host (this requires Linux 6.4 and root), \
      so the shim locks the files' pages in memory";
 
-/// A child whose program is running.
 pub(super) struct Started {
     /// PID of the shim's child, which is either the task's init or its main process.
     pub(super) child: u32,
@@ -59,7 +58,7 @@ pub(super) fn start(
     match attempt(launch, &mut files, one_uid, false)? {
         Attempt::Runs(mut started) => {
             started.notes.push(NO_PID_NAMESPACE.to_owned());
-            // With a single UID, each task has its own user namespace, which keeps others out.
+            // With a single UID, each task has its own user namespace, which blocks other tasks.
             if !one_uid {
                 started.notes.push(SHARED_PROC.to_owned());
             }

@@ -27,8 +27,8 @@ pub(super) enum Message {
     ProcRefused,
     /// The task can't be started. The child exits.
     Fault(Fault),
-    /// Notes about the view, with a descriptor for the files' directory if their pages must be
-    /// locked. The child waits for a reply.
+    /// Warnings from setting up the task's mounts. Includes a descriptor for the directory of
+    /// secrets and configs if they must be locked in memory. The child waits for a reply.
     View { notes: Vec<String> },
     /// The sending process is about to execute the program. The child waits for a reply.
     Armed,

@@ -26,7 +26,6 @@ use crate::{
     validate::{labels_of, validate_payload},
 };
 
-/// An update of a secret or config.
 pub(super) struct Update {
     kind: Kind,
     id: String,

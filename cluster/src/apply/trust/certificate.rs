@@ -137,7 +137,7 @@ impl State {
     }
 }
 
-/// Returns the origin of a renewal mark. A mark from a manager component means a root rotation.
+/// Returns why a renewal was requested. Manager components only do so for a root rotation.
 pub(crate) fn mark_origin(actor: &Actor) -> CertificateOrigin {
     match &actor.who {
         Some(Who::Component(_)) => CertificateOrigin::Rotation,

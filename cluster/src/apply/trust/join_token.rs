@@ -111,7 +111,7 @@ impl State {
         if token.role != node.role {
             return Err(Refusal::Stale);
         }
-        // The index stays valid until we remove the reservation that is being taken over.
+        // The index in `TakeOver` is still valid, because no reservation has been removed yet.
         let mut changes = Vec::new();
         let mut new = LimitedToken::clone(&token);
         if let Admission::TakeOver(place) = admission {
@@ -144,7 +144,7 @@ impl State {
             .map_err(Refusal::from)
     }
 
-    /// Admits a repeated join with the same key and a limited token, if its use is still reserved.
+    /// Allows a node to retry a join with the same key while its token use is still reserved.
     pub(crate) fn admit_repeated_join(
         &mut self,
         node: &Node,

@@ -26,7 +26,7 @@ use crate::{
 };
 
 /// Maximum number of valid certificates per node. This covers the certificate in use, its
-/// successor, and a few whose responses were lost.
+/// successor, and a few that were issued but never reached the node.
 pub const MAX_LIVE_CERTIFICATES: usize = 8;
 /// Minimum interval between renewals that the cluster didn't request, in seconds.
 pub const UNASKED_RENEWAL_SECS: i64 = 10;
@@ -64,8 +64,8 @@ impl State {
         Ok(origin)
     }
 
-    /// Makes space for a certificate that the cluster requested, because a role change or rotation
-    /// must not wait. Supersedes the oldest valid certificates, but never the one in use.
+    /// Keeps a node within its certificate limit when the cluster requests a renewal, so that role
+    /// changes and rotations aren't blocked. Supersedes the oldest certificates not in use.
     pub(crate) fn supersede_excess(
         &mut self,
         node: &Node,
@@ -154,7 +154,7 @@ impl State {
         Ok(())
     }
 
-    /// Checks the time since the node's last unprompted renewal.
+    /// Rate-limits the renewals that a node starts on its own.
     fn check_renewal_interval(&self, node: &Node, now: i64) -> Result<(), Refusal> {
         let mut records = self.certificates.of_node(&node.id);
         let last = records
@@ -240,8 +240,8 @@ impl State {
         }
     }
 
-    /// Drops the records of certificates that expired long ago, except for any that a node still
-    /// holds. Those must stay revoked in case the node comes back online.
+    /// Drops the records of certificates that expired long ago, except each node's current one.
+    /// That record keeps any revocation in effect if the node comes back online.
     pub(crate) fn prune_certificate_records(&mut self, now: &Timestamp) {
         let nodes = &self.nodes;
         self.certificates.prune_expired(now.seconds, |record| {
@@ -409,11 +409,9 @@ impl State {
                 "the reason must be a single line of at most {MAX_REASON_BYTES} bytes"
             )));
         }
-        // 1. Find the certificates and check that they may be revoked.
         let now = stamp.time.seconds;
         let records = self.records_to_revoke(&op, now)?;
         self.check_managers(&records, op.force)?;
-        // 2. Revoke them.
         let revoked = Revoked {
             at: now,
             by: name_of(actor),
@@ -482,7 +480,6 @@ impl State {
     /// Builds a record for a node's certificate if it doesn't have one yet.
     fn unrecorded(&self, node: &Node) -> Option<Record> {
         let certificate = node.certificate.as_ref()?;
-        // Only an issued certificate gets a record this way.
         if certificate.certificate.is_empty() {
             return None;
         }
@@ -561,7 +558,6 @@ fn request_origin(node: &Node, asked: &Certificate) -> CertificateOrigin {
     }
 }
 
-/// Formats an actor's name for a record.
 pub(crate) fn name_of(actor: &Actor) -> String {
     match &actor.who {
         Some(Who::SocketUid(uid)) => format!("uid {uid}"),
@@ -571,7 +567,6 @@ pub(crate) fn name_of(actor: &Actor) -> String {
     }
 }
 
-/// Formats a serial as hexadecimal.
 fn hex(bytes: &[u8]) -> String {
     let serial = serial_of(bytes).unwrap_or_default();
     serial.iter().map(|byte| format!("{byte:02x}")).collect()

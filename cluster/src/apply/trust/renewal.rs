@@ -8,7 +8,6 @@ use crate::{
 };
 
 impl State {
-    /// Marks the certificates of the given nodes for renewal.
     pub(crate) fn mark_for_renewal(
         &mut self,
         op: MarkForRenewal,

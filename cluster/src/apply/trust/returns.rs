@@ -1,4 +1,4 @@
-//! Requests, approvals, and grants for nodes that rejoin by proof of possession.
+//! Handles nodes that rejoin by proving that they have the key of a previous certificate.
 
 use crate::{
     Refusal,
@@ -93,8 +93,8 @@ impl State {
             return Ok(());
         }
         Err(Refusal::precondition(format!(
-            "{MAX_PENDING_REJOINS} nodes are already waiting for `waxseal node approve`; approve or \
-             remove some of them, and this node will retry"
+            "{MAX_PENDING_REJOINS} nodes are already waiting for `waxseal node approve`; approve \
+             or remove some of them, and this node will retry"
         )))
     }
 

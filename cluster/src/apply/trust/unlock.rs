@@ -1,4 +1,4 @@
-//! Unattended unlocking of managers, using shares of the unlock key or the other managers.
+//! Unlocking managers with unlock key shares, or automatically through other managers.
 
 use std::{net::IpAddr, time::Duration};
 

@@ -35,7 +35,7 @@ enum JobSlotState {
     Active,
     /// A new task is due at this time.
     Due(OffsetDateTime),
-    /// Nothing happens until the service or a task changes.
+    /// The slot gets no new task until the service or one of its tasks changes.
     Stuck,
 }
 
@@ -158,8 +158,8 @@ fn current_iteration_slots<'a>(
     )
 }
 
-/// Stops the tasks in a slot that terminated without completing, lost their node, or are surplus.
-/// Returns the slot's state.
+/// Stops the tasks in a slot that terminated without completing, lost their node, or are
+/// duplicates. Returns the slot's state.
 fn settle(view: &View<'_>, slot: &Slot<'_>, changes: &mut Changes) -> JobSlotState {
     let completed = |task: &&Task| observed_state(task) == TaskState::Complete;
     let is_done = slot.tasks.iter().copied().any(|task| completed(&task));

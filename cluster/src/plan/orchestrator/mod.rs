@@ -134,7 +134,8 @@ fn reap_removed_tasks(view: &View<'_>, draft: &mut Draft<'_>) {
         if task.desired_state >= TaskState::Remove as i32 {
             reaper::reap_task(view.state, task, view.now, &mut draft.changes);
         } else if is_final(task) && view.state.is_in_removed_network(task) {
-            // The engine keeps the network for as long as it has the task.
+            // Delete the record, because the engine keeps the network for as long as it has the
+            // task.
             draft.changes.remove(task);
         } else if is_attachment(task) {
             if is_final(task) {

@@ -50,7 +50,7 @@ pub(super) fn decide_restart(view: &View<'_>, slot: &Slot<'_>, last: &Task) -> R
     }
     let ended = status_time(last);
     let due = match ended {
-        // This includes tasks that the node reports as stopped, so no report can skip the delay.
+        // Tasks that the node reports as shut down also wait, so a node can't bypass the delay.
         Some(ended) if is_final(last) && !is_displaced(view, last) => {
             let delay = policy.and_then(|policy| policy.delay.as_ref());
             after(ended, delay.map_or(DEFAULT_DELAY, clamped_duration))

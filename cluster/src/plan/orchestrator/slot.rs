@@ -31,7 +31,6 @@ const STOP_TIMEOUT: Duration = Duration::minutes(1);
 /// Default grace period between the stop signal and killing the task.
 const DEFAULT_GRACE: Duration = Duration::seconds(10);
 
-/// A service's tasks for one replica or node.
 #[derive(Debug)]
 pub(super) struct Slot<'a> {
     pub(super) place: Place,
@@ -44,8 +43,8 @@ pub(super) struct Slot<'a> {
 /// The state of a slot once all tasks that can't continue have been ordered to stop.
 #[derive(Debug)]
 pub(super) enum SlotState<'a> {
-    /// A task is running or is about to run. It can have the current spec or an outdated one.
-    /// During a handover, the slot has one of each.
+    /// A task is running or is about to run. It can have the current spec or an outdated one. While
+    /// an update replaces the task, the slot has one of each.
     Held {
         current: Option<&'a Task>,
         stale: Option<&'a Task>,
@@ -92,7 +91,7 @@ impl<'a> Slot<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Blocked {
     No,
-    /// Another task is stopping. The wait times out at this time.
+    /// Another task is stopping. The new task starts anyway at this time.
     Until(OffsetDateTime),
     /// Another task in the slot is still supposed to run.
     ByWanted,
@@ -108,7 +107,6 @@ fn stop_deadline(task: &Task) -> Option<OffsetDateTime> {
     updated_at(task).map(|told| after(after(told, grace), STOP_TIMEOUT))
 }
 
-/// Groups a service's tasks into slots.
 pub(super) fn slots_of<'a>(
     tasks: impl Iterator<Item = &'a Task>,
     place: impl Fn(&Task) -> Place,
@@ -156,8 +154,8 @@ pub(super) fn settle<'a>(
     }
     let current = keep_best(current, changes);
     let runs = |task: &Task| observed_state(task) == TaskState::Running;
-    // A waiting task starts once its predecessor has stopped. The plan that created it also stopped
-    // the predecessor, but a concurrent node report can cancel that change and stall the slot.
+    // The old task should have been stopped when its replacement was created, but a concurrent node
+    // report can make that change stale. Stop it again, or the replacement would wait forever.
     let waits = |task: &Task| task.desired_state < TaskState::Running as i32;
     let stale = if current.is_some_and(|task| runs(task) || waits(task)) {
         for task in stale {

@@ -31,9 +31,9 @@ use crate::{
 
 /// How long a new task is monitored by default (Docker Engine's default).
 const DEFAULT_MONITOR: Duration = Duration::seconds(5);
-/// Assumed maximum time to prepare a task (pull its image). A task's start time is unknown if its
-/// node never reported it, or if its manager predates feature level 4. Such a task is an early
-/// failure if it terminated within this time plus the monitoring period after its creation.
+/// Assumed maximum time to prepare a task (pull its image). It is used to estimate a task's start
+/// time if the node never reported one or the manager predates feature level 4. The estimate
+/// determines whether the task failed within the monitoring period.
 const MAX_PREPARATION: Duration = Duration::minutes(10);
 
 /// The update configuration with defaults filled in.
@@ -149,8 +149,8 @@ pub(super) fn plan(
     advance(view, service, settled, &update, takes_new, draft);
 }
 
-/// Returns true if a secret or config changed after the service did and requires replacing a task,
-/// and no task with an outdated spec is still running.
+/// Returns true if a paused update should restart: a secret or config changed after the service did
+/// and requires replacing a task, and no task with an outdated spec is still running.
 fn has_new_versions(view: &View<'_>, service: &Service, settled: &[Settled<'_>]) -> bool {
     let matches_spec = |task: &Task| is_current(service, task, view.node(&task.node_id));
     outdated(view, service, settled).any(matches_spec)
@@ -174,7 +174,6 @@ fn outdated<'a>(
     })
 }
 
-/// Returns true if the slot still has to be updated.
 fn is_stale(
     view: &View<'_>,
     service: &Service,

@@ -16,7 +16,7 @@ use crate::{
 pub(super) struct Addresses<'a> {
     state: &'a State,
     free: BTreeMap<&'a str, u32>,
-    /// Pairs of network and node ID for which this plan also uses an address for the node itself.
+    /// The (network ID, node ID) pairs for which an address was reserved for the node itself.
     connected: BTreeSet<(&'a str, &'a str)>,
 }
 

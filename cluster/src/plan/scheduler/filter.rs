@@ -44,7 +44,7 @@ pub(super) enum Unfit {
     Resources,
     /// The node lacks a required log, network, or volume driver.
     Plugin,
-    /// The node is still stopping tasks in a removed network with the same name as the task's.
+    /// The node still has a removed network with the same name as one of the task's networks.
     FormerNetwork,
     Constraint,
     /// The node's architecture or operating system doesn't match the image.
@@ -84,7 +84,6 @@ pub(super) struct TaskRequirements<'a> {
     /// `None` if the constraints are malformed, in which case no node satisfies them.
     constraints: Option<Vec<Constraint>>,
     max_replicas: u64,
-    /// True if the task has templates.
     needs_expansion: bool,
     networks: Vec<&'a Arc<Network>>,
     /// Nodes that still have a removed network with the same name or subnet as one of `networks`.

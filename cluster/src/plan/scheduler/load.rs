@@ -72,7 +72,6 @@ impl<'a> Load<'a> {
             && fits(wanted.memory_bytes, memory_bytes, self.memory_bytes)
     }
 
-    /// Returns true if one of the task's host ports is in use.
     pub(super) fn has_port_conflict(&self, task: &Task) -> bool {
         host_ports(task).any(|port| self.ports.contains(&port))
     }

@@ -9,13 +9,13 @@ use std::{
 use super::{constraint::label_value, load::Load};
 use crate::objects::{Node, Placement};
 
-/// Number of recent failures at which other nodes become preferred (swarmkit's value).
+/// Number of recent task failures after which a node is avoided (swarmkit's value).
 const FAILURE_LIMIT: u32 = 5;
 /// Maximum number of placement preferences. Each adds a level to the tree of nodes.
 const MAX_PREFERENCES: usize = 16;
 
 /// A node's rank for a service's next task, where lower is better. Nodes are compared by failures,
-/// then tasks of the service, then total tasks, and finally position in the fleet.
+/// then by this service's task count, then by total tasks, and finally by index in `Fleet::loads`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
     many_failures: u32,
@@ -74,8 +74,8 @@ impl Spread {
             .push(Reverse(Rank::from_load(load, position, service_id)));
     }
 
-    /// Places one task on the best node. Nodes are offered to `take` in rank order until it accepts
-    /// one. A rejected node is never offered again.
+    /// Places one task on the best node. Calls `take` with each node in rank order until it returns
+    /// true. A node that `take` rejects is dropped from the tree.
     pub(super) fn place<'a>(
         &mut self,
         loads: &mut [Load<'a>],

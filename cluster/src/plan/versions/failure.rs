@@ -1,4 +1,4 @@
-//! Traces task failures to the new versions that the tasks received, and rejects or reverts those.
+//! Rejects or reverts new secret and config versions that cause tasks to fail.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -38,10 +38,11 @@ struct Blame<'a> {
     previous: u64,
 }
 
-/// Returns the versions that a new task replaces. `slot` holds the earlier tasks, oldest first.
+/// Returns the secret and config versions that a new task's predecessor had. `slot` holds the
+/// earlier tasks, oldest first.
 ///
-/// This is recorded when the task is created, because by the time it fails, its predecessor may
-/// have been deleted or may still be stopping.
+/// They are recorded when the new task is created, because by the time it fails, its predecessor
+/// may have been deleted or may still be stopping.
 pub(crate) fn inherited_versions(
     state: &State,
     service: &Service,
@@ -50,7 +51,7 @@ pub(crate) fn inherited_versions(
 ) -> Option<Box<TaskVersions>> {
     let runs = |task: &&&Task| is_wanted(task) && observed_state(task) == TaskState::Running;
     let old = *slot.iter().find(runs).or(slot.last())?;
-    // Any other terminated task stopped for unrelated reasons, possibly long before the change.
+    // Unless this is a restart, a terminated task may have stopped long ago for other reasons.
     let is_restart = exited_on_its_own(old) && old.spec_version == new.spec_version;
     if is_job(service) || is_final(old) && !is_restart {
         return None;
@@ -138,7 +139,7 @@ fn has_failed(task: &Task) -> bool {
     )
 }
 
-/// Returns the latest change that a task received for an object.
+/// Returns the latest version change that a task received for a secret or config.
 fn last_received_change(state: &State, task: &Task, id: &str) -> Option<ReceivedChange> {
     let order = task.contents.as_ref()?;
     if state.records_version_history() {
@@ -245,7 +246,7 @@ impl<'a> ServiceView<'a> {
             return None;
         }
         let changes = blamed.iter().map(|(id, blame)| {
-            // After a restore, the last working version is not among the retained versions.
+            // An unknown previous version was lost in a restore, so it can't be rolled back to.
             let target = blame
                 .history
                 .rollback_target()
@@ -266,7 +267,7 @@ impl<'a> ServiceView<'a> {
             let began = opt_date_time(change.at.as_ref()).map_or(running, |at| at.max(running));
             ended <= after(began, to_signed_duration(self.rules.monitor))
         });
-        // After an election, managers learn of a failure late. The node's own timestamps are exact.
+        // An election can delay the failure report, so also check the node's own timestamps.
         let is_latest = change.at.is_some() && change.at == task.contents.as_ref()?.confirmed_at;
         let written = report_of(task).and_then(|report| opt_date_time(report.at.as_ref()));
         let exited = opt_date_time(task.status.as_ref()?.timestamp.as_ref());
@@ -279,7 +280,7 @@ impl<'a> ServiceView<'a> {
         // An operator may have deliberately selected this version again after the failure.
         let accepted_at = opt_date_time(history.version(held)?.accepted_at.as_ref());
         let is_overruled = accepted_at.is_some_and(|at| ended < at);
-        // New labels don't apply to a failure that was handled before they were set.
+        // A service's new labels don't apply to failures handled before they were set.
         let is_handled = task.desired_state() == TaskState::Remove
             || !is_wanted(task) && version_of(task.meta.as_ref()) < self.service.spec_changed;
         // A failure after a rollback must not trigger further rollbacks to even older data.

@@ -1,8 +1,8 @@
 //! Delivers new versions of secrets and configs to tasks, according to their service's labels.
 //!
-//! This plan orders in-place changes and reacts to failures. Tasks that can't change in place are
-//! replaced by a service update ([`is_replaced`]). [`crate::versions`] describes the state that
-//! these decisions are based on.
+//! This module tells nodes to update the files of running tasks, and reacts to failures. Tasks
+//! whose files can't be updated in place are replaced by a service update ([`is_replaced`]).
+//! [`crate::versions`] describes the state that these decisions are based on.
 
 mod failure;
 #[cfg(test)]
@@ -97,7 +97,7 @@ pub(super) fn changed_after(state: &State, service: &Service) -> bool {
     objects_of_service(service).any(|(kind, id)| version_of(state.payload_meta(kind, id)) > changed)
 }
 
-/// Returns when the quiet time ends, if a deploy has just changed one of the service's files.
+/// Returns when `DEPLOY_QUIET_TIME` ends, if a deploy just changed one of the service's files.
 pub(super) fn deploy_settles_at(
     state: &State,
     service: &Service,
@@ -149,8 +149,8 @@ impl<'a> ServiceView<'a> {
         }
     }
 
-    /// Orders the current versions for all tasks that aren't running yet, and for the next batch of
-    /// running tasks.
+    /// Requests a switch to the current versions for all tasks that aren't running yet, and for the
+    /// next batch of running tasks.
     fn order_changes(&self, now: OffsetDateTime, plan: &mut VersionPlan) {
         let tasks = self.state.tasks_of_service(&self.service.id);
         let live = tasks
@@ -184,8 +184,8 @@ impl<'a> ServiceView<'a> {
         }
     }
 
-    /// Returns true if a task is changing, or is in the delay after its change. A task that can't
-    /// change right now doesn't block the others.
+    /// Returns true if a task counts toward the parallelism limit: its files are being updated, or
+    /// the delay after that update hasn't passed. Tasks that can't be updated now don't count.
     fn is_busy(&self, task: &Task, now: OffsetDateTime, plan: &mut VersionPlan) -> bool {
         let Some(order) = &task.contents else {
             return false;

@@ -33,7 +33,7 @@ pub enum Outlook {
     Stopping,
     /// The task will get the version when its node reconnects.
     Offline,
-    /// The task's files haven't been checked since a restore.
+    /// The task's files haven't been verified since the cluster was restored from a backup.
     Unchecked,
     /// The task has newer data than the managers and keeps it until an operator intervenes.
     Newer,

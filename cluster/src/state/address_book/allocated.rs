@@ -43,7 +43,6 @@ impl Allocated {
 /// Maps the first address of each range to its last address.
 pub(crate) type Ranges = BTreeMap<u32, u32>;
 
-/// Returns a network's subnets.
 pub(crate) fn nets(network: &Network) -> impl Iterator<Item = Ipv4Net> {
     let configs = network.ipam.iter().flat_map(|ipam| &ipam.configs);
     configs.filter_map(|config| config.subnet.parse().ok())
@@ -54,7 +53,6 @@ pub(crate) fn bounds(net: Ipv4Net) -> (u32, u32) {
     (net.network().to_bits(), net.broadcast().to_bits())
 }
 
-/// Returns a network's VXLAN IDs.
 pub(crate) fn network_vxlan_ids(network: &Network) -> impl Iterator<Item = u32> {
     let options = network.driver_state.iter().map(|driver| &driver.options);
     options

@@ -25,7 +25,6 @@ pub(crate) struct AddressBook {
     pub(crate) ports: PublishedPorts,
     pub(crate) cursors: NetworkCursors,
     pub(crate) allocated: Allocated,
-    /// ID of the ingress network.
     pub(crate) ingress: Option<String>,
 }
 
@@ -76,7 +75,7 @@ impl AddressBook {
             return 0;
         };
         let capacity: u32 = in_use.subnets.iter().map(Subnet::capacity).sum();
-        // Only fixed addresses are outside the range, so counting them is cheap.
+        // Only user-specified addresses can be outside the IP range, so there are few to count.
         let outside_range = |subnet: &Subnet| {
             let (net, addresses) = (subnet.net, &in_use.addresses);
             addresses.count(net.network().to_bits(), subnet.first - 1)

@@ -127,9 +127,9 @@ impl Certificates {
         }
     }
 
-    /// Returns the start of the current unbroken period in which some manager had a valid
-    /// certificate, if that start is recent. Validity periods normally overlap, so a break means
-    /// that all managers were offline.
+    /// Returns the time since which at least one manager has always had a valid certificate, or
+    /// `None` if that was more than `RETENTION_SECS` ago. Validity periods normally overlap, so a
+    /// break means that all managers were offline.
     pub(crate) fn managed_since(&self, now: i64) -> Option<i64> {
         let is_managers = |record: &&Arc<Record>| record.role == NodeRole::Manager;
         let mut lives: Vec<_> = self
@@ -177,7 +177,7 @@ fn interned<T: Ord + ?Sized>(known: &mut BTreeSet<Arc<T>>, value: Arc<T>) -> Arc
 
 /// Drops a shared value if only the deleted record still uses it.
 fn release<T: Ord + ?Sized>(known: &mut BTreeSet<Arc<T>>, value: &Arc<T>) {
-    // The record and the set have one reference each. A reader's copy only delays the removal.
+    // The record and the set hold one reference each. Any other reference delays the removal.
     if Arc::strong_count(value) <= 2 {
         known.remove(value);
     }

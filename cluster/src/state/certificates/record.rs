@@ -13,7 +13,6 @@ use crate::{
 
 /// Maximum length of a serial number (RFC 5280 §4.1.2.2).
 pub(super) const SERIAL_BYTES: usize = 20;
-/// Length of a SHA-256 digest.
 const DIGEST_BYTES: usize = 32;
 
 /// The in-memory record of a certificate. Times are in seconds since the Unix epoch, or 0 if unset.

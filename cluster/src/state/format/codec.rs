@@ -97,7 +97,7 @@ pub fn decode_command(bytes: &[u8]) -> Result<Command, CodecError> {
     match command.format {
         0 => Err(CodecError::Malformed { what: "command" }),
         found if found > COMMAND_FORMAT => Err(too_new(found)),
-        // Decoding drops the field of an unknown operation.
+        // Decoding skips unknown fields, so a missing operation came from a newer binary.
         _ if command.op.is_none() => Err(too_new(COMMAND_FORMAT + 1)),
         _ => Ok(command),
     }

@@ -123,7 +123,8 @@ impl FrozenState {
         whole
     }
 
-    /// Returns `None` if no network was ever created, to match snapshots from earlier releases.
+    /// Returns the network allocation cursors. Returns `None` if no network was ever created, to
+    /// match snapshots from earlier releases.
     fn cursors(&self) -> Option<NetworkCursors> {
         (self.network_cursors != NetworkCursors::default()).then_some(self.network_cursors)
     }
@@ -265,7 +266,7 @@ impl Restorer {
         if piece.format != 0 {
             self.format = piece.format;
         }
-        // The version and the format can end up in different pieces.
+        // The state version and the snapshot format can end up in different pieces.
         if piece.version != 0 {
             self.state.version = piece.version;
         }
@@ -294,8 +295,8 @@ impl Restorer {
             checked_id(&token.id, taken, "join token")?;
             self.state.set_join_token(token);
         }
-        // Networks come after the objects that hold addresses, which would otherwise move the
-        // cursors.
+        // Restore networks after the objects that use their addresses. Otherwise, restoring those
+        // objects would overwrite each network's last allocated address.
         for mut network in std::mem::take(&mut piece.networks) {
             let taken = self.state.networks.contains_key(&network.id);
             let id = checked_id(&network.id, taken, "network")?;

@@ -64,7 +64,7 @@ impl Budget {
     }
 }
 
-/// The bytes held by a pending call. They return to the node's budget on drop.
+/// The request bytes charged to a pending call. They return to the node's budget on drop.
 #[derive(Debug)]
 pub(super) struct HeldBytes {
     pool: Arc<Semaphore>,

@@ -58,8 +58,8 @@ pub(super) struct Bounds {
     pub(super) total: usize,
     /// Maximum slots per group for callers that have been idle for over [`ANONYMOUS_IDLE_AFTER`].
     pub(super) idle_per_group: usize,
-    /// How long a caller must have been idle to be evicted for a new caller whose own address has
-    /// the most slots.
+    /// If a new caller's own address already has the most slots, an existing caller must have been
+    /// idle for this long to be evicted.
     pub(super) min_idle: Duration,
 }
 
@@ -127,7 +127,7 @@ impl ConnectionLimit {
             if let Some(slot) = self.try_acquire(address, Instant::now()) {
                 return slot;
             }
-            // By then, idle callers may have become evictable.
+            // Retry after a timeout too, because idle callers may have become evictable.
             let _ = time::timeout(ANONYMOUS_IDLE_AFTER, self.released.notified()).await;
         }
     }

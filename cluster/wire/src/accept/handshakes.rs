@@ -24,7 +24,7 @@ const MEMBERS: Bounds = Bounds {
     what: "handshakes from member addresses",
     ..OTHERS
 };
-/// Each of the two limits uses at most a quarter of the file descriptors.
+/// Member handshakes and other handshakes each use at most a quarter of the file descriptors.
 const DESCRIPTOR_SHARE: u64 = 4;
 
 /// Returns the handshake limit for a file descriptor limit, where `None` means unlimited.
@@ -41,7 +41,6 @@ pub(super) fn process_handshake_limit() -> usize {
     handshake_limit(getrlimit(Resource::Nofile).current)
 }
 
-/// Connections with a handshake in progress.
 pub(super) struct Handshakes {
     connections: Connections,
     members: Arc<ConnectionLimit>,

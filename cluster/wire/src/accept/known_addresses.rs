@@ -49,7 +49,6 @@ impl KnownAddresses {
         }
     }
 
-    /// Returns true if a member connected from this address recently.
     pub(super) fn is_known(&self, address: IpAddr, now: Instant) -> bool {
         self.groups
             .get(&Group::from_address(address))

@@ -53,7 +53,7 @@ struct Registry {
     known_addresses: KnownAddresses,
 }
 
-/// A node's connections, along with its calls that other managers are relaying.
+/// A node's direct connections, along with the calls that other managers are relaying for it.
 #[derive(Debug)]
 struct Node {
     /// Oldest first.
@@ -88,8 +88,8 @@ pub(super) struct Registration {
     pub(super) budget: Arc<Budget>,
     /// Canceled to close the connection immediately.
     pub(super) closed: CancellationToken,
-    /// Canceled to stop accepting calls. Set only for connections from managers, which also carry
-    /// other callers' calls.
+    /// Canceled to stop accepting new calls. Set only for connections from managers, which also
+    /// carry calls relayed for other nodes.
     pub(super) draining: Option<CancellationToken>,
 }
 
@@ -204,7 +204,6 @@ impl Connections {
             .record(node_id, address, now);
     }
 
-    /// Returns true if a member connected from this address recently.
     pub(super) fn is_known_address(&self, address: IpAddr, now: Instant) -> bool {
         self.shared.lock().known_addresses.is_known(address, now)
     }

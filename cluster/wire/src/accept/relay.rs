@@ -174,9 +174,9 @@ pub(super) struct Relayed {
     pub(super) path: String,
     pub(super) address: SocketAddr,
     pub(super) chain: Arc<[CertificateDer<'static>]>,
-    /// The identity verified by this manager.
+    /// The caller's identity, as verified by this manager.
     pub(super) identity: Option<NodeIdentity>,
-    /// The exporter value reported by the relaying manager.
+    /// The TLS exporter value of the caller's connection, as reported by the relaying manager.
     pub(super) binding: Option<ChannelBinding>,
 }
 

@@ -58,7 +58,6 @@ const EXPIRED: &str =
     "this connection's certificate has expired; reconnect with the renewed certificate";
 const CUT_OFF: &str = "the node was removed, or its role or certificate changed; reconnect";
 
-/// Returns the service name from a call's path.
 pub(super) fn service_of(path: &str) -> Option<&str> {
     path.strip_prefix('/')?.split('/').next()
 }
@@ -125,8 +124,8 @@ impl ConnectionService {
             Err(status) => return Ok(watch.wrap(status.into_http())),
         };
         if self.peer.relayed_by.is_some() || self.manager().is_ok() {
-            // Don't count resets. These streams belong to many nodes or API clients, which may
-            // disconnect at any time.
+            // Don't count stream resets against a manager. Its streams belong to many nodes or API
+            // clients, which may disconnect at any time.
             watch.resets = None;
         }
         // 2. Admit or reject the call before reading any of its body.
@@ -139,7 +138,8 @@ impl ConnectionService {
         watch.slot = Some(slot);
         let is_for_leader = relay::is_for_leader(path);
         let request = request.map(|body| Bounded::new(body, bound));
-        // 3. Serve the call, locally or through the leader, until the caller is disconnected.
+        // 3. Serve the call locally or through the leader. Cancel a relayed call if its caller's
+        //    access is revoked.
         let response = match registration {
             None => self.serve(request, is_for_leader).await,
             Some(registration) => {
@@ -265,8 +265,8 @@ impl ConnectionService {
 
     fn admit_anonymous(&self, service: Option<&str>) -> Result<Admission, Status> {
         let is_open = service.is_some_and(|name| ANONYMOUS_SERVICES.contains(&name));
-        // Callers with a certificate get through, so that the service can report what is wrong with
-        // it.
+        // Let non-members with a certificate through, so that the service can report what is wrong
+        // with the certificate.
         if !is_open && self.peer.identity.is_none() {
             return Err(Status::unauthenticated(
                 "this call needs a node certificate; join the cluster first",

@@ -26,8 +26,8 @@ pub(super) struct AssignmentMessages {
 pub(super) struct TaskGroup {
     /// The secrets and configs, then the task.
     pub(super) changes: Vec<AssignmentChange>,
-    /// The task's observed state. The worker already knows a task that is past `Assigned`, and
-    /// stops it if the first message leaves it out.
+    /// The task's observed state. If it is past `Assigned`, the worker already has the task, and
+    /// stops it if the stream's first message leaves it out.
     pub(super) state: TaskState,
 }
 

@@ -28,8 +28,8 @@ pub trait AssignmentSource {
     /// Returns false if the receiver should remove this task.
     fn has_task(&self, task_id: &str) -> bool;
 
-    /// Returns the numbers of the latest order and check for the task's files. The task is sent
-    /// again when they change.
+    /// Returns the numbers of the latest version update and file check for the task. The task is
+    /// sent again when either number changes.
     fn file_order(&self, task: &Task) -> (u64, u64);
 
     /// Returns the task as the receiver should see it.
@@ -104,7 +104,8 @@ impl<V: PartialEq> AssignmentTracker<V> {
                 file_order: source.file_order(task),
             };
             let is_new = self.tasks.get(&task.id) != Some(&now);
-            // Check the task before marking its payloads as sent, since other tasks may need them.
+            // Validate the task first. If it is skipped, payloads that other tasks need must not be
+            // marked as sent.
             let outgoing = is_new.then(|| source.outgoing(task));
             if let Some(Err(fault)) = outgoing.as_ref().map(check_outgoing_task) {
                 tracing::error!(task = %task.id, %fault, "not sending a task that the node would fail to process");

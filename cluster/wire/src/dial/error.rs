@@ -131,7 +131,7 @@ impl Unreachable {
         }
     }
 
-    /// Classifies this side's rejection of the manager's certificate.
+    /// Classifies the reason why this node rejected the manager's certificate.
     fn certificate(cause: &CertificateError, error: &io::Error) -> Unreachable {
         let described = tls_cause(error).and_then(describe_handshake_failure);
         match (cause, described) {

@@ -27,7 +27,6 @@ pub async fn connect_tcp(host: &str, port: u16) -> io::Result<TcpStream> {
     first_connected(alternate_families(addresses), TcpStream::connect).await
 }
 
-/// Splits `HOST:PORT`.
 pub(super) fn host_and_port(address: &str) -> io::Result<(&str, u16)> {
     let parts = address.rsplit_once(':');
     parts
@@ -94,7 +93,6 @@ where
     }
 }
 
-/// Returns true if the attempt failed because this host has no route to the address.
 fn is_unroutable(error: &io::Error) -> bool {
     matches!(
         error.kind(),

@@ -125,7 +125,6 @@ where
     response
 }
 
-/// A response body that sends a stream of messages.
 struct MessageBody<M> {
     messages: Pin<Box<M>>,
     is_over: bool,

@@ -9,11 +9,11 @@ use prost_types::Timestamp;
 
 use crate::swarmkit::{LogMessage, LogStream, LogSubscriptionOptions};
 
-/// A task has caught up if this many lines per task have arrived since its last line. Tasks with a
-/// backlog take turns in much smaller batches.
+/// A task is considered caught up once the subscription has delivered this many lines per task
+/// since that task's last line. Tasks with a backlog take turns in much smaller batches.
 const CAUGHT_UP_LINES: u64 = 50_000;
-/// How far before a task's last line to resume, because its two streams aren't strictly ordered and
-/// node clocks differ.
+/// How many seconds before a task's last line to resume, because stdout and stderr aren't strictly
+/// ordered and node clocks differ.
 const OVERLAP_SECS: i64 = 5;
 /// Maximum number of tracked tasks. At worst, evicting the quietest task repeats some of its lines.
 const MAX_TASKS: usize = 16 * 1024;
@@ -83,7 +83,7 @@ impl LogPosition {
         // 0 means all lines, -1 means none, and -(n + 1) means the last n lines.
         let tail = (self.options.tail < 0).then(|| self.options.tail.unsigned_abs() - 1);
         let recent = CAUGHT_UP_LINES * (self.tasks.len() as u64 + 1);
-        // Some tasks may not have had their first turn yet.
+        // Early in a subscription, some tasks may not have sent any of their backlog yet.
         let is_early = self.lines < recent;
         if is_early && tail.is_none() {
             return None;

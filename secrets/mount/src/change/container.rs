@@ -23,7 +23,7 @@ use crate::process::processes;
 
 /// Suffix of the path where an engine mounts the tmpfs.
 const ENGINE_DIRECTORY: &str = "mounts/secrets";
-/// Attempts to remount the tmpfs read-only, which fails while a file is still open for writing.
+/// Maximum attempts to remount the tmpfs read-only, which fails while a file is open for writing.
 const READ_ONLY_ATTEMPTS: u32 = 50;
 const READ_ONLY_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -73,7 +73,7 @@ impl<'h> EngineTmpfs<'h> {
         let others = pids.into_iter().map(|pid| format!("/proc/{pid}"));
         let mut seen = HashSet::new();
         for entry in ["/proc/thread-self".to_owned()].into_iter().chain(others) {
-            // Processes can exit at any time.
+            // Skip processes that have exited since they were listed.
             let Ok(namespace) = task.home.namespace_of(Path::new(&entry)) else {
                 continue;
             };

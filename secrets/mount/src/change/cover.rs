@@ -51,8 +51,8 @@ impl Cover {
                     other => io::Error::other(other),
                 })
                 .map_err(step("replace a file that the task keeps open"))?;
-            // Kernels before 6.15 can clone only attached mounts. This mount goes away with the
-            // namespace.
+            // Kernels before 6.15 can clone only attached mounts, so attach the tmpfs. It is
+            // unmounted when this temporary namespace is destroyed.
             syscalls::attach_at(tmpfs.mount(), Path::new("/")).map_err(step("attach a file"))?;
             Ok(Self {
                 mount: tmpfs
@@ -71,7 +71,7 @@ impl Cover {
     }
 }
 
-/// Removes the covers that an interrupted change left behind, and returns the remaining mounts.
+/// Removes temporary mounts left by an interrupted change, and returns the remaining mounts.
 pub(super) fn remove_leftovers(task: &Namespace<'_>) -> Result<MountTable, ChangeError> {
     let mounts = task.mounts()?;
     let covers = mounts.visible(|mount| mount.is_ours && mount.root == Path::new("/").join(COVER));

@@ -84,7 +84,6 @@ impl ChangeError {
     }
 }
 
-/// Returns a function that wraps an error with the name of the failed step.
 pub(super) fn step<E: Into<io::Error>>(doing: &'static str) -> impl FnOnce(E) -> ChangeError {
     move |error| {
         let source = error.into();

@@ -26,8 +26,8 @@ pub(super) struct Rewrite<'a> {
 pub(super) struct Leases<'a>(&'a [Rewrite<'a>]);
 
 impl<'a> Leases<'a> {
-    /// Takes all leases or none, because a process could hold one file open while it waits for the
-    /// next. Returns `None` if a file is still in use after `timeout`.
+    /// Takes all leases or none, to avoid a deadlock with a process that has one file open and is
+    /// opening the next. Returns `None` if a file is still in use after `timeout`.
     pub(super) fn take(
         files: &'a [Rewrite<'a>],
         timeout: Duration,
@@ -74,7 +74,7 @@ pub(super) fn write_all(files: &[Rewrite<'_>]) -> Result<(), ChangeError> {
         fallocate(file, FallocateFlags::KEEP_SIZE, 0, data.len() as u64)
             .map_err(step("reserve memory for a file"))?;
     }
-    // Otherwise, killing the daemon here would leave a half-written file until the daemon restarts.
+    // Write from a helper process, so that killing the daemon can't leave a half-written file.
     let written = survive(|| {
         let mut files = files.iter();
         files.try_for_each(|rewrite| write(rewrite.file.as_fd(), rewrite.data))

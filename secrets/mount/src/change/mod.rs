@@ -41,7 +41,8 @@ use own_file::VerifiedFile;
 
 /// How long to wait for leases. A reader in a tight loop delays them by a few milliseconds.
 const LEASE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The smallest page size on Linux. Content that fits in these pages also fits in larger ones.
+/// The smallest Linux page size. If a file needs no extra pages of this size, it needs no larger
+/// ones.
 const SMALLEST_PAGE_BYTES: u64 = 4096;
 
 /// New content for one of a task's files.
@@ -63,7 +64,6 @@ pub enum FileOrigin {
     Container,
 }
 
-/// A file whose content differs from the new content.
 type Outdated<'a> = (&'a VerifiedFile, &'a NewContent);
 
 /// Replaces the content of a task's files. All are written before a process can open any of them.
@@ -169,7 +169,7 @@ fn change(
     }
 }
 
-/// Selects the files to write. A hidden file is a problem only if it has to change.
+/// Selects the files that differ. A file that the task can't see is an error only if it differs.
 fn outdated<'a>(
     files: &'a [VerifiedFile],
     contents: &'a [NewContent],
@@ -196,7 +196,8 @@ fn write_native(
 ) -> Result<(), ChangeError> {
     let mut timeout = LEASE_TIMEOUT;
     if !tmpfs.noswap {
-        // The shim's mappings prevent leases, and they lock only the pages that already exist.
+        // Without `noswap`, the shim maps the files to keep them out of swap. Its mappings prevent
+        // leases and lock only existing pages, so the files can't grow.
         timeout = Duration::ZERO;
         let pages = |bytes: u64| bytes.div_ceil(SMALLEST_PAGE_BYTES);
         for (file, new) in files {
@@ -230,7 +231,8 @@ fn write(
     if let Some(_leases) = Leases::take(&rewrites, timeout)? {
         return lease::write_all(&rewrites);
     }
-    // New readers use the covers, so only a process that keeps a file open can see it change.
+    // A file is in use, so mount the new content over each file while it is rewritten. Only a
+    // process that already has a file open can see a partial write.
     let mut covers = Vec::new();
     let covered = files.iter().try_for_each(|(file, new)| {
         file.paths.iter().try_for_each(|path| {
@@ -238,7 +240,7 @@ fn write(
         })
     });
     if covered.is_ok() {
-        // If this fails, the covers stay until the next change.
+        // If the write fails, the temporary mounts stay until the next change.
         let _leases = Leases::take(&rewrites, timeout)?;
         lease::write_all(&rewrites)?;
     }

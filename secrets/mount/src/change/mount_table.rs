@@ -25,7 +25,7 @@ pub(super) struct Mount {
     pub(super) root: PathBuf,
     pub(super) path: PathBuf,
     pub(super) is_tmpfs: bool,
-    /// True for a tmpfs with this crate's source name.
+    /// True for a tmpfs that Waxseal created, as identified by its source name.
     pub(super) is_ours: bool,
     /// True if the kernel keeps the file system's pages out of swap.
     pub(super) noswap: bool,
@@ -74,7 +74,6 @@ impl MountTable {
     }
 }
 
-/// Parses a line of mountinfo; see proc_pid_mountinfo(5).
 fn parse_line(line: &[u8]) -> Option<Mount> {
     let mut fields = line.split(|byte| *byte == b' ');
     let mut text = || str::from_utf8(fields.next()?).ok();

@@ -19,14 +19,14 @@ use super::error::{ChangeError, step};
 use super::mount_table::MountTable;
 use crate::process::running_process::RunningProcess;
 
-/// Attempts at a cached lookup, which also fails if anything is being mounted on the host.
+/// Maximum attempts at a cache-only path lookup, which can fail during any mount on the host.
 const LOOKUP_ATTEMPTS: u32 = 50;
 const LOOKUP_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The thread's original mount namespace.
 pub(super) struct HomeNamespace {
     namespace: File,
-    /// This thread's directory in `/proc`. A task's own `/proc` could be anything.
+    /// This thread's directory in the host's `/proc`, because a task's `/proc` can't be trusted.
     thread: File,
 }
 
@@ -62,7 +62,6 @@ impl HomeNamespace {
         Ok(Namespace { home: self, file })
     }
 
-    /// Opens the mount namespace of a task.
     pub(super) fn task(&self, process: &RunningProcess) -> Result<Namespace<'_>, ChangeError> {
         // An exited thread has no namespace, and the main thread may exit before the others.
         let threads = fs::read_dir(format!("/proc/{}/task", process.pid));
@@ -73,8 +72,8 @@ impl HomeNamespace {
             .find(
                 |opened| !matches!(opened, Err(error) if error.kind() == io::ErrorKind::NotFound),
             );
-        // The PID could have been reused before the namespace was opened, unless the task is still
-        // alive.
+        // Confirm that the task is still alive. Otherwise, its PID may have been reused, and the
+        // namespace could belong to another process.
         let opened = opened.filter(|_| process.is_alive());
         opened
             .ok_or(ChangeError::Ended)?
@@ -99,7 +98,6 @@ impl HomeNamespace {
 }
 
 impl Namespace<'_> {
-    /// Runs `work` in this namespace.
     pub(super) fn run<T>(&self, work: impl FnOnce() -> T) -> Result<T, ChangeError> {
         enter(&self.file)?;
         let done = work();

@@ -19,11 +19,10 @@ use super::own_file::VerifiedFile;
 use crate::files::files_tmpfs::{MAX_FILES, tmpfs_size_for};
 use crate::syscalls;
 
-/// The tmpfs with a native task's files.
 pub(super) struct NativeTmpfs {
     /// A writable mount of part of the tmpfs that is private to this process.
     mount: OwnedFd,
-    /// False if the shim maps the files to keep them out of swap.
+    /// True if the kernel keeps the files out of swap. Otherwise, the shim locks them in memory.
     pub(super) noswap: bool,
 }
 
@@ -88,7 +87,7 @@ fn is_task_file_mount(mount: &Mount) -> bool {
         && matches!(root, [b'/', b'f' | b'd', number @ ..] if number.iter().all(u8::is_ascii_digit))
 }
 
-/// Adds `top` if it is a file, or all files under it if it is a directory. `path` is its task path.
+/// Adds `top` if it is a file, or else all files under it. The task sees `top` at `path`.
 fn collect(
     top: OwnedFd,
     device: u64,

@@ -42,7 +42,6 @@ impl VerifiedFile {
         }))
     }
 
-    /// Returns true if the file has this content.
     pub(super) fn has(&self, data: &[u8]) -> io::Result<bool> {
         let mut file = self.open(OFlags::RDONLY)?;
         if file.metadata()?.len() != data.len() as u64 {

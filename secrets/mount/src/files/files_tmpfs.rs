@@ -69,7 +69,8 @@ impl FilesTmpfs {
                 .map_err(|error| MountError::step("set the mode of", directory, error))?;
         }
         let mut locked = Ok(LockedPages::default());
-        // In-place changes identify the files by this order, which their inode numbers preserve.
+        // Keep this order. In-place updates rely on inode numbers ascending in the order of
+        // `files`.
         for file in files {
             write_file(mount.as_fd(), file, noswap, &mut locked)?;
         }
@@ -147,7 +148,6 @@ fn tmpfs_bytes(files: &[TmpfsFile<'_>]) -> Result<u64, MountError> {
     ))
 }
 
-/// Returns the tmpfs size needed for files of these sizes.
 pub(crate) fn tmpfs_size_for(sizes: impl Iterator<Item = u64>) -> u64 {
     let pages: u64 = sizes.map(|bytes| bytes.div_ceil(PAGE_BYTES)).sum();
     (pages + 1) * PAGE_BYTES

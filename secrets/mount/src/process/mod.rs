@@ -58,7 +58,7 @@ pub fn fork(pid_namespace: bool) -> io::Result<Forked> {
 pub fn child_status(pid: Option<u32>) -> io::Result<Option<(u32, WaitStatus)>> {
     let pid = pid.and_then(|pid| Pid::from_raw(pid.cast_signed()));
     loop {
-        // Without a PID, `waitpid` waits only for children in this process's group.
+        // Use `wait` for any child, because `waitpid(None)` covers only this process group.
         let ended = match pid {
             Some(pid) => waitpid(Some(pid), WaitOptions::NOHANG),
             None => wait(WaitOptions::NOHANG),
@@ -109,7 +109,7 @@ pub fn children_of(parent: u32) -> io::Result<Vec<u32>> {
 
 /// Returns a process's parent, or `None` if there is no such process.
 pub fn parent_of(pid: u32) -> Option<u32> {
-    // Reading `stat` would block while the process hangs in execve(2).
+    // Use `status`, because reading `stat` blocks if the process hangs in execve(2).
     let status = fs::read(format!("/proc/{pid}/status")).ok()?;
     field(&String::from_utf8_lossy(&status), "PPid")?
         .parse()

@@ -23,7 +23,7 @@ const INITS: [&str; 5] = [
 ];
 /// Maximum number of nested init processes. `--init` with an image that has its own init makes two.
 const MAX_INITS: usize = 4;
-/// Number of samples. A thread shows which signals it waits for only while it is asleep.
+/// Number of times to inspect a process. A thread reveals its awaited signals only while asleep.
 const SAMPLES: u32 = 25;
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum bytes to read from a file in `/proc`. The relevant values come first.
@@ -38,8 +38,8 @@ impl SignalSet {
         (1..=64).contains(&signal) && self.0 >> (signal - 1) & 1 == 1
     }
 
-    /// Returns true if the set has signals that a program would include only by selecting all
-    /// signals.
+    /// Returns true if the set includes obscure signals, which suggests that the program selected
+    /// all signals rather than specific ones.
     fn is_catch_all(self) -> bool {
         let unusual = [libc::SIGURG, libc::SIGVTALRM, libc::SIGXFSZ];
         unusual.into_iter().all(|signal| self.contains(signal))
@@ -109,7 +109,7 @@ fn program_behind_init(first: u32) -> Option<(u32, Sample)> {
     None
 }
 
-/// An init's younger children are orphans that it adopted.
+/// Returns the oldest child, because an init's younger children are adopted orphans.
 fn oldest_child(pid: u32) -> Option<u32> {
     let children = children_of(pid).ok()?.into_iter();
     let started = children.filter_map(|child| Some((start_time(child)?, child)));
@@ -141,7 +141,8 @@ impl Sample {
             awaited |= read_by_signalfds(&live_thread).0;
         }
         Some(Self {
-            // Unless all threads block a signal, the kernel may deliver it to the wrong thread.
+            // Waiting for a signal only counts if all threads block it. Otherwise, the kernel may
+            // deliver it to a thread that isn't waiting.
             expected: SignalSet(caught | (awaited & blocked)),
             blocked: SignalSet(blocked),
             threads,
@@ -160,7 +161,7 @@ fn sigwait_set(thread: &Path) -> Option<SignalSet> {
     let mut set = [0; size_of::<u64>()];
     let memory = File::open(thread.join("mem")).ok()?;
     memory.read_exact_at(&mut set, address).ok()?;
-    // The memory holds the set only as long as the thread is in that call.
+    // Check that the thread is still in the same call. Otherwise, the memory may have changed.
     (read(&thread.join("syscall"))? == call).then_some(SignalSet(u64::from_ne_bytes(set)))
 }
 

@@ -34,8 +34,8 @@ pub(crate) fn directory(path: &Path) -> Result<(), MountError> {
     syscalls::attach_at(tree.as_fd(), path).map_err(failed)
 }
 
-/// Replaces a file or socket in a mirror with an empty file. The host's file is unmounted first,
-/// because a mount on top of it would disappear when the host removes the file.
+/// Replaces a file or socket in a tmpfs copy of its directory with an empty file. The host's file
+/// is unmounted first, because a mount on top of it would disappear if the host removed it.
 pub(crate) fn file(path: &Path) -> Result<(), MountError> {
     let failed = |error| MountError::step("hide", path, error);
     match unmount(path, UnmountFlags::DETACH) {
@@ -57,12 +57,12 @@ pub(crate) fn cgroups() -> Result<(), MountError> {
         let failed =
             |error: std::io::Error| MountError::step("set the read-only flag on", &path, error);
         let mount = match openat(CWD, &path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()) {
-            // The task can't reach it either, because it has no more privileges than this process.
+            // The task can't reach this mount either, because it has no more privileges than we do.
             Err(Errno::NOENT | Errno::NOTDIR | Errno::ACCESS) => continue,
             other => other.map_err(|error| failed(error.into()))?,
         };
         let kind = fstatfs(&mount).map_err(|error| failed(error.into()))?;
-        // Another file system may be mounted over it.
+        // Skip a cgroup hierarchy that has another file system mounted over it.
         if CGROUP_MAGIC.contains(&kind.f_type.cast_unsigned()) {
             let flags = MountAttrFlags::MOUNT_ATTR_RDONLY;
             syscalls::restrict(mount.as_fd(), flags, false).map_err(failed)?;
@@ -71,7 +71,6 @@ pub(crate) fn cgroups() -> Result<(), MountError> {
     Ok(())
 }
 
-/// Returns the mount point if this mountinfo line is for a cgroup hierarchy.
 fn cgroup_mount(line: &[u8]) -> Option<PathBuf> {
     let mark = b" - cgroup";
     line.windows(mark.len()).position(|part| part == mark)?;

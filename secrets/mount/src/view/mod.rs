@@ -63,8 +63,7 @@ pub struct TmpfsMount {
 enum ResolvedPath {
     /// The canonical form of an existing path.
     Existing(PathBuf),
-    /// `base` is the canonical path of an existing directory. `rest` is non-empty and doesn't
-    /// exist.
+    /// A missing path, split into its existing canonical prefix `base` and the non-empty `rest`.
     Missing { base: PathBuf, rest: Vec<OsString> },
 }
 
@@ -320,8 +319,8 @@ impl View {
             .map_err(|error| MountError::step("mount", path, error))
     }
 
-    /// Opens a directory so that entries can be created in it, mirroring it first if necessary. The
-    /// mirror is added to the report.
+    /// Opens a directory for adding entries. If necessary, first replaces it with a mirror (a tmpfs
+    /// that contains the host's entries). The mirror is added to the report.
     fn writable_directory(&mut self, path: &Path) -> Result<OwnedFd, MountError> {
         let (root, mirror) = self.open_in_mirror(path)?;
         if !self.report.mirrored.contains(&mirror) {
@@ -330,8 +329,7 @@ impl View {
         Ok(root)
     }
 
-    /// Opens a directory in a mirror, creating the mirror if needed. Also returns the mirror's
-    /// path.
+    /// Opens a directory in a mirror, creating the mirror if needed. Also returns its root path.
     fn open_in_mirror(&mut self, path: &Path) -> Result<(OwnedFd, PathBuf), MountError> {
         let opened = open_path(path).map_err(|error| MountError::step("open", path, error))?;
         let meta = fstat(&opened).map_err(|error| MountError::step("stat", path, error))?;
@@ -461,8 +459,8 @@ struct Layout {
     mounts: Vec<(PathBuf, ResolvedPath, EntryType)>,
 }
 
-/// A file whose directory exists is mounted on its own. A missing directory is mounted with all
-/// files under it. In-place changes, possibly by a newer daemon, find the mounts by these names.
+/// Plans one mount for each file whose directory exists, and one for each missing directory. Keep
+/// the names stable, because newer daemons use them to find the files for in-place updates.
 fn layout(resolved_paths: &[ResolvedPath]) -> Layout {
     let mut names = Vec::with_capacity(resolved_paths.len());
     let mut mounts = Vec::new();

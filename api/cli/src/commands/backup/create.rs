@@ -110,8 +110,8 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     }
 }
 
-/// Creates a file with a timestamped name. Managers that share a directory wait for a free name, so
-/// the latest name always belongs to the latest file.
+/// Creates a file with a timestamped name. If another manager has taken the name, waits for a later
+/// timestamp, so that names sort in creation order.
 async fn create_timestamped_file(
     dir: &Path,
     failed: impl Fn(io::Error) -> Failure,

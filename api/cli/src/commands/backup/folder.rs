@@ -37,9 +37,9 @@ fn parse_backup_time(text: &str) -> Option<OffsetDateTime> {
 
 /// Removes abandoned unfinished files, and the oldest generated backups until `keep` remain.
 ///
-/// The backup that was just `written` is always kept. So is the newest backup, or two managers
-/// could remove each other's backups. Files dated in the future are neither removed nor counted,
-/// because one of the clocks was wrong and their real age is unknown.
+/// Both `written` and the newest backup are always kept; otherwise, two managers could remove each
+/// other's backups. Files dated in the future are neither removed nor counted, because a clock was
+/// wrong and their real age is unknown.
 pub(super) fn prune(
     folder: &Path,
     written: &Path,

@@ -28,8 +28,8 @@ pub(super) struct SealFlags {
     /// Encrypt the backup with the passphrase in this file; lines that start with `# ` are comments
     #[arg(long, value_name = "FILE")]
     passphrase_file: Option<PathBuf>,
-    /// Also encrypt the backup with the cluster's current unlock key. With autolock on, this is the
-    /// default if you specify no other key
+    /// Also encrypt the backup with the cluster's current unlock key (the default if autolock is on
+    /// and you specify no other key)
     #[arg(long)]
     unlock_key: bool,
 }
@@ -90,7 +90,7 @@ pub(super) struct OpenFlags {
     /// File that contains the passphrase
     #[arg(long, value_name = "FILE", conflicts_with = "identity")]
     passphrase_file: Option<PathBuf>,
-    /// File that contains the unlock key from the time of the backup, or enough of its shares
+    /// File that contains the unlock key in use when the backup was created, or enough key shares
     #[arg(long, value_name = "FILE", conflicts_with_all = ["identity", "passphrase_file"])]
     unlock_key_file: Option<PathBuf>,
 }
@@ -117,7 +117,7 @@ impl OpenFlags {
                 )),
             );
         }
-        // A passphrase may look like a key, so the line is tried as both.
+        // A passphrase may look like a key, so try the input as both a passphrase and a key.
         let typed = KeyFile::from_stdin("passphrase or key")?;
         let mut identities = passphrases(&typed)?;
         identities.extend(unlock_keys(&typed).unwrap_or_default());

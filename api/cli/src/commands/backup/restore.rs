@@ -62,7 +62,7 @@ pub(crate) struct Args {
 }
 
 pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
-    // Check this before prompting for a key.
+    // Check for an existing cluster before prompting for a key.
     if SwarmInfo::read(client).await?.state != "inactive" {
         return Err(
             Failure::refused("this node is already part of a cluster").hint(

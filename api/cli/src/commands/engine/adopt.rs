@@ -19,7 +19,6 @@ pub(crate) struct Args {
     node: String,
 }
 
-/// Starts the adoption and waits for it to finish.
 pub(super) async fn run(client: &Client, args: &Args) -> Result<(), Failure> {
     let node: Node = client.get_one("/nodes", &args.node).await?;
     let path = format!("/waxseal/v1/nodes/{}/adopt", segment(&node.id));

@@ -1,4 +1,5 @@
-//! `waxseal engine attach` and `detach`: runs the checks and steps, and prints follow-up actions.
+//! `waxseal engine attach` and `detach`: checks the host, changes its units, and reports the
+//! result.
 
 use std::time::Duration;
 
@@ -51,7 +52,7 @@ pub(super) async fn attach(client: &Client, args: &Args) -> Result<(), Failure> 
     };
     match attached.await {
         Ok(()) => {}
-        // The daemon wasn't restarted, so whatever served the standard socket still does.
+        // The daemon wasn't restarted, so the standard socket is unchanged and needs no rollback.
         Err(failure) if !plan::restarts_daemon(&steps) => return Err(failure),
         Err(failure) => {
             output::report(&failure);
@@ -215,13 +216,13 @@ async fn wait_for_both(host: &Host) -> Result<(), Failure> {
         .map_err(|_| {
             Failure::refused("the engine is not responding through the daemon").hint(
                 "remove any --engine flag from the daemon's unit and \"engine\" from \
-             /etc/waxseal/daemon.json, and check `journalctl -u waxseal`",
+                 /etc/waxseal/daemon.json, and check `journalctl -u waxseal`",
             )
         })
 }
 
-/// Lists the containers that still mount an old socket. `usual` is the standard socket after the
-/// steps, if it exists yet, and `effect` describes the consequence for those containers.
+/// Lists the containers that still mount an old socket. `usual` identifies the new standard socket,
+/// if it exists yet. `effect` describes the consequence for those containers.
 async fn report_stale_mounts(
     host: &Host,
     usual: Option<SocketId>,

@@ -17,10 +17,9 @@ use waxseal_daemon::{ENGINE_SOCKET_BEHIND, ENGINE_SOCKET_USUAL};
 use super::{step::systemctl, units};
 use crate::failure::Failure;
 
-/// The host state, other than files, that the steps depend on.
+/// Host state, other than files, that determines what `attach` and `detach` must do.
 #[derive(Clone, Debug)]
 pub(super) struct Host {
-    /// Root directory of the file system.
     pub(super) root: PathBuf,
     /// True while `waxseal.socket` is active.
     pub(super) is_listening: bool,
@@ -74,9 +73,10 @@ impl Host {
         }
     }
 
-    /// Returns true if the engine is listening on its alternate path. The file alone may be stale.
+    /// Returns true if the engine is listening on its alternate path, not just if the file exists.
     pub(super) fn uses_alternate_socket(&self) -> bool {
-        // A listener rejects a datagram socket by type, so this doesn't block or start the engine.
+        // Connecting a datagram socket to a stream listener fails with a type error, which detects
+        // the listener without blocking or starting the engine.
         let probe = UnixDatagram::unbound().and_then(|probe| probe.connect(self.behind()));
         probe.is_err_and(|error| {
             !matches!(
@@ -131,7 +131,7 @@ impl Host {
         }
     }
 
-    /// Checks that the engine is running and will stay behind the daemon after a restart.
+    /// Checks that the engine is running and won't take back the standard socket when it restarts.
     ///
     /// # Errors
     /// Describes the problem and how to fix it.

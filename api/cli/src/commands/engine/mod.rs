@@ -19,24 +19,24 @@ pub(crate) use self::status::engine_text;
 /// Attach this host's Docker Engine to the daemon, or detach it
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Show the engine's status, what serves the Docker socket, and which containers mount an old
-    /// socket
+    /// Show the engine's status, which program serves /run/docker.sock, and which containers mount
+    /// an outdated socket
     Status(status::Args),
-    /// Serve /run/docker.sock from this daemon, in front of the engine
+    /// Serve /run/docker.sock from this daemon, and forward container requests to the engine
     ///
     /// Programs that use the socket can then reach both the engine and the cluster. The daemon
     /// restarts, and containers keep running. Requires root and systemd. If the command is
     /// interrupted, run it again.
     Attach(attach::Args),
-    /// Return /run/docker.sock to the engine
+    /// Let the engine serve /run/docker.sock directly again
     ///
     /// The daemon restarts, and containers keep running. The engine continues to run this node's
     /// containers.
     Detach(attach::Args),
-    /// Merge an engine that joined as a separate node into its host's Waxseal node
+    /// Merge a Docker Engine that joined as a separate node into the Waxseal node on its host
     ///
-    /// The engine's node is removed, and its containers keep running. The daemon on that host must
-    /// run with --engine. Run this command on a manager.
+    /// The engine's entry is removed from the node list, and its containers keep running. The
+    /// Waxseal daemon on that host must run with --engine. Run this command on a manager.
     Adopt(adopt::Args),
 }
 

@@ -1,7 +1,7 @@
 //! Plans the steps for attaching and detaching the Docker Engine.
 //!
-//! After every step, the engine is reachable through the standard socket, even after a reboot, and
-//! either command can resume from that point.
+//! After every step, the engine is reachable through the standard socket, even after a reboot. If
+//! `attach` or `detach` is interrupted, either command can resume from that point.
 
 use std::{fs, os::unix::fs::PermissionsExt};
 

@@ -17,7 +17,7 @@ use crate::{
     output::{self, Format, Pairs, decode_response},
 };
 
-/// Timeout for listing containers. This command matters most when the engine is hung.
+/// Timeout for listing containers, so that this command still works when the engine is hung.
 const LIST_TIMEOUT: Duration = Duration::from_secs(5);
 const HALFWAY: &str = "the engine is only partially attached; run `waxseal engine attach` or `waxseal engine \
      detach` to finish";

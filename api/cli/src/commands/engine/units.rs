@@ -9,14 +9,14 @@ pub(super) const HEADER: &str = "# Made by `waxseal engine attach`";
 /// Waxseal's socket unit. systemd holds the socket, so containers that mount it keep working across
 /// daemon restarts.
 pub(super) const OWN_SOCKET: &str = "waxseal.socket";
-/// Configures the daemon to use the engine. Kept after `detach`.
+/// Drop-in that configures the daemon to use the engine. Kept after `detach`.
 pub(super) const OWN_SERVICE: &str = "waxseal.service.d/engine.conf";
-/// Starts the daemon first, because an engine waits for its manager. Kept after `detach`.
+/// Starts the daemon before the engine, which waits for its manager. Kept after `detach`.
 pub(super) const ENGINE_SERVICE: &str = "docker.service.d/waxseal.conf";
 /// Starting with the next boot, moves the engine's socket to its alternate path as soon as it is
 /// created. Changing `ListenStream=` instead would make systemd close the current socket, and the
-/// engine wouldn't start again. If Waxseal's socket was at the standard path, it is moved back so
-/// that the daemon survives a restart of `docker.socket`.
+/// engine wouldn't start again. When `docker.socket` restarts, this drop-in also restores Waxseal's
+/// socket at the standard path, so that the daemon stays reachable.
 pub(super) const ENGINE_SOCKET: &str = "docker.socket.d/waxseal.conf";
 
 /// All unit names, in the order they are written.

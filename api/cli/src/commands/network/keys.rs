@@ -14,15 +14,15 @@ use crate::{
 
 const PROGRESS: &str = "/waxseal/v1/networks/keys";
 const ROTATE: &str = "/waxseal/v1/networks/keys/rotate";
-/// Polling interval. Nodes confirm keys with a heartbeat, which is every 5 seconds by default.
+/// Polling interval. Nodes confirm new keys in heartbeats, sent every 5 seconds by default.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct RotateArgs {
-    /// Replace only the oldest key, and don't wait for the engines
+    /// Replace only the oldest of the three keys, and don't wait for the engines to confirm
     #[arg(long)]
     once: bool,
-    /// How long to wait for the engines; the rotations continue after that
+    /// How long to wait for all engines to confirm the new keys; rotation continues after a timeout
     #[arg(long, value_name = "SPAN", default_value = "5m", conflicts_with = "once", value_parser = humantime::parse_duration)]
     timeout: Duration,
 }

@@ -37,7 +37,7 @@ pub(crate) enum Command {
     Ls(ListArgs),
     /// Show a network's subnets, free addresses, services, and nodes
     Inspect(InspectArgs),
-    /// Replace the keys that protect gossip and encrypted networks
+    /// Replace the keys that encrypt gossip and overlay network traffic
     #[command(after_help = "\
 Engines hold three keys at a time, so replacing all of them takes three rotations. This command \
 starts them and waits until every connected engine has confirmed the last one. Traffic is not \

@@ -19,7 +19,7 @@ use crate::{
 };
 
 const ROUTE: &str = "/nodes";
-/// Smaller offsets are shown as `ok`, because an engine's offset can't be measured more precisely.
+/// Smaller clock offsets are shown as `ok`, because they can't be measured for a Docker Engine.
 const MAX_CLOCK_OFFSET_SECONDS: u64 = 10;
 /// Warning shown after a demotion, because the manager's disk and memory may have been copied.
 const DEMOTION_WARNING: &str = "
@@ -57,7 +57,7 @@ pub(crate) enum Command {
     Returns(returns::ListArgs),
     /// Approve a node that is waiting to rejoin (see `waxseal node returns`)
     Approve(returns::ApproveArgs),
-    /// Show or set how long a node can rejoin without approval after its certificate expires
+    /// Show or set how long after certificate expiration a node can rejoin without approval
     ReturnWindow(returns::WindowArgs),
 }
 
@@ -217,14 +217,13 @@ async fn list(client: &Client, args: ListArgs) -> Result<(), Failure> {
     messages.iter().try_for_each(output::line)
 }
 
-/// Resolves `self` to this node's ID.
 async fn resolve_self(client: &Client, node: &str) -> Result<String, Failure> {
     if node != "self" {
         return Ok(node.to_owned());
     }
     let local = SwarmInfo::read(client).await?;
     if local.node_id.is_empty() {
-        // The daemon's error explains why there is no ID.
+        // This request fails with an error that explains why the node has no ID.
         client.get::<Value>(ROUTE).await?;
         return Err(Failure::refused("this node doesn't have an ID yet")
             .hint("run `waxseal status` to see its state"));

@@ -21,7 +21,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Arguments of `waxseal node renew`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Renew all nodes in the cluster, a few at a time
+    /// Renew the certificates of all nodes, a few at a time
     #[arg(long, conflicts_with = "nodes")]
     all: bool,
     /// Do not wait for the new certificates

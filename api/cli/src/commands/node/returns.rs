@@ -25,7 +25,7 @@ pub(crate) struct ListArgs {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct ApproveArgs {
-    /// Approve only the key with this SHA-256 digest or digest prefix
+    /// Approve only if the node's key has this SHA-256 digest or digest prefix
     #[arg(long, value_name = "SHA256")]
     key: Option<String>,
     /// Node name, ID, or ID prefix
@@ -38,7 +38,8 @@ pub(crate) struct ApproveArgs {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct WindowArgs {
-    /// New window, such as 30d or 12h; with 0s, every rejoin requires `waxseal node approve`
+    /// Time allowed to rejoin, such as 30d or 12h; with 0s, every rejoin requires `waxseal node
+    /// approve`
     #[arg(value_name = "SPAN", value_parser = humantime::parse_duration)]
     span: Option<Duration>,
 }

@@ -73,7 +73,7 @@ pub(crate) struct CreateArgs {
     /// Set a label (repeatable)
     #[arg(short, long = "label", value_name = "KEY=VALUE")]
     labels: Vec<String>,
-    /// Treat the data as a template that is expanded for each task; the only driver is golang
+    /// Expand the data as a template for each task, using this driver (only golang is supported)
     #[arg(long, value_name = "DRIVER")]
     template_driver: Option<String>,
 }
@@ -106,7 +106,6 @@ pub(crate) struct RemoveArgs {
     names: Vec<String>,
 }
 
-/// Body of a create request.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct Spec<'a> {

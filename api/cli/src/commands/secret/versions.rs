@@ -1,5 +1,5 @@
-//! The `waxseal secret` and `waxseal config` subcommands that manage versions. A version is new
-//! data under the same name, which running tasks receive without a restart.
+//! The `waxseal secret` and `waxseal config` subcommands that manage versions. Each update of the
+//! data creates a version, which running tasks receive without a restart.
 
 pub(crate) mod restored;
 mod wait;
@@ -24,8 +24,7 @@ use crate::{
 #[command(after_help = "\
 To change several objects together, pass NAME=FILE pairs. Either all of them change or none does.
 
-A service's labels control how its tasks get the new data. By default, files change in place where \
-that is possible, and other tasks are replaced.")]
+A service's labels control how its tasks get the new data. By default, the file is updated inside each running task. Tasks that can't be updated in place are replaced.")]
 pub(crate) struct UpdateArgs {
     /// A name and a file with the new data (default: - for standard input), or NAME=FILE pairs
     #[arg(required = true, value_name = "NAME [FILE] | NAME=FILE")]
@@ -39,7 +38,7 @@ pub(crate) struct RollbackArgs {
     /// Names or IDs to roll back together
     #[arg(required = true, value_name = "NAME")]
     names: Vec<String>,
-    /// The version to make current [default: the last current version that wasn't rejected]
+    /// Version to restore [default: the most recent previous version that wasn't rejected]
     #[arg(long, value_name = "VERSION", value_parser = clap::value_parser!(u64).range(1..))]
     to: Option<u64>,
     #[command(flatten)]
@@ -48,10 +47,10 @@ pub(crate) struct RollbackArgs {
 
 #[derive(Debug, clap::Args)]
 struct WaitArgs {
-    /// Wait until every task has the version; exit with code 1 if a task can't receive it
+    /// Wait until all tasks have received the update; exit with code 1 if a task can't receive it
     #[arg(long)]
     wait: bool,
-    /// How long to wait
+    /// Maximum time to wait with --wait
     #[arg(long, default_value = "60s", requires = "wait", value_parser = humantime::parse_duration)]
     timeout: Duration,
 }
@@ -87,7 +86,6 @@ pub(crate) async fn update(client: &Client, kind: Kind, args: UpdateArgs) -> Res
     args.wait.print_and_wait(client, kind, current).await
 }
 
-/// Parses the arguments into pairs of name and file.
 fn pairs(items: &[String], kind: Kind) -> Result<Vec<(&str, &str)>, Failure> {
     let usage = |message: &str| {
         let noun = kind.noun;
@@ -137,7 +135,7 @@ pub(crate) async fn prune(client: &Client, kind: Kind, args: PruneArgs) -> Resul
         ..VersionUpdate::default()
     });
     for CurrentVersion { id, name, version } in send(client, kind, updates.collect()).await? {
-        // Pruning has already succeeded, so on failure just skip the note.
+        // Pruning has already succeeded, so if this read fails, only skip the message below.
         let Ok(left) = read(client, kind, &id)
             .await
             .and_then(decode_response::<Versions>)

@@ -227,7 +227,6 @@ async fn edit(
     Ok(())
 }
 
-/// Removes and adds secret or config references.
 async fn update_references(
     client: &Client,
     spec: &mut Value,

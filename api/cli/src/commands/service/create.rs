@@ -65,7 +65,8 @@ pub(crate) struct Args {
     /// Set a service label (repeatable)
     #[arg(short, long = "label", value_name = "KEY=VALUE")]
     labels: Vec<String>,
-    /// Network to attach to, by name or ID (repeatable); native tasks support only host and none
+    /// Network to attach to, by name or ID (repeatable); native tasks (--image host) support only
+    /// the host and none networks
     #[arg(long = "network", value_name = "NETWORK")]
     networks: Vec<String>,
     #[command(flatten)]
@@ -75,8 +76,8 @@ pub(crate) struct Args {
     #[command(flatten)]
     wait: WaitArgs,
     /// Command and its arguments
-    // Flags before the command's first word are parsed as ours, so that a misspelled flag isn't run
-    // as a command.
+    // Flags before the command's first word are parsed as `waxseal` flags, so that a misspelled
+    // flag isn't run as a command.
     #[arg(trailing_var_arg = true, value_name = "COMMAND")]
     command: Vec<String>,
 }
@@ -92,7 +93,6 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     progress::wait(client, &created.id, &args.wait).await
 }
 
-/// Creates a service from a complete spec.
 pub(crate) async fn create(
     client: &Client,
     spec: &Value,

@@ -27,7 +27,7 @@ use zeroize::Zeroizing;
 
 use crate::failure::Failure;
 
-/// Maximum size of the configuration file, enough for thousands of registries.
+/// Maximum size of Docker's `config.json`, enough for thousands of registries.
 const MAX_CONFIG_BYTES: u64 = 1 << 20;
 /// Maximum size of a credential helper's response. A token is a few KiB.
 const MAX_RESPONSE_BYTES: u64 = 64 << 10;
@@ -35,8 +35,8 @@ const MAX_RESPONSE_BYTES: u64 = 64 << 10;
 const HELPER_TIMEOUT: Duration = Duration::from_secs(60);
 /// The key under which `docker login` stores Docker Hub credentials.
 const DOCKER_HUB: &str = "https://index.docker.io/v1/";
-/// Environment variable in the same format as the file, for jobs without a home directory. It takes
-/// precedence over the file.
+/// Environment variable that holds the contents of a `config.json`, for jobs without a home
+/// directory. It takes precedence over the file.
 const VARIABLE: &str = "DOCKER_AUTH_CONFIG";
 /// The username that helpers return when the secret is an identity token.
 const TOKEN_USER: &str = "<token>";
@@ -82,7 +82,7 @@ pub(crate) struct Credentials {
 }
 
 impl Config {
-    /// Returns credentials stored in the file itself. Older clients used URLs as keys.
+    /// Returns credentials from `config.json` itself. Older clients used URLs as registry keys.
     fn stored(&self, registry: &str) -> Result<Option<Credentials>, Failure> {
         let exact = self.auths.get_key_value(registry);
         let entry = exact.or_else(|| {
@@ -222,7 +222,7 @@ fn config_path() -> Result<PathBuf, Failure> {
     Ok(dir.join("config.json"))
 }
 
-/// Reads the file. A missing file means no credentials.
+/// Reads `config.json`. A missing file means no credentials.
 fn read(path: &Path) -> Result<Config, Failure> {
     let wrong = |what: String| {
         Failure::usage(format!("cannot read {}: {what}", path.display()))
@@ -243,7 +243,7 @@ fn read(path: &Path) -> Result<Config, Failure> {
     parsed(&text).map_err(|error| wrong(error.to_string()))
 }
 
-/// Parses the file. As in `docker`, an empty file means no credentials.
+/// Parses `config.json`. As in `docker`, an empty file means no credentials.
 fn parsed(text: &[u8]) -> Result<Config, JsonError> {
     match read_json(text) {
         Err(JsonError::Empty) => Ok(Config::default()),
@@ -304,7 +304,7 @@ async fn run_credential_helper(
             read_json(&answer).map_err(|_| wrong("its response is malformed".to_owned()))?;
         return Ok(Some(Credentials::from_helper_response(answer, registry)));
     }
-    // This is the only message that all helpers have in common.
+    // All credential helpers print this message when they have no entry for the registry.
     if answer.starts_with(b"credentials not found") {
         return Ok(None);
     }

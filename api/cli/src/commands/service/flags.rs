@@ -20,19 +20,19 @@ pub(super) struct TaskFlags {
         value_name = "PATH"
     )]
     pub(super) dir: Option<String>,
-    /// When to restart a task that exits; a new service always restarts its tasks by default
+    /// When to restart a task that exits [default: any for a new service]
     #[arg(long, value_parser = ["none", "on-failure", "any"], value_name = "CONDITION")]
     pub(super) restart_condition: Option<String>,
-    /// Delay before a restart; 5s for a new service
+    /// Delay before restarting a task [default: 5s for a new service]
     #[arg(long, value_name = "SPAN", value_parser = nanoseconds)]
     pub(super) restart_delay: Option<i64>,
-    /// Maximum number of restarts per task; unlimited for a new service
+    /// Maximum number of restarts per task [default: unlimited for a new service]
     #[arg(long, value_name = "COUNT")]
     pub(super) restart_max_attempts: Option<u64>,
     /// Signal used to stop a task, such as SIGINT
     #[arg(long, value_name = "SIGNAL")]
     pub(super) stop_signal: Option<String>,
-    /// Time to wait for a task to stop before killing it; 10s for a new service
+    /// Time to wait for a task to stop before killing it [default: 10s for a new service]
     #[arg(long, value_name = "SPAN", value_parser = nanoseconds)]
     pub(super) stop_grace_period: Option<i64>,
 }

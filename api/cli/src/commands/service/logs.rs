@@ -22,7 +22,7 @@ const MAX_PAYLOAD_BYTES: usize = 1 << 20;
 /// Stream number for errors from the daemon. 1 is standard output, and 2 is standard error.
 const SYSTEM_ERROR: u8 = 3;
 
-/// Keys of the IDs that the daemon adds to every line's details.
+/// Log attribute keys for the node, service, and task IDs, which the daemon adds to each line.
 const ID_KEYS: [&str; 3] = [
     "com.docker.swarm.node.id",
     "com.docker.swarm.service.id",
@@ -56,7 +56,7 @@ pub(crate) struct Args {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Line {
     pub(crate) is_stderr: bool,
-    /// The details and a space (if requested), followed by the text and its newline.
+    /// The log attributes and a space (if requested), followed by the text and its newline.
     pub(crate) data: Vec<u8>,
 }
 
@@ -117,7 +117,6 @@ fn stream_failure(text: &[u8]) -> Failure {
     )
 }
 
-/// Opens a service's log stream.
 pub(crate) async fn open(client: &Client, service: &str, query: &str) -> Result<Incoming, Failure> {
     let path = format!("{ROUTE}/{}/logs?stdout=1&stderr=1{query}", segment(service));
     Ok(client.stream(&path).await?)
@@ -203,7 +202,7 @@ fn escape_control_chars(text: &[u8]) -> String {
     safe
 }
 
-/// Replaces each line's details with the task's name.
+/// Replaces the log attributes at the start of each line with the task's name.
 struct TaskPrefixer<'a> {
     client: &'a Client,
     service: &'a Service,
@@ -260,7 +259,7 @@ impl TaskPrefixer<'_> {
     }
 }
 
-/// Appends the details other than the IDs, decoded and followed by a space.
+/// Appends the decoded log attributes, except for the IDs, followed by a space.
 fn put_attributes(details: &str, text: &mut Vec<u8>) {
     let is_id = |pair: &str| {
         pair.split_once('=')

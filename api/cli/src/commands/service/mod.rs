@@ -60,7 +60,7 @@ struct WaitArgs {
     quiet: bool,
 }
 
-/// The service fields that the CLI displays, plus the complete spec for updates to send back.
+/// The service fields that the CLI displays, plus the complete spec, which updates require.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct Service {

@@ -162,7 +162,7 @@ fn progress_of(service: &Service, tasks: &[Task]) -> Progress {
     }
 }
 
-/// Returns a job's progress. `tasks` must belong to the current iteration.
+/// Returns a job's progress. `tasks` must belong to the job's current run.
 fn job_progress(completions: Option<u64>, tasks: &[Task]) -> Progress {
     let count = |what: &dyn Fn(&&Task) -> bool| {
         u64::try_from(tasks.iter().filter(what).count()).unwrap_or(u64::MAX)

@@ -90,7 +90,6 @@ impl Names {
     }
 }
 
-/// Requests `path` and prints the tasks in the response.
 pub(crate) async fn show(client: &Client, path: &str, format: ListFormat) -> Result<(), Failure> {
     let tasks = format.print_or_decode(client.get(path).await?, |tasks: &Vec<Task>| {
         let ids = sorted(tasks).into_iter().map(|task| task.id.as_str());

@@ -20,8 +20,7 @@ use crate::{
 pub(crate) struct Args {
     #[command(flatten)]
     addresses: AddressFlags,
-    /// Encrypt manager data with an unlock key; a restarted manager stays locked until it gets the
-    /// key
+    /// Encrypt manager data with an unlock key, which is then required each time a manager restarts
     #[arg(long)]
     autolock: bool,
     /// Whether this node runs tasks; tasks that run as root on a manager can read its secrets
@@ -30,15 +29,15 @@ pub(crate) struct Args {
     availability: Option<String>,
     #[command(flatten)]
     settings: SettingFlags,
-    /// Your own root certificate to use instead of generating one, or an intermediate certificate
-    /// with its chain, so that you keep the root's key
+    /// Use your own root certificate instead of generating one. To keep the root key outside the
+    /// cluster, specify an intermediate certificate with its chain
     #[arg(long, value_name = "FILE", requires = "ca_key")]
     ca_cert: Option<PathBuf>,
     /// Unencrypted private key for the first certificate in --ca-cert
     #[arg(long, value_name = "FILE", requires = "ca_cert")]
     ca_key: Option<PathBuf>,
-    /// Make this node the only manager, using its current state, after the other managers are
-    /// permanently lost
+    /// Recover from the permanent loss of the other managers by making this node the only manager,
+    /// with its current cluster state
     #[arg(long)]
     force_new_cluster: bool,
 }

@@ -21,8 +21,8 @@ Example: waxseal swarm join --token-file join-token 10.0.0.1:2377
 
 To print the full join command, run `waxseal swarm join-token worker` on a manager.")]
 pub(crate) struct Args {
-    /// Join token, which determines this node's role; other users on this host can see it while the
-    /// command runs
+    /// Join token, which determines this node's role; use --token-file to hide the token from other
+    /// users on this host
     #[arg(long, value_name = "TOKEN", required_unless_present = "token_file")]
     token: Option<String>,
     /// File that contains the join token, or - for standard input

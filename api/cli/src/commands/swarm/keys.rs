@@ -35,8 +35,8 @@ enum Role {
 /// Print or rotate the unlock key
 #[derive(Debug, clap::Args)]
 pub(crate) struct UnlockKeyArgs {
-    /// Rotate the key, which invalidates its shares; a manager that is offline needs the previous
-    /// key one more time
+    /// Rotate the key, which invalidates its shares; a manager that is offline during the rotation
+    /// must be unlocked once with the previous key
     #[arg(long)]
     rotate: bool,
     /// Print only the key
@@ -138,8 +138,8 @@ pub(crate) async fn unlock_key(client: &Client, args: UnlockKeyArgs) -> Result<(
     Ok(())
 }
 
-/// Prints warnings about invalid shares and lagging managers. The preceding change has already
-/// taken effect, so failing to fetch the warnings is not an error.
+/// Warns about invalid key shares and managers that don't have the current unlock key. The cluster
+/// update has already succeeded, so failing to fetch the warnings is not an error.
 pub(crate) async fn warn_about_unlock(client: &Client) {
     match client
         .get::<Vec<String>>("/waxseal/v1/unlock-key/warnings")

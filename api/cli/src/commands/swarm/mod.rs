@@ -34,8 +34,8 @@ pub(crate) enum Command {
 /// Flags for this node's listen and advertised addresses.
 #[derive(Debug, clap::Args)]
 pub(crate) struct AddressFlags {
-    /// Address or interface that other nodes use to reach this node, if it has several; the port is
-    /// optional
+    /// Address or interface that other nodes use to reach this node, needed if the host has several
+    /// addresses; the port is optional
     #[arg(
         long,
         value_name = "ADDRESS",
@@ -128,7 +128,6 @@ enum Rotate {
     UnlockKey,
 }
 
-/// Updates the cluster with the spec in `swarm`.
 async fn replace(client: &Client, swarm: &Swarm, rotate: Rotate) -> Result<(), Failure> {
     let path = format!(
         "/swarm/update?version={}&rotateWorkerToken={}&rotateManagerToken={}&rotateManagerUnlockKey={}",

@@ -7,19 +7,18 @@ use crate::{input::nanoseconds, objects::part};
 /// Cluster settings. An omitted flag leaves its value unchanged.
 #[derive(Debug, Default, clap::Args)]
 pub(super) struct SettingFlags {
-    /// Lifetime of node certificates, such as 12h; 90days in a new cluster
+    /// Lifetime of node certificates, such as 12h [default: 90days in a new cluster]
     #[arg(long, value_name = "SPAN", value_parser = nanoseconds)]
     cert_expiry: Option<i64>,
-    /// Interval between node heartbeats; 5s in a new cluster
+    /// Interval between node heartbeats [default: 5s in a new cluster]
     #[arg(long, value_name = "SPAN", value_parser = nanoseconds)]
     dispatcher_heartbeat: Option<i64>,
-    /// Number of finished tasks to keep for each replica; 5 in a new cluster
+    /// Number of finished tasks to keep for each replica [default: 5 in a new cluster]
     #[arg(long, value_name = "COUNT")]
     task_history_limit: Option<i64>,
 }
 
 impl SettingFlags {
-    /// Applies the flags that are set to a spec.
     pub(super) fn write(&self, spec: &mut Value) {
         let history = self.task_history_limit;
         for (object, key, value) in [

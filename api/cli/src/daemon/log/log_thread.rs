@@ -1,8 +1,8 @@
 //! Writes log lines to standard error.
 //!
-//! The disk may be full, the pipe closed, or the terminal gone or stopped. Any part of the daemon
-//! can log, and none of these conditions may stop or delay it. A dedicated thread therefore writes
-//! the lines and counts any that are lost.
+//! A write can fail or block because of a full disk, a closed pipe, or a closed or stopped
+//! terminal. That must not stop or delay the code that logs, so a dedicated thread writes the lines
+//! and counts any that are lost.
 
 use std::{
     collections::VecDeque,

@@ -22,7 +22,7 @@ use super::LogFormat;
 
 /// Burst size per call site. When many nodes join or reconnect, each of them logs a line.
 const BURST: u32 = 1000;
-/// One more line is allowed per interval, which adds up to about 2 MB a day.
+/// After the burst, one line is allowed per interval, which adds up to about 2 MB a day.
 const REFILL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Forwards lines to `M` within the rate limit. Debug lines are not limited.

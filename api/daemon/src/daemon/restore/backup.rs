@@ -28,7 +28,7 @@ pub(super) async fn read(
     key: FileKey,
     content: BoxStream<'static, std::io::Result<bytes::Bytes>>,
 ) -> Result<Backup, ClusterError> {
-    // Both the I/O bridge and the vault block.
+    // Both the I/O bridge and the vault make blocking calls, so read on a blocking thread.
     let source = SyncIoBridge::new(StreamReader::new(content.fuse()));
     let reading = move || -> Result<Backup, AnyError> {
         let vault = Arc::new(PageVault::new()?);

@@ -24,7 +24,7 @@ pub(super) struct Trust {
     /// Signs the first manager's certificate.
     pub(super) authority: RootAuthority,
     pub(super) root: RestoredRoot,
-    /// Tells the operator why the root was kept.
+    /// Message that explains to the operator why the root was kept.
     pub(super) root_note: Option<&'static str>,
     pub(super) tokens: JoinTokens,
     pub(super) unlock_key: Option<UnlockKey>,
@@ -87,7 +87,8 @@ fn choose_restored_root(
         .ok_or("the backup does not contain a root certificate")?;
     let chain = &cluster.signing_way;
     let present = match root.ca_key.as_slice() {
-        // The cluster uses an external CA, which a manager can't call without a certificate.
+        // The cluster uses an external CA, which this manager can't call until it has a
+        // certificate.
         [] => None,
         key => local_authority(&root.ca_cert, chain, key, now)
             .inspect_err(

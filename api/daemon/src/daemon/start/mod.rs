@@ -1,4 +1,4 @@
-//! Starts the member from the data root, at daemon startup and when a manager is unlocked.
+//! Starts this node from its stored state, at daemon startup and when a manager is unlocked.
 
 mod retry;
 
@@ -24,7 +24,6 @@ use crate::{
 };
 
 impl Daemon {
-    /// Starts the member from the state in the data root.
     pub(crate) async fn resume(self: &Arc<Daemon>) {
         let mut control = self.control.lock().await;
         // The API is already serving, so an init or join may have run first.
@@ -60,8 +59,9 @@ impl Daemon {
         self.start_member(control, file).await;
     }
 
-    /// Reads `node.pb`. If it is lost, the key file identifies the member. This is safe because
-    /// init and join write `node.pb` first, and leave removes it last.
+    /// Reads `node.pb`, or identifies the node from its key file if `node.pb` is lost. Init and
+    /// join write `node.pb` first, and leave removes it last, so a key file alone implies
+    /// membership.
     pub(crate) fn member_file(&self) -> Result<Option<NodeFile>, MemberError> {
         if let Some(file) = NodeFile::read(&self.context.node_file_path())? {
             return Ok(Some(file));
@@ -70,8 +70,8 @@ impl Daemon {
         Ok(header.map(|header| NodeFile::lost(&header.cluster_id, &header.node_id)))
     }
 
-    /// Checks a state directory that has no `node.pb`. It is an error if it contains other files,
-    /// which we must not remove, or if it is empty on a member, which suggests a missing disk.
+    /// Checks a state directory that has no `node.pb`. Enters the error state if the directory has
+    /// other files, or if it is empty although this node was a member (a sign of a missing disk).
     fn check_empty(self: &Arc<Daemon>, control: &mut Control) {
         let root = &self.context.root;
         let swarm = root.swarm();

@@ -15,7 +15,7 @@ use crate::{context::DaemonContext, daemon::Daemon};
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval between attempts while the disk is full.
 const FULL_DISK_RETRY_INTERVAL: Duration = Duration::from_secs(10);
-/// The wall clock is considered set if it moves more than this relative to the monotonic clock.
+/// A jump larger than this, relative to the monotonic clock, means the wall clock was adjusted.
 const MIN_CLOCK_STEP: time::Duration = time::Duration::MINUTE;
 
 /// Simultaneous readings of the wall clock and the monotonic clock.

@@ -42,7 +42,7 @@ pub(crate) fn with_live_config(info: &DaemonInfo, live: &LiveConfig) -> DaemonIn
     }
 }
 
-/// Returns 2 if only the unified hierarchy is mounted, since only its root has this file.
+/// Returns the cgroup version. Only a cgroup v2 root has a `cgroup.controllers` file.
 fn cgroup_version(mount: &Path) -> u8 {
     if mount.join("cgroup.controllers").exists() {
         2

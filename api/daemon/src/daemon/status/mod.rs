@@ -30,7 +30,7 @@ use crate::{address::host_of, daemon::Daemon, unlock::UnlockMethod};
 const SET_CLOCK: &str =
     "check this host's clock and correct it if it is wrong; the node then resumes automatically";
 
-/// Conditions that cause both a warning and a next step.
+/// Conditions that `waxseal status` reports with both a warning and a suggested fix.
 struct Problems {
     held_elsewhere: Option<String>,
     clock_trouble: Option<String>,
@@ -317,7 +317,7 @@ fn next_steps(view: &View, problems: &Problems) -> Vec<String> {
         LocalNodeState::Error if view.clock_is_off => vec![SET_CLOCK.to_owned()],
         LocalNodeState::Error if view.state_copy != StateCopy::None => view.state_copy.next_steps(),
         _ if problems.clock_trouble.is_some() => vec![SET_CLOCK.to_owned()],
-        // A joining node would have manager addresses, so this one is starting.
+        // A joining node would have manager addresses, so this node must be starting from its disk.
         LocalNodeState::Pending if view.remotes.is_empty() => {
             vec!["wait while the node starts from the state on its disk".to_owned()]
         }
@@ -347,8 +347,7 @@ fn next_steps(view: &View, problems: &Problems) -> Vec<String> {
     }
 }
 
-/// Returns the reason, reported by the agent or local manager, if this node is permanently
-/// rejected.
+/// Returns the reason if the managers permanently reject this node's agent or manager.
 fn refusal(manager: Option<&Manager>, agent: Option<&AgentStatus>) -> Option<String> {
     if manager.is_some_and(|manager| *manager.raft.leader().borrow() != Leader::None) {
         return None;

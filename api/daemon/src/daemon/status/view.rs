@@ -25,12 +25,11 @@ pub(crate) struct View {
     pub(crate) remotes: Vec<(String, String)>,
     /// Whether the error state was caused by a wrong host clock.
     pub(crate) clock_is_off: bool,
-    /// In the error state, the cluster state that would be lost with this node's files.
+    /// In the error state, whether deleting this node's files would lose the cluster state.
     pub(crate) state_copy: StateCopy,
 }
 
 impl View {
-    /// Returns the manager if it is running.
     pub(crate) fn manager(&self) -> Option<Arc<Manager>> {
         self.local_manager.as_ref()?.manager()
     }

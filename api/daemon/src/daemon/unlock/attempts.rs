@@ -12,7 +12,7 @@ use crate::{
 
 /// Delay after the first failed round. It doubles after each further failure.
 const FIRST_PAUSE: Duration = Duration::from_secs(2);
-/// Longest delay before noticing that a missing disk or unreachable KMS is back.
+/// Maximum delay between attempts, which limits how long unlocking takes after a KMS outage.
 const MAX_PAUSE: Duration = Duration::from_secs(60);
 
 impl Daemon {
@@ -29,7 +29,8 @@ impl Daemon {
                     let Some(daemon) = daemon.upgrade() else {
                         return;
                     };
-                    // Don't use the view: it shows pending during a manual unlock, which may fail.
+                    // Check `control`, because the view shows "pending" during a manual unlock that
+                    // may fail.
                     if !matches!(*daemon.control.lock().await, Control::Locked { .. }) {
                         return;
                     }

@@ -120,7 +120,6 @@ impl Daemon {
             }
         }
     }
-    /// Logs and records that this manager was unlocked.
     fn record_unlock(&self, way: UnlockMethod, from: String) {
         tracing::info!(way = way.name(), %from, "this manager was unlocked");
         let entry = Unlocked {

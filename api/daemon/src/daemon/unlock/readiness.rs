@@ -11,13 +11,13 @@ use waxseal_cluster::{
 
 use crate::{daemon::Daemon, unlock::stores::catch_up};
 
-/// Long enough for a few log entries, and for older releases that poll the policy every 10 s.
+/// Long enough to commit a few log entries, and for older managers, which poll every 10 s.
 const TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Daemon {
-    /// Waits until a new manager, or every reachable manager, has stored the current unlock key and
-    /// enrolled for peer unlock. Doesn't wait for offline nodes.
+    /// Waits until `new_manager` (or, if `None`, every reachable manager) has stored the current
+    /// unlock key and enrolled for peer unlock. Doesn't wait for offline nodes.
     ///
     /// # Errors
     /// Returns [`ClusterError::Unavailable`] on timeout if peer unlock is enabled.

@@ -58,7 +58,7 @@ impl SigningGuard<'_> {
 
 impl Drop for SigningGuard<'_> {
     fn drop(&mut self) {
-        // Once the lock is released, another task may hold it.
+        // If `continues` already released the lock, another task may hold it now.
         if !self.has_ended {
             self.nodes.0.lock().remove(self.node_id);
         }
@@ -119,7 +119,6 @@ impl Ca {
     }
 }
 
-/// Returns true if the node is waiting for a certificate.
 pub(super) fn is_pending(node: &Node) -> bool {
     matches!(
         issuance_state(node),

@@ -12,8 +12,8 @@ use waxseal_wire::{Peer, swarmkit::NodeCertificateStatusResponse};
 use super::{Ca, issuance_state};
 use crate::authorize;
 
-/// How long after its record is created a node may query its status without a certificate, provided
-/// that it has never had a session.
+/// How long after a node's record is created the node may query its status without a certificate.
+/// Applies only to nodes that have never had a session.
 const ANONYMOUS_STATUS_PERIOD: Duration = Duration::from_secs(10 * 60);
 
 impl Ca {
@@ -100,7 +100,7 @@ pub(super) fn check_status_caller(
 ) -> Result<(), Status> {
     match &peer.identity {
         Some(identity) => {
-            // As with a renewal, the certificate may have a different role.
+            // As with a renewal, the certificate's role may differ from the node's current role.
             authorize::check_identity(state, cluster_id, now, identity)?;
             if identity.node_id != node_id && identity.role != Role::Manager {
                 return Err(Status::permission_denied(

@@ -33,9 +33,9 @@ pub(crate) fn is_refusal(status: &Status) -> bool {
 /// The kind of call, which determines how callers outside the membership are treated.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Call {
-    /// From a leader, which may be newer than this manager's membership.
+    /// From a leader, which may have joined too recently for this manager to know it.
     Leader,
-    /// From a candidate, which may also be newer, but must not be a member under another Raft ID.
+    /// From a candidate, which may be new but must not be a member under another Raft ID.
     Candidate,
     /// From a manager that isn't a member yet or has a new address.
     Newcomer,
@@ -66,9 +66,9 @@ impl RaftService {
         if header.cluster_id != me.cluster_id {
             return Err(denied("the call is for another cluster"));
         }
-        // 2. The incarnation must match. Check this before the record, so that a removed manager
-        //    from an earlier incarnation also finds out. Otherwise, it would elect a leader with
-        //    the other leftover managers. A member whose state is merely stale is exempt.
+        // 2. The incarnation must match. Check this before the node's record, so that even a
+        //    removed manager learns that its incarnation is outdated. Otherwise, it would elect a
+        //    leader with the other leftover managers. A member that is only lagging is exempt.
         let (theirs, ours) = (header.incarnation, me.incarnation());
         if theirs != 0 && ours != 0 && theirs < ours && !self.is_member(header.from, &identity) {
             if call == Call::Leader {
@@ -77,8 +77,8 @@ impl RaftService {
                     .record_former_leader(&identity.node_id);
             }
             return Err(Status::failed_precondition(format!(
-                "{OLD_INCARNATION_PREFIX} `docker swarm init --force-new-cluster`; run `docker swarm \
-                 leave --force` on it and join it again"
+                "{OLD_INCARNATION_PREFIX} `docker swarm init --force-new-cluster`; run `docker \
+                 swarm leave --force` on it and join it again"
             )));
         }
         // 3. The node's record must have the manager role. A node without a record may be newer

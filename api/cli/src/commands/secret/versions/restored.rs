@@ -14,13 +14,13 @@ use crate::{
 /// How long `node approve` waits for nodes to reconnect and check their tasks.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Maximum number of files in a list.
+/// Maximum number of entries to print in each list.
 const MAX_LISTED: usize = 20;
 
-/// Prints the tasks whose files are protected. With `waits`, first gives approved nodes time to
-/// check those files.
+/// Lists the tasks whose secret or config files may be newer than the backup. If `waits` is true,
+/// first gives approved nodes time to compare those files with the backup.
 ///
-/// The caller's change has already taken effect, so a failed request only prints a note.
+/// The restore or approval has already succeeded, so a failed request only prints a message.
 pub(crate) async fn report(client: &Client, waits: bool) -> Result<(), Failure> {
     let started = Instant::now();
     let mut has_announced = false;
@@ -53,7 +53,8 @@ pub(crate) async fn report(client: &Client, waits: bool) -> Result<(), Failure> 
         &unchecked,
     )?;
     list(
-        "These running tasks hold newer data than the backup, and keep it until you choose a version:",
+        "These running tasks hold newer data than the backup, and keep it until you choose a \
+         version:",
         &newer,
     )?;
     let objects = newer
@@ -90,7 +91,7 @@ fn list(heading: &str, tasks: &[&RestoredTask]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Prints the two ways to resolve newer data. `version` is the managers' current version.
+/// Explains how to keep or overwrite a task's newer data. `version` is the managers' version.
 pub(super) fn explain(kind: &str, name: &str, version: u64) {
     let (kind, name) = (shown(kind), shown(name));
     output::note(format!(

@@ -1,4 +1,4 @@
-//! `--wait`: shows the tasks as they get a version, and fails if any of them can't get it.
+//! `--wait`: prints each task as it receives an update, and fails if any task can't receive it.
 
 use std::{collections::BTreeMap, time::Duration};
 
