@@ -43,7 +43,7 @@ impl Dispatcher {
         let until = Instant::now() + HOLDER_TIMEOUT;
         let found = loop {
             match holder.contest(&asker) {
-                Holder::PausedLeader if Instant::now() < until => sleep(POLL_INTERVAL).await,
+                Holder::Unconfirmed if Instant::now() < until => sleep(POLL_INTERVAL).await,
                 found => break found,
             }
         };
@@ -58,7 +58,7 @@ impl Dispatcher {
                 };
                 clones::note(&self.core, sighting).await;
             }
-            Holder::Gone | Holder::PausedLeader => {}
+            Holder::Gone | Holder::Unconfirmed => {}
         }
         Err(held_elsewhere(
             asker.node_id,

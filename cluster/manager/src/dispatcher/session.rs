@@ -86,7 +86,7 @@ pub(crate) enum Holder {
     /// The holder closed the session or missed a heartbeat.
     Gone,
     /// The holder hasn't sent a heartbeat since the request.
-    PausedLeader,
+    Unconfirmed,
     /// The holder has sent a heartbeat since the request, so there are two processes.
     Alive,
 }
@@ -167,7 +167,7 @@ impl Session {
         } else if has_moved {
             Holder::Gone
         } else {
-            Holder::PausedLeader
+            Holder::Unconfirmed
         }
     }
 
@@ -543,7 +543,7 @@ mod tests {
             ..other
         };
         assert!(sessions.held_by_other(copied).is_some());
-        assert_eq!(held.contest(&other), Holder::PausedLeader);
+        assert_eq!(held.contest(&other), Holder::Unconfirmed);
         held.beat(PERIOD);
         assert_eq!(held.contest(&other), Holder::Alive);
         held.beat(Duration::ZERO);

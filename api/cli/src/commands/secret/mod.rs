@@ -40,7 +40,7 @@ pub(crate) enum Command {
     Update(UpdateArgs),
     /// List the versions of a secret
     History(ShowArgs),
-    /// Restore an earlier version of a config
+    /// Restore an earlier version
     Rollback(RollbackArgs),
     /// Delete the data of old versions
     Prune(PruneArgs),
