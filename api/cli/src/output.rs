@@ -28,7 +28,7 @@ pub(crate) struct ListFormat {
     /// Print only IDs
     #[arg(short, long)]
     quiet: bool,
-    #[arg(long, value_enum, default_value_t)]
+    #[arg(long, value_enum, default_value_t, help = "Output format")]
     format: Format,
 }
 

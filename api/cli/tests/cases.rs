@@ -199,7 +199,16 @@ impl Case {
 
 /// Describes the first expected string that is missing or out of order.
 fn missing(stream: &str, output: &str, texts: impl Iterator<Item = String>) -> Option<String> {
-    let mut rest = output;
+    // Join the lines that clap wraps in its second column, so that a phrase can span them.
+    let mut unwrapped = String::new();
+    for line in output.split_inclusive('\n') {
+        if line.starts_with(&" ".repeat(16)) && unwrapped.pop().is_some() {
+            unwrapped += &format!(" {}", line.trim_start());
+        } else {
+            unwrapped += line;
+        }
+    }
+    let mut rest = unwrapped.as_str();
     for text in texts {
         match rest.find(&text) {
             Some(at) => rest = &rest[at + text.len()..],

@@ -466,7 +466,7 @@ mod tests {
         let key = Identity::Key(Box::new(StaticSecret::from([5; 32])));
         let told = open(&header, &key).unwrap_err().to_string();
         assert!(
-            told.contains("it requires a passphrase, or the unlock key"),
+            told.contains("it requires a passphrase, or the cluster's unlock key"),
             "{told}"
         );
         // A flipped bit is detected at any position.

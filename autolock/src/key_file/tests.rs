@@ -180,7 +180,7 @@ fn a_newer_format_names_its_version() {
             supported: 1
         }
     );
-    assert!(err.to_string().contains("format 2"));
+    assert!(err.to_string().contains("format version 2"));
 }
 
 #[test]

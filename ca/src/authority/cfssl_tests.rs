@@ -341,7 +341,7 @@ fn a_cross_signed_root_must_be_the_root_that_was_sent() {
     assert_eq!(field(accept(leaf, &csr)), "basicConstraints");
     let mut short = params();
     short.not_after = NOW + time::Duration::days(364);
-    assert!(field(accept(short, &csr)).starts_with("validity"));
+    assert!(field(accept(short, &csr)).starts_with("remaining lifetime"));
     let mut nameless = params();
     nameless.use_authority_key_identifier_extension = false;
     assert_eq!(

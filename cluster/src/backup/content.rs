@@ -189,7 +189,7 @@ mod tests {
         });
         let error = read(&newer).err().unwrap().to_string();
         assert!(
-            error.contains("format 2") && error.contains("waxseal 9.0"),
+            error.contains("format 2") && error.contains("Waxseal 9.0"),
             "{error}"
         );
         assert!(read(&content(&BackupHead::default())).is_err());

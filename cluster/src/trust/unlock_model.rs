@@ -377,7 +377,7 @@ fn a_rotation_reports_invalid_shares_and_offline_managers() {
     assert_eq!(warnings.len(), 2, "{warnings:?}");
     assert!(warnings[0].contains("5 shares are invalid"), "{warnings:?}");
     assert!(
-        warnings[1].contains("manager3 has not caught up"),
+        warnings[1].contains("manager3 has not received the new unlock key"),
         "{warnings:?}"
     );
     assert!(unlock_key::others_need_older_keys(&world.state, MANAGER, 2));

@@ -663,7 +663,7 @@ mod tests {
             spec.mode = Some(Mode::Replicated(ReplicatedService { replicas }));
         });
         assert!(
-            replicas.starts_with("18446744073709551615 replicas"),
+            replicas.starts_with("too many replicas (18446744073709551615)"),
             "{replicas}"
         );
         for ratio in [-0.1, 1.1, f32::NAN] {
@@ -693,8 +693,14 @@ mod tests {
             }))
         };
         for (mode, said) in [
-            (job(u64::MAX, 1), "18446744073709551615 concurrent tasks"),
-            (job(1, u64::MAX), "18446744073709551615 completions"),
+            (
+                job(u64::MAX, 1),
+                "too many concurrent tasks (18446744073709551615)",
+            ),
+            (
+                job(1, u64::MAX),
+                "too many completions (18446744073709551615)",
+            ),
         ] {
             let text = refused(|spec| spec.mode = mode);
             assert!(text.starts_with(said), "{text}");

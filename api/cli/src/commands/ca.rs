@@ -81,7 +81,7 @@ pub(crate) struct RotateArgs {
     /// Exit immediately instead of waiting for the rotation to finish
     #[arg(long, short)]
     detach: bool,
-    #[arg(long, value_enum, default_value_t)]
+    #[arg(long, value_enum, default_value_t, help = "Output format")]
     format: Format,
 }
 
@@ -90,7 +90,7 @@ pub(crate) struct StatusArgs {
     /// Show progress until the rotation finishes
     #[arg(long, short)]
     watch: bool,
-    #[arg(long, value_enum, default_value_t)]
+    #[arg(long, value_enum, default_value_t, help = "Output format")]
     format: Format,
 }
 

@@ -49,7 +49,7 @@ pub(crate) struct InspectArgs {
     /// Serial numbers or their prefixes, in hexadecimal
     #[arg(required = true, value_name = "SERIAL")]
     serials: Vec<String>,
-    #[arg(long, value_enum, default_value_t)]
+    #[arg(long, value_enum, default_value_t, help = "Output format")]
     format: Format,
 }
 

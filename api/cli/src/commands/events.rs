@@ -29,7 +29,7 @@ pub(crate) struct Args {
     /// Filter by type, event, secret, config, node, or service
     #[arg(short, long = "filter", value_name = "KEY=VALUE")]
     filters: Vec<String>,
-    #[arg(long, value_enum, default_value_t)]
+    #[arg(long, value_enum, default_value_t, help = "Output format")]
     format: Format,
 }
 

@@ -57,7 +57,7 @@ pub(crate) struct CreateArgs {
     /// Print only the token
     #[arg(short, long)]
     quiet: bool,
-    #[arg(long, value_enum, default_value_t)]
+    #[arg(long, value_enum, default_value_t, help = "Output format")]
     format: Format,
 }
 

@@ -21,7 +21,7 @@ use crate::{
 /// Exits with code 4 if this node is a locked manager.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    #[arg(long, value_enum, default_value_t)]
+    #[arg(long, value_enum, default_value_t, help = "Output format")]
     format: Format,
 }
 

@@ -84,14 +84,14 @@ struct PeersArgs {
     /// manager's previous address]
     #[arg(long = "network", value_name = "NETWORK", requires = "enable")]
     networks: Vec<String>,
-    #[arg(long, value_enum, default_value_t)]
+    #[arg(long, value_enum, default_value_t, help = "Output format")]
     format: Format,
 }
 
 /// Show when and how this manager was unlocked
 #[derive(Debug, clap::Args)]
 struct LogArgs {
-    #[arg(long, value_enum, default_value_t)]
+    #[arg(long, value_enum, default_value_t, help = "Output format")]
     format: Format,
 }
 

@@ -58,7 +58,7 @@ async fn init_is_checked_before_anything_is_made() {
         (
             json!({"ExternalCAs": [{"Protocol": "cfssl", "URL": "http://jo:hunter2@a"}]}),
             400,
-            "invalid HTTP scheme: the external CA \"http://***@a\"",
+            "invalid HTTP scheme: the external CA URL \"http://***@a\"",
         ),
         (
             json!({"ExternalCAs": [{"Protocol": "acme", "URL": "https://a", "CACert": "x"}]}),

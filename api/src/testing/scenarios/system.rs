@@ -353,7 +353,7 @@ async fn status_says_what_to_do_next() {
         status["next"][0]
             .as_str()
             .unwrap()
-            .starts_with("waxseal swarm init")
+            .starts_with("run waxseal swarm init")
     );
     cluster.set_local(|local| local.state = LocalNodeState::Locked);
     let status = client.get("/waxseal/v1/status").await.json();
@@ -365,7 +365,7 @@ async fn status_says_what_to_do_next() {
         status["next"][0]
             .as_str()
             .unwrap()
-            .starts_with("waxseal unlock")
+            .starts_with("run waxseal unlock")
     );
 }
 

@@ -91,7 +91,7 @@ async fn a_removed_node_that_stops_orphans_stops_its_tasks() {
         .await;
     assert_eq!(host.with(|kept| kept.stopped.clone()), ["t"]);
     wait_for_status(&agent, |status| match &status.session {
-        SessionStatus::Refused { error } => error.contains("stopping its tasks"),
+        SessionStatus::Refused { error } => error.contains("its tasks were stopped"),
         _ => false,
     })
     .await;

@@ -111,7 +111,7 @@ fn invalid_values_are_refused() {
     assert_refused(|spec| spec.env = vec!["=x".into()], "env");
     assert_refused(
         |spec| spec.user = "nobody-here".into(),
-        "user `nobody-here` is not known",
+        "user `nobody-here` does not exist",
     );
     assert_refused(|spec| spec.capability_add = vec!["FLY".into()], "`FLY`");
     let negative = prost_types::Duration {

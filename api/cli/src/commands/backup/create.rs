@@ -37,7 +37,7 @@ pub(crate) struct Args {
     /// Keep this many automatically named backups in the directory, and remove older ones
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     keep: Option<u32>,
-    #[arg(long, value_enum, default_value_t)]
+    #[arg(long, value_enum, default_value_t, help = "Output format")]
     format: Format,
     /// File to create, an existing directory, or - for standard output
     #[arg(value_name = "FILE")]

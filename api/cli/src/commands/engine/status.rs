@@ -24,7 +24,7 @@ const HALFWAY: &str = "the engine is only partially attached; run `waxseal engin
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    #[arg(long, value_enum, default_value_t)]
+    #[arg(long, value_enum, default_value_t, help = "Output format")]
     format: Format,
 }
 

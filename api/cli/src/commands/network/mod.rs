@@ -71,7 +71,7 @@ pub(crate) struct InspectArgs {
     /// Network names, IDs, or ID prefixes
     #[arg(required = true, value_name = "NETWORK")]
     names: Vec<String>,
-    #[arg(long, value_enum, default_value_t)]
+    #[arg(long, value_enum, default_value_t, help = "Output format")]
     format: Format,
 }
 

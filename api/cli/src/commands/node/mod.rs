@@ -75,7 +75,7 @@ pub(crate) struct InspectArgs {
     /// Node names, IDs, or ID prefixes, or self for this node
     #[arg(default_value = "self", value_name = "NODE")]
     nodes: Vec<String>,
-    #[arg(long, value_enum, default_value_t)]
+    #[arg(long, value_enum, default_value_t, help = "Output format")]
     format: Format,
 }
 

@@ -30,7 +30,7 @@ pub(crate) struct Args {
     /// How long to wait for each node
     #[arg(long, value_name = "SPAN", default_value = "1m", value_parser = humantime::parse_duration)]
     timeout: Duration,
-    #[arg(long, value_enum, default_value_t)]
+    #[arg(long, value_enum, default_value_t, help = "Output format")]
     format: Format,
     /// Node names, IDs, or ID prefixes, or self for this node
     #[arg(required_unless_present = "all", value_name = "NODE")]
@@ -254,7 +254,7 @@ mod tests {
         let outcome = outcome_of(&before, Some(&now), false).unwrap();
         assert_eq!(
             outcome.line(),
-            "n1 (host): renewed, until 2027-02-18T07:00:00Z"
+            "n1 (host): renewed, valid until 2027-02-18T07:00:00Z"
         );
     }
 }

@@ -95,7 +95,7 @@ pub(crate) struct InspectArgs {
     /// Names, IDs, or ID prefixes
     #[arg(required = true, value_name = "NAME")]
     names: Vec<String>,
-    #[arg(long, value_enum, default_value_t)]
+    #[arg(long, value_enum, default_value_t, help = "Output format")]
     format: Format,
 }
 

@@ -24,7 +24,8 @@ use crate::{
 #[command(after_help = "\
 To change several objects together, pass NAME=FILE pairs. Either all of them change or none does.
 
-A service's labels control how its tasks get the new data. By default, the file is updated inside each running task. Tasks that can't be updated in place are replaced.")]
+A service's labels control how its tasks get the new data. By default, the file is updated
+inside each running task. Tasks that can't be updated in place are replaced.")]
 pub(crate) struct UpdateArgs {
     /// A name and a file with the new data (default: - for standard input), or NAME=FILE pairs
     #[arg(required = true, value_name = "NAME [FILE] | NAME=FILE")]
@@ -69,7 +70,7 @@ pub(crate) struct PruneArgs {
 pub(crate) struct ShowArgs {
     /// Name or ID
     name: String,
-    #[arg(long, value_enum, default_value_t)]
+    #[arg(long, value_enum, default_value_t, help = "Output format")]
     format: Format,
 }
 

@@ -410,7 +410,13 @@ mod tests {
     fn a_variable_that_cannot_be_read_is_named_without_its_content() {
         for text in ["secret", "{\"auths\": \"secret\"}", "[1]"] {
             let failure = parse_env_config(text.as_bytes()).err().unwrap();
-            assert!(failure.message.starts_with(VARIABLE), "{}", failure.message);
+            assert!(
+                failure
+                    .message
+                    .starts_with(&format!("cannot parse {VARIABLE}")),
+                "{}",
+                failure.message
+            );
             assert!(!failure.message.contains("secret"), "{}", failure.message);
         }
         let config = parse_env_config(br#"{"auths": {"r:1": {"registrytoken": "t"}}}"#).unwrap();

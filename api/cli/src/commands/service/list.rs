@@ -39,7 +39,7 @@ pub(crate) struct InspectArgs {
     /// Service names, IDs, or ID prefixes
     #[arg(required = true, value_name = "SERVICE")]
     services: Vec<String>,
-    #[arg(long, value_enum, default_value_t)]
+    #[arg(long, value_enum, default_value_t, help = "Output format")]
     format: Format,
 }
 

@@ -14,7 +14,7 @@ use crate::{
 /// Show the cluster's settings and root certificate; JSON output also includes the join tokens
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    #[arg(long, value_enum, default_value_t)]
+    #[arg(long, value_enum, default_value_t, help = "Output format")]
     format: Format,
 }
 

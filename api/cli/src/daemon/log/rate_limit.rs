@@ -204,6 +204,9 @@ mod tests {
         assert_eq!(limit.take(begin + 2 * REFILL_INTERVAL), Some(1));
         let json = suppression_line(7, "a", LogFormat::Json);
         let json: serde_json::Value = serde_json::from_str(&json).unwrap();
-        assert!(json["fields"]["message"].as_str().unwrap().starts_with('7'));
+        assert_eq!(
+            json["fields"]["message"],
+            "suppressed 7 lines similar to the next one"
+        );
     }
 }

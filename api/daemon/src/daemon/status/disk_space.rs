@@ -42,7 +42,7 @@ mod tests {
             room
         };
         let left = |room, is_root| low_space(&room, is_root);
-        assert_eq!(left(room(10, 0, 0, 0), true).unwrap(), "with 40 KiB left");
+        assert_eq!(left(room(10, 0, 0, 0), true).unwrap(), "40 KiB left");
         let kept_back = || room(1 << 20, 0, 100, 5);
         assert!(left(kept_back(), false).is_some());
         assert_eq!(left(kept_back(), true), None);
