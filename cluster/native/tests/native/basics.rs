@@ -353,7 +353,7 @@ async fn configs_at_the_root(_: Setting) {
         running
             .notes()
             .iter()
-            .any(|note| note.starts_with("`/etc`")),
+            .any(|note| note.starts_with("the task sees `/etc`")),
         "{running:?}"
     );
     assert_eq!(end_of(&running).await.code, 0);
