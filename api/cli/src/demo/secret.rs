@@ -64,7 +64,11 @@ impl Workload<'_> {
 pub(super) struct Reader {
     pub(super) secret_id: String,
     service_id: String,
-    task_id: String,
+    task: RunningTask,
+}
+
+struct RunningTask {
+    id: String,
     pid: i64,
 }
 
@@ -90,7 +94,7 @@ pub(super) async fn deliver(
          {SIGNAL_LABEL}=HUP --constraint {constraint} --network host {image} sh -c '…'"
     );
     let work = create_service(client, secret_id, workload);
-    let reader = log
+    let mut reader = log
         .step("Run a service that reads it", &command, work)
         .await?;
     let command = format!("docker service logs {SERVICE_NAME}");
@@ -102,16 +106,17 @@ pub(super) async fn deliver(
     let command = format!("head -c 32 /dev/urandom | waxseal {}", args.join(" "));
     let work = async {
         let mut lines = manager.run(&args, &*data).await?;
-        let report = reader.report(client, 2, &*data).await?;
-        lines.extend(
-            report
-                .first()
-                .map(|new| format!("the task now reads {new}")),
-        );
+        reader.report(client, 2, &*data).await?;
+        lines.push(format!("the task now reads {}", digest_line(&*data)));
+        if !rustix::process::geteuid().is_root() {
+            reader.task = running_task(client, &reader.service_id, workload).await?;
+            lines.push("the task was replaced; as root, its file changes in place".to_owned());
+            return Ok(Outcome::new((), lines));
+        }
         lines.push(reader.ensure_running(client).await?);
         Ok(Outcome::new((), lines))
     };
-    log.step("Change the secret in the running task", &command, work)
+    log.step("Change the secret while the service runs", &command, work)
         .await?;
     Ok(reader)
 }
@@ -145,8 +150,24 @@ async fn create_service(
         "Mode": { "Replicated": { "Replicas": 1 } },
     });
     let service_id = service::create(client, &spec, None).await?.id;
+    let task = running_task(client, &service_id, workload).await?;
+    let line = format!("task {} is running as process {}", task.id, task.pid);
+    let reader = Reader {
+        secret_id,
+        service_id,
+        task,
+    };
+    Ok(Outcome::new(reader, [line]))
+}
+
+/// Waits until the service's current task is running.
+async fn running_task(
+    client: &Client,
+    service_id: &str,
+    workload: &Workload<'_>,
+) -> Result<RunningTask, Failure> {
     let task = poll_until("the task to start", async || {
-        let Some(task) = service_tasks(client, &service_id).await?.pop() else {
+        let Some(task) = current_tasks(client, service_id).await?.pop() else {
             return Ok(Err("there is no task yet".to_owned()));
         };
         let status = &task.status;
@@ -165,23 +186,20 @@ async fn create_service(
     })
     .await?;
     let pid = task.status.container_status.map(|container| container.pid);
-    let line = format!("task {} is running on node {}", task.id, task.node_id);
-    let reader = Reader {
-        secret_id,
-        service_id,
-        task_id: task.id,
-        pid: pid
-            .filter(|pid| *pid > 0)
-            .ok_or_else(|| Failure::refused("the task didn't report its process ID"))?,
-    };
-    Ok(Outcome::new(reader, [line]))
+    match pid {
+        Some(pid @ 1..) => Ok(RunningTask { id: task.id, pid }),
+        _ => Err(Failure::refused("the task didn't report its process ID")),
+    }
 }
 
 pub(super) const IMAGE_HINT: &str = "use --image to choose a local image that contains sh";
 
-async fn service_tasks(client: &Client, service_id: &str) -> Result<Vec<Task>, Failure> {
+/// Lists the service's tasks, except those that were stopped normally.
+async fn current_tasks(client: &Client, service_id: &str) -> Result<Vec<Task>, Failure> {
     let query = filters(&[("service", &[service_id])]);
-    Ok(client.get(&format!("/tasks?{query}")).await?)
+    let mut tasks: Vec<Task> = client.get(&format!("/tasks?{query}")).await?;
+    tasks.retain(|task| task.desired_state != "shutdown" || !task.status.err.is_empty());
+    Ok(tasks)
 }
 
 impl Reader {
@@ -207,7 +225,6 @@ impl Reader {
                 if reports == number {
                     return check_report(&lines, data).map(|()| lines);
                 }
-                lines.clear();
             }
         }
         let message = format!("the task's log ended early: {}", lines.join(" | "));
@@ -216,20 +233,23 @@ impl Reader {
 
     /// Checks that the original task and its process are still running. Returns a line to print.
     pub(super) async fn ensure_running(&self, client: &Client) -> Result<String, Failure> {
-        let tasks = service_tasks(client, &self.service_id).await?;
-        let is_running = matches!(&tasks[..], [task] if task.id == self.task_id
+        let tasks = current_tasks(client, &self.service_id).await?;
+        let is_running = matches!(&tasks[..], [task] if task.id == self.task.id
             && task.status.state == "running" && task.desired_state == "running");
-        if !is_running || !is_alive(self.pid) {
+        if !is_running || !is_alive(self.task.pid) {
             return Err(Failure::refused("the task stopped unexpectedly"));
         }
-        Ok(format!("the task kept running as process {}", self.pid))
+        Ok(format!(
+            "the task kept running as process {}",
+            self.task.pid
+        ))
     }
 
     pub(super) async fn remove(self, log: &mut StepLog, client: &Client) -> Result<(), Failure> {
         let work = async {
             client.delete(&format!("/services/{SERVICE_NAME}")).await?;
             poll_until("the task to exit", async || {
-                let has_exited = (!is_alive(self.pid)).then_some(());
+                let has_exited = (!is_alive(self.task.pid)).then_some(());
                 Ok(has_exited.ok_or_else(|| "it is still running".to_owned()))
             })
             .await?;
@@ -245,16 +265,21 @@ impl Reader {
     }
 }
 
-/// Checks that a report shows `data` in a read-only tmpfs.
-fn check_report(lines: &[String], data: &[u8]) -> Result<(), Failure> {
+/// Returns the line that the task prints when its secret contains `data`.
+fn digest_line(data: &[u8]) -> String {
     let digest = Sha256::digest(data);
     let digest: String = digest.iter().map(|byte| format!("{byte:02x}")).collect();
+    format!("sha256 {digest}")
+}
+
+/// Checks that a report shows `data` in a read-only tmpfs.
+fn check_report(lines: &[String], data: &[u8]) -> Result<(), Failure> {
     let is_read_only_tmpfs = |mount: &str| {
         let words: Vec<_> = mount.split_whitespace().collect();
         matches!(words[..], [_, "tmpfs", options] if options.split(',').any(|option| option == "ro"))
     };
     let mounts = || lines.iter().filter_map(|line| line.strip_prefix("mount "));
-    let problem = if !lines.contains(&format!("sha256 {digest}")) {
+    let problem = if !lines.contains(&digest_line(data)) {
         "the task read the wrong data"
     } else if !lines.iter().any(|line| line == "write denied") {
         "the task could write to /run/secrets"

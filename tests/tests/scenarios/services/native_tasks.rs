@@ -385,7 +385,13 @@ fn the_demo_runs_with_and_without_root() -> Result<()> {
             );
             let left: Vec<_> = fs::read_dir(&home)?.filter_map(Result::ok).collect();
             ensure!(left.is_empty(), "{words:?} left {left:?}");
-            for step in ["secret", "lock"] {
+            for step in [
+                "secret",
+                "lock",
+                "the task now reads",
+                "new root",
+                "backup is intact",
+            ] {
                 ensure!(
                     output.out().to_lowercase().contains(step),
                     "{}",
