@@ -109,11 +109,7 @@ pub(crate) async fn listen(path: &Path, group: Option<&str>) -> Result<UnixListe
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => return Err(io(error)),
     }
-    // Keep other users from connecting until the owner and mode are set.
-    let former = rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o177));
-    let listener = UnixListener::bind(path);
-    rustix::process::umask(former);
-    let listener = listener.map_err(io)?;
+    let listener = bind_private(path).map_err(io)?;
     match group {
         Some(group) => {
             let gid = group_id(group)?;
@@ -123,6 +119,16 @@ pub(crate) async fn listen(path: &Path, group: Option<&str>) -> Result<UnixListe
     }
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(MODE)).map_err(io)?;
     Ok(listener)
+}
+
+/// Binds a socket that only its owner can connect to.
+fn bind_private(path: &Path) -> io::Result<UnixListener> {
+    let socket = tokio::net::UnixSocket::new_stream()?;
+    // Linux gives the file the socket's mode. Setting the umask instead would affect other threads.
+    rustix::fs::fchmod(&socket, rustix::fs::Mode::from_raw_mode(0o600))?;
+    socket.bind(path)?;
+    // The kernel limits the backlog to `net.core.somaxconn`.
+    socket.listen(u16::MAX.into())
 }
 
 fn set_socket_group(path: &Path, gid: u32) -> io::Result<()> {
@@ -252,5 +258,15 @@ mod tests {
         ));
         let unknown = listen(&path.with_extension("2"), Some("no such group")).await;
         assert!(matches!(unknown, Err(SocketError::Group { .. })));
+    }
+
+    #[tokio::test]
+    async fn a_new_socket_is_private_before_its_group_is_set() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("api.sock");
+        let _listener = bind_private(&path).unwrap();
+        let mode = std::fs::metadata(&path).unwrap().permissions().mode();
+        assert_eq!(mode & 0o777, 0o600);
+        UnixStream::connect(&path).await.unwrap();
     }
 }
