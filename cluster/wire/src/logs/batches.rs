@@ -10,7 +10,7 @@ use tonic::Status;
 use crate::swarmkit::PublishLogsMessage;
 
 /// Size at which a batch of log lines is full. One more line must still fit within
-/// [`STREAM_MESSAGE_LIMIT`](crate::limits::STREAM_MESSAGE_LIMIT).
+/// `STREAM_MESSAGE_LIMIT`.
 pub const BATCH_BYTES: usize = 64 * 1024;
 /// How long to let lines accumulate after a batch that wasn't full. Without this delay, a receiver
 /// that keeps up would forward every line separately.
