@@ -390,7 +390,7 @@ fn write_details(line: &LogLine, to: &mut String) {
     }
 }
 
-/// Escapes text as in a URL query, which is how clients decode details.
+/// Applies URL query escaping, because clients URL-decode the `--details` attributes.
 fn write_escaped(text: &str, to: &mut String) {
     let is_plain =
         |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.' | b'~');

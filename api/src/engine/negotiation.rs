@@ -21,7 +21,7 @@ const PRUNE_KEEPS_NAMED_VOLUMES: ApiVersion = ApiVersion::new(42);
 /// Decides which versions are announced and accepted.
 pub(super) struct Negotiation {
     served: ServedVersions,
-    /// Stores the engine's newest version across restarts.
+    /// File that stores the engine's maximum API version across restarts.
     file: PathBuf,
     known: Mutex<Known>,
 }

@@ -82,7 +82,8 @@ fn pkcs8_for(
     match SigningKey::from_pkcs8(Zeroizing::new(pkcs8.to_vec())) {
         Ok(read) if read.spki_der() == public.raw => Ok(pkcs8),
         Ok(_) | Err(SigningKeyError::Mismatch) => Err(ImportError::KeyMismatch),
-        // A key that can't sign as a CA may still work for TLS. Callers check CA keys again.
+        // A key that can't sign as a CA may still work for TLS. Callers that need a CA key check
+        // separately that it can sign.
         Err(SigningKeyError::Unsupported) => Ok(pkcs8),
         Err(error) => Err(error.into()),
     }

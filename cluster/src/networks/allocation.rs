@@ -236,7 +236,8 @@ impl State {
         Ok(free.join(","))
     }
 
-    /// Returns the nodes whose address is inside this network. Its tasks can't reach those nodes.
+    /// Returns the nodes whose address is inside this network. Tasks on the network can't reach
+    /// those nodes.
     pub fn nodes_within(&self, network: &Network) -> Vec<String> {
         let nets: Vec<Ipv4Net> = nets(network).collect();
         let is_within = |node: &&Arc<Node>| {

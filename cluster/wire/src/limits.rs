@@ -97,7 +97,7 @@ pub(crate) const ANONYMOUS_WINDOW: u32 = 64 * 1024;
 /// Maximum bytes in one node's pending unary calls, enough for four of the largest messages.
 pub(crate) const REQUEST_BYTES_PER_NODE: usize = 4 * SERVER_MESSAGE_LIMIT;
 
-/// Maximum bytes in one manager's pending calls, which carry API clients' objects and log entries.
+/// Maximum total bytes of one manager's pending calls (log entries and forwarded requests).
 pub const REQUEST_BYTES_PER_MANAGER: usize = 4 * REQUEST_BYTES_PER_NODE;
 
 /// Per-stream receive window in bytes for a manager. It is smaller than [`MANAGER_WINDOW`], so that

@@ -344,7 +344,7 @@ fn raft(page: &mut Page, manager: &Manager, measured: &Measured) {
         let help = "Number of nodes with a session, reported only by the leader";
         page.gauge("waxseal_sessions", help, sessions);
     }
-    let help = "Whether the disk has enough space for any command";
+    let help = "Whether the disk has space for a maximum-size Raft entry";
     page.gauge("waxseal_disk_has_room", help, u8::from(measured.has_room));
 }
 

@@ -38,7 +38,7 @@ pub struct CurrentCa<'a> {
     pub forced: u64,
 }
 
-/// The CA that an operator requests.
+/// The new CA that an operator specified for a rotation.
 pub struct RequestedCa {
     cert_pem: String,
     /// The key, or its parse error. The error is reported only if the certificate is valid.

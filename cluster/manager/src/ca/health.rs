@@ -215,7 +215,8 @@ impl Health {
         Some((text, is_new))
     }
 
-    /// Records a response for this node. Returns true if the CA is working again.
+    /// Records that the external CA responded for `node_id`. Returns true if the CA is working
+    /// again.
     fn answered(&self, node_id: &str, urls: &[String]) -> bool {
         let mut known = self.known.lock();
         if known.urls != urls {

@@ -298,7 +298,7 @@ impl RaftService {
                 Some(Part::End(true)) => break,
                 _ => {
                     return Err(Status::invalid_argument(
-                        "the message is not a snapshot piece",
+                        "unexpected message in the snapshot stream",
                     ));
                 }
             }

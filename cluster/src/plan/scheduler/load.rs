@@ -82,7 +82,7 @@ impl<'a> Load<'a> {
         picked.unwrap_or_default()
     }
 
-    /// Adds a live task that was assigned to the node with the given generic resources.
+    /// Adds a live task to the node's load. `given` lists the task's generic resources.
     pub(super) fn add(&mut self, task: &'a Task, given: &[GenericResource]) {
         if is_wanted(task) {
             self.tasks += 1;

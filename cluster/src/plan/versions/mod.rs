@@ -97,7 +97,7 @@ pub(super) fn changed_after(state: &State, service: &Service) -> bool {
     objects_of_service(service).any(|(kind, id)| version_of(state.payload_meta(kind, id)) > changed)
 }
 
-/// Returns when `DEPLOY_QUIET_TIME` ends, if a deploy just changed one of the service's files.
+/// Returns the end of `DEPLOY_QUIET_TIME`, if a deploy just changed one of the service's files.
 pub(super) fn deploy_settles_at(
     state: &State,
     service: &Service,

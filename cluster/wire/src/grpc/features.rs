@@ -46,7 +46,7 @@ pub fn announced_features<T>(request: &Request<T>) -> Result<Option<Vec<String>>
     };
     let text = value
         .to_str()
-        .map_err(|_| Status::invalid_argument("the announced features are not valid text"))?;
+        .map_err(|_| Status::invalid_argument("the feature list is not printable ASCII"))?;
     let features = text
         .split(',')
         .filter(|name| !name.is_empty())
