@@ -477,7 +477,7 @@ mod tests {
         assert_eq!(
             state.task("p0").unwrap().assigned_generic_resources,
             first,
-            "on record, for whoever leads next"
+            "the assignment must be stored for the next leader"
         );
         for bad in [
             vec![named("gpu", "a")],

@@ -614,7 +614,7 @@ mod tests {
         world.pass(Duration::hours(1));
         let plan = check(&world, None, LONG);
         let [demotion] = plan.demotions.as_slice() else {
-            panic!("and never one that is a manager: {plan:?}");
+            panic!("expected exactly one demotion: {plan:?}");
         };
         assert!(plan.removals.is_empty() && demotion.node_id == "n1");
         world.apply(Op::UpdateNode(demotion.clone()));

@@ -281,7 +281,7 @@ mod tests {
         assert_eq!(health.pause("b"), Some(FIRST_PAUSE));
         assert!(
             !health.fail("a", &[], &silent()).unwrap().1,
-            "the same again is no news"
+            "a repeated failure must not be reported again"
         );
         assert_eq!(health.pause("a"), Some(2 * FIRST_PAUSE));
         for _ in 0..40 {

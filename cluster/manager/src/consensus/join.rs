@@ -314,8 +314,8 @@ mod tests {
     #[test]
     fn only_a_refusal_proves_that_a_join_changed_nothing() {
         let lost = Status::unavailable("the connection was lost");
-        let early = Status::failed_precondition("no manager on record yet; try again");
-        let refused = Status::failed_precondition("not reached from here");
+        let early = Status::failed_precondition("no manager has been recorded yet; try again");
+        let refused = Status::failed_precondition("the joining node is unreachable");
         // Either no request was sent, or the response confirmed that nothing changed.
         assert!(!may_count(JoinProblems::default().into_error()));
         assert!(!may_count(JoinProblems::default().refused(&refused)));

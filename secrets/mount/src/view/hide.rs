@@ -57,7 +57,7 @@ pub(crate) fn cgroups() -> Result<(), MountError> {
         let failed =
             |error: std::io::Error| MountError::step("set the read-only flag on", &path, error);
         let mount = match openat(CWD, &path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()) {
-            // The task can't reach this mount either, because it has no more privileges than we do.
+            // If this process can't reach the mount, neither can the task.
             Err(Errno::NOENT | Errno::NOTDIR | Errno::ACCESS) => continue,
             other => other.map_err(|error| failed(error.into()))?,
         };
