@@ -23,6 +23,7 @@ pub mod join_tokens;
 pub mod managers;
 pub mod networks;
 pub mod nodes;
+pub mod sources;
 pub mod status;
 pub mod takeover;
 pub mod unlock;
