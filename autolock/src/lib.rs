@@ -18,6 +18,7 @@ mod machine_file;
 mod owner;
 mod raft;
 mod scrub;
+pub mod sealed_file;
 mod unlock;
 
 pub use aead::{NONCE_LEN, Sealer, TAG_LEN, Tag, Unauthentic};
