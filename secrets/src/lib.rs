@@ -5,6 +5,7 @@
 //! sets of IDs. Other crates encrypt, send, and mount the payloads.
 
 mod assignment;
+pub mod env_file;
 mod following;
 mod object;
 mod reference;
