@@ -1,0 +1,66 @@
+//! Errors, and the escaping of outside text that they include.
+
+/// Maximum number of bytes to show from a reference, a field name, or a setting.
+const MAX_QUOTED_BYTES: usize = 128;
+
+/// Error from reading a secret.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
+pub struct FetchError {
+    /// What failed and how to fix it. It's safe to show to a deployer, because it never contains
+    /// text from a response or from a program.
+    pub message: String,
+    /// A program's standard error, or the problem at each of a source's addresses. It can be empty.
+    /// Show it only to administrators, and never log it.
+    pub detail: String,
+    /// True if the store is down, sealed, slow, or rate limited, as opposed to a problem with this
+    /// reference or login.
+    pub is_unavailable: bool,
+}
+
+impl FetchError {
+    pub(crate) fn new(message: impl Into<String>) -> FetchError {
+        FetchError {
+            message: message.into(),
+            detail: String::new(),
+            is_unavailable: false,
+        }
+    }
+
+    pub(crate) fn unavailable(message: impl Into<String>) -> FetchError {
+        FetchError {
+            is_unavailable: true,
+            ..FetchError::new(message)
+        }
+    }
+
+    pub(crate) fn with_detail(self, detail: String) -> FetchError {
+        FetchError { detail, ..self }
+    }
+}
+
+/// Error for invalid settings. The message states the problem and the fix.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct SettingsError(pub(crate) String);
+
+/// Returns `text` in quotes, escaped and truncated.
+pub(crate) fn quoted(text: &str) -> String {
+    format!("'{}'", escaped(text, MAX_QUOTED_BYTES))
+}
+
+/// Escapes characters that a terminal would interpret or hide, and truncates to about `max_bytes`.
+pub(crate) fn escaped(text: &str, max_bytes: usize) -> String {
+    let mut shown = String::new();
+    for character in text.chars() {
+        if shown.len() >= max_bytes {
+            shown.push('…');
+            break;
+        }
+        match character {
+            '\'' | '"' | '\\' => shown.push(character),
+            _ => shown.extend(character.escape_debug()),
+        }
+    }
+    shown
+}

@@ -1,0 +1,256 @@
+//! The client for Vault and OpenBao. It reads KV secrets and static database roles from one mount.
+
+pub mod response;
+mod servers;
+mod session;
+pub(crate) mod settings;
+
+use std::{sync::Arc, time::Duration};
+
+use parking_lot::Mutex;
+use serde_json::json;
+use tokio::time::Instant;
+use zeroize::Zeroizing;
+
+use crate::{
+    FETCH_TIMEOUT,
+    error::{FetchError, SettingsError, quoted},
+};
+use response::{Fields, SecretsEngine, Token};
+use servers::{Credential, Reply, Request, Servers};
+use session::{Sessions, SharedSession};
+use settings::{Login, VaultSettings, check_path, parse_path_setting};
+
+/// A child namespace that doesn't exist, for detecting servers that ignore namespaces.
+const MISSING_NAMESPACE: &str = "waxseal-namespace-check";
+
+/// Signs a login token for the subject of a read.
+type Sign<'a> = &'a (dyn Fn() -> Option<Zeroizing<String>> + Sync + 'a);
+
+/// A client for one version of a source's settings. It caches tokens and the kind of engine.
+pub struct Vault {
+    servers: Servers,
+    namespace: String,
+    mount: String,
+    login_path: String,
+    login: Login,
+    sessions: Sessions,
+    engine: Mutex<Option<SecretsEngine>>,
+    timeout: Duration,
+}
+
+/// The reason that a read with one token failed.
+enum Failure {
+    /// Vault responded with status 403, so another token may work.
+    Denied {
+        is_invalid_token: bool,
+    },
+    Other(FetchError),
+}
+
+impl From<FetchError> for Failure {
+    fn from(error: FetchError) -> Failure {
+        Failure::Other(error)
+    }
+}
+
+impl Vault {
+    /// Validates the settings, without any I/O.
+    ///
+    /// # Errors
+    /// Returns the first invalid setting.
+    pub fn new(settings: VaultSettings) -> Result<Vault, SettingsError> {
+        let servers = Servers::new(&settings.addresses, &settings.ca_pem)?;
+        settings.login.check()?;
+        let auth_mount = match settings.auth_mount.as_str() {
+            "" => settings.login.default_mount().to_owned(),
+            path => parse_path_setting("auth mount", path)?,
+        };
+        let auth_mount = auth_mount.strip_prefix("auth/").unwrap_or(&auth_mount);
+        Ok(Vault {
+            servers,
+            namespace: match settings.namespace.as_str() {
+                "" => String::new(),
+                path => parse_path_setting("namespace", path)?,
+            },
+            mount: parse_path_setting("mount", &settings.mount)?,
+            login_path: format!("auth/{auth_mount}/login"),
+            login: settings.login,
+            sessions: Sessions::default(),
+            engine: Mutex::new(None),
+            timeout: FETCH_TIMEOUT,
+        })
+    }
+
+    /// Reads a path below a KV mount, or a static database role by its name. This takes at most 30
+    /// seconds.
+    ///
+    /// With JWT logins, each `subject` has its own Vault token, and `sign` is called whenever that
+    /// subject has to log in. AppRole logins use neither argument.
+    ///
+    /// # Errors
+    /// Fails if the reference is invalid, or if Vault is unavailable or doesn't return the secret.
+    pub async fn read(
+        &self,
+        reference: &str,
+        subject: &str,
+        sign: &(dyn Fn() -> Option<Zeroizing<String>> + Sync),
+    ) -> Result<Fields, FetchError> {
+        check_path(reference).map_err(|problem| {
+            FetchError::new(format!(
+                "the reference {} {problem}; use a path below the source's mount, such as shop/db",
+                quoted(reference)
+            ))
+        })?;
+        let reading = self.log_in_and_read(reference, subject, sign);
+        let result = tokio::time::timeout(self.timeout, reading).await;
+        let result = result.map_err(|_elapsed| {
+            FetchError::unavailable(format!(
+                "Vault is unavailable: it did not respond within {} s; check the server and the \
+                 source's addresses",
+                self.timeout.as_secs()
+            ))
+        })?;
+        if result.is_err() {
+            // The mount may have been replaced or upgraded to KV version 2.
+            *self.engine.lock() = None;
+        }
+        result
+    }
+
+    async fn log_in_and_read(
+        &self,
+        reference: &str,
+        subject: &str,
+        sign: Sign<'_>,
+    ) -> Result<Fields, FetchError> {
+        let started = Instant::now();
+        let session = self.sessions.for_subject(match self.login {
+            Login::Jwt { .. } => subject,
+            Login::AppRole { .. } => "",
+        });
+        for _attempt in 0..2 {
+            let token = self.token(&session, started, sign).await?;
+            let is_invalid = match self.read_with(&token, reference).await {
+                Ok(fields) => return Ok(fields),
+                Err(Failure::Other(error)) => return Err(error),
+                Err(Failure::Denied { is_invalid_token }) => is_invalid_token,
+            };
+            let mut session = session.lock().await;
+            if !session.record_denial(&token, started, is_invalid) {
+                break;
+            }
+        }
+        let reader = match self.login {
+            Login::Jwt { .. } => format!("subject {}", quoted(subject)),
+            Login::AppRole { .. } => "the source's AppRole".to_owned(),
+        };
+        Err(FetchError::new(format!(
+            "Vault denied access to {} in mount {}; make sure that the mount exists and that a \
+             policy lets {reader} read this path",
+            quoted(reference),
+            quoted(&self.mount)
+        )))
+    }
+
+    async fn token(
+        &self,
+        session: &SharedSession,
+        started: Instant,
+        sign: Sign<'_>,
+    ) -> Result<Arc<Token>, FetchError> {
+        let mut session = session.lock().await;
+        if let Some(result) = session.cached(started) {
+            return result;
+        }
+        let risks_lockout = matches!(self.login, Login::AppRole { .. });
+        session.record_login(self.log_in(sign).await, risks_lockout)
+    }
+
+    async fn log_in(&self, sign: Sign<'_>) -> Result<Token, FetchError> {
+        let body = match &self.login {
+            Login::AppRole { role_id, secret_id } => {
+                json!({ "role_id": role_id, "secret_id": secret_id.as_str() })
+            }
+            Login::Jwt { role } => {
+                let jwt = sign().ok_or_else(|| {
+                    FetchError::new(
+                        "failed to sign a login token for Vault; check the cluster's login key \
+                         with `waxseal source key`",
+                    )
+                })?;
+                json!({ "role": role, "jwt": jwt.as_str() })
+            }
+        };
+        let body = Zeroizing::new(body.to_string());
+        let request = Request {
+            path: &self.login_path,
+            namespace: &self.namespace,
+            credential: Credential::Login(body.as_bytes()),
+        };
+        let reply = self.servers.send(&request).await?;
+        Token::parse(reply.status, &reply.body)
+    }
+
+    async fn read_with(&self, token: &Token, reference: &str) -> Result<Fields, Failure> {
+        let known = *self.engine.lock();
+        let engine = match known {
+            Some(engine) => engine,
+            None => self.detect_engine(token).await?,
+        };
+        let mount = &self.mount;
+        let path = match engine {
+            SecretsEngine::Kv1 => format!("{mount}/{reference}"),
+            SecretsEngine::Kv2 => format!("{mount}/data/{reference}"),
+            SecretsEngine::Database if reference.contains('/') => {
+                return Err(Failure::Other(FetchError::new(format!(
+                    "{} is not the name of a database role; set the secret's ref option to the \
+                     name of a static role, without a path",
+                    quoted(reference)
+                ))));
+            }
+            SecretsEngine::Database => format!("{mount}/static-creds/{reference}"),
+        };
+        let reply = self.get(token, &self.namespace, &path).await?;
+        Ok(Fields::parse(engine, reference, reply.status, &reply.body)?)
+    }
+
+    /// Looks up the mount. Any token that can read something in the mount may do this.
+    async fn detect_engine(&self, token: &Token) -> Result<SecretsEngine, Failure> {
+        let path = format!("sys/internal/ui/mounts/{}", self.mount);
+        if !self.namespace.is_empty() {
+            // Vault Community Edition ignores the namespace and serves the root's data. If the
+            // token is the reason that this request fails, the lookup below fails too.
+            let missing = format!("{}/{MISSING_NAMESPACE}", self.namespace);
+            match self.get(token, &missing, &path).await {
+                Ok(reply) if reply.status == 200 => {
+                    return Err(Failure::Other(FetchError::new(format!(
+                        "this Vault server ignores namespaces, so it would read from the root \
+                         namespace instead of {}; remove the namespace from the source",
+                        quoted(&self.namespace)
+                    ))));
+                }
+                Err(Failure::Other(error)) => return Err(error.into()),
+                Ok(_) | Err(Failure::Denied { .. }) => {}
+            }
+        }
+        let reply = self.get(token, &self.namespace, &path).await?;
+        let engine = SecretsEngine::parse(&self.mount, reply.status, &reply.body)?;
+        *self.engine.lock() = Some(engine);
+        Ok(engine)
+    }
+
+    async fn get(&self, token: &Token, namespace: &str, path: &str) -> Result<Reply, Failure> {
+        let request = Request {
+            path,
+            namespace,
+            credential: Credential::Token(&token.header),
+        };
+        let reply = self.servers.send(&request).await?;
+        if reply.status == 403 {
+            let is_invalid_token = response::mentions(&reply.body, "invalid token");
+            return Err(Failure::Denied { is_invalid_token });
+        }
+        Ok(reply)
+    }
+}

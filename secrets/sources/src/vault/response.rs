@@ -1,0 +1,315 @@
+//! Parses Vault's responses, without I/O. This module is public so that it can be fuzzed.
+//!
+//! Errors never include text from a response, because any part of it could be a secret. That also
+//! rules out the JSON parser's errors, which quote their input.
+
+use std::{collections::BTreeMap, fmt, time::Duration};
+
+use reqwest::header::HeaderValue;
+use serde::{Deserialize, de::IgnoredAny};
+use serde_json::value::RawValue;
+use waxseal_secrets::MAX_SECRET_BYTES;
+use zeroize::Zeroizing;
+
+use crate::error::{FetchError, quoted};
+
+/// Maximum size of a response. Vault's integrated storage limits an entry to half of this.
+pub const MAX_RESPONSE_BYTES: usize = 2 << 20;
+/// Maximum length of a token. Batch tokens, which are the longest, have a few hundred bytes.
+const MAX_TOKEN_BYTES: usize = 8 << 10;
+/// Limit for durations from Vault, so that adding them to a time can't overflow.
+const MAX_DURATION: Duration = Duration::from_secs(365 * 24 * 3600);
+
+/// Phrases in Vault's login errors, and the causes that they indicate.
+const LOGIN_PROBLEMS: [(&str, &str); 9] = [
+    ("could not be found", "the role doesn't exist"),
+    ("signature", "it doesn't trust the cluster's login key"),
+    ("audience", "the role's bound_audiences doesn't match"),
+    ("issuer", "the auth method's bound_issuer doesn't match"),
+    ("subject", "the role's bound_subject doesn't match"),
+    ("expired", "its clock differs from the manager's"),
+    ("not yet valid", "its clock differs from the manager's"),
+    ("claim", "the token's claims don't match the role"),
+    ("secret id", "the role ID or secret ID is invalid"),
+];
+
+/// A supported kind of secrets engine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SecretsEngine {
+    /// The key/value engine without versions.
+    Kv1,
+    /// The key/value engine with versions.
+    Kv2,
+    /// The database engine. Only its static roles are read.
+    Database,
+}
+
+/// The fields that one read returned.
+pub struct Fields {
+    engine: SecretsEngine,
+    /// `None` stands for a value that isn't a string.
+    values: BTreeMap<String, Option<Zeroizing<String>>>,
+    changes_in: Option<Duration>,
+}
+
+/// The result of a login.
+pub struct Token {
+    pub(super) header: HeaderValue,
+    pub(super) lifetime: Duration,
+}
+
+#[derive(Deserialize)]
+struct Envelope<T> {
+    lease_id: Option<String>,
+    data: Option<T>,
+}
+
+#[derive(Deserialize)]
+struct Versioned<T> {
+    data: Option<T>,
+    metadata: Option<Metadata>,
+}
+
+#[derive(Deserialize)]
+struct Metadata {
+    deletion_time: Option<String>,
+    destroyed: Option<bool>,
+}
+
+/// Values stay unparsed at first, because a tree of nested JSON can be far larger than its text.
+type RawFields<'a> = BTreeMap<String, &'a RawValue>;
+
+impl SecretsEngine {
+    /// Parses the response from `sys/internal/ui/mounts/MOUNT`.
+    ///
+    /// # Errors
+    /// Fails if `mount` isn't exactly the path of a supported engine.
+    pub fn parse(mount: &str, status: u16, body: &[u8]) -> Result<SecretsEngine, FetchError> {
+        #[derive(Deserialize)]
+        struct Mount {
+            r#type: String,
+            path: Option<String>,
+            options: Option<Options>,
+        }
+        #[derive(Deserialize)]
+        struct Options {
+            version: Option<String>,
+        }
+        let invalid = |problem: &str| {
+            FetchError::new(format!(
+                "the source's mount {} {problem}; set --mount to the path of a KV or database \
+                 engine from `vault secrets list`",
+                quoted(mount)
+            ))
+        };
+        if status != 200 {
+            return Err(invalid(&format!("was not found (status {status})")));
+        }
+        let found: Mount = data(body)?;
+        let path = found.path.as_deref().unwrap_or(mount);
+        if path.trim_end_matches('/') != mount {
+            return Err(invalid("is a path inside a secrets engine"));
+        }
+        let version = found.options.and_then(|options| options.version);
+        match (found.r#type.as_str(), version.as_deref()) {
+            ("kv" | "generic", None | Some("" | "1")) => Ok(SecretsEngine::Kv1),
+            ("kv" | "generic", Some("2")) => Ok(SecretsEngine::Kv2),
+            ("database", _) => Ok(SecretsEngine::Database),
+            _ => Err(invalid("is an unsupported kind of secrets engine")),
+        }
+    }
+}
+
+impl Fields {
+    /// Parses the response to a read of `reference`.
+    ///
+    /// # Errors
+    /// Fails if the secret is missing, deleted, or leased, or if the response is malformed.
+    pub fn parse(
+        engine: SecretsEngine,
+        reference: &str,
+        status: u16,
+        body: &[u8],
+    ) -> Result<Fields, FetchError> {
+        if status != 200 {
+            return Err(read_error(engine, reference, status, body));
+        }
+        let mut raw: RawFields<'_> = match engine {
+            SecretsEngine::Kv1 | SecretsEngine::Database => data(body)?,
+            SecretsEngine::Kv2 => data::<Versioned<_>>(body)?.data.ok_or_else(malformed)?,
+        };
+        let mut changes_in = None;
+        if engine == SecretsEngine::Database {
+            let ttl = raw.get("ttl").and_then(|ttl| ttl.get().parse::<i64>().ok());
+            let ttl = ttl.map(|secs| Duration::from_secs(secs.try_into().unwrap_or(0)));
+            changes_in = ttl.map(|ttl| ttl.min(MAX_DURATION));
+            raw.retain(|name, _| ["username", "password", "rsa_private_key"].contains(&&**name));
+        }
+        let text = |value: &RawValue| serde_json::from_str(value.get()).ok().map(Zeroizing::new);
+        let values = raw.into_iter().map(|(name, value)| (name, text(value)));
+        Ok(Fields {
+            engine,
+            values: values.collect(),
+            changes_in,
+        })
+    }
+
+    /// Returns a field's value. An empty name selects the only field, or a static role's password.
+    ///
+    /// # Errors
+    /// Fails if the field is missing, ambiguous, empty, too large, or not a string.
+    pub fn value(&self, field: &str) -> Result<Zeroizing<Vec<u8>>, FetchError> {
+        let field = match (field, self.engine) {
+            ("", SecretsEngine::Database) => "password",
+            _ => field,
+        };
+        let (found, shown) = match (field, self.values.len()) {
+            ("", 0 | 1) => (self.values.values().next(), "the value".to_owned()),
+            ("", count) => {
+                return Err(FetchError::new(format!(
+                    "the secret has {count} fields in Vault; choose one with the field option"
+                )));
+            }
+            _ => (self.values.get(field), format!("field {}", quoted(field))),
+        };
+        let problem = match found {
+            None => "doesn't exist in Vault; check the secret's ref and field options",
+            // Vault rounds long numbers, so converting them to text could change a secret.
+            Some(None) => "is not a string in Vault; store it as a JSON string",
+            Some(Some(text)) if text.is_empty() => "is empty in Vault; store a value there",
+            Some(Some(text)) if text.len() > MAX_SECRET_BYTES => &format!(
+                "is larger than {MAX_SECRET_BYTES} bytes, which is the limit for a secret; use a \
+                 smaller value"
+            ),
+            Some(Some(text)) => return Ok(Zeroizing::new(text.as_bytes().to_vec())),
+        };
+        Err(FetchError::new(format!("{shown} {problem}")))
+    }
+
+    /// Returns the time until a static role's next rotation, which is zero while that is overdue.
+    pub fn changes_in(&self) -> Option<Duration> {
+        self.changes_in
+    }
+}
+
+/// Omits the names and the values.
+impl fmt::Debug for Fields {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Fields({} redacted)", self.values.len())
+    }
+}
+
+impl Token {
+    /// Parses the response to a login.
+    ///
+    /// # Errors
+    /// Fails if Vault rejected the login or didn't return a usable token.
+    pub fn parse(status: u16, body: &[u8]) -> Result<Token, FetchError> {
+        #[derive(Deserialize)]
+        struct Response {
+            auth: Auth,
+        }
+        #[derive(Deserialize)]
+        struct Auth {
+            client_token: String,
+            lease_duration: Option<u64>,
+        }
+        if status != 200 {
+            return Err(login_error(status, body));
+        }
+        let Response { auth } = serde_json::from_slice(body).map_err(|_| malformed())?;
+        let token = Zeroizing::new(auth.client_token);
+        if !(1..=MAX_TOKEN_BYTES).contains(&token.len()) {
+            return Err(FetchError::new(
+                "Vault accepted the login but didn't return a usable token; make sure that the \
+                 auth method doesn't require multi-factor authentication",
+            ));
+        }
+        let mut header = HeaderValue::from_str(&token).map_err(|_| malformed())?;
+        header.set_sensitive(true);
+        let lifetime = match auth.lease_duration {
+            None | Some(0) => MAX_DURATION,
+            Some(secs) => Duration::from_secs(secs).min(MAX_DURATION),
+        };
+        Ok(Token { header, lifetime })
+    }
+}
+
+pub(super) fn is_json_object(body: &[u8]) -> bool {
+    body.trim_ascii_start().starts_with(b"{") && serde_json::from_slice::<IgnoredAny>(body).is_ok()
+}
+
+/// Returns true if an error response contains `phrase`, ignoring case.
+pub(super) fn mentions(body: &[u8], phrase: &str) -> bool {
+    let mut windows = body.windows(phrase.len());
+    windows.any(|window| window.eq_ignore_ascii_case(phrase.as_bytes()))
+}
+
+fn data<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, FetchError> {
+    let envelope: Envelope<T> = serde_json::from_slice(body).map_err(|_| malformed())?;
+    if envelope.lease_id.is_some_and(|lease| !lease.is_empty()) {
+        return Err(FetchError::new(
+            "Vault returned a secret with a lease, but dynamic secrets are not supported; use a \
+             KV secret or a static database role",
+        ));
+    }
+    envelope.data.ok_or_else(malformed)
+}
+
+fn malformed() -> FetchError {
+    FetchError::unavailable(
+        "Vault's response doesn't have the expected format; make sure that the source's addresses \
+         lead to Vault or OpenBao",
+    )
+}
+
+fn read_error(engine: SecretsEngine, reference: &str, status: u16, body: &[u8]) -> FetchError {
+    let metadata = data::<Versioned<IgnoredAny>>(body).ok();
+    let metadata = metadata.and_then(|versioned| versioned.metadata);
+    let reference = quoted(reference);
+    FetchError::new(match (status, metadata) {
+        (400 | 404, _) if engine == SecretsEngine::Database => format!(
+            "Vault has no static database role {reference}; check the secret's ref option, and \
+             note that dynamic roles are not supported"
+        ),
+        (404, Some(version)) if version.destroyed == Some(true) => format!(
+            "the latest version of {reference} was destroyed in Vault; write a new version with \
+             `vault kv put`"
+        ),
+        (404, Some(version))
+            if version
+                .deletion_time
+                .as_ref()
+                .is_some_and(|at| !at.is_empty()) =>
+        {
+            format!(
+                "the latest version of {reference} was deleted in Vault; restore it with `vault \
+                 kv undelete`, or write a new version"
+            )
+        }
+        (404, _) => format!(
+            "{reference} doesn't exist in Vault; set the secret's ref option to the path below the \
+             source's mount, without 'data/'"
+        ),
+        _ => format!(
+            "Vault rejected the request for {reference} with status {status}; check the secret's \
+             ref option and Vault's log"
+        ),
+    })
+}
+
+fn login_error(status: u16, body: &[u8]) -> FetchError {
+    let mut known = LOGIN_PROBLEMS.iter();
+    let cause = match known.find(|(phrase, _)| mentions(body, phrase)) {
+        Some((_, cause)) => format!(", because {cause}"),
+        None if matches!(status, 403 | 404) => {
+            ", because the auth method isn't enabled at that path or the role is locked out"
+                .to_owned()
+        }
+        None => String::new(),
+    };
+    FetchError::new(format!(
+        "Vault rejected the login with status {status}{cause}; compare Vault's auth method with \
+         `waxseal source inspect`"
+    ))
+}

@@ -1,0 +1,318 @@
+//! Sends a request to the servers of one Vault cluster, with failover.
+//!
+//! Requests go only to the configured addresses. In particular, proxy variables are ignored:
+//! operators set them to reach image registries, and that shouldn't reroute secrets.
+
+use std::{
+    collections::VecDeque,
+    error::Error,
+    io,
+    net::{Ipv4Addr, Ipv6Addr, SocketAddr},
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
+
+use reqwest::{
+    Client, RequestBuilder, Url,
+    header::{CONTENT_TYPE, HeaderValue, LOCATION},
+    redirect::Policy,
+};
+use rustls::{
+    CertificateError, ClientConfig, RootCertStore,
+    crypto::ring,
+    pki_types::{CertificateDer, pem::PemObject},
+};
+use tokio::sync::OnceCell;
+use zeroize::Zeroizing;
+
+use super::{
+    response::{self, MAX_RESPONSE_BYTES},
+    settings::{encode_path, parse_addresses},
+};
+use crate::{
+    FETCH_TIMEOUT,
+    error::{FetchError, SettingsError},
+};
+
+/// Maximum size of the CA certificates, which are stored in the cluster's state.
+const MAX_CA_BYTES: usize = 64 << 10;
+const CHECK_SERVER: &str = "check the server and the source's addresses";
+
+pub(super) struct Servers {
+    addresses: Vec<Url>,
+    /// Index of the address to try first.
+    preferred: AtomicUsize,
+    /// The source's own CAs, or `None` to trust the host's.
+    roots: Option<RootCertStore>,
+    /// Created on first use, because it may read the host's CAs from disk.
+    client: OnceCell<Client>,
+    /// Time limit for one request to one address.
+    pub(super) request_timeout: Duration,
+}
+
+pub(super) struct Request<'a> {
+    /// The path below `/v1/`, not yet encoded. Its parts must have passed `check_path`.
+    pub(super) path: &'a str,
+    pub(super) namespace: &'a str,
+    pub(super) credential: Credential<'a>,
+}
+
+pub(super) enum Credential<'a> {
+    /// The token for a `GET` request.
+    Token(&'a HeaderValue),
+    /// The JSON body of a login, which is a `POST` request.
+    Login(&'a [u8]),
+}
+
+/// A response from a working server.
+pub(super) struct Reply {
+    pub(super) status: u16,
+    pub(super) body: Zeroizing<Vec<u8>>,
+}
+
+/// The reason that one address didn't produce a [`Reply`].
+enum Miss {
+    /// The server named the configured address with this index.
+    Redirect(usize),
+    /// Another server may work. The text states the problem and the fix.
+    Unavailable(String),
+    /// Another server wouldn't help.
+    Final(FetchError),
+}
+
+impl Servers {
+    pub(super) fn new(addresses: &[String], ca_pem: &str) -> Result<Servers, SettingsError> {
+        let addresses = parse_addresses(addresses)?;
+        // Leave enough time to try every address, even if all but one of them hang.
+        let shares = u32::try_from(addresses.len() + 1).unwrap_or(u32::MAX);
+        Ok(Servers {
+            addresses,
+            preferred: AtomicUsize::new(0),
+            roots: (!ca_pem.is_empty())
+                .then(|| parse_roots(ca_pem))
+                .transpose()?,
+            client: OnceCell::new(),
+            request_timeout: FETCH_TIMEOUT / shares.max(3),
+        })
+    }
+
+    /// Tries each address at most once, starting with the address that worked last.
+    pub(super) async fn send(&self, request: &Request<'_>) -> Result<Reply, FetchError> {
+        let client = self.client.get_or_try_init(|| self.build_client()).await?;
+        let mut untried: VecDeque<usize> = (0..self.addresses.len()).collect();
+        untried.rotate_left(self.preferred.load(Ordering::Relaxed));
+        let mut problems = Vec::new();
+        while let Some(index) = untried.pop_front() {
+            let address = &self.addresses[index];
+            match self.exchange(build(client, address, request)).await {
+                Ok(reply) => {
+                    self.preferred.store(index, Ordering::Relaxed);
+                    return Ok(reply);
+                }
+                Err(Miss::Final(error)) => return Err(error),
+                Err(Miss::Unavailable(problem)) => problems.push((index, problem)),
+                // Only the server changes. The location's path is never used.
+                Err(Miss::Redirect(target)) => {
+                    if let Some(position) = untried.iter().position(|other| *other == target) {
+                        untried.rotate_left(position);
+                    } else {
+                        let problem = "it redirected to an address that was already tried";
+                        problems.push((index, format!("{problem}; {CHECK_SERVER}")));
+                    }
+                }
+            }
+        }
+        Err(self.all_failed(&problems))
+    }
+
+    async fn exchange(&self, request: RequestBuilder) -> Result<Reply, Miss> {
+        let failed = |error| Miss::Unavailable(describe(&error));
+        let unavailable = |problem: &str| Miss::Unavailable(format!("{problem}; {CHECK_SERVER}"));
+        let sent = request.timeout(self.request_timeout).send().await;
+        let mut response = sent.map_err(failed)?;
+        let status = response.status().as_u16();
+        if response.status().is_redirection() {
+            return Err(self.redirect(response.headers().get(LOCATION)));
+        }
+        // The daemon's allocator wipes the copies that are left when this buffer grows.
+        let mut body = Zeroizing::new(Vec::new());
+        while let Some(chunk) = response.chunk().await.map_err(failed)? {
+            if body.len() + chunk.len() > MAX_RESPONSE_BYTES {
+                return Err(Miss::Final(FetchError::new(format!(
+                    "Vault's response is larger than {MAX_RESPONSE_BYTES} bytes; store less data \
+                     at this path"
+                ))));
+            }
+            body.extend_from_slice(&chunk);
+        }
+        match status {
+            429 => Err(Miss::Final(FetchError::unavailable(
+                "Vault is limiting the rate of requests (status 429); raise its quota, or refresh \
+                 less often",
+            ))),
+            503 if response::mentions(&body, "sealed") => {
+                Err(Miss::Unavailable("it is sealed; unseal it".to_owned()))
+            }
+            400 if body.starts_with(b"Client sent an HTTP request to an HTTPS server") => Err(
+                Miss::Unavailable("it requires TLS; use an https:// address".to_owned()),
+            ),
+            // Status 412 comes from a standby that hasn't caught up.
+            412 | 500.. => Err(unavailable(&format!("it responded with status {status}"))),
+            _ if !response::is_json_object(&body) => Err(unavailable(&format!(
+                "its response (status {status}) is not a JSON object"
+            ))),
+            _ => Ok(Reply { status, body }),
+        }
+    }
+
+    fn redirect(&self, location: Option<&HeaderValue>) -> Miss {
+        let target = location.and_then(|value| Url::parse(value.to_str().ok()?).ok());
+        let is_target = |address: &Url| {
+            let target = target.as_ref();
+            target.is_some_and(|target| target.origin() == address.origin())
+        };
+        match self.addresses.iter().position(is_target) {
+            Some(index) => Miss::Redirect(index),
+            None => Miss::Unavailable(
+                "it redirected to an address that the source doesn't list; add each server's \
+                 api_addr to the source"
+                    .to_owned(),
+            ),
+        }
+    }
+
+    /// Reports the first problem to everyone, and the addresses only to administrators.
+    fn all_failed(&self, problems: &[(usize, String)]) -> FetchError {
+        let first = problems.first().map_or("", |(_, problem)| problem);
+        let each = problems.iter().map(|(index, problem)| {
+            let address = self.addresses[*index].origin().ascii_serialization();
+            let (cause, _fix) = problem.split_once(';').unwrap_or((problem, ""));
+            format!("{address}: {cause}")
+        });
+        FetchError::unavailable(format!("Vault is unavailable: {first}"))
+            .with_detail(each.collect::<Vec<_>>().join("; "))
+    }
+
+    async fn build_client(&self) -> Result<Client, FetchError> {
+        let failed = |error: &dyn Error| {
+            FetchError::unavailable(format!("failed to set up TLS for Vault: {error}"))
+        };
+        let mut roots = self.roots.clone().unwrap_or_else(RootCertStore::empty);
+        if roots.is_empty() && self.addresses.iter().any(|url| url.scheme() == "https") {
+            let loading = tokio::task::spawn_blocking(rustls_native_certs::load_native_certs);
+            roots.add_parsable_certificates(loading.await.map_err(|error| failed(&error))?.certs);
+        }
+        let tls = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
+            .with_safe_default_protocol_versions()
+            .map_err(|error| failed(&error))?
+            .with_root_certificates(roots)
+            .with_no_client_auth();
+        // Plain HTTP is allowed for this name, so DNS must not decide where it leads.
+        let loopback = [
+            SocketAddr::from((Ipv4Addr::LOCALHOST, 0)),
+            SocketAddr::from((Ipv6Addr::LOCALHOST, 0)),
+        ];
+        Client::builder()
+            .http1_only()
+            .no_proxy()
+            .redirect(Policy::none())
+            .resolve_to_addrs("localhost", &loopback)
+            .user_agent(concat!("waxseal/", env!("CARGO_PKG_VERSION")))
+            .tls_backend_preconfigured(tls)
+            .build()
+            .map_err(|error| failed(&error))
+    }
+}
+
+fn parse_roots(pem: &str) -> Result<RootCertStore, SettingsError> {
+    let invalid = |problem: &str| {
+        SettingsError(format!(
+            "the CA certificate file {problem}; specify a PEM file that contains only the \
+             certificates of the CA that signed Vault's certificate"
+        ))
+    };
+    if pem.len() > MAX_CA_BYTES {
+        return Err(invalid(&format!("is larger than {MAX_CA_BYTES} bytes")));
+    }
+    // The API returns this text, so it must not hold a key.
+    if pem.contains("PRIVATE KEY") {
+        return Err(invalid("contains a private key"));
+    }
+    let mut roots = RootCertStore::empty();
+    for certificate in CertificateDer::pem_slice_iter(pem.as_bytes()) {
+        let added = certificate.ok().and_then(|der| roots.add(der).ok());
+        added.ok_or_else(|| invalid("contains a damaged certificate"))?;
+    }
+    if roots.is_empty() {
+        return Err(invalid("doesn't contain a certificate"));
+    }
+    Ok(roots)
+}
+
+fn build(client: &Client, address: &Url, request: &Request<'_>) -> RequestBuilder {
+    let url = format!("{address}v1/{}", encode_path(request.path));
+    let builder = match request.credential {
+        Credential::Token(token) => client.get(url).header("X-Vault-Token", token),
+        Credential::Login(body) => client
+            .post(url)
+            .header(CONTENT_TYPE, "application/json")
+            .body(body.to_vec()),
+    };
+    // Vault Proxy can be configured to require this header.
+    let builder = builder.header("X-Vault-Request", "true");
+    match request.namespace {
+        "" => builder,
+        namespace => builder.header("X-Vault-Namespace", namespace),
+    }
+}
+
+/// Explains a failed connection without repeating any text from the server.
+fn describe(error: &reqwest::Error) -> String {
+    if error.is_timeout() {
+        return format!("it did not respond in time; {CHECK_SERVER}");
+    }
+    let mut next: Option<&(dyn Error + 'static)> = Some(error);
+    while let Some(cause) = next {
+        if let Some(tls) = cause.downcast_ref() {
+            return describe_tls(tls).to_owned();
+        }
+        next = match cause.downcast_ref::<io::Error>() {
+            Some(io) if io.raw_os_error().is_some() => {
+                return format!("{}; {CHECK_SERVER}", io.kind());
+            }
+            // `io::Error::source` skips the error that it wraps.
+            Some(io) => io.get_ref().map(|inner| inner as &(dyn Error + 'static)),
+            None => cause.source(),
+        };
+    }
+    if error.is_connect() {
+        format!("its name could not be resolved, or it closed the connection; {CHECK_SERVER}")
+    } else {
+        format!("its response is incomplete or is not HTTP; {CHECK_SERVER}")
+    }
+}
+
+fn describe_tls(error: &rustls::Error) -> &'static str {
+    use CertificateError::{
+        ExpiredContext, NotValidForNameContext, NotValidYetContext, UnknownIssuer,
+    };
+    match error {
+        rustls::Error::InvalidCertificate(UnknownIssuer) => {
+            "its certificate is signed by an unknown CA; set the source's CA with --ca-cert"
+        }
+        rustls::Error::InvalidCertificate(NotValidForNameContext { .. }) => {
+            "its certificate is for another name; use an address that the certificate lists"
+        }
+        rustls::Error::InvalidCertificate(ExpiredContext { .. } | NotValidYetContext { .. }) => {
+            "its certificate has expired or isn't valid yet; renew it, or correct the clock"
+        }
+        rustls::Error::InvalidCertificate(_) => {
+            "its certificate can't be verified; give Vault a server certificate that is signed by \
+             the source's CA and isn't itself a CA certificate"
+        }
+        _ => "the TLS handshake failed; make sure that it uses TLS without client certificates",
+    }
+}
