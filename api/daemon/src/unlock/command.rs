@@ -3,79 +3,18 @@
 //!
 //! The key is passed only through pipes, never in arguments or the environment.
 
-use std::{
-    fmt, io,
-    process::{ExitStatus, Stdio},
-    str::FromStr,
-    time::Duration,
-};
+use std::{io, process::ExitStatus, time::Duration};
 
-use rustix::process::{Pid, Signal, kill_process_group};
-use tokio::{
-    io::{AsyncRead, AsyncReadExt, AsyncWriteExt},
-    process::{Child, Command},
-};
 use waxseal_autolock::{MAX_SAVED_KEYS_BYTES, SavedKeys, SavedKeysError, UNLOCK_KEY_PREFIX};
+use waxseal_sources::{CommandLine, Run};
 use waxseal_wire::peer_text;
 use zeroize::Zeroizing;
 
 /// Command timeout. Even a KMS on another continent responds within seconds.
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum number of bytes to keep from a command's standard error.
-const MAX_STDERR_BYTES: usize = 4096;
-/// Characters that only have their special meaning in a shell.
-const SHELL_CHARACTERS: &[char] = &[
-    '\'', '"', '\\', '$', '`', '|', '&', ';', '<', '>', '(', ')', '*', '?', '~', '\n',
-];
 
 pub(super) const PROTECTION: &str = "this protects a stolen disk if the thief can't use the command to fetch the key, but not a \
      host that can still run the command";
-
-/// A program and its arguments.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CommandLine {
-    program: String,
-    arguments: Vec<String>,
-}
-
-/// Error for a command line that can't be run without a shell.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum CommandLineError {
-    /// The command doesn't start with an absolute path.
-    #[error("'{0}' does not start with the absolute path of a program")]
-    Path(String),
-    /// The command contains a shell metacharacter.
-    #[error(
-        "the command runs without a shell, so it can't contain '{0}'; put the command in a script"
-    )]
-    Shell(char),
-}
-
-impl FromStr for CommandLine {
-    type Err = CommandLineError;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        if let Some(character) = text.trim().chars().find(|it| SHELL_CHARACTERS.contains(it)) {
-            return Err(CommandLineError::Shell(character));
-        }
-        let mut words = text.split_whitespace().map(str::to_owned);
-        match words.next() {
-            Some(program) if program.starts_with('/') => Ok(Self {
-                program,
-                arguments: words.collect(),
-            }),
-            _ => Err(CommandLineError::Path(text.trim().to_owned())),
-        }
-    }
-}
-
-/// Omits the arguments, which may contain account names.
-impl fmt::Display for CommandLine {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.program)
-    }
-}
 
 /// Error from a command that fetches or saves the unlock key.
 #[derive(Debug, thiserror::Error)]
@@ -102,145 +41,64 @@ pub(crate) enum CommandError {
     },
 }
 
-impl CommandLine {
-    /// Runs the program and returns the keys that it prints.
-    ///
-    /// # Errors
-    /// Returns a [`CommandError`] that includes the program's standard error.
-    pub(crate) async fn fetch(&self) -> Result<SavedKeys, CommandError> {
-        let output = self.run(b"", TIMEOUT).await?;
-        SavedKeys::parse(&output).map_err(|source| CommandError::Output {
-            program: self.program.clone(),
-            source,
-        })
-    }
+/// Runs the program and returns the keys that it prints.
+///
+/// # Errors
+/// Returns a [`CommandError`] that includes the program's standard error.
+pub(super) async fn fetch(command: &CommandLine) -> Result<SavedKeys, CommandError> {
+    let output = run(command, b"", TIMEOUT).await?;
+    SavedKeys::parse(&output).map_err(|source| CommandError::Output {
+        program: command.to_string(),
+        source,
+    })
+}
 
-    /// Runs the program with the keys on its standard input.
-    ///
-    /// # Errors
-    /// Returns a [`CommandError`] that includes the program's standard error.
-    pub(crate) async fn save(&self, keys: &str) -> Result<(), CommandError> {
-        self.run(keys.as_bytes(), TIMEOUT).await.map(|_output| ())
-    }
+/// Runs the program with the keys on its standard input.
+///
+/// # Errors
+/// Returns a [`CommandError`] that includes the program's standard error.
+pub(super) async fn save(command: &CommandLine, keys: &str) -> Result<(), CommandError> {
+    run(command, keys.as_bytes(), TIMEOUT)
+        .await
+        .map(|_output| ())
+}
 
-    async fn run(
-        &self,
-        input: &[u8],
-        timeout: Duration,
-    ) -> Result<Zeroizing<Vec<u8>>, CommandError> {
-        let program = || self.program.clone();
-        let start = |source| CommandError::Start {
-            program: program(),
-            source,
-        };
-        let mut child = Command::new(&self.program)
-            .args(&self.arguments)
-            // These variables are meant only for the daemon.
-            .env_remove("NOTIFY_SOCKET")
-            .env_remove("LISTEN_FDS")
-            .env_remove("LISTEN_PID")
-            .current_dir("/")
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
-            // Use a new process group so that the program's children can be killed too.
-            .process_group(0)
-            .spawn()
-            .map_err(start)?;
-        let mut group = ProcessGroup::from_child(&child);
-        let mut output = Buffer::new(MAX_SAVED_KEYS_BYTES + 1);
-        let mut errors = Buffer::new(MAX_STDERR_BYTES);
-        let (stdin, stdout, stderr) =
-            (child.stdin.take(), child.stdout.take(), child.stderr.take());
-        let working = async {
-            let writing = async move {
-                if let Some(mut stdin) = stdin {
-                    // Ignore errors, since a program that needs no input may close the pipe.
-                    let _ = stdin.write_all(input).await;
-                }
-            };
-            let ((), (), ()) = tokio::join!(writing, output.fill(stdout), errors.fill(stderr));
-            child.wait().await
-        };
-        let ended = tokio::time::timeout(timeout, working).await;
-        let said = errors.as_text();
-        match ended {
-            Err(_) => {
-                group.kill();
-                // Reap the killed process to avoid leaving a zombie.
-                let _ = child.wait().await;
-                Err(CommandError::TimedOut {
-                    program: program(),
-                    limit: timeout,
-                    said,
-                })
-            }
-            Ok(status) => {
-                group.release();
-                match status.map_err(start)? {
-                    status if status.success() => Ok(output.0),
-                    status => Err(CommandError::Failed {
-                        program: program(),
-                        status,
-                        said,
-                    }),
-                }
-            }
-        }
+async fn run(
+    command: &CommandLine,
+    input: &[u8],
+    timeout: Duration,
+) -> Result<Zeroizing<Vec<u8>>, CommandError> {
+    let program = command.to_string();
+    let run = Run {
+        input,
+        max_output_bytes: MAX_SAVED_KEYS_BYTES + 1,
+        timeout,
+    };
+    let outcome = match command.run(run).await {
+        Ok(outcome) => outcome,
+        Err(source) => return Err(CommandError::Start { program, source }),
+    };
+    let said = error_text(&outcome.stderr);
+    match outcome.status {
+        Some(status) if status.success() => Ok(outcome.stdout),
+        Some(status) => Err(CommandError::Failed {
+            program,
+            status,
+            said,
+        }),
+        None => Err(CommandError::TimedOut {
+            program,
+            limit: timeout,
+            said,
+        }),
     }
 }
 
-/// A program and its children, which are all killed on drop.
-struct ProcessGroup(Option<Pid>);
-
-impl ProcessGroup {
-    fn from_child(child: &Child) -> ProcessGroup {
-        let pid = child.id().and_then(|pid| i32::try_from(pid).ok());
-        ProcessGroup(pid.and_then(Pid::from_raw))
-    }
-
-    fn kill(&mut self) {
-        if let Some(group) = self.0.take() {
-            let _ = kill_process_group(group, Signal::KILL);
-        }
-    }
-
-    fn release(&mut self) {
-        self.0 = None;
-    }
-}
-
-impl Drop for ProcessGroup {
-    fn drop(&mut self) {
-        self.kill();
-    }
-}
-
-/// The first bytes of a program's output, kept in a buffer that is never reallocated.
-struct Buffer(Zeroizing<Vec<u8>>);
-
-impl Buffer {
-    fn new(limit: usize) -> Buffer {
-        Buffer(Zeroizing::new(Vec::with_capacity(limit)))
-    }
-
-    /// Reads until EOF, discarding anything that doesn't fit.
-    async fn fill(&mut self, source: Option<impl AsyncRead + Unpin>) {
-        let Some(mut source) = source else { return };
-        let mut part = Zeroizing::new([0; 4096]);
-        while let Ok(read @ 1..) = source.read(&mut part[..]).await {
-            let room = self.0.capacity() - self.0.len();
-            self.0.extend_from_slice(&part[..read.min(room)]);
-        }
-    }
-
-    /// Returns `: TEXT`, escaped, truncated, and with keys redacted. Empty if there was no output.
-    fn as_text(&self) -> String {
-        let text = String::from_utf8_lossy(&self.0);
-        match text.trim() {
-            "" => String::new(),
-            text => format!(": {}", peer_text(&redact_keys(text))),
-        }
+/// Returns `: TEXT`, escaped, truncated, and with keys redacted. Empty if there was no output.
+fn error_text(stderr: &[u8]) -> String {
+    match String::from_utf8_lossy(stderr).trim() {
+        "" => String::new(),
+        text => format!(": {}", peer_text(&redact_keys(text))),
     }
 }
 
@@ -277,36 +135,20 @@ mod tests {
         path.to_str().unwrap().parse().unwrap()
     }
 
-    #[test]
-    fn only_plain_command_lines_are_accepted() {
-        let refused = |text: &str| text.parse::<CommandLine>().unwrap_err();
-        assert!(matches!(refused("vault kv get"), CommandLineError::Path(_)));
-        assert!(matches!(refused(" "), CommandLineError::Path(_)));
-        for shell in ["/bin/cat /k | tail", "/bin/echo $KEY", "/bin/sh -c 'x'"] {
-            assert!(
-                matches!(refused(shell), CommandLineError::Shell(_)),
-                "{shell}"
-            );
-        }
-        let line: CommandLine = "/usr/bin/vault  kv get".parse().unwrap();
-        assert_eq!(line.to_string(), "/usr/bin/vault");
-        assert_eq!(line.arguments, ["kv", "get"]);
-    }
-
     #[tokio::test]
     async fn failures_show_what_the_program_said_without_the_key() {
         let dir = tempfile::tempdir().unwrap();
         let text = key().to_text();
         let noisy = format!("printf 'no\\033[2J token {}!' >&2; exit 3", &*text);
-        let failed = script(dir.path(), &noisy).fetch().await.unwrap_err();
+        let failed = fetch(&script(dir.path(), &noisy)).await.unwrap_err();
         let shown = failed.to_string();
         assert!(
             shown.contains("exit status: 3: no\\u{1b}[2J token SWMKEY-1-...!"),
             "{shown}"
         );
         let endless = script(dir.path(), "yes no | head -c 1000000 >&2; exit 1");
-        assert!(endless.fetch().await.unwrap_err().to_string().len() < 500);
-        let silent = script(dir.path(), "true").fetch().await.unwrap_err();
+        assert!(fetch(&endless).await.unwrap_err().to_string().len() < 500);
+        let silent = fetch(&script(dir.path(), "true")).await.unwrap_err();
         assert!(matches!(
             silent,
             CommandError::Output {
@@ -314,14 +156,14 @@ mod tests {
                 ..
             }
         ));
-        let endless = script(dir.path(), "yes | head -c 1000000").fetch().await;
+        let endless = fetch(&script(dir.path(), "yes | head -c 1000000")).await;
         let source = SavedKeysError::TooLong;
         assert!(
             matches!(endless, Err(CommandError::Output { source: found, .. }) if found == source)
         );
         let missing: CommandLine = "/nonexistent/program".parse().unwrap();
         assert!(matches!(
-            missing.fetch().await,
+            fetch(&missing).await,
             Err(CommandError::Start { .. })
         ));
     }
@@ -334,7 +176,7 @@ mod tests {
         let begun = Instant::now();
         let line = script(dir.path(), &hangs);
         // A busy machine may take a moment to start the shell.
-        let killed = line.run(b"", Duration::from_secs(3)).await;
+        let killed = run(&line, b"", Duration::from_secs(3)).await;
         assert!(matches!(killed, Err(CommandError::TimedOut { .. })));
         assert!(begun.elapsed() < Duration::from_secs(60));
         let pid = fs::read_to_string(pid).unwrap();
@@ -354,8 +196,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let kept = dir.path().join("kept");
         let store = script(dir.path(), &format!("cat >{}", kept.display()));
-        store.save(&SavedKeys::encode(&[&key()])).await.unwrap();
-        let fetch = script(dir.path(), &format!("cat {}", kept.display()));
-        assert_eq!(fetch.fetch().await.unwrap().keys(), [key()]);
+        save(&store, &SavedKeys::encode(&[&key()])).await.unwrap();
+        let load = script(dir.path(), &format!("cat {}", kept.display()));
+        assert_eq!(fetch(&load).await.unwrap().keys(), [key()]);
     }
 }

@@ -16,7 +16,7 @@ pub(crate) mod state;
 pub(crate) mod stores;
 mod ways;
 
-pub use command::{CommandLine, CommandLineError};
 pub use key_file::KeyLocation;
 pub use settings::UnlockSettings;
+pub use waxseal_sources::{CommandLine, CommandLineError};
 pub(crate) use ways::{UnlockMethod, UnlockMethodStates};

@@ -4,7 +4,7 @@ use waxseal_autolock::{SavedKeys, UnlockKey};
 use waxseal_cluster::chain_text;
 
 use super::{
-    command::{self, CommandLine},
+    CommandLine, command,
     key_file::{KeyLocation, shell_quote_path},
     ways::UnlockMethod,
 };
@@ -62,7 +62,7 @@ impl UnlockSettings {
                     .map_err(|error| chain_text(&error))
             }
             (UnlockMethod::Command, _, Some(command)) => {
-                let fetched = command.fetch().await;
+                let fetched = command::fetch(command).await;
                 fetched
                     .map(SavedKeys::into_keys)
                     .map_err(|error| chain_text(&error))

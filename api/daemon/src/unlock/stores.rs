@@ -20,7 +20,9 @@ use waxseal_cluster::{
 };
 use waxseal_manager::Manager;
 
-use super::{CommandLine, KeyLocation, UnlockMethod, UnlockSettings, state::MAX_STORED_KEYS};
+use super::{
+    CommandLine, KeyLocation, UnlockMethod, UnlockSettings, command, state::MAX_STORED_KEYS,
+};
 use crate::{member::local_manager::LocalManager, unlock::cluster_key::cluster_unlock_state};
 
 /// Timeout for a response from a majority of the managers.
@@ -157,7 +159,7 @@ impl LocalManager {
             }
             Store::Command(command) => {
                 self.stores.is_saving.store(true, Ordering::Relaxed);
-                let saved = command.save(&SavedKeys::encode(keys)).await;
+                let saved = command::save(command, &SavedKeys::encode(keys)).await;
                 self.stores.is_saving.store(false, Ordering::Relaxed);
                 saved.map_err(|error| {
                     NotStored::Failed(format!(
