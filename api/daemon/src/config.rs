@@ -6,6 +6,7 @@ use tokio::sync::{Notify, watch};
 use waxseal_cluster::objects::GenericResource;
 use waxseal_raft_store::Disk;
 use waxseal_registry::Registries;
+use waxseal_sources::Programs;
 
 /// A daemon's validated configuration. The flags are in `waxseal daemon --help`.
 #[derive(Clone, Debug)]
@@ -69,6 +70,17 @@ pub struct LiveConfig {
     pub registries: Registries,
     /// Methods for unlocking this node's manager automatically.
     pub unlock: crate::UnlockSettings,
+    /// The programs that read secrets for `exec` sources.
+    pub programs: Programs,
+}
+
+impl LiveConfig {
+    /// Applies reloaded settings, including to the programs that a running manager uses.
+    pub fn reload(&mut self, new: LiveConfig) {
+        self.programs.replace(&new.programs);
+        let programs = self.programs.clone();
+        *self = LiveConfig { programs, ..new };
+    }
 }
 
 impl DaemonConfig {

@@ -37,3 +37,5 @@ pub use waxseal_api::authorization_warning;
 pub use waxseal_manager::PageVault;
 /// The disk abstraction for a daemon's files, and its implementation on the real file system.
 pub use waxseal_raft_store::{Disk, OsDisk};
+/// The programs of `exec` sources, from the configuration file.
+pub use waxseal_sources::Programs;

@@ -269,6 +269,7 @@ fn watch_node_settings(
     let declare = |live: &LiveConfig| NodeSettings {
         labels: labels(&live.labels),
         generic_resources: live.generic_resources.clone(),
+        source_programs: live.programs.names().collect(),
     };
     let (sender, declared) = watch::channel(declare(&live.borrow_and_update()));
     let following = tokio::spawn(async move {

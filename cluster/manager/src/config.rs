@@ -9,6 +9,7 @@ use waxseal_cluster::{
     ChangeRecord, State,
     objects::{Cluster, Node},
 };
+use waxseal_sources::Programs;
 use waxseal_wire::FEATURE_LEVEL;
 
 /// Configuration of a manager.
@@ -37,6 +38,8 @@ pub struct ManagerConfig {
     pub danger_feature_level: Option<u32>,
     /// Whether to open the intact part of a damaged log. Set only at the operator's request.
     pub recover_log: bool,
+    /// The programs of `exec` sources. Clones follow reloads of the daemon's configuration.
+    pub programs: Programs,
 }
 
 impl ManagerConfig {

@@ -1,6 +1,7 @@
 //! The JSON configuration file, which uses dockerd's key names.
 
 use std::{
+    collections::BTreeMap,
     fs::{File, Metadata, OpenOptions},
     io::{self, Read},
     os::unix::fs::{MetadataExt, OpenOptionsExt},
@@ -55,10 +56,12 @@ pub(super) struct FileSettings {
     pub(super) tlskey: Option<String>,
     pub(super) user_api: Option<String>,
     pub(super) sockets: Option<Vec<SocketSetting>>,
+    pub(super) secret_commands: Option<BTreeMap<String, String>>,
+    pub(super) secret_command_user: Option<String>,
 }
 
 /// All valid keys, used to detect and report unknown ones.
-pub const KEYS: [&str; 29] = [
+pub const KEYS: [&str; 31] = [
     "hosts",
     "data-root",
     "exec-root",
@@ -88,6 +91,8 @@ pub const KEYS: [&str; 29] = [
     "tlskey",
     "user-api",
     "sockets",
+    "secret-commands",
+    "secret-command-user",
 ];
 
 /// A configuration file's parsed settings and raw keys.

@@ -20,7 +20,7 @@ use super::{
 use crate::{Underlay, failure::Failure};
 
 /// Configuration keys that take effect without a restart.
-const RELOADABLE_KEYS: [&str; 10] = [
+const RELOADABLE_KEYS: [&str; 12] = [
     "debug",
     "log-level",
     "labels",
@@ -31,6 +31,8 @@ const RELOADABLE_KEYS: [&str; 10] = [
     "unlock-key-file",
     "unlock-key-command",
     "unlock-key-save-command",
+    "secret-commands",
+    "secret-command-user",
 ];
 
 /// The startup configuration, and the handles for applying changes to it.
@@ -91,7 +93,8 @@ impl Configuration {
             .into_iter()
             .partition(|key| RELOADABLE_KEYS.contains(&key.as_str()));
         self.filter.follow(&settings.log)?;
-        self.live.send_replace(settings.live.borrow().clone());
+        let new = settings.live.borrow().clone();
+        self.live.send_modify(|live| live.reload(new));
         let what = match followed.join(", ") {
             none if none.is_empty() => "no reloadable settings".to_owned(),
             keys => keys,

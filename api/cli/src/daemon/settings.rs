@@ -6,7 +6,9 @@ use serde_json::{Map, Value};
 use tokio::sync::{Notify, watch};
 use waxseal_agent::parse_generic_resources;
 use waxseal_client::{DEFAULT_SOCKET, Socket};
-use waxseal_daemon::{DaemonConfig, InvalidMetricsAddress, LiveConfig, MetricsAddress, TlsFiles};
+use waxseal_daemon::{
+    DaemonConfig, InvalidMetricsAddress, LiveConfig, MetricsAddress, Programs, TlsFiles,
+};
 use waxseal_registry::Registries;
 
 use super::{
@@ -160,6 +162,11 @@ fn live(args: &Args, file: &FileSettings, level: Level) -> Result<LiveConfig, Fa
         },
         // systemd sets `CREDENTIALS_DIRECTORY` for this process.
         unlock: unlock::settings(args, file, std::env::var_os("CREDENTIALS_DIRECTORY"))?,
+        programs: Programs::new(
+            &file.secret_commands.clone().unwrap_or_default(),
+            text(&None, &file.secret_command_user).as_deref(),
+        )
+        .map_err(|error| Failure::usage(error.to_string()))?,
         registries: Registries::from_settings(
             list(&args.insecure_registries, &file.insecure_registries),
             list(&args.registry_mirrors, &file.registry_mirrors),
@@ -448,6 +455,33 @@ mod tests {
         let settings = from_file(r#"{"insecure-registries": ["http://10.88.0.1:5000"]}"#).unwrap();
         let live = settings.live.borrow();
         assert_eq!(live.registries.insecure, ["10.88.0.1:5000"]);
+    }
+
+    #[test]
+    fn secret_commands_are_checked_and_a_reload_reaches_a_running_manager() {
+        let live = |text: &str| {
+            let (_dir, config_file) = file(text);
+            let args = Args {
+                config_file,
+                ..Args::default()
+            };
+            from_flags(args, Vec::new()).map(|settings| settings.live.borrow().clone())
+        };
+        for (text, problem) in [
+            (r#"{"secret-commands": {"aws": "aws"}}"#, "absolute path"),
+            (r#"{"secret-commands": ["/bin/aws"]}"#, "expected a map"),
+            (r#"{"secret-command-user": "root"}"#, "unprivileged user"),
+        ] {
+            let message = live(text).unwrap_err().message;
+            assert!(message.contains(problem), "{message}");
+        }
+        let mut current = live("{}").unwrap();
+        let in_manager = current.programs.clone();
+        for name in ["aws", "sops"] {
+            let text = format!(r#"{{"secret-commands": {{"{name}": "/bin/fetch"}}}}"#);
+            current.reload(live(&text).unwrap());
+            assert_eq!(in_manager.names().collect::<Vec<_>>(), [name]);
+        }
     }
 
     #[test]

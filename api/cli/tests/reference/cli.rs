@@ -111,14 +111,17 @@ pub(crate) fn configuration() -> String {
             Some([key, syntax(arg), description(arg)])
         })
         .collect();
+    let template = include_str!("configuration.template");
+    let keys = waxseal::CONFIG_KEYS.into_iter();
+    let without_flag = keys.filter(|key| template.contains(&format!("\n| `{key}` |")));
     assert_eq!(
-        settings.len(),
+        settings.len() + without_flag.count(),
         waxseal::CONFIG_KEYS.len(),
-        "every key has a flag"
+        "every key has a flag or a row in the template"
     );
     let flags = visible_args(daemon).filter(|arg| key_for(arg).is_none());
     let flags = flags.map(|arg| [syntax(arg), description(arg)]);
-    include_str!("configuration.template")
+    template
         .replace(
             "{settings}\n",
             &table(["Key", "Flag", "Description"], settings),

@@ -284,6 +284,7 @@ impl LocalManager {
             danger_certificate_expiry: context.config.danger_certificate_expiry,
             danger_feature_level: context.config.danger_feature_level,
             recover_log: context.config.recover_log,
+            programs: context.config.live.borrow().programs.clone(),
         })
     }
 

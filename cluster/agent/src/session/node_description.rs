@@ -38,6 +38,8 @@ pub struct NodeSettings {
     pub labels: BTreeMap<String, String>,
     /// The daemon's `--node-generic-resource` values.
     pub generic_resources: Vec<GenericResource>,
+    /// Names of the secret sources that the daemon's `secret-commands` has a program for.
+    pub source_programs: Vec<String>,
 }
 
 /// Information about this host and daemon.
@@ -125,7 +127,7 @@ impl HostFacts {
                     .map_or(&self.engine_version, |dockerd| &dockerd.engine_version)
                     .clone(),
                 labels,
-                plugins: self.plugins(dockerd),
+                plugins: self.plugins(dockerd, &declared.source_programs),
             }),
             tls_info: tls.credentials().map(|credentials| NodeTlsInfo {
                 trust_root: tls.trust().pem().to_vec(),
@@ -137,7 +139,13 @@ impl HostFacts {
     }
 
     /// Returns the plugins sorted by type and name, as Docker Engine sends them.
-    fn plugins(&self, dockerd: Option<&EngineDescription>) -> Vec<PluginDescription> {
+    fn plugins(
+        &self,
+        dockerd: Option<&EngineDescription>,
+        source_programs: &[String],
+    ) -> Vec<PluginDescription> {
+        let sources = source_programs.iter().map(|name| format!("source-{name}"));
+        let sources: Vec<String> = sources.collect();
         let limits = self.limits.then_some((PLUGIN_TYPE, PLUGIN_LIMITS));
         let versions = self.is_root.then_some((PLUGIN_TYPE, PLUGIN_VERSIONS));
         let identities = self.identities.then_some((PLUGIN_TYPE, PLUGIN_IDENTITY));
@@ -152,6 +160,7 @@ impl HostFacts {
             .chain(limits)
             .chain(versions)
             .chain(identities)
+            .chain(sources.iter().map(|name| (PLUGIN_TYPE, name.as_str())))
             .chain(engine)
             .chain(of_dockerd)
             .collect();
@@ -255,6 +264,7 @@ mod tests {
         let (_, declared) = watch::channel(NodeSettings {
             labels: [("rack".to_owned(), "7".to_owned())].into(),
             generic_resources: vec![discrete("gpu", 1)],
+            source_programs: vec!["aws".to_owned()],
         });
         let facts = HostFacts::read("0", declared, UserPolicy::Any, true);
         let dockerd = NodeDescription {
@@ -290,5 +300,6 @@ mod tests {
         );
         let has = |name: &str| engine.plugins.iter().any(|plugin| plugin.name == name);
         assert!(has("overlay") && has(PLUGIN_ENGINE) && has(PLUGIN_HOST));
+        assert!(has("source-aws"));
     }
 }

@@ -22,6 +22,7 @@ use waxseal_manager::{
     Manager, ManagerConfig, NewCluster, ProposeError, Start, StartError, component,
 };
 use waxseal_raft_store::DangerSimDisk;
+use waxseal_sources::Programs;
 use waxseal_wire::{
     Credentials, ManagerChannel,
     swarmkit::{SessionMessage, SessionRequest},
@@ -120,6 +121,7 @@ impl World {
             danger_certificate_expiry: None,
             danger_feature_level: self.level,
             recover_log: false,
+            programs: Programs::default(),
         }
     }
 
