@@ -234,7 +234,7 @@ mod tests {
         facts.is_root = true;
         let names = |facts: &HostFacts| {
             facts
-                .plugins(None)
+                .plugins(None, &[])
                 .iter()
                 .map(|plugin| format!("{}/{}", plugin.r#type, plugin.name))
                 .collect::<Vec<_>>()
