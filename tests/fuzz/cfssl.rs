@@ -1,4 +1,4 @@
-//! Fuzzes responses from external CAs, including the certificates in them.
+//! Fuzzes responses from external CAs, including the certificates in them, and from Vault.
 
 use std::sync::LazyLock;
 
@@ -6,6 +6,7 @@ use waxseal_ca::{
     Csr, ExternalIssuer, IssuerInfo, NodeKey, PublicKeyDigest, RootAuthority, Serial,
     cfssl::{MAX_RESPONSE_BYTES, read_response},
 };
+use waxseal_sources::response::{Fields, SecretsEngine, Token};
 
 use crate::{
     Target,
@@ -13,25 +14,45 @@ use crate::{
 };
 
 pub(crate) fn targets() -> Vec<Target> {
-    vec![Target {
-        name: "cfssl",
-        words: &[
-            r#""success":true"#,
-            r#""success":false"#,
-            r#""result":{"certificate":""#,
-            r#""errors":[{"code":1000,"message":""#,
-            "-----BEGIN CERTIFICATE-----\\n",
-            "\\n-----END CERTIFICATE-----\\n",
-            "null",
-            "\\u0000",
-            "[[[[[[[[",
-            "1e999",
-        ],
-        // Allow for the text, its parsed values, and a certificate in both PEM and DER.
-        room: (64 << 10, 64),
-        seeds,
-        check,
-    }]
+    vec![
+        Target {
+            name: "cfssl",
+            words: &[
+                r#""success":true"#,
+                r#""success":false"#,
+                r#""result":{"certificate":""#,
+                r#""errors":[{"code":1000,"message":""#,
+                "-----BEGIN CERTIFICATE-----\\n",
+                "\\n-----END CERTIFICATE-----\\n",
+                "null",
+                "\\u0000",
+                "[[[[[[[[",
+                "1e999",
+            ],
+            // Allow for the text, its parsed values, and a certificate in both PEM and DER.
+            room: (64 << 10, 64),
+            seeds,
+            check,
+        },
+        Target {
+            name: "vault",
+            words: &[
+                r#""lease_id":"x","#,
+                r#""data":{"#,
+                r#""destroyed":true,"#,
+                r#""password":"","#,
+                r#""ttl":-1,"#,
+                "18446744073709551615",
+                "null",
+                "\\ud800",
+                "[[[[[[[[",
+            ],
+            // Allow for a map entry for every few bytes.
+            room: (64 << 10, 64),
+            seeds: vault_seeds,
+            check: check_vault,
+        },
+    ]
 }
 
 /// An external CA, the requests sent to it, and the certificates that it signed.
@@ -115,4 +136,42 @@ fn check(input: &[u8]) -> String {
         }
         (Err(leaf), Err(cross)) => format!("{leaf}; {cross}"),
     }
+}
+
+fn vault_seeds() -> Vec<Vec<u8>> {
+    let seeds = [
+        r#"{"lease_id":"","data":{"password":"marker"}}"#,
+        r#"{"data":{"data":{"password":"marker","marker":[1]},"metadata":{"version":1}}}"#,
+        r#"{"data":{"data":null,"metadata":{"deletion_time":"marker","destroyed":false}}}"#,
+        r#"{"data":{"username":"marker","password":"marker","ttl":3600}}"#,
+        r#"{"data":{"type":"kv","path":"secret/","options":{"version":"2"}}}"#,
+        r#"{"auth":{"client_token":"marker","lease_duration":60}}"#,
+        r#"{"errors":["invalid secret id marker"]}"#,
+    ];
+    seeds.map(|seed| seed.as_bytes().to_vec()).into()
+}
+
+/// Checks that only a success provides a value, and that errors never repeat the response.
+fn check_vault(input: &[u8]) -> String {
+    use SecretsEngine::{Database, Kv1, Kv2};
+    let mut outcomes = Vec::new();
+    for status in [200, 404] {
+        let reads = [Kv1, Kv2, Database].map(|engine| {
+            let fields = Fields::parse(engine, "db", status, input)?;
+            let wait = fields.changes_in().unwrap_or_default();
+            assert!(wait.as_secs() < u64::from(u32::MAX), "{wait:?}");
+            let value = fields.value("password").or_else(|_| fields.value(""))?;
+            assert!(!value.is_empty() && value.len() < input.len());
+            Ok(())
+        });
+        let mount = SecretsEngine::parse("secret", status, input).map(drop);
+        let login = Token::parse(status, input).map(drop);
+        for result in reads.into_iter().chain([mount, login]) {
+            assert!(status == 200 || result.is_err(), "a value in a failure");
+            let text = format!("{result:?}");
+            assert!(text.len() < 512 && !text.contains("marker"), "{text}");
+            outcomes.push(text);
+        }
+    }
+    outcomes.join("; ")
 }

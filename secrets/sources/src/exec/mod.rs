@@ -4,7 +4,7 @@ pub(crate) mod command_line;
 pub(crate) mod runner;
 mod user;
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc};
 
 use parking_lot::Mutex;
 use serde_json::json;
@@ -86,7 +86,7 @@ impl Programs {
         Ok(Programs(Arc::new(Mutex::new(table))))
     }
 
-    /// Switches this value and its clones to the programs in `new`. Running programs aren't stopped.
+    /// Switches this value and its clones to the programs in `new`. Running programs continue.
     pub fn replace(&self, new: &Programs) {
         let table = new.table();
         *self.0.lock() = table;
@@ -106,15 +106,6 @@ impl Programs {
         &self,
         source: &str,
         request: &ProgramRequest<'_>,
-    ) -> Result<Zeroizing<Vec<u8>>, FetchError> {
-        self.fetch_within(source, request, FETCH_TIMEOUT).await
-    }
-
-    async fn fetch_within(
-        &self,
-        source: &str,
-        request: &ProgramRequest<'_>,
-        timeout: Duration,
     ) -> Result<Zeroizing<Vec<u8>>, FetchError> {
         let program = self.0.lock().get(source).cloned();
         let source = quoted(source);
@@ -140,7 +131,7 @@ impl Programs {
         let run = Run {
             input: input.as_bytes(),
             max_output_bytes: MAX_SECRET_BYTES + 1,
-            timeout,
+            timeout: FETCH_TIMEOUT,
         };
         let outcome = command.run_confined(&user, run).await.map_err(|error| {
             FetchError::new(format!(
@@ -150,7 +141,7 @@ impl Programs {
             ))
             .with_detail(command.to_string())
         })?;
-        printed_value(&outcome, &source, timeout)
+        printed_value(&outcome, &source)
     }
 
     fn table(&self) -> BTreeMap<String, Program> {
@@ -175,11 +166,7 @@ fn is_source_name(name: &str) -> bool {
         && name != "generate"
 }
 
-fn printed_value(
-    outcome: &Outcome,
-    source: &str,
-    timeout: Duration,
-) -> Result<Zeroizing<Vec<u8>>, FetchError> {
+fn printed_value(outcome: &Outcome, source: &str) -> Result<Zeroizing<Vec<u8>>, FetchError> {
     let program = format!("the program for source {source}");
     let error = match outcome.status {
         // Check this first, because closing the pipe usually makes the program fail.
@@ -190,7 +177,7 @@ fn printed_value(
         None => FetchError::unavailable(format!(
             "{program} did not finish within {} s and was killed; make sure that it can reach its \
              store and doesn't wait for input",
-            timeout.as_secs()
+            FETCH_TIMEOUT.as_secs()
         )),
         Some(status) if !status.success() => FetchError::new(format!(
             "{program} failed with {status}; check the secret's ref and field options"
@@ -205,3 +192,6 @@ fn printed_value(
     let stderr = String::from_utf8_lossy(&outcome.stderr);
     Err(error.with_detail(escaped(stderr.trim(), MAX_DETAIL_BYTES)))
 }
+
+#[cfg(test)]
+mod tests;

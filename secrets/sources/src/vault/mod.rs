@@ -254,3 +254,8 @@ impl Vault {
         Ok(reply)
     }
 }
+
+#[cfg(test)]
+mod mock;
+#[cfg(test)]
+mod tests;

@@ -106,17 +106,18 @@ impl SecretsEngine {
             return Err(invalid(&format!("was not found (status {status})")));
         }
         let found: Mount = data(body)?;
+        let version = found.options.and_then(|options| options.version);
+        let engine = match (found.r#type.as_str(), version.as_deref()) {
+            ("kv" | "generic", None | Some("" | "1")) => SecretsEngine::Kv1,
+            ("kv" | "generic", Some("2")) => SecretsEngine::Kv2,
+            ("database", _) => SecretsEngine::Database,
+            _ => return Err(invalid("is an unsupported kind of secrets engine")),
+        };
         let path = found.path.as_deref().unwrap_or(mount);
         if path.trim_end_matches('/') != mount {
             return Err(invalid("is a path inside a secrets engine"));
         }
-        let version = found.options.and_then(|options| options.version);
-        match (found.r#type.as_str(), version.as_deref()) {
-            ("kv" | "generic", None | Some("" | "1")) => Ok(SecretsEngine::Kv1),
-            ("kv" | "generic", Some("2")) => Ok(SecretsEngine::Kv2),
-            ("database", _) => Ok(SecretsEngine::Database),
-            _ => Err(invalid("is an unsupported kind of secrets engine")),
-        }
+        Ok(engine)
     }
 }
 

@@ -50,7 +50,7 @@ pub(super) struct Servers {
     /// Created on first use, because it may read the host's CAs from disk.
     client: OnceCell<Client>,
     /// Time limit for one request to one address.
-    pub(super) request_timeout: Duration,
+    request_timeout: Duration,
 }
 
 pub(super) struct Request<'a> {

@@ -93,7 +93,7 @@ impl Session {
         Err(error)
     }
 
-    /// Records that Vault denied a request with `token`, and returns true if another token may work.
+    /// Records that Vault denied `token`, and returns true if another token may work.
     ///
     /// Vault uses status 403 both for an expired token and for a missing permission. Only newer
     /// versions add that the token `is_invalid`.
