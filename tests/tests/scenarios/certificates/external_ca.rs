@@ -27,7 +27,7 @@ const CONFIG: &str = r#"{"signing": {
 }}"#;
 
 /// Runs a shell script in a directory.
-fn shell(directory: &Path, script: &str) -> Result<String> {
+pub(super) fn shell(directory: &Path, script: &str) -> Result<String> {
     require("openssl", "openssl")?;
     let made = run(
         Command::new("sh")
@@ -40,7 +40,7 @@ fn shell(directory: &Path, script: &str) -> Result<String> {
 }
 
 /// Generates a root and its key as `root.pem` and `root.key`.
-fn root(directory: &Path, subject: &str) -> Result<()> {
+pub(super) fn root(directory: &Path, subject: &str) -> Result<()> {
     fs::create_dir_all(directory)?;
     shell(
         directory,
@@ -131,7 +131,7 @@ impl Cfssl {
 }
 
 /// Runs `waxseal swarm init` with the operator's certificate and key.
-fn init(manager: &Waxseal, cert: &Path, key: &Path) -> Result<()> {
+pub(super) fn init(manager: &Waxseal, cert: &Path, key: &Path) -> Result<()> {
     let remote = manager.remote();
     let (cert, key) = (cert.display().to_string(), key.display().to_string());
     let words = [
@@ -147,12 +147,12 @@ fn init(manager: &Waxseal, cert: &Path, key: &Path) -> Result<()> {
     Ok(())
 }
 
-fn certificate(node: &Waxseal) -> PathBuf {
+pub(super) fn certificate(node: &Waxseal) -> PathBuf {
     node.data_root().join("swarm/certificates/swarm-node.crt")
 }
 
 /// Waits until `count` nodes are ready and have certificates from the current signer.
-fn are_ready(manager: &Waxseal, count: usize) -> Result<()> {
+pub(super) fn are_ready(manager: &Waxseal, count: usize) -> Result<()> {
     eventually(format!("{count} nodes are ready"), SOON, || {
         let rows = manager
             .docker
@@ -164,7 +164,7 @@ fn are_ready(manager: &Waxseal, count: usize) -> Result<()> {
 }
 
 /// Waits until `docker info` warns about the CA, or stops warning if `down` is false.
-fn is_shown_down(manager: &Waxseal, down: bool) -> Result<()> {
+pub(super) fn is_shown_down(manager: &Waxseal, down: bool) -> Result<()> {
     eventually(format!("the CA is shown as down: {down}"), SOON, || {
         let info = manager.engine.get("/info")?;
         let text = info["Warnings"].to_string();
@@ -234,7 +234,7 @@ fn cfssl_signs_with_the_operators_root_and_the_key_leaves_the_cluster() -> Resul
 }
 
 /// Strictly verifies a node's chain against a root file with `openssl`.
-fn verifies(root: &Path, chain: &Path) -> Result<()> {
+pub(super) fn verifies(root: &Path, chain: &Path) -> Result<()> {
     let (root, chain) = (root.display(), chain.display());
     let directory = Path::new("/");
     let verify = format!(

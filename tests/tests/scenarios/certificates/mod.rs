@@ -2,6 +2,7 @@
 
 mod chains;
 mod external_ca;
+mod hsm;
 pub(crate) mod join;
 mod lint;
 mod own_roots;
