@@ -12,8 +12,6 @@ use crate::{
 const MOVE: Duration = Duration::from_secs(180);
 /// Timeout for all managers to be reachable.
 const SETTLE: Duration = Duration::from_secs(60);
-/// A script that takes a hostname and a command, and runs the command with that hostname.
-const NAMED_HOST: &str = "hostname \"$0\" && exec \"$@\"";
 
 /// A change of control.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -82,15 +80,12 @@ impl StockSwarm {
     /// Fails if the daemon doesn't start.
     pub fn start_daemon(&self, scene: &Scene, name: &str, host: u8) -> Result<Waxseal> {
         let socket = self.engines[usize::from(host)].engine.socket();
-        let mut options = DaemonOptions {
+        let options = DaemonOptions {
             arguments: vec![format!("--engine=unix://{}", socket.display())],
             quiet: true,
             ..self.switch.options(host)
         };
-        let hostname = format!("e{host}");
-        let named = ["unshare", "--uts", "sh", "-c", NAMED_HOST, &hostname];
-        options.wrapper.extend(named.map(str::to_owned));
-        Waxseal::start(scene, name, &options)
+        Waxseal::start(scene, name, &options.with_hostname(&format!("e{host}")))
     }
 
     /// Returns the first manager's address, as `ADDRESS:2377`.

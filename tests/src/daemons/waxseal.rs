@@ -40,6 +40,17 @@ pub struct DaemonOptions {
     pub address: Option<Ipv4Addr>,
 }
 
+impl DaemonOptions {
+    /// Runs the daemon with its own hostname.
+    #[must_use]
+    pub fn with_hostname(mut self, hostname: &str) -> DaemonOptions {
+        let script = "hostname \"$0\" && exec \"$@\"";
+        let named = ["unshare", "--uts", "sh", "-c", script, hostname];
+        self.wrapper.extend(named.map(str::to_owned));
+        self
+    }
+}
+
 /// A Waxseal daemon with its own directories. It is killed when dropped.
 #[derive(Debug)]
 pub struct Waxseal {

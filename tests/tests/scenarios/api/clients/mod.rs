@@ -1,6 +1,8 @@
-//! Tests third-party clients: the `docker` library for Python, `bollard` for Rust, and Compose.
+//! Tests third-party clients: the `docker` library for Python, `bollard` for Rust, Compose, and the
+//! calls that Portainer makes.
 
 mod engine;
+mod portainer;
 mod rust;
 
 use std::{path::Path, process::Command, time::Duration};
