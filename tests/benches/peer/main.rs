@@ -27,6 +27,7 @@
 //!   `WAXSEAL_AUDIT_RECORDS` for another number.
 //! - `identities` compares signing with Vault, which `tests/identity/install` provides, and
 //!   measures what an identity costs a task. `WAXSEAL_IDENTITY_TASKS` changes the number of tasks.
+//! - `sources` refreshes 1,000 unchanged secrets from that Vault, and times a changed value.
 
 mod audit;
 mod backup;
@@ -63,7 +64,7 @@ const ROUNDS: usize = 3;
 const MAX_ROUNDS: usize = 20;
 
 /// The parts that can be run individually.
-const PARTS: [&str; 24] = [
+const PARTS: [&str; 25] = [
     "secrets",
     "lists",
     "objects",
@@ -88,6 +89,7 @@ const PARTS: [&str; 24] = [
     "takeover",
     "audit",
     "identities",
+    "sources",
 ];
 
 /// The benchmark selection from the command line.
@@ -178,6 +180,7 @@ fn measure_part(scene: &Scene, part: &str, rounds: usize) -> Result<()> {
         "failover-networks" => fleet::failover(scene, rounds),
         "contents" => fleet::contents(scene, rounds),
         "identities" => fleet::identities(scene, rounds),
+        "sources" => fleet::sources(scene, rounds),
         "one-socket" => one_socket::one_socket(scene, rounds),
         "logs" => logs::logs(scene, rounds),
         "takeover" => takeover::takeover(rounds),

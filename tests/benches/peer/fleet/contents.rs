@@ -23,8 +23,8 @@ use crate::{
 };
 
 /// Number of members, and the total number of tasks on them.
-const MEMBERS: usize = 100;
-const TASKS: usize = 1_000;
+pub(super) const MEMBERS: usize = 100;
+pub(super) const TASKS: usize = 1_000;
 /// Number of timed changes per round.
 const CHANGES_PER_ROUND: usize = 10;
 /// Size of the secret in bytes.
@@ -47,18 +47,13 @@ const BYTES_TARGET: usize = 300;
 const SETTLE: Duration = Duration::from_secs(9);
 const PATIENCE: Duration = Duration::from_secs(60);
 /// Intervals for polling the tasks during timed and untimed changes.
-const LOOK: Duration = Duration::from_millis(2);
+pub(super) const LOOK: Duration = Duration::from_millis(2);
 const GLANCE: Duration = Duration::from_millis(100);
 
 pub(crate) fn contents(scene: &Scene, rounds: usize) -> Result<()> {
     raise_descriptors(MEMBERS)?;
     let server = Server::start(scene, Side::Ours, "contents", false)?;
-    let (mut host, prepared) = Host::new(&server, MEMBERS, 1)?;
-    host.fleet.runs_tasks.set(true);
-    host.fleet.changes_files.set(true);
-    host.join(prepared, PATIENCE)?;
-    drain_manager(&server)?;
-    start_tasks(&mut host, &server.engine)?;
+    let mut host = start_tasks(&server, &json!({ "Name": "key", "Data": data()? }))?;
     // 1. Measure the time until all tasks have the new data.
     let changes = rounds * CHANGES_PER_ROUND;
     let engine = server.engine.clone();
@@ -102,9 +97,15 @@ pub(crate) fn contents(scene: &Scene, rounds: usize) -> Result<()> {
     memory_of_versions(scene)
 }
 
-fn start_tasks(host: &mut Host, engine: &Engine) -> Result<()> {
-    let secret = json!({ "Name": "key", "Data": data()? });
-    let answer = engine.call("POST", "/secrets/create", Some(&secret))?;
+/// Creates a secret, which must be named `key`, and a fleet whose tasks all use it.
+pub(super) fn start_tasks(server: &Server, secret: &Value) -> Result<Host> {
+    let (mut host, prepared) = Host::new(server, MEMBERS, 1)?;
+    host.fleet.runs_tasks.set(true);
+    host.fleet.changes_files.set(true);
+    host.join(prepared, PATIENCE)?;
+    drain_manager(server)?;
+    let engine = &server.engine;
+    let answer = engine.call("POST", "/secrets/create", Some(secret))?;
     let id = answer.expect(201)?.json()?["ID"].clone();
     let file = json!({ "Name": "key", "UID": "0", "GID": "0", "Mode": 0o444 });
     let secrets = json!([{ "SecretID": id, "SecretName": "key", "File": file }]);
@@ -119,10 +120,10 @@ fn start_tasks(host: &mut Host, engine: &Engine) -> Result<()> {
         Ok(fleet.running.get() >= TASKS)
     })?;
     host.rest(SETTLE);
-    Ok(())
+    Ok(host)
 }
 
-fn data() -> Result<String> {
+pub(super) fn data() -> Result<String> {
     let mut data = [0; SECRET_BYTES];
     getrandom::fill(&mut data).ok().context("no random bytes")?;
     Ok(STANDARD.encode(data))
@@ -132,8 +133,19 @@ fn data() -> Result<String> {
 /// data.
 fn change(engine: &Engine, look: Duration) -> Result<Duration> {
     let body = json!({ "changes": [{ "name": "key", "data": data()? }] });
+    time_change(engine, "/waxseal/v1/secrets/versions", &body, look)
+}
+
+/// Sends a request that returns the secret's new version, and returns the time until every task has
+/// that version.
+pub(super) fn time_change(
+    engine: &Engine,
+    path: &str,
+    body: &Value,
+    look: Duration,
+) -> Result<Duration> {
     let begin = Instant::now();
-    let answer = engine.call("POST", "/waxseal/v1/secrets/versions", Some(&body))?;
+    let answer = engine.call("POST", path, Some(body))?;
     let version = answer.expect(200)?.json()?[0]["version"].clone();
     loop {
         let known = engine.get("/waxseal/v1/secrets/key/versions")?;

@@ -15,6 +15,8 @@ mod member;
 mod networks;
 mod quarantine;
 mod rotation;
+mod sources;
+mod vault;
 
 use std::{
     cell::{Cell, RefCell},
@@ -57,6 +59,7 @@ pub(crate) use self::{
     networks::{addresses, failover, stack},
     quarantine::quarantine,
     rotation::rotation,
+    sources::sources,
 };
 
 /// The first source address for members. Each gets its own, below the servers' listen addresses.

@@ -1,29 +1,20 @@
 //! Vault's PKI engine, set up to sign as fast as it can: in memory, without TLS or an audit log,
 //! and without storing the certificates.
 
-use std::{
-    fs,
-    net::SocketAddr,
-    path::{Path, PathBuf},
-    process::Command,
-    sync::Arc,
-    time::Duration,
-};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::Result;
 use serde_json::json;
-use tokio::net::TcpStream;
-use waxseal_tests::{Running, Scene, eventually, run};
+use waxseal_tests::Scene;
 
 use super::{Host, MEMBERS, PATIENCE, PAUSE};
 use crate::{
-    http::{self, Requests},
+    fleet::vault::{self, DevServer, TOKEN},
+    http::Requests,
     joins::Joiner,
     measure::{Measured, measure_processes},
 };
 
-/// The root token of a server that exists only for this run.
-const TOKEN: &str = "benchmark";
 /// Commands that create a P-256 root, and a role with the profile of a task's certificate.
 const SETUP: [&str; 3] = [
     "secrets enable -max-lease-ttl=87600h pki",
@@ -35,10 +26,9 @@ const SETUP: [&str; 3] = [
 /// Number of untimed requests, which fill Vault's caches.
 const WARM_UP: usize = 500;
 
-/// A Vault server in development mode. It is killed when dropped.
+/// A Vault server with a PKI engine.
 pub(super) struct Vault {
-    running: Running,
-    address: SocketAddr,
+    server: DevServer,
     requests: Signings,
 }
 
@@ -48,50 +38,19 @@ struct Signings(Arc<[String]>);
 
 impl Vault {
     pub(super) fn start(scene: &Scene, keys: &[Joiner]) -> Result<Vault> {
-        let (program, dir) = (program()?, scene.dir().join("vault"));
-        let address = SocketAddr::from((scene.address(), 8200));
-        fs::create_dir(&dir)?;
-        let vault = |arguments: &str| {
-            let mut command = Command::new(&program);
-            command.args(arguments.split_whitespace());
-            command.env_clear().env("HOME", &dir);
-            command.env("VAULT_ADDR", format!("http://{address}"));
-            command.env("VAULT_TOKEN", TOKEN);
-            command
-        };
-        let succeed = |arguments: &str| {
-            let output = run(&mut vault(arguments), PATIENCE)?;
-            ensure!(output.code == 0, "vault {arguments}: {}", output.err());
-            Ok(output.out())
-        };
-        let mut server = vault(&format!(
-            "server -dev -dev-no-store-token -dev-listen-address={address} -log-level=error"
-        ));
-        server.env("VAULT_DEV_ROOT_TOKEN_ID", TOKEN);
-        let running = Running::start_command(&mut server, &dir.join("log"))?;
-        eventually("Vault is ready", Duration::from_secs(60), || {
-            succeed("token lookup")
-        })?;
-        for arguments in SETUP {
-            succeed(arguments)?;
-        }
-        println!("{}", succeed("version")?.trim());
+        let server = DevServer::start(scene, "vault", &SETUP)?;
         let requests = Signings(keys.iter().map(|key| request(&key.csr)).collect());
-        send(address, requests.clone(), WARM_UP.min(keys.len()))?;
-        Ok(Vault {
-            running,
-            address,
-            requests,
-        })
+        send(server.address, requests.clone(), WARM_UP.min(keys.len()))?;
+        Ok(Vault { server, requests })
     }
 
     /// Signs a certificate for every key. The fleet keeps sending heartbeats meanwhile, as it does
     /// while Waxseal signs.
     pub(super) fn sign_all(&self, host: &mut Host) -> Result<Measured> {
         host.rest(PAUSE);
-        let (address, requests) = (self.address, self.requests.clone());
+        let (address, requests) = (self.server.address, self.requests.clone());
         let count = requests.0.len();
-        measure_processes(&[self.running.pid()], || {
+        measure_processes(&[self.server.pid()], || {
             host.during("Vault signs", PATIENCE, move || {
                 send(address, requests, count)
             })
@@ -108,18 +67,6 @@ impl Requests for Signings {
     fn status(&self) -> &'static [u8; 3] {
         b"200"
     }
-}
-
-fn program() -> Result<PathBuf> {
-    let target = Path::new(env!("CARGO_TARGET_TMPDIR")).parent();
-    let path = target.context("no target directory")?;
-    let path = path.join("identity/env/bin/vault");
-    ensure!(
-        path.exists(),
-        "{} is missing; install it with tests/identity/install",
-        path.display()
-    );
-    Ok(path)
 }
 
 /// Builds a request for the same kinds of names that a task of the service `web` gets.
@@ -139,10 +86,5 @@ fn request(csr: &str) -> String {
 }
 
 fn send(address: SocketAddr, requests: Signings, count: usize) -> Result<Vec<Duration>> {
-    let connect = || async move {
-        let stream = TcpStream::connect(address).await?;
-        stream.set_nodelay(true)?;
-        Ok(stream)
-    };
-    http::run_over(connect, MEMBERS, count, requests)
+    vault::send(address, MEMBERS, count, requests)
 }
