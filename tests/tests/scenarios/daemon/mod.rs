@@ -1,7 +1,7 @@
 //! The daemon as a process: its CLI, signals, metrics, and handling of bad input.
 
 mod cli;
-mod monitoring;
+pub(crate) mod monitoring;
 pub(crate) mod pauses;
 mod process;
 mod refusals;

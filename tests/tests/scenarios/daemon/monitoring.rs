@@ -11,7 +11,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use waxseal_tests::{DaemonOptions, Waxseal, eventually, scenario};
 
-const PORT: u16 = 9323;
+pub(crate) const PORT: u16 = 9323;
 const LIMIT: Duration = Duration::from_secs(20);
 
 /// The swarm metrics that dockerd 20.10 exports, with their types.
@@ -212,7 +212,7 @@ fn health(node: &Waxseal, status: u16, state: &str) -> Result<()> {
 }
 
 /// Returns an HTTP response, including its headers.
-fn scrape(address: Ipv4Addr, path: &str) -> Result<String> {
+pub(crate) fn scrape(address: Ipv4Addr, path: &str) -> Result<String> {
     let mut stream = TcpStream::connect((address, PORT))?;
     stream.set_read_timeout(Some(LIMIT))?;
     write!(
@@ -224,7 +224,7 @@ fn scrape(address: Ipv4Addr, path: &str) -> Result<String> {
     Ok(answer)
 }
 
-fn value(text: &str, name: &str) -> Result<f64> {
+pub(crate) fn value(text: &str, name: &str) -> Result<f64> {
     let value = text
         .lines()
         .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));

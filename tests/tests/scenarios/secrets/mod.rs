@@ -1,6 +1,7 @@
-//! Secrets and configs: their lifecycle, versions, templates, and confidentiality.
+//! Secrets and configs: their lifecycle, versions, sources, templates, and confidentiality.
 
 mod lifecycle;
 mod markers;
+mod sources;
 mod templates;
 pub(crate) mod versions;
