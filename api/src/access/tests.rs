@@ -38,6 +38,7 @@ const ALLOWED: &str = "
     DVSA HEAD /_ping
     DVSA GET /version
     DVSA GET /waxseal/v1/openapi.json
+    DVSA GET /waxseal/v1/whoami
     DVS GET /info
     DVS GET /events
     DVS GET /nodes
@@ -58,6 +59,7 @@ const ALLOWED: &str = "
     DV GET /secrets/{id}
     DV GET /configs
     DV GET /configs/{id}
+    DV GET /waxseal/v1/secrets/rollouts
     DV GET /waxseal/v1/secrets/{id}/versions
     DV GET /waxseal/v1/configs/{id}/versions
     DV GET /waxseal/v1/identity/bundle

@@ -91,6 +91,24 @@ pub struct TaskVersion {
     pub newer: bool,
 }
 
+/// How many of a secret's unfinished tasks have its current version.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Rollout {
+    pub id: String,
+    pub name: String,
+    /// The current version.
+    pub version: u64,
+    /// The number of unfinished tasks that use the secret.
+    pub tasks: usize,
+    /// How many of those have the current version.
+    pub updated_tasks: usize,
+    /// How many of the others won't get the current version automatically.
+    pub blocked_tasks: usize,
+    /// True if the current version was rejected because a task failed.
+    pub rejected: bool,
+}
+
 /// A task's secret or config whose data may be newer than the restored backup.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]

@@ -7,19 +7,21 @@ use std::sync::Arc;
 use axum::{extract::State, response::Response};
 use http::StatusCode;
 use waxseal_api_types::users::{
-    NewUserCertificate, User, UserCertificate, UserRequest, UserUpdateRequest,
+    ClientRole, NewUserCertificate, User, UserCertificate, UserRequest, UserUpdateRequest,
 };
 use waxseal_cluster::{
     State as ClusterState,
-    access::{parse_role, role_name},
-    objects::{self, CreateUser, RemoveUser, Role, UpdateUser, command::Op},
+    access::{Scope, parse_role, role_name},
+    objects::{
+        self, CreateUser, RemoveUser, Role, UpdateUser, api_client::Credential, command::Op,
+    },
     version_of,
 };
 
 use crate::{
     http::{
         error::{ApiError, Problem, found},
-        extract::{Caller, Id, Json},
+        extract::{Caller, Granted, Id, Json},
         respond,
         routes::{Permission, Routes, doc},
         state::ApiState,
@@ -31,6 +33,12 @@ const KIND: &str = "user";
 
 pub(crate) fn routes() -> Routes {
     Routes::new()
+        .get(
+            "/waxseal/v1/whoami",
+            Permission::Connect,
+            doc("Show the client's own name and role").returns::<ClientRole>(),
+            whoami,
+        )
         .get(
             "/waxseal/v1/users",
             Permission::Admin,
@@ -79,6 +87,21 @@ pub(crate) fn routes() -> Routes {
             doc("Replace the access CA and invalidate all user certificates").no_content(),
             certificates::rotate_ca,
         )
+}
+
+async fn whoami(Caller(actor): Caller, Granted(grant): Granted) -> Result<Response, Problem> {
+    let user = match actor.client.and_then(|client| client.credential) {
+        Some(Credential::User(user)) => user.name,
+        _ => String::new(),
+    };
+    Ok(respond::ok(&ClientRole {
+        user,
+        role: role_name(grant.role).to_owned(),
+        stacks: match grant.scope {
+            Scope::All => None,
+            Scope::Stacks(stacks) => Some(stacks.to_vec()),
+        },
+    })?)
 }
 
 async fn list(State(api): State<ApiState>) -> Result<Response, Problem> {

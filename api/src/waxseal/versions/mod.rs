@@ -5,7 +5,7 @@ mod tasks;
 
 use axum::{extract::State, response::Response};
 use waxseal_api_types::versions::{
-    CurrentVersion, RestoredTask, StoredVersion, Unused, Versions, VersionsRequest,
+    CurrentVersion, RestoredTask, Rollout, StoredVersion, Unused, Versions, VersionsRequest,
 };
 use waxseal_cluster::{
     State as ClusterState,
@@ -18,7 +18,7 @@ use waxseal_cluster::{
 };
 use waxseal_secrets::Kind;
 
-use self::tasks::{name_of, restored_tasks, task_version};
+use self::tasks::{name_of, restored_tasks, rollouts, task_version};
 use crate::{
     http::{
         error::{ApiError, Problem},
@@ -59,6 +59,13 @@ pub(crate) fn routes() -> Routes {
                 .query(&["seconds"])
                 .lists::<Unused>(),
             async |api, params| unused(Kind::Config, api, params).await,
+        )
+        .get(
+            "/waxseal/v1/secrets/rollouts",
+            Permission::ReadVersions,
+            doc("Count the tasks that have the current version of each secret in use")
+                .lists::<Rollout>(),
+            list_rollouts,
         )
         .get(
             "/waxseal/v1/secrets/{id}/versions",
@@ -262,6 +269,14 @@ fn versions(state: &ClusterState, scope: &Scope, kind: Kind, id: String) -> Opti
         tasks,
         id,
     })
+}
+
+async fn list_rollouts(
+    State(api): State<ApiState>,
+    Visible(scope): Visible,
+) -> Result<Response, Problem> {
+    let listed = api.read(move |state| rollouts(state, &scope));
+    Ok(respond::ok(&listed.await?)?)
 }
 
 async fn list_restored_tasks(State(api): State<ApiState>) -> Result<Response, Problem> {

@@ -1,9 +1,11 @@
 //! Reports which secret and config versions tasks have, and why some lack the current version.
 
-use waxseal_api_types::versions::{RestoredTask, TaskVersion};
+use waxseal_api_types::versions::{RestoredTask, Rollout, TaskVersion};
 use waxseal_cluster::{
-    State, awaits_approval, held_version, node_name,
-    objects::Task,
+    State,
+    access::Scope,
+    awaits_approval, held_version, node_name,
+    objects::{Secret, Task},
     plan::{Outlook, outlook},
     service_name, task_name,
     versions::{Doubt, is_confirmed, objects_of, order_problem, report_of},
@@ -106,6 +108,38 @@ fn explain_pause(state: &State, task: &Task) -> String {
         })
     });
     rejected.take(1).collect()
+}
+
+/// Summarizes each visible secret that has visible tasks or whose current version was rejected.
+pub(super) fn rollouts(state: &State, scope: &Scope) -> Vec<Rollout> {
+    let kind = Kind::Secret;
+    let secrets = state.secrets();
+    let visible = secrets.filter(|secret| !secret.internal && scope.sees::<Secret>(state, secret));
+    let summarize = |id: &str| {
+        let version = state.current_version(kind, id);
+        let history = state.history(kind, id);
+        let mut kept = history.into_iter().flat_map(|history| &history.versions);
+        let mut rollout = Rollout {
+            version,
+            rejected: kept.any(|kept| kept.number == version && !kept.problem.is_empty()),
+            ..Rollout::default()
+        };
+        let tasks = state.tasks_with(kind, id);
+        for task in tasks.filter(|task| scope.sees::<Task>(state, task)) {
+            rollout.tasks += 1;
+            if held_version(task, id) == version {
+                rollout.updated_tasks += 1;
+            } else if !outlook(state, task, kind, id).is_pending() {
+                rollout.blocked_tasks += 1;
+            }
+        }
+        (rollout.tasks > 0 || rollout.rejected).then(|| Rollout {
+            id: id.to_owned(),
+            name: name_of(state, kind, id),
+            ..rollout
+        })
+    };
+    visible.filter_map(|secret| summarize(&secret.id)).collect()
 }
 
 /// Lists tasks whose secret or config files may be newer than the restored backup.

@@ -23,6 +23,18 @@ pub struct User {
     pub certificates: Vec<UserCertificate>,
 }
 
+/// The name and role that the client acts with.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct ClientRole {
+    /// The user's name. Empty for a socket or a `--tlscacert` certificate.
+    pub user: String,
+    /// `admin`, `deployer`, `viewer`, `discovery`, or `auditor`.
+    pub role: String,
+    /// The stacks that the client is limited to. Null if it has no such limit.
+    pub stacks: Option<Vec<String>>,
+}
+
 /// The record of a user's certificate.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
