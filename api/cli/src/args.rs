@@ -9,7 +9,7 @@ use crate::{
         manual, network, node, secret, service, stack, status, swarm, takeover, unlock, unlock_key,
         user, version,
     },
-    daemon, demo,
+    console, daemon, demo,
     failure::Failure,
 };
 
@@ -60,6 +60,7 @@ pub(crate) enum Command {
     Daemon(Box<daemon::Args>),
     Demo(demo::Args),
     Status(status::Args),
+    Console(console::Args),
     #[command(subcommand)]
     Swarm(swarm::Command),
     Unlock(unlock::Args),
@@ -147,6 +148,7 @@ impl Command {
             Command::Version(args) => version::run(&client, args).await,
             Command::Daemon(_)
             | Command::Demo(_)
+            | Command::Console(_)
             | Command::Completions(_)
             | Command::Manual(_) => {
                 Err(Failure::usage("this command does not connect to a daemon"))

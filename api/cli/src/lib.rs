@@ -10,6 +10,7 @@
 
 mod args;
 mod commands;
+mod console;
 mod context;
 mod daemon;
 mod demo;
@@ -88,6 +89,7 @@ fn run(args: Args, underlay: fn() -> Underlay) -> Result<(), Failure> {
         )),
         Command::Daemon(daemon) => daemon::run(*daemon, args.hosts, underlay(), hardened),
         Command::Demo(demo) => demo::run(demo, &args.hosts),
+        Command::Console(console) => block_on(console::run(console, args.context, args.hosts)),
         Command::Completions(shell) => completions::run(&shell, command()),
         Command::Manual(manual) => manual::run(&manual, command()),
         Command::Audit(audit::Command::Verify(verify)) => audit::verify::run(&verify),

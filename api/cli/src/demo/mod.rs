@@ -12,6 +12,7 @@ mod keys;
 mod leftovers;
 mod node;
 mod secret;
+mod showcase;
 mod step_log;
 
 use std::path::{Path, PathBuf};
@@ -47,6 +48,10 @@ pub(crate) struct Args {
     /// Leave the cluster running so that you can try commands on it
     #[arg(long, conflicts_with = "keep_logs")]
     keep: bool,
+
+    /// After the tour, open the web console on the cluster. Press Ctrl-C to clean up
+    #[arg(long, conflicts_with_all = ["keep", "engine", "remove"])]
+    console: bool,
 
     /// Run the task as a container on this host's Docker Engine. Requires root and an engine that
     /// isn't in a swarm
@@ -105,6 +110,10 @@ async fn show(args: Args) -> Result<(), Failure> {
         result = run_steps(&mut demo, &mut log, &args) => result,
         () = stop.received() => Err(Failure::refused("the demo was interrupted")),
     };
+    let result = match result {
+        Ok(()) if args.console => showcase::open(&demo.manager, &mut stop).await,
+        result => result,
+    };
     // If a daemon exited, its error is more useful than the timeout that it caused.
     let result = result.map_err(|failure| {
         let mut nodes = [&mut demo.manager, &mut demo.worker].into_iter();
@@ -140,6 +149,9 @@ async fn show(args: Args) -> Result<(), Failure> {
             if let (true, Some(logs)) = (args.keep_logs, &logs) {
                 output::line(format!("the daemons' logs are in {}", logs.display()))?;
             }
+            if args.console {
+                return output::line("Removed the demo cluster");
+            }
             log.end()
         }
     }
@@ -153,6 +165,9 @@ async fn run_steps(demo: &mut DemoCluster, log: &mut StepLog, args: &Args) -> Re
     let reader = secret::deliver(log, &demo.manager, &secret::NATIVE).await?;
     identity::show(log, &demo.manager, &reader).await?;
     keys::protect(log, &mut demo.manager, &reader, &unlock_key).await?;
+    if args.console {
+        return showcase::fill(log, &demo.manager).await;
+    }
     if args.keep {
         return Ok(());
     }
@@ -215,8 +230,8 @@ fn remove(dir: TempDir, keep_logs: bool) -> Result<Option<PathBuf>, Failure> {
     Ok(Some(kept))
 }
 
-/// Catches the signals that interrupt the demo: Ctrl-C, SIGTERM, and a closed terminal.
-struct Stop {
+/// Catches the signals that end the demo or the console: Ctrl-C, SIGTERM, and a closed terminal.
+pub(crate) struct Stop {
     interrupt: tokio::signal::unix::Signal,
     terminate: tokio::signal::unix::Signal,
     hangup: tokio::signal::unix::Signal,
@@ -224,7 +239,7 @@ struct Stop {
 }
 
 impl Stop {
-    fn catch() -> Result<Stop, Failure> {
+    pub(crate) fn catch() -> Result<Stop, Failure> {
         let catch = |kind| {
             signal(kind).map_err(|error| {
                 Failure::new(
@@ -241,7 +256,7 @@ impl Stop {
         })
     }
 
-    async fn received(&mut self) {
+    pub(crate) async fn received(&mut self) {
         tokio::select! {
             _ = self.interrupt.recv() => {}
             _ = self.terminate.recv() => {}

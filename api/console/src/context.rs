@@ -1,0 +1,129 @@
+//! What a page knows about its request: the client's role, the query, and the time.
+
+use std::collections::BTreeMap;
+
+use http::StatusCode;
+use serde::de::DeserializeOwned;
+use time::OffsetDateTime;
+use waxseal_api_types::users::ClientRole;
+use waxseal_client::{Error, filters};
+
+use crate::{
+    Options,
+    docker::{Labels, Task},
+};
+
+/// One request for a page.
+pub(crate) struct Context<'a> {
+    pub(crate) options: &'a Options,
+    pub(crate) now: OffsetDateTime,
+    /// The role is empty until the daemon has reported it.
+    pub(crate) client: ClientRole,
+    query: BTreeMap<String, String>,
+}
+
+impl<'a> Context<'a> {
+    pub(crate) fn new(options: &'a Options, query: &str) -> Context<'a> {
+        let mut query: BTreeMap<String, String> =
+            serde_urlencoded::from_str(query).unwrap_or_default();
+        query.retain(|key, value| key != "token" && !value.trim().is_empty());
+        Context {
+            options,
+            now: (options.now)(),
+            client: ClientRole::default(),
+            query,
+        }
+    }
+
+    pub(crate) fn is_admin(&self) -> bool {
+        self.client.role == "admin"
+    }
+
+    /// Returns true if the client is an administrator or has one of these roles.
+    ///
+    /// The daemon enforces roles. The console checks them only to avoid requests that would be
+    /// denied, because each denial adds a record to the audit log.
+    pub(crate) fn has_role(&self, roles: &[&str]) -> bool {
+        self.is_admin() || roles.contains(&self.client.role.as_str())
+    }
+
+    /// Returns a query parameter, or an empty string.
+    pub(crate) fn param(&self, key: &str) -> &str {
+        self.query.get(key).map_or("", |value| value.trim())
+    }
+
+    /// Returns a link to this page with some parameters changed. An empty value removes one.
+    pub(crate) fn link_with(&self, changes: &[(&str, &str)]) -> String {
+        let current = self.query.iter().map(|(key, it)| (&**key, &**it));
+        let mut query: BTreeMap<&str, &str> = current.chain(changes.iter().copied()).collect();
+        query.retain(|_, value| !value.is_empty());
+        format!(
+            "?{}",
+            serde_urlencoded::to_string(query).unwrap_or_default()
+        )
+    }
+
+    /// Returns true if the search text is in one of the fields or labels, ignoring case.
+    pub(crate) fn matches(&self, fields: &[&str], labels: &Labels) -> bool {
+        let wanted = self.param("q").to_lowercase();
+        let contains = |text: &str| text.to_lowercase().contains(&wanted);
+        wanted.is_empty()
+            || fields.iter().any(|field| contains(field))
+            || (labels.iter()).any(|(key, value)| contains(&format!("{key}={value}")))
+    }
+
+    pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Error> {
+        self.options.client.get(path).await
+    }
+
+    /// Returns an empty value if the role doesn't allow the request, or if the daemon doesn't have
+    /// the route or the object.
+    pub(crate) async fn get_for<T: DeserializeOwned + Default>(
+        &self,
+        roles: &[&str],
+        path: &str,
+    ) -> Result<T, Error> {
+        if !self.has_role(roles) {
+            return Ok(T::default());
+        }
+        match self.get(path).await {
+            Err(error) if is_not_found(&error) => Ok(T::default()),
+            // A daemon denies a route that it doesn't have, unless the client is an administrator.
+            Err(Error::Rejected { status, .. }) if status == StatusCode::FORBIDDEN => {
+                Ok(T::default())
+            }
+            result => result,
+        }
+    }
+
+    /// Like [`Context::get_for`], for a route that only administrators can use.
+    pub(crate) async fn get_as_admin<T: DeserializeOwned + Default>(
+        &self,
+        path: &str,
+    ) -> Result<T, Error> {
+        self.get_for(&[], path).await
+    }
+
+    /// Returns the tasks of the given nodes or services. `kind` is `node` or `service`.
+    pub(crate) async fn tasks(&self, kind: &str, ids: &[&str]) -> Result<Vec<Task>, Error> {
+        if ids.is_empty() {
+            return Ok(Vec::new());
+        }
+        let path = format!("/tasks?{}", filters(&[(kind, ids)]));
+        self.get(&path).await
+    }
+}
+
+pub(crate) fn is_not_found(error: &Error) -> bool {
+    matches!(error, Error::Rejected { status, .. } if *status == StatusCode::NOT_FOUND)
+}
+
+/// Returns options for tests that don't send requests.
+#[cfg(test)]
+pub(crate) fn test_options() -> Options {
+    Options {
+        client: waxseal_client::Client::new(waxseal_client::Socket::at("/unused")),
+        command: "waxseal -c prod".to_owned(),
+        now: || time::macros::datetime!(2026-03-01 12:00 UTC),
+    }
+}

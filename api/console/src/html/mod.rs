@@ -1,0 +1,226 @@
+//! The building blocks of pages. Templates escape every value, so nothing here outputs raw text.
+
+pub(crate) mod dates;
+pub(crate) mod layout;
+pub(crate) mod list;
+pub(crate) mod timeline;
+
+use std::borrow::Cow;
+
+use maud::{Markup, Render, html};
+use waxseal_client::segment;
+
+use crate::{context::Context, docker::Labels};
+
+/// Maximum number of characters shown of a name. With [`MAX_TEXT_CHARS`], it limits a page's size.
+const MAX_NAME_CHARS: usize = 100;
+/// Maximum number of characters shown of a message, label, or log line.
+const MAX_TEXT_CHARS: usize = 600;
+const MAX_LABELS: usize = 30;
+
+/// How good or bad a state is. Each tone has its own icon, so color is never the only signal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Tone {
+    Bad,
+    Warn,
+    Busy,
+    Quiet,
+    Good,
+}
+
+impl Tone {
+    /// Returns the name of the CSS class and the icon.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Tone::Bad => "bad",
+            Tone::Warn => "warn",
+            Tone::Busy => "busy",
+            Tone::Quiet => "quiet",
+            Tone::Good => "good",
+        }
+    }
+
+    pub(crate) fn badge(self, text: &str) -> Markup {
+        html! { span.badge.(self.name()) { (icon(self.name())) (capitalized(text)) } }
+    }
+
+    /// Returns a heading with an explanation, which usually ends with a command.
+    pub(crate) fn notice(self, title: &str, body: impl Render) -> Markup {
+        html! {
+            div.notice.(self.name()) {
+                (icon(self.name()))
+                div { p.notice-title { (title) } div.notice-body { (body) } }
+            }
+        }
+    }
+}
+
+/// Returns one of the icons that [`layout`] defines.
+pub(crate) fn icon(name: &str) -> Markup {
+    html! { svg.icon aria-hidden="true" { use href={ "#i-" (name) } {} } }
+}
+
+pub(crate) fn card(title: &str, body: impl Render) -> Markup {
+    html! { section.card { h2 { (title) } (body) } }
+}
+
+/// Explains why there is nothing to show.
+pub(crate) fn empty(icon_name: &str, title: &str, body: impl Render) -> Markup {
+    html! { div.empty { (icon(icon_name)) p.empty-title { (title) } (body) } }
+}
+
+/// Returns a list of names and values. Empty values are left out.
+pub(crate) fn facts(pairs: &[(&str, Markup)]) -> Markup {
+    html! {
+        dl.facts {
+            @for (name, value) in pairs.iter().filter(|(_, value)| !value.0.is_empty()) {
+                div { dt { (name) } dd { (value) } }
+            }
+        }
+    }
+}
+
+pub(crate) fn labels(labels: &Labels) -> Markup {
+    let hidden = labels.iter().count().saturating_sub(MAX_LABELS);
+    html! {
+        @for (key, value) in labels.iter().take(MAX_LABELS) {
+            code.chip { (clip(&format!("{key}={value}"), MAX_TEXT_CHARS)) } " "
+        }
+        @if hidden > 0 { "and " (hidden) " more" }
+    }
+}
+
+/// Returns a link to an object's page.
+pub(crate) fn link(page: &str, id: &str, name: &str) -> Markup {
+    let name = if name.is_empty() { id } else { name };
+    html! { a href={ (page) "?id=" (segment(id)) } { (clip(name, MAX_NAME_CHARS)) } }
+}
+
+/// Returns a line of secondary text, or nothing if the text is empty.
+pub(crate) fn note(text: &str) -> Markup {
+    html! { @if !text.is_empty() { span.note { (with_code(&clip(text, MAX_TEXT_CHARS))) } } }
+}
+
+pub(crate) fn text(text: &str) -> Markup {
+    clip(text, MAX_TEXT_CHARS).render()
+}
+
+/// Returns the start of a digest or serial number, which is enough to recognize it.
+pub(crate) fn digest(hex: &str) -> Markup {
+    let hex = hex.trim_start_matches("sha256:");
+    html! { code.digest title=(hex) { (clip(hex, 12)) } }
+}
+
+pub(crate) fn progress(done: usize, total: usize, label: &str) -> Markup {
+    html! { progress value=(done) max=(total.max(1)) aria-label=(label) {} }
+}
+
+/// Returns a `waxseal` command for the console's daemon, with a copy button.
+pub(crate) fn command(cx: &Context, words: &[&str]) -> Markup {
+    let words: Vec<_> = words.iter().map(|word| quote(word)).collect();
+    shell(&format!("{} {}", cx.options.command, words.join(" ")))
+}
+
+/// Returns a command line with a copy button. The line must already be quoted.
+pub(crate) fn shell(line: &str) -> Markup {
+    html! {
+        div.command {
+            // A line can wrap between words, but not at the hyphens in a flag.
+            code {
+                @for (index, word) in line.split(' ').enumerate() {
+                    @if index > 0 { " " }
+                    span { (word) }
+                }
+            }
+            button type="button" data-copy { (icon("copy")) span { "Copy" } }
+        }
+    }
+}
+
+/// Quotes a word for a POSIX shell, if it needs quoting.
+pub fn quote(word: &str) -> Cow<'_, str> {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_./:@,+".contains(&byte);
+    if !word.is_empty() && word.bytes().all(is_plain) {
+        return word.into();
+    }
+    format!("'{}'", word.replace('\'', r"'\''")).into()
+}
+
+/// Shortens text, and replaces the characters that could hide or reorder it.
+pub(crate) fn clip(text: &str, max_chars: usize) -> String {
+    let visible = |letter: char| match letter {
+        '\t' | '\n' => ' ',
+        '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}' => char::REPLACEMENT_CHARACTER,
+        _ if letter.is_control() => char::REPLACEMENT_CHARACTER,
+        _ => letter,
+    };
+    let mut letters = text.chars();
+    let mut shown: String = letters.by_ref().take(max_chars).map(visible).collect();
+    shown.extend(letters.next().map(|_| '…'));
+    shown
+}
+
+pub(crate) fn capitalized(text: &str) -> String {
+    let mut text = clip(text, MAX_TEXT_CHARS);
+    if let Some(first) = text.get_mut(..1) {
+        first.make_ascii_uppercase();
+    }
+    text
+}
+
+/// Shows a message from the daemon as a paragraph.
+pub(crate) fn sentence(message: &str) -> Markup {
+    let message = capitalized(
+        message
+            .trim_start_matches("WARNING: ")
+            .trim_end_matches('.'),
+    );
+    html! { @if !message.is_empty() { p { (with_code(&message)) "." } } }
+}
+
+/// Shows the text between backticks as code.
+fn with_code(text: &str) -> Markup {
+    html! {
+        @for (index, part) in text.split('`').enumerate() {
+            @if index % 2 == 0 { (part) } @else { code { (part) } }
+        }
+    }
+}
+
+/// Returns a count and a noun, such as `1 node` or `1,000 nodes`.
+pub(crate) fn counted(count: usize, noun: &str) -> String {
+    let plural = if count == 1 { "" } else { "s" };
+    format!("{} {noun}{plural}", number(count))
+}
+
+/// Formats a number with thousands separators.
+pub(crate) fn number(count: usize) -> String {
+    match count {
+        0..1000 => count.to_string(),
+        _ => format!("{},{:03}", number(count / 1000), count % 1000),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn words_survive_the_shell() {
+        assert_eq!(quote("unix:///run/a.sock"), "unix:///run/a.sock");
+        assert_eq!(quote(""), "''");
+        assert_eq!(quote("~/$(id) x"), "'~/$(id) x'");
+        assert_eq!(quote("it's"), r"'it'\''s'");
+    }
+
+    #[test]
+    fn untrusted_text_stays_text() {
+        assert_eq!(
+            link("node", "a\"&b", "<b>\u{202e}\u{1b}").0,
+            "<a href=\"node?id=a%22%26b\">&lt;b&gt;\u{fffd}\u{fffd}</a>"
+        );
+        assert_eq!(sentence("é `<i>`").0, "<p>é <code>&lt;i&gt;</code>.</p>");
+        assert_eq!(clip("ééé", 2), "éé…");
+        assert_eq!(clip("éé", 2), "éé");
+    }
+}

@@ -1,0 +1,183 @@
+//! The audit log, with the filters that the API supports.
+
+use maud::{Markup, html};
+use serde_json::Value;
+use time::{Duration, format_description::well_known::Rfc3339};
+use waxseal_api_types::audit::{AuditPage, AuditRecord};
+use waxseal_client::{Error, segment};
+
+use crate::{
+    context::Context,
+    html::{
+        Tone, capitalized, clip, counted, dates, empty,
+        layout::{Page, Refresh},
+        list::{PAGE_ROWS, table},
+        note, text,
+    },
+};
+
+/// The fields that can be searched.
+const FIELDS: [&str; 7] = [
+    "secret", "service", "user", "node", "config", "network", "action",
+];
+/// The kinds of objects that a record can be about, starting with the most specific.
+const OBJECTS: [&str; 8] = [
+    "secret", "config", "service", "network", "user", "stack", "node", "request",
+];
+/// The choices for the `hours` parameter.
+const PERIODS: [(&str, &str); 4] = [
+    ("", "Any time"),
+    ("1", "Last hour"),
+    ("24", "Last day"),
+    ("168", "Last week"),
+];
+/// The fields that can identify an actor, each with the text that precedes its value.
+const ACTORS: [(&str, &str); 7] = [
+    ("user", ""),
+    ("user_id", "user "),
+    ("socket", "socket "),
+    ("admin_certificate", "certificate "),
+    ("uid", "uid "),
+    ("node_id", "node "),
+    ("component", "manager: "),
+];
+
+pub(super) async fn page(cx: &Context<'_>) -> Result<Page, Error> {
+    let found: AuditPage = cx.get(&path(cx)).await?;
+    let older = found
+        .before
+        .map(|seq| cx.link_with(&[("before", &seq.to_string())]));
+    let missing = usize::try_from(found.missing).unwrap_or(usize::MAX);
+    let is_first = cx.param("before").is_empty();
+    let body = html! {
+        (form(cx))
+        @if missing > 0 {
+            (Tone::Warn.notice("Some records weren't searched", html! {
+                p {
+                    "This manager lacks " (counted(missing, "record"))
+                    ". Try again later, or connect to another manager."
+                }
+            }))
+        }
+        div.card {
+            @if !found.records.is_empty() {
+                @let rows = found.records.into_iter().map(|record| row(cx, record));
+                (table(["Action", "Object", "Actor", "Time"], rows))
+            } @else if older.is_some() {
+                (empty("search", "No matches in this part of the log", html! {
+                    p { "The log is large, so it's searched in parts. Select Older to continue." }
+                }))
+            } @else {
+                (empty("search", "No records match", html! {
+                    p { "Names and IDs must match exactly." }
+                    a.button href="audit" { "Show all records" }
+                }))
+            }
+            @if older.is_some() || !is_first {
+                div.pager {
+                    span {}
+                    @if !is_first { a.button href=(cx.link_with(&[("before", "")])) { "Newest" } }
+                    @if let Some(older) = older { a.button rel="next" href=(older) { "Older" } }
+                }
+            }
+        }
+    };
+    Ok(Page {
+        title: "Audit".to_owned(),
+        summary: html! { "Changes, denied requests, and sensitive reads, newest first." },
+        body,
+        refresh: Refresh::Sometimes,
+    })
+}
+
+fn field<'a>(cx: &'a Context) -> &'a str {
+    Some(cx.param("field"))
+        .filter(|it| FIELDS.contains(it))
+        .unwrap_or(FIELDS[0])
+}
+
+fn path(cx: &Context) -> String {
+    let hours = cx.param("hours").parse::<u16>().ok();
+    let since = hours.and_then(|it| (cx.now - Duration::hours(it.into())).format(&Rfc3339).ok());
+    let mut path = format!("/waxseal/v1/audit/records?limit={PAGE_ROWS}");
+    for (key, value) in [
+        (field(cx), cx.param("q")),
+        ("denied", cx.param("denied")),
+        ("before", cx.param("before")),
+        ("since", &since.unwrap_or_default()),
+    ] {
+        path.extend((!value.is_empty()).then(|| format!("&{key}={}", segment(value))));
+    }
+    path
+}
+
+fn form(cx: &Context) -> Markup {
+    html! {
+        form.filters role="search" {
+            select name="field" aria-label="Field to search" {
+                @for name in FIELDS {
+                    option value=(name) selected[name == field(cx)] { (capitalized(name)) }
+                }
+            }
+            input type="search" name="q" value=(cx.param("q")) placeholder="Exact name or ID"
+                aria-label="Exact name or ID" autocomplete="off";
+            select name="hours" aria-label="Period" {
+                @for (hours, title) in PERIODS {
+                    option value=(hours) selected[hours == cx.param("hours")] { (title) }
+                }
+            }
+            label {
+                input type="checkbox" name="denied" value="true"
+                    checked[cx.param("denied") == "true"];
+                "Denied only"
+            }
+            button.primary { "Search" }
+        }
+    }
+}
+
+fn row(cx: &Context, record: AuditRecord) -> [Markup; 4] {
+    let mut details = record.details;
+    // An ID is shown only if there is no name.
+    for kind in OBJECTS {
+        if let Some(id) = details.remove(&format!("{kind}_id")) {
+            details.entry(kind.to_owned()).or_insert(id);
+        }
+    }
+    details.retain(|key, _| !["cluster_id", "requested_at"].contains(&key.as_str()));
+    let denied = details.remove("denied");
+    let object = OBJECTS
+        .iter()
+        .find_map(|kind| Some((*kind, plain(&details.remove(*kind)?))));
+    let details = details
+        .iter()
+        .map(|(key, value)| format!("{key}={}", plain(value)));
+    let details: Vec<_> = denied.iter().map(plain).chain(details).collect();
+    let actor = |(key, prefix)| Some(format!("{prefix}{}", plain(record.actor.get(key)?)));
+    [
+        html! {
+            code { (record.action) }
+            @if denied.is_some() { " " (Tone::Bad.badge("denied")) }
+        },
+        html! {
+            @match object {
+                Some((kind, name)) if FIELDS.contains(&kind) => {
+                    a href={ "audit?field=" (kind) "&q=" (segment(&name)) } { (clip(&name, 100)) }
+                }
+                Some((_, name)) => (text(&name)),
+                None => {}
+            }
+            (note(&details.join(" · ")))
+        },
+        text(&ACTORS.into_iter().find_map(actor).unwrap_or_default()),
+        html! { (dates::relative(cx, &record.time)) (note(&format!("#{}", record.seq))) },
+    ]
+}
+
+fn plain(value: &Value) -> String {
+    match value {
+        Value::String(text) => text.clone(),
+        Value::Array(items) => items.iter().map(plain).collect::<Vec<_>>().join(","),
+        other => other.to_string(),
+    }
+}

@@ -1,0 +1,381 @@
+//! Certificates: a root rotation in progress, the chains of trust, the timelines, and join tokens.
+
+use maud::{Markup, html};
+use waxseal_api_types::{
+    DateTime,
+    ca::{NodeProgress, RootStatus},
+    certificates::{Certificates, NodeCertificate},
+    identity::IdentityStatus,
+    join_tokens::JoinToken,
+    users::{User, UserCertificate},
+};
+use waxseal_client::{Error, filters};
+
+use crate::{
+    context::Context,
+    docker::Labels,
+    html::{
+        Tone, capitalized, card, command, counted, dates, digest, empty, facts,
+        layout::{Page, Refresh},
+        link,
+        list::{no_match, paged_by, table, toolbar},
+        note, number, progress, sentence, text,
+        timeline::{Row, timeline},
+    },
+};
+
+/// Number of rows in each of the page's lists.
+const ROWS: usize = 20;
+/// Maximum number of certificates drawn for each node.
+const MAX_RENEWALS: usize = 12;
+
+pub(super) async fn page(cx: &Context<'_>) -> Result<Page, Error> {
+    let (root, mut nodes, identity, users, tokens): (
+        RootStatus,
+        Vec<NodeCertificate>,
+        IdentityStatus,
+        Vec<User>,
+        Vec<JoinToken>,
+    ) = tokio::try_join!(
+        cx.get("/waxseal/v1/ca"),
+        cx.get("/waxseal/v1/nodes/certificates"),
+        cx.get_as_admin("/waxseal/v1/identity"),
+        cx.get_as_admin("/waxseal/v1/users"),
+        cx.get_as_admin("/waxseal/v1/join-tokens"),
+    )?;
+    let needs_attention = |node: &NodeCertificate| {
+        !problem(node).is_empty() || dates::parse(&node.not_after).is_none_or(|end| end <= cx.now)
+    };
+    let troubled = nodes.iter().filter(|node| needs_attention(node)).count();
+    let tabs = [
+        ("", "All", nodes.len()),
+        ("attention", "Needs attention", troubled),
+    ];
+    nodes.retain(|node| {
+        cx.matches(
+            &[&node.hostname, &node.node_id, &node.serial],
+            &Labels::default(),
+        ) && (cx.param("show") != "attention" || needs_attention(node))
+    });
+    nodes.sort_by_cached_key(|node| (dates::parse(&node.not_after), node.hostname.clone()));
+    let (shown, pager) = paged_by(cx, "page", ROWS, &nodes);
+    let chart = node_timeline(cx, shown).await?;
+    let body = html! {
+        @if root.rotating { (card("Root rotation in progress", rotation(cx, &root))) }
+        (problems(cx, &root, &identity))
+        (card("Node certificates", html! {
+            (toolbar(cx, &tabs, "Search names and serials"))
+            @if shown.is_empty() { (no_match(cx, "nodes")) } @else { (chart) (pager) }
+        }))
+        (card("Chain of trust", html! {
+            div.chains {
+                (node_chain(cx, &root)) (service_chain(cx, &identity)) (user_chain(&users))
+            }
+        }))
+        (user_timeline(cx, &users))
+        (card("Join tokens", join_tokens(cx, tokens)))
+    };
+    Ok(Page {
+        title: "Certificates".to_owned(),
+        summary: html! { "Nodes, services, and users each have their own root." },
+        body,
+        refresh: Refresh::often_if(root.rotating || identity.rotation.is_some()),
+    })
+}
+
+/// Returns the reason that a node can't renew its certificate, or an empty string.
+pub(super) fn problem(certificate: &NodeCertificate) -> &str {
+    certificate
+        .standing
+        .as_deref()
+        .unwrap_or(&certificate.error)
+}
+
+/// Returns the user's valid certificate that expires last.
+pub(super) fn newest_certificate(user: &User) -> Option<&UserCertificate> {
+    let valid = user.certificates.iter().filter(|it| it.status == "valid");
+    valid.max_by_key(|it| dates::parse(&it.expires_at))
+}
+
+fn time(time: Option<&DateTime>) -> Option<time::OffsetDateTime> {
+    dates::parse(time?)
+}
+
+/// Fetches the nodes' past certificates, and draws them with the current ones.
+pub(super) async fn node_timeline(
+    cx: &Context<'_>,
+    nodes: &[NodeCertificate],
+) -> Result<Markup, Error> {
+    if nodes.is_empty() {
+        return Ok(html! {});
+    }
+    let ids: Vec<&str> = nodes.iter().map(|node| &*node.node_id).collect();
+    let path = format!("/waxseal/v1/certificates?{}", filters(&[("node", &ids)]));
+    let records: Certificates = cx.get(&path).await?;
+    let row = |node: &NodeCertificate| {
+        let own = || {
+            records
+                .certificates
+                .iter()
+                .filter(|it| it.node_id == node.node_id)
+        };
+        let current = own().find(|record| record.serial == node.serial);
+        let is_revoked = current.is_some_and(|record| record.revoked.is_some());
+        let start = current.and_then(|record| time(record.not_before.as_ref()));
+        let issued = own().filter(|record| record.not_after.is_some());
+        Row {
+            name: link("node", &node.node_id, &node.hostname),
+            summary: html! {
+                @if is_revoked {
+                    (Tone::Bad.badge("revoked"))
+                } @else {
+                    (expires(cx, &node.not_after))
+                }
+            },
+            lifetime: start
+                .zip(dates::parse(&node.not_after))
+                .filter(|_| !is_revoked),
+            issued: (issued.filter_map(|it| time(it.requested_at.as_ref())))
+                .take(MAX_RENEWALS)
+                .collect(),
+        }
+    };
+    Ok(timeline(
+        &nodes.iter().map(row).collect::<Vec<_>>(),
+        cx.now,
+        true,
+    ))
+}
+
+fn expires(cx: &Context, end: &str) -> Markup {
+    html! {
+        @if dates::parse(end).is_some_and(|end| end > cx.now) { "Expires " }
+        (dates::expiration(cx, end))
+    }
+}
+
+fn user_timeline(cx: &Context, users: &[User]) -> Markup {
+    let newest = users
+        .iter()
+        .filter_map(|user| Some((user, newest_certificate(user)?)));
+    let mut newest: Vec<_> = newest.collect();
+    newest.sort_by_cached_key(|(_, it)| dates::parse(&it.expires_at));
+    let (shown, pager) = paged_by(cx, "users", ROWS, &newest);
+    let rows = shown.iter().map(|(user, newest)| {
+        let issued = user.certificates.iter().rev().take(MAX_RENEWALS);
+        Row {
+            name: html! { (text(&user.name)) " " span.muted { (user.role) } },
+            summary: expires(cx, &newest.expires_at),
+            lifetime: dates::parse(&newest.issued_at).zip(dates::parse(&newest.expires_at)),
+            issued: issued
+                .filter_map(|it| dates::parse(&it.issued_at))
+                .collect(),
+        }
+    });
+    let chart = timeline(&rows.collect::<Vec<_>>(), cx.now, false);
+    html! { @if !shown.is_empty() { (card("User certificates", html! { (chart) (pager) })) } }
+}
+
+fn rotation(cx: &Context, root: &RootStatus) -> Markup {
+    let tone = |node: &NodeProgress| match node.progress.as_str() {
+        "queued" | "asked" | "renewing" => Tone::Busy,
+        "failed" | "away" => Tone::Bad,
+        _ => Tone::Warn,
+    };
+    let mut waiting: Vec<_> = root
+        .nodes
+        .iter()
+        .filter(|it| it.progress != "done")
+        .collect();
+    waiting.sort_by_key(|node| (tone(node), &node.hostname));
+    let is_held_up = waiting.iter().any(|node| tone(node) != Tone::Busy);
+    let (shown, pager) = paged_by(cx, "waiting", ROWS, &waiting);
+    let rows = shown.iter().map(|node| {
+        let state = if node.progress == "away" {
+            "offline"
+        } else {
+            &node.progress
+        };
+        [
+            link("node", &node.id, &node.hostname),
+            tone(node).badge(state),
+            sentence(&node.reason),
+        ]
+    });
+    // Any advice follows a semicolon, and the notice below replaces it.
+    let waits_for = root.waits_for.as_deref().unwrap_or_default();
+    let when = |at: &Option<DateTime>| dates::relative(cx, at.as_deref().unwrap_or_default());
+    html! {
+        div.meter {
+            p {
+                strong {
+                    (number(root.nodes_done)) " of " (counted(root.nodes_total, "node"))
+                } " renewed"
+            }
+            (progress(root.nodes_done, root.nodes_total, "Nodes that have renewed"))
+        }
+        (facts(&[
+            ("Started", when(&root.started_at)),
+            ("Waiting for", text(waits_for.split(';').next().unwrap_or(waits_for))),
+            ("Estimated end", when(&root.estimated_end)),
+            ("Deadline", html! {
+                @if root.deadline.is_some() {
+                    (when(&root.deadline)) ", then " (root.laggards)
+                } @else {
+                    "None"
+                }
+            }),
+        ]))
+        @if !shown.is_empty() { (table(["Node", "Progress", "Reason"], rows)) (pager) }
+        @if is_held_up && root.deadline.is_none() {
+            (Tone::Warn.notice("These nodes are holding up the rotation", html! {
+                p { "Bring them back, or set a deadline. Nodes that miss it are quarantined." }
+                (command(cx, &["ca", "rotate", "--running", "--deadline", "1h"]))
+            }))
+        }
+    }
+}
+
+fn problems(cx: &Context, root: &RootStatus, identity: &IdentityStatus) -> Markup {
+    html! {
+        @if let Some(trouble) = &root.signer_trouble {
+            (Tone::Bad.notice("The external CA isn't signing certificates", html! {
+                (sentence(&trouble.error)) (command(cx, &["ca", "status"]))
+            }))
+        }
+        @if let Some(step) = &identity.rotation {
+            (Tone::Busy.notice("The root for services is being rotated", html! {
+                p {
+                    "The " (step) " step is waiting for "
+                    (counted(identity.blocking_tasks, "task")) "."
+                }
+                @for task in &identity.waiting_for {
+                    (note(&format!("{} on {} {}", task.task, task.node, task.error)))
+                }
+            }))
+        }
+    }
+}
+
+/// Returns one level in a chain of trust.
+fn level(title: &str, detail: Markup) -> Markup {
+    html! { li { strong { (title) } div.note { (detail) } } }
+}
+
+fn node_chain(cx: &Context, root: &RootStatus) -> Markup {
+    let end = root.root_expires_at.as_deref().unwrap_or_default();
+    html! {
+        div {
+            h3 { "Nodes" }
+            ol.chain {
+                (level("Root CA", html! {
+                    (digest(&root.root_digest)) br; (expires(cx, end))
+                    @if !root.past_roots.is_empty() {
+                        br; "Replaced " (counted(root.past_roots.len(), "earlier root"))
+                    }
+                }))
+                @if let Some(target) = &root.target_digest {
+                    (level("Next issuer", html! {
+                        (digest(target)) br; (Tone::Busy.badge("rotating"))
+                    }))
+                } @else if root.signer != "root" {
+                    (level(&capitalized(&root.signer), text("Signs node certificates")))
+                }
+                @for issuer in root.open_issuers.iter().take(ROWS) {
+                    (level("Previous issuer", html! {
+                        (digest(&issuer.digest)) br;
+                        "Still used by " (counted(issuer.kept_open_by.len(), "node"))
+                    }))
+                }
+                (level(&counted(root.nodes_total, "node"), text("Renewed automatically")))
+            }
+        }
+    }
+}
+
+fn service_chain(cx: &Context, identity: &IdentityStatus) -> Markup {
+    let lifetime = time::Duration::seconds(identity.lifetime_secs.try_into().unwrap_or(0));
+    html! {
+        div {
+            h3 { "Services" }
+            ol.chain {
+                @for root in &identity.roots {
+                    @let title = match root.state.as_str() {
+                        "signing" => "Root CA".to_owned(),
+                        state => format!("{} root", capitalized(state)),
+                    };
+                    (level(&title, html! {
+                        (digest(&root.fingerprint)) br; (expires(cx, &root.not_after))
+                    }))
+                }
+                @if identity.roots.is_empty() {
+                    (level("No root yet", html! {
+                        "Add the label " code { "waxseal.identity=true" } " to a service."
+                    }))
+                } @else {
+                    (level(&counted(identity.tasks, "task"), html! {
+                        "Valid for " (dates::span(lifetime)) " and renewed automatically"
+                    }))
+                }
+            }
+        }
+    }
+}
+
+fn user_chain(users: &[User]) -> Markup {
+    let holders = users.iter().filter_map(newest_certificate).count();
+    html! {
+        div {
+            h3 { "Users" }
+            ol.chain {
+                (level("Access CA", text("Signs certificates for the user API")))
+                (level(&counted(holders, "user"), html! {
+                    "Issued with " code { "waxseal user context" }
+                }))
+            }
+        }
+    }
+}
+
+fn join_tokens(cx: &Context, mut tokens: Vec<JoinToken>) -> Markup {
+    if tokens.is_empty() {
+        return empty(
+            "secrets",
+            "No limited join tokens",
+            html! {
+                p {
+                    "Unlike a regular token, a limited token expires and admits only a few nodes."
+                }
+                (command(cx, &["join-token", "create", "--ttl", "1h"]))
+            },
+        );
+    }
+    tokens.sort_by_cached_key(|it| {
+        (
+            it.standing != "open",
+            std::cmp::Reverse(dates::parse(&it.created_at)),
+        )
+    });
+    let (shown, pager) = paged_by(cx, "tokens", ROWS, &tokens);
+    let rows = shown.iter().map(|token| {
+        let tone = match token.standing.as_str() {
+            "open" => Tone::Good,
+            "reserved" => Tone::Busy,
+            _ => Tone::Quiet,
+        };
+        let networks = token.cidrs.join(", ");
+        [
+            html! { code { (token.id) } (note(&format!("Created by {}", token.created_by))) },
+            text(&capitalized(&token.role)),
+            tone.badge(&token.standing),
+            html! { (token.spent) " of " (token.uses) },
+            text(if networks.is_empty() {
+                "Any"
+            } else {
+                &networks
+            }),
+            dates::relative(cx, &token.expires_at),
+        ]
+    });
+    html! { (table(["ID", "Role", "Status", "Used", "Networks", "Expires"], rows)) (pager) }
+}

@@ -1,0 +1,243 @@
+//! The list of nodes, and one node with its certificate and tasks.
+
+use std::collections::HashMap;
+
+use maud::{Markup, html};
+use time::Duration;
+use waxseal_api_types::certificates::NodeCertificate;
+use waxseal_client::{Error, segment};
+
+use super::{certificates, services};
+use crate::{
+    context::Context,
+    docker::Node,
+    html::{
+        Tone, capitalized, card, command, counted, dates, digest, empty, facts, labels,
+        layout::{Page, Refresh},
+        link,
+        list::{no_match, paged, table, toolbar},
+        note, number, sentence, shell, text,
+    },
+};
+
+const CERTIFICATES: &str = "/waxseal/v1/nodes/certificates";
+/// Smaller clock offsets can't be measured for a Docker Engine.
+const MIN_CLOCK_OFFSET: Duration = Duration::seconds(10);
+
+pub(super) async fn list(cx: &Context<'_>) -> Result<Page, Error> {
+    let (mut nodes, certificates): (Vec<Node>, Vec<NodeCertificate>) =
+        tokio::try_join!(cx.get("/nodes"), cx.get_as_admin(CERTIFICATES))?;
+    let certificates: HashMap<_, _> = certificates.iter().map(|it| (&it.node_id, it)).collect();
+    let needs_attention = |node: &Node| {
+        let certificate = certificates.get(&node.id);
+        !node.is_up()
+            || clock_offset(node).is_some()
+            || certificate.is_some_and(|it| !certificates::problem(it).is_empty())
+    };
+    let is_manager = |node: &Node| node.spec.role == "manager";
+    let count = |test: &dyn Fn(&Node) -> bool| nodes.iter().filter(|node| test(node)).count();
+    let (total, managers) = (nodes.len(), count(&is_manager));
+    let tabs = [
+        ("", "All", total),
+        ("managers", "Managers", managers),
+        ("attention", "Needs attention", count(&needs_attention)),
+    ];
+    nodes.retain(|node| {
+        let fields = [&node.id, node.name(), &node.status.addr];
+        cx.matches(&fields, &node.spec.labels)
+            && match cx.param("show") {
+                "managers" => is_manager(node),
+                "attention" => needs_attention(node),
+                _ => true,
+            }
+    });
+    nodes.sort_by_cached_key(|node| (!is_manager(node), node.name().to_owned()));
+    let (shown, pager) = paged(cx, &nodes);
+    let ids: Vec<&str> = shown.iter().map(|node| &*node.id).collect();
+    let mut tasks = cx.tasks("node", &ids).await?;
+    tasks.retain(|task| task.status.state == "running");
+    let rows = shown.iter().map(|node| {
+        [
+            html! { (link("node", &node.id, node.name())) (note(&node.status.addr)) },
+            role(node),
+            status(node),
+            text(&number(
+                tasks.iter().filter(|it| it.node_id == node.id).count(),
+            )),
+            clock(cx, node),
+            text(&node.description.engine.engine_version),
+            certificates
+                .get(&node.id)
+                .map_or_else(restricted, |it| certificate(cx, it)),
+        ]
+    });
+    let headings = [
+        "Node",
+        "Role",
+        "Status",
+        "Tasks",
+        "Clock",
+        "Version",
+        "Certificate expires",
+    ];
+    Ok(Page {
+        title: "Nodes".to_owned(),
+        summary: html! {
+            (counted(managers, "manager")) " and " (counted(total - managers, "worker"))
+        },
+        body: html! {
+            (toolbar(cx, &tabs, "Search names, addresses, labels"))
+            div.card {
+                @if shown.is_empty() {
+                    (no_match(cx, "nodes"))
+                } @else {
+                    (table(headings, rows)) (pager)
+                }
+            }
+        },
+        refresh: Refresh::Sometimes,
+    })
+}
+
+pub(super) async fn detail(cx: &Context<'_>) -> Result<Page, Error> {
+    let node: Node = cx
+        .get(&format!("/nodes/{}", segment(cx.param("id"))))
+        .await?;
+    let ids = [node.id.as_str()];
+    let (mut tasks, all_services, certificates) = tokio::try_join!(
+        cx.tasks("node", &ids),
+        cx.get::<Vec<_>>("/services"),
+        cx.get_as_admin::<Vec<NodeCertificate>>(CERTIFICATES)
+    )?;
+    let newest = certificates.iter().find(|it| it.node_id == node.id);
+    let timeline =
+        certificates::node_timeline(cx, newest.map_or(&[], std::slice::from_ref)).await?;
+    let details = facts(&[
+        ("Status", status(&node)),
+        ("Role", role(&node)),
+        ("Address", text(&node.status.addr)),
+        ("Version", text(&node.description.engine.engine_version)),
+        ("Clock", clock(cx, &node)),
+        ("Joined", dates::relative(cx, &node.created_at)),
+        (
+            "Certificate",
+            html! { @if let Some(it) = newest { (digest(&it.serial)) } },
+        ),
+        ("Labels", labels(&node.spec.labels)),
+    ]);
+    let nodes = std::slice::from_ref(&node);
+    let body = html! {
+        (problems(cx, &node, newest))
+        (card("Details", details))
+        @if newest.is_some() { (card("Certificate", timeline)) }
+        (card("Tasks", html! {
+            @if tasks.is_empty() {
+                (empty("services", "No tasks on this node", ""))
+            } @else {
+                (services::task_table(cx, &mut tasks, &all_services, nodes))
+            }
+        }))
+    };
+    Ok(Page {
+        title: node.name().to_owned(),
+        summary: html! { code { (node.id) } },
+        body,
+        refresh: Refresh::Sometimes,
+    })
+}
+
+fn problems(cx: &Context, node: &Node, certificate: Option<&NodeCertificate>) -> Markup {
+    let problem = certificate.map_or("", certificates::problem);
+    let id = node.id.as_str();
+    html! {
+        @if !node.is_up() {
+            (Tone::Bad.notice("This node is offline", html! {
+                (sentence(&node.status.message))
+                @if cx.is_admin() {
+                    p { "Start its daemon. If the node is permanently gone, remove it:" }
+                    (removal(cx, node))
+                }
+            }))
+        }
+        @if !problem.is_empty() {
+            (Tone::Bad.notice("This node can't renew its certificate", html! {
+                (sentence(problem))
+                (command(cx, &["node", "renew", id]))
+            }))
+        }
+        @if clock_offset(node).is_some() {
+            (Tone::Warn.notice("This node's clock is wrong", html! {
+                p { "Certificates depend on the time. On that node, run:" }
+                (shell("timedatectl set-ntp true"))
+            }))
+        }
+        @if node.spec.availability != "active" && cx.is_admin() {
+            (Tone::Quiet.notice("This node doesn't get new tasks", html! {
+                p { "To schedule tasks on it again, run:" }
+                (command(cx, &["node", "update", "--availability", "active", id]))
+            }))
+        }
+    }
+}
+
+/// Returns the commands that remove a node that is offline.
+pub(super) fn removal(cx: &Context, node: &Node) -> Markup {
+    html! {
+        @if node.spec.role == "manager" { (command(cx, &["node", "demote", &node.id])) }
+        (command(cx, &["node", "rm", &node.id]))
+    }
+}
+
+pub(super) fn role(node: &Node) -> Markup {
+    html! {
+        @if node.manager_status.as_ref().is_some_and(|status| status.leader) {
+            strong { "Leader" }
+        } @else {
+            (capitalized(&node.spec.role))
+        }
+    }
+}
+
+pub(super) fn status(node: &Node) -> Markup {
+    match (node.status.state.as_str(), node.spec.availability.as_str()) {
+        ("ready", _) if !node.is_up() => Tone::Bad.badge("unreachable"),
+        ("ready", "drain") => Tone::Quiet.badge("drained"),
+        ("ready", "pause") => Tone::Quiet.badge("paused"),
+        ("ready", _) => Tone::Good.badge("ready"),
+        ("down", _) => Tone::Bad.badge("down"),
+        (state, _) => Tone::Warn.badge(state),
+    }
+}
+
+/// Returns how far the node's clock is ahead, unless the offset is negligible or unknown.
+fn clock_offset(node: &Node) -> Option<Duration> {
+    let offset = Duration::milliseconds(node.clock.as_ref()?.ahead_millis);
+    (offset.abs() >= MIN_CLOCK_OFFSET).then_some(offset)
+}
+
+fn clock(cx: &Context, node: &Node) -> Markup {
+    match clock_offset(node) {
+        Some(offset) => {
+            let direction = if offset.is_positive() {
+                "ahead"
+            } else {
+                "behind"
+            };
+            Tone::Warn.badge(&format!("{} {direction}", dates::span(offset)))
+        }
+        None if node.clock.is_some() => text("In sync"),
+        None if cx.is_admin() => note("Unknown"),
+        None => restricted(),
+    }
+}
+
+fn certificate(cx: &Context, certificate: &NodeCertificate) -> Markup {
+    html! {
+        (dates::expiration(cx, &certificate.not_after))
+        @if !certificates::problem(certificate).is_empty() { " " (Tone::Bad.badge("can't renew")) }
+    }
+}
+
+fn restricted() -> Markup {
+    note("Admins only")
+}

@@ -1,0 +1,350 @@
+//! Secrets: where they come from, their versions, and which tasks have which version.
+//!
+//! The API never returns a secret's value, so no page can show one.
+
+use std::collections::{HashMap, HashSet};
+
+use maud::{Markup, html};
+use waxseal_api_types::{
+    sources::{Origins, RetainedValue, SecretOrigin},
+    versions::{Rollout, TaskVersion, Unused, Versions},
+};
+use waxseal_client::{Error, segment};
+
+use super::STACK_READERS;
+use crate::{
+    context::Context,
+    docker::{Labels, Secret},
+    html::{
+        Tone, card, command, counted, dates, empty, facts, labels,
+        layout::{Page, Refresh},
+        link,
+        list::{no_match, paged, table, toolbar},
+        note, number, progress, sentence, text,
+    },
+};
+
+pub(super) const ROLLOUTS: &str = "/waxseal/v1/secrets/rollouts";
+pub(super) const ORIGINS: &str = "/waxseal/v1/secrets/origins";
+const UNUSED: &str = "/waxseal/v1/secrets/unused?seconds=0";
+/// The driver name of a secret whose value the cluster generates.
+const GENERATED: &str = "generate";
+
+pub(super) fn tone(rollout: &Rollout) -> Tone {
+    match rollout {
+        Rollout { rejected: true, .. } => Tone::Bad,
+        Rollout {
+            blocked_tasks: 1.., ..
+        } => Tone::Warn,
+        _ if rollout.updated_tasks < rollout.tasks => Tone::Busy,
+        _ => Tone::Good,
+    }
+}
+
+pub(super) async fn list(cx: &Context<'_>) -> Result<Page, Error> {
+    let (mut secrets, rollouts, origins, unused): (
+        Vec<Secret>,
+        Vec<Rollout>,
+        Origins,
+        Vec<Unused>,
+    ) = tokio::try_join!(
+        cx.get("/secrets"),
+        cx.get_for(STACK_READERS, ROLLOUTS),
+        cx.get_for(STACK_READERS, ORIGINS),
+        cx.get_as_admin(UNUSED),
+    )?;
+    let rollouts: HashMap<_, _> = rollouts.iter().map(|it| (&it.id, it)).collect();
+    let sources: HashMap<_, _> = origins.secrets.iter().map(|it| (&it.id, it)).collect();
+    let unused: HashSet<_> = unused.iter().map(|it| &it.id).collect();
+    let needs_attention = |secret: &Secret| {
+        rollouts
+            .get(&secret.id)
+            .is_some_and(|it| tone(it) != Tone::Good)
+            || sources.get(&secret.id).is_some_and(|it| it.status.failing)
+    };
+    let total = secrets.len();
+    let troubled = secrets
+        .iter()
+        .filter(|secret| needs_attention(secret))
+        .count();
+    let mut tabs = vec![
+        ("", "All", total),
+        ("attention", "Needs attention", troubled),
+    ];
+    tabs.extend(cx.is_admin().then_some(("unused", "Unused", unused.len())));
+    tabs.push(("retained", "Retained", origins.retained.len()));
+    secrets.retain(|secret| {
+        let driver = sources.get(&secret.id).map_or("", |it| &it.driver);
+        cx.matches(
+            &[&secret.spec.name, &secret.id, driver],
+            &secret.spec.labels,
+        ) && match cx.param("show") {
+            "attention" => needs_attention(secret),
+            "unused" => unused.contains(&secret.id),
+            _ => true,
+        }
+    });
+    secrets.sort_unstable_by(|one, other| one.spec.name.cmp(&other.spec.name));
+    let (shown, pager) = paged(cx, &secrets);
+    let rows = shown.iter().map(|secret| {
+        [
+            link("secret", &secret.id, &secret.spec.name),
+            text(secret.spec.labels.get("waxseal.version").unwrap_or("1")),
+            source(cx, secret, sources.get(&secret.id).copied()),
+            match rollouts.get(&secret.id) {
+                Some(rollout) => delivery(rollout),
+                None if unused.contains(&secret.id) => Tone::Quiet.badge("unused"),
+                None => note("No tasks"),
+            },
+            dates::relative(cx, &secret.updated_at),
+        ]
+    });
+    let body = html! {
+        (toolbar(cx, &tabs, "Search names, sources, labels"))
+        div.card {
+            @if cx.param("show") == "retained" {
+                (retained(cx, &origins.retained))
+            } @else if total == 0 {
+                (empty("secrets", "No secrets yet", html! {
+                    p { "This command reads a value from standard input and stores it encrypted." }
+                    (command(cx, &["secret", "create", "my_secret", "-"]))
+                }))
+            } @else if shown.is_empty() {
+                (no_match(cx, "secrets"))
+            } @else {
+                (table(["Secret", "Version", "Source", "Tasks", "Updated"], rows)) (pager)
+            }
+        }
+    };
+    Ok(Page {
+        title: "Secrets".to_owned(),
+        summary: html! { (counted(total, "secret")) ". Their values are never shown." },
+        body,
+        refresh: Refresh::often_if(rollouts.values().any(|it| tone(it) == Tone::Busy)),
+    })
+}
+
+fn delivery(rollout: &Rollout) -> Markup {
+    let (done, tasks) = (rollout.updated_tasks, rollout.tasks);
+    let share = format!("{} of {} updated", number(done), number(tasks));
+    match tone(rollout) {
+        Tone::Good => Tone::Good.badge(&format!("{} up to date", counted(tasks, "task"))),
+        Tone::Bad => html! { (Tone::Bad.badge("version rejected")) (note(&share)) },
+        tone => html! { (tone.badge(&share)) (progress(done, tasks, "Updated tasks")) },
+    }
+}
+
+/// Describes where a secret's value comes from, and how its refreshes went.
+fn source(cx: &Context, secret: &Secret, origin: Option<&SecretOrigin>) -> Markup {
+    let Some(origin) = origin else {
+        return match secret.spec.labels.stack() {
+            "" => text("Manual"),
+            stack => html! { "Stack " (text(stack)) },
+        };
+    };
+    let status = &origin.status;
+    html! {
+        @if origin.driver == GENERATED { "Generated" } @else { (text(&origin.driver)) }
+        @if status.failing { " " (Tone::Bad.badge("failing")) (note(&status.last_error)) }
+        @if let Some(at) = &status.last_success {
+            span.note { "Refreshed " (dates::relative(cx, at)) }
+        }
+        @if let Some(at) = &origin.next_rotation {
+            span.note { "Rotates " (dates::relative(cx, at)) }
+        }
+    }
+}
+
+fn retained(cx: &Context, values: &[RetainedValue]) -> Markup {
+    let explanation = html! {
+        p {
+            "When you remove a generated secret, the cluster keeps its value for a while. A new "
+            "generated secret with the same name gets that value back."
+        }
+    };
+    if values.is_empty() {
+        return empty("secrets", "No retained values", explanation);
+    }
+    let values = values
+        .iter()
+        .filter(|it| cx.matches(&[&it.name], &Labels::default()));
+    let values: Vec<_> = values.collect();
+    if values.is_empty() {
+        return no_match(cx, "secrets");
+    }
+    let (shown, pager) = paged(cx, &values);
+    let rows = shown.iter().map(|value| {
+        [
+            text(&value.name),
+            dates::relative(cx, &value.removed_at),
+            dates::relative(cx, &value.retained_until),
+            command(cx, &["secret", "rm", "--purge", &value.name]),
+        ]
+    });
+    html! {
+        div.intro { (explanation) }
+        (table(["Name", "Removed", "Erased", "To erase it now"], rows)) (pager)
+    }
+}
+
+pub(super) async fn detail(cx: &Context<'_>) -> Result<Page, Error> {
+    let secret: Secret = cx
+        .get(&format!("/secrets/{}", segment(cx.param("id"))))
+        .await?;
+    let path = format!("/waxseal/v1/secrets/{}/versions", segment(&secret.id));
+    let (mut versions, origins, unused): (Versions, Origins, Vec<Unused>) = tokio::try_join!(
+        cx.get(&path),
+        cx.get_for(STACK_READERS, ORIGINS),
+        cx.get_as_admin(UNUSED),
+    )?;
+    let origin = origins.secrets.iter().find(|it| it.id == secret.id);
+    let unused = unused.iter().find(|it| it.id == secret.id);
+    let current = versions.version;
+    versions.tasks.sort_by_key(|task| task.version == current);
+    let reference = origin.map(|it| format!("{} {}", it.reference, it.field));
+    let last_error = origin.and_then(|it| Some((it.status.last_error_at.as_ref()?, it)));
+    let details = facts(&[
+        ("Current version", html! { (current) }),
+        ("Source", source(cx, &secret, origin)),
+        ("Reference", text(reference.unwrap_or_default().trim())),
+        (
+            "Last error",
+            html! {
+                @if let Some((at, origin)) = last_error {
+                    (dates::relative(cx, at))
+                    @if !origin.status.failing { (note(&origin.status.last_error)) }
+                }
+            },
+        ),
+        ("Created", dates::relative(cx, &secret.created_at)),
+        ("Labels", labels(&secret.spec.labels)),
+    ]);
+    let body = html! {
+        (problems(cx, &versions, origin, unused))
+        (card("Details", details))
+        (card("Tasks", holders(cx, &versions)))
+        (card("Versions", history(cx, &versions)))
+    };
+    let is_rolling_out = versions.tasks.iter().any(|task| task.pending);
+    Ok(Page {
+        title: secret.spec.name,
+        summary: html! { code { (secret.id) } },
+        body,
+        refresh: Refresh::often_if(is_rolling_out),
+    })
+}
+
+fn problems(
+    cx: &Context,
+    versions: &Versions,
+    origin: Option<&SecretOrigin>,
+    unused: Option<&Unused>,
+) -> Markup {
+    let name = versions.name.as_str();
+    let current = versions
+        .versions
+        .iter()
+        .find(|it| it.version == versions.version);
+    let rejection = current.map_or("", |it| &it.problem);
+    html! {
+        @if !rejection.is_empty() {
+            (Tone::Bad.notice("The current version was rejected", html! {
+                (sentence(rejection))
+                p { "To restore the last version that worked, run:" }
+                (command(cx, &["secret", "rollback", name]))
+            }))
+        }
+        @if origin.is_some_and(|it| it.status.failing) {
+            (Tone::Bad.notice("The last refresh failed", html! {
+                p { "Tasks keep the last good value. After you fix the source, run:" }
+                (command(cx, &["secret", "refresh", name]))
+            }))
+        }
+        @if let Some(unused) = unused {
+            (Tone::Quiet.notice("No service uses this secret", html! {
+                p {
+                    @if let Some(at) = &unused.last_used {
+                        "The service " (text(&unused.service)) " last used it "
+                        (dates::relative(cx, at)) ". "
+                    }
+                    "If you no longer need it, remove it:"
+                }
+                (command(cx, &["secret", "rm", name]))
+            }))
+        }
+    }
+}
+
+fn holders(cx: &Context, versions: &Versions) -> Markup {
+    let (tasks, current) = (&versions.tasks, versions.version);
+    if tasks.is_empty() {
+        return empty("services", "No tasks have this secret", "");
+    }
+    let state = |task: &TaskVersion| match task {
+        _ if task.newer => Tone::Bad.badge("newer data"),
+        _ if task.pending => Tone::Busy.badge("pending"),
+        _ if task.version == current => Tone::Good.badge("up to date"),
+        _ => Tone::Warn.badge("outdated"),
+    };
+    let done = tasks.iter().filter(|task| task.version == current).count();
+    let (shown, pager) = paged(cx, tasks);
+    let rows = shown.iter().map(|task| {
+        let name = task.name.strip_suffix(&format!(".{}", task.id));
+        [
+            link("service", &task.service, name.unwrap_or(&task.name)),
+            html! { @if !task.node_id.is_empty() { (link("node", &task.node_id, &task.node)) } },
+            html! { @if task.version == 0 { "Unknown" } @else { (task.version) } },
+            html! { (state(task)) (note(&task.problem)) (note(&task.signal)) },
+            dates::relative(cx, &task.since),
+        ]
+    });
+    html! {
+        div.meter {
+            p {
+                strong {
+                    (number(done)) " of " (counted(tasks.len(), "task"))
+                } " on version " (current)
+            }
+            (progress(done, tasks.len(), "Tasks that have the current version"))
+        }
+        (table(["Task", "Node", "Version", "Status", "Since"], rows)) (pager)
+    }
+}
+
+fn history(cx: &Context, versions: &Versions) -> Markup {
+    let rows = versions.versions.iter().map(|stored| {
+        let status = html! {
+            @if stored.version == versions.version { (Tone::Good.badge("current")) " " }
+            @if !stored.problem.is_empty() { (Tone::Bad.badge("rejected")) (note(&stored.problem)) }
+        };
+        [
+            html! { strong { "Version " (stored.version) } " " (status) },
+            text(&stored.created_by),
+            dates::relative(cx, &stored.created_at),
+            text(&number(stored.tasks)),
+        ]
+    });
+    table(["Version", "Author", "Created", "Tasks"], rows)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::context::test_options;
+
+    #[test]
+    fn a_failing_source_shows_its_error_and_its_last_success() {
+        let origin = json!({"driver": "vault1", "status": {
+            "last_success": "2026-03-01T11:55:00Z", "last_error": "<sealed>", "failing": true,
+        }});
+        let origin = serde_json::from_value(origin).unwrap();
+        let options = test_options();
+        let cx = Context::new(&options, "");
+        let shown = source(&cx, &Secret::default(), Some(&origin)).0;
+        for part in ["vault1", "Failing", "&lt;sealed&gt;", "5 minutes ago"] {
+            assert!(shown.contains(part), "{shown}");
+        }
+    }
+}

@@ -1,0 +1,179 @@
+//! Pages that explain why the cluster can't be shown. Each reloads until the problem is gone.
+
+use http::StatusCode;
+use maud::{Markup, html};
+use waxseal_api_types::{managers::Managers, status::NodeStatus};
+use waxseal_client::Error;
+
+use crate::{
+    context::Context,
+    html::{
+        Tone, command, counted, icon,
+        layout::{Page, Refresh},
+        list::table,
+        sentence, shell, text,
+    },
+};
+
+type Response = (StatusCode, Page);
+
+const LOCKED: &str = "This manager is locked";
+const NO_QUORUM: &str = "The cluster has no quorum";
+const NO_QUORUM_EFFECT: &str = "Tasks keep running, but you can't read or change the cluster until \
+                                more than half of the managers are online and unlocked.";
+
+fn state(status: StatusCode, icon_name: &str, title: &str, body: Markup) -> Response {
+    let page = Page {
+        title: title.to_owned(),
+        summary: html! {},
+        body: html! { section.card.state { (icon(icon_name)) div { (body) } } },
+        refresh: Refresh::often_if(status.is_server_error()),
+    };
+    (status, page)
+}
+
+fn outage(icon_name: &str, title: &str, body: Markup) -> Response {
+    let body = html! { (body) p.note { "This page updates when the problem is fixed." } };
+    state(StatusCode::SERVICE_UNAVAILABLE, icon_name, title, body)
+}
+
+pub(super) fn not_found(message: &str) -> Response {
+    let body = html! { (sentence(message)) a.button href="./" { "Go to the overview" } };
+    state(StatusCode::NOT_FOUND, "search", "Not found", body)
+}
+
+/// Explains that the client lacks all of `roles`.
+pub(super) fn forbidden(cx: &Context, roles: &[&str]) -> Response {
+    let needed = [roles, &["admin"]].concat().join(" or ");
+    let body = html! {
+        p {
+            "You're connected with the " strong { (cx.client.role) } " role. This page needs the "
+            (needed) " role."
+        }
+        p { "If you have a Docker context with that role, start a console with it:" }
+        p { code { "waxseal --context NAME console" } }
+        @if cx.client.role == "auditor" { a.button href="audit" { "Go to the audit log" } }
+    };
+    state(
+        StatusCode::FORBIDDEN,
+        "lock",
+        "Your role can't see this page",
+        body,
+    )
+}
+
+pub(super) fn timed_out(cx: &Context) -> Response {
+    let body = html! {
+        p { "The manager may be overloaded, or it may have lost its quorum. Check its status:" }
+        (status_command(cx))
+    };
+    outage("warn", "The manager isn't responding", body)
+}
+
+/// Only administrators can read the status, so other users need the manager's own socket.
+fn status_command(cx: &Context) -> Markup {
+    if cx.is_admin() {
+        return command(cx, &["status"]);
+    }
+    html! { p { "Run this on the manager's host." } (shell("waxseal status")) }
+}
+
+/// Explains a failed request. Docker's routes have no error codes, but their messages are fixed.
+pub(super) fn failed(cx: &Context, error: &Error) -> Response {
+    let Error::Rejected { status, message } = error else {
+        let cause = std::error::Error::source(error).map(ToString::to_string);
+        let body = html! {
+            (sentence(&error.to_string()))
+            (sentence(&cause.unwrap_or_default()))
+            p { "Check that the daemon is running. On its host, run:" }
+            (shell("systemctl status waxseal"))
+        };
+        return outage("bad", "The console can't reach the daemon", body);
+    };
+    match *status {
+        StatusCode::NOT_FOUND => not_found(message),
+        StatusCode::FORBIDDEN => state(*status, "lock", "Access denied", sentence(message)),
+        _ if message.contains("needs to be unlocked") => {
+            let body = html! {
+                p { "Tasks keep running. An administrator must unlock the manager on its host:" }
+                (shell("waxseal unlock"))
+            };
+            outage("lock", LOCKED, body)
+        }
+        _ if message.contains("does not have a leader") => {
+            let body = html! { p { (NO_QUORUM_EFFECT) } (status_command(cx)) };
+            outage("bad", NO_QUORUM, body)
+        }
+        _ => state(*status, "warn", "The request failed", sentence(message)),
+    }
+}
+
+/// Explains to an administrator why this node can't read the cluster's state.
+pub(super) async fn unavailable(cx: &Context<'_>, group: &Managers) -> Result<Response, Error> {
+    let status: NodeStatus = cx.get("/waxseal/v1/status").await?;
+    let steps = html! {
+        @for step in &status.next { (sentence(step)) }
+        @for warning in &status.warnings { div.note { (sentence(warning)) } }
+    };
+    Ok(match (status.state.as_str(), status.role.as_deref()) {
+        ("locked", _) => outage("lock", LOCKED, locked(cx, &status)),
+        ("inactive", _) => {
+            let body = html! {
+                p { "To create a cluster whose managers encrypt their state, run:" }
+                (command(cx, &["swarm", "init", "--autolock"]))
+                p { "To join a cluster instead, run this on one of its managers:" }
+                (shell("waxseal swarm join-token worker"))
+            };
+            outage("nodes", "This node isn't in a cluster", body)
+        }
+        (_, Some("worker")) => {
+            let managers = status.managers.iter().map(|manager| manager.addr.as_str());
+            let body = html! {
+                p { "Only managers have the cluster's state. Start the console on a manager:" }
+                (shell("waxseal console"))
+                p { "Managers: " (text(&managers.collect::<Vec<_>>().join(", "))) }
+            };
+            outage("nodes", "This node is a worker", body)
+        }
+        _ if status.group.as_ref().is_some_and(|it| it.leader.is_none()) => {
+            let rows = group.managers.iter().map(|manager| {
+                let this = html! { @if manager.is_self { (Tone::Good.badge("this manager")) } };
+                [
+                    html! { code { (manager.node_id) } " " (this) },
+                    text(&manager.addr),
+                ]
+            });
+            let body = html! {
+                p {
+                    (NO_QUORUM_EFFECT) " It needs " (group.quorum.needed) " of its "
+                    (counted(group.quorum.voters, "manager")) "."
+                }
+                (table(["Manager", "Address"], rows))
+                (steps)
+                (command(cx, &["manager", "ls"]))
+            };
+            outage("bad", NO_QUORUM, body)
+        }
+        _ => {
+            let body = html! { (sentence(&status.error)) (steps) (status_command(cx)) };
+            outage("warn", "This node isn't ready", body)
+        }
+    })
+}
+
+fn locked(cx: &Context, status: &NodeStatus) -> Markup {
+    html! {
+        p {
+            "Its state is encrypted, and it needs the unlock key after a restart. Tasks keep "
+            "running in the meantime."
+        }
+        @if let Some(shares) = &status.unlock_shares {
+            p { (shares.collected) " of " (shares.threshold) " key shares have been entered." }
+            (command(cx, &["unlock", "--share"]))
+        } @else {
+            (command(cx, &["unlock"]))
+            p { "An unlocked manager prints the key with " code { "waxseal swarm unlock-key" } "." }
+        }
+        @for warning in &status.warnings { (sentence(warning)) }
+    }
+}
