@@ -22,6 +22,7 @@ pub use checks::history;
 pub use checks::search::{Finding, Markers, find};
 pub use checks::wait::{eventually, holds_for, stretched};
 pub use clients::cli::{Cli, Output};
+pub use clients::console::{Console, Reply, http_request};
 pub use clients::engine::{Answer, Connection, Engine, raw_exchange};
 pub use clients::load::{Acknowledged, SecretLoad};
 pub use clients::user::UserContext;

@@ -21,6 +21,8 @@
 //!   `failover-networks` (Waxseal with and without networks), and `contents` (delivering new secret
 //!   data to running tasks, Waxseal only).
 //! - `one-socket` compares a Docker Engine behind the Waxseal daemon with the engine's own socket.
+//! - `console` loads each page of the web console with 1,000 nodes and 10,000 secrets. Set
+//!   `WAXSEAL_CONSOLE_NODES` for another size.
 //! - `logs` reads a million lines with `docker service logs`.
 //! - `takeover` imports a large stock swarm, and measures the API outage of a live takeover.
 //! - `audit` compares writes with and without the audit log, and searches a million records. Set
@@ -64,7 +66,7 @@ const ROUNDS: usize = 3;
 const MAX_ROUNDS: usize = 20;
 
 /// The parts that can be run individually.
-const PARTS: [&str; 25] = [
+const PARTS: [&str; 26] = [
     "secrets",
     "lists",
     "objects",
@@ -84,6 +86,7 @@ const PARTS: [&str; 25] = [
     "addresses",
     "failover-networks",
     "contents",
+    "console",
     "one-socket",
     "logs",
     "takeover",
@@ -179,6 +182,7 @@ fn measure_part(scene: &Scene, part: &str, rounds: usize) -> Result<()> {
         "addresses" => fleet::addresses(scene, rounds),
         "failover-networks" => fleet::failover(scene, rounds),
         "contents" => fleet::contents(scene, rounds),
+        "console" => fleet::console(scene, rounds),
         "identities" => fleet::identities(scene, rounds),
         "sources" => fleet::sources(scene, rounds),
         "one-socket" => one_socket::one_socket(scene, rounds),

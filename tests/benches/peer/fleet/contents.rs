@@ -104,7 +104,12 @@ pub(super) fn start_tasks(server: &Server, secret: &Value) -> Result<Host> {
     host.fleet.changes_files.set(true);
     host.join(prepared, PATIENCE)?;
     drain_manager(server)?;
-    let engine = &server.engine;
+    run_service(&mut host, &server.engine, secret)?;
+    Ok(host)
+}
+
+/// Creates a secret named `key` and a service that uses it, and waits until all tasks run.
+pub(super) fn run_service(host: &mut Host, engine: &Engine, secret: &Value) -> Result<()> {
     let answer = engine.call("POST", "/secrets/create", Some(secret))?;
     let id = answer.expect(201)?.json()?["ID"].clone();
     let file = json!({ "Name": "key", "UID": "0", "GID": "0", "Mode": 0o444 });
@@ -120,7 +125,7 @@ pub(super) fn start_tasks(server: &Server, secret: &Value) -> Result<Host> {
         Ok(fleet.running.get() >= TASKS)
     })?;
     host.rest(SETTLE);
-    Ok(host)
+    Ok(())
 }
 
 pub(super) fn data() -> Result<String> {

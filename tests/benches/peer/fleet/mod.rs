@@ -6,6 +6,7 @@
 //! timer stops.
 
 mod assigned;
+mod console;
 mod contents;
 mod fanout;
 mod identities;
@@ -51,6 +52,7 @@ use crate::{
 };
 
 pub(crate) use self::{
+    console::console,
     contents::contents,
     fanout::fanout,
     identities::identities,

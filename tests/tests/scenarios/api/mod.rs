@@ -1,6 +1,7 @@
 //! The Docker Engine API and the clients that use it.
 
 mod clients;
+mod console;
 mod events;
 mod one_socket;
 mod swarm;
