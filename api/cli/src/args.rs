@@ -6,8 +6,8 @@ use waxseal_client::Client;
 use crate::{
     commands::{
         audit, backup, ca, cert, completions, engine, events, identity, join_token, manager,
-        manual, network, node, secret, service, stack, status, swarm, takeover, unlock, unlock_key,
-        user, version,
+        manual, network, node, secret, service, source, stack, status, swarm, takeover, unlock,
+        unlock_key, user, version,
     },
     console, daemon, demo,
     failure::Failure,
@@ -83,9 +83,11 @@ pub(crate) enum Command {
     User(user::Command),
     #[command(subcommand)]
     Secret(secret::Command),
+    #[command(subcommand)]
+    Source(source::Command),
     /// Manage configs, which are mounted in tasks as files
     #[command(subcommand, mut_subcommands = secret::config_help)]
-    Config(secret::Command),
+    Config(secret::ConfigCommand),
     #[command(subcommand)]
     Service(service::Command),
     #[command(subcommand)]
@@ -136,8 +138,9 @@ impl Command {
             Command::Cert(command) => cert::run(&client, command).await,
             Command::JoinToken(command) => join_token::run(&client, *command).await,
             Command::User(command) => user::run(&client, command).await,
-            Command::Secret(command) => secret::run(&client, secret::SECRET, command).await,
-            Command::Config(command) => secret::run(&client, secret::CONFIG, command).await,
+            Command::Secret(command) => secret::run(&client, command).await,
+            Command::Source(command) => source::run(&client, command).await,
+            Command::Config(command) => secret::run_config(&client, command).await,
             Command::Service(command) => service::run(&client, command).await,
             Command::Identity(command) => identity::run(&client, command).await,
             Command::Stack(command) => stack::run(&client, command).await,

@@ -7,7 +7,9 @@ use std::{
     path::Path,
 };
 
-use waxseal_autolock::{Entry, EntryKind, MAX_SAVED_KEYS_BYTES, MAX_SHARES, SavedText};
+use waxseal_autolock::{
+    Entry, EntryKind, MAX_SAVED_KEYS_BYTES, MAX_SHARES, SavedText, sealed_file,
+};
 use waxseal_ca::import::{self, MAX_FILE_BYTES, SigningPair, SigningPairError};
 use zeroize::Zeroizing;
 
@@ -22,33 +24,22 @@ const MAX_ENTRIES: usize = MAX_SHARES as usize;
 /// Fails if the payload is empty, too large, or unreadable. The error omits `name`, because the
 /// user may have passed the payload itself by mistake.
 pub(crate) fn payload(name: &str, what: &str, max: usize) -> Result<Zeroizing<Vec<u8>>, Failure> {
-    let data = if name == "-" {
-        let stdin = io::stdin();
-        if stdin.is_terminal() {
-            Zeroizing::new(
-                prompt_hidden(&format!("{what} data (one line, not shown): "))?
-                    .as_bytes()
-                    .to_vec(),
-            )
-        } else {
-            read(stdin.lock(), max)
-                .map_err(|error| Failure::usage(format!("cannot read standard input: {error}")))?
+    let limit = max.max(sealed_file::MAX_FILE_BYTES);
+    let data = private_data(name, &format!("{what} data"), limit).map_err(|failure| {
+        if name == "-" {
+            return failure;
         }
-    } else {
-        File::open(name)
-            .and_then(|file| read(file, max))
-            .map_err(|error| {
-                Failure::usage(format!("cannot read the {what} data file: {error}")).hint(format!(
-                    "the last argument must be a file name, or - for standard input: printf %s … \
-                     | waxseal {what} create NAME -"
-                ))
-            })?
-    };
+        failure.hint(format!(
+            "the last argument must be a file name, or - for standard input: printf %s … | \
+             waxseal {what} create NAME -"
+        ))
+    })?;
     if data.is_empty() {
         return Err(Failure::usage(format!("the {what} data is empty"))
             .hint(format!("a {what} must be between 1 and {max} bytes")));
     }
-    if data.len() > max {
+    // A sealed file is larger than its value, which the manager checks after decrypting it.
+    if data.len() > limit || (data.len() > max && !sealed_file::is_sealed(&data)) {
         return Err(
             Failure::usage(format!("the {what} data is larger than {max} bytes")).hint(format!(
                 "a {what} must be between 1 and {max} bytes; store larger data elsewhere, and \
@@ -57,6 +48,49 @@ pub(crate) fn payload(name: &str, what: &str, max: usize) -> Result<Zeroizing<Ve
         );
     }
     Ok(data)
+}
+
+/// Reads up to `max + 1` bytes from a file, or from standard input for `-`. A terminal gets a hidden
+/// prompt for one line.
+///
+/// # Errors
+/// Fails if the input is unreadable. The error omits `name`, as in [`payload`].
+pub(crate) fn private_data(
+    name: &str,
+    what: &str,
+    max: usize,
+) -> Result<Zeroizing<Vec<u8>>, Failure> {
+    if name != "-" {
+        return File::open(name)
+            .and_then(|file| read(file, max))
+            .map_err(|error| Failure::usage(format!("cannot read the {what} file: {error}")));
+    }
+    if io::stdin().is_terminal() {
+        let line = prompt_hidden(&format!("{what} (one line, not shown): "))?;
+        return Ok(Zeroizing::new(line.as_bytes().to_vec()));
+    }
+    read(io::stdin().lock(), max)
+        .map_err(|error| Failure::usage(format!("cannot read standard input: {error}")))
+}
+
+/// Reads a file that has one line apart from comments, such as a key or a credential.
+///
+/// # Errors
+/// Fails if the file is unreadable or doesn't have exactly one such line.
+pub(crate) fn single_line(name: &str, what: &str) -> Result<Zeroizing<String>, Failure> {
+    let bytes = private_data(name, what, MAX_SAVED_KEYS_BYTES)?;
+    let text = SavedText::decode(&bytes)
+        .map_err(|error| Failure::usage(format!("cannot read the {what} file: {error}")))?;
+    let lines: Vec<_> = text.uncommented_lines().collect();
+    match lines[..] {
+        [line] => Ok(Zeroizing::new(line.text.to_owned())),
+        [] => Err(Failure::usage(format!("the {what} file is empty"))),
+        _ => Err(
+            Failure::usage(format!("the {what} file has {} lines", lines.len())).hint(format!(
+                "keep only the {what}, or start the other lines with #"
+            )),
+        ),
+    }
 }
 
 /// Reads a CA certificate and its key. Each argument is a flag name and a path.

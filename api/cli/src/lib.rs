@@ -29,7 +29,7 @@ use waxseal_daemon::{Disk, OsDisk};
 
 use crate::{
     args::{Args, Command},
-    commands::{audit, completions, manual},
+    commands::{audit, completions, manual, secret},
     failure::{Failure, runtime_failure},
 };
 
@@ -93,6 +93,7 @@ fn run(args: Args, underlay: fn() -> Underlay) -> Result<(), Failure> {
         Command::Completions(shell) => completions::run(&shell, command()),
         Command::Manual(manual) => manual::run(&manual, command()),
         Command::Audit(audit::Command::Verify(verify)) => audit::verify::run(&verify),
+        Command::Secret(secret::Command::Seal(seal)) if seal.has_key() => seal.run_offline(),
         command => block_on(async {
             let client = context::client(args.context, args.hosts, command.is_for_this_host());
             command.run(client.await?).await

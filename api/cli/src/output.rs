@@ -141,6 +141,7 @@ impl Table {
         }
     }
 
+    /// Adds a row. Cells beyond the last heading aren't printed.
     pub(crate) fn row<const N: usize>(&mut self, cells: [String; N]) {
         self.rows
             .push(cells.iter().map(|text| cell(text)).collect());

@@ -12,7 +12,7 @@ pub struct VersionsRequest {
     pub changes: Vec<VersionUpdate>,
 }
 
-/// A single change. Exactly one of `data`, `rollback`, and `keep` must be set.
+/// A single change. Exactly one of `data`, `rollback`, `keep`, and `generate` must be set.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct VersionUpdate {
@@ -27,6 +27,9 @@ pub struct VersionUpdate {
     /// The number of versions to keep.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub keep: Option<u32>,
+    /// Gives a secret that uses the `generate` driver a new value.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub generate: bool,
 }
 
 /// The current version after a change.

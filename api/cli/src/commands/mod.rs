@@ -16,6 +16,7 @@ pub(crate) mod network;
 pub(crate) mod node;
 pub(crate) mod secret;
 pub(crate) mod service;
+pub(crate) mod source;
 pub(crate) mod stack;
 pub(crate) mod status;
 pub(crate) mod swarm;

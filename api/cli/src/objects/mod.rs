@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 
 use serde::Deserialize;
 use serde_json::{Value, json};
+use waxseal_api_types::sources::SecretOrigin;
 use waxseal_client::Client;
 
 use crate::failure::Failure;
@@ -53,6 +54,8 @@ pub(crate) struct Named {
     pub(crate) created_at: String,
     pub(crate) updated_at: String,
     pub(crate) spec: NamedSpec,
+    /// The CLI adds this field to secrets that have a driver.
+    pub(crate) origin: Option<SecretOrigin>,
 }
 
 /// Name and labels. Responses never include secret data.

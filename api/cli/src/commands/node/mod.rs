@@ -24,14 +24,20 @@ const MAX_CLOCK_OFFSET_SECONDS: u64 = 10;
 /// Warning shown after a demotion, because the manager's disk and memory may have been copied.
 const DEMOTION_WARNING: &str = "
 a demoted manager had access to the root key, unlock key, join tokens, and secrets, and to the
-keys that sign for users and services. If you no longer trust it, rotate them:
+keys that sign for users and services, open sealed files, and log in to secret sources. If you
+no longer trust it, rotate them:
 
     waxseal ca rotate
     waxseal swarm join-token --rotate manager
     waxseal swarm join-token --rotate worker
     waxseal swarm unlock-key --rotate
     waxseal user rotate-ca
-    waxseal identity rotate --compromised";
+    waxseal identity rotate --compromised
+    waxseal secret seal-key --rotate
+    waxseal source key --rotate
+
+For each source that uses AppRole, also revoke its secret ID, and set a new one with
+`waxseal source update NAME --secret-id-file FILE`.";
 
 /// Manage cluster nodes
 #[derive(Debug, Subcommand)]

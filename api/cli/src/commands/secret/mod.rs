@@ -1,19 +1,28 @@
-//! `waxseal secret` and `waxseal config`, which have the same commands and differ only by [`Kind`].
+//! `waxseal secret` and `waxseal config`, whose shared commands differ only by [`Kind`].
 
 mod allow;
+mod import;
 mod kind;
+mod origin;
+mod refresh;
+mod seal;
 pub(crate) mod versions;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use clap::Subcommand;
 use serde::Serialize;
-use waxseal_api_types::versions::Unused;
+use serde_json::Value;
+use tokio::sync::OnceCell;
+use waxseal_api_types::{sources::Origins, versions::Unused};
 use waxseal_client::Client;
 use zeroize::Zeroizing;
 
-use self::versions::{PruneArgs, RollbackArgs, ShowArgs, UpdateArgs};
+use self::versions::{PruneArgs, RegenerateArgs, RollbackArgs, ShowArgs, UpdateArgs};
 use crate::{
-    commands::batch::{inspect_each, remove_each},
+    commands::{
+        batch::{inspect_each, remove_each},
+        source::status_cells,
+    },
     failure::Failure,
     flags::{filter_query, pairs},
     input,
@@ -26,17 +35,51 @@ pub(crate) use kind::{CONFIG, Kind, SECRET};
 /// Manage secrets, which only the tasks that use them can read
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Create a secret from standard input or a file, never from the command line
-    #[command(after_help = "Example: openssl rand -hex 16 | waxseal secret create db_password")]
-    Create(CreateArgs),
+    /// Create a secret from standard input, a file, or a driver, never from the command line
+    Create(CreateSecretArgs),
     /// List secrets
     #[command(visible_alias = "list")]
-    Ls(ListArgs),
+    Ls(ListSecretsArgs),
     /// Show secret details; the data is never shown
     Inspect(InspectArgs),
     /// Remove secrets that aren't used by any service
     #[command(visible_alias = "remove")]
+    Rm(RemoveSecretsArgs),
+    #[command(flatten)]
+    Shared(SharedCommand),
+    /// Read secrets from their sources now
+    Refresh(refresh::RefreshArgs),
+    /// Give generated secrets new values
+    Regenerate(RegenerateArgs),
+    /// Encrypt a value for this cluster, so that you can store it in git
+    Seal(seal::SealArgs),
+    /// Show or rotate the public key that files are sealed with
+    SealKey(seal::KeyArgs),
+    /// Create or update one secret for each variable in a .env file
+    Import(import::ImportArgs),
+}
+
+/// Manage configs, which are mounted in tasks as files
+#[derive(Debug, Subcommand)]
+pub(crate) enum ConfigCommand {
+    /// Create a config from standard input or a file
+    #[command(after_help = "Example: waxseal config create nginx.conf ./nginx.conf")]
+    Create(CreateArgs),
+    /// List configs
+    #[command(visible_alias = "list")]
+    Ls(ListArgs),
+    /// Show config details, including the data
+    Inspect(InspectArgs),
+    /// Remove configs that aren't used by any service
+    #[command(visible_alias = "remove")]
     Rm(RemoveArgs),
+    #[command(flatten)]
+    Shared(SharedCommand),
+}
+
+// These commands have the same flags for secrets and configs.
+#[derive(Debug, Subcommand)]
+pub(crate) enum SharedCommand {
     /// Update the data of secrets; running tasks receive it without a restart
     Update(UpdateArgs),
     /// List the versions of a secret
@@ -51,20 +94,67 @@ pub(crate) enum Command {
     Allow(allow::AllowArgs),
 }
 
-/// Adapts the help of a [`Command`], which describes secrets, to `waxseal config`.
+/// Adapts the help of a [`SharedCommand`], which describes secrets, to `waxseal config`.
 pub(crate) fn config_help(command: clap::Command) -> clap::Command {
     match command.get_name() {
-        "create" => command
-            .about("Create a config from standard input or a file")
-            .after_help("Example: waxseal config create nginx.conf ./nginx.conf"),
-        "ls" => command.about("List configs"),
-        "inspect" => command.about("Show config details, including the data"),
-        "rm" => command.about("Remove configs that aren't used by any service"),
         "update" => command.about("Update the data of configs without restarting tasks"),
         "history" => command.about("List the versions of a config"),
         "allow" => command.about("Show or change which services may use a config"),
         _ => command,
     }
+}
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  openssl rand -hex 16 | waxseal secret create db_password
+  waxseal secret create api_key api_key.sealed
+  waxseal secret create cookie_key --driver generate --opt format=hex --opt length=64
+  waxseal secret create db_password --driver corp --opt ref=shop/db --opt field=password
+
+Options for the generate driver:
+  format    alphanumeric (the default), hex, or base64
+  length    number of characters, from 8 to 1024 (default: 32)
+  rotate    how often to generate a new value, such as 30d (default: never)
+
+Options for a source:
+  ref       path of the value in the store
+  field     field to read, if the path has several")]
+pub(crate) struct CreateSecretArgs {
+    #[command(flatten)]
+    common: CreateArgs,
+    /// Get the data from a driver: generate, or a name from `waxseal source ls`
+    #[arg(short, long, conflicts_with = "file", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    driver: Option<String>,
+    /// Set a driver option (repeatable)
+    #[arg(
+        long = "opt",
+        value_name = "KEY=VALUE",
+        requires = "driver",
+        conflicts_with = "file"
+    )]
+    options: Vec<String>,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct ListSecretsArgs {
+    #[command(flatten)]
+    common: ListArgs,
+    /// List the removed generated secrets whose values are retained
+    #[arg(long, conflicts_with_all = ["filters", "unused_for"])]
+    retained: bool,
+}
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+When you remove a generated secret, its value is retained for 30 days, because a volume may still
+need it. A new generated secret with the same name gets the value back.")]
+pub(crate) struct RemoveSecretsArgs {
+    #[command(flatten)]
+    common: RemoveArgs,
+    /// Erase generated values now, including values that are already retained
+    #[arg(long)]
+    purge: bool,
 }
 
 #[derive(Debug, clap::Args)]
@@ -114,8 +204,11 @@ pub(crate) struct RemoveArgs {
 #[serde(rename_all = "PascalCase")]
 struct Spec<'a> {
     name: &'a str,
-    labels: serde_json::Map<String, serde_json::Value>,
+    labels: serde_json::Map<String, Value>,
+    #[serde(skip_serializing_if = "str::is_empty")]
     data: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    driver: Option<Driver<'a>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     templating: Option<Driver<'a>>,
 }
@@ -124,24 +217,72 @@ struct Spec<'a> {
 #[serde(rename_all = "PascalCase")]
 struct Driver<'a> {
     name: &'a str,
+    #[serde(skip_serializing_if = "serde_json::Map::is_empty")]
+    options: serde_json::Map<String, Value>,
 }
 
-pub(crate) async fn run(client: &Client, kind: Kind, command: Command) -> Result<(), Failure> {
-    match command {
-        Command::Create(args) => create(client, kind, args).await,
-        Command::Ls(args) => list(client, kind, args).await,
-        Command::Inspect(args) => {
-            let read = async |name: &str| client.get_one(kind.route, name).await;
-            inspect_each(&args.names, args.format, read, print).await
-        }
-        Command::Rm(args) => remove_each(client, kind.route, &args.names, "").await,
-        Command::Update(args) => versions::update(client, kind, args).await,
-        Command::History(args) => versions::history(client, kind, args).await,
-        Command::Rollback(args) => versions::rollback(client, kind, args).await,
-        Command::Prune(args) => versions::prune(client, kind, args).await,
-        Command::Allow(args) => allow::run(client, kind, args).await,
-        Command::Ps(args) => versions::tasks(client, kind, args).await,
+impl Driver<'_> {
+    fn without_options(name: &str) -> Driver<'_> {
+        let options = serde_json::Map::new();
+        Driver { name, options }
     }
+}
+
+pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure> {
+    match command {
+        Command::Create(args) => create_secret(client, args).await,
+        Command::Ls(args) if args.retained => {
+            origin::list_retained(client, args.common.shown).await
+        }
+        Command::Ls(args) => list(client, SECRET, args.common).await,
+        Command::Inspect(args) => inspect(client, SECRET, args).await,
+        Command::Rm(args) if args.purge => origin::purge(client, &args.common.names).await,
+        Command::Rm(args) => origin::remove(client, &args.common.names).await,
+        Command::Shared(command) => run_shared(client, SECRET, command).await,
+        Command::Refresh(args) => refresh::run(client, args).await,
+        Command::Regenerate(args) => versions::regenerate(client, args).await,
+        Command::Seal(args) => args.run(client).await,
+        Command::SealKey(args) => seal::keys(client, args).await,
+        Command::Import(args) => import::run(client, args).await,
+    }
+}
+
+pub(crate) async fn run_config(client: &Client, command: ConfigCommand) -> Result<(), Failure> {
+    match command {
+        ConfigCommand::Create(args) => create(client, CONFIG, args).await,
+        ConfigCommand::Ls(args) => list(client, CONFIG, args).await,
+        ConfigCommand::Inspect(args) => inspect(client, CONFIG, args).await,
+        ConfigCommand::Rm(args) => remove_each(client, CONFIG.route, &args.names, "").await,
+        ConfigCommand::Shared(command) => run_shared(client, CONFIG, command).await,
+    }
+}
+
+async fn run_shared(client: &Client, kind: Kind, command: SharedCommand) -> Result<(), Failure> {
+    match command {
+        SharedCommand::Update(args) => versions::update(client, kind, args).await,
+        SharedCommand::History(args) => versions::history(client, kind, args).await,
+        SharedCommand::Rollback(args) => versions::rollback(client, kind, args).await,
+        SharedCommand::Prune(args) => versions::prune(client, kind, args).await,
+        SharedCommand::Allow(args) => allow::run(client, kind, args).await,
+        SharedCommand::Ps(args) => versions::tasks(client, kind, args).await,
+    }
+}
+
+async fn create_secret(client: &Client, args: CreateSecretArgs) -> Result<(), Failure> {
+    let Some(name) = &args.driver else {
+        return create(client, SECRET, args.common).await;
+    };
+    let options = pairs(&args.options, "--opt")?;
+    let templating = args.common.template_driver.as_deref();
+    let spec = Spec {
+        name: &args.common.name,
+        labels: pairs(&args.common.labels, "--label")?,
+        data: "",
+        driver: Some(Driver { name, options }),
+        templating: templating.map(Driver::without_options),
+    };
+    let created: Created = client.post("/secrets/create", &spec).await?;
+    output::line(&created.id)
 }
 
 async fn create(client: &Client, kind: Kind, args: CreateArgs) -> Result<(), Failure> {
@@ -157,7 +298,7 @@ pub(crate) async fn send(
     client: &Client,
     kind: Kind,
     name: &str,
-    labels: serde_json::Map<String, serde_json::Value>,
+    labels: serde_json::Map<String, Value>,
     template_driver: Option<&str>,
     data: &[u8],
 ) -> Result<Created, Failure> {
@@ -166,7 +307,8 @@ pub(crate) async fn send(
         name,
         labels,
         data: &data,
-        templating: template_driver.map(|name| Driver { name }),
+        driver: None,
+        templating: template_driver.map(Driver::without_options),
     };
     Ok(client
         .post(&format!("{}/create", kind.route), &spec)
@@ -178,19 +320,52 @@ async fn list(client: &Client, kind: Kind, args: ListArgs) -> Result<(), Failure
         return list_unused(client, kind, args.shown, time).await;
     }
     let path = format!("{}?{}", kind.route, filter_query(&args.filters)?);
-    let raw: serde_json::Value = client.get(&path).await?;
+    let mut raw: Value = client.get(&path).await?;
+    let origins = origin::read_if_supported(client, kind).await;
+    origin::attach(raw.as_array_mut().into_iter().flatten(), &origins);
     let objects = args.shown.print_or_decode(raw, |objects: &Vec<Named>| {
         objects.iter().map(|object| object.id.as_str()).collect()
     });
     let Some(objects) = objects? else {
         return Ok(());
     };
-    let mut table = Table::new(&["ID", "NAME", "CREATED", "UPDATED"]);
+    print_list(objects, &origins)
+}
+
+fn print_list(objects: Vec<Named>, origins: &Origins) -> Result<(), Failure> {
+    let mut headings = vec!["ID", "NAME", "CREATED", "UPDATED"];
+    if objects.iter().any(|object| object.origin.is_some()) {
+        headings.extend(["SOURCE", "LAST SUCCESS", "LAST ERROR"]);
+    }
+    let mut table = Table::new(&headings);
     for object in objects {
         let (created, updated) = (ago(&object.created_at), ago(&object.updated_at));
-        table.row([object.id, object.spec.name, created, updated]);
+        let origin = object.origin.unwrap_or_default();
+        let [success, error] = status_cells(&origin.status);
+        table.row([
+            object.id,
+            object.spec.name,
+            created,
+            updated,
+            origin.driver,
+            success,
+            error,
+        ]);
     }
-    table.print()
+    table.print()?;
+    origin::mention_retained(origins);
+    Ok(())
+}
+
+async fn inspect(client: &Client, kind: Kind, args: InspectArgs) -> Result<(), Failure> {
+    let origins = OnceCell::new();
+    let read = async |name: &str| {
+        let mut object: Value = client.get_one(kind.route, name).await?;
+        let origins = origins.get_or_init(|| origin::read_if_supported(client, kind));
+        origin::attach([&mut object], origins.await);
+        Ok::<_, Failure>(object)
+    };
+    inspect_each(&args.names, args.format, read, print).await
 }
 
 async fn list_unused(
@@ -204,7 +379,7 @@ async fn list_unused(
         kind.route,
         time.as_secs()
     );
-    let raw: serde_json::Value = client.get(&path).await?;
+    let raw: Value = client.get(&path).await?;
     let objects = shown.print_or_decode(raw, |objects: &Vec<Unused>| {
         objects.iter().map(|object| object.id.as_str()).collect()
     });
@@ -223,7 +398,7 @@ async fn list_unused(
     table.print()
 }
 
-fn print(raw: serde_json::Value) -> Result<(), Failure> {
+fn print(raw: Value) -> Result<(), Failure> {
     let data = raw.pointer("/Spec/Data").and_then(|data| data.as_str());
     let data = data.and_then(|data| STANDARD.decode(data).ok());
     let object = decode_response::<Named>(raw)?;
@@ -234,6 +409,9 @@ fn print(raw: serde_json::Value) -> Result<(), Failure> {
         .add("Labels", output::labels(&object.spec.labels.0))
         .add("Created", object.created_at)
         .add("Updated", object.updated_at);
+    if let Some(origin) = &object.origin {
+        origin::describe(&mut pairs, origin);
+    }
     if let Some(data) = data {
         pairs.add("Data", String::from_utf8_lossy(&data));
     }

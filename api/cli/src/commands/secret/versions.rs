@@ -13,7 +13,7 @@ use waxseal_api_types::{
 };
 use waxseal_client::{Client, segment};
 
-use super::kind::Kind;
+use super::kind::{Kind, SECRET};
 use crate::{
     failure::Failure,
     input,
@@ -47,7 +47,21 @@ pub(crate) struct RollbackArgs {
 }
 
 #[derive(Debug, clap::Args)]
-struct WaitArgs {
+#[command(after_help = "\
+Example: waxseal secret regenerate shop_cookie_key --wait
+
+The secrets must use the generate driver. Either all of them change or none does. Only the files in
+your tasks change, so a database that stored the previous password still expects it.")]
+pub(crate) struct RegenerateArgs {
+    /// Names or IDs of generated secrets
+    #[arg(required = true, value_name = "NAME")]
+    names: Vec<String>,
+    #[command(flatten)]
+    wait: WaitArgs,
+}
+
+#[derive(Debug, clap::Args)]
+pub(super) struct WaitArgs {
     /// Wait until all tasks have received the update; exit with code 1 if a task can't receive it
     #[arg(long)]
     wait: bool,
@@ -127,6 +141,16 @@ pub(crate) async fn rollback(
     });
     let current = send(client, kind, updates.collect()).await?;
     args.wait.print_and_wait(client, kind, current).await
+}
+
+pub(crate) async fn regenerate(client: &Client, args: RegenerateArgs) -> Result<(), Failure> {
+    let updates = args.names.into_iter().map(|name| VersionUpdate {
+        name,
+        generate: true,
+        ..VersionUpdate::default()
+    });
+    let current = send(client, SECRET, updates.collect()).await?;
+    args.wait.print_and_wait(client, SECRET, current).await
 }
 
 pub(crate) async fn prune(client: &Client, kind: Kind, args: PruneArgs) -> Result<(), Failure> {
@@ -246,8 +270,17 @@ impl WaitArgs {
         for CurrentVersion { name, version, .. } in &current {
             output::line(format!("{}: version {version}", shown(name)))?;
         }
+        self.wait_if_requested(client, kind, &current).await
+    }
+
+    pub(super) async fn wait_if_requested(
+        self,
+        client: &Client,
+        kind: Kind,
+        current: &[CurrentVersion],
+    ) -> Result<(), Failure> {
         if self.wait {
-            wait::for_tasks(client, kind, &current, self.timeout).await?;
+            wait::for_tasks(client, kind, current, self.timeout).await?;
         }
         Ok(())
     }
@@ -256,7 +289,6 @@ impl WaitArgs {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::secret::SECRET;
 
     fn read(items: &[&str]) -> Result<Vec<(String, String)>, String> {
         let items: Vec<String> = items.iter().map(|&item| item.to_owned()).collect();

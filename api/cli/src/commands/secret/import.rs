@@ -1,0 +1,124 @@
+//! `waxseal secret import`: creates or updates secrets from a `.env` file.
+
+use std::io::{self, IsTerminal};
+
+use serde_json::Value;
+use waxseal_api_types::{
+    Base64,
+    sources::{ImportRequest, ImportedSecret, SecretOutcome},
+};
+use waxseal_client::Client;
+use waxseal_secrets::{
+    check_name,
+    env_file::{self, EnvFile, EnvFileError},
+};
+
+use crate::{
+    failure::Failure,
+    input,
+    output::{self, Format, decode_response, shown},
+};
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  waxseal secret import --prefix shop_ --dry-run .env
+  sops -d production.env | waxseal secret import --prefix shop_ -
+
+Either all secrets change or none does. Variables with empty values are skipped, and secrets that
+aren't in the file are left alone. Variables such as $HOME are never expanded. If common tools would
+read a line differently, the command reports its number and explains how to quote it.")]
+pub(crate) struct ImportArgs {
+    /// File with NAME=VALUE lines, or - for standard input
+    file: String,
+    /// Put this text before each name, such as shop_ for the stack shop
+    #[arg(long)]
+    prefix: Option<String>,
+    /// Check the file and show what would change, without changing anything
+    #[arg(long)]
+    dry_run: bool,
+    /// How the values are written
+    #[arg(long, value_enum, default_value_t)]
+    syntax: Syntax,
+    #[arg(long, value_enum, default_value_t, help = "Output format")]
+    format: Format,
+}
+
+#[derive(Clone, Copy, Debug, Default, clap::ValueEnum)]
+enum Syntax {
+    /// With quotes, escapes, and comments, as in Docker Compose
+    #[default]
+    Dotenv,
+    /// Everything after the = is the value, and \n is a line break, as in `sops exec-env`
+    Sops,
+}
+
+pub(super) async fn run(client: &Client, args: ImportArgs) -> Result<(), Failure> {
+    let file = read(&args)?;
+    for line in file.empty_lines {
+        output::note(format!(
+            "warning: line {line}: skipped because a secret can't be empty"
+        ));
+    }
+    if file.entries.is_empty() {
+        return Err(Failure::usage("the file has no values to import").hint(
+            "write one NAME=VALUE per line; if you piped the input, check that the previous \
+             command succeeded",
+        ));
+    }
+    let secrets = file.entries.into_iter().map(|entry| ImportedSecret {
+        name: entry.name,
+        data: Base64(entry.value),
+    });
+    let request = ImportRequest {
+        secrets: secrets.collect(),
+        dry_run: args.dry_run,
+    };
+    let raw: Value = client.post("/waxseal/v1/secrets/import", &request).await?;
+    if args.format == Format::Json {
+        return output::json(&raw);
+    }
+    for secret in decode_response::<Vec<SecretOutcome>>(raw)? {
+        let SecretOutcome {
+            name,
+            outcome,
+            version,
+            ..
+        } = secret;
+        output::line(shown(&match outcome.as_str() {
+            "created" | "updated" if args.dry_run => format!("{name}: would be {outcome}"),
+            _ => format!("{name}: {outcome}, version {version}"),
+        }))?;
+    }
+    Ok(())
+}
+
+fn read(args: &ImportArgs) -> Result<EnvFile, Failure> {
+    let prefix = args.prefix.as_deref().unwrap_or_default();
+    if check_name(&format!("{prefix}A")).is_err() {
+        return Err(Failure::usage(format!(
+            "--prefix {prefix}: a secret's name can't start with this"
+        ))
+        .hint(
+            "start with a letter or digit, and use up to 63 letters, digits, dots, dashes, and \
+             underscores",
+        ));
+    }
+    if args.file == "-" && io::stdin().is_terminal() {
+        return Err(Failure::usage("standard input is a terminal")
+            .hint("specify a file, or pipe its contents to this command"));
+    }
+    let bytes = input::private_data(&args.file, ".env", env_file::MAX_FILE_BYTES)?;
+    let syntax = match args.syntax {
+        Syntax::Dotenv => env_file::Syntax::Dotenv,
+        Syntax::Sops => env_file::Syntax::Sops,
+    };
+    env_file::parse(&bytes, prefix, syntax).map_err(|error| match error {
+        EnvFileError::Lines { .. } => {
+            // A failure's message is limited to one line.
+            output::note(error.to_string());
+            Failure::usage("the file has invalid or ambiguous lines, so nothing was imported")
+        }
+        _ => Failure::usage(error.to_string()),
+    })
+}

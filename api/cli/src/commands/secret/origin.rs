@@ -1,0 +1,136 @@
+//! Shows where secrets come from, and manages the retained values of removed generated secrets.
+
+use std::collections::BTreeMap;
+
+use http::StatusCode;
+use serde_json::{Value, json};
+use waxseal_api_types::sources::{Origins, PurgeRequest, RetainedValue, SecretOrigin};
+use waxseal_client::{Client, Error};
+use waxseal_cluster::counted;
+
+use super::{Kind, SECRET};
+use crate::{
+    commands::{
+        batch::{keep_last, remove_each},
+        source::describe_status,
+    },
+    failure::Failure,
+    output::{self, ListFormat, Pairs, Table, ago, shown, until},
+};
+
+pub(super) const ROUTE: &str = "/waxseal/v1/secrets/origins";
+/// The driver for generated secrets. Every other driver is a source.
+pub(super) const GENERATE: &str = "generate";
+
+/// Reads the origins for a command that also works without them.
+pub(super) async fn read_if_supported(client: &Client, kind: Kind) -> Origins {
+    if kind.route != SECRET.route {
+        return Origins::default();
+    }
+    client.get(ROUTE).await.unwrap_or_else(|error| {
+        // Older daemons don't have the route, and they deny unknown routes to most users.
+        let is_unsupported = matches!(
+            error,
+            Error::PlainEngine(_)
+                | Error::Rejected {
+                    status: StatusCode::NOT_FOUND | StatusCode::FORBIDDEN,
+                    ..
+                }
+        );
+        if !is_unsupported {
+            let problem = shown(&Failure::from(error).message);
+            output::note(format!(
+                "warning: can't show where secrets come from: {problem}"
+            ));
+        }
+        Origins::default()
+    })
+}
+
+/// Adds an `Origin` field to the secrets that have a driver.
+pub(super) fn attach<'a>(secrets: impl IntoIterator<Item = &'a mut Value>, origins: &Origins) {
+    let by_id = origins.secrets.iter().map(|it| (it.id.as_str(), it));
+    let by_id: BTreeMap<_, _> = by_id.collect();
+    for secret in secrets {
+        if let Some(origin) = secret["ID"].as_str().and_then(|id| by_id.get(id)) {
+            secret["Origin"] = json!(origin);
+        }
+    }
+}
+
+pub(super) fn describe(pairs: &mut Pairs, origin: &SecretOrigin) {
+    pairs
+        .add("Source", &origin.driver)
+        .add("Reference", &origin.reference)
+        .add("Field", &origin.field)
+        .add_all("Next rotation", origin.next_rotation.as_deref().map(until));
+    describe_status(pairs, &origin.status);
+}
+
+pub(super) fn mention_retained(origins: &Origins) {
+    if !origins.retained.is_empty() {
+        output::note(format!(
+            "\nThe cluster retains the generated data of {}. Run `waxseal secret ls --retained` \
+             for details.",
+            counted(origins.retained.len(), "removed secret")
+        ));
+    }
+}
+
+pub(super) async fn list_retained(client: &Client, shown: ListFormat) -> Result<(), Failure> {
+    let origins: Origins = client.get(ROUTE).await?;
+    let values = shown.print_or_decode(json!(origins.retained), |values: &Vec<RetainedValue>| {
+        values.iter().map(|value| value.name.as_str()).collect()
+    });
+    let Some(values) = values? else {
+        return Ok(());
+    };
+    let mut table = Table::new(&["NAME", "REMOVED", "RETAINED UNTIL"]);
+    for value in values {
+        let (removed, erased) = (ago(&value.removed_at), until(&value.retained_until));
+        table.row([value.name, removed, erased]);
+    }
+    table.print()
+}
+
+/// Removes secrets, and points out the ones whose values are retained.
+pub(super) async fn remove(client: &Client, names: &[String]) -> Result<(), Failure> {
+    // The arguments can be IDs, which can't be resolved after the removal.
+    let before: Origins = client.get(ROUTE).await.unwrap_or_default();
+    let outcome = remove_each(client, SECRET.route, names, "").await;
+    let is_given = |name: &str| names.iter().any(|given| given.eq_ignore_ascii_case(name));
+    let generated: Vec<_> = (before.secrets.iter())
+        .filter(|it| it.driver == GENERATE)
+        .filter(|it| is_given(&it.name) || names.iter().any(|given| it.id.starts_with(given)))
+        .collect();
+    let retained = if generated.is_empty() {
+        before.retained.clone()
+    } else {
+        read_if_supported(client, SECRET).await.retained
+    };
+    for value in retained {
+        if is_given(&value.name) || generated.iter().any(|it| it.name == value.name) {
+            let name = shown(&value.name);
+            output::note(format!(
+                "{name}: the generated value is retained until {}; to erase it now, run `waxseal \
+                 secret rm --purge {name}`",
+                shown(&until(&value.retained_until))
+            ));
+        }
+    }
+    outcome
+}
+
+/// Removes secrets and erases their retained values, continuing after errors.
+pub(super) async fn purge(client: &Client, names: &[String]) -> Result<(), Failure> {
+    let mut outcome = Ok(());
+    for name in names {
+        let request = PurgeRequest { name: name.clone() };
+        let purged = client.post_ignoring_response("/waxseal/v1/secrets/purge", &request);
+        match purged.await {
+            Ok(()) => output::line(shown(name))?,
+            Err(error) => keep_last(&mut outcome, error.into()),
+        }
+    }
+    outcome
+}

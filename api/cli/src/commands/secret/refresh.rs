@@ -1,0 +1,134 @@
+//! `waxseal secret refresh`: reads secrets from their sources without waiting for the schedule.
+
+use std::collections::BTreeSet;
+
+use waxseal_api_types::{
+    sources::{Origins, RefreshRequest, SecretOutcome},
+    versions::CurrentVersion,
+};
+use waxseal_client::Client;
+use waxseal_cluster::counted;
+
+use super::{SECRET, origin, versions::WaitArgs};
+use crate::{
+    commands::batch::keep_last,
+    failure::Failure,
+    output::{self, shown},
+};
+
+/// Number of secrets per request. It is below the API's limit so that even a slow store finishes a
+/// batch within the API's time limit.
+const BATCH_SECRETS: usize = 50;
+
+#[derive(Debug, clap::Args)]
+#[command(
+    group = clap::ArgGroup::new("selection").required(true),
+    after_help = "\
+Examples:
+  waxseal secret refresh shop_db_password --wait
+  waxseal secret refresh --source corp
+
+A secret gets a new version only if its value in the store has changed. Secrets that have the same
+reference and stack are refreshed together. If a secret can't be read, it keeps its value, and the
+command exits with code 1."
+)]
+pub(crate) struct RefreshArgs {
+    /// Names or IDs
+    #[arg(value_name = "NAME", group = "selection")]
+    names: Vec<String>,
+    /// Refresh all secrets that come from this source
+    #[arg(long, value_name = "NAME", group = "selection")]
+    source: Option<String>,
+    /// Refresh all secrets that come from any source
+    #[arg(long, group = "selection")]
+    all: bool,
+    /// Use the store's value even if it hasn't changed, which undoes a rollback or manual update
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    wait: WaitArgs,
+}
+
+pub(super) async fn run(client: &Client, args: RefreshArgs) -> Result<(), Failure> {
+    let names = if args.all || args.source.is_some() {
+        select(client, args.source.as_deref()).await?
+    } else {
+        args.names
+    };
+    // A response includes other secrets with the same reference, which a later batch may list.
+    let mut seen = BTreeSet::new();
+    let (mut current, mut failed) = (Vec::new(), 0_usize);
+    for (index, batch) in names.chunks(BATCH_SECRETS).enumerate() {
+        if names.len() > BATCH_SECRETS {
+            let (start, total) = (index * BATCH_SECRETS, names.len());
+            let (first, last) = (start + 1, start + batch.len());
+            output::note(format!("refreshing secrets {first} to {last} of {total}"));
+        }
+        let request = RefreshRequest {
+            names: batch.to_vec(),
+            force: args.force,
+        };
+        let outcomes: Vec<SecretOutcome> =
+            client.post("/waxseal/v1/secrets/refresh", &request).await?;
+        for outcome in outcomes {
+            if !seen.insert(outcome.name.clone()) {
+                continue;
+            }
+            if outcome.outcome == "failed" {
+                output::note(shown(&format!(
+                    "error: {}: {}",
+                    outcome.name, outcome.error
+                )));
+                failed += 1;
+                continue;
+            }
+            output::line(describe(&outcome))?;
+            let SecretOutcome {
+                id, name, version, ..
+            } = outcome;
+            current.push(CurrentVersion { id, name, version });
+        }
+    }
+    let mut result = args.wait.wait_if_requested(client, SECRET, &current).await;
+    if failed > 0 {
+        let failure = Failure::refused(format!("failed to refresh {}", counted(failed, "secret")))
+            .hint("a secret keeps its last value until a refresh succeeds");
+        keep_last(&mut result, failure);
+    }
+    result
+}
+
+/// Returns the IDs of the secrets from one source or all sources, ordered by reference.
+async fn select(client: &Client, source: Option<&str>) -> Result<Vec<String>, Failure> {
+    let mut secrets = client.get::<Origins>(origin::ROUTE).await?.secrets;
+    secrets
+        .retain(|it| it.driver != origin::GENERATE && source.is_none_or(|name| it.driver == name));
+    secrets.sort_by(|a, b| (&a.driver, &a.reference).cmp(&(&b.driver, &b.reference)));
+    if secrets.is_empty() {
+        if let Some(name) = source {
+            return Err(
+                Failure::refused(format!("no secrets come from a source named {name}"))
+                    .hint("run `waxseal secret ls` to see each secret's source"),
+            );
+        }
+        output::note("no secrets come from a source, so there is nothing to refresh");
+    }
+    Ok(secrets.into_iter().map(|secret| secret.id).collect())
+}
+
+fn describe(secret: &SecretOutcome) -> String {
+    let SecretOutcome {
+        name,
+        outcome,
+        version,
+        ..
+    } = secret;
+    let explanation = if outcome == "overridden" {
+        " (a rollback or manual update stays until the store's value changes; --force undoes it)"
+    } else {
+        ""
+    };
+    shown(&format!(
+        "{name}: {outcome}, version {version}{explanation}"
+    ))
+}

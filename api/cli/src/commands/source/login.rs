@@ -1,0 +1,132 @@
+//! `waxseal source key`, and the Vault commands that let the cluster log in with that key.
+
+use std::collections::BTreeSet;
+
+use waxseal_api_types::sources::{KeyChange, SecretKeys, Source, VaultSource};
+use waxseal_client::Client;
+
+use crate::{
+    failure::Failure,
+    output::{self, shown},
+};
+
+/// The route for the login key and the sealing keys.
+pub(crate) const KEYS_ROUTE: &str = "/waxseal/v1/secrets/keys";
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+The command prints the key in PEM format. During a rotation, it prints the current key and then the
+next one. To rotate the key without failed logins:
+
+1. Run `waxseal source key --rotate`, and configure Vault to trust both keys.
+2. Run `waxseal source key --activate`, and remove the previous key from Vault.
+
+Both commands print the Vault commands for their step.")]
+pub(crate) struct KeyArgs {
+    /// Generate the next key, which isn't used until you activate it
+    #[arg(long)]
+    rotate: bool,
+    /// Start signing logins with the next key, and erase the current one
+    #[arg(long, conflicts_with = "rotate")]
+    activate: bool,
+}
+
+pub(super) async fn keys(client: &Client, args: KeyArgs) -> Result<(), Failure> {
+    let keys: SecretKeys = if args.rotate {
+        client.post(KEYS_ROUTE, &KeyChange::RotateLoginKey).await?
+    } else if args.activate {
+        client
+            .post(KEYS_ROUTE, &KeyChange::ActivateLoginKey)
+            .await?
+    } else {
+        client.get(KEYS_ROUTE).await?
+    };
+    for line in keys.login_key.lines().chain(keys.next_login_key.lines()) {
+        output::line(shown(line))?;
+    }
+    if args.rotate {
+        output::note("\nThe first key still signs logins, and the second key is the next one.");
+        explain_trust(client, "Configure Vault to trust both keys").await;
+        output::note("To start using the next key, run `waxseal source key --activate`.");
+    } else if args.activate {
+        output::note("\nThe new key now signs logins.");
+        explain_trust(client, "Remove the previous key from Vault").await;
+        output::note(
+            "Run `waxseal backup create`, because earlier backups sign with the previous key.",
+        );
+    }
+    Ok(())
+}
+
+/// Prints the Vault commands for a source that logs in with a JWT.
+pub(super) fn explain_setup(source: &Source) {
+    let Some(vault) = jwt_settings(source) else {
+        return;
+    };
+    let namespace = namespace_flag(vault);
+    let [path, role, audience, mount] = [
+        &vault.auth_mount,
+        &vault.role,
+        &vault.jwt_audience,
+        &vault.mount,
+    ]
+    .map(|text| quoted(text));
+    output::note(format!(
+        "
+To let the cluster log in, run these commands as a Vault administrator. They replace the auth
+method's configuration, so if auth/{path} has another purpose, choose a new path with --auth-mount.
+
+    vault auth enable{namespace} -path={path} jwt
+    {}
+    vault write{namespace} auth/{path}/role/{role} role_type=jwt user_claim=sub \\
+        bound_audiences={audience} token_policies={role} token_ttl=10m
+
+Then create a Vault policy named {role} that can read your paths: {mount}/data/PATH for KV version 2,
+{mount}/PATH for KV version 1, or {mount}/static-creds/ROLE for a database.",
+        trust_command(vault)
+    ));
+}
+
+/// Prints the commands that make Vault trust exactly the keys that `waxseal source key` prints.
+async fn explain_trust(client: &Client, purpose: &str) {
+    // The key has already changed, so a failure here must not fail the command.
+    let Ok(sources) = client.get::<Vec<Source>>(super::ROUTE).await else {
+        return output::note(format!("{purpose}."));
+    };
+    let vaults = sources.iter().filter_map(jwt_settings);
+    let steps = vaults.map(|it| (shown(&it.addresses.join(", ")), trust_command(it)));
+    for (addresses, command) in steps.collect::<BTreeSet<_>>() {
+        output::note(format!("{purpose} at {addresses}:\n\n    {command}\n"));
+    }
+}
+
+/// Vault reads only the first key in a PEM file, so the command puts a comma between the keys.
+fn trust_command(vault: &VaultSource) -> String {
+    format!(
+        "vault write{} auth/{}/config bound_issuer={} \\\n        \
+         jwt_validation_pubkeys=\"$(waxseal source key | sed '$!s/END PUBLIC KEY-----/&,/')\"",
+        namespace_flag(vault),
+        quoted(&vault.auth_mount),
+        quoted(&vault.jwt_issuer)
+    )
+}
+
+fn jwt_settings(source: &Source) -> Option<&VaultSource> {
+    source.vault.as_ref().filter(|vault| vault.auth == "jwt")
+}
+
+fn namespace_flag(vault: &VaultSource) -> String {
+    match vault.namespace.as_str() {
+        "" => String::new(),
+        namespace => format!(" -namespace={}", quoted(namespace)),
+    }
+}
+
+/// Quotes a setting if necessary, so that it is safe to paste into a shell.
+fn quoted(text: &str) -> String {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_./:".contains(&byte);
+    if text.bytes().all(is_plain) {
+        return text.to_owned();
+    }
+    format!("'{}'", shown(text).replace('\'', "'\\''"))
+}

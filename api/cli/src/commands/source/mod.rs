@@ -1,0 +1,334 @@
+//! `waxseal source`: the outside stores that secrets can come from.
+
+mod login;
+mod settings;
+
+use std::time::Duration;
+
+use clap::{ArgGroup, Subcommand, builder::NonEmptyStringValueParser};
+use serde_json::Value;
+use waxseal_api_types::sources::{RefreshStatus, Source, SourceGrant, SourceRequest};
+use waxseal_client::{Client, segment};
+
+use self::settings::SettingFlags;
+use crate::{
+    commands::batch::{inspect_each, remove_each},
+    failure::Failure,
+    output::{self, Format, ListFormat, Pairs, Table, ago, decode_response, shown},
+};
+
+pub(crate) use login::KEYS_ROUTE;
+
+const ROUTE: &str = "/waxseal/v1/sources";
+
+/// Manage sources, which supply secrets from Vault, OpenBao, or another store
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Add a source, which secrets can then name as their driver
+    Add(Box<AddArgs>),
+    /// List sources and the results of their refreshes
+    #[command(visible_alias = "list")]
+    Ls(ListArgs),
+    /// Show source details; credentials are never shown
+    Inspect(InspectArgs),
+    /// Change a source's settings
+    Update(Box<UpdateArgs>),
+    /// Remove sources that aren't used by any secret
+    #[command(visible_alias = "remove")]
+    Rm(RemoveArgs),
+    /// Show or change what confined stacks may read from a source
+    Allow(AllowArgs),
+    /// Show or rotate the public key that verifies the cluster's logins to Vault
+    Key(login::KeyArgs),
+}
+
+#[derive(Debug, clap::Args)]
+#[command(
+    group = ArgGroup::new("kind").args(["addresses", "exec"]).required(true),
+    after_help = "\
+Examples:
+  waxseal source add corp --vault https://vault.example.com:8200 --jwt-role waxseal
+  waxseal source add corp --vault https://vault.example.com:8200 --role-id ID --secret-id-file -
+  waxseal source add aws --exec
+
+With --jwt-role, the cluster signs its own login tokens, so it doesn't store a Vault credential. The
+command prints the Vault commands that allow these logins.
+
+By default, a source reads from the mount named secret and refreshes every 5 minutes."
+)]
+pub(crate) struct AddArgs {
+    /// Name, with up to 64 lowercase letters, digits, dashes, and underscores
+    name: String,
+    /// Run the program that secret-commands in each manager's configuration file lists for NAME
+    #[arg(long, conflicts_with_all = settings::VAULT_FLAGS)]
+    exec: bool,
+    #[command(flatten)]
+    settings: SettingFlags,
+}
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  waxseal source update corp --refresh 1m
+  waxseal source update corp --secret-id-file -
+
+Settings that you don't specify keep their values. --vault replaces the whole list of addresses. To
+clear --ca-cert or --namespace, pass an empty string.")]
+pub(crate) struct UpdateArgs {
+    /// Name of the source
+    name: String,
+    #[command(flatten)]
+    settings: SettingFlags,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct ListArgs {
+    #[command(flatten)]
+    shown: ListFormat,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct InspectArgs {
+    /// Names of sources
+    #[arg(required = true, value_name = "NAME")]
+    names: Vec<String>,
+    #[arg(long, value_enum, default_value_t, help = "Output format")]
+    format: Format,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct RemoveArgs {
+    /// Names of sources
+    #[arg(required = true, value_name = "NAME")]
+    names: Vec<String>,
+}
+
+#[derive(Debug, clap::Args)]
+#[command(
+    group = ArgGroup::new("change").multiple(true).requires("stack"),
+    after_help = "\
+Example: waxseal source allow corp --stack shop --prefix shop/
+
+Without flags, the command lists the grants. A confined stack can read only the references that a
+grant allows. Prefixes match whole path segments, so shop/ allows shop/db but not shopping/db.
+Secrets outside confined stacks don't need a grant."
+)]
+pub(crate) struct AllowArgs {
+    /// Name of the source
+    name: String,
+    /// Confined stack whose grants you want to change
+    #[arg(long, requires = "change")]
+    stack: Option<String>,
+    /// Allow the references under this prefix (repeatable)
+    #[arg(long = "prefix", value_name = "PREFIX", group = "change", value_parser = NonEmptyStringValueParser::new())]
+    prefixes: Vec<String>,
+    /// Remove the specified prefixes, or all of the stack's grants if there is no --prefix
+    #[arg(long, group = "change")]
+    remove: bool,
+    #[arg(long, value_enum, default_value_t, help = "Output format")]
+    format: Format,
+}
+
+pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure> {
+    match command {
+        Command::Add(args) => add(client, *args).await,
+        Command::Ls(args) => list(client, args).await,
+        Command::Inspect(args) => {
+            let read = async |name: &str| client.get_one(ROUTE, name).await;
+            inspect_each(&args.names, args.format, read, print).await
+        }
+        Command::Update(args) => update(client, *args).await,
+        Command::Rm(args) => remove_each(client, ROUTE, &args.names, "").await,
+        Command::Allow(args) => allow(client, args).await,
+        Command::Key(args) => login::keys(client, args).await,
+    }
+}
+
+async fn add(client: &Client, args: AddArgs) -> Result<(), Failure> {
+    if !args.exec && !args.settings.has_login() {
+        return Err(Failure::usage("a Vault source needs a login method")
+            .hint("add --jwt-role ROLE, or add --role-id ID and --secret-id-file FILE"));
+    }
+    let request = SourceRequest {
+        name: Some(args.name),
+        exec: args.exec,
+        ..args.settings.into_request()?
+    };
+    let source: Source = client.post(ROUTE, &request).await?;
+    let name = shown(&source.name);
+    output::line(&name)?;
+    login::explain_setup(&source);
+    if !source.managers_without_program.is_empty() {
+        output::note(format!(
+            "\nThese managers don't have a program for this source yet: {}\nAdd it to their \
+             configuration files, and run `systemctl reload waxseal`:\n\n    \
+             {{ \"secret-commands\": {{ \"{name}\": \"/usr/local/bin/fetch-{name}\" }} }}",
+            shown(&source.managers_without_program.join(", "))
+        ));
+    }
+    output::note(format!(
+        "\nThe store hasn't been contacted yet. To test the source, create a secret:\n\n    \
+         waxseal secret create NAME --driver {name} --opt ref=PATH --opt field=FIELD\n\n\
+         A confined stack also needs a grant:\n\n    \
+         waxseal source allow {name} --stack STACK --prefix PREFIX"
+    ));
+    Ok(())
+}
+
+async fn update(client: &Client, args: UpdateArgs) -> Result<(), Failure> {
+    if args.settings == SettingFlags::default() {
+        return Err(Failure::usage("no settings were specified")
+            .hint("run `waxseal source update --help` to see the flags"));
+    }
+    let request = args.settings.into_request()?;
+    let source = send_update(client, &args.name, &request).await?;
+    let name = shown(&source.name);
+    output::line(&name)?;
+    if request.jwt_role.is_some() || request.auth_mount.is_some() {
+        login::explain_setup(&source);
+    }
+    if source.secrets > 0 {
+        output::note(format!(
+            "To test the new settings, run `waxseal secret refresh --source {name}`."
+        ));
+    }
+    Ok(())
+}
+
+async fn send_update(
+    client: &Client,
+    name: &str,
+    request: &SourceRequest,
+) -> Result<Source, Failure> {
+    let path = format!("{ROUTE}/{}/update", segment(name));
+    Ok(client.post(&path, request).await?)
+}
+
+async fn allow(client: &Client, mut args: AllowArgs) -> Result<(), Failure> {
+    let source: Source = if let Some(stack) = args.stack {
+        if args.prefixes.is_empty() {
+            // The API removes all of the stack's grants for an empty prefix.
+            args.prefixes.push(String::new());
+        }
+        let grants = args.prefixes.into_iter().map(|prefix| SourceGrant {
+            stack: stack.clone(),
+            prefix,
+        });
+        let mut request = SourceRequest::default();
+        if args.remove {
+            request.grants_rm = grants.collect();
+        } else {
+            request.grants_add = grants.collect();
+        }
+        send_update(client, &args.name, &request).await?
+    } else {
+        client.get_one(ROUTE, &args.name).await?
+    };
+    if args.format == Format::Json {
+        return output::json(&source.grants);
+    }
+    let mut table = Table::new(&["STACK", "PREFIX"]);
+    for grant in source.grants {
+        table.row([grant.stack, grant.prefix]);
+    }
+    table.print()
+}
+
+async fn list(client: &Client, args: ListArgs) -> Result<(), Failure> {
+    let raw: Value = client.get(ROUTE).await?;
+    let sources = args.shown.print_or_decode(raw, |sources: &Vec<Source>| {
+        sources.iter().map(|source| source.name.as_str()).collect()
+    });
+    let Some(sources) = sources? else {
+        return Ok(());
+    };
+    let headings = [
+        "NAME",
+        "KIND",
+        "REFRESH",
+        "SECRETS",
+        "FAILING",
+        "LAST SUCCESS",
+        "LAST ERROR",
+    ];
+    let mut table = Table::new(&headings);
+    for source in sources {
+        let [success, error] = status_cells(&source.status);
+        let (secrets, failing) = (source.secrets.to_string(), source.failing.to_string());
+        let refresh = refresh_interval(&source);
+        table.row([
+            source.name,
+            source.kind,
+            refresh,
+            secrets,
+            failing,
+            success,
+            error,
+        ]);
+    }
+    table.print()
+}
+
+fn print(raw: Value) -> Result<(), Failure> {
+    let source: Source = decode_response(raw)?;
+    let mut pairs = Pairs::default();
+    pairs.add("Name", &source.name).add("Kind", &source.kind);
+    if let Some(vault) = &source.vault {
+        let trust = if vault.ca_cert.is_empty() {
+            "the host's"
+        } else {
+            "custom"
+        };
+        pairs
+            .add_all("Addresses", &vault.addresses)
+            .add("CA certificates", trust)
+            .add("Namespace", &vault.namespace)
+            .add("Mount", &vault.mount)
+            .add("Login", &vault.auth)
+            .add("Auth mount", &vault.auth_mount)
+            .add("Role", &vault.role)
+            .add("JWT issuer", &vault.jwt_issuer)
+            .add("JWT audience", &vault.jwt_audience);
+    }
+    let grants = source.grants.iter();
+    pairs
+        .add_all("Program missing on", &source.managers_without_program)
+        .add("Refresh", refresh_interval(&source))
+        .add_all(
+            "Grants",
+            grants.map(|it| format!("--stack {} --prefix {}", it.stack, it.prefix)),
+        )
+        .add("Secrets", source.secrets.to_string())
+        .add("Failing", source.failing.to_string());
+    describe_status(&mut pairs, &source.status);
+    pairs
+        .add("Created", source.created_at.0)
+        .add("Updated", source.updated_at.0)
+        .print()
+}
+
+fn refresh_interval(source: &Source) -> String {
+    output::format_exact_duration(Duration::from_secs(source.refresh_secs))
+}
+
+/// Returns the table cells for the last success and the last error.
+pub(crate) fn status_cells(status: &RefreshStatus) -> [String; 2] {
+    let success = status.last_success.as_deref().map(ago);
+    let error = status.last_error_at.as_deref().map(|time| {
+        if status.failing {
+            format!("{}: {}", ago(time), status.last_error)
+        } else {
+            format!("{} (resolved)", ago(time))
+        }
+    });
+    [success, error].map(Option::unwrap_or_default)
+}
+
+/// Adds the last success and the last error, including the text of an error that is resolved.
+pub(crate) fn describe_status(pairs: &mut Pairs, status: &RefreshStatus) {
+    let [success, mut error] = status_cells(status);
+    if !status.failing && !error.is_empty() {
+        error = format!("{error}: {}", status.last_error);
+    }
+    pairs.add("Last success", success).add("Last error", error);
+}
