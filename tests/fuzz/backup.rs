@@ -1,4 +1,4 @@
-//! Fuzzes backups: the encrypted file, which is untrusted, and the decrypted content.
+//! Fuzzes the formats that use age: backups, their decrypted content, and sealed files.
 
 use std::{
     io::{Read, Write},
@@ -8,6 +8,7 @@ use std::{
 use waxseal_autolock::{
     UnlockKey,
     backup::{FileKey, Header, Identity, OpenReader, Recipient, SealWriter, seal_header},
+    sealed_file,
 };
 use waxseal_cluster::{
     PlainVault,
@@ -17,6 +18,8 @@ use waxseal_cluster::{
 use zeroize::Zeroizing;
 
 use crate::{Target, state::STATE};
+
+const SEALED_FILE: &str = include_str!("../../autolock/tests/golden/sealed-file-v1.sealed");
 
 static PLAIN: [u8; 70_000] = [0x5a; 70_000];
 
@@ -43,6 +46,23 @@ pub(crate) fn targets() -> Vec<Target> {
             room: (5 << 20, 4096),
             seeds: || vec![content()],
             check: read_content,
+        },
+        Target {
+            name: "sealed-file",
+            words: &[
+                "\r\n",
+                "\u{feff}",
+                "# ",
+                "=======\n",
+                "Version: ",
+                "Name: ",
+                "Key: ",
+                "==",
+            ],
+            // Allow for three 64 KiB chunks, and for the text, its Base64, and the plaintext.
+            room: (768 << 10, 8),
+            seeds: || vec![SEALED_FILE.into(), SEALED_FILE.replace('\n', "\r\n").into()],
+            check: open_sealed_file,
         },
     ]
 }
@@ -106,5 +126,24 @@ fn read_content(input: &[u8]) -> String {
             format!("read, {} problems", found.problems.len().min(2))
         }
         Err(error) => error.to_string().chars().take(20).collect(),
+    }
+}
+
+/// Checks that a modified sealed file either has the original value or fails to open.
+fn open_sealed_file(input: &[u8]) -> String {
+    let is_sealed = sealed_file::is_sealed(input);
+    match sealed_file::open(input, "shop_api_key", &[&[7; 32]]) {
+        Ok(value) => {
+            assert!(
+                is_sealed,
+                "the file opens, but would be stored as a plain value"
+            );
+            assert_eq!(*value, b"correct horse\n");
+            "opened".to_owned()
+        }
+        Err(error) => {
+            assert!(!error.to_string().contains(char::is_control), "{error:?}");
+            format!("{is_sealed}, {:?}", std::mem::discriminant(&error))
+        }
     }
 }

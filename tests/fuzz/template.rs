@@ -1,8 +1,11 @@
-//! Fuzzes the parsing and expansion of secret and config templates.
+//! Fuzzes the text formats in `waxseal_secrets`: templates and `.env` files.
 
 use std::{cell::Cell, collections::BTreeMap};
 
-use waxseal_secrets::{Place, TaskFiles, TaskNames, Template};
+use waxseal_secrets::{
+    Place, TaskFiles, TaskNames, Template, check_name,
+    env_file::{self, EnvFileError, Syntax},
+};
 
 use crate::Target;
 
@@ -12,7 +15,11 @@ const LIMIT: usize = 4096;
 const MARKER: &str = "fuzzmarker";
 
 pub(crate) fn targets() -> Vec<Target> {
-    vec![Target {
+    vec![template_target(), env_file_target()]
+}
+
+fn template_target() -> Target {
+    Target {
         name: "template",
         words: &[
             "{{",
@@ -57,7 +64,45 @@ pub(crate) fn targets() -> Vec<Target> {
         room: (256 << 10, 256),
         seeds,
         check,
-    }]
+    }
+}
+
+fn env_file_target() -> Target {
+    Target {
+        name: "env-file",
+        words: &[
+            "export ", "=", "\"", "'", "\\", "\\n", " #", "${", "\r\n", "\u{feff}", MARKER,
+        ],
+        // Every few bytes of text can produce an entry.
+        room: (64 << 10, 256),
+        seeds: || {
+            let file = "# note\nexport A = fuzzmarker # note\r\nB='$b\n\\''\nC=\"c\\n\\\"\"\nD=\n";
+            vec![file.into()]
+        },
+        check: |input| check_env_file(input, Syntax::Dotenv) + &check_env_file(input, Syntax::Sops),
+    }
+}
+
+/// Checks that every entry can become a secret, and that errors don't repeat the file's text.
+fn check_env_file(input: &[u8], syntax: Syntax) -> String {
+    let error = match env_file::parse(input, "p_", syntax) {
+        Ok(file) => {
+            for entry in &file.entries {
+                assert_eq!(check_name(&entry.name), Ok(()));
+                assert!((1..input.len()).contains(&entry.value.len()));
+            }
+            return format!("{} entries", file.entries.len().min(4));
+        }
+        Err(error) => error,
+    };
+    assert!(!error.to_string().contains(MARKER), "{error}");
+    match error {
+        EnvFileError::Lines { lines, .. } => {
+            assert!(lines.is_sorted_by(|a, b| a.0 < b.0), "{lines:?}");
+            format!("{:?}", std::mem::discriminant(&lines[0].1))
+        }
+        other => format!("file {:?}", std::mem::discriminant(&other)),
+    }
 }
 
 fn seeds() -> Vec<Vec<u8>> {
