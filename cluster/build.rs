@@ -60,6 +60,11 @@ fn main() -> Result<(), Box<dyn Error>> {
         "IdentityRoot",
         "JwtSigningKey",
         "StartAudit",
+        "VaultSource",
+        "SealingKey",
+        "RetainedValue",
+        "RefreshReport",
+        "SuppliedData",
         "UnlockKeyRecord",
         "MachineRecord",
         "NetworkKey",
@@ -85,6 +90,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .boxed(".waxseal.objects.v1.Task.identity")
         .boxed(".waxseal.objects.v1.TaskStatus.contents")
         .boxed(".waxseal.objects.v1.Secret.policy")
+        .boxed(".waxseal.objects.v1.Secret.origin")
         .boxed(".waxseal.objects.v1.Config.policy")
         .boxed(".waxseal.objects.v1.Actor.client")
         .skip_debug(secretive.map(|name| format!("waxseal.objects.v1.{name}")))

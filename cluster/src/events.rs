@@ -78,7 +78,10 @@ impl Event {
         };
         let mut attributes = BTreeMap::new();
         let name = match change {
-            Change::Cluster { .. } | Change::Task { .. } | Change::Certificate { .. } => {
+            Change::Cluster { .. }
+            | Change::Task { .. }
+            | Change::Certificate { .. }
+            | Change::Erasure => {
                 return None;
             }
             Change::Secret { old, new } => {

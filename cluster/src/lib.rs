@@ -6,8 +6,8 @@
 //! before proposing it.
 //!
 //! The modules form layers, and each imports only from earlier ones: `objects`, then `state`, then
-//! the rules (`access`, `identity`, `networks`, `trust`, and `versions`), then `plan`, `validate`,
-//! and `apply`. `audit` is a rule too, except that `state` stores its log.
+//! the rules (`access`, `identity`, `networks`, `sources`, `trust`, and `versions`), then `plan`,
+//! `validate`, and `apply`. `audit` is a rule too, except that `state` stores its log.
 
 pub mod access;
 mod apply;
@@ -21,6 +21,7 @@ pub mod networks;
 pub mod objects;
 pub mod plan;
 mod refusal;
+pub mod sources;
 mod state;
 #[cfg(test)]
 mod testing;
@@ -53,8 +54,9 @@ pub use state::credentials::MAX_REGISTRY_AUTH_BYTES;
 pub use state::defaults::{NewCluster, default_cluster_spec, new_cluster};
 pub use state::feature_level::{
     ACCESS_LEVEL, FEATURE_LEVEL, GENERIC_LEVEL, IDENTITY_LEVEL, ISSUERS_LEVEL, NETWORKS_LEVEL,
-    PARTED_LEVEL, RECORDS_LEVEL, ROOTS_LEVEL, ROTATION_LEVEL, SERVICES_LEVEL, TEMPLATES_LEVEL,
-    UNLOCK_LEVEL, feature_level_plugin, is_waxseal_node, reported_feature_level, runs_containers,
+    PARTED_LEVEL, RECORDS_LEVEL, ROOTS_LEVEL, ROTATION_LEVEL, SERVICES_LEVEL, SOURCES_LEVEL,
+    TEMPLATES_LEVEL, UNLOCK_LEVEL, feature_level_plugin, is_waxseal_node, reported_feature_level,
+    runs_containers,
 };
 pub use state::format::codec::{
     COMMAND_FORMAT, CodecError, MAX_BATCH_BYTES, MAX_COMMAND_BYTES, decode_batch, decode_command,

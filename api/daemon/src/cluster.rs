@@ -11,8 +11,8 @@ use time::OffsetDateTime;
 use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
 use waxseal_api::{
-    ClusterError, DaemonInfo, ImageDescription, InitRequest, JoinRequest, LocalNode, LogLine,
-    LogRequest, ManagerGroup, Membership, NodeControl, Registry, RegistryCredentials,
+    ClusterError, DaemonInfo, Fetched, ImageDescription, InitRequest, JoinRequest, LocalNode,
+    LogLine, LogRequest, ManagerGroup, Membership, NodeControl, Registry, RegistryCredentials,
     RegistryError, RestoreRequest, Restored, ShareProgress, StateReader, Store, Unlocked, Warning,
 };
 use waxseal_ca::rotation::UnsignedRoot;
@@ -21,8 +21,10 @@ use waxseal_cluster::{
     audit::Stored,
     chain_text, date_time,
     objects::{
-        Actor, Cluster as ClusterObject, ContainerSpec, HeldIdentity, UpdateCluster, command::Op,
+        Actor, Cluster as ClusterObject, ContainerSpec, HeldIdentity, RefreshReport, UpdateCluster,
+        VaultSource, command::Op,
     },
+    sources::Fetch,
     timestamp,
     trust::unlock_key,
 };
@@ -265,6 +267,28 @@ impl Store for DaemonCluster {
     async fn held_identities(&self, service_id: &str) -> Result<Vec<HeldIdentity>, ClusterError> {
         let held = self.0.manager()?.held_identities(service_id).await;
         held.ok_or(ClusterError::NoLeader)
+    }
+
+    fn check_vault(&self, vault: &VaultSource) -> Result<(), String> {
+        waxseal_manager::check_vault_source(vault)
+    }
+
+    async fn fetch_secret(&self, fetch: &Fetch) -> Result<Fetched, ClusterError> {
+        Ok(self.0.manager()?.fetch_secret(fetch).await)
+    }
+
+    async fn refresh_secrets(
+        &self,
+        mut actor: Actor,
+        ids: Vec<String>,
+        force: bool,
+    ) -> Result<Vec<RefreshReport>, ClusterError> {
+        let manager = self.0.manager()?;
+        if let Some(client) = &mut actor.client {
+            manager.node_id().clone_into(&mut client.node_id);
+        }
+        let reports = manager.refresh_secrets(actor, ids, force).await;
+        reports.ok_or(ClusterError::NoLeader)
     }
 
     async fn audit_records(&self, seq: u64, wanted: Range<u64>) -> Result<Stored, ClusterError> {

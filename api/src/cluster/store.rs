@@ -10,14 +10,22 @@ use tokio::sync::broadcast;
 use waxseal_cluster::{
     Applied, ChangeRecord, State,
     audit::Stored,
-    objects::{Actor, Cluster as ClusterObject, HeldIdentity, command::Op},
+    objects::{
+        Actor, Cluster as ClusterObject, HeldIdentity, RefreshReport, VaultSource, command::Op,
+    },
+    sources::Fetch,
 };
+use waxseal_sources::FetchError;
+use zeroize::Zeroizing;
 
 use super::error::ClusterError;
 
 /// A callback that borrows the state, so that a read doesn't copy it. A successful read calls it
 /// exactly once.
 pub type StateReader<'a> = &'a mut (dyn FnMut(&State) + Send);
+
+/// A source's response to a read.
+pub type Fetched = Result<Zeroizing<Vec<u8>>, FetchError>;
 
 /// Reads and changes the replicated state through this node's manager.
 #[async_trait]
@@ -51,6 +59,21 @@ pub trait Store: Send + Sync {
     async fn held_identities(&self, _service_id: &str) -> Result<Vec<HeldIdentity>, ClusterError> {
         Ok(Vec::new())
     }
+    /// Checks a source's Vault settings without contacting the server.
+    ///
+    /// # Errors
+    /// Returns a message for the client.
+    fn check_vault(&self, vault: &VaultSource) -> Result<(), String>;
+    /// Reads one secret's value from its source.
+    async fn fetch_secret(&self, fetch: &Fetch) -> Result<Fetched, ClusterError>;
+    /// Has the leader refresh these secrets on behalf of `actor`, and returns one report for each.
+    /// Without IDs, only returns the leader's reports on all secrets.
+    async fn refresh_secrets(
+        &self,
+        actor: Actor,
+        ids: Vec<String>,
+        force: bool,
+    ) -> Result<Vec<RefreshReport>, ClusterError>;
     /// Returns the `wanted` audit records from the file that holds the record with the given
     /// sequence number. By default, a store has no files.
     async fn audit_records(&self, _seq: u64, _wanted: Range<u64>) -> Result<Stored, ClusterError> {

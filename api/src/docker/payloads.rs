@@ -7,15 +7,16 @@ use http::StatusCode;
 use schemars::JsonSchema;
 use serde::{Serialize, de::DeserializeOwned};
 use waxseal_cluster::{
-    Refusal, State as ClusterState,
-    access::Owned,
+    State as ClusterState,
+    access::{Grant, Owned},
     objects::{
-        Config, CreateConfig, CreateSecret, RemoveConfig, RemoveSecret, Secret, UpdateConfigObject,
-        UpdateSecret, command::Op,
+        self, Config, CreateConfig, CreateSecret, RemoveConfig, RemoveSecret, Secret,
+        UpdateConfigObject, UpdateSecret, command::Op,
     },
-    validate_config_spec, validate_secret_spec,
+    validate_config_spec,
     versions::STACK_LABEL,
 };
+use waxseal_secrets::Kind;
 
 use crate::{
     http::{
@@ -31,6 +32,7 @@ use crate::{
         common::{Labels, new_id, random_bytes},
         payload::{ConfigSpec, PayloadJson, PayloadSpec, PayloadView, VERSION_LABEL},
     },
+    waxseal::sources::supply,
 };
 
 /// The first API version that supports templating.
@@ -108,6 +110,13 @@ pub(crate) fn routes() -> Routes {
         )
 }
 
+/// A client's request to create or update a secret or config.
+struct Request<'a> {
+    api: &'a ApiState,
+    grant: &'a Grant,
+    spec: PayloadSpec,
+}
+
 /// The behavior that differs between secrets and configs.
 trait Payload: Owned + Send + Sync + Sized + 'static {
     /// The name of the object type in error messages.
@@ -119,8 +128,16 @@ trait Payload: Owned + Send + Sync + Sized + 'static {
 
     fn all(state: &ClusterState) -> impl Iterator<Item = &Arc<Self>>;
     fn view(&self) -> PayloadView<'_>;
-    fn create(id: String, spec: PayloadSpec) -> Result<Op, Refusal>;
-    fn update(&self, expected_version: u64, spec: PayloadSpec, digest_key: Vec<u8>) -> Op;
+    fn create(
+        request: Request<'_>,
+        id: String,
+    ) -> impl Future<Output = Result<Op, ApiError>> + Send;
+    fn update(
+        &self,
+        request: Request<'_>,
+        expected_version: u64,
+        digest_key: Vec<u8>,
+    ) -> impl Future<Output = Result<Op, ApiError>> + Send;
     fn remove(&self) -> Op;
 }
 
@@ -137,24 +154,32 @@ impl Payload for Secret {
         PayloadView::from_secret(self)
     }
 
-    fn create(id: String, spec: PayloadSpec) -> Result<Op, Refusal> {
-        let spec = spec.into();
-        validate_secret_spec(&spec)?;
-        let secret = Some(Secret {
+    async fn create(Request { api, grant, spec }: Request<'_>, id: String) -> Result<Op, ApiError> {
+        let mut secret = Secret {
             id,
-            spec: Some(spec),
+            spec: Some(spec.into()),
             ..Secret::default()
-        });
+        };
+        supply::complete_new(api, grant, &mut secret).await?;
+        let secret = Some(secret);
         Ok(Op::CreateSecret(CreateSecret { secret }))
     }
 
-    fn update(&self, expected_version: u64, spec: PayloadSpec, digest_key: Vec<u8>) -> Op {
-        Op::UpdateSecret(UpdateSecret {
+    async fn update(
+        &self,
+        Request { api, grant, spec }: Request<'_>,
+        expected_version: u64,
+        digest_key: Vec<u8>,
+    ) -> Result<Op, ApiError> {
+        let mut op = UpdateSecret {
             digest_key,
             secret_id: self.id.clone(),
             expected_version,
             spec: Some(spec.into()),
-        })
+            origin_change: None,
+        };
+        supply::complete_update(api, grant, self, &mut op).await?;
+        Ok(Op::UpdateSecret(op))
     }
 
     fn remove(&self) -> Op {
@@ -176,8 +201,8 @@ impl Payload for Config {
         PayloadView::from_config(self)
     }
 
-    fn create(id: String, spec: PayloadSpec) -> Result<Op, Refusal> {
-        let spec = spec.into();
+    async fn create(request: Request<'_>, id: String) -> Result<Op, ApiError> {
+        let spec = config_spec(request).await?;
         validate_config_spec(&spec)?;
         let config = Some(Config {
             id,
@@ -187,19 +212,36 @@ impl Payload for Config {
         Ok(Op::CreateConfig(CreateConfig { config }))
     }
 
-    fn update(&self, expected_version: u64, spec: PayloadSpec, digest_key: Vec<u8>) -> Op {
-        Op::UpdateConfig(UpdateConfigObject {
+    async fn update(
+        &self,
+        request: Request<'_>,
+        expected_version: u64,
+        digest_key: Vec<u8>,
+    ) -> Result<Op, ApiError> {
+        Ok(Op::UpdateConfig(UpdateConfigObject {
             digest_key,
             config_id: self.id.clone(),
             expected_version,
-            spec: Some(spec.into()),
-        })
+            spec: Some(config_spec(request).await?),
+        }))
     }
 
     fn remove(&self) -> Op {
         let config_id = self.id.clone();
         Op::RemoveConfig(RemoveConfig { config_id })
     }
+}
+
+/// Converts a config's spec, and rejects a sealed file.
+async fn config_spec(
+    Request {
+        api,
+        grant,
+        mut spec,
+    }: Request<'_>,
+) -> Result<objects::ConfigSpec, ApiError> {
+    supply::open_if_sealed(api, grant, Kind::Config, &spec.name, &mut spec.data.0).await?;
+    Ok(spec.into())
 }
 
 async fn list<P: Payload>(
@@ -237,6 +279,7 @@ struct IdResponse {
 async fn create<P: Payload>(
     State(api): State<ApiState>,
     version: ApiVersion,
+    Granted(grant): Granted,
     Caller(actor): Caller,
     Json(spec): Json<P::Spec>,
 ) -> Result<Response, ApiError> {
@@ -248,12 +291,17 @@ async fn create<P: Payload>(
         )));
     }
     let id = new_id()?;
-    match P::create(id.clone(), spec) {
+    let request = Request {
+        api: &api,
+        grant: &grant,
+        spec,
+    };
+    match P::create(request, id.clone()).await {
         Ok(op) => drop(api.propose(actor, op).await?),
-        Err(refusal) => {
+        Err(error) => {
             // Report errors such as "not a manager" before validation errors.
             api.read(|_| ()).await?;
-            return Err(refusal.into());
+            return Err(error);
         }
     }
     respond::json(StatusCode::CREATED, &IdResponse { id })
@@ -297,7 +345,14 @@ async fn update<P: Payload>(
     grant.check_name(P::KIND, payload.owning_name())?;
     let mut spec: PayloadSpec = spec.into();
     let digest_key = digest_key(&mut spec.labels)?;
-    let mut op = payload.update(expected_version, spec, digest_key);
+    let request = Request {
+        api: &api,
+        grant: &grant,
+        spec,
+    };
+    let mut op = payload
+        .update(request, expected_version, digest_key)
+        .await?;
     let checked = api.read(move |state| state.prepare_deployment(&mut op).map(|()| op));
     api.propose(actor, checked.await??).await?;
     Ok(respond::empty(StatusCode::OK))

@@ -19,7 +19,7 @@ pub(crate) struct PayloadView<'a> {
     history: Option<&'a objects::VersionHistory>,
     /// `None` for a secret, whose data is never shown again.
     data: Option<&'a [u8]>,
-    driver: Option<&'a objects::Driver>,
+    origin: Option<&'a objects::SecretOrigin>,
     templating: Option<&'a objects::Driver>,
 }
 
@@ -32,7 +32,7 @@ impl<'a> PayloadView<'a> {
             meta: secret.meta.as_ref(),
             history: secret.history.as_ref(),
             data: None,
-            driver: spec.and_then(|spec| spec.driver.as_ref()),
+            origin: secret.origin.as_deref(),
             templating: spec.and_then(|spec| spec.templating.as_ref()),
         }
     }
@@ -45,7 +45,7 @@ impl<'a> PayloadView<'a> {
             meta: config.meta.as_ref(),
             history: config.history.as_ref(),
             data: Some(spec.map_or(&[], |spec| &spec.data)),
-            driver: None,
+            origin: None,
             templating: spec.and_then(|spec| spec.templating.as_ref()),
         }
     }
@@ -67,7 +67,7 @@ impl<'a> PayloadView<'a> {
                 name: self.name(),
                 labels,
                 data: self.data.map(AsBase64),
-                driver: self.driver.map(Driver::from),
+                driver: self.origin.map(|it| Driver::from(&it.to_driver())),
                 templating: self.templating.map(Driver::from),
             },
         }
@@ -109,7 +109,7 @@ pub(crate) struct PayloadSpec {
     /// The only field that an update may change.
     pub(crate) labels: Labels,
     pub(crate) data: Base64,
-    /// An external secret driver that provides the data.
+    /// `generate` or the name of a source, which provides the data.
     pub(crate) driver: Option<Driver>,
     /// The templating driver.
     pub(crate) templating: Option<Driver>,

@@ -21,6 +21,7 @@ use waxseal_cluster::{
         command::Op,
     },
     plan::new_ingress,
+    sources::Fetch,
     timestamp,
 };
 use zeroize::Zeroizing;
@@ -671,6 +672,31 @@ impl Store for FakeCluster {
             expected_version,
         });
         self.apply(actor, op)
+    }
+
+    fn check_vault(&self, _: &objects::VaultSource) -> Result<(), String> {
+        Ok(())
+    }
+
+    /// Every store returns the reference as the value, except that `broken` fails.
+    async fn fetch_secret(&self, fetch: &Fetch) -> Result<crate::Fetched, ClusterError> {
+        Ok(match fetch.reference.rsplit('/').next() {
+            Some("broken") => Err(waxseal_sources::FetchError {
+                message: "the program failed".into(),
+                detail: "its standard error".into(),
+                is_unavailable: false,
+            }),
+            _ => Ok(fetch.reference.clone().into_bytes().into()),
+        })
+    }
+
+    async fn refresh_secrets(
+        &self,
+        _: Actor,
+        _: Vec<String>,
+        _: bool,
+    ) -> Result<Vec<objects::RefreshReport>, ClusterError> {
+        Ok(Vec::new())
     }
 
     fn changes(&self) -> broadcast::Receiver<ChangeRecord> {

@@ -12,6 +12,7 @@ pub(crate) mod networks;
 pub(crate) mod reclaim;
 pub(crate) mod renew;
 pub(crate) mod root_ca;
+pub(crate) mod sources;
 pub(crate) mod stacks;
 pub(crate) mod status;
 pub(crate) mod takeover;

@@ -104,6 +104,10 @@ pub enum WarningCode {
     IdentityRootValidity,
     /// Service certificates would expire during a weekend with locked managers.
     IdentitiesNeedUnlock,
+    /// A secret can't be read from its source or rotated, so it keeps its last value.
+    SecretRefreshFailing,
+    /// A manager's configuration doesn't name a program for an `exec` source.
+    SourceProgramMissing,
     /// The cluster has exactly two managers, so losing either one loses the quorum.
     TwoManagers,
     /// A newer daemon sent a code that this client doesn't know.
@@ -185,6 +189,8 @@ mod tests {
         ),
         (WarningCode::IdentityRootValidity, "identity_root_validity"),
         (WarningCode::IdentitiesNeedUnlock, "identities_need_unlock"),
+        (WarningCode::SecretRefreshFailing, "secret_refresh_failing"),
+        (WarningCode::SourceProgramMissing, "source_program_missing"),
         (WarningCode::TwoManagers, "two_managers"),
         (WarningCode::Unknown, "unknown"),
     ];

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 use crate::authority::signing_key::{Curve, EC_PUBLIC_KEY, RSA_ENCRYPTION};
-use crate::x509::der;
+use crate::x509::{der, pem};
 
 /// The sizes of an RSA modulus that ring can verify with: 2,048 to 8,192 bits.
 const RSA_MODULUS_BYTES: std::ops::RangeInclusive<usize> = 256..=1024;
@@ -42,6 +42,11 @@ impl JwtPublicKey {
     /// Returns the key as a DER-encoded SubjectPublicKeyInfo.
     pub fn der(&self) -> &[u8] {
         &self.der
+    }
+
+    /// Returns the key as a `PUBLIC KEY` block.
+    pub fn to_pem(&self) -> String {
+        pem::write_all("PUBLIC KEY", [self.der()].into_iter())
     }
 
     /// Returns the key's thumbprint (RFC 7638), which tokens carry as `kid`.

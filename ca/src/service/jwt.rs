@@ -174,12 +174,44 @@ impl JwtKey {
         if claims.audiences.is_empty() {
             return Err(JwtKeyError::NoAudience);
         }
+        self.sign_payload(|id| claims.to_json(id, now.unix_timestamp()))
+    }
+
+    /// Returns a token with only the registered claims, for logging in to another system.
+    ///
+    /// # Errors
+    /// Returns [`JwtKeyError::Random`] or [`JwtKeyError::Signing`].
+    pub fn sign_login(
+        &self,
+        issuer: &str,
+        subject: &str,
+        audience: &str,
+        lifetime: Duration,
+        now: OffsetDateTime,
+    ) -> Result<String, JwtKeyError> {
+        let now = now.unix_timestamp();
+        let start = now.saturating_sub_unsigned(TOKEN_BACKDATE.as_secs());
+        self.sign_payload(|id| {
+            json!({
+                "iss": issuer,
+                "sub": subject,
+                "aud": [audience],
+                "iat": start,
+                "nbf": start,
+                "exp": now.saturating_add_unsigned(lifetime.as_secs()),
+                "jti": id,
+            })
+        })
+    }
+
+    /// `payload` returns the claims, given a random token ID.
+    fn sign_payload(&self, payload: impl FnOnce(&str) -> Value) -> Result<String, JwtKeyError> {
         let random = SystemRandom::new();
         let mut id = [0; 16];
         random.fill(&mut id).map_err(|_| JwtKeyError::Random)?;
         let public = &self.public;
         let header = json!({"alg": public.algorithm(), "kid": public.key_id(), "typ": "JWT"});
-        let payload = claims.to_json(&URL_SAFE_NO_PAD.encode(id), now.unix_timestamp());
+        let payload = payload(&URL_SAFE_NO_PAD.encode(id));
         let parts = [header, payload].map(|part| URL_SAFE_NO_PAD.encode(part.to_string()));
         let message = parts.join(".");
         let signature = self.pair.sign(message.as_bytes(), &random);

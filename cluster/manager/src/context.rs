@@ -11,7 +11,7 @@ use waxseal_cluster::{
 };
 
 use crate::{
-    error::ProposeError, forward::LeaderClient, health::timings::Timings,
+    error::ProposeError, forward::LeaderClient, health::timings::Timings, sources::Stores,
     unknown_nodes::UnknownNodes,
 };
 
@@ -31,6 +31,7 @@ pub(crate) struct Core {
     /// Names of the Docker Engines whose gossip port is unreachable.
     pub(crate) closed_ports: Mutex<BTreeSet<String>>,
     pub(crate) unknown_nodes: UnknownNodes,
+    pub(crate) stores: Stores,
 }
 
 impl Core {
@@ -78,7 +79,16 @@ impl Core {
         component: &'static str,
         op: Op,
     ) -> impl Future<Output = Result<Applied, ProposeError>> + Send + use<> {
-        let encoded = self.encoded(self::component(component), op);
+        self.propose_as_leader(self::component(component), op)
+    }
+
+    /// Like [`Core::propose_as`], for work that the leader does on behalf of any actor.
+    pub(crate) fn propose_as_leader(
+        &self,
+        actor: Actor,
+        op: Op,
+    ) -> impl Future<Output = Result<Applied, ProposeError>> + Send + use<> {
+        let encoded = self.encoded(actor, op);
         let (leader_client, timings) = (Arc::clone(&self.leader_client), Arc::clone(&self.timings));
         async move {
             let begun = Instant::now();

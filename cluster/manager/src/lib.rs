@@ -26,6 +26,7 @@ mod log_content;
 mod manager;
 mod memory_vault;
 mod server;
+mod sources;
 #[cfg(test)]
 mod testing;
 mod unknown_nodes;
@@ -46,6 +47,7 @@ pub use log_broker::{IncompleteLogs, LogLines, TooManyReaders};
 pub use log_content::LogContent;
 pub use manager::Manager;
 pub use memory_vault::{PageVault, VaultError};
+pub use sources::check_vault_source;
 pub use warning::WarningKind;
 pub use waxseal_cluster::plan::MemberView;
 pub use waxseal_wire::FEATURE_LEVEL;

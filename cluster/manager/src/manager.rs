@@ -14,12 +14,16 @@ use tokio_util::{
 use waxseal_ca::LiveTls;
 use waxseal_cluster::{
     Applied, State,
-    objects::{Actor, HeldIdentity, command::Op},
+    objects::{Actor, HeldIdentity, RefreshReport, command::Op},
+    sources::Fetch,
 };
+use waxseal_sources::FetchError;
 use waxseal_wire::{
     Listening,
     swarmkit::{LogSelector, LogSubscriptionOptions},
+    waxseal::RefreshSecretsRequest,
 };
+use zeroize::Zeroizing;
 
 use crate::{
     ca::{ExternalConfigError, ExternalSigner, OwnCertificate, OwnNode, certify_temporarily},
@@ -186,6 +190,35 @@ impl Manager {
         match self.slot.leading() {
             Some(leading) => Some(leading.identities.held(service_id)),
             None => self.core.leader_client.held_identities(service_id).await,
+        }
+    }
+
+    /// Reads the value of one secret from its source, without involving the leader. The caller must
+    /// have read `fetch` from an up-to-date state.
+    ///
+    /// # Errors
+    /// See [`FetchError`].
+    pub async fn fetch_secret(&self, fetch: &Fetch) -> Result<Zeroizing<Vec<u8>>, FetchError> {
+        self.core.stores.fetch_one(&self.core, fetch).await
+    }
+
+    /// Has the leader refresh these secrets on behalf of `actor`, and returns its reports on them.
+    /// Without IDs, only returns the reports on all secrets. Returns `None` if the leader is lost.
+    pub async fn refresh_secrets(
+        &self,
+        actor: Actor,
+        secret_ids: Vec<String>,
+        force: bool,
+    ) -> Option<Vec<RefreshReport>> {
+        let request = RefreshSecretsRequest {
+            incarnation: 0,
+            secret_ids,
+            force,
+            actor: Some(actor),
+        };
+        match self.slot.leading() {
+            Some(leading) => leading.refresher.serve(request).await,
+            None => self.core.leader_client.refresh_secrets(request).await,
         }
     }
 

@@ -156,6 +156,7 @@ impl World {
         let state = Arc::new(RwLock::new(self.state));
         let clock = Arc::new(ManualClock::at(now));
         Arc::new(Core {
+            stores: crate::sources::Stores::default(),
             node_id: "m1".into(),
             cluster_id: CLUSTER.into(),
             advertise_addr: "192.0.2.1:2377".into(),

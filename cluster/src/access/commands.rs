@@ -45,6 +45,14 @@ impl State {
             }
             Op::UpdateSecret(op) => secret(&op.secret_id),
             Op::RemoveSecret(op) => secret(&op.secret_id),
+            Op::PurgeSecret(op) if op.secret_id.is_empty() => grant.check_name("secret", &op.name),
+            Op::PurgeSecret(op) => secret(&op.secret_id).and(grant.check_name("secret", &op.name)),
+            Op::ImportSecrets(op) => {
+                let mut created = op.created.iter();
+                created.try_for_each(|it| grant.check_name("secret", names::secret_name(it)))?;
+                let mut updated = op.updated.iter().flat_map(|it| &it.changes);
+                updated.try_for_each(|it| secret(&it.object_id))
+            }
             Op::CreateConfig(op) => {
                 grant.check_name("config", op.config.as_ref().map_or("", names::config_name))
             }

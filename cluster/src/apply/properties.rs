@@ -172,6 +172,7 @@ fn op(state: &State, step: &Step) -> Option<Op> {
         Step::LabelSecret(id, stale) => {
             let secret = state.secret(&format!("s{id}"))?;
             Op::UpdateSecret(UpdateSecret {
+                origin_change: None,
                 digest_key: Vec::new(),
                 secret_id: secret.id.clone(),
                 expected_version: version(Some(secret.meta.as_ref())) + u64::from(*stale),

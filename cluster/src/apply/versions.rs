@@ -2,25 +2,25 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use subtle::ConstantTimeEq;
 use waxseal_secrets::{KEPT_VERSIONS, Kind, MAX_VERSIONS, check_payload, surplus_versions};
 
 use super::effect::Effect;
 use crate::{
     Refusal, Wiped,
     objects::{
-        Annotations, ChangeVersions, OrderVersions, VersionChange, VersionHistory, VersionRecord,
-        references, timestamps::later, version_change::Change as Wanted,
+        Annotations, ChangeVersions, OrderVersions, SuppliedData, VersionChange, VersionHistory,
+        VersionRecord, names::secret_name, references, timestamps::later,
+        version_change::Change as Wanted,
     },
     state::{
         State,
         change::Change,
         feature_level::{VERSION_HISTORY_LEVEL, VERSIONS_LEVEL},
         history::FIRST_VERSION,
-        meta::Stamp,
+        meta::{Stamp, check_version},
         versions::SealedData,
     },
-    versions::{StackFile, stack_of},
+    versions::{Supplied, stack_of},
 };
 
 /// The reason recorded for a version that an operator rolled back.
@@ -33,6 +33,8 @@ struct Step {
     history: VersionHistory,
     /// The data of a new version.
     data: Option<Wiped>,
+    /// The data that the object's origin supplied, which is remembered as a digest.
+    supplied: Option<Wiped>,
 }
 
 /// A validated file from `docker stack deploy`.
@@ -61,9 +63,12 @@ impl State {
             steps.push(self.check_change(change, author, stamp)?);
         }
         let mut effect = Effect::default();
-        for step in steps {
+        for mut step in steps {
             effect.current_versions.push(step.history.present);
-            let change = self.store_step(step, &op.digest_key, stamp);
+            let change = match step.supplied.take() {
+                Some(data) => self.store_supplied(step, &data, &op.digest_key, stamp),
+                None => self.store_step(step, &op.digest_key, stamp),
+            };
             effect.changes.extend(change);
         }
         Ok(effect)
@@ -84,13 +89,13 @@ impl State {
             return Ok(None);
         }
         let is_own = stack_of(self.payload_annotations(kind, id)) == stack_of(annotations);
-        let step = match self.compare_stack_file(kind, id, data) {
-            StackFile::Unchanged => None,
+        let step = match self.compare_supplied(kind, id, data) {
+            Supplied::Unchanged => None,
             _ if self.is_current_data(kind, id, data) => None,
             _ if !is_own => return Ok(None),
             // This may be the original file, and deploying it must not revert newer data.
-            StackFile::Unknown => None,
-            StackFile::Changed => {
+            Supplied::Unknown => None,
+            Supplied::Changed => {
                 let mut step = self.empty_step(kind, id.to_owned())?;
                 self.add_version(&mut step, Wiped::new(data.to_vec()), true, author, stamp)?;
                 // Don't set `decided_at`, which marks an operator's explicit choice. After a
@@ -99,6 +104,22 @@ impl State {
             }
         };
         Ok(Some(Deployment { step }))
+    }
+
+    /// Checks the data from a secret's new supplier, which applies even if it was supplied before.
+    pub(super) fn check_new_supplier(
+        &self,
+        id: &str,
+        data: &[u8],
+        author: &str,
+        stamp: &Stamp,
+    ) -> Result<Deployment, Refusal> {
+        if self.is_current_data(Kind::Secret, id, data) {
+            return Ok(Deployment { step: None });
+        }
+        let mut step = self.empty_step(Kind::Secret, id.to_owned())?;
+        self.add_version(&mut step, Wiped::new(data.to_vec()), true, author, stamp)?;
+        Ok(Deployment { step: Some(step) })
     }
 
     /// Records a deployment's file and creates a version for it if it has changed.
@@ -111,7 +132,7 @@ impl State {
         stamp: &Stamp,
     ) -> Option<Change> {
         let Deployment { step } = deployment?;
-        self.record_stack_file(kind, id, data, digest_key);
+        self.record_supplied(kind, id, data, digest_key);
         self.store_step(step?, digest_key, stamp)
     }
 
@@ -123,6 +144,7 @@ impl State {
             kind,
             object_id,
             data: None,
+            supplied: None,
         })
     }
 
@@ -138,16 +160,8 @@ impl State {
             return Err(Refusal::Stale);
         }
         match change.change.ok_or(Refusal::missing("change"))? {
-            Wanted::Data(data) => {
-                let data = Wiped::new(data);
-                check_payload(step.kind, data.len())?;
-                if !self.is_current_data(step.kind, &step.object_id, &data) {
-                    self.add_version(&mut step, data, false, author, stamp)?;
-                } else if !self.awaits_decision(step.kind, &step.object_id) {
-                    return Ok(step);
-                }
-                self.record_decision(&mut step.history, stamp);
-            }
+            Wanted::Data(data) => self.choose_data(&mut step, Wiped::new(data), author, stamp)?,
+            Wanted::Supplied(supplied) => self.supply_data(&mut step, supplied, author, stamp)?,
             Wanted::Rollback(version) => {
                 self.roll_back_version(&mut step, version, &change.problem, stamp)?;
             }
@@ -166,9 +180,72 @@ impl State {
         Ok(step)
     }
 
-    fn is_current_data(&self, kind: Kind, id: &str, data: &[u8]) -> bool {
-        let current = self.version_data(kind, id, self.current_version(kind, id));
-        current.is_some_and(|current| current.as_slice().ct_eq(data).into())
+    /// Makes data current because an operator chose it.
+    fn choose_data(
+        &self,
+        step: &mut Step,
+        data: Wiped,
+        author: &str,
+        stamp: &Stamp,
+    ) -> Result<(), Refusal> {
+        check_payload(step.kind, data.len())?;
+        if !self.is_current_data(step.kind, &step.object_id, &data) {
+            self.add_version(step, data, false, author, stamp)?;
+        } else if !self.awaits_decision(step.kind, &step.object_id) {
+            return Ok(());
+        }
+        self.record_decision(&mut step.history, stamp);
+        Ok(())
+    }
+
+    /// Adds a version if a secret's origin has supplied a new value.
+    fn supply_data(
+        &self,
+        step: &mut Step,
+        supplied: SuppliedData,
+        author: &str,
+        stamp: &Stamp,
+    ) -> Result<(), Refusal> {
+        let (kind, data) = (step.kind, Wiped::new(supplied.data));
+        let secret = self
+            .secret(&step.object_id)
+            .filter(|_| kind == Kind::Secret);
+        let secret = secret.ok_or(Refusal::Stale)?;
+        check_version(supplied.object_version, secret.meta.as_ref())?;
+        // The grant may have been removed during the fetch.
+        let origin = secret.origin.as_deref().ok_or(Refusal::Stale)?;
+        self.check_origin(secret_name(secret), origin)?;
+        step.supplied = Some(data.clone());
+        if supplied.force {
+            return self.choose_data(step, data, author, stamp);
+        }
+        if self.compare_supplied(kind, &secret.id, &data) == Supplied::Unchanged
+            || self.is_current_data(kind, &secret.id, &data)
+        {
+            return Ok(());
+        }
+        // This isn't an operator's decision. After a restore, a task may have the only copy of an
+        // emergency update.
+        self.add_version(step, data, false, author, stamp)
+    }
+
+    /// Stores a step and the digest of the data that was supplied for it.
+    fn store_supplied(
+        &mut self,
+        step: Step,
+        data: &[u8],
+        digest_key: &[u8],
+        stamp: &Stamp,
+    ) -> Option<Change> {
+        let (kind, id) = (step.kind, step.object_id.clone());
+        let is_new = self.compare_supplied(kind, &id, data) != Supplied::Unchanged;
+        self.record_supplied(kind, &id, data, digest_key);
+        let stored = self.store_step(step, digest_key, stamp);
+        if stored.is_some() || !is_new {
+            return stored;
+        }
+        // Only the digest changed. A new object version makes slower fetches of older data stale.
+        self.edit_payload((kind, &id), None, stamp, |_, _| ())
     }
 
     fn add_version(
@@ -275,12 +352,13 @@ impl State {
             object_id: id,
             history,
             data,
+            supplied: _,
         } = step;
         if self.full_history(kind, &id)? == history {
             return None;
         }
         if history.version(FIRST_VERSION).is_none() {
-            self.remember_original_file(kind, &id, digest_key);
+            self.remember_original_data(kind, &id, digest_key);
         }
         let before = self.current_version(kind, &id);
         if history.present != before

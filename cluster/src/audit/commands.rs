@@ -7,13 +7,13 @@
 use prost_types::Timestamp;
 use waxseal_secrets::Kind;
 
-use super::{Run, fields, identities::describe_authority, line::Fields};
+use super::{Run, fields, identities::describe_authority, line::Fields, sources::describe_origin};
 use crate::{
     Change, State,
     access::role_name,
     objects::{
         AccessNote, Actor, Certificate, ChangeVersions, Confinement, CreateJoinToken, CreateNode,
-        IssuanceState, NodeRole, RevokeCertificates, Service, StackGrant, command::Op,
+        CreateUser, IssuanceState, NodeRole, RevokeCertificates, Service, StackGrant, command::Op,
         give_back::Step, names, version_change::Change as Wanted,
     },
     present_version,
@@ -126,13 +126,18 @@ impl Entries {
     fn add_command(&mut self, state: &State, op: &Op, is_from_api: bool) {
         use Object::{Cluster, Config, Network, Node, Secret, Service, User};
         let cluster_id = state.cluster().map_or("", |it| &it.id);
-        let mut change = |action, object, id: &str| self.change(state, action, object, id);
+        let mut change = |action, object, id: &str| _ = self.change(state, action, object, id);
         macro_rules! id { ($object:expr) => { $object.as_ref().map_or("", |it| &it.id) } }
         match op {
             Op::UpdateCluster(_) => change("swarm.update", Cluster, cluster_id),
-            Op::CreateSecret(op) => change("secret.create", Secret, id!(op.secret)),
+            Op::CreateSecret(op) => self.add_new_secret(state, op.secret.as_ref()),
             Op::UpdateSecret(op) => change("secret.update", Secret, &op.secret_id),
-            Op::RemoveSecret(op) => change("secret.remove", Secret, &op.secret_id),
+            Op::RemoveSecret(op) => self.add_removed_secret(state, &op.secret_id),
+            Op::PurgeSecret(op) => self.add_purge(op),
+            Op::ImportSecrets(op) => self.add_import(state, op),
+            Op::SetSource(op) => self.add_source(state, op.source.as_ref()),
+            Op::RemoveSource(op) => _ = self.add("source.remove").text("source", &op.name),
+            Op::SetSecretKeys(op) => self.add_keys(state, op.keys.as_ref()),
             Op::CreateConfig(op) => change("config.create", Config, id!(op.config)),
             Op::UpdateConfig(op) => change("config.update", Config, &op.config_id),
             Op::RemoveConfig(op) => change("config.remove", Config, &op.config_id),
@@ -175,11 +180,7 @@ impl Entries {
             Op::FinishTakeover(_) => _ = self.add("takeover.finish"),
             Op::StartAccessAuthority(_) => _ = self.add("user.ca.create"),
             Op::RotateAccessAuthority(_) => _ = self.add("user.ca.rotate"),
-            Op::CreateUser(op) => {
-                let Some(user) = &op.user else { return };
-                let fields = self.add("user.create").text("user", &user.name).text("user_id", &user.id);
-                fields.text("role", role_name(user.role())).list("stacks", &user.stacks);
-            }
+            Op::CreateUser(op) => self.add_user(op),
             Op::UpdateUser(op) => {
                 let fields = self.about(state, "user.update", User, &op.user_id);
                 fields.text("role", role_name(op.role())).list("stacks", &op.stacks);
@@ -229,7 +230,7 @@ impl Entries {
         fields
     }
 
-    fn add(&mut self, action: &str) -> &mut Fields {
+    pub(super) fn add(&mut self, action: &str) -> &mut Fields {
         self.push(self.begin(action), None)
     }
 
@@ -245,9 +246,15 @@ impl Entries {
     }
 
     /// Adds a record that names an object and lists what the command changed in it.
-    fn change(&mut self, state: &State, action: &str, object: Object, id: &str) {
+    pub(super) fn change(
+        &mut self,
+        state: &State,
+        action: &str,
+        object: Object,
+        id: &str,
+    ) -> &mut Fields {
         let fields = self.push(self.begin(action), Some((object, id.to_owned())));
-        object.name(state, id, fields);
+        object.name(state, id, fields)
     }
 
     fn nodes<'a>(
@@ -265,11 +272,12 @@ impl Entries {
         self.add("swarm.update").list("fields", &[name]);
     }
 
-    fn add_versions(&mut self, state: &State, op: &ChangeVersions) {
+    pub(super) fn add_versions(&mut self, state: &State, op: &ChangeVersions) {
         for change in &op.changes {
             let (object, id) = (Object::of_payload(change.is_config), &change.object_id);
             let (verb, rejected) = match change.change {
                 Some(Wanted::Data(_)) | None => ("update", None),
+                Some(Wanted::Supplied(_)) => ("refresh", None),
                 Some(Wanted::Rollback(_)) => ("rollback", None),
                 Some(Wanted::Retry(_)) => ("retry", None),
                 Some(Wanted::Keep(_)) => ("prune", None),
@@ -285,9 +293,20 @@ impl Entries {
                         .about(state, &action, object, id)
                         .number("version", version)
                 }
-                None => self.change(state, &action, object, id),
+                None => _ = self.change(state, &action, object, id),
             }
         }
+    }
+
+    fn add_user(&mut self, op: &CreateUser) {
+        let Some(user) = &op.user else { return };
+        let fields = self
+            .add("user.create")
+            .text("user", &user.name)
+            .text("user_id", &user.id);
+        fields
+            .text("role", role_name(user.role()))
+            .list("stacks", &user.stacks);
     }
 
     fn add_join(&mut self, op: &CreateNode) {
@@ -411,6 +430,12 @@ impl Entry {
                 old,
                 new: Some(new),
             }) => {
+                let had_origin = old.as_ref().is_some_and(|it| it.origin.is_some());
+                match &new.origin {
+                    Some(origin) => describe_origin(fields, origin),
+                    None if had_origin => _ = fields.text("driver", "none"),
+                    None => {}
+                }
                 let old = old.as_ref().map(|old| {
                     let annotations = old.spec.as_ref().and_then(|it| it.annotations.as_ref());
                     (annotations, present_version(old.history.as_ref()))

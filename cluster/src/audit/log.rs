@@ -271,6 +271,7 @@ impl State {
                 | Op::CreateConfig(_)
                 | Op::UpdateConfig(_)
                 | Op::ChangeVersions(_)
+                | Op::ImportSecrets(_)
         );
         if !creates_version || self.audit.is_none() {
             return String::new();

@@ -17,6 +17,7 @@ mod identities;
 mod line;
 mod log;
 mod segment;
+mod sources;
 #[cfg(test)]
 mod tests;
 mod tree;

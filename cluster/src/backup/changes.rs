@@ -43,6 +43,12 @@ pub fn restore_changes(backup: &State, restored: &State) -> Vec<String> {
              those keys leaked, also run `waxseal identity rotate --compromised`"
                 .to_owned()
         }),
+        listing(
+            "these sources have their settings and the login key from the backup; once the workers \
+             are back, run `waxseal secret refresh --all --force` to give tasks the stores' \
+             current values",
+            backup.sources().map(|it| it.name.as_str()),
+        ),
     ];
     changes.extend(setting_changes(old, new));
     changes.extend(manager_changes(backup, restored));

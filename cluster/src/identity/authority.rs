@@ -60,7 +60,9 @@ impl State {
         let mut authority = self.identity_settings();
         if authority.version == 0 {
             authority.root = Some(stored_root(&authority.generate_root(now)?, false));
-            authority.jwt_key = Some(stored_key(&JwtKey::generate().map_err(failed)?));
+            authority.jwt_key = Some(JwtSigningKey::from_key(
+                &JwtKey::generate().map_err(failed)?,
+            ));
         }
         Ok(authority)
     }
@@ -309,7 +311,9 @@ impl IdentityAuthority {
         if compromised || self.version == 0 {
             (self.root, self.next_root, self.step_started_at) = (Some(new), None, None);
             self.previous_root.clear();
-            self.jwt_key = Some(stored_key(&JwtKey::generate().map_err(failed)?));
+            self.jwt_key = Some(JwtSigningKey::from_key(
+                &JwtKey::generate().map_err(failed)?,
+            ));
             self.next_jwt_key = None;
             self.previous_jwt_keys.clear();
             return Ok(());
@@ -329,7 +333,7 @@ impl IdentityAuthority {
     /// Fails if a key can't be generated.
     pub fn publish_jwt_key(&mut self, imported: Option<JwtKey>) -> Result<(), Refusal> {
         let key = imported.map_or_else(JwtKey::generate, Ok).map_err(failed)?;
-        self.next_jwt_key = Some(stored_key(&key));
+        self.next_jwt_key = Some(JwtSigningKey::from_key(&key));
         Ok(())
     }
 
@@ -418,11 +422,13 @@ fn stored_root(ca: &ServiceCa, is_imported: bool) -> IdentityRoot {
     }
 }
 
-fn stored_key(key: &JwtKey) -> JwtSigningKey {
-    JwtSigningKey {
-        key: key.key_pem().as_bytes().to_vec(),
-        public_key: key.public_key().der().to_vec(),
-        published_until: None,
+impl JwtSigningKey {
+    pub(crate) fn from_key(key: &JwtKey) -> JwtSigningKey {
+        JwtSigningKey {
+            key: key.key_pem().as_bytes().to_vec(),
+            public_key: key.public_key().der().to_vec(),
+            published_until: None,
+        }
     }
 }
 

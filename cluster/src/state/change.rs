@@ -56,13 +56,15 @@ pub enum Change {
         old: Option<Arc<Record>>,
         new: Option<Arc<Record>>,
     },
+    /// A retained value, a source's credential, or a key for secrets was erased.
+    Erasure,
 }
 
 impl Change {
-    /// Merges two successive changes to the same secret or config, so that clients see one event.
+    /// Merges successive changes to the same secret or config, so that clients see one event.
     pub(crate) fn merged(changes: Vec<Change>) -> Vec<Change> {
         match changes.as_slice() {
-            [Change::Secret { old, .. }, Change::Secret { new, .. }] => {
+            [Change::Secret { old, .. }, .., Change::Secret { new, .. }] => {
                 let (old, new) = (old.clone(), new.clone());
                 vec![Change::Secret { old, new }]
             }
@@ -74,10 +76,13 @@ impl Change {
         }
     }
 
-    /// Returns true if the change erases some or all versions of a secret or config.
+    /// Returns true if the change erases versions of a secret or config, or other data that must
+    /// not remain in the log.
     pub fn erases_versions(&self) -> bool {
         match self {
-            Change::Secret { new: None, .. } | Change::Config { new: None, .. } => true,
+            Change::Secret { new: None, .. }
+            | Change::Config { new: None, .. }
+            | Change::Erasure => true,
             Change::Secret {
                 old: Some(old),
                 new: Some(new),
@@ -91,7 +96,7 @@ impl Change {
     }
 
     /// Returns the kind of object: `cluster`, `node`, `secret`, `config`, `service`, `task`,
-    /// `network`, or `certificate`.
+    /// `network`, `certificate`, or `erasure`.
     pub fn kind(&self) -> &'static str {
         self.summary().0
     }
@@ -128,6 +133,7 @@ impl Change {
                 let node_id = record.map_or("", |record| &record.node_id);
                 ("certificate", node_id, (None, None))
             }
+            Change::Erasure => ("erasure", "", (None, None)),
         }
     }
 }

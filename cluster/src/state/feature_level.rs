@@ -33,7 +33,8 @@ use crate::{
 /// | 10 | Rollback history for secrets and configs, new versions from stack files, peer unlock that follows key rotations, and takeovers |
 /// | 11 | Users, confined stacks, policies for secrets and configs, and the audit log |
 /// | 12 | Identities for services |
-pub const FEATURE_LEVEL: u32 = 12;
+/// | 13 | Generated secrets, sources, sealed files, and imports |
+pub const FEATURE_LEVEL: u32 = 13;
 
 /// Minimum level for certificate records and limited join tokens.
 pub const RECORDS_LEVEL: u32 = 3;
@@ -104,6 +105,9 @@ pub const ACCESS_LEVEL: u32 = 11;
 
 /// Minimum level for service identities.
 pub const IDENTITY_LEVEL: u32 = 12;
+
+/// Minimum level for generated secrets, sources, sealed files, and imports.
+pub const SOURCES_LEVEL: u32 = 13;
 
 /// The level assumed for Waxseal nodes that don't report one.
 const DEFAULT_LEVEL: u32 = 1;
@@ -180,6 +184,10 @@ impl Op {
             Op::SetIdentityAuthority(_) | Op::RenewIdentities(_) | Op::NoteIdentities(_) => {
                 (IDENTITY_LEVEL, "a service identity")
             }
+            Op::SetSource(_) | Op::RemoveSource(_) => (SOURCES_LEVEL, "a source"),
+            Op::SetSecretKeys(_) => (SOURCES_LEVEL, "a key for secrets"),
+            Op::PurgeSecret(_) => (SOURCES_LEVEL, "purging a secret"),
+            Op::ImportSecrets(_) => (SOURCES_LEVEL, "importing secrets"),
             _ => return None,
         })
     }

@@ -48,6 +48,11 @@ impl State {
         self.find_secret_among(input, &|_| true)
     }
 
+    /// Returns the secret with this name, ignoring case.
+    pub fn secret_named(&self, name: &str) -> Option<&Arc<Secret>> {
+        self.secret(self.secret_names.id_of(name)?)
+    }
+
     pub(crate) fn find_secret_among(
         &self,
         input: &str,

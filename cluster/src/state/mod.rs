@@ -47,7 +47,10 @@ use crate::{
         identity::IdentityTables,
         index::{Groups, Names, Users},
         last_use::LastUses,
-        secrecy::vault::Vault,
+        secrecy::{
+            sources::{OriginIndex, SourceTables},
+            vault::Vault,
+        },
         versions::{EarlierVersions, SealedData},
     },
 };
@@ -95,6 +98,8 @@ pub struct State {
     pub(crate) credentials: Credentials,
     pub(crate) access: AccessTables,
     pub(crate) identity: IdentityTables,
+    pub(crate) sources: SourceTables,
+    pub(crate) with_origin: OriginIndex,
     pub(crate) audit: Option<Log>,
 }
 
@@ -142,6 +147,8 @@ impl State {
             credentials: Credentials::default(),
             access: AccessTables::default(),
             identity: IdentityTables::default(),
+            sources: SourceTables::default(),
+            with_origin: OriginIndex::new(),
             audit: None,
         }
     }
@@ -256,7 +263,8 @@ impl State {
     /// Returns the total size in bytes of all sealed payloads, earlier versions, and credentials.
     pub fn sealed_bytes(&self) -> usize {
         let secrets = self.secrets.values().map(|stored| stored.data.sealed.len());
-        secrets.sum::<usize>()
+        let retained = self.sources.retained.values();
+        (secrets.chain(retained.map(|it| it.data.sealed.len()))).sum::<usize>()
             + self.earlier_versions.sealed_bytes()
             + self.credentials.sealed.bytes()
     }

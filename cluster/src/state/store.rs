@@ -79,6 +79,11 @@ impl State {
         let new = Some(Arc::clone(&object));
         self.secret_names.shift(&id, &old, &new, names::secret_name);
         self.index_payload(Kind::Secret, &id, Some(&object.history));
+        if object.origin.is_some() {
+            self.with_origin.insert(id.clone());
+        } else {
+            self.with_origin.remove(&id);
+        }
         self.secrets.insert(id, StoredSecret { object, data });
         Change::Secret { old, new }
     }
@@ -87,6 +92,7 @@ impl State {
         let old = self.secrets.remove(id).map(|stored| stored.object);
         self.secret_names.shift(id, &old, &None, names::secret_name);
         self.index_payload(Kind::Secret, id, None);
+        self.with_origin.remove(id);
         Change::Secret { old, new: None }
     }
 

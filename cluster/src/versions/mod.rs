@@ -28,7 +28,7 @@
 mod gap;
 mod node;
 mod orders;
-mod stack_file;
+mod supplied;
 #[cfg(test)]
 mod tests;
 
@@ -41,5 +41,5 @@ pub use orders::{
     SentVersion, UNKNOWN_VERSION, held_version, is_confirmed, objects_of, order_problem, report_of,
     wanted_version,
 };
-pub use stack_file::STACK_LABEL;
-pub(crate) use stack_file::{StackFile, stack_of};
+pub(crate) use supplied::Supplied;
+pub use supplied::{STACK_LABEL, stack_of};

@@ -57,6 +57,7 @@ fn deploy(state: &mut State, stack: &str, data: &str) -> Result<u64, Refusal> {
         .labels
         .insert(STACK_LABEL.into(), stack.into());
     let op = UpdateSecret {
+        origin_change: None,
         secret_id: "s1".into(),
         expected_version: version_of(state.payload_meta(Kind::Secret, "s1")),
         spec: Some(SecretSpec {

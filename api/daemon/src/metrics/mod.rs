@@ -38,6 +38,7 @@ fn page(daemon: &Daemon) -> String {
         durations(&mut page, &measured);
         raft(&mut page, &manager, &measured);
         sealed(&mut page, &manager, &measured);
+        sources(&mut page, &measured);
     }
     let started_at = daemon.context.info.started_at.unix_timestamp();
     process::describe(&mut page, started_at);
@@ -374,6 +375,34 @@ fn raft(page: &mut Page, manager: &Manager, measured: &Measured) {
     }
     let help = "Whether the disk has space for a maximum-size Raft entry";
     page.gauge("waxseal_disk_has_room", help, u8::from(measured.has_room));
+}
+
+/// Adds metrics for the secrets that come from sources, which only the leader reports.
+fn sources(page: &mut Page, measured: &Measured) {
+    if measured.sources.is_empty() {
+        return;
+    }
+    let all = || {
+        measured
+            .sources
+            .iter()
+            .map(|(name, it)| (name.as_str(), it))
+    };
+    let help = "Number of secrets that come from the source";
+    let counts = all().map(|(name, it)| (name, it.secrets));
+    page.gauges("waxseal_source_secrets", help, "source", counts);
+    let help = "Number of the source's secrets whose last refresh failed";
+    let counts = all().map(|(name, it)| (name, it.failing));
+    page.gauges("waxseal_source_failing_secrets", help, "source", counts);
+    let help = "When this leader last read one of the source's secrets";
+    let times = all().filter_map(|(name, it)| Some((name, it.succeeded_at?.seconds)));
+    let name = "waxseal_source_last_success_timestamp_seconds";
+    page.gauges(name, help, "source", times);
+    let help = "When this leader last failed to refresh one of the source's secrets";
+    let times =
+        all().filter_map(|(name, it)| Some((name, it.last_failure.as_ref()?.failed_at?.seconds)));
+    let name = "waxseal_source_last_error_timestamp_seconds";
+    page.gauges(name, help, "source", times);
 }
 
 /// Adds metrics for sealed records and files.

@@ -20,12 +20,12 @@ impl Page {
     }
 
     /// Adds a gauge with one sample for each label value.
-    pub(super) fn gauges<V: Display>(
+    pub(super) fn gauges<'a, V: Display>(
         &mut self,
         name: &str,
         help: &str,
         label: &str,
-        values: impl IntoIterator<Item = (&'static str, V)>,
+        values: impl IntoIterator<Item = (&'a str, V)>,
     ) {
         self.family(name, "gauge", help);
         for (of, value) in values {

@@ -248,6 +248,7 @@ pub(crate) fn routes() -> Routes {
         .merge(crate::waxseal::users::routes())
         .merge(crate::waxseal::networks::routes())
         .merge(crate::waxseal::versions::routes())
+        .merge(crate::waxseal::sources::routes())
         .merge(crate::waxseal::identity::routes())
         .merge(crate::waxseal::stacks::routes())
         .merge(crate::waxseal::engines::routes())

@@ -7,7 +7,7 @@ use waxseal_cluster::{
     State,
     objects::{
         Actor, Certificate, IssuanceState, IssuanceStatus, RequestCertificate, RestoredNode,
-        StoreCertificate, command::Op,
+        SecretKeys, StoreCertificate, command::Op,
     },
     timestamp,
 };
@@ -35,6 +35,7 @@ const WITHOUT_COMMIT: &[&str] = &[
 
 /// Routes that the daemon commits itself. They read nothing afterward, and are safe to repeat.
 const COMMITTED_BY_DAEMON: &[&str] = &[
+    "POST /waxseal/v1/secrets/refresh",
     "POST /waxseal/v1/takeover/back",
     "POST /waxseal/v1/takeover/cancel",
     "POST /waxseal/v1/takeover/finish",
@@ -60,6 +61,12 @@ fn requests() -> Vec<(&'static str, &'static str, Value)> {
         ("POST /secrets/create", "", payload.clone()),
         ("POST /secrets/{id}/update", "a", labeled.clone()),
         ("POST /waxseal/v1/secrets/versions", "", versions.clone()),
+        ("POST /waxseal/v1/secrets/import", "", json!({"secrets": [{"name": "b", "data": "eQ=="}]})),
+        ("POST /waxseal/v1/secrets/purge", "", json!({"name": "b"})),
+        ("POST /waxseal/v1/secrets/keys", "", json!("rotate_login_key")),
+        ("POST /waxseal/v1/sources", "", json!({"name": "a", "exec": true})),
+        ("POST /waxseal/v1/sources/{id}/update", "a", json!({"refresh_secs": 9})),
+        ("DELETE /waxseal/v1/sources/{id}", "a", none()),
         ("POST /waxseal/v1/secrets/{id}/policy", "a", json!({"stacks": ["shop"]})),
         ("DELETE /secrets/{id}", "a", none()),
         ("POST /configs/create", "", payload),
@@ -132,7 +139,8 @@ async fn cluster() -> Arc<FakeCluster> {
         node_id,
         certificate: Some(certificate(IssuanceState::Issued)),
     });
-    for op in [requested, stored] {
+    let keys = SecretKeys::generate(&[1; 32], cluster.now()).unwrap();
+    for op in [requested, stored, keys.into_op()] {
         cluster.propose(Actor::default(), op).await.unwrap();
     }
     cluster.edit(|snapshot| {
@@ -173,7 +181,7 @@ async fn a_change_succeeds_if_the_leader_is_lost_right_after_the_commit() {
         let mut path = path.replace("{id}", token.as_deref().unwrap_or(object));
         if let Some(object) = path
             .strip_suffix("/update")
-            .filter(|_| !route.contains("identity"))
+            .filter(|_| !route.contains("/waxseal/"))
         {
             let version = client.get(object).await.json()["Version"]["Index"].take();
             path = format!("{path}?version={version}");

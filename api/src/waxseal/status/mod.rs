@@ -24,7 +24,7 @@ use crate::{
         state::ApiState,
     },
     json::common::time_text,
-    waxseal::{identity, managers::quorum},
+    waxseal::{identity, managers::quorum, sources},
 };
 
 /// Timeout for reading the cluster state. After a timeout, the response covers only this node.
@@ -117,6 +117,9 @@ async fn health(api: &ApiState, two_swarms: bool) -> Option<Health> {
         tokio::time::timeout(STATE_TIMEOUT, identity::read_status(api)).await
     {
         health.steps.extend(identities.warnings);
+    }
+    if let Ok(Ok(warnings)) = tokio::time::timeout(STATE_TIMEOUT, sources::warnings(api)).await {
+        health.steps.extend(warnings);
     }
     Some(health)
 }

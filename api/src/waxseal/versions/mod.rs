@@ -28,6 +28,7 @@ use crate::{
         state::ApiState,
     },
     json::common::{random_bytes, timestamp_text},
+    waxseal::sources::supply,
 };
 
 pub(crate) fn routes() -> Routes {
@@ -148,13 +149,19 @@ async fn update(
         let (object_id, name) = find(&api, &grant.scope, kind, &body.name).await?;
         let owned = grant.check_name(kind.as_str(), &name);
         owned.map_err(ApiError::from)?;
-        let change = match (body.data, body.rollback, body.keep) {
-            (Some(data), None, None) => Change::Data(data.into_vec()),
-            (None, Some(version), None) => Change::Rollback(version),
-            (None, None, Some(keep)) => Change::Keep(keep),
+        let change = match (body.data, body.rollback, body.keep, body.generate) {
+            (Some(mut data), None, None, false) => {
+                supply::open_if_sealed(&api, &grant, kind, &name, &mut data.0).await?;
+                Change::Data(data.into_vec())
+            }
+            (None, Some(version), None, false) => Change::Rollback(version),
+            (None, None, Some(keep), false) => Change::Keep(keep),
+            (None, None, None, true) => {
+                Change::Data(regenerate(&api, kind, &object_id, &name).await?)
+            }
             _ => {
                 return Err(ApiError::bad_request(format!(
-                    "{kind} {}: specify exactly one of data, rollback, or keep",
+                    "{kind} {}: specify exactly one of data, rollback, keep, or generate",
                     body.name
                 ))
                 .into());
@@ -193,6 +200,18 @@ async fn update(
     let current = named.into_iter().zip(versions);
     let current = current.map(|((id, name), version)| CurrentVersion { id, name, version });
     Ok(respond::ok(&current.collect::<Vec<_>>())?)
+}
+
+/// Returns a new value for a generated secret.
+async fn regenerate(api: &ApiState, kind: Kind, id: &str, name: &str) -> Result<Vec<u8>, ApiError> {
+    let settings = api.read(|state| state.secret(id)?.origin.as_ref()?.generated().copied());
+    let settings = settings.await?.filter(|_| kind == Kind::Secret);
+    supply::generate(&settings.ok_or_else(|| {
+        ApiError::bad_request(format!(
+            "{kind} {name} doesn't use the generate driver; to change its value, run `waxseal \
+             {kind} update {name}`"
+        ))
+    })?)
 }
 
 /// Returns the ID and name of a visible secret or config.

@@ -17,6 +17,7 @@ use waxseal_cluster::{
         LABEL_NATIVE_TASKS, PLUGIN_ENGINE, PLUGIN_HOST, PLUGIN_IDENTITY, PLUGIN_LIMITS,
         PLUGIN_TYPE, PLUGIN_VERSIONS,
     },
+    sources::PLUGIN_SOURCE_PREFIX,
 };
 
 use waxseal_native::UserPolicy;
@@ -144,7 +145,9 @@ impl HostFacts {
         dockerd: Option<&EngineDescription>,
         source_programs: &[String],
     ) -> Vec<PluginDescription> {
-        let sources = source_programs.iter().map(|name| format!("source-{name}"));
+        let sources = source_programs
+            .iter()
+            .map(|name| format!("{PLUGIN_SOURCE_PREFIX}{name}"));
         let sources: Vec<String> = sources.collect();
         let limits = self.limits.then_some((PLUGIN_TYPE, PLUGIN_LIMITS));
         let versions = self.is_root.then_some((PLUGIN_TYPE, PLUGIN_VERSIONS));

@@ -71,6 +71,7 @@ impl AssignmentSource for NodeAssignments<'_> {
                 let mut secret = Secret::clone(state.secret(object_id)?);
                 secret.spec.as_mut()?.data = data;
                 secret.created_by.clear();
+                secret.origin = None;
                 secret.internal = id != object_id;
                 (secret.id, secret.history, secret.policy) = (id, history, None);
                 Item::Secret(secret)

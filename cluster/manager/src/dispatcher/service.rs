@@ -368,7 +368,8 @@ pub(crate) fn notify(sessions: &Sessions, change: &Change) {
         | Change::Config { .. }
         | Change::Service { .. }
         | Change::Network { .. }
-        | Change::Certificate { .. } => {}
+        | Change::Certificate { .. }
+        | Change::Erasure => {}
     }
 }
 

@@ -13,13 +13,17 @@ use tonic::Code;
 #[cfg(test)]
 use waxseal_ca::Clock;
 use waxseal_cluster::{
-    Applied, CodecError, MAX_COMMAND_BYTES, State, Wiped, decode_command, encode_command, timestamp,
+    Applied, CodecError, MAX_COMMAND_BYTES, State, Wiped, decode_command, encode_command,
+    objects::RefreshReport, timestamp,
 };
 use waxseal_raft_store::{LogFull, Member};
 use waxseal_wire::{
     LeaderRoute, RemoteLeader,
     swarmkit::{LogSelector, LogSubscriptionOptions},
-    waxseal::{HeldIdentitiesRequest, HeldIdentity, ProposeRequest, ReadIndexRequest},
+    waxseal::{
+        HeldIdentitiesRequest, HeldIdentity, ProposeRequest, ReadIndexRequest,
+        RefreshSecretsRequest,
+    },
 };
 
 #[cfg(test)]
@@ -39,12 +43,15 @@ use crate::{
     election::{Leader, clock::LeaderClock},
     error::ProposeError,
     log_broker::LogLines,
+    sources::REQUEST_TIMEOUT,
 };
 
 type Metrics = openraft::RaftMetrics<RaftId, Member>;
 
 /// How long to wait for a leader before the API reports that there is none.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum size of a response with reports, which is enough for several hundred thousand of them.
+const REPORTS_LIMIT: usize = 64 * 1024 * 1024;
 /// Delay before retrying a command that wasn't proposed.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// Timeout for this manager to apply the leader's entries.
@@ -401,8 +408,6 @@ impl LeaderClient {
     /// Returns what nodes have reported about their identities to the leader, which must be another
     /// manager.
     pub(crate) async fn held_identities(&self, service_id: &str) -> Option<Vec<HeldIdentity>> {
-        /// Enough for the reports of several hundred thousand tasks.
-        const RESPONSE_LIMIT: usize = 64 * 1024 * 1024;
         let route = self.route_until(Instant::now() + LEADER_TIMEOUT).await;
         let LeaderRoute::Remote(leader) = route? else {
             return None;
@@ -411,10 +416,30 @@ impl LeaderClient {
             incarnation: leader.incarnation,
             service_id: service_id.to_owned(),
         };
-        let mut control = (leader.channel.control()).max_decoding_message_size(RESPONSE_LIMIT);
+        let mut control = (leader.channel.control()).max_decoding_message_size(REPORTS_LIMIT);
         let asking = time::timeout(LEADER_TIMEOUT, control.held_identities(request));
         let response = leader.over.run_until_cancelled(asking).await?.ok()?.ok()?;
         Some(response.into_inner().tasks)
+    }
+
+    /// Sends a request for refreshes to the leader, which must be another manager.
+    pub(crate) async fn refresh_secrets(
+        &self,
+        mut request: RefreshSecretsRequest,
+    ) -> Option<Vec<RefreshReport>> {
+        let route = self.route_until(Instant::now() + LEADER_TIMEOUT).await;
+        let LeaderRoute::Remote(leader) = route? else {
+            return None;
+        };
+        request.incarnation = leader.incarnation;
+        let timeout = match request.secret_ids.len() {
+            0 => LEADER_TIMEOUT,
+            _ => LEADER_TIMEOUT + REQUEST_TIMEOUT,
+        };
+        let mut control = (leader.channel.control()).max_decoding_message_size(REPORTS_LIMIT);
+        let asking = time::timeout(timeout, control.refresh_secrets(request));
+        let response = leader.over.run_until_cancelled(asking).await?.ok()?.ok()?;
+        Some(response.into_inner().reports)
     }
 
     /// Returns the version of the leader's state, or `None` if the leader doesn't respond.

@@ -11,8 +11,8 @@ use waxseal_wire::{
     waxseal::{
         AuditRecordsRequest, AuditRecordsResponse, HeldIdentitiesRequest, IdentityReport,
         LogsRequest, LogsResponse, Member, MembersRequest, MembersResponse, ProposeRequest,
-        ProposeResponse, ReadIndexRequest, ReadIndexResponse, UnlockKeyRequest, UnlockKeyResponse,
-        control_server,
+        ProposeResponse, ReadIndexRequest, ReadIndexResponse, RefreshSecretsRequest,
+        RefreshSecretsResponse, UnlockKeyRequest, UnlockKeyResponse, control_server,
     },
 };
 
@@ -164,6 +164,17 @@ impl control_server::Control for ControlService {
         let leading = self.slot.leading().ok_or_else(not_leader_status)?;
         let tasks = leading.identities.held(&request.get_ref().service_id);
         Ok(Response::new(IdentityReport { tasks }))
+    }
+
+    async fn refresh_secrets(
+        &self,
+        request: Request<RefreshSecretsRequest>,
+    ) -> Result<Response<RefreshSecretsResponse>, Status> {
+        self.check(&request, request.get_ref().incarnation)?;
+        let leading = self.slot.leading().ok_or_else(not_leader_status)?;
+        let reports = leading.refresher.serve(request.into_inner()).await;
+        let reports = reports.ok_or_else(not_leader_status)?;
+        Ok(Response::new(RefreshSecretsResponse { reports }))
     }
 
     async fn members(

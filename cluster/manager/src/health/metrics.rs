@@ -1,7 +1,8 @@
 //! Manager metrics.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
+use waxseal_cluster::sources::SourceHealth;
 use waxseal_raft_store::DurationHistogram;
 
 use crate::{
@@ -33,6 +34,8 @@ pub struct Measured {
     /// When the first service certificate in the cluster expires, in seconds since the Unix epoch.
     /// Only set on the leader.
     pub earliest_identity_expiration: Option<i64>,
+    /// The state of each source's secrets, by source. Empty except on the leader.
+    pub sources: BTreeMap<String, SourceHealth>,
     /// Duration of each disk write, including the sync.
     pub syncs: Arc<DurationHistogram>,
     /// Other durations.
@@ -58,6 +61,10 @@ impl Measured {
             earliest_identity_expiration: slot
                 .leading()
                 .and_then(|it| it.identities.earliest_expiration()),
+            sources: slot
+                .leading()
+                .map(|it| it.refresher.health())
+                .unwrap_or_default(),
             syncs: raft_node.log.syncs(),
             timings: Arc::clone(&core.timings),
         }

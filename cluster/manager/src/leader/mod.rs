@@ -52,6 +52,7 @@ use crate::{
         roles::Roles,
     },
     log_broker::{LogBroker, Subscriptions},
+    sources::Refresher,
 };
 
 /// Interval between attempts to start the leader's tasks.
@@ -67,6 +68,7 @@ pub(crate) struct ActiveLeader {
     pub(crate) ca: Arc<Ca>,
     pub(crate) sessions: Arc<Sessions>,
     pub(crate) identities: Arc<Identities>,
+    pub(crate) refresher: Arc<Refresher>,
     routes: Routes,
     tasks: TaskTracker,
     stopped: CancellationToken,
@@ -204,6 +206,8 @@ impl LeaderTasks {
         });
         let identities = Arc::new(Identities::new(Arc::clone(core), stopped.clone()));
         tasks.spawn(Arc::clone(&identities).run());
+        let refresher = Arc::new(Refresher::new(Arc::clone(core), stopped.clone()));
+        tasks.spawn(Arc::clone(&refresher).run());
         let routes = routes(&loops, &identities, &tasks);
         let keeping = stopped.clone();
         tasks.spawn(async move { attendance.keep(keeping).await });
@@ -236,6 +240,7 @@ impl LeaderTasks {
             ca: Arc::clone(&loops.ca),
             sessions: Arc::clone(&loops.sessions),
             identities,
+            refresher,
             routes,
             tasks,
             _stop: stopped.clone().drop_guard(),

@@ -173,7 +173,7 @@ impl Loops {
             Change::Node { .. } | Change::Service { .. } => self.plan_due.notify_one(),
             Change::Network { .. } => self.plan_due.notify_one(),
             Change::Secret { .. } | Change::Config { .. } => self.plan_due.notify_one(),
-            Change::Certificate { .. } => {}
+            Change::Certificate { .. } | Change::Erasure => {}
         }
     }
 

@@ -16,6 +16,7 @@ use crate::{
     consensus::{RaftId, node::RaftNode},
     context::Core,
     error::{MembershipError, ProposeError},
+    sources,
 };
 
 /// Maximum delay before a change in reachability is recorded.
@@ -59,6 +60,7 @@ impl Roles {
                 }
                 // The steps may have raised the feature level.
                 audit::start_if_due(&self.core).await;
+                sources::create_keys_if_due(&self.core).await;
                 if let Err(error) = self.drop_abandoned(&mut silent).await {
                     tracing::debug!(%error, "failed to remove an abandoned learner");
                 }

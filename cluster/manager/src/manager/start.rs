@@ -38,6 +38,7 @@ use crate::{
     manager::Manager,
     memory_vault::PageVault,
     server::{member_connections, serve},
+    sources,
 };
 
 /// Interval at which a starting leader polls for its services to come up. There is no notification
@@ -118,6 +119,7 @@ impl Manager {
             cluster_id: config.owner.cluster_id.clone(),
             advertise_addr: config.advertise_addr.clone(),
             feature_level: config.feature_level(),
+            stores: sources::Stores::new(config.programs.clone()),
             state,
             leader_client: Arc::new(leader_client),
             clock: Arc::clone(&config.clock),
@@ -220,6 +222,7 @@ impl Manager {
         }
         // Start the audit log before any client can make a change.
         audit::start_if_due(&self.core).await;
+        sources::create_keys_if_due(&self.core).await;
         let mut trouble = leader_tasks.trouble.subscribe();
         let mut leader = raft_node.leader();
         self.tasks.spawn(leader_tasks.run());

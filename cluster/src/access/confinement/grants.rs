@@ -219,7 +219,7 @@ impl Confinement {
     }
 
     /// Returns `None` if there is no limit of this kind.
-    pub(super) fn limit(&self, kind: GrantKind) -> Option<u64> {
+    pub(crate) fn limit(&self, kind: GrantKind) -> Option<u64> {
         let set = self.values(kind).find_map(|text| kind.amount(text));
         set.or(kind.default_limit())
     }

@@ -19,6 +19,8 @@ mod service;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
+
 use waxseal_secrets::Kind;
 
 pub(super) use check::Check;
@@ -52,7 +54,7 @@ impl<'a> Rules<'a> {
     }
 
     /// Returns the confined stack that owns an object with this name.
-    pub(super) fn owner(self, name: &str) -> Option<&'a Confinement> {
+    pub(crate) fn owner(self, name: &str) -> Option<&'a Confinement> {
         self.confinement(owner_of(name)?)
     }
 }
@@ -105,7 +107,7 @@ impl State {
         check.finish()
     }
 
-    /// Checks a new or relabeled secret or config. Secret drivers are rejected in every stack.
+    /// Checks a new or relabeled secret or config.
     pub(crate) fn check_payload_rules(
         &self,
         kind: Kind,
@@ -119,6 +121,24 @@ impl State {
         };
         check.count(names, GrantKind::MaxObjects);
         check.finish()
+    }
+
+    /// Checks that several new secrets together don't put a stack over its limit.
+    pub(crate) fn check_new_secret_count<'a>(
+        &self,
+        names: impl Iterator<Item = &'a str>,
+    ) -> Result<(), Refusal> {
+        let mut counts = BTreeMap::new();
+        for name in names {
+            let mut check = Check::new(self.rules(), "secret", name);
+            let Some(stack) = check.stack else { continue };
+            let existing = || self.secret_names.in_stack(&stack.stack).count() as u64;
+            let count = counts.entry(&stack.stack).or_insert_with(existing);
+            *count += 1;
+            check.limit(stack, GrantKind::MaxObjects, "number of secrets", *count);
+            check.finish()?;
+        }
+        Ok(())
     }
 
     /// Checks that a standalone container may join a network.

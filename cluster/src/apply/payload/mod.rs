@@ -5,8 +5,10 @@
 
 #[cfg(test)]
 mod config_tests;
+mod import;
 #[cfg(test)]
 mod secret_tests;
+mod sources;
 
 use std::mem::take;
 
@@ -16,8 +18,8 @@ use super::effect::Effect;
 use crate::{
     Change, Refusal, State, TEMPLATES_LEVEL, Wiped,
     objects::{
-        Annotations, Config, CreateConfig, CreateSecret, Driver, Secret, UpdateConfigObject,
-        UpdateSecret, VersionHistory, names, templates::is_template,
+        Annotations, Config, CreateConfig, CreateSecret, Driver, OriginChange, Secret,
+        UpdateConfigObject, UpdateSecret, VersionHistory, names, templates::is_template,
     },
     state::{
         index::User,
@@ -33,6 +35,7 @@ pub(super) struct Update {
     spec: Option<(Option<Annotations>, Wiped)>,
     digest_key: Vec<u8>,
     expected_version: u64,
+    origin_change: Option<OriginChange>,
 }
 
 impl From<UpdateSecret> for Update {
@@ -45,6 +48,7 @@ impl From<UpdateSecret> for Update {
                 .map(|spec| (spec.annotations, Wiped::new(spec.data))),
             digest_key: op.digest_key,
             expected_version: op.expected_version,
+            origin_change: op.origin_change,
         }
     }
 }
@@ -59,6 +63,7 @@ impl From<UpdateConfigObject> for Update {
                 .map(|spec| (spec.annotations, Wiped::new(spec.data))),
             digest_key: op.digest_key,
             expected_version: op.expected_version,
+            origin_change: None,
         }
     }
 }
@@ -71,20 +76,54 @@ impl State {
         stamp: &Stamp,
     ) -> Result<Effect, Refusal> {
         let mut secret = op.secret.ok_or(Refusal::missing("secret"))?;
+        // The payload is wiped when this function returns, even on error.
+        let data = take_data(&mut secret);
+        self.check_new_secret(&secret, &data)?;
+        Ok(self.store_new_secret(secret, &data, author, stamp).into())
+    }
+
+    fn check_new_secret(&self, secret: &Secret, data: &[u8]) -> Result<(), Refusal> {
         let spec = secret
             .spec
-            .as_mut()
+            .as_ref()
             .ok_or(Refusal::missing("secret spec"))?;
-        // The payload is wiped when this function returns, even on error.
-        let data = Wiped::new(take(&mut spec.data));
         let (annotations, templating) = (spec.annotations.as_ref(), spec.templating.as_ref());
         let driver = spec.driver.as_ref();
-        validate_payload(Kind::Secret, annotations, driver, templating, &data)?;
+        validate_payload(Kind::Secret, annotations, driver, templating, data)?;
         self.check_creation((Kind::Secret, &secret.id), annotations, templating)?;
+        match &secret.origin {
+            Some(origin) => self.check_origin(names::secret_name(secret), origin),
+            None => Ok(()),
+        }
+    }
+
+    /// Checks that a secret could be created once its data has been fetched.
+    ///
+    /// # Errors
+    /// Returns the [`Refusal`] that the command would get.
+    pub fn check_secret_without_data(&self, secret: &Secret) -> Result<(), Refusal> {
+        self.check_new_secret(secret, b"any data")
+    }
+
+    /// A generated secret gets the value and the policy that are retained under its name, if any.
+    fn store_new_secret(
+        &mut self,
+        mut secret: Secret,
+        data: &[u8],
+        author: String,
+        stamp: &Stamp,
+    ) -> Change {
+        let generated = secret.origin.as_ref().and_then(|it| it.generated());
+        let retained = generated.and_then(|_| {
+            let name = names::secret_name(&secret).to_ascii_lowercase();
+            self.sources.retained.remove(&name)
+        });
+        let retained_data = retained.as_ref().map(|it| self.vault.open(&it.data.sealed));
         secret.meta = stamp.created();
-        secret.policy = None;
+        secret.policy = retained.and_then(|it| it.policy);
         secret.created_by = author;
-        Ok(self.set_secret(secret, Some(&data)).into())
+        let data = retained_data.as_deref().map_or(data, Vec::as_slice);
+        self.set_secret(secret, Some(data))
     }
 
     pub(super) fn create_config(
@@ -143,8 +182,19 @@ impl State {
         if name == names::name_of(annotations.as_ref()) {
             self.check_payload_rules(kind, annotations.as_ref())?;
         }
-        let deployment =
-            self.check_deployment((kind, id), annotations.as_ref(), &data, key, author, stamp)?;
+        let deployment = match op.origin_change.as_ref().map(|it| it.origin.as_ref()) {
+            None => {
+                self.check_deployment((kind, id), annotations.as_ref(), &data, key, author, stamp)?
+            }
+            Some(origin) => {
+                origin.map_or(Ok(()), |it| self.check_origin(name, it))?;
+                // A secret that becomes a generated one keeps its value.
+                let keeps_value = origin.is_some_and(|it| it.generated().is_some());
+                let checked =
+                    (!keeps_value).then(|| self.check_new_supplier(id, &data, author, stamp));
+                checked.transpose()?
+            }
+        };
         let current = self.current_version(kind, id);
         check_update(
             name,
@@ -156,7 +206,13 @@ impl State {
         check_version(op.expected_version, old.meta)?;
         let labeled = self.edit_payload((kind, id), None, stamp, |stored, _| *stored = annotations);
         let deployed = self.deploy(deployment, (kind, id), &data, key, stamp);
-        Ok(Change::merged(labeled.into_iter().chain(deployed).collect()).into())
+        let moved = op.origin_change.and_then(|change| {
+            let mut secret = Secret::clone(self.secret(id)?);
+            secret.origin = change.origin.map(Box::new);
+            Some(self.set_secret(secret, None))
+        });
+        let changes = [labeled, deployed, moved].into_iter().flatten();
+        Ok(Change::merged(changes.collect()).into())
     }
 
     /// Changes the annotations or the history of a secret or config, and its data if that is given.
@@ -242,4 +298,9 @@ impl State {
             name => name.to_owned(),
         }
     }
+}
+
+fn take_data(secret: &mut Secret) -> Wiped {
+    let spec = secret.spec.as_mut();
+    Wiped::new(spec.map(|it| take(&mut it.data)).unwrap_or_default())
 }

@@ -21,6 +21,7 @@ fn update(
         .map(|(key, value)| ((*key).into(), (*value).into()))
         .collect();
     let op = Op::UpdateSecret(UpdateSecret {
+        origin_change: None,
         digest_key: Vec::new(),
         secret_id: "s1".into(),
         expected_version: version,

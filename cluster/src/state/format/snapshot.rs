@@ -25,6 +25,7 @@ use crate::{
         format::codec::CodecError,
         identity::IdentityTables,
         secrecy::{
+            sources::SourceTables,
             vault::Vault,
             wiped::{Wiped, wipe},
         },
@@ -61,6 +62,7 @@ pub struct FrozenState {
     credentials: SealedCredentials,
     access: AccessTables,
     identity: IdentityTables,
+    sources: SourceTables,
     audit: Option<Log>,
 }
 
@@ -116,6 +118,15 @@ impl FrozenState {
             }))
             .chain(parts(&self.audit, |p, it| {
                 p.audit_log = Some(it.to_object())
+            }))
+            .chain(parts(self.sources.sources.values(), |p, it| {
+                p.secret_sources.push((**it).clone());
+            }))
+            .chain(parts(self.sources.keys.as_deref(), |p, it| {
+                p.secret_keys = Some(it.clone());
+            }))
+            .chain(parts(self.sources.opened(&*self.vault), |p, it| {
+                p.retained_values.push(it);
             }));
         gather(objects)
     }
@@ -148,6 +159,10 @@ impl FrozenState {
         whole.identity_authority = self.identity.authority.as_deref().cloned();
         whole.identity_renewals = self.identity.renewals().collect();
         whole.audit_log = self.audit.as_ref().map(Log::to_object);
+        let sources = self.sources.sources.values();
+        whole.secret_sources = sources.map(|it| (**it).clone()).collect();
+        whole.secret_keys = self.sources.keys.as_deref().cloned();
+        whole.retained_values = self.sources.opened(&*self.vault).collect();
         whole
     }
 
@@ -220,6 +235,7 @@ impl State {
             credentials: self.credentials.sealed.clone(),
             access: self.access.clone(),
             identity: self.identity.clone(),
+            sources: self.sources.clone(),
             audit: self.audit.clone(),
         }
     }
@@ -310,6 +326,7 @@ impl Restorer {
         self.take_open_objects(piece)?;
         self.state.access.take_from(piece);
         self.state.identity.take_from(piece);
+        self.state.sources.take_from(piece, &*self.state.vault);
         if let Some(log) = &piece.audit_log {
             self.state.audit = Some(Log::from_object(log).ok_or(malformed("audit log"))?);
         }

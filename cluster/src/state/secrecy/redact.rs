@@ -28,6 +28,11 @@ redacted!(
     objects::IdentityRoot,
     objects::JwtSigningKey,
     objects::StartAudit,
+    objects::VaultSource,
+    objects::SealingKey,
+    objects::RetainedValue,
+    objects::RefreshReport,
+    objects::SuppliedData,
     objects::UnlockKeyRecord,
     objects::MachineRecord,
     objects::NetworkKey,
@@ -189,6 +194,7 @@ mod tests {
         let mut state = bootstrapped();
         run(&mut state, create_secret("s1", "db", b"other")).unwrap();
         let refused = Op::UpdateSecret(UpdateSecret {
+            origin_change: None,
             digest_key: Vec::new(),
             secret_id: "s1".into(),
             expected_version: 2,

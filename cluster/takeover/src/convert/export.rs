@@ -56,6 +56,7 @@ pub fn export(state: &State) -> Result<Exported, Box<Finding>> {
         for secret in &mut piece.secrets {
             secret.history = None;
             secret.policy = None;
+            secret.origin = None;
             secret.created_by.clear();
             store.insert(Kind::Secret, secret.id.clone(), encode(secret));
         }

@@ -51,7 +51,29 @@ pub fn check_export(state: &State, now: OffsetDateTime) -> Vec<Finding> {
         findings.notice("limited-tokens", "", &problem, fix);
     }
     check_access(state, &mut findings);
+    check_origins(state, &mut findings);
     findings.into_list()
+}
+
+fn check_origins(state: &State, findings: &mut Findings) {
+    for (secret, origin) in state.secrets_with_origin() {
+        let label = format!("secret {}", secret_name(secret));
+        let problem = match origin.sourced() {
+            Some(_) => "Docker keeps the current value, but won't refresh it",
+            None => "Docker keeps the generated value, but won't rotate it or retain it on removal",
+        };
+        let fix = "declare the secret as external in its stack file";
+        findings.notice("driver-lost", &label, problem, fix);
+    }
+    for value in state.retained_values() {
+        let name = value.name;
+        let problem = "Docker can't keep the retained value of a removed secret";
+        let fix = format!(
+            "keep it with `waxseal secret create {name} --driver generate`, or erase it with \
+             `waxseal secret rm --purge {name}`"
+        );
+        findings.block("retained-value", &format!("secret {name}"), problem, &fix);
+    }
 }
 
 fn check_access(state: &State, findings: &mut Findings) {

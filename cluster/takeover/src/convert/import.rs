@@ -217,6 +217,7 @@ impl Importer {
                 self.findings.block("secret-driver", &label, &problem, &fix);
             }
             secret.history = None;
+            secret.origin = None;
             secret.created_by.clear();
             self.add(|piece| piece.secrets.push(secret))?;
         }

@@ -19,6 +19,7 @@ fn deploy_secret(name: &str, stack: &str, state: &State) -> Op {
     let labels = &mut annotations.as_mut().unwrap().labels;
     labels.insert(STACK_LABEL.into(), stack.into());
     Op::UpdateSecret(UpdateSecret {
+        origin_change: None,
         secret_id: name.into(),
         expected_version: crate::version_of(state.secret(name).unwrap().meta.as_ref()),
         spec: Some(SecretSpec {

@@ -287,6 +287,7 @@ impl Simulation {
         let expected_version = version_of(self.world.state.payload_meta(kind, id));
         let mut op = match kind {
             Kind::Secret => Op::UpdateSecret(UpdateSecret {
+                origin_change: None,
                 secret_id: id.to_owned(),
                 spec: Some(SecretSpec {
                     annotations,

@@ -1,8 +1,9 @@
-//! Remembers the last file that `docker stack deploy` supplied for a secret or config.
+//! Remembers the last data that a stack file or a source supplied for a secret or config.
 //!
-//! Every deploy sends the file again, but creates a version only if the file itself has changed.
-//! Otherwise, a deploy would undo a manual rotation or a rollback. The original file is version 1.
-//! Once that version is pruned or another file is deployed, a keyed digest takes its place.
+//! Every deploy and every refresh supplies the data again, but creates a version only if that data
+//! itself has changed. Otherwise, it would undo a manual rotation or a rollback. The original data
+//! is version 1. Once that version is pruned or other data is supplied, a keyed digest takes its
+//! place.
 
 use hmac::{Hmac, KeyInit, Mac};
 use sha2::Sha256;
@@ -12,7 +13,7 @@ use zeroize::{Zeroize, Zeroizing};
 
 use crate::{
     Refusal, State,
-    objects::{Annotations, command::Op, templates::is_template},
+    objects::{Annotations, Driver, command::Op, templates::is_template},
     state::{
         history::FIRST_VERSION,
         versions::{DIGEST_SLOT, SealedData},
@@ -25,16 +26,17 @@ pub const STACK_LABEL: &str = "com.docker.stack.namespace";
 /// Length of the HMAC-SHA-256 digest, which is stored in front of its key.
 const DIGEST_BYTES: usize = 32;
 
-/// How a deployed file compares with the previously deployed file.
+/// How supplied data compares with the data that was supplied before.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum StackFile {
+pub(crate) enum Supplied {
     Unchanged,
     Changed,
     /// The original file was pruned before digests were recorded.
     Unknown,
 }
 
-pub(crate) fn stack_of(annotations: Option<&Annotations>) -> Option<&String> {
+/// Returns the value of an object's [`STACK_LABEL`].
+pub fn stack_of(annotations: Option<&Annotations>) -> Option<&String> {
     annotations?.labels.get(STACK_LABEL)
 }
 
@@ -51,6 +53,18 @@ impl State {
     /// Returns [`Refusal::Invalid`] if the file can't become a version.
     pub fn prepare_deployment(&self, op: &mut Op) -> Result<(), Refusal> {
         let (kind, id, key, spec) = match op {
+            // A new supplier's data always applies.
+            Op::UpdateSecret(op) if op.origin_change.is_some() => {
+                return match op.spec.as_ref().filter(|it| !it.data.is_empty()) {
+                    Some(spec) => self.check_deployed_data(
+                        Kind::Secret,
+                        &op.secret_id,
+                        &spec.templating,
+                        &spec.data,
+                    ),
+                    None => Ok(()),
+                };
+            }
             Op::UpdateSecret(op) => {
                 let spec = op.spec.as_mut();
                 let spec = spec.map(|it| (&mut it.annotations, &it.templating, &mut it.data));
@@ -80,10 +94,20 @@ impl State {
         {
             key.clear();
         }
-        if self.compare_stack_file(kind, id, data) == StackFile::Unchanged {
+        if self.compare_supplied(kind, id, data) == Supplied::Unchanged {
             data.zeroize();
             return Ok(());
         }
+        self.check_deployed_data(kind, id, templating, data)
+    }
+
+    fn check_deployed_data(
+        &self,
+        kind: Kind,
+        id: &str,
+        templating: &Option<Driver>,
+        data: &[u8],
+    ) -> Result<(), Refusal> {
         if is_template(templating.as_ref()) != self.is_template(kind, id) {
             return Err(Refusal::invalid(format!(
                 "the template driver of a {kind} can't change; give the {kind} a new name"
@@ -92,36 +116,42 @@ impl State {
         self.check_new_data(kind, id, data)
     }
 
-    /// Compares a file with the last file that was deployed for this object.
-    pub(crate) fn compare_stack_file(&self, kind: Kind, id: &str, data: &[u8]) -> StackFile {
+    pub(crate) fn is_current_data(&self, kind: Kind, id: &str, data: &[u8]) -> bool {
+        let current = self.version_data(kind, id, self.current_version(kind, id));
+        current.is_some_and(|current| current.as_slice().ct_eq(data).into())
+    }
+
+    /// Compares data with the last data that was supplied for this object.
+    pub(crate) fn compare_supplied(&self, kind: Kind, id: &str, data: &[u8]) -> Supplied {
         let is_same = if let Some(stored) = self.version_data(kind, id, DIGEST_SLOT) {
             let Some((known, key)) = stored.split_at_checked(DIGEST_BYTES) else {
-                return StackFile::Unknown;
+                return Supplied::Unknown;
             };
             known.ct_eq(&digest(key, data))
         } else if let Some(original) = self.version_data(kind, id, FIRST_VERSION) {
             original.as_slice().ct_eq(data)
         } else {
-            return StackFile::Unknown;
+            return Supplied::Unknown;
         };
         if is_same.into() {
-            StackFile::Unchanged
+            Supplied::Unchanged
         } else {
-            StackFile::Changed
+            Supplied::Changed
         }
     }
 
-    pub(crate) fn record_stack_file(&mut self, kind: Kind, id: &str, data: &[u8], key: &[u8]) {
-        if self.compare_stack_file(kind, id, data) != StackFile::Unchanged {
+    pub(crate) fn record_supplied(&mut self, kind: Kind, id: &str, data: &[u8], key: &[u8]) {
+        if self.compare_supplied(kind, id, data) != Supplied::Unchanged {
             self.store_digest(id, data, key);
         }
     }
 
-    /// Keeps a digest of a stack's original file before its data is erased.
-    pub(crate) fn remember_original_file(&mut self, kind: Kind, id: &str, key: &[u8]) {
+    /// Keeps a digest of the data that a stack or a source first supplied, before it is erased.
+    pub(crate) fn remember_original_data(&mut self, kind: Kind, id: &str, key: &[u8]) {
         if self.records_version_history()
             && !key.is_empty()
-            && stack_of(self.payload_annotations(kind, id)).is_some()
+            && (stack_of(self.payload_annotations(kind, id)).is_some()
+                || self.with_origin.contains(id))
             && self.earlier_versions.get(id, DIGEST_SLOT).is_none()
             && let Some(original) = self.version_data(kind, id, FIRST_VERSION)
         {

@@ -1,0 +1,84 @@
+//! The public keys for sealed files and logins, and their rotation.
+
+use axum::{extract::State, response::Response};
+use waxseal_api_types::sources::{KeyChange, SealingKey, SecretKeys};
+use waxseal_cluster::{Refusal, objects, sources::login_issuer};
+use zeroize::Zeroizing;
+
+use crate::{
+    http::{
+        error::{ApiError, Problem},
+        extract::{Caller, Json},
+        respond,
+        routes::{Permission, Routes, doc},
+        state::ApiState,
+    },
+    json::common::{random_bytes, timestamp_text},
+};
+
+pub(super) fn routes() -> Routes {
+    Routes::new()
+        .get(
+            "/waxseal/v1/secrets/keys",
+            Permission::ReadVersions,
+            doc("Show the public keys for sealed files and for logins to sources")
+                .returns::<SecretKeys>(),
+            inspect,
+        )
+        .post(
+            "/waxseal/v1/secrets/keys",
+            Permission::Admin,
+            doc("Rotate or remove a key for sealed files or for logins").returns::<SecretKeys>(),
+            change,
+        )
+}
+
+async fn inspect(State(api): State<ApiState>) -> Result<Response, Problem> {
+    let (keys, issuer) = read(&api).await?;
+    Ok(respond::ok(&describe(&keys, issuer))?)
+}
+
+async fn change(
+    State(api): State<ApiState>,
+    Caller(actor): Caller,
+    Json(change): Json<Option<KeyChange>>,
+) -> Result<Response, Problem> {
+    let change = change.ok_or_else(|| ApiError::bad_request("no change was specified"))?;
+    let (mut keys, issuer) = read(&api).await?;
+    let changed = match change {
+        KeyChange::RotateSealingKey => {
+            keys.rotate_sealing_key(&Zeroizing::new(random_bytes()?), api.node.now())
+        }
+        KeyChange::RemoveSealingKey(key) => keys.remove_sealing_key(&key),
+        KeyChange::RotateLoginKey => keys.rotate_login_key(),
+        KeyChange::ActivateLoginKey => keys.activate_login_key(),
+    };
+    changed.map_err(ApiError::from)?;
+    let described = describe(&keys, issuer);
+    api.propose(actor, keys.into_op()).await?;
+    Ok(respond::ok(&described)?)
+}
+
+/// Returns the keys, and the issuer of login tokens.
+async fn read(api: &ApiState) -> Result<(objects::SecretKeys, String), ApiError> {
+    let read = api.read(|state| {
+        let keys = objects::SecretKeys::clone(state.secret_keys()?);
+        let issuer = login_issuer(state.cluster().map_or("", |it| &it.id));
+        Ok::<_, Refusal>((keys, issuer))
+    });
+    Ok(read.await??)
+}
+
+fn describe(keys: &objects::SecretKeys, login_issuer: String) -> SecretKeys {
+    let [login_key, next_login_key] = keys.public_login_keys();
+    let sealing_keys = keys.sealing_keys.iter().map(|it| SealingKey {
+        public_key: it.public_key.clone(),
+        created_at: timestamp_text(it.created_at.as_ref()),
+    });
+    SecretKeys {
+        sealing_keys: sealing_keys.collect(),
+        login_key,
+        next_login_key,
+        login_issuer,
+    }
+}

@@ -1,0 +1,289 @@
+//! Shows where secrets come from, refreshes them, and purges retained values.
+
+use axum::{extract::State, response::Response};
+use http::StatusCode;
+use prost_types::Timestamp;
+use waxseal_api_types::{
+    DateTime, Warning, WarningCode,
+    sources::{
+        Origins, PurgeRequest, RefreshRequest, RefreshStatus, RetainedValue, SecretOrigin,
+        SecretOutcome,
+    },
+};
+use waxseal_cluster::{
+    Lookup, State as ClusterState,
+    access::Grant,
+    counted, node_name,
+    objects::{
+        Actor, PurgeSecret, RefreshReport, Role, Secret, command::Op, refresh_report::Outcome,
+    },
+    secret_name,
+    sources::Reports,
+};
+
+use crate::{
+    cluster::ClusterError,
+    http::{
+        error::{ApiError, Problem, found},
+        extract::{Caller, Granted, Json},
+        respond,
+        routes::{Permission, Routes, doc},
+        state::ApiState,
+    },
+    json::common::timestamp_text,
+};
+
+/// Maximum number of secrets in one request, which must finish within a minute.
+const MAX_REFRESHES: usize = 256;
+
+pub(super) fn routes() -> Routes {
+    Routes::new()
+        .get(
+            "/waxseal/v1/secrets/origins",
+            Permission::ReadVersions,
+            doc("List the secrets that have a driver, and the retained values")
+                .returns::<Origins>(),
+            list,
+        )
+        .post(
+            "/waxseal/v1/secrets/refresh",
+            Permission::Deploy,
+            doc("Read secrets from their sources now").lists::<SecretOutcome>(),
+            refresh,
+        )
+        .post(
+            "/waxseal/v1/secrets/purge",
+            Permission::Deploy,
+            doc("Remove a secret and erase the value that is retained under its name").no_content(),
+            purge,
+        )
+}
+
+/// Returns the leader's reports on all secrets.
+pub(super) async fn reports(api: &ApiState) -> Result<Reports, ApiError> {
+    // Below feature level 13, there are no such secrets, and the leader may not know the call.
+    if (api.read(|state| state.secrets_with_origin().next().is_none())).await? {
+        return Ok(Reports::new());
+    }
+    let reports = (api.store).refresh_secrets(Actor::default(), Vec::new(), false);
+    let reports = reports.await?.into_iter();
+    Ok(reports.map(|it| (it.secret_id.clone(), it)).collect())
+}
+
+pub(super) fn status(report: Option<&RefreshReport>, is_admin: bool) -> RefreshStatus {
+    let Some(report) = report else {
+        return RefreshStatus::default();
+    };
+    RefreshStatus {
+        last_success: report.succeeded_at.map(|at| timestamp_text(Some(&at))),
+        last_error_at: report.failed_at.map(|at| timestamp_text(Some(&at))),
+        last_error: error_text(&report.error, &report.detail, is_admin),
+        failing: report.is_failing(),
+    }
+}
+
+/// Only administrators see the detail, because a program's standard error can mention other stacks.
+pub(super) fn error_text(message: &str, detail: &str, is_admin: bool) -> String {
+    if is_admin && !detail.is_empty() {
+        format!("{message} (details: {detail})")
+    } else {
+        message.to_owned()
+    }
+}
+
+fn seconds_text(seconds: i64) -> DateTime {
+    timestamp_text(Some(&Timestamp { seconds, nanos: 0 }))
+}
+
+async fn list(State(api): State<ApiState>, Granted(grant): Granted) -> Result<Response, Problem> {
+    let reports = reports(&api).await?;
+    let origins = api.read(|state| origins(state, &grant, &reports)).await?;
+    Ok(respond::ok(&origins)?)
+}
+
+fn origins(state: &ClusterState, grant: &Grant, reports: &Reports) -> Origins {
+    let secrets = state.secrets_with_origin();
+    let secrets = secrets.filter(|(secret, _)| grant.scope.owns(secret_name(secret)));
+    let secrets = secrets.map(|(secret, origin)| {
+        let sourced = origin.sourced().cloned().unwrap_or_default();
+        SecretOrigin {
+            id: secret.id.clone(),
+            name: secret_name(secret).to_owned(),
+            driver: origin.driver_name().to_owned(),
+            reference: sourced.reference,
+            field: sourced.field,
+            next_rotation: state.next_rotation(secret).map(seconds_text),
+            status: status(reports.get(&secret.id), grant.role == Role::Admin),
+        }
+    });
+    let retained = state
+        .retained_values()
+        .filter(|it| grant.scope.owns(it.name));
+    let retained = retained.map(|it| RetainedValue {
+        name: it.name.to_owned(),
+        removed_at: timestamp_text(Some(&it.removed_at)),
+        retained_until: seconds_text(it.until),
+    });
+    let mut secrets: Vec<_> = secrets.collect();
+    secrets.sort_by(|one, other| one.name.cmp(&other.name));
+    Origins {
+        secrets,
+        retained: retained.collect(),
+    }
+}
+
+async fn refresh(
+    State(api): State<ApiState>,
+    Caller(actor): Caller,
+    Granted(grant): Granted,
+    Json(request): Json<RefreshRequest>,
+) -> Result<Response, Problem> {
+    if !(1..=MAX_REFRESHES).contains(&request.names.len()) {
+        let message = format!("specify 1 to {MAX_REFRESHES} secrets");
+        return Err(ApiError::bad_request(message).into());
+    }
+    let find = |state: &ClusterState, input: &String| {
+        let secret = found::<Secret>(grant.scope.find(state, input), "secret", input)?;
+        let name = secret_name(&secret);
+        grant.check_name("secret", name)?;
+        let instead = match secret.origin.as_deref() {
+            Some(origin) if origin.sourced().is_some() => return Ok(secret),
+            Some(_) => "regenerate",
+            None => "update",
+        };
+        Err(ApiError::bad_request(format!(
+            "secret {name} doesn't come from a source; to change its value, run `waxseal secret \
+             {instead} {name}`"
+        )))
+    };
+    let secrets = api.read(|state| {
+        let secrets = request.names.iter().map(|it| find(state, it));
+        secrets.collect::<Result<Vec<_>, _>>()
+    });
+    let secrets = secrets.await??;
+    let ids = secrets.iter().map(|it| it.id.clone()).collect();
+    let reports = api.store.refresh_secrets(actor, ids, request.force).await;
+    let reports = reports.map_err(|error| match error {
+        ClusterError::NoLeader => ApiError::unavailable(
+            "the leader changed during the refresh, so some secrets may already have their new \
+             values; run the command again",
+        ),
+        other => other.into(),
+    })?;
+    let outcomes = secrets.iter().zip(&reports);
+    let outcomes = outcomes.map(|(secret, report)| outcome(secret, report, &grant));
+    Ok(respond::ok(&outcomes.collect::<Vec<_>>())?)
+}
+
+fn outcome(secret: &Secret, report: &RefreshReport, grant: &Grant) -> SecretOutcome {
+    let (outcome, error) = match report.outcome() {
+        Outcome::Unchanged => ("unchanged", String::new()),
+        Outcome::Updated => ("updated", String::new()),
+        Outcome::Overridden => ("overridden", String::new()),
+        Outcome::Failed => {
+            let is_admin = grant.role == Role::Admin;
+            (
+                "failed",
+                error_text(&report.error, &report.detail, is_admin),
+            )
+        }
+        Outcome::Unfinished => {
+            let error = "the refresh didn't finish in time because the source is slow; try again";
+            ("failed", error.to_owned())
+        }
+    };
+    SecretOutcome {
+        id: secret.id.clone(),
+        name: secret_name(secret).to_owned(),
+        outcome: outcome.to_owned(),
+        version: if error.is_empty() {
+            report.version
+        } else {
+            waxseal_cluster::present_version(secret.history.as_ref())
+        },
+        error,
+    }
+}
+
+async fn purge(
+    State(api): State<ApiState>,
+    Caller(actor): Caller,
+    Granted(grant): Granted,
+    Json(PurgeRequest { name }): Json<PurgeRequest>,
+) -> Result<Response, Problem> {
+    let lookup = api.read(|state| {
+        let mut retained = state.retained_values();
+        let is_retained = retained.any(|it| it.name.eq_ignore_ascii_case(&name));
+        // The name of a retained value must not be mistaken for the prefix of another secret's ID.
+        if is_retained && grant.scope.owns(&name) && state.secret_named(&name).is_none() {
+            return None;
+        }
+        Some::<Lookup<Secret>>(grant.scope.find(state, &name))
+    });
+    let secret = lookup
+        .await?
+        .map(|it| found(it, "secret", &name))
+        .transpose()?;
+    let op = PurgeSecret {
+        name: secret.as_deref().map_or(&*name, secret_name).to_owned(),
+        secret_id: secret.map(|it| it.id.clone()).unwrap_or_default(),
+        only_if_expired: false,
+    };
+    api.propose(actor, Op::PurgeSecret(op)).await?;
+    Ok(respond::empty(StatusCode::NO_CONTENT))
+}
+
+/// Returns the warnings about sources for `waxseal status`.
+pub(crate) async fn warnings(api: &ApiState) -> Result<Vec<Warning>, ApiError> {
+    let reports = reports(api).await?;
+    api.read(|state| {
+        let mut warnings = Vec::new();
+        for (source, health) in state
+            .sources()
+            .zip(state.source_health(&reports).into_values())
+        {
+            let name = &source.name;
+            if let Some(report) = health.last_failure.filter(RefreshReport::is_failing) {
+                let success = match health.succeeded_at {
+                    Some(at) => format!("its last success was at {}", timestamp_text(Some(&at)).0),
+                    None => "it has had no success under this leader".to_owned(),
+                };
+                warnings.push(WarningCode::SecretRefreshFailing.warning(format!(
+                    "run waxseal secret ls, because source {name} can't refresh {}; tasks keep \
+                     the last value, {success}, and the last error is: {}",
+                    counted(health.failing, "secret"),
+                    report.error
+                )));
+            }
+            let lacking: Vec<_> = state
+                .managers_without_program(source)
+                .map(node_name)
+                .collect();
+            if !lacking.is_empty() {
+                warnings.push(WarningCode::SourceProgramMissing.warning(format!(
+                    "add {name} to secret-commands in daemon.json and reload the daemon on {}, \
+                     because a manager can't read from that source without a program",
+                    lacking.join(", ")
+                )));
+            }
+        }
+        let generated = state
+            .secrets_with_origin()
+            .filter(|(_, it)| it.generated().is_some());
+        let mut failed = generated.filter_map(|(secret, _)| {
+            Some((
+                secret,
+                reports.get(&secret.id).filter(|it| it.is_failing())?,
+            ))
+        });
+        warnings.extend(failed.next().map(|(secret, report)| {
+            WarningCode::SecretRefreshFailing.warning(format!(
+                "run waxseal secret ls, because the scheduled rotation of {} failed: {}",
+                secret_name(secret),
+                report.error
+            ))
+        }));
+        warnings
+    })
+    .await
+}

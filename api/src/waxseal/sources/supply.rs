@@ -1,0 +1,126 @@
+//! Gets the data for a secret that a client creates or deploys: from a sealed file, from a source,
+//! or from the random number generator.
+
+use waxseal_autolock::sealed_file::is_sealed;
+use waxseal_cluster::{
+    access::Grant,
+    objects::{GeneratedValue, OriginChange, Role, Secret, SecretSpec, UpdateSecret},
+    secret_name,
+    sources::{Fetch, take_origin},
+    validate_secret_spec,
+    versions::stack_of,
+};
+use waxseal_secrets::Kind;
+
+use super::origins::error_text;
+use crate::http::{error::ApiError, state::ApiState};
+
+/// Gives a new secret its origin and its data. A plain secret doesn't need to read the state.
+pub(crate) async fn complete_new(
+    api: &ApiState,
+    grant: &Grant,
+    secret: &mut Secret,
+) -> Result<(), ApiError> {
+    let name = secret_name(secret).to_owned();
+    let spec = secret.spec.get_or_insert_default();
+    open_if_sealed(api, grant, Kind::Secret, &name, &mut spec.data).await?;
+    secret.origin = take_origin(spec)?.map(Box::new);
+    if let Some(origin) = secret.origin.clone() {
+        // No store is contacted for a request that would be rejected anyway.
+        grant.check_name("secret", &name)?;
+        let checked = api.read(|state| {
+            state.check_secret_without_data(secret)?;
+            let spec = secret.spec.as_ref();
+            state.fetch_for(spec.and_then(|it| it.annotations.as_ref()), &origin)
+        });
+        let data = match (checked.await??, origin.generated()) {
+            (Some(fetch), _) => fetch_value(api, grant, &fetch).await?,
+            (None, Some(settings)) => generate(settings)?,
+            (None, None) => Vec::new(),
+        };
+        secret.spec.get_or_insert_default().data = data;
+    }
+    Ok(validate_secret_spec(secret.spec.get_or_insert_default())?)
+}
+
+/// Completes an update of `old`. If a deploy changes the driver, this fetches the new value.
+pub(crate) async fn complete_update(
+    api: &ApiState,
+    grant: &Grant,
+    old: &Secret,
+    op: &mut UpdateSecret,
+) -> Result<(), ApiError> {
+    let (name, spec) = (secret_name(old), op.spec.get_or_insert_default());
+    open_if_sealed(api, grant, Kind::Secret, name, &mut spec.data).await?;
+    let stack = |spec: &SecretSpec| stack_of(spec.annotations.as_ref()).cloned();
+    let is_deploy = !op.digest_key.is_empty() && stack(spec) == old.spec.as_ref().and_then(stack);
+    if old.origin.is_none() && op.digest_key.is_empty() {
+        // As in Docker, an update of the labels ignores the driver.
+        return Ok(());
+    }
+    let origin = take_origin(spec)?;
+    let is_file = origin.is_none() && !spec.data.is_empty() && !op.digest_key.is_empty();
+    if origin.as_ref() == old.origin.as_deref() || (origin.is_none() && !is_file) {
+        return Ok(());
+    }
+    if !is_deploy {
+        return Err(ApiError::bad_request(format!(
+            "only a deploy of the stack that created secret {name} can change its driver or its \
+             options; declare it as external, or create a secret with another name"
+        )));
+    }
+    if let Some(origin) = &origin {
+        // The stored name decides which grants apply. The command rejects any other name.
+        let stored = old.spec.as_ref().and_then(|it| it.annotations.as_ref());
+        if let Some(fetch) = api.read(|state| state.fetch_for(stored, origin)).await?? {
+            spec.data = fetch_value(api, grant, &fetch).await?;
+        }
+    }
+    op.origin_change = Some(OriginChange { origin });
+    Ok(())
+}
+
+/// If `data` is a sealed file, replaces it with the value inside.
+pub(crate) async fn open_if_sealed(
+    api: &ApiState,
+    grant: &Grant,
+    kind: Kind,
+    name: &str,
+    data: &mut Vec<u8>,
+) -> Result<(), ApiError> {
+    if !is_sealed(data) {
+        return Ok(());
+    }
+    // Check this first, because later errors can reveal something about the value.
+    grant.check_name(kind.as_str(), name)?;
+    Ok(api
+        .read(|state| state.open_if_sealed(kind, name, data))
+        .await??)
+}
+
+pub(crate) fn generate(settings: &GeneratedValue) -> Result<Vec<u8>, ApiError> {
+    let mut value = settings.generate(getrandom::fill).map_err(|error| {
+        ApiError::internal(format!(
+            "failed to get random bytes from the system: {error}"
+        ))
+    })?;
+    Ok(std::mem::take(&mut *value))
+}
+
+async fn fetch_value(api: &ApiState, grant: &Grant, fetch: &Fetch) -> Result<Vec<u8>, ApiError> {
+    let error = match api.store.fetch_secret(fetch).await? {
+        Ok(mut value) => return Ok(std::mem::take(&mut *value)),
+        Err(error) => error,
+    };
+    let message = format!(
+        "failed to read {:?} from source {}: {}",
+        fetch.reference,
+        fetch.source.name,
+        error_text(&error.message, &error.detail, grant.role == Role::Admin)
+    );
+    Err(if error.is_unavailable {
+        ApiError::unavailable(message)
+    } else {
+        ApiError::bad_request(message)
+    })
+}

@@ -1,0 +1,419 @@
+//! The leader's loop that refreshes secrets, rotates generated values, and erases retained ones.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use futures::{StreamExt, stream::FuturesUnordered};
+use parking_lot::Mutex;
+use tokio::time::{MissedTickBehavior, timeout};
+use tokio_util::sync::CancellationToken;
+use waxseal_cluster::{
+    Refusal, State,
+    objects::{
+        Actor, ChangeVersions, PurgeSecret, RefreshReport, Secret, Takeover, command::Op,
+        refresh_report::Outcome,
+    },
+    present_version, secret_name,
+    sources::{Comparison, Fetch, GENERATE_DRIVER, Group, Reports, SourceHealth},
+    timestamp, version_of,
+};
+use waxseal_sources::FetchError;
+use waxseal_wire::waxseal::RefreshSecretsRequest;
+
+use super::{
+    schedule::{Ending, Schedule, Settings},
+    stores::{MAX_READS, Value, Values, error},
+};
+use crate::{
+    context::{Core, component},
+    error::ProposeError,
+};
+
+/// How long a client's request may take. Each read can take 30 seconds.
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(55);
+/// How often to look for changed secrets and for work that is due.
+const TICK_INTERVAL: Duration = Duration::from_secs(1);
+/// How often to compare a generated secret's schedule with the wall clock, which can be set.
+const ROTATION_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// Maximum number of times that a value is fetched again because its secret changed meanwhile.
+const MAX_ATTEMPTS: usize = 3;
+
+pub(crate) struct Refresher {
+    core: Arc<Core>,
+    reports: Mutex<Reports>,
+    /// Canceled when this manager loses leadership.
+    stopped: CancellationToken,
+}
+
+/// One refresh of a group.
+struct Job {
+    group: Group,
+    /// The group's secrets. Those that have left it since are skipped.
+    ids: Vec<String>,
+    /// The secrets that get the supplied value even if it isn't new.
+    forced: Vec<String>,
+    actor: Actor,
+}
+
+/// The outcome and the current version of one secret.
+type Settled = Result<(Outcome, u64), FetchError>;
+
+impl Refresher {
+    pub(crate) fn new(core: Arc<Core>, stopped: CancellationToken) -> Refresher {
+        Refresher {
+            core,
+            reports: Mutex::default(),
+            stopped,
+        }
+    }
+
+    /// Runs until this manager loses leadership, which also cancels the reads in progress.
+    pub(crate) async fn run(self: Arc<Self>) {
+        let running = async { tokio::join!(self.follow_schedule(), self.erase_expired_values()) };
+        self.stopped.run_until_cancelled(running).await;
+    }
+
+    pub(crate) fn health(&self) -> BTreeMap<String, SourceHealth> {
+        (self.core).read(|state| state.source_health(&self.reports.lock()))
+    }
+
+    /// Refreshes the requested secrets and reports on them, or reports on all secrets if none are
+    /// requested. Returns `None` if this manager loses leadership.
+    pub(crate) async fn serve(&self, request: RefreshSecretsRequest) -> Option<Vec<RefreshReport>> {
+        let (ids, actor) = (&request.secret_ids, request.actor.unwrap_or_default());
+        if ids.is_empty() {
+            return Some(self.reports.lock().values().cloned().collect());
+        }
+        let jobs: Vec<_> = self.core.read(|state| {
+            let wanted = ids
+                .iter()
+                .filter_map(|id| state.group_of(state.secret(id)?));
+            let wanted: BTreeSet<_> = wanted.collect();
+            let groups = state.refresh_groups().into_iter();
+            let groups = groups.filter(|(group, _)| wanted.contains(group));
+            let jobs = groups.map(|(group, members)| Job {
+                group,
+                ids: members.iter().map(|it| it.id.clone()).collect(),
+                forced: if request.force {
+                    ids.clone()
+                } else {
+                    Vec::new()
+                },
+                actor: actor.clone(),
+            });
+            jobs.collect()
+        });
+        let (mut jobs, mut running) = (jobs.iter(), FuturesUnordered::new());
+        let mut finished = Reports::new();
+        let work = async {
+            loop {
+                while running.len() < MAX_READS
+                    && let Some(job) = jobs.next()
+                {
+                    running.push(self.refresh(job));
+                }
+                let Some((reports, _)) = running.next().await else {
+                    break;
+                };
+                finished.extend(reports);
+            }
+        };
+        // After a timeout, the secrets that haven't finished are reported as such.
+        let work = timeout(REQUEST_TIMEOUT, work);
+        let _ = self.stopped.run_until_cancelled(work).await?;
+        let reports = ids.iter().map(|id| {
+            finished.get(id).cloned().unwrap_or_else(|| RefreshReport {
+                secret_id: id.clone(),
+                ..RefreshReport::default()
+            })
+        });
+        Some(reports.collect())
+    }
+
+    async fn follow_schedule(&self) {
+        let (mut schedule, mut running) = (Schedule::default(), FuturesUnordered::new());
+        let mut ticks = tokio::time::interval(TICK_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut seen_version = None;
+        loop {
+            tokio::select! {
+                _ = ticks.tick() => self.core.read(|state| {
+                    if seen_version.replace(state.version()) != Some(state.version()) {
+                        schedule.update(self.groups_to_schedule(state), Instant::now());
+                    }
+                    if !is_frozen(state) {
+                        schedule.queue_due(Instant::now());
+                    }
+                }),
+                Some((group, ending)) = running.next() => {
+                    let jitter = f64::from(getrandom::u32().unwrap_or(0)) / f64::from(u32::MAX);
+                    schedule.finish(&group, ending, jitter, Instant::now());
+                }
+            }
+            while let Some((group, ids)) = schedule.start_next() {
+                let author = match group.driver.as_str() {
+                    GENERATE_DRIVER => "schedule".to_owned(),
+                    source => format!("source {source}"),
+                };
+                let job = Job {
+                    group,
+                    ids,
+                    forced: Vec::new(),
+                    actor: component(&author),
+                };
+                running.push(async move {
+                    let (_, ending) = self.refresh(&job).await;
+                    (job.group, ending)
+                });
+            }
+        }
+    }
+
+    /// Also drops the reports on secrets that are no longer refreshed.
+    fn groups_to_schedule(&self, state: &State) -> BTreeMap<Group, Settings> {
+        let is_refreshed = |id: &str| {
+            state
+                .secret(id)
+                .is_some_and(|it| state.group_of(it).is_some())
+        };
+        self.reports.lock().retain(|id, _| is_refreshed(id));
+        let groups = state.refresh_groups().into_iter().map(|(group, members)| {
+            let source = state.source(&group.driver);
+            let members = members.iter().map(|secret| {
+                let sourced = secret.origin.as_ref().and_then(|it| it.sourced());
+                let field = sourced.map(|it| it.field.clone()).unwrap_or_default();
+                (secret.id.clone(), field)
+            });
+            let settings = Settings {
+                interval: source.map_or(ROTATION_CHECK_INTERVAL, |it| {
+                    Duration::from_secs(it.refresh_secs)
+                }),
+                source_version: source.map_or(0, |it| version_of(it.meta.as_ref())),
+                members: members.collect(),
+            };
+            (group, settings)
+        });
+        groups.collect()
+    }
+
+    /// Refreshes a group, and returns the new reports on its secrets.
+    async fn refresh(&self, job: &Job) -> (Reports, Ending) {
+        let mut ending = Ending::default();
+        let mut results = None;
+        for _ in 0..MAX_ATTEMPTS {
+            results = self.attempt(job, &mut ending).await;
+            if results.is_some() {
+                break;
+            }
+        }
+        let results = results.unwrap_or_else(|| {
+            let busy = error("the secret kept changing while its value was read; try again");
+            let ids = job.ids.iter();
+            ids.map(|id| (id.clone(), Err(busy.clone()))).collect()
+        });
+        let errors = || results.iter().filter_map(|(_, it)| it.as_ref().err());
+        ending.failed = errors().next().is_some();
+        ending.is_unavailable = errors().any(|it| it.is_unavailable);
+        let reports = results.into_iter().map(|(id, result)| {
+            let report = self.record(job, &id, result);
+            (id, report)
+        });
+        (reports.collect(), ending)
+    }
+
+    /// Returns the result for each secret ID, or `None` if a secret changed during the read.
+    async fn attempt(&self, job: &Job, ending: &mut Ending) -> Option<Vec<(String, Settled)>> {
+        // 1. A leader that was cut off may not know that a grant was removed, so it must not read.
+        if self.core.leader_client.linearize().await.is_err() {
+            let lost = error("the leader has lost contact with the other managers");
+            let ids = job.ids.iter();
+            return Some(ids.map(|id| (id.clone(), Err(lost.clone()))).collect());
+        }
+        // 2. Check the grants again, and remember the secrets as they were before the read.
+        let (secrets, fetch, mut results) = self.core.read(|state| prepare(state, job));
+        // 3. Get the values.
+        let read = match &fetch {
+            Some(fetch) => self.core.stores.fetch(&self.core, fetch).await,
+            None => Ok(self.generate_if_due(secrets.first())),
+        };
+        let values = match read {
+            Ok(Values { values, changes_in }) => {
+                ending.changes_in = changes_in;
+                values
+            }
+            Err(error) => secrets.iter().map(|_| Err(error.clone())).collect(),
+        };
+        // 4. Propose the values that are new in one command.
+        let (op, settled) = self
+            .core
+            .read(|state| compare(state, job, &secrets, values));
+        results.extend(settled);
+        if op.changes.is_empty() {
+            return Some(results);
+        }
+        let proposed: Vec<_> = op.changes.iter().map(|it| it.object_id.clone()).collect();
+        let versions = match self.propose(job, op).await {
+            Err(ProposeError::Refused(Refusal::Stale | Refusal::NotFound { .. })) => return None,
+            Err(cause) => Err(error(&format!("failed to store the new value: {cause}"))),
+            Ok(versions) => Ok(versions),
+        };
+        for (position, id) in proposed.into_iter().enumerate() {
+            let before = secrets.iter().find(|it| it.id == id);
+            let before = before.map(|it| present_version(it.history.as_ref()));
+            let result = versions.as_ref().map_err(Clone::clone).map(|versions| {
+                match versions.get(position).copied().unwrap_or_default() {
+                    version if Some(version) == before => (Outcome::Unchanged, version),
+                    version => (Outcome::Updated, version),
+                }
+            });
+            results.push((id, result));
+        }
+        Some(results)
+    }
+
+    /// Returns the current version of each changed secret.
+    async fn propose(&self, job: &Job, mut op: ChangeVersions) -> Result<Vec<u64>, ProposeError> {
+        op.digest_key = vec![0; 32];
+        getrandom::fill(&mut op.digest_key)
+            .map_err(|cause| Refusal::precondition(format!("no random bytes: {cause}")))?;
+        let proposing = (self.core).propose_as_leader(job.actor.clone(), Op::ChangeVersions(op));
+        Ok(proposing.await?.current_versions)
+    }
+
+    /// Returns a new value for a generated secret, or no values if its rotation isn't due.
+    fn generate_if_due(&self, secret: Option<&Arc<Secret>>) -> Values {
+        let due = secret.and_then(|it| self.core.read(|state| state.next_rotation(it)));
+        let left = due.zip(self.trusted_time()).map(|(due, now)| due - now);
+        let settings = secret.and_then(|it| it.origin.as_ref()?.generated());
+        let settings = settings.filter(|_| left.is_some_and(|left| left <= 0));
+        let value = settings.map(|it| {
+            let value = it.generate(getrandom::fill);
+            value.map_err(|cause| error(&format!("failed to get random bytes: {cause}")))
+        });
+        let left = left.and_then(|left| u64::try_from(left).ok().filter(|it| *it > 0));
+        Values {
+            values: Vec::from_iter(value),
+            changes_in: left.map(Duration::from_secs),
+        }
+    }
+
+    /// Returns the time in seconds since the Unix epoch, unless the clock may be far ahead. Erasing
+    /// or replacing a value too early can't be undone by correcting the clock.
+    fn trusted_time(&self) -> Option<i64> {
+        let leader = &self.core.leader_client;
+        (leader.time().far_ahead_warning().is_none()).then(|| leader.time().now().unix_timestamp())
+    }
+
+    /// Updates a secret's report, and logs the changes that an operator should know about.
+    fn record(&self, job: &Job, id: &str, result: Settled) -> RefreshReport {
+        let now = Some(timestamp(self.core.clock.now()));
+        let secret =
+            (self.core).read(|state| state.secret(id).map(|it| secret_name(it).to_owned()));
+        let (secret, driver) = (secret.unwrap_or_default(), &job.group.driver);
+        let mut reports = self.reports.lock();
+        let report = reports.entry(id.to_owned()).or_default();
+        id.clone_into(&mut report.secret_id);
+        match result {
+            Ok((outcome, version)) => {
+                if outcome == Outcome::Updated {
+                    tracing::info!(%secret, %driver, version, "a secret has a new value");
+                } else if report.is_failing() {
+                    tracing::info!(%secret, %driver, "a secret can be refreshed again");
+                }
+                report.set_outcome(outcome);
+                (report.succeeded_at, report.version) = (now, version);
+            }
+            Err(FetchError {
+                message, detail, ..
+            }) => {
+                if !report.is_failing() {
+                    tracing::warn!(%secret, %driver, error = %message, "failed to refresh a secret; it keeps its value");
+                }
+                report.set_outcome(Outcome::Failed);
+                (report.failed_at, report.error, report.detail) = (now, message, detail);
+            }
+        }
+        report.clone()
+    }
+
+    async fn erase_expired_values(&self) {
+        loop {
+            tokio::time::sleep(ROTATION_CHECK_INTERVAL).await;
+            let Some(now) = self.trusted_time() else {
+                continue;
+            };
+            let expired: Vec<_> = self.core.read(|state| {
+                let values = state.retained_values().filter(|_| !is_frozen(state));
+                let expired = values.filter(|it| it.until <= now);
+                expired.map(|it| it.name.to_owned()).collect()
+            });
+            for name in expired {
+                let op = Op::PurgeSecret(PurgeSecret {
+                    name,
+                    secret_id: String::new(),
+                    only_if_expired: true,
+                });
+                if let Err(error) = self.core.propose_as("schedule", op).await {
+                    tracing::debug!(%error, "failed to erase a retained value; retrying");
+                }
+            }
+        }
+    }
+}
+
+fn is_frozen(state: &State) -> bool {
+    state.takeover().is_some_and(Takeover::is_frozen)
+}
+
+/// Returns the secrets that may be refreshed, the read for them, and the errors of the others.
+fn prepare(state: &State, job: &Job) -> (Vec<Arc<Secret>>, Option<Fetch>, Vec<(String, Settled)>) {
+    let (mut secrets, mut fetch, mut denied) = (Vec::new(), None::<Fetch>, Vec::new());
+    for secret in job.ids.iter().filter_map(|id| state.secret(id)) {
+        let is_member = state.group_of(secret).as_ref() == Some(&job.group);
+        let Some(origin) = secret.origin.as_deref().filter(|_| is_member) else {
+            continue;
+        };
+        let annotations = secret.spec.as_ref().and_then(|it| it.annotations.as_ref());
+        match (state.fetch_for(annotations, origin), &mut fetch) {
+            (Err(refusal), _) => {
+                denied.push((secret.id.clone(), Err(error(&refusal.to_string()))));
+                continue;
+            }
+            (Ok(Some(own)), Some(shared)) => shared.members.extend(own.members),
+            (Ok(own), shared) => *shared = own,
+        }
+        secrets.push(Arc::clone(secret));
+    }
+    (secrets, fetch, denied)
+}
+
+/// Returns the command for the values that must be proposed, and the results of the others.
+fn compare(
+    state: &State,
+    job: &Job,
+    secrets: &[Arc<Secret>],
+    values: Vec<Value>,
+) -> (ChangeVersions, Vec<(String, Settled)>) {
+    let (mut op, mut settled) = (ChangeVersions::default(), Vec::new());
+    for (secret, value) in secrets.iter().zip(values) {
+        let is_forced = job.forced.contains(&secret.id);
+        let outcome = value.and_then(|value| match state.compare_value(&secret.id, &value) {
+            Comparison::Unchanged if !is_forced => Ok(Some(Outcome::Unchanged)),
+            Comparison::Overridden if !is_forced => Ok(Some(Outcome::Overridden)),
+            _ => {
+                let change = state.supply(secret, &value, is_forced);
+                (op.changes).push(change.map_err(|refusal| error(&refusal.to_string()))?);
+                Ok(None)
+            }
+        });
+        if let Some(outcome) = outcome.transpose() {
+            let history = state.secret(&secret.id).and_then(|it| it.history.as_ref());
+            let result = outcome.map(|outcome| (outcome, present_version(history)));
+            settled.push((secret.id.clone(), result));
+        }
+    }
+    (op, settled)
+}

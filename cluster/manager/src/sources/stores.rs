@@ -1,0 +1,172 @@
+//! This manager's clients for the sources.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use parking_lot::Mutex;
+use tokio::{sync::Semaphore, time::timeout};
+use waxseal_cluster::{
+    objects::{SecretSource, VaultSource},
+    sources::Fetch,
+};
+use waxseal_sources::{FetchError, Login, ProgramRequest, Programs, Vault, VaultSettings};
+use zeroize::Zeroizing;
+
+use crate::context::Core;
+
+/// Maximum number of concurrent reads from one source. Scheduled refreshes use at most half of them,
+/// so that they can't block a deploy.
+pub(super) const MAX_READS: usize = 8;
+/// How long a client's first fetch may take, including the wait for other reads.
+const FIRST_FETCH_TIMEOUT: Duration = Duration::from_secs(35);
+
+pub(super) type Value = Result<Zeroizing<Vec<u8>>, FetchError>;
+
+/// The result of one read.
+pub(super) struct Values {
+    /// One value for each member of the [`Fetch`].
+    pub(super) values: Vec<Value>,
+    /// When the store expects the values to change.
+    pub(super) changes_in: Option<Duration>,
+}
+
+#[derive(Default)]
+pub(crate) struct Stores {
+    programs: Programs,
+    clients: Mutex<BTreeMap<String, Arc<Client>>>,
+}
+
+/// The client for one source, which lasts until the source is changed.
+struct Client {
+    source: Arc<SecretSource>,
+    vault: Option<Vault>,
+    reads: Semaphore,
+}
+
+impl Stores {
+    pub(crate) fn new(programs: Programs) -> Stores {
+        Stores {
+            programs,
+            clients: Mutex::default(),
+        }
+    }
+
+    /// Reads the value of a fetch that has one member.
+    pub(crate) async fn fetch_one(&self, core: &Core, fetch: &Fetch) -> Value {
+        let Ok(read) = timeout(FIRST_FETCH_TIMEOUT, self.fetch(core, fetch)).await else {
+            return Err(FetchError {
+                is_unavailable: true,
+                ..error("the source is busy with other reads that aren't finishing; try again")
+            });
+        };
+        let value = read?.values.pop();
+        value.unwrap_or_else(|| Err(error("no field was requested")))
+    }
+
+    pub(super) async fn fetch(&self, core: &Core, fetch: &Fetch) -> Result<Values, FetchError> {
+        let client = self.client(core, &fetch.source)?;
+        let _turn = client.reads.acquire().await;
+        let Some(vault) = &client.vault else {
+            return self.run_program(fetch).await;
+        };
+        let sign = || {
+            let keys = core.read(|state| state.secret_keys().ok().cloned())?;
+            let login = (fetch.source.name.as_str(), fetch.subject.as_str());
+            keys.login_token(&core.cluster_id, login, core.clock.now())
+        };
+        let fields = vault.read(&fetch.reference, &fetch.subject, &sign).await?;
+        let values = fetch.members.iter().map(|it| fields.value(&it.field));
+        Ok(Values {
+            values: values.collect(),
+            changes_in: fields.changes_in(),
+        })
+    }
+
+    /// A program returns one field at a time. If any run fails, no field changes, because the
+    /// failed one may have changed too.
+    async fn run_program(&self, fetch: &Fetch) -> Result<Values, FetchError> {
+        let mut values = Vec::new();
+        for member in &fetch.members {
+            let request = ProgramRequest {
+                reference: &fetch.reference,
+                field: &member.field,
+                secret: &member.name,
+                stack: fetch.stack(),
+            };
+            let value = self.programs.fetch(&fetch.source.name, &request).await;
+            let value = value.map_err(|mut error| {
+                if fetch.members.len() > 1 {
+                    error.message = format!("for {}: {}", member.name, error.message);
+                }
+                error
+            });
+            values.push(Ok(value?));
+        }
+        Ok(Values {
+            values,
+            changes_in: None,
+        })
+    }
+
+    fn client(&self, core: &Core, source: &Arc<SecretSource>) -> Result<Arc<Client>, FetchError> {
+        let is_for = |client: &Client, source: &SecretSource| client.source.meta == source.meta;
+        if let Some(client) = self.clients.lock().get(&source.name)
+            && is_for(client, source)
+        {
+            return Ok(Arc::clone(client));
+        }
+        let vault = source.vault.as_ref().map(|it| Vault::new(settings(it)));
+        let client = Arc::new(Client {
+            source: Arc::clone(source),
+            vault: (vault.transpose()).map_err(|cause| error(&cause.to_string()))?,
+            reads: Semaphore::new(MAX_READS),
+        });
+        core.read(|state| {
+            let mut clients = self.clients.lock();
+            clients.retain(|name, client| state.source(name).is_some_and(|it| is_for(client, it)));
+            // Concurrent reads must share one client, so that they share its login.
+            let shared = clients.entry(source.name.clone());
+            let shared = shared.or_insert_with(|| Arc::clone(&client));
+            Ok(Arc::clone(if is_for(shared, source) {
+                shared
+            } else {
+                &client
+            }))
+        })
+    }
+}
+
+fn settings(vault: &VaultSource) -> VaultSettings {
+    VaultSettings {
+        addresses: vault.addresses.clone(),
+        ca_pem: vault.ca_cert.clone(),
+        namespace: vault.namespace.clone(),
+        mount: vault.mount.clone(),
+        auth_mount: vault.auth_mount.clone(),
+        login: match vault.secret_id.as_str() {
+            "" => Login::Jwt {
+                role: vault.role.clone(),
+            },
+            secret_id => Login::AppRole {
+                role_id: vault.role.clone(),
+                secret_id: Zeroizing::new(secret_id.to_owned()),
+            },
+        },
+    }
+}
+
+/// Checks a source's Vault settings without contacting the server.
+///
+/// # Errors
+/// Returns a message for the operator.
+pub fn check_vault_source(vault: &VaultSource) -> Result<(), String> {
+    let client = Vault::new(settings(vault));
+    client.map(drop).map_err(|error| error.to_string())
+}
+
+pub(super) fn error(message: &str) -> FetchError {
+    FetchError {
+        message: message.to_owned(),
+        detail: String::new(),
+        is_unavailable: false,
+    }
+}

@@ -1,0 +1,167 @@
+//! Commands for sources, their keys, and retained values.
+
+use std::sync::Arc;
+
+use waxseal_secrets::Kind;
+
+use crate::{
+    Change, Refusal, SOURCES_LEVEL, State,
+    access::GrantKind,
+    apply::effect::Effect,
+    objects::{PurgeSecret, RemoveSource, SetSecretKeys, SetSource, names::secret_name},
+    state::{
+        meta::{Stamp, check_version},
+        secrecy::sources::Retained,
+    },
+};
+
+/// Each source has its own connections and its own limit on concurrent reads.
+const MAX_SOURCES: usize = 256;
+/// Maximum number of secrets that an error names.
+const MAX_LISTED: usize = 10;
+
+impl State {
+    pub(in crate::apply) fn set_source(
+        &mut self,
+        op: SetSource,
+        stamp: &Stamp,
+    ) -> Result<Effect, Refusal> {
+        self.require_level(SOURCES_LEVEL, "a source")?;
+        let mut source = op.source.ok_or(Refusal::missing("source"))?;
+        source.normalize()?;
+        let old = self.source(&source.name);
+        source.meta = match (old, op.expected_version) {
+            (None, 0) if self.sources().count() >= MAX_SOURCES => {
+                return Err(Refusal::precondition(format!(
+                    "the cluster already has {MAX_SOURCES} sources; remove one first"
+                )));
+            }
+            (None, 0) => stamp.created(),
+            (None, _) => return Err(Refusal::not_found("source", &source.name)),
+            (Some(_), 0) => {
+                return Err(Refusal::invalid(format!(
+                    "source {0} already exists; change it with `waxseal source update {0}`",
+                    source.name
+                )));
+            }
+            (Some(old), expected) => {
+                check_version(expected, old.meta.as_ref())?;
+                stamp.updated(old.meta.as_ref())
+            }
+        };
+        let old_credential = old.and_then(|it| Some(&it.vault.as_ref()?.secret_id));
+        let new_credential = source.vault.as_ref().map(|it| &it.secret_id);
+        let erases = old_credential.is_some_and(|it| !it.is_empty() && Some(it) != new_credential);
+        (self.sources.sources).insert(source.name.clone(), Arc::new(source));
+        Ok(erasure(erases))
+    }
+
+    pub(in crate::apply) fn remove_source(&mut self, op: &RemoveSource) -> Result<Effect, Refusal> {
+        let name = &op.name;
+        if self.source(name).is_none() {
+            return Err(Refusal::not_found("source", name));
+        }
+        let users = self.secrets_with_origin();
+        let users = users.filter(|(_, origin)| origin.driver_name() == name);
+        let mut users: Vec<_> = users.map(|(secret, _)| secret_name(secret)).collect();
+        if !users.is_empty() {
+            users.sort_unstable();
+            let more = match users.len().saturating_sub(MAX_LISTED) {
+                0 => String::new(),
+                more => format!(", and {more} more"),
+            };
+            users.truncate(MAX_LISTED);
+            return Err(Refusal::precondition(format!(
+                "source {name} is in use by these secrets: {}{more}; remove them, or deploy them \
+                 with another driver or a file",
+                users.join(", ")
+            )));
+        }
+        self.sources.sources.remove(name);
+        Ok(erasure(true))
+    }
+
+    pub(in crate::apply) fn set_secret_keys(
+        &mut self,
+        op: SetSecretKeys,
+    ) -> Result<Effect, Refusal> {
+        self.require_level(SOURCES_LEVEL, "a key for secrets")?;
+        let mut keys = op.keys.ok_or(Refusal::missing("keys"))?;
+        let old = self.sources.keys.as_deref();
+        if keys.version != old.map_or(0, |it| it.version) {
+            return Err(Refusal::Stale);
+        }
+        let erases = old.is_some_and(|old| {
+            old.sealing_keys.len() > keys.sealing_keys.len() || old.login_key != keys.login_key
+        });
+        keys.version += 1;
+        self.sources.keys = Some(Arc::new(keys));
+        Ok(erasure(erases))
+    }
+
+    /// Removes a secret, and retains its value if it was generated.
+    pub(in crate::apply) fn remove_secret(
+        &mut self,
+        id: &str,
+        stamp: &Stamp,
+    ) -> Result<Effect, Refusal> {
+        let stored = self.secrets.get(id).filter(|stored| {
+            let origin = stored.object.origin.as_deref();
+            origin.is_some_and(|it| it.generated().is_some())
+        });
+        let retained = stored.map(|stored| Retained {
+            name: secret_name(&stored.object).to_owned(),
+            data: stored.data.clone(),
+            removed_at: stamp.time,
+            policy: stored.object.policy.clone(),
+        });
+        if let Some(retained) = &retained {
+            self.check_retention_limit(&retained.name)?;
+        }
+        let effect = self.remove_payload(Kind::Secret, id)?;
+        let retained = retained.map(|it| (it.name.to_ascii_lowercase(), it));
+        self.sources.retained.extend(retained);
+        Ok(effect)
+    }
+
+    /// A confined stack can retain as many values as it can have secrets.
+    fn check_retention_limit(&self, name: &str) -> Result<(), Refusal> {
+        let Some(stack) = self.rules().owner(name) else {
+            return Ok(());
+        };
+        let limit = stack.limit(GrantKind::MaxObjects).unwrap_or(u64::MAX);
+        let stack = &stack.stack;
+        // The backtick is the character after the underscore.
+        let retained = (self.sources.retained).range(format!("{stack}_")..format!("{stack}`"));
+        if (retained.count() as u64) < limit || self.retained(name).is_some() {
+            return Ok(());
+        }
+        Err(Refusal::precondition(format!(
+            "the value of {name} can't be retained, because stack {stack} has reached its limit of \
+             {limit} retained values; list them with `waxseal secret ls --retained`, and erase \
+             those that you no longer need with `waxseal secret rm --purge NAME`"
+        )))
+    }
+
+    pub(in crate::apply) fn purge_secret(
+        &mut self,
+        op: &PurgeSecret,
+        stamp: &Stamp,
+    ) -> Result<Effect, Refusal> {
+        let until = self.retained(&op.name).map(|it| self.retained_until(it));
+        if op.only_if_expired && until.is_none_or(|until| until > stamp.time.seconds) {
+            return Err(Refusal::Stale);
+        }
+        let effect = match op.secret_id.as_str() {
+            "" if until.is_none() => return Err(Refusal::not_found("secret", &op.name)),
+            "" => erasure(true),
+            id => self.remove_payload(Kind::Secret, id)?,
+        };
+        self.sources.retained.remove(&op.name.to_ascii_lowercase());
+        Ok(effect)
+    }
+}
+
+fn erasure(erases: bool) -> Effect {
+    Vec::from_iter(erases.then_some(Change::Erasure)).into()
+}

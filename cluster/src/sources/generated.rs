@@ -1,0 +1,95 @@
+//! Generated values, their rotation schedule, and their retention after removal.
+
+use prost_types::Timestamp;
+use zeroize::Zeroizing;
+
+use crate::{
+    State,
+    objects::{GeneratedValue, Secret, generated_value::Format},
+    state::secrecy::sources::Retained,
+};
+
+/// How long the value of a removed generated secret is kept. `docker stack rm` removes secrets but
+/// keeps volumes, whose databases still need their passwords.
+pub const RETENTION_SECS: i64 = 30 * 24 * 3600;
+
+const BASE64: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
+
+/// A retained value, without its data.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct RetainedName<'a> {
+    /// The name of the removed secret.
+    pub name: &'a str,
+    /// When the secret was removed.
+    pub removed_at: Timestamp,
+    /// When the value is erased, in seconds since the Unix epoch.
+    pub until: i64,
+}
+
+impl GeneratedValue {
+    /// Generates a value. `fill` must supply secret random bytes.
+    ///
+    /// # Errors
+    /// Returns the error from `fill`.
+    pub fn generate<E>(
+        &self,
+        mut fill: impl FnMut(&mut [u8]) -> Result<(), E>,
+    ) -> Result<Zeroizing<Vec<u8>>, E> {
+        let alphabet: &[u8] = match self.format() {
+            Format::Alphanumeric => &BASE64[..62],
+            Format::Hex => b"0123456789abcdef",
+            Format::Base64 => BASE64,
+        };
+        let length = self.length as usize;
+        let mut value = Zeroizing::new(Vec::with_capacity(length));
+        let mut random = Zeroizing::new([0; 64]);
+        while value.len() < length {
+            fill(&mut *random)?;
+            // Skip indexes beyond the alphabet, so that every character is equally likely.
+            let mask = alphabet.len().next_power_of_two() - 1;
+            let letters = random.iter();
+            let letters = letters.filter_map(|byte| alphabet.get(usize::from(*byte) & mask));
+            let missing = length - value.len();
+            value.extend(letters.take(missing));
+        }
+        Ok(value)
+    }
+}
+
+impl State {
+    /// Returns when a generated secret with a schedule gets its next value, in seconds since the
+    /// Unix epoch. The period starts again with every new version, manual rollback, and restore, so
+    /// that a rotation doesn't immediately undo one of them.
+    pub fn next_rotation(&self, secret: &Secret) -> Option<i64> {
+        let period = secret.origin.as_ref()?.generated()?.rotate_secs;
+        let history = secret.history.as_ref();
+        let versions = history.into_iter().flat_map(|it| &it.versions);
+        let starts = [
+            secret.meta.as_ref().and_then(|it| it.created_at),
+            history.and_then(|it| it.decided_at),
+            self.history_gap(),
+        ];
+        let starts = starts.into_iter().chain(versions.map(|it| it.created_at));
+        let start = starts.flatten().map(|it| it.seconds).max()?;
+        (period != 0).then(|| start.saturating_add_unsigned(period))
+    }
+
+    /// Returns the retained values, ordered by name.
+    pub fn retained_values(&self) -> impl Iterator<Item = RetainedName<'_>> {
+        self.sources.retained.values().map(|it| RetainedName {
+            name: &it.name,
+            removed_at: it.removed_at,
+            until: self.retained_until(it),
+        })
+    }
+
+    pub(crate) fn retained(&self, name: &str) -> Option<&Retained> {
+        self.sources.retained.get(&name.to_ascii_lowercase())
+    }
+
+    /// The period starts again after a restore, whose purpose may be to recover this value.
+    pub(crate) fn retained_until(&self, value: &Retained) -> i64 {
+        let restored_at = self.history_gap().map_or(i64::MIN, |it| it.seconds);
+        (value.removed_at.seconds.max(restored_at)).saturating_add(RETENTION_SECS)
+    }
+}

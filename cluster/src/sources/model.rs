@@ -1,0 +1,287 @@
+//! Applies random events to one secret, and compares the state with a simple model after each one.
+//!
+//! The model checks that:
+//!
+//! 1. A refresh or a deploy changes the secret exactly if its supplier's value has changed.
+//! 2. A fetch never overwrites anything that happened after it started.
+//! 3. No value is supplied without a grant.
+//! 4. A generated value is lost only by a purge or after its retention period.
+//! 5. Snapshots preserve all of this.
+
+use std::sync::Arc;
+
+use proptest::{collection::vec, prelude::*};
+
+use super::{Comparison, RETENTION_SECS, tests::*};
+use crate::{
+    Applied, Refusal, State,
+    objects::{
+        ChangeVersions, OriginChange, Secret, SecretOrigin, SecretSpec, UpdateSecret, command::Op,
+        version_change::Change,
+    },
+    testing::{annotations, command},
+    version_of,
+    versions::STACK_LABEL,
+};
+
+const NAME: &str = "shop_db";
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Supplier {
+    File,
+    Store,
+    Generator,
+}
+
+#[derive(Clone, Debug)]
+enum Event {
+    /// Creates or updates the secret. The number is the file's content.
+    Deploy(Supplier, u8),
+    StoreChanges(u8),
+    StartFetch,
+    /// Finishes the newest or the oldest fetch, with or without force.
+    FinishFetch(bool, bool),
+    Update(u8),
+    Rollback,
+    Prune,
+    Grant(bool),
+    Remove,
+    Purge,
+    DaysPass(i64),
+    Reload,
+}
+
+fn event() -> impl Strategy<Value = Event> {
+    use Supplier::{File, Generator, Store};
+    let supplier = prop_oneof![1 => Just(File), 3 => Just(Store), 1 => Just(Generator)];
+    prop_oneof![
+        4 => (supplier, 0..3u8).prop_map(|(a, b)| Event::Deploy(a, b)),
+        3 => (0..3u8).prop_map(Event::StoreChanges),
+        6 => Just(Event::StartFetch),
+        6 => (any::<bool>(), prop::bool::weighted(0.2)).prop_map(|(a, b)| Event::FinishFetch(a, b)),
+        2 => (0..3u8).prop_map(Event::Update),
+        2 => Just(Event::Rollback),
+        2 => Just(Event::Prune),
+        1 => prop::bool::weighted(0.7).prop_map(Event::Grant),
+        2 => Just(Event::Remove),
+        1 => Just(Event::Purge),
+        1 => (1..40i64).prop_map(Event::DaysPass),
+        1 => Just(Event::Reload),
+    ]
+}
+
+/// What the secret should be.
+struct Expected {
+    id: String,
+    supplier: Supplier,
+    value: Vec<u8>,
+    last_supplied: Vec<u8>,
+}
+
+struct World {
+    state: State,
+    now: i64,
+    store: u8,
+    is_granted: bool,
+    expected: Option<Expected>,
+    /// The retained value, and when it expires.
+    retained: Option<(Vec<u8>, i64)>,
+    /// The secret and the store's value when each unfinished fetch started.
+    fetches: Vec<(Arc<Secret>, u8)>,
+}
+
+impl World {
+    fn run(&mut self, op: Op) -> Result<Applied, Refusal> {
+        self.state.apply(command(self.now, op))
+    }
+
+    fn secret(&self) -> Option<Arc<Secret>> {
+        self.state.secret_named(NAME).cloned()
+    }
+
+    fn deploy(&mut self, supplier: Supplier, file: u8) {
+        let (origin, data): (Option<SecretOrigin>, _) = match supplier {
+            Supplier::File => (None, vec![file]),
+            Supplier::Store => (Some(sourced("shop/db")), vec![self.store]),
+            Supplier::Generator => (Some(generated()), self.state.version().to_be_bytes().into()),
+        };
+        let is_allowed = supplier != Supplier::Store || self.is_granted;
+        let mut labeled = annotations(NAME);
+        labeled.as_mut().unwrap().labels = [(STACK_LABEL.into(), "shop".into())].into();
+        let Some(secret) = self.secret() else {
+            let id = format!("s{}", self.state.version());
+            let mut op = create(&id, NAME, &data, origin);
+            if let Op::CreateSecret(op) = &mut op {
+                op.secret
+                    .as_mut()
+                    .unwrap()
+                    .spec
+                    .as_mut()
+                    .unwrap()
+                    .annotations = labeled;
+            }
+            assert_eq!(self.run(op).is_ok(), is_allowed);
+            let retained = self.retained.take_if(|_| supplier == Supplier::Generator);
+            self.expected = is_allowed.then(|| Expected {
+                id,
+                supplier,
+                value: retained.map_or(data.clone(), |(value, _)| value),
+                last_supplied: data,
+            });
+            return;
+        };
+        let is_switch = self.expected.as_ref().unwrap().supplier != supplier;
+        let has_data = supplier == Supplier::File || (supplier == Supplier::Store && is_switch);
+        let mut op = Op::UpdateSecret(UpdateSecret {
+            secret_id: secret.id.clone(),
+            expected_version: version_of(secret.meta.as_ref()),
+            spec: Some(SecretSpec {
+                annotations: labeled,
+                data: if has_data { data.clone() } else { Vec::new() },
+                ..SecretSpec::default()
+            }),
+            digest_key: vec![3; 32],
+            origin_change: is_switch.then_some(OriginChange { origin }),
+        });
+        self.state.prepare_deployment(&mut op).unwrap();
+        let applied = self.run(op);
+        assert_eq!(applied.is_ok(), is_allowed || !is_switch);
+        let Ok(applied) = applied else { return };
+        assert_eq!(applied.changes.len(), 1);
+        let expected = self.expected.as_mut().unwrap();
+        expected.supplier = supplier;
+        if has_data && (is_switch || data != expected.last_supplied) {
+            (expected.value, expected.last_supplied) = (data.clone(), data);
+        }
+    }
+
+    fn finish_fetch(&mut self, (before, value): (Arc<Secret>, u8), force: bool) {
+        let is_current = self.secret().is_some_and(|it| it == before);
+        let expected = self.expected.as_ref().filter(|_| is_current);
+        if let Some(expected) = expected {
+            let comparison = match (expected.last_supplied == [value], expected.value == [value]) {
+                (false, _) => Comparison::New,
+                (true, true) => Comparison::Unchanged,
+                (true, false) => Comparison::Overridden,
+            };
+            assert_eq!(self.state.compare_value(&before.id, &[value]), comparison);
+        }
+        let applied = self.run(Op::ChangeVersions(ChangeVersions {
+            changes: vec![self.state.supply(&before, &[value], force).unwrap()],
+            digest_key: vec![5; 32],
+        }));
+        assert_eq!(applied.is_ok(), is_current && self.is_granted);
+        let Some(expected) = self.expected.as_mut().filter(|_| applied.is_ok()) else {
+            return;
+        };
+        if expected.last_supplied != [value] {
+            // Any fetch that started earlier may have an older value, so it must be stale now.
+            assert_ne!(self.state.secret(&before.id), Some(&before));
+        }
+        if force || expected.last_supplied != [value] {
+            (expected.value, expected.last_supplied) = (vec![value], vec![value]);
+        }
+    }
+
+    fn step(&mut self, event: Event) {
+        let id = self
+            .expected
+            .as_ref()
+            .map(|it| it.id.clone())
+            .unwrap_or_default();
+        let change = |change| Op::ChangeVersions(versions(&id, change));
+        match event {
+            Event::Deploy(supplier, file) => self.deploy(supplier, file),
+            Event::StoreChanges(value) => self.store = value,
+            Event::StartFetch => {
+                let is_sourced =
+                    |it: &Arc<Secret>| it.origin.as_deref() == Some(&sourced("shop/db"));
+                let secret = self.secret().filter(is_sourced);
+                self.fetches.extend(secret.map(|it| (it, self.store)));
+            }
+            Event::FinishFetch(is_newest, force) => {
+                if let Some(last) = self.fetches.len().checked_sub(1) {
+                    let fetch = self.fetches.remove(if is_newest { last } else { 0 });
+                    self.finish_fetch(fetch, force);
+                }
+            }
+            Event::Update(value) => {
+                assert_eq!(
+                    self.run(change(Change::Data(vec![value]))).is_ok(),
+                    !id.is_empty()
+                );
+                self.expected
+                    .iter_mut()
+                    .for_each(|it| it.value = vec![value]);
+            }
+            // Another model checks which version a rollback selects.
+            Event::Rollback => {
+                if self.run(change(Change::Rollback(0))).is_ok() {
+                    self.expected.as_mut().unwrap().value =
+                        self.state.secret_payload(&id).unwrap().to_vec();
+                }
+            }
+            Event::Prune => assert_eq!(self.run(change(Change::Keep(1))).is_ok(), !id.is_empty()),
+            Event::Grant(is_granted) => {
+                let prefix = if is_granted { "shop" } else { "shop/other" };
+                self.run(set_source(&self.state, &[prefix])).unwrap();
+                self.is_granted = is_granted;
+            }
+            Event::Remove => {
+                assert_eq!(self.run(remove(&id)).is_ok(), !id.is_empty());
+                if let Some(it) = self
+                    .expected
+                    .take()
+                    .filter(|it| it.supplier == Supplier::Generator)
+                {
+                    self.retained = Some((it.value, self.now + RETENTION_SECS));
+                }
+            }
+            Event::Purge => {
+                let exists = self.expected.take().is_some() | self.retained.take().is_some();
+                assert_eq!(self.run(purge(NAME, &id, false)).is_ok(), exists);
+            }
+            Event::DaysPass(days) => {
+                self.now += days * 24 * 3600;
+                let expired = self.retained.take_if(|(_, until)| *until <= self.now);
+                assert_eq!(self.run(purge(NAME, "", true)).is_ok(), expired.is_some());
+            }
+            Event::Reload => self.state = reloaded(&self.state),
+        }
+    }
+
+    fn check(&self) {
+        let value = self
+            .secret()
+            .map(|it| self.state.secret_payload(&it.id).unwrap().to_vec());
+        assert_eq!(value.as_ref(), self.expected.as_ref().map(|it| &it.value));
+        let retained = self.state.retained_values().map(|it| it.until);
+        assert!(retained.eq(self.retained.iter().map(|(_, until)| *until)));
+        let is_refreshed = self
+            .expected
+            .as_ref()
+            .is_some_and(|it| it.supplier != Supplier::File);
+        assert_eq!(self.state.refresh_groups().len(), usize::from(is_refreshed));
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(200))]
+
+    #[test]
+    fn a_secret_follows_its_supplier_and_keeps_manual_changes(events in vec(event(), 0..120)) {
+        let mut world = World {
+            state: cluster(),
+            now: 1000,
+            store: 0,
+            is_granted: true,
+            expected: None,
+            retained: None,
+            fetches: Vec::new(),
+        };
+        for event in events {
+            world.step(event);
+            world.check();
+        }
+    }
+}

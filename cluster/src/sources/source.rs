@@ -1,0 +1,142 @@
+//! The rules for a source's settings, and for which secrets may read from it.
+
+use std::ops::RangeInclusive;
+
+use super::origin::{GENERATE_DRIVER, is_plain_path};
+use crate::{
+    Refusal, SOURCES_LEVEL, State,
+    access::{check_stack_name, owner_of},
+    objects::{
+        Node, SecretOrigin, SecretSource, SourceGrant, SourcedValue,
+        nodes::{PLUGIN_TYPE, has_plugin, is_manager},
+    },
+};
+
+/// How often a source's secrets are read again, unless it sets another interval.
+pub const DEFAULT_REFRESH_SECS: u64 = 5 * 60;
+/// A node reports a plugin with this prefix for each source that it has a program for.
+pub const PLUGIN_SOURCE_PREFIX: &str = "source-";
+/// From one second to 30 days.
+const REFRESH_SECS: RangeInclusive<u64> = 1..=30 * 24 * 3600;
+const MAX_NAME_BYTES: usize = 64;
+/// Every fetch searches a source's grants.
+const MAX_GRANTS: usize = 1024;
+
+impl SecretSource {
+    /// Checks the settings, except for those that only the Vault client can check, and sorts the
+    /// grants.
+    pub(crate) fn normalize(&mut self) -> Result<(), Refusal> {
+        let name = &self.name;
+        let is_allowed = |it: u8| it.is_ascii_lowercase() || it.is_ascii_digit() || it == b'-';
+        if !name.starts_with(|first: char| first.is_ascii_lowercase())
+            || !name.bytes().all(|it| is_allowed(it) || it == b'_')
+            || name.len() > MAX_NAME_BYTES
+            || name == GENERATE_DRIVER
+        {
+            return Err(Refusal::invalid(format!(
+                "{name:?} can't be the name of a source; use up to {MAX_NAME_BYTES} lowercase \
+                 letters, digits, hyphens, and underscores, starting with a letter. The name \
+                 {GENERATE_DRIVER} is reserved"
+            )));
+        }
+        if !REFRESH_SECS.contains(&self.refresh_secs) {
+            return Err(Refusal::invalid(
+                "the refresh interval must be between 1 second and 30 days",
+            ));
+        }
+        for SourceGrant { stack, prefix } in &self.grants {
+            check_stack_name(stack)?;
+            if !is_plain_path(prefix) {
+                return Err(Refusal::invalid(format!(
+                    "{prefix:?} can't be a prefix; use a path such as {stack}/ with only letters, \
+                     digits, and ._-/, and without .. or a leading dash"
+                )));
+            }
+        }
+        (self.grants).sort_by(|a, b| (&a.stack, &a.prefix).cmp(&(&b.stack, &b.prefix)));
+        self.grants.dedup();
+        if self.grants.len() > MAX_GRANTS {
+            return Err(Refusal::invalid(format!(
+                "a source can have up to {MAX_GRANTS} grants; use shorter prefixes"
+            )));
+        }
+        Ok(())
+    }
+}
+
+impl SourceGrant {
+    /// Creates a grant in the form that a source stores.
+    pub fn new(stack: &str, prefix: &str) -> SourceGrant {
+        let trimmed = prefix.strip_suffix('/').filter(|it| !it.is_empty());
+        SourceGrant {
+            stack: stack.to_ascii_lowercase(),
+            prefix: trimmed.unwrap_or(prefix).to_owned(),
+        }
+    }
+
+    fn covers(&self, reference: &str) -> bool {
+        let rest = reference.strip_prefix(&self.prefix);
+        rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+    }
+}
+
+impl State {
+    /// Checks that a secret with this name may have this origin.
+    ///
+    /// # Errors
+    /// Returns [`Refusal::Denied`], with the command that grants access, if the secret belongs to a
+    /// confined stack that may not read the reference.
+    pub fn check_origin(&self, name: &str, origin: &SecretOrigin) -> Result<(), Refusal> {
+        self.require_level(SOURCES_LEVEL, "a secret with a driver")?;
+        let Some(sourced) = origin.sourced() else {
+            return Ok(());
+        };
+        let SourcedValue {
+            source: driver,
+            reference,
+            field,
+        } = sourced;
+        let source = self.source(driver).ok_or_else(|| {
+            Refusal::invalid(format!(
+                "secret driver {driver:?} is not available; use {GENERATE_DRIVER} or the name of a \
+                 source that was added with `waxseal source add`. Driver plugins are not supported"
+            ))
+        })?;
+        sourced.check()?;
+        let Some(stack) = self.confined_owner(name) else {
+            return Ok(());
+        };
+        if !is_plain_path(reference) || !(field.is_empty() || is_plain_path(field)) {
+            return Err(Refusal::denied(format!(
+                "secret {name} isn't allowed: in a confined stack, ref and field can contain only \
+                 letters, digits, and ._-/, and can't contain .. or start with a dash"
+            )));
+        }
+        let mut grants = source.grants.iter();
+        if grants.any(|it| it.stack == stack && it.covers(reference)) {
+            return Ok(());
+        }
+        Err(Refusal::denied(format!(
+            "secret {name} isn't allowed: stack {stack} may not read {reference} from source \
+             {driver}; an administrator can allow it with `waxseal source allow {driver} --stack \
+             {stack} --prefix {reference}`"
+        )))
+    }
+
+    /// Returns the confined stack that owns an object with this name.
+    pub(crate) fn confined_owner(&self, name: &str) -> Option<&str> {
+        Some(&self.confinement(owner_of(name)?)?.stack)
+    }
+
+    /// Returns the managers that can't read from a source, because they have no program for it.
+    pub fn managers_without_program<'a>(
+        &'a self,
+        source: &SecretSource,
+    ) -> impl Iterator<Item = &'a Node> + use<'a> {
+        let plugin = format!("{PLUGIN_SOURCE_PREFIX}{}", source.name);
+        let needs_program = source.vault.is_none();
+        self.nodes().map(|node| &**node).filter(move |node| {
+            needs_program && is_manager(node) && !has_plugin(node, PLUGIN_TYPE, &plugin)
+        })
+    }
+}

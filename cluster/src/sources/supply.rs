@@ -1,0 +1,172 @@
+//! Decides which secrets are read together, and what a supplied value changes.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use waxseal_secrets::Kind;
+
+use crate::{
+    Refusal, State,
+    objects::{
+        Annotations, Secret, SecretOrigin, SecretSource, SuppliedData, VersionChange,
+        names::{name_of, secret_name},
+        version_change::Change,
+    },
+    version_of,
+    versions::{Supplied, stack_of},
+};
+
+/// The login subject of secrets outside any stack. A confined stack can't have this name.
+const CLUSTER_SUBJECT: &str = "_cluster";
+
+/// Identifies secrets that are refreshed in one step and change together.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Group {
+    /// The name of the source, or the driver for generated values.
+    pub driver: String,
+    /// The path in the source. A generated secret is a group of its own, so this is its ID.
+    pub reference: String,
+    /// The stack on whose behalf the store is read.
+    pub subject: String,
+}
+
+/// An allowed read of one reference.
+#[derive(Clone, Debug)]
+pub struct Fetch {
+    /// The source to read from.
+    pub source: Arc<SecretSource>,
+    /// The path in the source.
+    pub reference: String,
+    /// The stack on whose behalf the store is read.
+    pub subject: String,
+    /// The secrets that need a value.
+    pub members: Vec<Member>,
+}
+
+/// A secret that needs a value from a [`Fetch`].
+#[derive(Clone, Debug)]
+pub struct Member {
+    /// The secret's name.
+    pub name: String,
+    /// The field to read, which may be empty.
+    pub field: String,
+}
+
+/// What a supplied value means for a secret.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Comparison {
+    /// The supplier's value is new, so it must be proposed.
+    New,
+    /// The supplier's value is unchanged, and the secret has it.
+    Unchanged,
+    /// The supplier's value is unchanged, but a rollback or an update has replaced it.
+    Overridden,
+}
+
+impl Fetch {
+    /// Returns the stack that the secrets belong to, or an empty string.
+    pub fn stack(&self) -> &str {
+        match self.subject.as_str() {
+            CLUSTER_SUBJECT => "",
+            stack => stack,
+        }
+    }
+}
+
+impl State {
+    /// Returns the group of a secret that the leader refreshes or rotates.
+    pub fn group_of(&self, secret: &Secret) -> Option<Group> {
+        let origin = secret.origin.as_deref()?;
+        let reference = match origin.sourced() {
+            Some(sourced) => &sourced.reference,
+            None => self.next_rotation(secret).map(|_| &secret.id)?,
+        };
+        Some(Group {
+            driver: origin.driver_name().to_owned(),
+            reference: reference.clone(),
+            subject: self.subject_of(secret.spec.as_ref()?.annotations.as_ref()),
+        })
+    }
+
+    /// Returns the secrets that the leader refreshes or rotates.
+    pub fn refresh_groups(&self) -> BTreeMap<Group, Vec<Arc<Secret>>> {
+        let mut groups = BTreeMap::<_, Vec<_>>::new();
+        for (secret, _) in self.secrets_with_origin() {
+            if let Some(group) = self.group_of(secret) {
+                groups.entry(group).or_default().push(Arc::clone(secret));
+            }
+        }
+        groups
+    }
+
+    /// Returns the read that gives a secret its value, or `None` if the value is generated.
+    ///
+    /// # Errors
+    /// Fails like [`State::check_origin`].
+    pub fn fetch_for(
+        &self,
+        annotations: Option<&Annotations>,
+        origin: &SecretOrigin,
+    ) -> Result<Option<Fetch>, Refusal> {
+        let name = name_of(annotations);
+        self.check_origin(name, origin)?;
+        Ok(origin.sourced().and_then(|sourced| {
+            Some(Fetch {
+                source: Arc::clone(self.source(&sourced.source)?),
+                reference: sourced.reference.clone(),
+                subject: self.subject_of(annotations),
+                members: vec![Member {
+                    name: name.to_owned(),
+                    field: sourced.field.clone(),
+                }],
+            })
+        }))
+    }
+
+    /// A deployer can set labels, so a confined stack is determined by the name. Only
+    /// administrators can create other secrets.
+    fn subject_of(&self, annotations: Option<&Annotations>) -> String {
+        let confined = self.confined_owner(name_of(annotations));
+        let stack = confined.or(stack_of(annotations).map(String::as_str));
+        let stack = stack.filter(|it| !it.is_empty());
+        stack.unwrap_or(CLUSTER_SUBJECT).to_ascii_lowercase()
+    }
+
+    /// Compares a value with the last one that was supplied for a secret.
+    pub fn compare_value(&self, id: &str, data: &[u8]) -> Comparison {
+        if self.compare_supplied(Kind::Secret, id, data) != Supplied::Unchanged {
+            Comparison::New
+        } else if self.is_current_data(Kind::Secret, id, data) {
+            Comparison::Unchanged
+        } else {
+            Comparison::Overridden
+        }
+    }
+
+    /// Returns the change that supplies a value for `secret`, which must have been read from the
+    /// state before the value was fetched. With `force`, the value becomes current even if it isn't
+    /// new.
+    ///
+    /// # Errors
+    /// Returns [`Refusal::Invalid`] if the value can't become a version.
+    pub fn supply(
+        &self,
+        secret: &Secret,
+        data: &[u8],
+        force: bool,
+    ) -> Result<VersionChange, Refusal> {
+        self.check_new_data(Kind::Secret, &secret.id, data)
+            .map_err(|error| {
+                let name = secret_name(secret);
+                Refusal::invalid(format!("the value for {name} can't be used: {error}"))
+            })?;
+        Ok(VersionChange {
+            object_id: secret.id.clone(),
+            change: Some(Change::Supplied(SuppliedData {
+                data: data.to_vec(),
+                object_version: version_of(secret.meta.as_ref()),
+                force,
+            })),
+            ..VersionChange::default()
+        })
+    }
+}

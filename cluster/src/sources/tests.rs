@@ -1,0 +1,440 @@
+//! Tests origins, grants, retention, sealed files, and imports.
+
+use std::{convert::Infallible, sync::Arc};
+
+use time::OffsetDateTime;
+use waxseal_autolock::{backup::Recipient, sealed_file};
+use waxseal_secrets::Kind;
+
+use super::*;
+use crate::{
+    Refusal, State,
+    access::GrantKind,
+    audit::start_command,
+    objects::{
+        ChangeVersions, ConfineStack, Confinement, Driver, ImportSecrets, PurgeSecret,
+        RemoveSecret, RemoveSource, Secret, SecretKeys, SecretOrigin, SecretSource, SecretSpec,
+        SetSource, SetUsePolicy, SourceGrant, StackGrant, UsePolicy, VaultSource, VersionChange,
+        command::Op, version_change::Change,
+    },
+    testing::*,
+    version_of,
+};
+
+const NOW: OffsetDateTime = OffsetDateTime::UNIX_EPOCH;
+const MARKER: &str = "MARKER";
+
+fn parse(driver: &str, options: &[(&str, &str)]) -> Result<SecretOrigin, Refusal> {
+    let options = options.iter().map(|(k, v)| ((*k).into(), (*v).into()));
+    let mut spec = SecretSpec {
+        driver: Some(Driver {
+            name: driver.into(),
+            options: options.collect(),
+        }),
+        ..SecretSpec::default()
+    };
+    take_origin(&mut spec).map(Option::unwrap)
+}
+
+pub(super) fn generated() -> SecretOrigin {
+    parse("generate", &[("rotate", "1h")]).unwrap()
+}
+
+pub(super) fn sourced(reference: &str) -> SecretOrigin {
+    parse("corp", &[("ref", reference)]).unwrap()
+}
+
+/// Returns the command that creates or replaces the source `corp`, with grants for stack `shop`.
+pub(super) fn set_source(state: &State, prefixes: &[&str]) -> Op {
+    let mut vault = VaultSource::default();
+    vault.secret_id = MARKER.into();
+    let grants = prefixes.iter().map(|it| SourceGrant::new("Shop", it));
+    Op::SetSource(SetSource {
+        expected_version: version_of(state.source("corp").and_then(|it| it.meta.as_ref())),
+        source: Some(SecretSource {
+            name: "corp".into(),
+            refresh_secs: DEFAULT_REFRESH_SECS,
+            vault: Some(vault),
+            grants: grants.collect(),
+            meta: None,
+        }),
+    })
+}
+
+fn confine(state: &mut State, stack: &str, max_objects: &str) {
+    let confinement = Some(Confinement {
+        stack: stack.into(),
+        grants: vec![StackGrant {
+            kind: GrantKind::MaxObjects.into(),
+            value: max_objects.into(),
+        }],
+        meta: None,
+    });
+    let op = ConfineStack {
+        confinement,
+        expected_version: 0,
+    };
+    run(state, Op::ConfineStack(op)).unwrap();
+}
+
+/// Returns a cluster in which the stacks `shop` and `bank` may have two secrets each, and `shop`
+/// may read `shop/` from the source `corp`.
+pub(super) fn cluster() -> State {
+    let mut state = bootstrapped();
+    let Ok(start) = start_command("cluster1", |_| Ok::<_, Infallible>(()));
+    run(&mut state, Op::StartAudit(start)).unwrap();
+    confine(&mut state, "shop", "2");
+    confine(&mut state, "bank", "2");
+    let source = set_source(&state, &["shop/"]);
+    run(&mut state, source).unwrap();
+    let keys = SecretKeys::generate(&[1; 32], NOW).unwrap();
+    run(&mut state, keys.into_op()).unwrap();
+    state
+}
+
+fn secret(id: &str, name: &str, data: &[u8]) -> Secret {
+    let Op::CreateSecret(op) = create_secret(id, name, data) else {
+        unreachable!()
+    };
+    op.secret.unwrap()
+}
+
+pub(super) fn create(id: &str, name: &str, data: &[u8], origin: Option<SecretOrigin>) -> Op {
+    let mut secret = secret(id, name, data);
+    secret.origin = origin.map(Box::new);
+    Op::CreateSecret(crate::objects::CreateSecret {
+        secret: Some(secret),
+    })
+}
+
+pub(super) fn remove(id: &str) -> Op {
+    Op::RemoveSecret(RemoveSecret {
+        secret_id: id.into(),
+    })
+}
+
+pub(super) fn purge(name: &str, secret_id: &str, only_if_expired: bool) -> Op {
+    Op::PurgeSecret(PurgeSecret {
+        name: name.into(),
+        secret_id: secret_id.into(),
+        only_if_expired,
+    })
+}
+
+pub(super) fn versions(id: &str, change: Change) -> ChangeVersions {
+    ChangeVersions {
+        changes: vec![VersionChange {
+            object_id: id.into(),
+            change: Some(change),
+            ..VersionChange::default()
+        }],
+        digest_key: vec![7; 32],
+    }
+}
+
+pub(super) fn reloaded(state: &State) -> State {
+    let mut restorer = crate::Restorer::new(Arc::new(FlippingVault));
+    for piece in state.freeze().pieces() {
+        restorer.add(&piece).unwrap();
+    }
+    let reloaded = restorer.finish().unwrap();
+    assert!(reloaded.snapshot() == state.snapshot());
+    reloaded
+}
+
+#[test]
+fn invalid_options_are_rejected_without_showing_unknown_values() {
+    for (driver, option, value, expected) in [
+        ("generate", "format", "words", "alphanumeric, hex"),
+        ("generate", "length", "7", "8 to 1024"),
+        ("generate", "length", "1025", "8 to 1024"),
+        ("generate", "rotate", "59s", "from 1m"),
+        ("generate", "rotate", "1h30m", "single unit"),
+        ("generate", "ref", MARKER, "no option \"ref\""),
+        ("corp", "token", MARKER, "ref and field"),
+    ] {
+        let error = parse(driver, &[(option, value)]).unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
+        assert!(!error.contains(MARKER), "{error}");
+    }
+    assert!(parse("generate", &[("format", "hex"), ("length", "9")]).is_err());
+    assert!(parse("generate", &[("format", "base64"), ("length", "10")]).is_err());
+}
+
+#[test]
+fn labels_become_options_and_a_driver_survives_a_round_trip() {
+    let mut spec = secret("s", "s", b"").spec.unwrap();
+    let labels = [("waxseal.source.ref", "a/b"), ("team", "x")];
+    let labels = labels.map(|(key, value)| (key.to_owned(), value.to_owned()));
+    spec.annotations.as_mut().unwrap().labels = labels.into();
+    spec.driver = Some(sourced("other").to_driver());
+    assert!(take_origin(&mut spec.clone()).is_err());
+    spec.driver.as_mut().unwrap().options.clear();
+    assert_eq!(take_origin(&mut spec), Ok(Some(sourced("a/b"))));
+    assert_eq!(spec.annotations.as_ref().unwrap().labels.len(), 1);
+    let options = [("format", "hex"), ("length", "64"), ("rotate", "90s")];
+    for origin in [generated(), parse("generate", &options).unwrap()] {
+        spec.driver = Some(origin.to_driver());
+        assert_eq!(take_origin(&mut spec), Ok(Some(origin)));
+    }
+    (spec.driver, spec.data) = (Some(generated().to_driver()), b"x".into());
+    assert!(take_origin(&mut spec).is_err());
+}
+
+#[test]
+fn every_character_of_a_format_is_equally_likely() {
+    for (format, letters, length) in [
+        ("alphanumeric", 62, 992),
+        ("hex", 16, 1024),
+        ("base64", 64, 1024),
+    ] {
+        let origin = parse(
+            "generate",
+            &[("format", format), ("length", &length.to_string())],
+        );
+        let mut bytes = (0..=u8::MAX).cycle();
+        let Ok(value) = origin.unwrap().generated().unwrap().generate(|buffer| {
+            buffer.fill_with(|| bytes.next().unwrap());
+            Ok::<_, Infallible>(())
+        });
+        assert_eq!(value.len(), length);
+        for letter in value.iter() {
+            let count = value.iter().filter(|it| *it == letter).count();
+            assert_eq!(count, length / letters, "{format}");
+        }
+    }
+}
+
+#[test]
+fn a_confined_stack_reads_only_below_its_prefixes() {
+    let state = cluster();
+    let check = |name, reference| state.check_origin(name, &sourced(reference));
+    for reference in [
+        "bank/db",
+        "shopping/db",
+        "shop/../bank/db",
+        "shop/./db",
+        "shop//db",
+        "/shop/db",
+        "Shop/db",
+        "shop/%2e%2e/bank",
+        "shop/db?version=1",
+        "shop/db#x",
+        "shop/",
+        "-shop",
+        "shop\\..",
+    ] {
+        let error = check("SHOP_db", reference).unwrap_err();
+        assert!(matches!(error, Refusal::Denied { .. }), "{reference}");
+    }
+    let error = check("bank_db", "shop/db").unwrap_err().to_string();
+    assert!(error.contains("`waxseal source allow corp --stack bank --prefix shop/db`"));
+    let option = parse("corp", &[("ref", "shop/db"), ("field", "--help")]).unwrap();
+    assert!(state.check_origin("shop_db", &option).is_err());
+    assert!(check("other", "").is_err() && check("other", "a\nb").is_err());
+    for (name, reference) in [
+        ("shop_db", "shop"),
+        ("shop_db", "shop/a/b.c"),
+        ("other", "arn:aws:x"),
+    ] {
+        assert_eq!(check(name, reference), Ok(()));
+    }
+}
+
+#[test]
+fn a_label_cannot_change_the_subject_of_a_confined_secret() {
+    let state = cluster();
+    for (name, label, subject) in [
+        ("SHOP_db", Some("bank"), "shop"),
+        ("shop_db", None, "shop"),
+        ("db", Some("Blog"), "blog"),
+        ("blog_db", None, "_cluster"),
+    ] {
+        let mut named = annotations(name).unwrap();
+        let label = label.map(|it| (crate::versions::STACK_LABEL.to_owned(), it.to_owned()));
+        named.labels.extend(label);
+        let fetch = state.fetch_for(Some(&named), &sourced("shop/db"));
+        assert_eq!(fetch.unwrap().unwrap().subject, subject);
+    }
+}
+
+#[test]
+fn a_source_is_removed_only_when_unused_and_its_credential_is_then_erased() {
+    let mut state = cluster();
+    let remove_source = || {
+        Op::RemoveSource(RemoveSource {
+            name: "corp".into(),
+        })
+    };
+    let created = create("s", "shop_db", MARKER.as_bytes(), Some(sourced("shop/db")));
+    let changed = set_source(&state, &["shop", "other"]);
+    for op in [created, changed] {
+        let applied = run(&mut state, op).unwrap();
+        assert_eq!(applied.audit.len(), 1);
+        let shown = format!("{:?} {:?}", applied.audit[0].lines, state.source("corp"));
+        assert!(shown.contains("corp") && !shown.contains(MARKER), "{shown}");
+    }
+    let error = run(&mut state, remove_source()).unwrap_err().to_string();
+    assert!(error.contains("shop_db"), "{error}");
+    run(&mut state, remove("s")).unwrap();
+    assert!(run(&mut state, remove_source()).unwrap().changes[0].erases_versions());
+    let error = run(&mut state, create("t", "db", b"x", Some(sourced("a")))).unwrap_err();
+    assert!(error.to_string().contains("waxseal source add"), "{error}");
+}
+
+#[test]
+fn removing_and_recreating_a_generated_secret_does_not_drop_its_policy() {
+    let mut state = cluster();
+    run(
+        &mut state,
+        create("s", "shop_db", b"first", Some(generated())),
+    )
+    .unwrap();
+    let policy = UsePolicy {
+        stacks: Vec::new(),
+        services: vec!["shop_postgres".into()],
+    };
+    let op = SetUsePolicy {
+        object_id: "s".into(),
+        policy: Some(policy.clone()),
+        ..SetUsePolicy::default()
+    };
+    run(&mut state, Op::SetUsePolicy(op)).unwrap();
+    run(&mut state, remove("s")).unwrap();
+    let mut state = reloaded(&state);
+    run(
+        &mut state,
+        create("t", "shop_DB", b"second", Some(generated())),
+    )
+    .unwrap();
+    assert_eq!(*state.secret_payload("t").unwrap(), b"first");
+    assert_eq!(state.use_policy(Kind::Secret, "t"), Some(&policy));
+}
+
+#[test]
+fn a_confined_stack_cannot_retain_more_values_than_its_limit() {
+    let mut state = cluster();
+    for name in ["shop_a", "shop_b", "bank_a", "shop_c"] {
+        run(&mut state, create(name, name, b"x", Some(generated()))).unwrap();
+        assert_eq!(run(&mut state, remove(name)).is_ok(), name != "shop_c");
+    }
+    assert!(run(&mut state, purge("shop_a", "", false)).unwrap().changes[0].erases_versions());
+    run(&mut state, remove("shop_c")).unwrap();
+}
+
+#[test]
+fn a_restore_restarts_retention_periods_and_rotation_schedules() {
+    let mut state = cluster();
+    run(&mut state, create("s", "gone", b"x", Some(generated()))).unwrap();
+    run(&mut state, create("t", "kept", b"x", Some(generated()))).unwrap();
+    run(&mut state, remove("s")).unwrap();
+    let due = |state: &State| state.next_rotation(state.secret("t").unwrap());
+    assert_eq!(due(&state), Some(1000 + 3600));
+    let later = 1000 + 2 * RETENTION_SECS;
+    let mut restored = crate::objects::Cluster::clone(state.cluster().unwrap());
+    restored.history_gap = Some(at(later));
+    state.set_cluster(restored);
+    assert_eq!(due(&state), Some(later + 3600));
+    let mut expire = |time| {
+        state
+            .apply(command(time, purge("gone", "", true)))
+            .map(drop)
+    };
+    assert_eq!(expire(later + RETENTION_SECS - 1), Err(Refusal::Stale));
+    assert_eq!(expire(later + RETENTION_SECS), Ok(()));
+}
+
+#[test]
+fn a_sealed_file_opens_only_for_its_secret_and_while_its_key_is_kept() {
+    let mut state = cluster();
+    let first = sealed_file::public_key(&[1; 32]);
+    let recipient = Recipient::parse(&first).unwrap();
+    let random = [9; sealed_file::RANDOM_BYTES];
+    let file = sealed_file::seal("bank_key", b"value", &recipient, &random).unwrap();
+    let open = |state: &State, kind, name| {
+        let mut data = file.clone().into_bytes();
+        state.open_if_sealed(kind, name, &mut data).map(|()| data)
+    };
+    assert!(open(&state, Kind::Secret, "shop_key").is_err());
+    assert!(open(&state, Kind::Config, "bank_key").is_err());
+    let mut keys = SecretKeys::clone(state.secret_keys().unwrap());
+    assert!(keys.remove_sealing_key(&first).is_err());
+    keys.rotate_sealing_key(&[2; 32], NOW).unwrap();
+    run(&mut state, keys.clone().into_op()).unwrap();
+    assert_eq!(run(&mut state, keys.into_op()).unwrap_err(), Refusal::Stale);
+    assert_eq!(
+        open(&reloaded(&state), Kind::Secret, "bank_key").unwrap(),
+        b"value"
+    );
+    let mut keys = SecretKeys::clone(state.secret_keys().unwrap());
+    keys.remove_sealing_key(&first).unwrap();
+    assert!(run(&mut state, keys.into_op()).unwrap().changes[0].erases_versions());
+    assert!(open(&state, Kind::Secret, "bank_key").is_err());
+}
+
+#[test]
+fn the_next_login_key_signs_only_after_it_is_activated() {
+    let mut keys = SecretKeys::generate(&[1; 32], NOW).unwrap();
+    let header = |keys: &SecretKeys| {
+        let token = keys.login_token("cluster1", ("corp", "shop"), NOW).unwrap();
+        token.split('.').next().unwrap().to_owned()
+    };
+    let before = header(&keys);
+    assert!(keys.activate_login_key().is_err());
+    keys.rotate_login_key().unwrap();
+    assert!(keys.rotate_login_key().is_err());
+    let [_, next] = keys.public_login_keys();
+    assert_eq!(header(&keys), before);
+    keys.activate_login_key().unwrap();
+    assert_ne!(header(&keys), before);
+    assert_eq!(keys.public_login_keys(), [next, String::new()]);
+}
+
+#[test]
+fn an_import_applies_completely_or_not_at_all() {
+    let mut state = cluster();
+    run(&mut state, create_secret("s", "shop_old", b"old")).unwrap();
+    let import = |names: &[&str], data: &[u8]| {
+        Op::ImportSecrets(ImportSecrets {
+            created: names.iter().map(|it| secret(it, it, b"new")).collect(),
+            updated: Some(versions("s", Change::Data(data.into()))),
+        })
+    };
+    let before = state.snapshot();
+    for (op, expected) in [
+        (import(&["a", "_b"], b"new"), "\"_b\""),
+        (import(&["a", "A"], b"new"), "twice"),
+        (import(&["a", "SHOP_OLD"], b"new"), "twice"),
+        (import(&["shop_a", "shop_b"], b"new"), "--max-objects 3"),
+        (import(&["a"], b""), "larger than 0"),
+    ] {
+        let error = run(&mut state, op).unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
+        assert!(state.snapshot() == before);
+    }
+    let applied = run(&mut state, import(&["shop_a", "bank_a"], b"new")).unwrap();
+    assert_eq!(
+        (applied.current_versions, applied.changes.len()),
+        (vec![2], 3)
+    );
+    assert_eq!(applied.audit[0].lines.lines().count(), 3);
+    for id in ["s", "shop_a", "bank_a"] {
+        assert_eq!(*state.secret_payload(id).unwrap(), b"new");
+    }
+}
+
+#[test]
+fn nothing_is_stored_below_the_feature_level() {
+    let mut state = bootstrapped();
+    let mut old = crate::objects::Cluster::clone(state.cluster().unwrap());
+    old.feature_level = crate::SOURCES_LEVEL - 1;
+    state.set_cluster(old);
+    assert!(!state.needs_secret_keys());
+    for op in [
+        set_source(&state, &[]),
+        create("s", "s", b"x", Some(generated())),
+    ] {
+        let error = run(&mut state, op).unwrap_err().to_string();
+        assert!(error.contains("requires feature level 13"), "{error}");
+    }
+}

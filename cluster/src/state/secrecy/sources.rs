@@ -1,0 +1,111 @@
+//! Storage for sources, their keys, and retained values. The rules are in `crate::sources`.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    mem::take,
+    sync::Arc,
+};
+
+use prost_types::Timestamp;
+use zeroize::Zeroize;
+
+use super::{vault::Vault, wiped::wipe};
+use crate::{
+    objects::{
+        RetainedValue, SealingKey, Secret, SecretKeys, SecretOrigin, SecretSource, StateSnapshot,
+        UsePolicy, VaultSource,
+    },
+    state::{State, versions::SealedData},
+};
+
+#[derive(Clone, Default)]
+pub(crate) struct SourceTables {
+    pub(crate) sources: BTreeMap<String, Arc<SecretSource>>,
+    pub(crate) keys: Option<Arc<SecretKeys>>,
+    /// Retained values by lowercase name.
+    pub(crate) retained: BTreeMap<String, Retained>,
+}
+
+/// The IDs of the secrets that have an origin.
+pub(crate) type OriginIndex = BTreeSet<String>;
+
+/// A [`RetainedValue`] with sealed data.
+#[derive(Clone)]
+pub(crate) struct Retained {
+    pub(crate) name: String,
+    pub(crate) data: SealedData,
+    pub(crate) removed_at: Timestamp,
+    pub(crate) policy: Option<Box<UsePolicy>>,
+}
+
+impl SourceTables {
+    /// Iterates over the retained values, opening the data of one at a time.
+    pub(crate) fn opened<'a>(
+        &'a self,
+        vault: &'a dyn Vault,
+    ) -> impl Iterator<Item = RetainedValue> + 'a {
+        self.retained.values().map(|it| RetainedValue {
+            name: it.name.clone(),
+            data: take(&mut *vault.open(&it.data.sealed)),
+            removed_at: Some(it.removed_at),
+            policy: it.policy.as_deref().cloned(),
+        })
+    }
+
+    pub(crate) fn take_from(&mut self, piece: &mut StateSnapshot, vault: &dyn Vault) {
+        if let Some(keys) = piece.secret_keys.take() {
+            self.keys = Some(Arc::new(keys));
+        }
+        for source in take(&mut piece.secret_sources) {
+            self.sources.insert(source.name.clone(), Arc::new(source));
+        }
+        for mut value in take(&mut piece.retained_values) {
+            let retained = Retained {
+                name: value.name.clone(),
+                data: SealedData::new(vault, &value.data),
+                removed_at: value.removed_at.unwrap_or_default(),
+                policy: value.policy.take().map(Box::new),
+            };
+            self.retained
+                .insert(value.name.to_ascii_lowercase(), retained);
+        }
+    }
+}
+
+impl Drop for RetainedValue {
+    fn drop(&mut self) {
+        wipe(&mut self.data);
+    }
+}
+
+impl Drop for SealingKey {
+    fn drop(&mut self) {
+        wipe(&mut self.secret);
+    }
+}
+
+impl Drop for VaultSource {
+    fn drop(&mut self) {
+        self.secret_id.zeroize();
+    }
+}
+
+impl State {
+    /// Returns all sources, ordered by name.
+    pub fn sources(&self) -> impl Iterator<Item = &Arc<SecretSource>> {
+        self.sources.sources.values()
+    }
+
+    /// Returns the source with this name.
+    pub fn source(&self, name: &str) -> Option<&Arc<SecretSource>> {
+        self.sources.sources.get(name)
+    }
+
+    /// Returns the secrets that are generated or come from a source.
+    pub fn secrets_with_origin(&self) -> impl Iterator<Item = (&Arc<Secret>, &SecretOrigin)> {
+        self.with_origin.iter().filter_map(|id| {
+            let secret = self.secret(id)?;
+            Some((secret, secret.origin.as_deref()?))
+        })
+    }
+}
