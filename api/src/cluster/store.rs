@@ -66,8 +66,8 @@ pub trait Store: Send + Sync {
     fn check_vault(&self, vault: &VaultSource) -> Result<(), String>;
     /// Reads one secret's value from its source.
     async fn fetch_secret(&self, fetch: &Fetch) -> Result<Fetched, ClusterError>;
-    /// Has the leader refresh these secrets on behalf of `actor`, and returns one report for each.
-    /// Without IDs, only returns the leader's reports on all secrets.
+    /// Has the leader refresh these secrets on behalf of `actor`, and returns its reports on them
+    /// and on the secrets that change with them. Without IDs, only returns the reports on all secrets.
     async fn refresh_secrets(
         &self,
         actor: Actor,

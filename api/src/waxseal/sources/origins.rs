@@ -170,9 +170,24 @@ async fn refresh(
         ),
         other => other.into(),
     })?;
-    let outcomes = secrets.iter().zip(&reports);
-    let outcomes = outcomes.map(|(secret, report)| outcome(secret, report, &grant));
-    Ok(respond::ok(&outcomes.collect::<Vec<_>>())?)
+    // This manager's own state has the names, so losing the leader now doesn't hide the outcomes.
+    let mut outcomes = Vec::new();
+    api.store.with_applied_state(0, &mut |state| {
+        let known = reports.iter().filter_map(|report| {
+            let requested = secrets.iter().find(|it| it.id == report.secret_id);
+            let secret = requested.or(state.secret(&report.secret_id))?;
+            (grant.scope.owns(secret_name(secret))).then(|| outcome(secret, report, &grant))
+        });
+        outcomes = known.collect();
+    });
+    if outcomes.is_empty() {
+        return Err(ApiError::unavailable(
+            "the manager stopped during the refresh; run the command again",
+        )
+        .into());
+    }
+    outcomes.sort_by(|one, other| one.name.cmp(&other.name));
+    Ok(respond::ok(&outcomes)?)
 }
 
 fn outcome(secret: &Secret, report: &RefreshReport, grant: &Grant) -> SecretOutcome {

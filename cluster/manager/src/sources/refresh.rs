@@ -80,8 +80,8 @@ impl Refresher {
         (self.core).read(|state| state.source_health(&self.reports.lock()))
     }
 
-    /// Refreshes the requested secrets and reports on them, or reports on all secrets if none are
-    /// requested. Returns `None` if this manager loses leadership.
+    /// Refreshes the groups of the requested secrets and reports on their members, or only reports
+    /// on all secrets if none are requested. Returns `None` if leadership is lost.
     pub(crate) async fn serve(&self, request: RefreshSecretsRequest) -> Option<Vec<RefreshReport>> {
         let (ids, actor) = (&request.secret_ids, request.actor.unwrap_or_default());
         if ids.is_empty() {
@@ -124,13 +124,13 @@ impl Refresher {
         // After a timeout, the secrets that haven't finished are reported as such.
         let work = timeout(REQUEST_TIMEOUT, work);
         let _ = self.stopped.run_until_cancelled(work).await?;
-        let reports = ids.iter().map(|id| {
-            finished.get(id).cloned().unwrap_or_else(|| RefreshReport {
+        for id in ids {
+            finished.entry(id.clone()).or_insert_with(|| RefreshReport {
                 secret_id: id.clone(),
                 ..RefreshReport::default()
-            })
-        });
-        Some(reports.collect())
+            });
+        }
+        Some(finished.into_values().collect())
     }
 
     async fn follow_schedule(&self) {

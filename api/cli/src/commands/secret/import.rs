@@ -23,7 +23,7 @@ use crate::{
 #[command(after_help = "\
 Examples:
   waxseal secret import --prefix shop_ --dry-run .env
-  sops -d production.env | waxseal secret import --prefix shop_ -
+  sops -d production.env | waxseal secret import --syntax sops --prefix shop_ -
 
 Either all secrets change or none does. Variables with empty values are skipped, and secrets that
 aren't in the file are left alone. Variables such as $HOME are never expanded. If common tools would

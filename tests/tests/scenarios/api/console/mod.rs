@@ -404,13 +404,8 @@ fn viewer(scene: &Scene, manager: &Waxseal, browser: &Browser) -> Result<()> {
         );
     }
     browser.check_page()?;
-    // A daemon without secret sources denies their route.
     let denied = manager.cli.ok(&["audit", "ls", "--denied"])?;
-    let mut records = denied.lines().skip(1);
-    ensure!(
-        records.all(|it| it.contains("/secrets/origins")),
-        "{denied}"
-    );
+    ensure!(denied.lines().count() <= 1, "{denied}");
     browser.visit(&console, "secret?id=bank_key")?;
     browser.shows(&["Not found"])?;
     browser.visit(&console, "services")?;
