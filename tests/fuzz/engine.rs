@@ -13,9 +13,9 @@ use time::{OffsetDateTime, macros::datetime};
 use tokio::{runtime::Runtime, sync::broadcast};
 use tokio_util::sync::CancellationToken;
 use waxseal_api::{
-    ClusterError, DaemonInfo, EngineService, ImageDescription, InitRequest, JoinRequest, LocalNode,
-    LocalNodeState, LogLine, LogRequest, ManagerGroup, Membership, NodeControl, Registry,
-    RegistryCredentials, RegistryError, RestoreRequest, Restored, Server, ShareProgress,
+    ClusterError, DaemonInfo, EngineService, Fetched, ImageDescription, InitRequest, JoinRequest,
+    LocalNode, LocalNodeState, LogLine, LogRequest, ManagerGroup, Membership, NodeControl,
+    Registry, RegistryCredentials, RegistryError, RestoreRequest, Restored, Server, ShareProgress,
     StateReader, Store, Takeover, Unlocked,
 };
 use waxseal_api_types::takeover::{
@@ -26,8 +26,9 @@ use waxseal_cluster::{
     Applied, ChangeRecord, NewCluster, PlainVault, State, default_cluster_spec, new_cluster,
     objects::{
         self, Actor, Annotations, Bootstrap, Command, CreateNode, Node, NodeRole, NodeSpec,
-        UpdateCluster, actor::Who, command::Op,
+        RefreshReport, UpdateCluster, VaultSource, actor::Who, command::Op,
     },
+    sources::Fetch,
     timestamp,
 };
 use zeroize::Zeroizing;
@@ -417,6 +418,23 @@ impl Store for InMemory {
             expected_version,
         });
         self.apply(actor, op)
+    }
+
+    fn check_vault(&self, _: &VaultSource) -> Result<(), String> {
+        Ok(())
+    }
+
+    async fn fetch_secret(&self, _: &Fetch) -> Result<Fetched, ClusterError> {
+        Err(ClusterError::NoLeader)
+    }
+
+    async fn refresh_secrets(
+        &self,
+        _: Actor,
+        _: Vec<String>,
+        _: bool,
+    ) -> Result<Vec<RefreshReport>, ClusterError> {
+        Err(ClusterError::NoLeader)
     }
 
     fn changes(&self) -> broadcast::Receiver<ChangeRecord> {

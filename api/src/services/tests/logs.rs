@@ -19,7 +19,8 @@ use tokio::{
 };
 use waxseal_cluster::{
     Applied, ChangeRecord,
-    objects::{self, Actor, command::Op},
+    objects::{self, Actor, RefreshReport, VaultSource, command::Op},
+    sources::Fetch,
 };
 
 use super::client::Client;
@@ -108,6 +109,23 @@ impl Store for LoggingCluster {
         self.inner
             .update_cluster(actor, cluster, expected_version)
             .await
+    }
+
+    fn check_vault(&self, _: &VaultSource) -> Result<(), String> {
+        Ok(())
+    }
+
+    async fn fetch_secret(&self, _: &Fetch) -> Result<crate::Fetched, ClusterError> {
+        Err(ClusterError::NoLeader)
+    }
+
+    async fn refresh_secrets(
+        &self,
+        _: Actor,
+        _: Vec<String>,
+        _: bool,
+    ) -> Result<Vec<RefreshReport>, ClusterError> {
+        Err(ClusterError::NoLeader)
     }
 
     fn changes(&self) -> broadcast::Receiver<ChangeRecord> {
