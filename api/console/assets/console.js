@@ -4,7 +4,7 @@
 
 // Minimum time between two fetches, so that a burst of events doesn't load the manager.
 const MIN_INTERVAL_MS = 1000;
-// The parts of the page that the server renders anew.
+// The parts of the page that are replaced on each update.
 const LIVE_PARTS = ["main", "sections", "client"];
 
 const root = document.documentElement;

@@ -100,6 +100,9 @@ pub struct RefreshStatus {
     pub last_error: String,
     /// True if the most recent refresh failed.
     pub failing: bool,
+    /// True if the last refresh found that a rollback or manual update has replaced the store's
+    /// value.
+    pub overridden: bool,
 }
 
 /// The secrets that come from a source or were generated, and the values that are retained.

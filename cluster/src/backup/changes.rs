@@ -44,7 +44,7 @@ pub fn restore_changes(backup: &State, restored: &State) -> Vec<String> {
                 .to_owned()
         }),
         listing(
-            "these sources have their settings and the login key from the backup; once the workers \
+            "these sources now use the settings and login key from the backup; once the workers \
              are back, run `waxseal secret refresh --all --force` to give tasks the stores' \
              current values",
             backup.sources().map(|it| it.name.as_str()),

@@ -151,7 +151,7 @@ impl State {
         self.require_level(SOURCES_LEVEL, "a sealed file or a source")?;
         self.sources.keys.as_ref().ok_or_else(|| {
             Refusal::precondition(
-                "the leader hasn't generated the cluster's keys for secrets yet; try again",
+                "the leader hasn't generated the sealing and login keys yet; try again",
             )
         })
     }

@@ -2,7 +2,7 @@
 //!
 //! The model checks that:
 //!
-//! 1. A refresh or a deploy changes the secret exactly if its supplier's value has changed.
+//! 1. A refresh or a deploy changes the secret if and only if its supplier's value has changed.
 //! 2. A fetch never overwrites anything that happened after it started.
 //! 3. No value is supplied without a grant.
 //! 4. A generated value is lost only by a purge or after its retention period.

@@ -185,7 +185,7 @@ impl Op {
                 (IDENTITY_LEVEL, "a service identity")
             }
             Op::SetSource(_) | Op::RemoveSource(_) => (SOURCES_LEVEL, "a source"),
-            Op::SetSecretKeys(_) => (SOURCES_LEVEL, "a key for secrets"),
+            Op::SetSecretKeys(_) => (SOURCES_LEVEL, "a sealing or login key"),
             Op::PurgeSecret(_) => (SOURCES_LEVEL, "purging a secret"),
             Op::ImportSecrets(_) => (SOURCES_LEVEL, "importing secrets"),
             _ => return None,

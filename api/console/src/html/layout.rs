@@ -58,7 +58,7 @@ pub(crate) enum Refresh {
     /// Something is in progress.
     Often,
     Sometimes,
-    /// Not even after an event.
+    /// The page doesn't update, even after an event.
     Never,
 }
 

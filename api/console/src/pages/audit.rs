@@ -54,7 +54,7 @@ pub(super) async fn page(cx: &Context<'_>) -> Result<Page, Error> {
         @if missing > 0 {
             (Tone::Warn.notice("Some records weren't searched", html! {
                 p {
-                    "This manager lacks " (counted(missing, "record"))
+                    "This manager is missing " (counted(missing, "record"))
                     ". Try again later, or connect to another manager."
                 }
             }))

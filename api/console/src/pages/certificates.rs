@@ -229,7 +229,7 @@ fn rotation(cx: &Context, root: &RootStatus) -> Markup {
         @if !shown.is_empty() { (table(["Node", "Progress", "Reason"], rows)) (pager) }
         @if is_held_up && root.deadline.is_none() {
             (Tone::Warn.notice("These nodes are holding up the rotation", html! {
-                p { "Bring them back, or set a deadline. Nodes that miss it are quarantined." }
+                p { "Bring them online, or set a deadline. Nodes that miss it are quarantined." }
                 (command(cx, &["ca", "rotate", "--running", "--deadline", "1h"]))
             }))
         }

@@ -21,7 +21,7 @@ use crate::{
 };
 
 const CERTIFICATES: &str = "/waxseal/v1/nodes/certificates";
-/// Smaller clock offsets can't be measured for a Docker Engine.
+/// Smallest clock offset that can be measured on a node that runs Docker Engine.
 const MIN_CLOCK_OFFSET: Duration = Duration::seconds(10);
 
 pub(super) async fn list(cx: &Context<'_>) -> Result<Page, Error> {

@@ -183,7 +183,7 @@ fn retained(cx: &Context, values: &[RetainedValue]) -> Markup {
     });
     html! {
         div.intro { (explanation) }
-        (table(["Name", "Removed", "Erased", "To erase it now"], rows)) (pager)
+        (table(["Name", "Removed", "Expires", "To erase it now"], rows)) (pager)
     }
 }
 

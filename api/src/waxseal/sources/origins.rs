@@ -261,7 +261,7 @@ pub(crate) async fn warnings(api: &ApiState) -> Result<Vec<Warning>, ApiError> {
             if let Some(report) = health.last_failure.filter(RefreshReport::is_failing) {
                 let success = match health.succeeded_at {
                     Some(at) => format!("its last success was at {}", timestamp_text(Some(&at)).0),
-                    None => "it has had no success under this leader".to_owned(),
+                    None => "no refresh has succeeded on the current leader".to_owned(),
                 };
                 warnings.push(WarningCode::SecretRefreshFailing.warning(format!(
                     "run waxseal secret ls, because source {name} can't refresh {}; tasks keep \

@@ -32,10 +32,10 @@ pub(crate) async fn create_keys_if_due(core: &Core) {
     let keys = getrandom::fill(&mut *secret).ok();
     let Some(keys) = keys.and_then(|()| SecretKeys::generate(&secret, core.clock.now()).ok())
     else {
-        return tracing::error!("failed to get random bytes for the keys for secrets");
+        return tracing::error!("failed to get random bytes for the sealing and login keys");
     };
     let proposing = core.propose(component("sources"), keys.into_op());
     if let Ok(Err(error)) = tokio::time::timeout(KEYS_TIMEOUT, proposing).await {
-        tracing::debug!(%error, "failed to store the keys for secrets; retrying");
+        tracing::debug!(%error, "failed to store the sealing and login keys; retrying");
     }
 }

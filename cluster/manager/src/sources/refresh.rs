@@ -36,7 +36,7 @@ use crate::{
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(55);
 /// How often to look for changed secrets and for work that is due.
 const TICK_INTERVAL: Duration = Duration::from_secs(1);
-/// How often to compare a generated secret's schedule with the wall clock, which can be set.
+/// How often to compare a generated secret's schedule with the wall clock, which can jump.
 const ROTATION_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of times that a value is fetched again because its secret changed meanwhile.
 const MAX_ATTEMPTS: usize = 3;

@@ -15,8 +15,8 @@ const MAX_RUNNING: usize = MAX_READS / 2;
 const FIRST_RETRY: Duration = Duration::from_secs(2);
 /// Maximum delay after a failure, for sources whose refresh interval is longer.
 const LAST_RETRY: Duration = Duration::from_secs(5 * 60);
-/// How long no refresh starts after a store was unavailable, so that its other secrets don't flood
-/// it with requests.
+/// How long to pause refreshes after a store was unavailable, so that refreshes of its other
+/// secrets don't flood it with requests.
 const PAUSE: Duration = Duration::from_secs(1);
 /// Minimum delay when a store has announced a change. Vault rotates up to five seconds late.
 const MIN_DELAY: Duration = Duration::from_secs(1);
@@ -54,7 +54,7 @@ struct Entry {
     /// True if the settings changed after the group was queued.
     is_outdated: bool,
     failures: u32,
-    /// Since when an announced change has been overdue.
+    /// The time when an announced change became overdue.
     overdue_since: Option<Instant>,
 }
 

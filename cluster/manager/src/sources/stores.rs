@@ -55,7 +55,7 @@ impl Stores {
         let Ok(read) = timeout(FIRST_FETCH_TIMEOUT, self.fetch(core, fetch)).await else {
             return Err(FetchError {
                 is_unavailable: true,
-                ..error("the source is busy with other reads that aren't finishing; try again")
+                ..error("timed out waiting for other reads from this source; try again")
             });
         };
         let value = read?.values.pop();

@@ -85,7 +85,7 @@ impl State {
         &mut self,
         op: SetSecretKeys,
     ) -> Result<Effect, Refusal> {
-        self.require_level(SOURCES_LEVEL, "a key for secrets")?;
+        self.require_level(SOURCES_LEVEL, "a sealing or login key")?;
         let mut keys = op.keys.ok_or(Refusal::missing("keys"))?;
         let old = self.sources.keys.as_deref();
         if keys.version != old.map_or(0, |it| it.version) {

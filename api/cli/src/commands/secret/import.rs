@@ -26,12 +26,12 @@ Examples:
   sops -d production.env | waxseal secret import --syntax sops --prefix shop_ -
 
 Either all secrets change or none does. Variables with empty values are skipped, and secrets that
-aren't in the file are left alone. Variables such as $HOME are never expanded. If common tools would
-read a line differently, the command reports its number and explains how to quote it.")]
+aren't in the file are left alone. Variables such as $HOME are never expanded. If a line is
+ambiguous, the command reports the line number and explains how to quote the value.")]
 pub(crate) struct ImportArgs {
     /// File with NAME=VALUE lines, or - for standard input
     file: String,
-    /// Put this text before each name, such as shop_ for the stack shop
+    /// Prefix for each secret's name, such as shop_ for the stack shop
     #[arg(long)]
     prefix: Option<String>,
     /// Check the file and show what would change, without changing anything
@@ -97,7 +97,7 @@ fn read(args: &ImportArgs) -> Result<EnvFile, Failure> {
     let prefix = args.prefix.as_deref().unwrap_or_default();
     if check_name(&format!("{prefix}A")).is_err() {
         return Err(Failure::usage(format!(
-            "--prefix {prefix}: a secret's name can't start with this"
+            "--prefix {prefix}: this is not a valid prefix for a secret name"
         ))
         .hint(
             "start with a letter or digit, and use up to 63 letters, digits, dots, dashes, and \

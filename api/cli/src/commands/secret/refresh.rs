@@ -29,7 +29,7 @@ Examples:
   waxseal secret refresh --source corp
 
 A secret gets a new version only if its value in the store has changed. Secrets that have the same
-reference and stack are refreshed together. If a secret can't be read, it keeps its value, and the
+ref option and stack are refreshed together. If a secret can't be read, it keeps its value, and the
 command exits with code 1."
 )]
 pub(crate) struct RefreshArgs {

@@ -52,7 +52,7 @@ pub(super) async fn keys(client: &Client, args: KeyArgs) -> Result<(), Failure> 
         output::note("\nThe new key now signs logins.");
         explain_trust(client, "Remove the previous key from Vault").await;
         output::note(
-            "Run `waxseal backup create`, because earlier backups sign with the previous key.",
+            "Run `waxseal backup create`, because earlier backups contain the previous key.",
         );
     }
     Ok(())

@@ -59,7 +59,7 @@ By default, a source reads from the mount named secret and refreshes every 5 min
 pub(crate) struct AddArgs {
     /// Name, with up to 64 lowercase letters, digits, dashes, and underscores
     name: String,
-    /// Run the program that secret-commands in each manager's configuration file lists for NAME
+    /// Run the program listed for NAME under secret-commands in each manager's configuration file
     #[arg(long, conflicts_with_all = settings::VAULT_FLAGS)]
     exec: bool,
     #[command(flatten)]
@@ -109,8 +109,8 @@ pub(crate) struct RemoveArgs {
     after_help = "\
 Example: waxseal source allow corp --stack shop --prefix shop/
 
-Without flags, the command lists the grants. A confined stack can read only the references that a
-grant allows. Prefixes match whole path segments, so shop/ allows shop/db but not shopping/db.
+Without flags, the command lists the grants. A confined stack can read only the paths that a grant
+allows. Prefixes match whole path segments, so shop/ allows shop/db but not shopping/db.
 Secrets outside confined stacks don't need a grant."
 )]
 pub(crate) struct AllowArgs {
@@ -119,7 +119,7 @@ pub(crate) struct AllowArgs {
     /// Confined stack whose grants you want to change
     #[arg(long, requires = "change")]
     stack: Option<String>,
-    /// Allow the references under this prefix (repeatable)
+    /// Allow the paths under this prefix (repeatable)
     #[arg(long = "prefix", value_name = "PREFIX", group = "change", value_parser = NonEmptyStringValueParser::new())]
     prefixes: Vec<String>,
     /// Remove the specified prefixes, or all of the stack's grants if there is no --prefix
