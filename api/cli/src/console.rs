@@ -36,7 +36,7 @@ pub(crate) async fn run(
     context: Option<String>,
     hosts: Vec<String>,
 ) -> Result<(), Failure> {
-    let client = context::client(context.clone(), hosts.clone(), false).await?;
+    let (client, context) = context::resolve(context, hosts.clone(), false).await?;
     // The pages explain why a daemon rejects a request, but there must be a daemon.
     match client.get::<IgnoredAny>("/waxseal/v1/whoami").await {
         Ok(_) | Err(Error::Rejected { .. }) => {}

@@ -72,6 +72,15 @@ pub(crate) async fn client(
     hosts: Vec<String>,
     is_for_this_host: bool,
 ) -> Result<Client, Failure> {
+    Ok(resolve(context, hosts, is_for_this_host).await?.0)
+}
+
+/// Returns the client for a command, and the name of the Docker context if one applies.
+pub(crate) async fn resolve(
+    context: Option<String>,
+    hosts: Vec<String>,
+    is_for_this_host: bool,
+) -> Result<(Client, Option<String>), Failure> {
     if context.is_some() && !hosts.is_empty() {
         return Err(Failure::usage("--context and -H can't be used together")
             .hint("a context includes the daemon's address, so use only one of them"));
@@ -81,17 +90,17 @@ pub(crate) async fn client(
             Failure::usage(format!("cannot use the Docker context {name:?}: {problem}"))
                 .hint("run `docker context ls` to list the contexts, or specify a socket with -H")
         });
-        return Ok(loaded?.client);
+        return Ok((loaded?.client, Some(name.clone())));
     }
     if let Some(socket) = flags::socket(hosts)? {
-        return Ok(Client::new(socket));
+        return Ok((Client::new(socket), context));
     }
     if let Some(name) = selected_context().filter(|_| context.is_none())
         && let Some(client) = if_applicable(&name, load(&name), is_for_this_host).await
     {
-        return Ok(client);
+        return Ok((client, Some(name)));
     }
-    Ok(Client::new(Socket::at(DEFAULT_SOCKET)))
+    Ok((Client::new(Socket::at(DEFAULT_SOCKET)), context))
 }
 
 /// Returns the client for a context that was chosen for `docker`, or `None` if the command should

@@ -1,6 +1,6 @@
 //! `waxseal secret refresh`: reads secrets from their sources without waiting for the schedule.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use waxseal_api_types::{
     sources::{Origins, RefreshRequest, SecretOutcome},
@@ -57,6 +57,7 @@ pub(super) async fn run(client: &Client, args: RefreshArgs) -> Result<(), Failur
     };
     // A response includes other secrets with the same reference, which a later batch may list.
     let mut seen = BTreeSet::new();
+    let mut postponed: BTreeMap<String, SecretOutcome> = BTreeMap::new();
     let (mut current, mut failed) = (Vec::new(), 0_usize);
     for (index, batch) in names.chunks(BATCH_SECRETS).enumerate() {
         if names.len() > BATCH_SECRETS {
@@ -68,9 +69,22 @@ pub(super) async fn run(client: &Client, args: RefreshArgs) -> Result<(), Failur
             names: batch.to_vec(),
             force: args.force,
         };
-        let outcomes: Vec<SecretOutcome> =
+        let mut outcomes: Vec<SecretOutcome> =
             client.post("/waxseal/v1/secrets/refresh", &request).await?;
-        for outcome in outcomes {
+        let later = &names[index * BATCH_SECRETS + batch.len()..];
+        if later.is_empty() {
+            // An argument that looked like the start of an ID may have been another secret's name.
+            outcomes.extend(postponed.values().cloned());
+        }
+        for mut outcome in outcomes {
+            let earlier = postponed.remove(&outcome.id);
+            if outcome.outcome == "unchanged" && earlier.is_some_and(|it| it.outcome == "updated") {
+                "updated".clone_into(&mut outcome.outcome);
+            }
+            if !is_listed(batch, &outcome) && is_listed(later, &outcome) {
+                postponed.insert(outcome.id.clone(), outcome);
+                continue;
+            }
             if !seen.insert(outcome.name.clone()) {
                 continue;
             }
@@ -114,6 +128,13 @@ async fn select(client: &Client, source: Option<&str>) -> Result<Vec<String>, Fa
         output::note("no secrets come from a source, so there is nothing to refresh");
     }
     Ok(secrets.into_iter().map(|secret| secret.id).collect())
+}
+
+/// Returns true if one of the arguments is the secret's name or the start of its ID.
+fn is_listed(arguments: &[String], secret: &SecretOutcome) -> bool {
+    arguments
+        .iter()
+        .any(|it| it.eq_ignore_ascii_case(&secret.name) || secret.id.starts_with(it.as_str()))
 }
 
 fn describe(secret: &SecretOutcome) -> String {

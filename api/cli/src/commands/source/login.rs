@@ -46,11 +46,11 @@ pub(super) async fn keys(client: &Client, args: KeyArgs) -> Result<(), Failure> 
     }
     if args.rotate {
         output::note("\nThe first key still signs logins, and the second key is the next one.");
-        explain_trust(client, "Configure Vault to trust both keys").await;
+        explain_trust(client, &keys, "Configure Vault to trust both keys").await;
         output::note("To start using the next key, run `waxseal source key --activate`.");
     } else if args.activate {
         output::note("\nThe new key now signs logins.");
-        explain_trust(client, "Remove the previous key from Vault").await;
+        explain_trust(client, &keys, "Remove the previous key from Vault").await;
         output::note(
             "Run `waxseal backup create`, because earlier backups contain the previous key.",
         );
@@ -59,18 +59,35 @@ pub(super) async fn keys(client: &Client, args: KeyArgs) -> Result<(), Failure> 
 }
 
 /// Prints the Vault commands for a source that logs in with a JWT.
-pub(super) fn explain_setup(source: &Source) {
+pub(super) async fn explain_setup(client: &Client, source: &Source) {
     let Some(vault) = jwt_settings(source) else {
         return;
     };
+    // The source has already been saved, so a failure here must not fail the command.
+    let keys = client.get::<SecretKeys>(KEYS_ROUTE).await;
+    let sources = client.get::<Vec<Source>>(super::ROUTE).await;
+    let (Ok(keys), Ok(sources)) = (keys, sources) else {
+        return output::note(format!(
+            "warning: can't show the Vault commands; to try again, run `waxseal source update {} \
+             --jwt-role {}`",
+            quoted(&source.name),
+            quoted(&vault.role)
+        ));
+    };
+    // Two addresses can lead to the same Vault cluster, so addresses aren't compared.
+    let audiences: BTreeSet<&str> = sources
+        .iter()
+        .filter_map(jwt_settings)
+        .filter(|it| it.auth_mount == vault.auth_mount && it.role == vault.role)
+        .map(|it| it.jwt_audience.as_str())
+        .chain([vault.jwt_audience.as_str()])
+        .collect();
+    let is_shared = audiences.len() > 1;
+    let audiences: Vec<String> = audiences.into_iter().map(quoted).collect();
+    let audiences = audiences.join(",");
     let namespace = namespace_flag(vault);
-    let [path, role, audience, mount] = [
-        &vault.auth_mount,
-        &vault.role,
-        &vault.jwt_audience,
-        &vault.mount,
-    ]
-    .map(|text| quoted(text));
+    let [path, role, mount] =
+        [&vault.auth_mount, &vault.role, &vault.mount].map(|text| quoted(text));
     output::note(format!(
         "
 To let the cluster log in, run these commands as a Vault administrator. They replace the auth
@@ -79,36 +96,53 @@ method's configuration, so if auth/{path} has another purpose, choose a new path
     vault auth enable{namespace} -path={path} jwt
     {}
     vault write{namespace} auth/{path}/role/{role} role_type=jwt user_claim=sub \\
-        bound_audiences={audience} token_policies={role} token_ttl=10m
+        bound_audiences={audiences} token_policies={role} token_ttl=10m
 
 Then create a Vault policy named {role} that can read your paths: {mount}/data/PATH for KV version 2,
 {mount}/PATH for KV version 1, or {mount}/static-creds/ROLE for a database.",
-        trust_command(vault)
+        trust_command(vault, &keys)
     ));
+    if is_shared {
+        output::note(format!(
+            "\nwarning: another source also uses the role {role}. The last command replaces an \
+             existing role's\naudiences and policies, so add the role's current policies to \
+             token_policies."
+        ));
+    }
 }
 
 /// Prints the commands that make Vault trust exactly the keys that `waxseal source key` prints.
-async fn explain_trust(client: &Client, purpose: &str) {
+async fn explain_trust(client: &Client, keys: &SecretKeys, purpose: &str) {
     // The key has already changed, so a failure here must not fail the command.
     let Ok(sources) = client.get::<Vec<Source>>(super::ROUTE).await else {
         return output::note(format!("{purpose}."));
     };
     let vaults = sources.iter().filter_map(jwt_settings);
-    let steps = vaults.map(|it| (shown(&it.addresses.join(", ")), trust_command(it)));
+    let steps = vaults.map(|it| (shown(&it.addresses.join(", ")), trust_command(it, keys)));
     for (addresses, command) in steps.collect::<BTreeSet<_>>() {
         output::note(format!("{purpose} at {addresses}:\n\n    {command}\n"));
     }
 }
 
-/// Vault reads only the first key in a PEM file, so the command puts a comma between the keys.
-fn trust_command(vault: &VaultSource) -> String {
-    format!(
-        "vault write{} auth/{}/config bound_issuer={} \\\n        \
-         jwt_validation_pubkeys=\"$(waxseal source key | sed '$!s/END PUBLIC KEY-----/&,/')\"",
+/// Vault reads only the first key in a PEM file, so each key gets its own argument. The keys are
+/// part of the command, because a nested `waxseal` command could reach a different cluster.
+fn trust_command(vault: &VaultSource, keys: &SecretKeys) -> String {
+    let mut command = format!(
+        "vault write{} auth/{}/config bound_issuer={}",
         namespace_flag(vault),
         quoted(&vault.auth_mount),
         quoted(&vault.jwt_issuer)
-    )
+    );
+    for key in [&keys.login_key, &keys.next_login_key] {
+        if !key.is_empty() {
+            // PEM lines can't be indented.
+            let lines: Vec<String> = key.lines().map(shown).collect();
+            command.push_str(" \\\n        jwt_validation_pubkeys='");
+            command.push_str(&lines.join("\n").replace('\'', "'\\''"));
+            command.push('\'');
+        }
+    }
+    command
 }
 
 fn jwt_settings(source: &Source) -> Option<&VaultSource> {

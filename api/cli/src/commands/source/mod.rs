@@ -157,7 +157,7 @@ async fn add(client: &Client, args: AddArgs) -> Result<(), Failure> {
     let source: Source = client.post(ROUTE, &request).await?;
     let name = shown(&source.name);
     output::line(&name)?;
-    login::explain_setup(&source);
+    login::explain_setup(client, &source).await;
     if !source.managers_without_program.is_empty() {
         output::note(format!(
             "\nThese managers don't have a program for this source yet: {}\nAdd it to their \
@@ -166,9 +166,15 @@ async fn add(client: &Client, args: AddArgs) -> Result<(), Failure> {
             shown(&source.managers_without_program.join(", "))
         ));
     }
+    // The stack is the subject of a JWT login, and Vault's policy usually depends on it.
+    let label = if source.vault.as_ref().is_some_and(|it| it.auth == "jwt") {
+        " \\\n        --label com.docker.stack.namespace=STACK"
+    } else {
+        ""
+    };
     output::note(format!(
         "\nThe store hasn't been contacted yet. To test the source, create a secret:\n\n    \
-         waxseal secret create NAME --driver {name} --opt ref=PATH --opt field=FIELD\n\n\
+         waxseal secret create NAME --driver {name} --opt ref=PATH --opt field=FIELD{label}\n\n\
          A confined stack also needs a grant:\n\n    \
          waxseal source allow {name} --stack STACK --prefix PREFIX"
     ));
@@ -185,7 +191,7 @@ async fn update(client: &Client, args: UpdateArgs) -> Result<(), Failure> {
     let name = shown(&source.name);
     output::line(&name)?;
     if request.jwt_role.is_some() || request.auth_mount.is_some() {
-        login::explain_setup(&source);
+        login::explain_setup(client, &source).await;
     }
     if source.secrets > 0 {
         output::note(format!(
@@ -313,7 +319,13 @@ fn refresh_interval(source: &Source) -> String {
 
 /// Returns the table cells for the last success and the last error.
 pub(crate) fn status_cells(status: &RefreshStatus) -> [String; 2] {
-    let success = status.last_success.as_deref().map(ago);
+    let success = status.last_success.as_deref().map(|time| {
+        if status.overridden {
+            format!("{} (overridden)", ago(time))
+        } else {
+            ago(time)
+        }
+    });
     let error = status.last_error_at.as_deref().map(|time| {
         if status.failing {
             format!("{}: {}", ago(time), status.last_error)
