@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, de::IgnoredAny};
+use serde::Deserialize;
 
 /// Labels, which the API can send as `null`.
 #[derive(Default, Deserialize)]
@@ -69,13 +69,17 @@ objects! {
         spec: ServiceSpec,
         service_status: ServiceStatus,
         update_status: Option<UpdateStatus>,
+        /// True if a node's newest task failed. The console sets this for the global modes.
+        #[serde(skip)]
+        has_failed_tasks: bool,
     }
     struct ServiceSpec {
         name: String,
         labels: Labels,
-        mode: BTreeMap<String, IgnoredAny>,
+        mode: BTreeMap<String, ModeSpec>,
         task_template: TaskSpec,
     }
+    struct ModeSpec { total_completions: Option<usize> }
     struct TaskSpec { container_spec: ContainerSpec }
     struct ContainerSpec {
         image: String,
@@ -102,7 +106,9 @@ objects! {
         created_at: String,
         desired_state: String,
         status: TaskStatus,
+        job_iteration: Option<Iteration>,
     }
+    struct Iteration { index: u64 }
     struct TaskStatus { timestamp: String, state: String, err: String }
 }
 
@@ -131,9 +137,27 @@ impl Service {
         self.update_status.as_ref().map_or("", |it| &it.state)
     }
 
-    /// Returns true if the service has too few tasks, or if its update is paused.
-    pub(crate) fn needs_attention(&self) -> bool {
+    pub(crate) fn is_updating(&self) -> bool {
+        matches!(self.update_state(), "updating" | "rollback_started")
+    }
+
+    /// Returns how many tasks should be running now. For a replicated job, the API reports the
+    /// concurrency limit, even if fewer tasks remain.
+    pub(crate) fn desired_tasks(&self) -> usize {
         let status = &self.service_status;
-        status.running_tasks < status.desired_tasks || self.update_state().ends_with("paused")
+        let Some(job) = self.spec.mode.get("ReplicatedJob") else {
+            return status.desired_tasks;
+        };
+        let total = job.total_completions.unwrap_or(status.desired_tasks);
+        status
+            .desired_tasks
+            .min(total.saturating_sub(status.completed_tasks))
+    }
+
+    /// Returns true if the service has failed tasks or too few tasks, or if its update is paused.
+    pub(crate) fn needs_attention(&self) -> bool {
+        self.has_failed_tasks
+            || self.service_status.running_tasks < self.desired_tasks()
+            || self.update_state().ends_with("paused")
     }
 }

@@ -104,6 +104,8 @@ fn describe(code: Code) -> (Tone, &'static str, &'static str) {
             "Service certificates could expire while managers are locked",
             "identity update --lifetime 96h",
         ),
+        Code::SecretRefreshFailing => (Warn, "Secrets can't be refreshed", "secret ls"),
+        Code::SourceProgramMissing => (Warn, "A manager has no program for a source", "source ls"),
         Code::MemoryUnprotected => (Warn, "Memory isn't fully protected", "status"),
         _ => (Warn, "The manager reports a problem", "status"),
     }
@@ -140,6 +142,8 @@ mod tests {
             ["node demote id1", "node rm id1"]
         );
         assert_eq!(commands(Code::Unknown, message), ["status"]);
+        assert_eq!(commands(Code::SecretRefreshFailing, message), ["secret ls"]);
+        assert_eq!(commands(Code::SourceProgramMissing, message), ["source ls"]);
         let message = "run waxseal config ps a;b, because";
         assert_eq!(
             commands(Code::TaskHasNewerData, message),

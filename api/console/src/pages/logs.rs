@@ -64,8 +64,9 @@ pub(super) async fn page(cx: &Context<'_>) -> Result<Page, Error> {
         size <= MAX_SHOWN_BYTES
     };
     let shown: Vec<_> = newest.take_while(fits).collect();
+    let is_partial = !is_complete || !error.is_empty();
     let body = html! {
-        @if !is_complete || !error.is_empty() {
+        @if is_partial {
             (Tone::Warn.notice("Some lines may be missing", html! {
                 @if error.is_empty() { p { "The logs were too large, or a node was too slow." } }
                 (sentence(&error))
@@ -78,7 +79,7 @@ pub(super) async fn page(cx: &Context<'_>) -> Result<Page, Error> {
             }
             @if shown.is_empty() {
                 (empty("audit", "No log lines", html! {
-                    p { "The tasks haven't written anything." }
+                    @if !is_partial { p { "The tasks haven't written anything." } }
                 }))
             } @else {
                 ol.logs { @for item in shown { (item) } }
@@ -148,8 +149,27 @@ fn parse_line(line: &str) -> Option<Line> {
     Some(Line {
         time: dates::parse(time)?,
         task_id: task_id.to_owned(),
-        message: message.to_owned(),
+        message: without_escapes(message),
     })
+}
+
+/// Removes ANSI escape sequences, such as colors.
+fn without_escapes(message: &str) -> String {
+    let mut parts = message.split('\x1b');
+    let mut plain = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let mut letters = part.chars();
+        // Each search consumes the sequence up to and including its last character.
+        let _ = match letters.next() {
+            Some('[') => letters.find(|it| !matches!(it, ' '..='?')),
+            // A string, such as a window title, ends at a bell or at the next escape.
+            Some(']' | 'P' | 'X' | '^' | '_') => letters.find(|it| *it == '\x07'),
+            Some(' '..='/') => letters.find(|it| !matches!(it, ' '..='/')),
+            _ => None,
+        };
+        plain.push_str(letters.as_str());
+    }
+    plain
 }
 
 #[cfg(test)]
@@ -162,6 +182,20 @@ mod tests {
     fn frame(text: &str) -> Vec<u8> {
         let length = u32::try_from(text.len()).unwrap().to_be_bytes();
         [&[1, 0, 0, 0], &length, text.as_bytes()].concat()
+    }
+
+    #[test]
+    fn escape_sequences_are_removed() {
+        for (message, expected) in [
+            ("a\x1b", "a"),
+            ("a\x1b[1;3", "a"),
+            ("\x1b[1;31mé\x1b(B\x1b[m [ok]", "é [ok]"),
+            ("\x1b]0;title\x07a\x1b[?25l", "a"),
+            ("\x1b]8;;target\x1b\\a\x1b]8;;\x1b\\ b", "a b"),
+        ] {
+            let line = parse_line(&LINE.replace("a b\n", message)).unwrap();
+            assert_eq!(line.message, expected);
+        }
     }
 
     #[test]

@@ -18,7 +18,7 @@ use super::{
     STACK_READERS,
     attention::{Concern, from_warning},
     certificates::newest_certificate,
-    nodes, secrets,
+    nodes, secrets, services,
 };
 use crate::{
     context::Context,
@@ -68,7 +68,7 @@ impl Cluster {
             users,
         ) = tokio::try_join!(
             cx.get("/nodes"),
-            cx.get("/services?status=true"),
+            services::all(cx),
             cx.get_for(STACK_READERS, secrets::ROLLOUTS),
             cx.get_for(STACK_READERS, secrets::ORIGINS),
             cx.get_as_admin("/waxseal/v1/status"),
@@ -270,11 +270,12 @@ fn concerns(cx: &Context, cluster: &Cluster) -> Vec<Concern> {
             links("secret", rollouts.map(|it| (&*it.id, &*it.name))),
         );
     }
+    // Administrators get the daemon's warning instead.
     let failing = cluster
         .origins
         .secrets
         .iter()
-        .filter(|it| it.status.failing);
+        .filter(|it| it.status.failing && !cx.is_admin());
     let failing = links("secret", failing.map(|it| (&*it.id, &*it.name)));
     add(
         Tone::Warn,

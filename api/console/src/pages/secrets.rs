@@ -20,7 +20,7 @@ use crate::{
         layout::{Page, Refresh},
         link,
         list::{no_match, paged, table, toolbar},
-        note, number, progress, sentence, text,
+        note, number, progress, quote, sentence, text,
     },
 };
 
@@ -146,8 +146,16 @@ fn source(cx: &Context, secret: &Secret, origin: Option<&SecretOrigin>) -> Marku
     html! {
         @if origin.driver == GENERATED { "Generated" } @else { (text(&origin.driver)) }
         @if status.failing { " " (Tone::Bad.badge("failing")) (note(&status.last_error)) }
+        @if status.overridden {
+            " " (Tone::Warn.badge("overridden"))
+            (note(&format!(
+                "To use the store's value, run `waxseal secret refresh --force {}`",
+                quote(&secret.spec.name),
+            )))
+        }
         @if let Some(at) = &status.last_success {
-            span.note { "Refreshed " (dates::relative(cx, at)) }
+            @let verb = if status.overridden { "Checked " } else { "Refreshed " };
+            span.note { (verb) (dates::relative(cx, at)) }
         }
         @if let Some(at) = &origin.next_rotation {
             span.note { "Rotates " (dates::relative(cx, at)) }
@@ -260,6 +268,15 @@ fn problems(
                 (command(cx, &["secret", "refresh", name]))
             }))
         }
+        @if origin.is_some_and(|it| it.status.overridden) {
+            (Tone::Warn.notice("The store's value is overridden", html! {
+                p {
+                    "A rollback or manual update stays until the store's value changes. To use "
+                    "the store's value now, run:"
+                }
+                (command(cx, &["secret", "refresh", "--force", name]))
+            }))
+        }
         @if let Some(unused) = unused {
             (Tone::Quiet.notice("No service uses this secret", html! {
                 p {
@@ -333,6 +350,19 @@ mod tests {
 
     use super::*;
     use crate::context::test_options;
+
+    #[test]
+    fn an_overridden_value_is_not_shown_as_refreshed() {
+        let origin =
+            json!({"status": {"last_success": "2026-03-01T11:55:00Z", "overridden": true}});
+        let origin = serde_json::from_value(origin).unwrap();
+        let secret = serde_json::from_value(json!({"Spec": {"Name": "db"}})).unwrap();
+        let options = test_options();
+        let shown = source(&Context::new(&options, ""), &secret, Some(&origin)).0;
+        assert!(shown.contains("Overridden"), "{shown}");
+        assert!(shown.contains("secret refresh --force db"), "{shown}");
+        assert!(!shown.contains("Refreshed"), "{shown}");
+    }
 
     #[test]
     fn a_failing_source_shows_its_error_and_its_last_success() {

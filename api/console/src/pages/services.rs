@@ -1,6 +1,6 @@
 //! Services by stack, and one service with its tasks and their identities.
 
-use std::cmp::Reverse;
+use std::{cmp::Reverse, collections::HashMap};
 
 use maud::{Markup, html};
 use waxseal_api_types::identity::TaskIdentity;
@@ -8,7 +8,7 @@ use waxseal_client::{Error, filters, segment};
 
 use super::STACK_READERS;
 use crate::{
-    context::Context,
+    context::{Context, is_not_found},
     docker::{Node, Service, Task},
     html::{
         Tone, card, clip, command, counted, dates, digest, empty, facts, labels,
@@ -22,9 +22,75 @@ use crate::{
 const IDENTITY_LABEL: &str = "waxseal.identity";
 /// Number of rows in each of a service's two tables.
 const ROWS: usize = 25;
+/// Maximum number of global services whose task history one page reads.
+const MAX_INSPECTED: usize = 50;
+
+/// Returns all services with their task counts.
+pub(super) async fn all(cx: &Context<'_>) -> Result<Vec<Service>, Error> {
+    read(cx, "/services?status=true").await
+}
+
+async fn read(cx: &Context<'_>, path: &str) -> Result<Vec<Service>, Error> {
+    let mut services: Vec<Service> = cx.get(path).await?;
+    let tasks = match suspect_tasks(cx, &services).await {
+        // A service was removed between the requests.
+        Err(error) if is_not_found(&error) => Vec::new(),
+        result => result?,
+    };
+    for service in services.iter_mut().filter(|it| is_global(it)) {
+        service.has_failed_tasks = has_failed_tasks(&service.id, &tasks);
+    }
+    Ok(services)
+}
+
+fn is_global(service: &Service) -> bool {
+    service.mode().starts_with("Global")
+}
+
+/// Returns the tasks of the global services that may be failing.
+///
+/// The counts don't show these failures, because a failed task is no longer desired. A history can
+/// be large, so it is read only if a service has no running task or has one that waits to restart.
+async fn suspect_tasks(cx: &Context<'_>, services: &[Service]) -> Result<Vec<Task>, Error> {
+    if !services.iter().any(is_global) {
+        return Ok(Vec::new());
+    }
+    let path = format!("/tasks?{}", filters(&[("desired-state", &["ready"])]));
+    let waiting: Vec<Task> = cx.get(&path).await?;
+    let suspects = services.iter().filter(|service| {
+        is_global(service)
+            && (service.service_status.running_tasks == 0
+                || waiting.iter().any(|task| task.service_id == service.id))
+    });
+    let ids: Vec<&str> = suspects.take(MAX_INSPECTED).map(|it| &*it.id).collect();
+    cx.tasks("service", &ids).await
+}
+
+/// Returns true if the newest task on any node failed. Replacements that haven't started and
+/// earlier runs of a job don't count.
+fn has_failed_tasks(service_id: &str, tasks: &[Task]) -> bool {
+    let iteration = |task: &Task| task.job_iteration.as_ref().map_or(0, |it| it.index);
+    let mut tasks: Vec<&Task> = tasks
+        .iter()
+        .filter(|it| it.service_id == service_id)
+        .collect();
+    let current = tasks.iter().map(|it| iteration(it)).max();
+    tasks.retain(|it| Some(iteration(it)) == current);
+    tasks.sort_by_cached_key(|it| dates::parse(&it.created_at));
+    let mut failed_by_node = HashMap::new();
+    for task in tasks {
+        let has_failed = match task.status.state.as_str() {
+            "failed" | "rejected" => true,
+            "running" | "complete" | "shutdown" | "orphaned" => false,
+            _ => continue,
+        };
+        failed_by_node.insert(&task.node_id, has_failed);
+    }
+    failed_by_node.into_values().any(|has_failed| has_failed)
+}
 
 pub(super) async fn list(cx: &Context<'_>) -> Result<Page, Error> {
-    let mut services: Vec<Service> = cx.get("/services?status=true").await?;
+    let mut services = all(cx).await?;
     let troubled = services.iter().filter(|it| it.needs_attention()).count();
     let total = services.len();
     let tabs = [
@@ -87,7 +153,7 @@ pub(super) async fn list(cx: &Context<'_>) -> Result<Page, Error> {
         title: "Services".to_owned(),
         summary: html! { (counted(total, "service")) " with " (counted(running, "running task")) },
         body,
-        refresh: Refresh::often_if(!short.is_empty()),
+        refresh: Refresh::often_if(!short.is_empty() || shown.iter().any(Service::is_updating)),
     })
 }
 
@@ -100,7 +166,7 @@ pub(super) async fn find(cx: &Context<'_>) -> Result<Service, Error> {
         "/services?status=true&{}",
         filters(&[("id", &[&service.id])])
     );
-    let mut counted: Vec<Service> = cx.get(&path).await?;
+    let mut counted = read(cx, &path).await?;
     Ok(counted.pop().unwrap_or(service))
 }
 
@@ -179,7 +245,7 @@ pub(super) async fn detail(cx: &Context<'_>) -> Result<Page, Error> {
         }))
         @if !identities.is_empty() { (card("Identities", identity_table(cx, &identities))) }
     };
-    let is_busy = service.needs_attention() || service.update_state() == "updating";
+    let is_busy = service.needs_attention() || service.is_updating();
     Ok(frame(&service, "service", body, Refresh::often_if(is_busy)))
 }
 
@@ -192,7 +258,7 @@ fn image(service: &Service) -> &str {
 fn replicas(service: &Service) -> Markup {
     let status = &service.service_status;
     html! {
-        (number(status.running_tasks)) " of " (number(status.desired_tasks))
+        (number(status.running_tasks)) " of " (number(service.desired_tasks()))
         @if service.mode().ends_with("Job") {
             (note(&format!("Job, {} completed", number(status.completed_tasks))))
         } @else if status.running_tasks > status.desired_tasks {
@@ -209,7 +275,11 @@ fn status(service: &Service) -> Markup {
         "paused" | "rollback_paused" => Tone::Warn.badge("update paused"),
         "updating" => Tone::Busy.badge("updating"),
         "rollback_started" => Tone::Busy.badge("rolling back"),
-        _ if status.desired_tasks == 0 => Tone::Quiet.badge("idle"),
+        _ if service.has_failed_tasks => Tone::Bad.badge("tasks failed"),
+        _ if service.desired_tasks() == 0 && status.completed_tasks > 0 => {
+            Tone::Good.badge("completed")
+        }
+        _ if service.desired_tasks() == 0 => Tone::Quiet.badge("idle"),
         _ if status.running_tasks == 0 => Tone::Bad.badge("not running"),
         _ if service.needs_attention() => Tone::Warn.badge("missing tasks"),
         _ => Tone::Good.badge("running"),
@@ -295,5 +365,66 @@ fn identity_table(cx: &Context, identities: &[TaskIdentity]) -> Markup {
     html! {
         @if let Some(first) = identities.first() { p.intro { code { (text(&first.spiffe_id)) } } }
         (table(["Task", "Status", "Serial", "Expires"], rows)) (pager)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn service(mode: &Value, [running, desired, completed]: [usize; 3]) -> Service {
+        let service = json!({"Spec": {"Mode": mode}, "ServiceStatus": {
+            "RunningTasks": running, "DesiredTasks": desired, "CompletedTasks": completed,
+        }});
+        serde_json::from_value(service).unwrap()
+    }
+
+    #[test]
+    fn a_job_needs_only_its_remaining_tasks() {
+        let job = json!({"ReplicatedJob": {"MaxConcurrent": 2, "TotalCompletions": 3}});
+        for (mode, counts, badge, needs_attention) in [
+            (&job, [0, 2, 2], "Not running", true),
+            (&job, [1, 2, 0], "Missing tasks", true),
+            (&job, [1, 2, 2], "Running", false),
+            (&job, [0, 2, 3], "Completed", false),
+            (&json!({"GlobalJob": {}}), [0, 0, 3], "Completed", false),
+            (&json!({"Global": {}}), [0, 0, 0], "Idle", false),
+        ] {
+            let service = service(mode, counts);
+            assert!(status(&service).0.contains(badge), "{mode} {counts:?}");
+            assert_eq!(service.needs_attention(), needs_attention, "{counts:?}");
+        }
+    }
+
+    #[test]
+    fn a_failed_global_job_is_not_completed() {
+        let mut service = service(&json!({"GlobalJob": {}}), [0, 0, 2]);
+        service.has_failed_tasks = true;
+        assert!(status(&service).0.contains("Tasks failed"));
+        assert!(service.needs_attention());
+    }
+
+    #[test]
+    fn only_the_newest_task_on_each_node_counts() {
+        for (history, expected) in [
+            ([("a", 0, "failed"), ("a", 0, "ready")], true),
+            ([("a", 0, "rejected"), ("b", 0, "complete")], true),
+            ([("a", 0, "failed"), ("a", 0, "running")], false),
+            ([("a", 0, "failed"), ("a", 0, "shutdown")], false),
+            ([("a", 0, "failed"), ("b", 1, "complete")], false),
+        ] {
+            let tasks = history.iter().enumerate().rev().map(|(second, (node, run, state))| {
+                let task = json!({
+                    "ServiceID": "s1", "NodeID": node, "JobIteration": {"Index": run},
+                    "CreatedAt": format!("2026-03-01T12:00:0{second}Z"), "Status": {"State": state},
+                });
+                serde_json::from_value(task).unwrap()
+            });
+            let tasks: Vec<Task> = tasks.collect();
+            assert_eq!(has_failed_tasks("s1", &tasks), expected, "{history:?}");
+            assert!(!has_failed_tasks("s2", &tasks));
+        }
     }
 }
