@@ -632,6 +632,11 @@ async fn a_deployer_reads_only_granted_paths_and_never_sees_standard_error() {
         ("purge", json!({"name": "bank_b"}), 404),
         ("refresh", json!({"names": ["bank_a"]}), 404),
         ("import", import, 403),
+        (
+            "import",
+            json!({"secrets": [{"name": "shop_A", "data": "eA=="}]}),
+            400,
+        ),
     ] {
         let answer = deployer
             .post(&format!("/waxseal/v1/secrets/{route}"), &body)
@@ -660,6 +665,18 @@ async fn only_a_deploy_of_its_own_stack_changes_where_a_secret_comes_from() {
         (spec(Some("wiki"), stored("one"), ""), 400, "x", none()),
         (spec(blog, stored("broken"), ""), 400, "x", none()),
         (spec(blog, stored("one"), ""), 200, "one", json!("corp")),
+        (
+            spec(Some("wiki"), stored("one"), ""),
+            200,
+            "one",
+            json!("corp"),
+        ),
+        (
+            spec(Some("wiki"), stored("two"), ""),
+            400,
+            "one",
+            json!("corp"),
+        ),
         (spec(None, stored("two"), ""), 400, "one", json!("corp")),
         (spec(blog, none(), ""), 200, "one", json!("corp")),
         (spec(blog, stored("two"), ""), 200, "two", json!("corp")),

@@ -58,8 +58,8 @@ impl GeneratedValue {
 
 impl State {
     /// Returns when a generated secret with a schedule gets its next value, in seconds since the
-    /// Unix epoch. The period starts again with every new version, manual rollback, and restore, so
-    /// that a rotation doesn't immediately undo one of them.
+    /// Unix epoch. The period starts again with every new version, manual rollback, change of
+    /// options, and restore, so that a rotation never follows one of them immediately.
     pub fn next_rotation(&self, secret: &Secret) -> Option<i64> {
         let period = secret.origin.as_ref()?.generated()?.rotate_secs;
         let history = secret.history.as_ref();
@@ -67,6 +67,7 @@ impl State {
         let starts = [
             secret.meta.as_ref().and_then(|it| it.created_at),
             history.and_then(|it| it.decided_at),
+            secret.origin.as_ref()?.changed_at,
             self.history_gap(),
         ];
         let starts = starts.into_iter().chain(versions.map(|it| it.created_at));

@@ -145,7 +145,11 @@ impl World {
         });
         self.state.prepare_deployment(&mut op).unwrap();
         let applied = self.run(op);
-        assert_eq!(applied.is_ok(), is_allowed || !is_switch);
+        let would_hide_retained = supplier == Supplier::Generator && self.retained.is_some();
+        assert_eq!(
+            applied.is_ok(),
+            !is_switch || (is_allowed && !would_hide_retained)
+        );
         let Ok(applied) = applied else { return };
         assert_eq!(applied.changes.len(), 1);
         let expected = self.expected.as_mut().unwrap();
@@ -195,7 +199,7 @@ impl World {
             Event::StoreChanges(value) => self.store = value,
             Event::StartFetch => {
                 let is_sourced =
-                    |it: &Arc<Secret>| it.origin.as_deref() == Some(&sourced("shop/db"));
+                    |it: &Arc<Secret>| it.origin.as_ref().is_some_and(|it| it.sourced().is_some());
                 let secret = self.secret().filter(is_sourced);
                 self.fetches.extend(secret.map(|it| (it, self.store)));
             }
@@ -234,7 +238,8 @@ impl World {
                     .take()
                     .filter(|it| it.supplier == Supplier::Generator)
                 {
-                    self.retained = Some((it.value, self.now + RETENTION_SECS));
+                    let lost = self.retained.replace((it.value, self.now + RETENTION_SECS));
+                    assert_eq!(lost, None);
                 }
             }
             Event::Purge => {

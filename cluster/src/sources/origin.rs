@@ -68,7 +68,10 @@ pub fn take_origin(spec: &mut SecretSpec) -> Result<Option<SecretOrigin>, Refusa
         Some(unknown) => Err(Refusal::invalid(format!(
             "secret driver {name:?} has no option {unknown:?}; the options are {known}"
         ))),
-        None => Ok(Some(SecretOrigin { from: Some(from) })),
+        None => Ok(Some(SecretOrigin {
+            from: Some(from),
+            changed_at: None,
+        })),
     }
 }
 

@@ -438,3 +438,42 @@ fn nothing_is_stored_below_the_feature_level() {
         assert!(error.contains("requires feature level 13"), "{error}");
     }
 }
+
+#[test]
+fn releasing_a_stack_protects_its_retained_values_and_removes_its_grants() {
+    let mut state = cluster();
+    run(&mut state, create("s", "shop_db", b"x", Some(generated()))).unwrap();
+    run(&mut state, remove("s")).unwrap();
+    let stack = "shop".to_owned();
+    run(
+        &mut state,
+        Op::ReleaseStack(crate::objects::ReleaseStack { stack }),
+    )
+    .unwrap();
+    run(&mut state, create("t", "shop_db", b"y", Some(generated()))).unwrap();
+    assert_eq!(
+        state.use_policy(Kind::Secret, "t").unwrap().stacks,
+        ["shop"]
+    );
+    assert_eq!(state.source("corp").unwrap().grants, []);
+}
+
+#[test]
+fn adding_a_schedule_does_not_rotate_an_old_value_immediately() {
+    let mut state = cluster();
+    run(&mut state, create_secret("s", "db", b"x")).unwrap();
+    let op = Op::UpdateSecret(crate::objects::UpdateSecret {
+        secret_id: "s".into(),
+        expected_version: state.version(),
+        spec: secret("s", "db", b"").spec,
+        digest_key: vec![1; 32],
+        origin_change: Some(crate::objects::OriginChange {
+            origin: Some(generated()),
+        }),
+    });
+    state.apply(command(9000, op)).unwrap();
+    assert_eq!(
+        state.next_rotation(state.secret("s").unwrap()),
+        Some(9000 + 3600)
+    );
+}

@@ -80,7 +80,7 @@ impl State {
         let Some((annotations, templating, data)) = spec else {
             return Ok(());
         };
-        if key.is_empty() || data.is_empty() {
+        if key.is_empty() || (data.is_empty() && !self.with_origin.contains(id)) {
             return Ok(());
         }
         // A second stack can use the same name, but it doesn't take ownership of the object.
@@ -94,7 +94,7 @@ impl State {
         {
             key.clear();
         }
-        if self.compare_supplied(kind, id, data) == Supplied::Unchanged {
+        if data.is_empty() || self.compare_supplied(kind, id, data) == Supplied::Unchanged {
             data.zeroize();
             return Ok(());
         }

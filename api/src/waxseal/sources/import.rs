@@ -8,6 +8,7 @@ use waxseal_cluster::{
         ChangeVersions, ImportSecrets, Secret, SecretSpec, VersionChange, command::Op,
         version_change::Change,
     },
+    secret_name,
 };
 use waxseal_secrets::Kind;
 
@@ -72,6 +73,16 @@ fn plan(
             ..SecretOutcome::default()
         };
         if let Some(secret) = state.secret_named(&name) {
+            // Names ignore case, so the stored name may be spelled differently.
+            secret_name(secret).clone_into(&mut outcome.name);
+            if let Some(origin) = &secret.origin {
+                return Err(ApiError::bad_request(format!(
+                    "secret {0} gets its value from driver {1}, so it can't be imported; remove \
+                     it from the file, or replace its value with `waxseal secret update {0}`",
+                    outcome.name,
+                    origin.driver_name()
+                )));
+            }
             (state.check_new_data(Kind::Secret, &secret.id, &data.0))
                 .map_err(|error| Refusal::invalid(format!("secret {name:?}: {error}")))?;
             outcome.id.clone_from(&secret.id);

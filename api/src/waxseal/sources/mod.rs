@@ -280,6 +280,7 @@ fn describe(state: &ClusterState, source: &SecretSource, health: &SourceHealth) 
         failing: health.failing,
         status: json::RefreshStatus {
             last_success: health.succeeded_at.map(|at| timestamp_text(Some(&at))),
+            overridden: false,
             ..origins::status(health.last_failure.as_ref(), true)
         },
     }

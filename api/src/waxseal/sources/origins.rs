@@ -79,6 +79,7 @@ pub(super) fn status(report: Option<&RefreshReport>, is_admin: bool) -> RefreshS
         last_error_at: report.failed_at.map(|at| timestamp_text(Some(&at))),
         last_error: error_text(&report.error, &report.detail, is_admin),
         failing: report.is_failing(),
+        overridden: report.outcome() == Outcome::Overridden,
     }
 }
 

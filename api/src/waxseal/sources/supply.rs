@@ -60,7 +60,14 @@ pub(crate) async fn complete_update(
     }
     let origin = take_origin(spec)?;
     let is_file = origin.is_none() && !spec.data.is_empty() && !op.digest_key.is_empty();
-    if origin.as_ref() == old.origin.as_deref() || (origin.is_none() && !is_file) {
+    let old_templating = old.spec.as_ref().and_then(|it| it.templating.as_ref());
+    if origin.is_some() && spec.templating.as_ref() != old_templating {
+        return Err(ApiError::bad_request(
+            "the template driver of a secret can't change; give the secret a new name",
+        ));
+    }
+    let old_origin = old.origin.as_ref().map(|it| &it.from);
+    if origin.as_ref().map(|it| &it.from) == old_origin || (origin.is_none() && !is_file) {
         return Ok(());
     }
     if !is_deploy {

@@ -24,6 +24,7 @@ use waxseal_sources::FetchError;
 use waxseal_wire::waxseal::RefreshSecretsRequest;
 
 use super::{
+    clock::ClockGuard,
     schedule::{Ending, Schedule, Settings},
     stores::{MAX_READS, Value, Values, error},
 };
@@ -44,6 +45,7 @@ const MAX_ATTEMPTS: usize = 3;
 pub(crate) struct Refresher {
     core: Arc<Core>,
     reports: Mutex<Reports>,
+    clock: Mutex<ClockGuard>,
     /// Canceled when this manager loses leadership.
     stopped: CancellationToken,
 }
@@ -63,7 +65,9 @@ type Settled = Result<(Outcome, u64), FetchError>;
 
 impl Refresher {
     pub(crate) fn new(core: Arc<Core>, stopped: CancellationToken) -> Refresher {
+        let logged = core.read(|state| state.last_time().map_or(0, |it| it.seconds));
         Refresher {
+            clock: Mutex::new(ClockGuard::new(logged, Instant::now())),
             core,
             reports: Mutex::default(),
             stopped,
@@ -300,11 +304,10 @@ impl Refresher {
         }
     }
 
-    /// Returns the time in seconds since the Unix epoch, unless the clock may be far ahead. Erasing
-    /// or replacing a value too early can't be undone by correcting the clock.
+    /// Returns the time in seconds since the Unix epoch, unless the clock may be far ahead.
     fn trusted_time(&self) -> Option<i64> {
-        let leader = &self.core.leader_client;
-        (leader.time().far_ahead_warning().is_none()).then(|| leader.time().now().unix_timestamp())
+        let now = self.core.clock.now().unix_timestamp();
+        self.clock.lock().check(now, Instant::now())
     }
 
     /// Updates a secret's report, and logs the changes that an operator should know about.
@@ -414,6 +417,17 @@ fn compare(
             let result = outcome.map(|outcome| (outcome, present_version(history)));
             settled.push((secret.id.clone(), result));
         }
+    }
+    // The fields of one reference change together or not at all, like a certificate and its key.
+    let failed = settled.iter().find(|(_, result)| result.is_err());
+    if let Some(other) = failed.and_then(|(id, _)| state.secret(id)) {
+        let held = error(&format!(
+            "its new value is held back, because {} has the same reference and can't be refreshed; \
+             fix or remove that secret",
+            secret_name(other)
+        ));
+        let changes = op.changes.drain(..);
+        settled.extend(changes.map(|it| (it.object_id, Err(held.clone()))));
     }
     (op, settled)
 }

@@ -66,9 +66,24 @@ impl State {
             .filter(|(kind, id)| self.use_policy(*kind, id).is_none())
             .collect();
         let policy = UsePolicy {
-            stacks: vec![stack],
+            stacks: vec![stack.clone()],
             services: Vec::new(),
         };
+        // The backtick is the character after the underscore.
+        let names = format!("{stack}_")..format!("{stack}`");
+        for (_, retained) in self.sources.retained.range_mut(names) {
+            retained
+                .policy
+                .get_or_insert_with(|| Box::new(policy.clone()));
+        }
+        // A later stack with the same name must not inherit access to the sources.
+        for source in self.sources.sources.values_mut() {
+            if source.grants.iter().any(|it| it.stack == stack) {
+                let source = std::sync::Arc::make_mut(source);
+                source.grants.retain(|it| it.stack != stack);
+                source.meta = stamp.updated(source.meta.as_ref());
+            }
+        }
         let changes = unprotected
             .iter()
             .filter_map(|(kind, id)| self.store_policy(*kind, id, Some(policy.clone()), stamp));

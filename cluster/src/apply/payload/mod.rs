@@ -190,6 +190,13 @@ impl State {
                 origin.map_or(Ok(()), |it| self.check_origin(name, it))?;
                 // A secret that becomes a generated one keeps its value.
                 let keeps_value = origin.is_some_and(|it| it.generated().is_some());
+                if keeps_value && self.retained(name).is_some() {
+                    return Err(Refusal::precondition(format!(
+                        "secret {name} can't become a generated secret, because an earlier value \
+                         is retained under its name; to use that value, remove the secret and \
+                         deploy again, or to erase both, run `waxseal secret rm --purge {name}`"
+                    )));
+                }
                 let checked =
                     (!keeps_value).then(|| self.check_new_supplier(id, &data, author, stamp));
                 checked.transpose()?
@@ -208,7 +215,10 @@ impl State {
         let deployed = self.deploy(deployment, (kind, id), &data, key, stamp);
         let moved = op.origin_change.and_then(|change| {
             let mut secret = Secret::clone(self.secret(id)?);
-            secret.origin = change.origin.map(Box::new);
+            secret.origin = change.origin.map(|mut origin| {
+                origin.changed_at = Some(stamp.time);
+                Box::new(origin)
+            });
             Some(self.set_secret(secret, None))
         });
         let changes = [labeled, deployed, moved].into_iter().flatten();

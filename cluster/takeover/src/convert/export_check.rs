@@ -65,6 +65,11 @@ fn check_origins(state: &State, findings: &mut Findings) {
         let fix = "declare the secret as external in its stack file";
         findings.notice("driver-lost", &label, problem, fix);
     }
+    if state.secret_keys().is_ok() && state.secrets().next().is_some() {
+        let problem = "Docker can't open sealed files, and would store one as the secret's value";
+        let fix = "if a stack file uses a sealed file, declare that secret as external";
+        findings.notice("sealed-files", "", problem, fix);
+    }
     for value in state.retained_values() {
         let name = value.name;
         let problem = "Docker can't keep the retained value of a removed secret";

@@ -159,6 +159,12 @@ impl Servers {
             400 if body.starts_with(b"Client sent an HTTP request to an HTTPS server") => Err(
                 Miss::Unavailable("it requires TLS; use an https:// address".to_owned()),
             ),
+            500 if response::mentions(&body, "not an allowed role") => {
+                Err(Miss::Final(FetchError::new(
+                    "Vault's database connection doesn't allow this role; add the role to the \
+                     connection's allowed_roles",
+                )))
+            }
             // Status 412 comes from a standby that hasn't caught up.
             412 | 500.. => Err(unavailable(&format!("it responded with status {status}"))),
             _ if !response::is_json_object(&body) => Err(unavailable(&format!(

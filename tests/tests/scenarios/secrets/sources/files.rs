@@ -160,7 +160,7 @@ impl Test<'_> {
         }
         let import = "secret import --prefix shop_ -";
         rejects_input(&alice.cli, import, &format!("x='{other}'\n"), "sealed for")?;
-        rejects(&alice.cli, "secret seal-key --rotate", "alice")?;
+        rejects(&alice.cli, "secret seal-key --rotate", "deployer role")?;
         ensure!(node.secret_names()? == ["git_key", "shop_key"]);
         ensure!(version(node, "shop_key")? == 1);
         Ok(())

@@ -268,7 +268,7 @@ impl Test<'_> {
         let own = create_line("shop_key", "legacy", "shop/api");
         rejects(&alice.docker, &own, "waxseal source allow")?;
         let grant = "source allow legacy --stack shop --prefix shop/";
-        rejects(&alice.cli, grant, "alice")?;
+        rejects(&alice.cli, grant, "deployer role")?;
         ok(admin, grant)?;
         ok(&alice.docker, &own)?;
         for reference in ["bank/api", "shopping/api", "shop/../bank/api"] {
