@@ -212,16 +212,16 @@ pub struct SealingKey {
     pub created_at: DateTime,
 }
 
-/// A change to the keys.
-#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "snake_case", deny_unknown_fields)]
-pub enum KeyChange {
+/// A change to the keys. Exactly one field must be set.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct KeyChange {
     /// Generates a new current sealing key.
-    RotateSealingKey,
+    pub rotate_sealing_key: bool,
     /// Erases a previous sealing key, given its public key.
-    RemoveSealingKey(String),
+    pub remove_sealing_key: Option<String>,
     /// Generates the next login key, which doesn't sign yet.
-    RotateLoginKey,
+    pub rotate_login_key: bool,
     /// Starts signing with the next login key.
-    ActivateLoginKey,
+    pub activate_login_key: bool,
 }

@@ -1,6 +1,6 @@
 //! The rules for a source's settings, and for which secrets may read from it.
 
-use std::ops::RangeInclusive;
+use std::{ops::RangeInclusive, sync::Arc};
 
 use super::origin::{GENERATE_DRIVER, is_plain_path};
 use crate::{
@@ -96,12 +96,7 @@ impl State {
             reference,
             field,
         } = sourced;
-        let source = self.source(driver).ok_or_else(|| {
-            Refusal::invalid(format!(
-                "secret driver {driver:?} is not available; use {GENERATE_DRIVER} or the name of a \
-                 source that was added with `waxseal source add`. Driver plugins are not supported"
-            ))
-        })?;
+        let source = self.source_for_driver(driver)?;
         sourced.check()?;
         let Some(stack) = self.confined_owner(name) else {
             return Ok(());
@@ -121,6 +116,20 @@ impl State {
              {driver}; an administrator can allow it with `waxseal source allow {driver} --stack \
              {stack} --prefix {reference}`"
         )))
+    }
+
+    /// Returns the source that a secret's driver names.
+    ///
+    /// # Errors
+    /// Returns [`Refusal::Invalid`] if there is no such source.
+    pub fn source_for_driver(&self, driver: &str) -> Result<&Arc<SecretSource>, Refusal> {
+        self.source(driver).ok_or_else(|| {
+            Refusal::invalid(format!(
+                "secret driver {} is not available, because driver plugins are not supported; use \
+                 {GENERATE_DRIVER} or the name of a source that was added with `waxseal source add`",
+                driver.escape_debug()
+            ))
+        })
     }
 
     /// Returns the confined stack that owns an object with this name.

@@ -63,7 +63,7 @@ fn requests() -> Vec<(&'static str, &'static str, Value)> {
         ("POST /waxseal/v1/secrets/versions", "", versions.clone()),
         ("POST /waxseal/v1/secrets/import", "", json!({"secrets": [{"name": "b", "data": "eQ=="}]})),
         ("POST /waxseal/v1/secrets/purge", "", json!({"name": "b"})),
-        ("POST /waxseal/v1/secrets/keys", "", json!("rotate_login_key")),
+        ("POST /waxseal/v1/secrets/keys", "", json!({"rotate_login_key": true})),
         ("POST /waxseal/v1/sources", "", json!({"name": "a", "exec": true})),
         ("POST /waxseal/v1/sources/{id}/update", "a", json!({"refresh_secs": 9})),
         ("DELETE /waxseal/v1/sources/{id}", "a", none()),

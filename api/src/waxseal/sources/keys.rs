@@ -41,17 +41,22 @@ async fn inspect(State(api): State<ApiState>) -> Result<Response, Problem> {
 async fn change(
     State(api): State<ApiState>,
     Caller(actor): Caller,
-    Json(change): Json<Option<KeyChange>>,
+    Json(change): Json<KeyChange>,
 ) -> Result<Response, Problem> {
-    let change = change.ok_or_else(|| ApiError::bad_request("no change was specified"))?;
     let (mut keys, issuer) = read(&api).await?;
-    let changed = match change {
-        KeyChange::RotateSealingKey => {
+    let flags = [
+        change.rotate_sealing_key,
+        change.rotate_login_key,
+        change.activate_login_key,
+    ];
+    let changed = match (flags, change.remove_sealing_key) {
+        ([true, false, false], None) => {
             keys.rotate_sealing_key(&Zeroizing::new(random_bytes()?), api.node.now())
         }
-        KeyChange::RemoveSealingKey(key) => keys.remove_sealing_key(&key),
-        KeyChange::RotateLoginKey => keys.rotate_login_key(),
-        KeyChange::ActivateLoginKey => keys.activate_login_key(),
+        ([false, true, false], None) => keys.rotate_login_key(),
+        ([false, false, true], None) => keys.activate_login_key(),
+        ([false, false, false], Some(key)) => keys.remove_sealing_key(&key),
+        _ => Err(Refusal::invalid("specify exactly one change to the keys")),
     };
     changed.map_err(ApiError::from)?;
     let described = describe(&keys, issuer);

@@ -4,9 +4,9 @@
 use waxseal_autolock::sealed_file::is_sealed;
 use waxseal_cluster::{
     access::Grant,
-    objects::{GeneratedValue, OriginChange, Role, Secret, SecretSpec, UpdateSecret},
+    objects::{GeneratedValue, OriginChange, Role, Secret, SecretOrigin, SecretSpec, UpdateSecret},
     secret_name,
-    sources::{Fetch, take_origin},
+    sources::{Fetch, GENERATE_DRIVER, take_origin},
     validate_secret_spec,
     versions::stack_of,
 };
@@ -24,7 +24,7 @@ pub(crate) async fn complete_new(
     let name = secret_name(secret).to_owned();
     let spec = secret.spec.get_or_insert_default();
     open_if_sealed(api, grant, Kind::Secret, &name, &mut spec.data).await?;
-    secret.origin = take_origin(spec)?.map(Box::new);
+    secret.origin = origin_of(api, spec).await?.map(Box::new);
     if let Some(origin) = secret.origin.clone() {
         // No store is contacted for a request that would be rejected anyway.
         grant.check_name("secret", &name)?;
@@ -58,7 +58,7 @@ pub(crate) async fn complete_update(
         // As in Docker, an update of the labels ignores the driver.
         return Ok(());
     }
-    let origin = take_origin(spec)?;
+    let origin = origin_of(api, spec).await?;
     let is_file = origin.is_none() && !spec.data.is_empty() && !op.digest_key.is_empty();
     let old_templating = old.spec.as_ref().and_then(|it| it.templating.as_ref());
     if origin.is_some() && spec.templating.as_ref() != old_templating {
@@ -85,6 +85,20 @@ pub(crate) async fn complete_update(
     }
     op.origin_change = Some(OriginChange { origin });
     Ok(())
+}
+
+/// Takes the origin from a spec. An unknown driver is reported before its options are checked,
+/// because they may be meant for a plugin.
+async fn origin_of(
+    api: &ApiState,
+    spec: &mut SecretSpec,
+) -> Result<Option<SecretOrigin>, ApiError> {
+    let driver = spec.driver.as_ref().map_or("", |it| &it.name);
+    if !["", GENERATE_DRIVER].contains(&driver) {
+        api.read(|state| state.source_for_driver(driver).map(drop))
+            .await??;
+    }
+    Ok(take_origin(spec)?)
 }
 
 /// If `data` is a sealed file, replaces it with the value inside.

@@ -140,7 +140,10 @@ impl SealArgs {
 pub(super) async fn keys(client: &Client, args: KeyArgs) -> Result<(), Failure> {
     if let Some(key) = args.remove {
         parse_key(&key)?;
-        let change = KeyChange::RemoveSealingKey(key.trim().to_ascii_lowercase());
+        let change = KeyChange {
+            remove_sealing_key: Some(key.trim().to_ascii_lowercase()),
+            ..KeyChange::default()
+        };
         client.post_ignoring_response(KEYS_ROUTE, &change).await?;
         output::note(
             "Removed the key. Existing secrets keep their values, but you can no longer deploy \
@@ -149,9 +152,11 @@ pub(super) async fn keys(client: &Client, args: KeyArgs) -> Result<(), Failure> 
         return Ok(());
     }
     let keys: SecretKeys = if args.rotate {
-        client
-            .post(KEYS_ROUTE, &KeyChange::RotateSealingKey)
-            .await?
+        let change = KeyChange {
+            rotate_sealing_key: true,
+            ..KeyChange::default()
+        };
+        client.post(KEYS_ROUTE, &change).await?
     } else {
         client.get(KEYS_ROUTE).await?
     };

@@ -32,12 +32,13 @@ pub(crate) struct KeyArgs {
 }
 
 pub(super) async fn keys(client: &Client, args: KeyArgs) -> Result<(), Failure> {
-    let keys: SecretKeys = if args.rotate {
-        client.post(KEYS_ROUTE, &KeyChange::RotateLoginKey).await?
-    } else if args.activate {
-        client
-            .post(KEYS_ROUTE, &KeyChange::ActivateLoginKey)
-            .await?
+    let keys: SecretKeys = if args.rotate || args.activate {
+        let change = KeyChange {
+            rotate_login_key: args.rotate,
+            activate_login_key: args.activate,
+            ..KeyChange::default()
+        };
+        client.post(KEYS_ROUTE, &change).await?
     } else {
         client.get(KEYS_ROUTE).await?
     };

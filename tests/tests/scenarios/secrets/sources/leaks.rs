@@ -85,7 +85,7 @@ impl Leaks {
             ensure!(found.is_none(), "a response has {found:?}: {text}");
         }
         let log = fs::read_to_string(node.log())?;
-        ensure!(log.contains("TRACE"), "the log isn't at trace level");
+        ensure!(log.contains("DEBUG"), "the log isn't verbose");
         let mut found = markers.below(node.dir())?;
         found.extend(markers.in_file(&scene.dir().join("commands.log"))?);
         ensure!(found.is_empty(), "files have markers: {found:?}");

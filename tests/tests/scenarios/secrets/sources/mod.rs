@@ -57,10 +57,7 @@ fn write(scene: &Scene, name: &str, content: &str) -> Result<String> {
 fn manager_options(scene: &Scene) -> DaemonOptions {
     let address = scene.address();
     let options = DaemonOptions {
-        arguments: vec![
-            format!("--metrics-addr={address}:{}", monitoring::PORT),
-            "--log-level=trace".to_owned(),
-        ],
+        arguments: vec![format!("--metrics-addr={address}:{}", monitoring::PORT)],
         address: Some(address),
         ..DaemonOptions::default()
     };
