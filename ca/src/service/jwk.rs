@@ -46,7 +46,7 @@ impl JwtPublicKey {
 
     /// Returns the key as a `PUBLIC KEY` block.
     pub fn to_pem(&self) -> String {
-        pem::write_all("PUBLIC KEY", [self.der()].into_iter())
+        pem::write_all("PUBLIC KEY", [self.der()])
     }
 
     /// Returns the key's thumbprint (RFC 7638), which tokens carry as `kid`.

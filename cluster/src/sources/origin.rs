@@ -14,7 +14,7 @@ use crate::{
 
 /// The driver for values that the cluster generates. No source can have this name.
 pub const GENERATE_DRIVER: &str = "generate";
-/// `docker secret create` can't send driver options, so labels with this prefix stand in for them.
+/// `docker secret create` can't send driver options, so labels with this prefix are used instead.
 const LABEL_PREFIX: &str = "waxseal.source.";
 /// 32 alphanumeric characters have 190 bits, and 32 hex digits have 128.
 const DEFAULT_LENGTH: u32 = 32;

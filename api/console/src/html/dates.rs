@@ -46,7 +46,7 @@ pub(crate) fn exact(time: OffsetDateTime) -> String {
 pub(crate) fn distance(ahead: Duration) -> String {
     match ahead.whole_seconds() {
         -9..=0 => "just now".to_owned(),
-        ..0 => format!("{} ago", span(ahead)),
+        ..-9 => format!("{} ago", span(ahead)),
         _ => format!("in {}", span(ahead)),
     }
 }

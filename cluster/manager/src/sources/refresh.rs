@@ -62,6 +62,8 @@ struct Job {
 
 /// The outcome and the current version of one secret.
 type Settled = Result<(Outcome, u64), FetchError>;
+/// The result for each secret ID.
+type Results = Vec<(String, Settled)>;
 
 impl Refresher {
     pub(crate) fn new(core: Arc<Core>, stopped: CancellationToken) -> Refresher {
@@ -229,7 +231,7 @@ impl Refresher {
     }
 
     /// Returns the result for each secret ID, or `None` if a secret changed during the read.
-    async fn attempt(&self, job: &Job, ending: &mut Ending) -> Option<Vec<(String, Settled)>> {
+    async fn attempt(&self, job: &Job, ending: &mut Ending) -> Option<Results> {
         // 1. A leader that was cut off may not know that a grant was removed, so it must not read.
         if self.core.leader_client.linearize().await.is_err() {
             let lost = error("the leader has lost contact with the other managers");
@@ -372,7 +374,7 @@ fn is_frozen(state: &State) -> bool {
 }
 
 /// Returns the secrets that may be refreshed, the read for them, and the errors of the others.
-fn prepare(state: &State, job: &Job) -> (Vec<Arc<Secret>>, Option<Fetch>, Vec<(String, Settled)>) {
+fn prepare(state: &State, job: &Job) -> (Vec<Arc<Secret>>, Option<Fetch>, Results) {
     let (mut secrets, mut fetch, mut denied) = (Vec::new(), None::<Fetch>, Vec::new());
     for secret in job.ids.iter().filter_map(|id| state.secret(id)) {
         let is_member = state.group_of(secret).as_ref() == Some(&job.group);
@@ -399,7 +401,7 @@ fn compare(
     job: &Job,
     secrets: &[Arc<Secret>],
     values: Vec<Value>,
-) -> (ChangeVersions, Vec<(String, Settled)>) {
+) -> (ChangeVersions, Results) {
     let (mut op, mut settled) = (ChangeVersions::default(), Vec::new());
     for (secret, value) in secrets.iter().zip(values) {
         let is_forced = job.forced.contains(&secret.id);
