@@ -54,8 +54,8 @@ impl SecretKeys {
     ) -> Result<(), Refusal> {
         if self.sealing_keys.len() >= MAX_SEALING_KEYS {
             return Err(Refusal::precondition(format!(
-                "the cluster already has {MAX_SEALING_KEYS} sealing keys; remove one that no file \
-                 uses with `waxseal secret seal-key --remove KEY`"
+                "the cluster already has {MAX_SEALING_KEYS} sealing keys; remove an unused key \
+                 with `waxseal secret seal-key --remove KEY`"
             )));
         }
         let key = SealingKey {

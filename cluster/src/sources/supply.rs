@@ -131,7 +131,7 @@ impl State {
         stack.unwrap_or(CLUSTER_SUBJECT).to_ascii_lowercase()
     }
 
-    /// Compares a value with the last one that was supplied for a secret.
+    /// Compares a value with the secret's most recently supplied value.
     pub fn compare_value(&self, id: &str, data: &[u8]) -> Comparison {
         if self.compare_supplied(Kind::Secret, id, data) != Supplied::Unchanged {
             Comparison::New

@@ -1,4 +1,4 @@
-//! Times, shown relative to the present with the exact time as a tooltip.
+//! Shows relative times, such as "5 minutes ago", with the exact time in a tooltip.
 
 use maud::{Markup, html};
 use time::{

@@ -31,7 +31,7 @@ struct Axis {
 }
 
 impl Axis {
-    /// Covers every lifetime, the present, and up to one more lifetime of history.
+    /// The range includes every lifetime, the current time, and up to one lifetime of history.
     fn new(rows: &[Row], now: OffsetDateTime) -> Axis {
         let lifetimes = || rows.iter().filter_map(|row| row.lifetime);
         let end = lifetimes().fold(now + Duration::HOUR, |end, it| end.max(it.1));

@@ -50,7 +50,7 @@ fn is_global(service: &Service) -> bool {
 /// Returns the tasks of the global services that may be failing.
 ///
 /// The counts don't show these failures, because a failed task is no longer desired. A history can
-/// be large, so it is read only if a service has no running task or has one that waits to restart.
+/// be large, so it is read only if a service has no running task or a restart is pending.
 async fn suspect_tasks(cx: &Context<'_>, services: &[Service]) -> Result<Vec<Task>, Error> {
     if !services.iter().any(is_global) {
         return Ok(Vec::new());
