@@ -31,34 +31,26 @@
 //!   measures what an identity costs a task. `WAXSEAL_IDENTITY_TASKS` changes the number of tasks.
 //! - `sources` refreshes 1,000 unchanged secrets from that Vault, and times a changed value.
 
-mod audit;
-mod backup;
-mod catchup;
-mod dialler;
-mod failover;
+mod clients;
+mod engine;
 mod fleet;
-mod group;
-mod h2;
-mod http;
-mod joins;
-mod lists;
-mod logs;
 mod machine;
-mod managers;
 mod measure;
-mod one_socket;
-mod relay;
+mod one_manager;
 mod report;
-mod secrets;
-mod server;
-mod standing;
-mod takeover;
-mod unlock;
+mod servers;
+mod three_managers;
 
 use std::{env, process::Command, time::Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use waxseal_tests::{Scene, scenario};
+
+use crate::{
+    engine::{logs, one_socket, takeover},
+    one_manager::{audit, backup, joins, lists, secrets, unlock},
+    three_managers::{catchup, failover, managers, standing},
+};
 
 /// Default number of run pairs.
 const ROUNDS: usize = 3;

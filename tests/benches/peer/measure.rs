@@ -7,7 +7,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 
-use crate::server::Server;
+use crate::servers::server::Server;
 
 /// The resources that one side used for a workload.
 #[derive(Debug, Clone)]

@@ -10,9 +10,9 @@ use waxseal_tests::{Console, DaemonOptions, Scene, Waxseal};
 use super::{Host, contents::run_service, drain_manager, raise_descriptors};
 use crate::{
     measure::median,
+    one_manager::secrets,
     report::millis,
-    secrets,
-    server::{Server, Side},
+    servers::server::{Server, Side},
 };
 
 /// Default number of members. `WAXSEAL_CONSOLE_NODES` changes it.

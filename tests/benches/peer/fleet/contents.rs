@@ -15,11 +15,11 @@ use waxseal_tests::{Engine, Scene};
 
 use super::{Host, drain_manager, raise_descriptors};
 use crate::{
-    http,
+    clients::http,
     measure::{Measured, measure, memory_kib},
+    one_manager::secrets::Creations,
     report::{self, Pairs},
-    secrets::Creations,
-    server::{Server, Side},
+    servers::server::{Server, Side},
 };
 
 /// Number of members, and the total number of tasks on them.

@@ -10,7 +10,7 @@ use waxseal_tests::Scene;
 use super::{Host, drain_manager, raise_descriptors};
 use crate::{
     report::{self, Pairs},
-    server::{Server, Side, order},
+    servers::server::{Server, Side, order},
 };
 
 /// Fleet sizes. Each member gets one task.

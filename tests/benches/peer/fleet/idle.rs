@@ -9,7 +9,7 @@ use super::{Host, raise_descriptors};
 use crate::{
     measure::{cpu, memory_kib},
     report::{self, Pairs},
-    server::{Server, Side},
+    servers::server::{Server, Side},
 };
 
 /// Number of sessions for the comparison, and for the Waxseal-only run.

@@ -9,7 +9,7 @@ use super::{Host, raise_descriptors};
 use crate::{
     measure::{Measured, measure},
     report::{self, Pairs},
-    server::{Server, Side, order},
+    servers::server::{Server, Side, order},
 };
 
 /// Number of members that join concurrently.

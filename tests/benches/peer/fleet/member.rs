@@ -28,9 +28,11 @@ use waxseal_wire::swarmkit::{
 
 use super::{Fleet, Root, add, assigned::Assigned, below};
 use crate::{
-    dialler::Dialler,
-    h2::{Connection, Event},
-    joins::{ISSUE, Joiner, STATUS},
+    clients::{
+        dialler::Dialler,
+        h2::{Connection, Event},
+    },
+    one_manager::joins::{ISSUE, Joiner, STATUS},
 };
 
 const SESSION: &str = "/docker.swarmkit.v1.Dispatcher/Session";

@@ -17,7 +17,6 @@ mod networks;
 mod quarantine;
 mod rotation;
 mod sources;
-mod vault;
 
 use std::{
     cell::{Cell, RefCell},
@@ -45,10 +44,9 @@ use self::{
     member::{Identity, Member},
 };
 use crate::{
-    dialler::Dialler,
-    h2::Connection,
-    joins::{Cluster, Joiner},
-    server::Server,
+    clients::{dialler::Dialler, h2::Connection},
+    one_manager::joins::{Cluster, Joiner},
+    servers::server::Server,
 };
 
 pub(crate) use self::{

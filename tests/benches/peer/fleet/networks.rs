@@ -8,11 +8,13 @@ use waxseal_tests::{Engine, Scene};
 
 use super::{Host, drain_manager, raise_descriptors};
 use crate::{
-    failover::kill_leader,
-    group::Group,
     measure::{cpu, memory_kib},
     report::{self, Pairs},
-    server::{Server, Side, order},
+    servers::{
+        group::Group,
+        server::{Server, Side, order},
+    },
+    three_managers::failover::kill_leader,
 };
 
 /// Number of members that join concurrently.

@@ -10,7 +10,7 @@ use super::{
     Host, raise_descriptors,
     rotation::{trusted, wait_finished},
 };
-use crate::server::{Server, Side};
+use crate::servers::server::{Server, Side};
 
 /// Total number of members, and the number that are offline.
 const MEMBERS: usize = 1_000;

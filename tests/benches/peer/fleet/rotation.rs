@@ -9,7 +9,7 @@ use waxseal_tests::{Engine, Scene};
 use super::{Host, raise_descriptors};
 use crate::{
     measure::{Measured, measure, memory_kib},
-    server::{Server, Side},
+    servers::server::{Server, Side},
 };
 
 /// Fleet sizes for the comparison. Larger fleets take minutes with the stock manager.

@@ -15,12 +15,14 @@ use waxseal_tests::{DaemonOptions, Engine, Scene, eventually};
 use super::{
     contents::{LOOK, MEMBERS, TASKS, data, start_tasks, time_change},
     raise_descriptors,
-    vault::{DevServer, TOKEN, send},
 };
 use crate::{
-    http::Requests,
+    clients::http::Requests,
     report::{self, Pairs, millis},
-    server::{Server, Side, order},
+    servers::{
+        server::{Server, Side, order},
+        vault::{DevServer, TOKEN, send},
+    },
 };
 
 const REFRESH: &str = "/waxseal/v1/secrets/refresh";

@@ -27,11 +27,11 @@ use waxseal_wire::waxseal::{
 use self::vault::Vault;
 use super::{Fleet, Host, drain_manager, raise_descriptors, source_address};
 use crate::{
-    h2::Connection,
-    joins::Joiner,
+    clients::h2::Connection,
     measure::{Measured, measure},
+    one_manager::joins::Joiner,
     report::{self, Pairs},
-    server::{Server, Side, order},
+    servers::server::{Server, Side, order},
 };
 
 const SIGN: &str = "/waxseal.v1.Identities/Sign";

@@ -15,7 +15,7 @@ use super::{LABEL, MEMBERS, PATIENCE, drain_manager};
 use crate::{
     measure::memory_kib,
     report::{self, Pairs},
-    server::{Server, Side, order},
+    servers::server::{Server, Side, order},
 };
 
 /// Number of pairs of timed starts per round.

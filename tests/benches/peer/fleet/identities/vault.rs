@@ -9,10 +9,10 @@ use waxseal_tests::Scene;
 
 use super::{Host, MEMBERS, PATIENCE, PAUSE};
 use crate::{
-    fleet::vault::{self, DevServer, TOKEN},
-    http::Requests,
-    joins::Joiner,
+    clients::http::Requests,
     measure::{Measured, measure_processes},
+    one_manager::joins::Joiner,
+    servers::vault::{self, DevServer, TOKEN},
 };
 
 /// Commands that create a P-256 root, and a role with the profile of a task's certificate.

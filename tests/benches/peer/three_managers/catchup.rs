@@ -11,11 +11,11 @@ use serde_json::json;
 use waxseal_tests::{DaemonOptions, Scene, eventually};
 
 use crate::{
-    http,
+    clients::http,
     measure::median,
+    one_manager::secrets::Creations,
     report::millis,
-    secrets::Creations,
-    server::{Server, Side},
+    servers::server::{Server, Side},
 };
 
 /// Number of log entries. Secrets are created over one connection, so each gets its own entry.

@@ -10,12 +10,15 @@ use anyhow::{Context, Result};
 use waxseal_tests::Scene;
 
 use crate::{
-    group::{Group, MANAGERS},
-    joins,
+    one_manager::{
+        joins, secrets,
+        unlock::{SECRETS, SETTLE, count, first_list},
+    },
     report::{self, Pairs, millis},
-    secrets,
-    server::{Side, order},
-    unlock::{SECRETS, SETTLE, count, first_list},
+    servers::{
+        group::{Group, MANAGERS},
+        server::{Side, order},
+    },
 };
 
 /// Number of recorded nodes, in addition to the managers.

@@ -11,11 +11,11 @@ use waxseal_cluster::ACCESS_LEVEL;
 use waxseal_tests::{DaemonOptions, Scene, fault::LEVEL_VARIABLE};
 
 use crate::{
-    http,
+    clients::http,
     measure::{measure, memory_kib},
+    one_manager::secrets::{Creations, Gets},
     report::{self, Pairs, millis},
-    secrets::{Creations, Gets},
-    server::{Server, Side, order},
+    servers::server::{Server, Side, order},
 };
 
 /// Number of records to search, unless `WAXSEAL_AUDIT_RECORDS` is set.

@@ -7,10 +7,10 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use waxseal_tests::Scene;
 
 use crate::{
-    http::{self, Requests},
+    clients::http::{self, Requests},
     measure::{Measured, measure},
     report::{self, Pairs},
-    server::{Server, Side, order},
+    servers::server::{Server, Side, order},
 };
 
 /// Size of each secret in bytes.

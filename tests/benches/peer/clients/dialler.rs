@@ -21,7 +21,7 @@ use waxseal_ca::{
     verify_chain,
 };
 
-use crate::h2::Connection;
+use crate::clients::h2::Connection;
 
 /// Connection settings shared by a cluster's joining nodes and by members that trust the same root.
 pub(crate) struct Dialler {

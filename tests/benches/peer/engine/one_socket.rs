@@ -16,11 +16,10 @@ use serde_json::json;
 use waxseal_tests::{DaemonOptions, Engine, EngineSwarm, Scene, Waxseal};
 
 use crate::{
-    http,
+    clients::{http, relay},
     measure::{cpu, median, memory_kib, reset_peak},
-    relay,
+    one_manager::secrets::Gets,
     report::{self, Pairs},
-    secrets::Gets,
 };
 
 /// Number of random bytes in the image that is loaded and saved.

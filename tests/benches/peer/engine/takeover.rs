@@ -9,10 +9,10 @@ use anyhow::{Context, Result, ensure};
 use waxseal_tests::{Engine, Move, Scene, StockSwarm, eventually, scenario};
 
 use crate::{
-    http,
+    clients::http,
     measure::memory_kib,
+    one_manager::secrets::Creations,
     report::{self, middle},
-    secrets::Creations,
 };
 
 const SERVICES: usize = 1_000;

@@ -4,10 +4,13 @@ use anyhow::{Context, Result, ensure};
 use waxseal_tests::Scene;
 
 use crate::{
-    http, joins,
+    clients::http,
+    one_manager::{
+        joins,
+        secrets::{self, Creations},
+    },
     report::{self, Pairs},
-    secrets::{self, Creations},
-    server::{Server, Side, order},
+    servers::server::{Server, Side, order},
 };
 
 /// Number of objects of each kind.

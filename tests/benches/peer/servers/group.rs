@@ -5,7 +5,7 @@ use std::{path::Path, time::Duration};
 use anyhow::Result;
 use waxseal_tests::{DaemonOptions, Engine, Scene, leader, settled};
 
-use crate::server::{Server, Side};
+use crate::servers::server::{Server, Side};
 
 /// Number of managers in a cluster.
 pub(crate) const MANAGERS: usize = 3;

@@ -22,10 +22,10 @@ use waxseal_wire::{
 };
 
 use crate::{
-    dialler::Dialler,
+    clients::dialler::Dialler,
     measure::measure,
     report::{self, Pairs},
-    server::{Server, Side, order},
+    servers::server::{Server, Side, order},
 };
 
 /// Concurrent joins, joins per run, and the target ratio.

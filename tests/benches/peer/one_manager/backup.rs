@@ -12,11 +12,11 @@ use anyhow::{Context, Result, ensure};
 use waxseal_tests::{Scene, run};
 
 use crate::{
-    http,
+    clients::http,
     measure::{Measured, measure, memory_kib},
+    one_manager::secrets::{Creations, fill},
     report::{self, Pairs, middle},
-    secrets::{Creations, fill},
-    server::{Server, Side},
+    servers::server::{Server, Side},
 };
 
 /// Number of 1 KiB secrets in the cluster.

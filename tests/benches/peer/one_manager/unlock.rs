@@ -7,9 +7,9 @@ use waxseal_tests::{Answer, Scene};
 
 use crate::{
     measure::memory_kib,
+    one_manager::secrets::fill,
     report::{self, Pairs},
-    secrets::fill,
-    server::{Server, Side, order},
+    servers::server::{Server, Side, order},
 };
 
 /// Number of 1 KiB secrets in the cluster.

@@ -10,9 +10,11 @@ use waxseal_tests::{
 };
 
 use crate::{
-    group::{Group, MANAGERS},
     report,
-    server::Side,
+    servers::{
+        group::{Group, MANAGERS},
+        server::Side,
+    },
 };
 
 /// Number of Waxseal leaders to kill per round, and the number to partition. Stock leaders are slow

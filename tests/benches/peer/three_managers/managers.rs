@@ -7,12 +7,14 @@ use anyhow::Result;
 use waxseal_tests::Scene;
 
 use crate::{
-    group::Group,
-    http,
+    clients::http,
     measure::{Measured, measure},
+    one_manager::secrets::{self, Creations, LISTED},
     report::{self, Pairs},
-    secrets::{self, Creations, LISTED},
-    server::{Server, Side, order},
+    servers::{
+        group::Group,
+        server::{Server, Side, order},
+    },
 };
 
 /// Number of connections, secrets per run for Waxseal and for Docker, and the target ratio.

@@ -12,22 +12,22 @@ use anyhow::{Context, Result, ensure};
 use tokio::net::TcpStream;
 use waxseal_tests::{Running, Scene, eventually, run};
 
-use crate::http::{self, Requests};
+use crate::clients::http::{self, Requests};
 
 /// The root token of a server that exists only for this run.
-pub(super) const TOKEN: &str = "benchmark";
+pub(crate) const TOKEN: &str = "benchmark";
 const PATIENCE: Duration = Duration::from_secs(120);
 
 /// A Vault server in development mode. It is killed when dropped.
-pub(super) struct DevServer {
-    pub(super) address: SocketAddr,
+pub(crate) struct DevServer {
+    pub(crate) address: SocketAddr,
     running: Running,
     dir: PathBuf,
 }
 
 impl DevServer {
     /// Starts a server in a directory with this name, and runs the `vault` commands in `setup`.
-    pub(super) fn start(scene: &Scene, name: &str, setup: &[&str]) -> Result<DevServer> {
+    pub(crate) fn start(scene: &Scene, name: &str, setup: &[&str]) -> Result<DevServer> {
         let dir = scene.dir().join(name);
         let address = SocketAddr::from((scene.address(), 8200));
         fs::create_dir(&dir)?;
@@ -50,24 +50,24 @@ impl DevServer {
     }
 
     /// Runs a `vault` command that must succeed, in the server's directory.
-    pub(super) fn run(&self, arguments: &str) -> Result<String> {
+    pub(crate) fn run(&self, arguments: &str) -> Result<String> {
         let output = run(&mut vault(&self.dir, self.address, arguments)?, PATIENCE)?;
         ensure!(output.code == 0, "vault {arguments}: {}", output.err());
         Ok(output.out())
     }
 
     /// Writes a file that commands can refer to by its name.
-    pub(super) fn write(&self, name: &str, content: &str) -> Result<()> {
+    pub(crate) fn write(&self, name: &str, content: &str) -> Result<()> {
         Ok(fs::write(self.dir.join(name), content)?)
     }
 
-    pub(super) fn pid(&self) -> u32 {
+    pub(crate) fn pid(&self) -> u32 {
         self.running.pid()
     }
 }
 
 /// Sends `count` requests over this many connections, and returns the latency of each.
-pub(super) fn send(
+pub(crate) fn send(
     address: SocketAddr,
     connections: usize,
     count: usize,

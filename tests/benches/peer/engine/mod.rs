@@ -1,0 +1,5 @@
+//! The parts in which Waxseal works together with Docker Engine.
+
+pub(crate) mod logs;
+pub(crate) mod one_socket;
+pub(crate) mod takeover;
