@@ -10,9 +10,21 @@
 //! Run `cargo bench -p waxseal-tests --bench peer` as root, with Debian's `docker.io` installed. It
 //! builds the release binary first. Data is stored under `TMPDIR`, so you can measure another disk,
 //! or use a tmpfs to measure only the CPU. Pass `-- --rounds N` to set the number of rounds, and
-//! `-- --only WORD` to select one of these parts:
+//! `-- --only PART` to select parts. You can repeat `--only` or separate the parts with commas.
 //!
 //! - One manager: `secrets`, `lists`, `objects` (lists of 10,000 objects), `joins`, and `unlock`.
+//! - `vault` compares writes with Vault on Raft storage. Run `tests/identity/install` first.
+//! - `floor` measures what limits a write: syncing the disk, and the cheapest request.
+//! - `releases` compares this build with earlier releases and a stock manager. Run
+//!   `tests/releases/install` first. It selects all of the following parts. To compare with fewer
+//!   programs, set `WAXSEAL_BASELINES` to a list such as `62ec03a,stock`, or to an empty string.
+//!   - `releases-single` and `releases-concurrent` create 1 KiB secrets on 1 and 64 connections.
+//!   - `releases-large` creates 100 KiB secrets on 64 connections.
+//!   - `releases-joins` measures the manager's CPU time per join.
+//!   - `releases-rotation` measures its CPU time for a root rotation of 1,000 nodes (Waxseal only).
+//!     Set `WAXSEAL_ROTATION_NODES` for another number.
+//!   - `releases-memory` measures its memory with 100,000 secrets (Waxseal only). Set
+//!     `WAXSEAL_MEMORY_SECRETS` for another number.
 //! - Three managers: `managers` (writes and reads), `failover` (lost leaders and stalled disks),
 //!   `catchup` (Waxseal only), and `memory` (including unlocking).
 //! - One manager with a simulated fleet: `fleet-joins`, `fleet-idle`, `fleet-rotation` (root
@@ -48,7 +60,7 @@ use waxseal_tests::{Scene, scenario};
 
 use crate::{
     engine::{logs, one_socket, takeover},
-    one_manager::{audit, backup, joins, lists, secrets, unlock},
+    one_manager::{audit, backup, joins, lists, releases, secrets, unlock, vault},
     three_managers::{catchup, failover, managers, standing},
 };
 
@@ -58,8 +70,10 @@ const ROUNDS: usize = 3;
 const MAX_ROUNDS: usize = 20;
 
 /// The parts that can be run individually.
-const PARTS: [&str; 26] = [
+const PARTS: [&str; 34] = [
+    "floor",
     "secrets",
+    "vault",
     "lists",
     "objects",
     "joins",
@@ -85,19 +99,26 @@ const PARTS: [&str; 26] = [
     "audit",
     "identities",
     "sources",
+    "releases-single",
+    "releases-concurrent",
+    "releases-large",
+    "releases-joins",
+    "releases-rotation",
+    "releases-memory",
 ];
 
 /// The benchmark selection from the command line.
 struct Plan {
     rounds: usize,
-    only: Option<String>,
+    /// The selected parts. If this is empty, all parts run.
+    only: Vec<&'static str>,
 }
 
 impl Plan {
     fn from_arguments() -> Result<Plan> {
         let mut plan = Plan {
             rounds: ROUNDS,
-            only: None,
+            only: Vec::new(),
         };
         let mut words = env::args().skip(1);
         while let Some(word) = words.next() {
@@ -113,13 +134,10 @@ impl Plan {
                     );
                 }
                 "--only" => {
-                    let only = words.next().context("--only needs a word")?;
-                    ensure!(
-                        PARTS.contains(&only.as_str()),
-                        "--only is one of {}",
-                        PARTS.join(", ")
-                    );
-                    plan.only = Some(only);
+                    let names = words.next().context("--only needs the name of a part")?;
+                    for name in names.split(',') {
+                        plan.select(name)?;
+                    }
                 }
                 other => bail!("unknown argument {other}"),
             }
@@ -127,8 +145,21 @@ impl Plan {
         Ok(plan)
     }
 
+    fn select(&mut self, name: &str) -> Result<()> {
+        let is_named =
+            |part: &&str| *part == name || (name == "releases" && part.starts_with("releases-"));
+        let before = self.only.len();
+        self.only.extend(PARTS.into_iter().filter(is_named));
+        ensure!(
+            self.only.len() > before,
+            "no part is called {name:?}; choose from {}, releases",
+            PARTS.join(", ")
+        );
+        Ok(())
+    }
+
     fn wants(&self, part: &str) -> bool {
-        self.only.as_deref().is_none_or(|only| only == part)
+        self.only.is_empty() || self.only.contains(&part)
     }
 }
 
@@ -138,23 +169,25 @@ fn main() -> Result<()> {
     if plan.wants("audit") {
         build(&["--package", "waxseal-tests", "--example", "waxseal-fault"])?;
     }
-    scenario("bench", |scene| {
-        machine::describe(scene.dir())?;
-        for part in PARTS {
-            if plan.wants(part) {
-                let begin = Instant::now();
-                println!("{part}, load {}:", machine::load()?);
-                measure_part(scene, part, plan.rounds)?;
-                println!("({part}: {:.0} s)\n", begin.elapsed().as_secs_f64());
-            }
-        }
-        Ok(())
-    })
+    scenario("bench", |scene| machine::describe(scene.dir()))?;
+    for part in PARTS.into_iter().filter(|part| plan.wants(part)) {
+        let begin = Instant::now();
+        println!("{part}, load {}:", machine::load()?);
+        // Each part has its own scene, which frees the part's addresses and disk space.
+        scenario("bench", |scene| measure_part(scene, part, plan.rounds))?;
+        println!("({part}: {:.0} s)\n", begin.elapsed().as_secs_f64());
+    }
+    Ok(())
 }
 
 fn measure_part(scene: &Scene, part: &str, rounds: usize) -> Result<()> {
+    if let Some(name) = part.strip_prefix("releases-") {
+        return releases::compare(scene, name, rounds);
+    }
     match part {
+        "floor" => machine::floor(scene, rounds),
         "secrets" => secrets::create(scene, rounds),
+        "vault" => vault::compare(scene, rounds),
         "lists" => secrets::read(scene, rounds),
         "objects" => lists::objects(scene, rounds),
         "joins" => joins::certify(scene, rounds),

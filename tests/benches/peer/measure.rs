@@ -1,7 +1,7 @@
 //! Measures the elapsed time, CPU time, and memory of a workload.
 
 use std::{
-    fs,
+    env, fs,
     time::{Duration, Instant},
 };
 
@@ -30,6 +30,11 @@ impl Measured {
     /// Returns the operations per second.
     pub(crate) fn rate(&self) -> f64 {
         self.count as f64 / self.elapsed.as_secs_f64()
+    }
+
+    /// Returns the server's CPU time per operation, in microseconds.
+    pub(crate) fn cpu_micros(&self) -> f64 {
+        self.server_cpu.as_secs_f64() * 1e6 / self.count as f64
     }
 
     /// Returns the latency at the given percentile.
@@ -106,6 +111,11 @@ pub(crate) fn memory_kib(pid: u32, name: &str) -> Result<u64> {
 pub(crate) fn reset_peak(pid: u32) -> Result<()> {
     let path = format!("/proc/{pid}/clear_refs");
     fs::write(&path, "5").with_context(|| format!("write {path}"))
+}
+
+/// Returns the size of a workload, which an environment variable can override.
+pub(crate) fn size(variable: &'static str, default: usize) -> Result<usize> {
+    env::var(variable).map_or(Ok(default), |text| text.parse().context(variable))
 }
 
 /// Returns the median of sorted values.

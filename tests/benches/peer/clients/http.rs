@@ -109,6 +109,9 @@ fn is_whole(answer: &[u8]) -> Result<bool> {
         return Ok(false);
     };
     let (head, body) = answer.split_at(head + 4);
+    if head.starts_with(b"HTTP/1.1 204") {
+        return Ok(true);
+    }
     for line in head.split(|byte| *byte == b'\n') {
         let Some(colon) = line.iter().position(|byte| *byte == b':') else {
             continue;

@@ -58,7 +58,7 @@ pub(crate) use self::{
     joining::joins,
     networks::{addresses, failover, stack},
     quarantine::quarantine,
-    rotation::rotation,
+    rotation::{rotation, rotation_cpu},
     sources::sources,
 };
 

@@ -8,8 +8,9 @@ use waxseal_tests::{Engine, Scene};
 
 use super::{Host, raise_descriptors};
 use crate::{
-    measure::{Measured, measure, memory_kib},
-    servers::server::{Server, Side},
+    measure::{Measured, measure, memory_kib, size},
+    report::Comparison,
+    servers::server::{Program, Server},
 };
 
 /// Fleet sizes for the comparison. Larger fleets take minutes with the stock manager.
@@ -41,13 +42,13 @@ struct Rotated {
 pub(crate) fn rotation(scene: &Scene) -> Result<()> {
     raise_descriptors(OURS[1].0)?;
     for size in BOTH {
-        let ours = rotate_once(scene, Side::Ours, size)?;
-        let stock = rotate_once(scene, Side::Stock, size)?;
+        let ours = rotate_once(scene, Program::Current, size)?;
+        let stock = rotate_once(scene, Program::Stock, size)?;
         let ratio = stock.settled.as_secs_f64() / ours.settled.as_secs_f64();
         println!("rotation of the root with {size} members: stock takes {ratio:.1}× as long");
     }
     for (size, target) in OURS {
-        let rotated = rotate_once(scene, Side::Ours, size)?;
+        let rotated = rotate_once(scene, Program::Current, size)?;
         println!(
             "rotation of the root with {size} members: {:.2} s, target < {target} s; peak memory \
              {:.2}× idle, target < {MEMORY_TARGET}×",
@@ -58,15 +59,31 @@ pub(crate) fn rotation(scene: &Scene) -> Result<()> {
     Ok(())
 }
 
-fn rotate_once(scene: &Scene, side: Side, size: usize) -> Result<Rotated> {
-    let server = Server::start(scene, side, &format!("fleet-rotation{size}"), false)?;
-    let mut host = Host::gathered(&server, size, AT_ONCE, 2)?;
-    eprintln!("  {side:?}: {size} members joined");
+/// Compares the manager's CPU time for a rotation between Waxseal builds.
+pub(crate) fn rotation_cpu(scene: &Scene, builds: &[Program], rounds: usize) -> Result<()> {
+    let members = size("WAXSEAL_ROTATION_NODES", OURS[0].0)?;
+    raise_descriptors(members)?;
+    let runs = Comparison::run(builds, rounds, |build| rotate_once(scene, build, members))?;
+    let title = format!("manager CPU time for a root rotation of {members} nodes");
+    runs.costs(&title, "s", Some(("62ec03a", 2.0)), |run| {
+        run.measured.server_cpu.as_secs_f64()
+    });
+    Ok(())
+}
+
+fn rotate_once(scene: &Scene, program: Program, size: usize) -> Result<Rotated> {
+    Server::with_fresh(scene, program, |server| rotate(server, size))
+}
+
+fn rotate(server: &Server, size: usize) -> Result<Rotated> {
+    let program = server.program;
+    let mut host = Host::gathered(server, size, AT_ONCE, 2)?;
+    eprintln!("  {program}: {size} members joined");
     host.rest(SETTLE);
     let idle_kib = memory_kib(server.pid()?, "VmRSS")?;
     let engine = server.engine.clone();
     let mut finished = None;
-    let measured = measure(&[&server], || {
+    let measured = measure(&[server], || {
         let begin = Instant::now();
         let rotating = std::thread::spawn(move || {
             let before = begin_rotation(&engine)?;
@@ -95,7 +112,7 @@ fn rotate_once(scene: &Scene, side: Side, size: usize) -> Result<Rotated> {
         measured,
     };
     println!(
-        "{side:?}, {size} members: rotated in {:.2} s, settled under the new root in {:.2} s; server \
+        "{program}, {size} members: rotated in {:.2} s, settled under the new root in {:.2} s; server \
          CPU {:.2} s, client CPU {:.2} s; memory {:.0} MiB idle, {:.0} MiB peak; failed handshakes \
          {}, broken sessions {}",
         rotated.finished.as_secs_f64(),
@@ -107,7 +124,7 @@ fn rotate_once(scene: &Scene, side: Side, size: usize) -> Result<Rotated> {
         tally.failed_handshakes.get(),
         tally.broken.get(),
     );
-    if side == Side::Ours {
+    if program != Program::Stock {
         ensure!(
             tally.failed_handshakes.get() == 0,
             "members had failed handshakes"

@@ -21,7 +21,7 @@ use crate::{
     report::{self, Pairs, millis},
     servers::{
         server::{Server, Side, order},
-        vault::{DevServer, TOKEN, send},
+        vault::{TOKEN, VaultServer, send},
     },
 };
 
@@ -40,7 +40,7 @@ const PATIENCE: Duration = Duration::from_secs(120);
 
 pub(crate) fn sources(scene: &Scene, rounds: usize) -> Result<()> {
     raise_descriptors(MEMBERS)?;
-    let vault = DevServer::start(scene, "sources-vault", &["auth enable jwt"])?;
+    let vault = VaultServer::development(scene, "sources-vault", &["auth enable jwt"])?;
     let policy = r#"path "secret/data/*" { capabilities = ["read"] }"#;
     vault.write("policy.hcl", policy)?;
     vault.run("policy write waxseal policy.hcl")?;
@@ -52,7 +52,7 @@ pub(crate) fn sources(scene: &Scene, rounds: usize) -> Result<()> {
     changed(scene, &vault, rounds)
 }
 
-fn unchanged(scene: &Scene, vault: &DevServer, rounds: usize) -> Result<()> {
+fn unchanged(scene: &Scene, vault: &VaultServer, rounds: usize) -> Result<()> {
     let metrics = SocketAddr::from((scene.address(), 9323));
     let options = DaemonOptions {
         arguments: vec![format!("--metrics-addr={metrics}")],
@@ -100,7 +100,7 @@ fn unchanged(scene: &Scene, vault: &DevServer, rounds: usize) -> Result<()> {
     Ok(())
 }
 
-fn changed(scene: &Scene, vault: &DevServer, rounds: usize) -> Result<()> {
+fn changed(scene: &Scene, vault: &VaultServer, rounds: usize) -> Result<()> {
     let server = Server::start(scene, Side::Ours, "changed", false)?;
     add_source(&server.engine, vault)?;
     let mut host = start_tasks(&server, &secret("key", "s0"))?;
@@ -124,7 +124,7 @@ fn changed(scene: &Scene, vault: &DevServer, rounds: usize) -> Result<()> {
 }
 
 /// Adds the source `corp`, which isn't refreshed on a schedule during a run.
-fn add_source(engine: &Engine, vault: &DevServer) -> Result<()> {
+fn add_source(engine: &Engine, vault: &VaultServer) -> Result<()> {
     let keys = engine.get("/waxseal/v1/secrets/keys")?;
     vault.write("login.pem", keys["login_key"].as_str().context("no key")?)?;
     vault.run("write auth/jwt/config jwt_validation_pubkeys=@login.pem")?;

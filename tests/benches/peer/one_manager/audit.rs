@@ -3,8 +3,6 @@
 //! The audit log can't be turned off, so the baseline is a cluster at the previous feature level.
 //! Only `waxseal-fault` can be held there, so both sides run that binary.
 
-use std::env;
-
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
 use waxseal_cluster::ACCESS_LEVEL;
@@ -12,7 +10,7 @@ use waxseal_tests::{DaemonOptions, Scene, fault::LEVEL_VARIABLE};
 
 use crate::{
     clients::http,
-    measure::{measure, memory_kib},
+    measure::{measure, memory_kib, size},
     one_manager::secrets::{Creations, Gets},
     report::{self, Pairs, millis},
     servers::server::{Server, Side, order},
@@ -28,10 +26,7 @@ const READS: usize = 20_000;
 const BATCH: usize = 500;
 
 pub(crate) fn audit(scene: &Scene, rounds: usize) -> Result<()> {
-    let records = match env::var("WAXSEAL_AUDIT_RECORDS") {
-        Ok(text) => text.parse().context("WAXSEAL_AUDIT_RECORDS")?,
-        Err(_) => RECORDS,
-    };
+    let records = size("WAXSEAL_AUDIT_RECORDS", RECORDS)?;
     writes(scene, rounds, records)?;
     authorization(scene, rounds)?;
     queries(scene, records)
@@ -124,7 +119,7 @@ fn queries(scene: &Scene, records: usize) -> Result<()> {
         let answer = connection.call("POST", "/waxseal/v1/secrets/versions", Some(&body))?;
         answer.expect(200)?;
     }
-    let size = &server.engine.get("/waxseal/v1/audit")?["size"];
+    let size = server.audit_records()?;
     println!("search {size} records, target ≤ 1000 ms for the first page:");
     for (title, filter) in [
         ("no filter", ""),

@@ -23,14 +23,17 @@ use waxseal_wire::{
 
 use crate::{
     clients::dialler::Dialler,
-    measure::measure,
-    report::{self, Pairs},
-    servers::server::{Server, Side, order},
+    measure::{Measured, measure},
+    report::Comparison,
+    servers::server::{Program, Server},
 };
 
-/// Concurrent joins, joins per run, and the target ratio.
-const JOINS: [(usize, usize, Option<f64>); 3] =
-    [(1, 300, None), (16, 1_000, None), (64, 2_000, Some(4.0))];
+/// Concurrent joins, joins per run, and the minimum ratio of a stock manager's CPU time to
+/// Waxseal's.
+type Load = (usize, usize, Option<f64>);
+
+pub(crate) const CONCURRENT: Load = (64, 2_000, Some(4.0));
+const LOADS: [Load; 3] = [(1, 1_000, None), (16, 1_000, None), CONCURRENT];
 /// Timeout for all nodes of one run to get their certificates.
 const PATIENCE: Duration = Duration::from_secs(120);
 
@@ -61,55 +64,59 @@ pub(crate) struct Joined {
 
 /// Measures joins at increasing levels of concurrency.
 pub(crate) fn certify(scene: &Scene, rounds: usize) -> Result<()> {
-    let ours = Server::start(scene, Side::Ours, "join", false)?;
-    let stock = Server::start(scene, Side::Stock, "join", false)?;
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()?;
-    let our_cluster = Rc::new(Cluster::of(&ours, &runtime)?);
-    let stock_cluster = Rc::new(Cluster::of(&stock, &runtime)?);
-    let mut joined = 0;
-    for (at_once, count, target) in JOINS {
-        let mut pairs = Pairs::default();
-        for round in 0..rounds {
-            for side in order(round) {
-                let (server, cluster, runs) = match side {
-                    Side::Ours => (&ours, &our_cluster, &mut pairs.ours),
-                    Side::Stock => (&stock, &stock_cluster, &mut pairs.other),
-                };
-                let joiners = Joiner::many(count)?;
-                let mut all = Vec::new();
-                runs.push(measure(&[server], || {
-                    let joining = join_all(cluster, at_once, &joiners);
-                    let (joined, latencies) = LocalSet::new().block_on(&runtime, joining)?;
-                    all = joined;
-                    Ok(latencies)
-                })?);
-                cluster.check(&joiners, &all)?;
-            }
-            joined += count;
-        }
-        let title = format!("joiners certified, {at_once} at once");
-        report::rates(&title, &pairs, target);
-    }
-    for server in [&ours, &stock] {
-        let nodes = server.engine.get("/nodes")?;
-        let nodes = nodes.as_array().context("not a list")?.len();
-        ensure!(nodes == joined + 1, "{nodes} nodes are on record");
-    }
+    let programs = [Program::Current, Program::Stock];
+    LOADS
+        .into_iter()
+        .try_for_each(|load| compare(scene, &programs, rounds, load))
+}
+
+/// Runs one workload on a new cluster of each program, and prints the results.
+pub(crate) fn compare(
+    scene: &Scene,
+    programs: &[Program],
+    rounds: usize,
+    (at_once, count, target): Load,
+) -> Result<()> {
+    let runs = Comparison::run(programs, rounds, |program| {
+        Server::with_fresh(scene, program, |server| {
+            let measured = run(server, at_once, count)?;
+            let nodes = server.engine.get("/nodes")?;
+            let nodes = nodes.as_array().context("not a list")?.len();
+            ensure!(nodes == count + 1, "the cluster has {nodes} nodes");
+            Ok(measured)
+        })
+    })?;
+    runs.rates(&format!("joins, {at_once} at a time"), None);
+    let target = target.map(|ratio| ("stock", ratio));
+    runs.costs(
+        "manager CPU time per join",
+        "µs",
+        target,
+        Measured::cpu_micros,
+    );
     Ok(())
 }
 
 /// Joins `count` nodes without measuring.
 pub(crate) fn fill(server: &Server, count: usize) -> Result<()> {
+    run(server, 16, count).map(drop)
+}
+
+fn run(server: &Server, at_once: usize, count: usize) -> Result<Measured> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
     let cluster = Rc::new(Cluster::of(server, &runtime)?);
     let joiners = Joiner::many(count)?;
-    let joining = join_all(&cluster, 16, &joiners);
-    let (joined, _) = LocalSet::new().block_on(&runtime, joining)?;
-    cluster.check(&joiners, &joined)
+    let mut all = Vec::new();
+    let measured = measure(&[server], || {
+        let joining = join_all(&cluster, at_once, &joiners);
+        let (joined, latencies) = LocalSet::new().block_on(&runtime, joining)?;
+        all = joined;
+        Ok(latencies)
+    })?;
+    cluster.check(&joiners, &all)?;
+    Ok(measured)
 }
 
 impl Joiner {

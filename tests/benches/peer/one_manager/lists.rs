@@ -37,7 +37,7 @@ pub(crate) fn objects(scene: &Scene, rounds: usize) -> Result<()> {
         })?;
         http::run(server.engine.socket(), 16, OBJECTS, services)?;
         joins::fill(server, OBJECTS)?;
-        println!("({OBJECTS} of each kind with {:?})", server.side);
+        println!("({OBJECTS} of each kind with {})", server.program);
     }
     for (path, count) in LISTS {
         for server in [&ours, &stock] {

@@ -4,5 +4,7 @@ pub(crate) mod audit;
 pub(crate) mod backup;
 pub(crate) mod joins;
 pub(crate) mod lists;
+pub(crate) mod releases;
 pub(crate) mod secrets;
 pub(crate) mod unlock;
+pub(crate) mod vault;

@@ -41,8 +41,8 @@ pub(crate) fn unlock(scene: &Scene, rounds: usize) -> Result<()> {
         fill(server, SECRETS)?;
         let pid = server.pid()?;
         println!(
-            "{:?} with {SECRETS} secrets just created: {:.0} MiB, peak {:.0} MiB",
-            server.side,
+            "{} with {SECRETS} secrets just created: {:.0} MiB, peak {:.0} MiB",
+            server.program,
             memory_kib(pid, "VmRSS")? as f64 / 1024.0,
             memory_kib(pid, "VmHWM")? as f64 / 1024.0,
         );

@@ -1,7 +1,7 @@
-//! The two servers under test, each with its own directory and address.
+//! Waxseal and Docker Engine servers, each with its own directory and address.
 
 use std::{
-    fs,
+    fmt, fs,
     net::Ipv4Addr,
     path::{Path, PathBuf},
     time::{Duration, Instant},
@@ -12,12 +12,14 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 use waxseal_tests::{DaemonOptions, Engine, Running, Scene, eventually};
 
+use super::installed;
+
 /// Timeout for a server to respond or stop.
 const PATIENCE: Duration = Duration::from_secs(60);
 /// Interval for polling a starting server.
 const PAUSE: Duration = Duration::from_millis(1);
 
-/// The program under test.
+/// One of the two sides in a pair of runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Side {
     /// `waxseal daemon`.
@@ -26,9 +28,53 @@ pub(crate) enum Side {
     Stock,
 }
 
+/// A program that can run a manager.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Program {
+    /// Waxseal, built from this checkout.
+    Current,
+    /// Waxseal, built from this earlier commit.
+    Release(&'static str),
+    /// The distribution's `dockerd`.
+    Stock,
+}
+
+impl Program {
+    /// Returns the path of the executable, which must exist.
+    pub(crate) fn path(self, scene: &Scene) -> Result<PathBuf> {
+        match self {
+            Program::Current => Ok(scene.machine().waxseal.clone()),
+            Program::Release(commit) => installed(
+                &format!("releases/{commit}/waxseal"),
+                "tests/releases/install",
+            ),
+            Program::Stock => Ok(scene.machine().docker()?.dockerd.clone()),
+        }
+    }
+}
+
+impl From<Side> for Program {
+    fn from(side: Side) -> Program {
+        match side {
+            Side::Ours => Program::Current,
+            Side::Stock => Program::Stock,
+        }
+    }
+}
+
+impl fmt::Display for Program {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(match self {
+            Program::Current => "waxseal",
+            Program::Release(commit) => commit,
+            Program::Stock => "stock",
+        })
+    }
+}
+
 /// A running server. It is stopped when dropped.
 pub(crate) struct Server {
-    pub(crate) side: Side,
+    pub(crate) program: Program,
     pub(crate) engine: Engine,
     address: Ipv4Addr,
     words: Vec<String>,
@@ -41,31 +87,49 @@ impl Server {
     /// cluster.
     pub(crate) fn start(
         scene: &Scene,
-        side: Side,
+        program: impl Into<Program>,
         name: &str,
         is_autolocked: bool,
     ) -> Result<Server> {
-        let server = Server::boot(scene, side, name, &DaemonOptions::default())?;
+        let server = Server::boot(scene, program, name, &DaemonOptions::default())?;
         server.found(is_autolocked)?;
+        if server.program == Program::Current {
+            server.audit_records()?;
+        }
         Ok(server)
+    }
+
+    /// Runs `work` on the manager of a new cluster. Afterward, the server is stopped and its data
+    /// is deleted, so that neither affects the next run.
+    pub(crate) fn with_fresh<T>(
+        scene: &Scene,
+        program: Program,
+        work: impl FnOnce(&mut Server) -> Result<T>,
+    ) -> Result<T> {
+        let mut server = Server::start(scene, program, "fresh", false)?;
+        let result = work(&mut server).with_context(|| format!("measure {program}"))?;
+        server.stop()?;
+        fs::remove_dir_all(&server.dir)?;
+        Ok(result)
     }
 
     /// Starts a server in a directory named after `name`, without a cluster. Only the address, the
     /// wrapper command, and `faults` in `options` are used.
     pub(crate) fn boot(
         scene: &Scene,
-        side: Side,
+        program: impl Into<Program>,
         name: &str,
         options: &DaemonOptions,
     ) -> Result<Server> {
-        let dir = scene.dir().join(format!("{name}-{side:?}"));
+        let program = program.into();
+        let dir = scene.dir().join(format!("{name}-{program}"));
         fs::create_dir(&dir)?;
         let socket = dir.join("s");
         let mut server = Server {
-            side,
+            program,
             engine: Engine::new(&socket),
             address: options.address.unwrap_or_else(|| scene.address()),
-            words: words(scene, side, &dir, options)?,
+            words: words(scene, program, &dir, options)?,
             dir,
             running: None,
         };
@@ -207,6 +271,13 @@ impl Server {
         text(&self.engine.get("/swarm")?["JoinTokens"][role])
     }
 
+    /// Returns the number of records in the audit log. Fails if the cluster doesn't have one.
+    pub(crate) fn audit_records(&self) -> Result<u64> {
+        let log = self.engine.get("/waxseal/v1/audit");
+        let size = log.context("the audit log is off")?["size"].as_u64();
+        size.context("the audit log has no size")
+    }
+
     /// Returns the unlock key.
     pub(crate) fn unlock_key(&self) -> Result<String> {
         text(&self.engine.get("/swarm/unlockkey")?["UnlockKey"])
@@ -225,20 +296,22 @@ fn text(value: &Value) -> Result<String> {
     Ok(value.as_str().context("not a text")?.to_owned())
 }
 
-fn words(scene: &Scene, side: Side, dir: &Path, options: &DaemonOptions) -> Result<Vec<String>> {
+fn words(
+    scene: &Scene,
+    program: Program,
+    dir: &Path,
+    options: &DaemonOptions,
+) -> Result<Vec<String>> {
     let path = |name: &str| dir.join(name).display().to_string();
     let mut words = options.wrapper.clone();
-    words.extend(match side {
-        Side::Ours if options.faults => vec![
-            scene.machine().waxseal_fault()?.display().to_string(),
-            "daemon".to_owned(),
-        ],
-        Side::Ours => vec![
-            scene.machine().waxseal.display().to_string(),
-            "daemon".to_owned(),
-        ],
-        Side::Stock => [
-            &*scene.machine().docker()?.dockerd.display().to_string(),
+    let executable = match program {
+        Program::Current if options.faults => scene.machine().waxseal_fault()?,
+        _ => program.path(scene)?,
+    };
+    words.push(executable.display().to_string());
+    words.extend(match program {
+        Program::Current | Program::Release(_) => vec!["daemon".to_owned()],
+        Program::Stock => [
             "--iptables=false",
             "--ip6tables=false",
             "--ip-masq=false",

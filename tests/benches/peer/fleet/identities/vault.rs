@@ -12,7 +12,7 @@ use crate::{
     clients::http::Requests,
     measure::{Measured, measure_processes},
     one_manager::joins::Joiner,
-    servers::vault::{self, DevServer, TOKEN},
+    servers::vault::{self, TOKEN, VaultServer},
 };
 
 /// Commands that create a P-256 root, and a role with the profile of a task's certificate.
@@ -28,7 +28,7 @@ const WARM_UP: usize = 500;
 
 /// A Vault server with a PKI engine.
 pub(super) struct Vault {
-    server: DevServer,
+    server: VaultServer,
     requests: Signings,
 }
 
@@ -38,7 +38,7 @@ struct Signings(Arc<[String]>);
 
 impl Vault {
     pub(super) fn start(scene: &Scene, keys: &[Joiner]) -> Result<Vault> {
-        let server = DevServer::start(scene, "vault", &SETUP)?;
+        let server = VaultServer::development(scene, "vault", &SETUP)?;
         let requests = Signings(keys.iter().map(|key| request(&key.csr)).collect());
         send(server.address, requests.clone(), WARM_UP.min(keys.len()))?;
         Ok(Vault { server, requests })
