@@ -6,6 +6,7 @@ mod audit;
 mod certificates;
 mod daemon;
 mod dependencies;
+mod endurance;
 mod engines;
 mod identity;
 mod installed;

@@ -42,9 +42,9 @@ pub(super) fn verify(chain: &[CertificateDer<'_>], bundle: &str) -> Result<()> {
 
 /// A task's certificate chain and bundle, which match each other and the task's key.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Files {
+pub(crate) struct Files {
     pub(super) chain: Vec<CertificateDer<'static>>,
-    pub(super) bundle: String,
+    pub(crate) bundle: String,
 }
 
 impl Files {
@@ -53,7 +53,7 @@ impl Files {
     /// Every renewal changes `tls.pem`. If that file is the same before and after the others are
     /// read, no renewal came in between, so they must all belong together. Otherwise, this function
     /// reads them again.
-    pub(super) fn read(pid: u64) -> Result<Files> {
+    pub(crate) fn read(pid: u64) -> Result<Files> {
         let read = |name: &str| {
             let path = directory(pid).join(name);
             fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))

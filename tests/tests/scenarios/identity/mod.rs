@@ -1,6 +1,6 @@
 //! Tests the certificates and tokens that tasks get with the `waxseal.identity` label.
 
-mod files;
+pub(crate) mod files;
 mod isolation;
 mod kills;
 mod lifecycle;

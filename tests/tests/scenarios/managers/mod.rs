@@ -9,7 +9,6 @@ mod group;
 mod levels;
 mod locked;
 mod moves;
-mod partitions;
 mod recovery;
 mod removal;
 mod roles;

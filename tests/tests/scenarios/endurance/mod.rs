@@ -1,0 +1,3 @@
+//! Tests that a cluster survives faults, upgrades, and long runs with all features turned on.
+
+mod robustness;
