@@ -29,7 +29,7 @@ pub use clients::user::UserContext;
 pub use clients::workload::Workload;
 pub use clients::writer::{Writer, Written};
 pub use daemons::dockerd::Dockerd;
-pub use daemons::engine_swarm::{Container, EngineSwarm};
+pub use daemons::engine_swarm::{Container, EngineSwarm, GatedLayout};
 pub use daemons::managers::{
     Managers, Standing, leader, manager_token, next_write, node_id, settled, standings,
 };

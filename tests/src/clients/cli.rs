@@ -159,6 +159,14 @@ impl Cli {
         self.ok_with_input(words, &[])
     }
 
+    /// Like `ok`, for a command whose arguments are separated by whitespace.
+    ///
+    /// # Errors
+    /// Returns the command's error output if it fails.
+    pub fn ok_line(&self, line: &str) -> Result<String> {
+        self.ok(&line.split_whitespace().collect::<Vec<_>>())
+    }
+
     /// Like `ok`, with `input` on standard input.
     ///
     /// # Errors

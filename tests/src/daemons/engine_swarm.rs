@@ -31,6 +31,23 @@ pub struct EngineSwarm {
     _exec_roots: Vec<SharedMount>,
 }
 
+/// The hosts for [`EngineSwarm::gated_with`]. Managers come first, then workers, then spare hosts.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct GatedLayout<'a> {
+    /// Number of managers.
+    pub managers: u8,
+    /// Number of workers.
+    pub workers: u8,
+    /// Number of additional hosts on the switch, with nothing running on them.
+    pub spare_hosts: u8,
+    /// Index of the first host that has an engine. Earlier hosts run only native tasks.
+    pub first_engine: u8,
+    /// Extra arguments for `docker swarm init`.
+    pub init: &'a [&'a str],
+    /// Extra arguments for the engines.
+    pub engine: &'a [&'a str],
+}
+
 /// A task's container.
 #[derive(Debug, Clone)]
 pub struct Container {
@@ -91,44 +108,65 @@ impl EngineSwarm {
         daemon: &[&str],
         engine: &[&str],
     ) -> Result<EngineSwarm> {
-        let switch = Switch::new(scene, managers + workers)?;
+        let layout = GatedLayout {
+            managers,
+            workers,
+            engine,
+            ..GatedLayout::default()
+        };
+        EngineSwarm::gated_with(scene, layout, |_, options| {
+            let flags = daemon.iter().map(|word| (*word).to_owned());
+            options.arguments.extend(flags);
+        })
+    }
+
+    /// Like `gated`, for any layout. `adjust` can change the options of each host's daemon.
+    ///
+    /// # Errors
+    /// Fails if a daemon or engine doesn't start or join.
+    pub fn gated_with(
+        scene: &Scene,
+        layout: GatedLayout<'_>,
+        adjust: impl Fn(u8, &mut DaemonOptions),
+    ) -> Result<EngineSwarm> {
+        let (managers, hosts) = (layout.managers, layout.managers + layout.workers);
+        let switch = Switch::new(scene, hosts + layout.spare_hosts)?;
         let name = |host: u8| format!("e{host}");
         let options = |host: u8| {
-            let socket = Dockerd::socket_of(scene, &name(host));
-            let flag = format!("--engine=unix://{}", socket.display());
-            DaemonOptions {
-                arguments: [&*flag]
-                    .iter()
-                    .chain(daemon)
-                    .map(|word| (*word).to_owned())
-                    .collect(),
+            let mut options = DaemonOptions {
                 quiet: true,
                 ..switch.options(host)
+            };
+            if host >= layout.first_engine {
+                let socket = Dockerd::socket_of(scene, &name(host));
+                let flag = format!("--engine=unix://{}", socket.display());
+                options.arguments.push(flag);
             }
+            adjust(host, &mut options);
+            options
         };
-        let mut nodes = Managers::with(scene, (0..managers).map(options).collect(), &[])?;
-        for host in managers..managers + workers {
+        let mut nodes = Managers::with(scene, (0..managers).map(options).collect(), layout.init)?;
+        for host in managers..hosts {
             let node = Waxseal::start(scene, &format!("m{host}"), &options(host))?;
             let manager = &nodes.nodes[0];
             node.join(&manager.worker_token()?, &manager.remote())?;
             nodes.nodes.push(node);
         }
-        let exec_roots = nodes
-            .nodes
+        let exec_roots = nodes.nodes[usize::from(layout.first_engine)..]
             .iter()
             .map(|node| SharedMount::new(node.exec_root()));
         let exec_roots = exec_roots.collect::<Result<_>>()?;
-        let start = |host| Dockerd::on_switch(scene, &name(host), &switch, host, engine);
-        let engines = (0..managers + workers).map(start);
+        let start = |host| Dockerd::on_switch(scene, &name(host), &switch, host, layout.engine);
+        let engines = (layout.first_engine..hosts).map(start);
         let swarm = EngineSwarm {
             engines: engines.collect::<Result<_>>()?,
             managers: nodes,
             switch,
-            first_engine: 0,
+            first_engine: layout.first_engine,
             _exec_roots: exec_roots,
         };
-        for host in 0..swarm.engines.len() {
-            swarm.runs_containers(host)?;
+        for host in layout.first_engine..hosts {
+            swarm.runs_containers(usize::from(host))?;
         }
         Ok(swarm)
     }
@@ -138,7 +176,8 @@ impl EngineSwarm {
     /// # Errors
     /// Fails with the daemon's explanation if that doesn't happen.
     pub fn runs_containers(&self, host: usize) -> Result<()> {
-        let (daemon, engine) = (&self.managers.nodes[host], &self.engines[host]);
+        let daemon = &self.managers.nodes[host];
+        let engine = &self.engines[host - usize::from(self.first_engine)];
         eventually(format!("engine {host} runs containers"), START, || {
             let info = daemon.engine.get("/info")?;
             let (own, engines) = (node_id(&daemon.engine)?, engine.node_id()?);

@@ -38,6 +38,8 @@ pub struct DaemonOptions {
     pub quiet: bool,
     /// The address to use instead of a unique loopback address.
     pub address: Option<Ipv4Addr>,
+    /// The binary to use for the daemon and its CLI, instead of the one that was just built.
+    pub program: Option<PathBuf>,
 }
 
 impl DaemonOptions {
@@ -94,10 +96,10 @@ impl Waxseal {
             .clone()
             .unwrap_or_else(|| dir.join("data"));
         let path = |path: &Path| path.display().to_string();
-        let program = if options.faults {
-            scene.machine().waxseal_fault()?
-        } else {
-            scene.machine().waxseal.clone()
+        let program = match &options.program {
+            Some(program) => program.clone(),
+            None if options.faults => scene.machine().waxseal_fault()?,
+            None => scene.machine().waxseal.clone(),
         };
         let mut environment = options.environment.clone();
         if options.faults {
