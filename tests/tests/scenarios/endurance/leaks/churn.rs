@@ -5,17 +5,19 @@ use std::{
     io::{Read, Write},
     os::unix::net::UnixStream,
     path::PathBuf,
+    thread::sleep,
 };
 
 use anyhow::{Context, Result, ensure};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde_json::{Value, json};
+use waxseal_raft_store::LogLimits;
 use waxseal_tests::{
     DaemonOptions, EngineSwarm, GatedLayout, Scene, Waxseal, eventually, manager_token, node_id,
     require, settled, stretched,
 };
 
-use super::SOON;
+use super::{POLL_INTERVAL, SOON};
 
 pub(super) const MANAGERS: u8 = 3;
 /// The managers, and a worker with a Docker Engine.
@@ -79,6 +81,18 @@ impl Cluster {
         start_service(manager, "resident-container", flags, "bb:1")?;
         tasks_are(manager, "resident", RESIDENT_TASKS, |_| true)?;
         Ok(cluster)
+    }
+
+    /// Fills each manager's cache of Raft entries. Otherwise, it would look like a leak for the
+    /// first ten minutes.
+    pub(super) fn fill_caches(&self) -> Result<()> {
+        let manager = &self.swarm.managers.nodes[0];
+        let data = "x".repeat(64 << 10);
+        for _ in 0..=LogLimits::default().cache_bytes / data.len() {
+            create(manager, "secrets", "filler", &data)?;
+            remove(manager, "/secrets/filler")?;
+        }
+        Ok(())
     }
 
     /// Runs one round. The managers take turns, and no name is used twice, so that anything that a
@@ -217,30 +231,27 @@ fn churn_services(manager: &Waxseal, name: &str) -> Result<()> {
     Ok(())
 }
 
-/// Creates a global service. Its tasks have the label `group`, with the first part of its name.
 fn start_service(manager: &Waxseal, name: &str, flags: &str, image: &str) -> Result<()> {
-    let (group, _) = name.split_once('-').context("the name has no group")?;
-    let line = format!("{SERVICE} --name {name} --container-label group={group} {flags} {image}");
+    let line = format!("{SERVICE} --name {name} {flags} {image}");
     let words = line.split_whitespace().chain(["sh", "-c", SCRIPT]);
     manager.docker.ok(&words.collect::<Vec<_>>()).map(drop)
 }
 
-/// Waits until exactly `count` running tasks of a group match.
+/// Waits until exactly `count` running tasks match, of the services whose names start with `group`.
 fn tasks_are(
     manager: &Waxseal,
     group: &str,
     count: usize,
     matches: impl Fn(&Value) -> bool,
 ) -> Result<()> {
+    let filters = json!({"name": [group], "desired-state": ["running"]}).to_string();
+    let encoded: Vec<String> = filters.bytes().map(|it| format!("%{it:02X}")).collect();
+    let path = format!("/tasks?filters={}", encoded.concat());
     eventually(format!("{group} has {count} tasks"), SOON, || {
-        let all = manager.engine.get("/tasks")?;
+        sleep(POLL_INTERVAL);
+        let all = manager.engine.get(&path)?;
         let tasks = all.as_array().context("no list")?.iter();
-        let running = tasks.filter(|task| {
-            task["Spec"]["ContainerSpec"]["Labels"]["group"] == group
-                && task["DesiredState"] == "running"
-                && task["Status"]["State"] == "running"
-                && matches(task)
-        });
+        let running = tasks.filter(|task| task["Status"]["State"] == "running" && matches(task));
         ensure!(running.count() == count, "{all}");
         Ok(())
     })

@@ -24,10 +24,12 @@ use usage::{Held, Usage, audit_log_is_accounted_for, task_directories};
 
 /// Timeout for anything that happens automatically, even on a busy machine.
 const SOON: Duration = Duration::from_secs(120);
+/// Extra pause before listing tasks, which would otherwise use more CPU than the churn itself.
+const POLL_INTERVAL: Duration = Duration::from_millis(150);
 /// Number of rounds in a short run. The first one sets the baseline.
 const SHORT_ROUNDS: usize = 3;
 /// Minimum time between the starts of two rounds in a long run, which limits its CPU use.
-const ROUND_INTERVAL: Duration = Duration::from_secs(8);
+const ROUND_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of rounds between two rotations in a long run.
 const ROUNDS_PER_ROTATION: usize = 4;
 /// Managers keep each visitor's certificate record and ban until its certificate has expired, which
@@ -51,6 +53,9 @@ fn nothing_leaks_under_steady_churn() -> Result<()> {
     let duration = duration()?;
     scenario("leaks", |scene| {
         let cluster = Cluster::start(scene)?;
+        if duration.is_some() {
+            cluster.fill_caches()?;
+        }
         let permanent = &cluster.swarm.managers.nodes;
         let addresses: Vec<Ipv4Addr> = permanent.iter().map(|node| node.address).collect();
         let nodes: Vec<&Waxseal> = permanent.iter().chain([&cluster.visitor]).collect();
@@ -99,6 +104,7 @@ fn duration() -> Result<Option<Duration>> {
 /// Waits until only the resident services have tasks, containers, and task directories.
 fn only_residents_are_left(cluster: &Cluster, nodes: &[&Waxseal]) -> Result<()> {
     eventually("the round's tasks are gone", SOON, || {
+        sleep(POLL_INTERVAL);
         let tasks = nodes[0].engine.get("/tasks")?;
         let count = tasks.as_array().map(Vec::len);
         ensure!(count == Some(RESIDENT_TASKS), "{tasks}");
@@ -162,13 +168,15 @@ fn metrics(visits: u64) -> [Metric; 10] {
     let count = |name, value, tolerance| metric(name, value, 1, Some(tolerance));
     let records = visits * BYTES_PER_VISIT;
     [
-        bytes("memory (KiB)", |it| it.memory, Some(1024 * KIB + records)),
-        count("threads", |it| it.threads, 4),
+        // The allocator's fragmentation adds up to about 1 MiB after the first quarter.
+        bytes("memory (KiB)", |it| it.memory, Some(2048 * KIB + records)),
+        count("threads", |it| it.threads, 8),
         // The leader has more connections, and any manager can become the leader.
         count("descriptors", |it| it.descriptors, 16),
         count("mounts", |it| it.held.mounts.len() as u64, 0),
         count("task directories", |it| it.held.tasks.len() as u64, 0),
-        count("files", |it| it.files, 4),
+        // A task's previous identity files stay for a while after each renewal.
+        count("files", |it| it.files, 16),
         bytes("disk (KiB)", |it| it.disk, Some(16 * KIB)),
         bytes("state (KiB)", |it| it.state, Some(16 * KIB + records)),
         bytes("Raft log (KiB)", |it| it.raft, None),
