@@ -12,6 +12,7 @@ use waxseal_raft_store::{Member, StoreError};
 use crate::{
     consensus::RaftId,
     error::{Failure, StartError},
+    forward::RecentRemovals,
     health::timings::Timings,
 };
 
@@ -31,6 +32,8 @@ pub(crate) struct Monitor {
     /// Cancels tasks that are waiting for disk space.
     pub(crate) stopped: CancellationToken,
     pub(crate) timings: Arc<Timings>,
+    /// Updated while the state is locked, so that readers of the state see matching removals.
+    pub(crate) removals: Arc<RecentRemovals>,
 }
 
 impl Monitor {

@@ -161,6 +161,9 @@ impl StateMachine {
             if let (Ok(applied), Some(audit)) = (&mut outcome, &self.audit) {
                 audit.append(take(&mut applied.audit));
             }
+            if let Ok(applied) = &outcome {
+                self.monitor.removals.record(&applied.changes);
+            }
             self.monitor.timings.locked.record(locked.elapsed());
             check_level(&state, self.feature_level).map_err(ApplyError::Level)?;
             outcome
@@ -351,6 +354,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             let mut current = self.state.write();
             let old = current.cluster().cloned();
             *current = state;
+            self.monitor.removals.record_gap();
             if let (Some(audit), Some(log)) = (&self.audit, current.audit_log()) {
                 audit.skip_to(log);
             }

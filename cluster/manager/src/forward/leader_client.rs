@@ -32,7 +32,7 @@ use crate::forward::{
     logs::{self, LogsError},
     read_index::{ReadError, SharedRequests},
     wire_result,
-    write_outcome::{self, WriteOutcome},
+    write_outcome::{self, RecentRemovals, WriteOutcome},
 };
 use crate::{
     consensus::{
@@ -74,6 +74,7 @@ pub(crate) struct LeaderClient {
     route: watch::Receiver<LeaderRoute>,
     /// `None` in unit tests.
     raft_node: Option<RaftNode>,
+    removals: Arc<RecentRemovals>,
     read_index: SharedRequests,
     in_flight: Semaphore,
     time: Arc<LeaderClock>,
@@ -95,6 +96,7 @@ impl LeaderClient {
             leader: raft_node.leader(),
             route,
             raft_node: Some(raft_node.clone()),
+            removals: Arc::clone(&raft_node.monitor.removals),
             read_index: SharedRequests::default(),
             in_flight: Semaphore::new(MAX_IN_FLIGHT_BYTES),
             time,
@@ -111,6 +113,7 @@ impl LeaderClient {
             leader: watch::channel(Leader::Me { term: 1 }).1,
             route: watch::channel(LeaderRoute::Local).1,
             raft_node: None,
+            removals: Arc::default(),
             read_index: SharedRequests::default(),
             in_flight: Semaphore::new(MAX_IN_FLIGHT_BYTES),
             time: Arc::new(time),
@@ -175,6 +178,7 @@ impl LeaderClient {
 
     /// Makes an encoded command durable and waits for this manager to apply it too.
     pub(crate) async fn propose(&self, command: Wiped) -> Result<Applied, ProposeError> {
+        let begun = Instant::now();
         let attempt = if self.leads() {
             self.propose_locally(command).await
         } else {
@@ -184,7 +188,7 @@ impl LeaderClient {
             Ok(applied) => Ok(applied),
             Err(Rejected::Failed(error)) => Err(error),
             // Boxed, because this future is large and rarely needed.
-            other => self.propose_until_done(other).await,
+            other => self.propose_until_done(other, begun).await,
         }
     }
 
@@ -246,7 +250,11 @@ impl LeaderClient {
 
     /// Retries until the command takes effect, is rejected, or has an undeterminable outcome. The
     /// command is only proposed again if the previous attempt definitely had no effect.
-    fn propose_until_done(&self, first: Attempt) -> BoxFuture<'_, Result<Applied, ProposeError>> {
+    fn propose_until_done(
+        &self,
+        first: Attempt,
+        begun: Instant,
+    ) -> BoxFuture<'_, Result<Applied, ProposeError>> {
         Box::pin(async move {
             let mut attempt = first;
             let mut until = Instant::now() + LEADER_TIMEOUT;
@@ -271,7 +279,9 @@ impl LeaderClient {
                     }
                     Err(Rejected::Unknown(command)) => {
                         self.linearize().await.map_err(|_| ProposeError::Unknown)?;
-                        match write_outcome::resolve(&self.state(), &command) {
+                        let outcome =
+                            write_outcome::resolve(&self.state(), &self.removals, &command, begun);
+                        match outcome {
                             WriteOutcome::Done { version } => {
                                 return Ok(Applied {
                                     version,

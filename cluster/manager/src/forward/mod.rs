@@ -17,3 +17,4 @@ pub(crate) use logs::across_leaders;
 pub use read_index::ReadError;
 pub(crate) use relayed_caller::RelayedCallerVerifier;
 pub(crate) use service::ControlService;
+pub(crate) use write_outcome::RecentRemovals;

@@ -1,6 +1,14 @@
 //! Determines the outcome of a command whose proposer never got a response.
 
-use waxseal_cluster::{State, decode_command, objects::command::Op, version_of};
+use std::collections::VecDeque;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+use waxseal_cluster::{Change, State, decode_command, objects::command::Op, version_of};
+
+/// Number of removed objects to remember. If more are removed while a request waits for a new
+/// leader, the request reports an unknown outcome.
+const MAX_REMOVALS: usize = 1024;
 
 /// A command's outcome, inferred from a state that includes every acknowledged command and anything
 /// that a previous leader left behind.
@@ -17,9 +25,63 @@ pub(crate) enum WriteOutcome {
     Unclear,
 }
 
-/// Infers the outcome of an encoded command. A create is recognized by the object's unique ID, and
-/// an update by its expected version.
-pub(crate) fn resolve(state: &State, command: &[u8]) -> WriteOutcome {
+/// The objects that this manager has recently removed from its state. The state alone doesn't show
+/// whether a missing object was never created, or was created and then removed by another client.
+#[derive(Debug, Default)]
+pub(crate) struct RecentRemovals(Mutex<Removals>);
+
+#[derive(Debug, Default)]
+struct Removals {
+    /// The ID of each object and when its removal was applied, oldest first.
+    ids: VecDeque<(String, Instant)>,
+    /// The last time at which a removal may have been applied that isn't in `ids`.
+    incomplete_until: Option<Instant>,
+}
+
+impl RecentRemovals {
+    /// Records the removals among a command's changes.
+    pub(crate) fn record(&self, changes: &[Change]) {
+        for change in changes {
+            let (Change::Secret { new: None, .. }
+            | Change::Config { new: None, .. }
+            | Change::Service { new: None, .. }
+            | Change::Node { new: None, .. }) = change
+            else {
+                continue;
+            };
+            let mut removals = self.0.lock();
+            if removals.ids.len() == MAX_REMOVALS {
+                let forgotten = removals.ids.pop_front().map(|(_, time)| time);
+                removals.incomplete_until = removals.incomplete_until.max(forgotten);
+            }
+            removals
+                .ids
+                .push_back((change.id().to_owned(), Instant::now()));
+        }
+    }
+
+    /// Records that a snapshot replaced the state, which hides the removals that preceded it.
+    pub(crate) fn record_gap(&self) {
+        self.0.lock().incomplete_until = Some(Instant::now());
+    }
+
+    /// Returns whether an object that can't have existed before `since` was removed, if that is
+    /// known.
+    fn was_removed(&self, id: &str, since: Instant) -> Option<bool> {
+        let removals = self.0.lock();
+        let is_removed = removals.ids.iter().any(|(removed, _)| removed == id);
+        (is_removed || removals.incomplete_until < Some(since)).then_some(is_removed)
+    }
+}
+
+/// Infers the outcome of an encoded command that was first proposed after `begun`. A create is
+/// recognized by the object's unique ID, and an update by its expected version.
+pub(crate) fn resolve(
+    state: &State,
+    removals: &RecentRemovals,
+    command: &[u8],
+    begun: Instant,
+) -> WriteOutcome {
     let Ok(Some(op)) = decode_command(command).map(|command| command.op) else {
         return WriteOutcome::Unclear;
     };
@@ -31,7 +93,14 @@ pub(crate) fn resolve(state: &State, command: &[u8]) -> WriteOutcome {
     let config = |id: &str| Some(version_of(state.config(id)?.meta.as_ref()));
     let service = |id: &str| Some(version_of(state.service(id)?.meta.as_ref()));
     let node = |id: &str| Some(version_of(state.node(id)?.meta.as_ref()));
-    let created = |found: Option<u64>| found.map_or(WriteOutcome::NotYet, |_| done);
+    let created = |id: &str, find: &dyn Fn(&str) -> Option<u64>| match find(id)
+        .map(|_| true)
+        .or_else(|| removals.was_removed(id, begun))
+    {
+        Some(true) => done,
+        Some(false) => WriteOutcome::NotYet,
+        None => WriteOutcome::Unclear,
+    };
     let removed = |found: Option<u64>| found.map_or(done, |_| WriteOutcome::NotYet);
     let updated = |found: Option<u64>, expected: u64| match found {
         // Only one of several identical updates is applied. The others are out of sequence.
@@ -39,13 +108,13 @@ pub(crate) fn resolve(state: &State, command: &[u8]) -> WriteOutcome {
         _ => WriteOutcome::Unclear,
     };
     match op {
-        Op::CreateSecret(create) => created(secret(&create.secret.unwrap_or_default().id)),
-        Op::CreateConfig(create) => created(config(&create.config.unwrap_or_default().id)),
-        Op::CreateService(create) => created(service(&create.service.unwrap_or_default().id)),
-        Op::CreateNode(create) => created(node(&create.node.unwrap_or_default().id)),
+        Op::CreateSecret(create) => created(&create.secret.unwrap_or_default().id, &secret),
+        Op::CreateConfig(create) => created(&create.config.unwrap_or_default().id, &config),
+        Op::CreateService(create) => created(&create.service.unwrap_or_default().id, &service),
+        Op::CreateNode(create) => created(&create.node.unwrap_or_default().id, &node),
         Op::CreateJoinToken(create) => {
             let id = create.token.unwrap_or_default().id;
-            created(state.join_token(&id).map(|_| 0))
+            state.join_token(&id).map_or(WriteOutcome::NotYet, |_| done)
         }
         Op::RemoveSecret(remove) => removed(secret(&remove.secret_id)),
         Op::RemoveConfig(remove) => removed(config(&remove.config_id)),
@@ -78,9 +147,23 @@ mod tests {
     use crate::testing::{NOW, World};
 
     fn outcome(world: &World, op: Op) -> WriteOutcome {
+        outcome_with(world, &RecentRemovals::default(), op, Instant::now())
+    }
+
+    fn outcome_with(
+        world: &World,
+        removals: &RecentRemovals,
+        op: Op,
+        begun: Instant,
+    ) -> WriteOutcome {
         let now = time::OffsetDateTime::from_unix_timestamp(NOW).unwrap();
         let command = Command::new(crate::component("test"), timestamp(now), op);
-        resolve(&world.state, &encode_command(&command).unwrap())
+        resolve(
+            &world.state,
+            removals,
+            &encode_command(&command).unwrap(),
+            begun,
+        )
     }
 
     fn create(id: &str) -> Op {
@@ -119,7 +202,38 @@ mod tests {
         assert_eq!(outcome(&world, update("gone", 1)), WriteOutcome::Unclear);
         let observed = Op::ObserveNodes(ObserveNodes::default());
         assert_eq!(outcome(&world, observed), WriteOutcome::Unclear);
-        assert_eq!(resolve(&world.state, b"no command"), WriteOutcome::Unclear);
+        let removals = RecentRemovals::default();
+        let malformed = resolve(&world.state, &removals, b"no command", Instant::now());
+        assert_eq!(malformed, WriteOutcome::Unclear);
+    }
+
+    #[test]
+    fn an_object_that_another_client_removed_is_not_created_again() {
+        let (mut world, removals, begun) =
+            (World::new(), RecentRemovals::default(), Instant::now());
+        world.create_secret("s2", b"x");
+        let changes = world.run(remove("s2"));
+        removals.record(&changes);
+        let version = world.state.version();
+        let outcome = |id, begun| outcome_with(&world, &removals, create(id), begun);
+        assert_eq!(outcome("s2", begun), WriteOutcome::Done { version });
+        assert_eq!(outcome("s3", begun), WriteOutcome::NotYet);
+        // After a removal is forgotten, any missing object may have been the one that was removed.
+        (0..MAX_REMOVALS).for_each(|_| removals.record(&changes));
+        assert_eq!(removals.0.lock().ids.len(), MAX_REMOVALS);
+        assert_eq!(outcome("s3", begun), WriteOutcome::Unclear);
+        let later = Instant::now() + std::time::Duration::from_secs(1);
+        assert_eq!(outcome("s3", later), WriteOutcome::NotYet);
+    }
+
+    #[test]
+    fn a_snapshot_hides_whether_a_missing_object_was_created() {
+        let (world, removals, begun) = (World::new(), RecentRemovals::default(), Instant::now());
+        removals.record_gap();
+        let version = world.state.version();
+        let outcome = |id| outcome_with(&world, &removals, create(id), begun);
+        assert_eq!(outcome("s1"), WriteOutcome::Done { version });
+        assert_eq!(outcome("s2"), WriteOutcome::Unclear);
     }
 
     #[test]

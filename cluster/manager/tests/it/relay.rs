@@ -11,7 +11,7 @@ use tonic::{Code, Request};
 use waxseal_ca::{NodeKey, Role};
 use waxseal_cluster::{
     Refusal,
-    objects::{IssuanceState, NodeRole, NodeState, RemoveNode, command::Op},
+    objects::{IssuanceState, NodeRole, NodeState, RemoveNode, RemoveSecret, command::Op},
 };
 use waxseal_manager::{Leader, Manager, ProposeError, ReadError, component};
 use waxseal_wire::{
@@ -340,6 +340,34 @@ async fn a_dead_connection_to_the_leader_is_detected_and_leaves_no_write_in_doub
     timeout(DEADLINE, registered).await.unwrap();
     println!("a new session after {:?}", begun.elapsed());
     assert_eq!(group.leader().await, 0, "nobody else had to lead");
+    group.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lost_response_does_not_bring_back_a_removed_secret() {
+    let mut first = Site::new(1);
+    first.proxy = Some(Proxy::to(first.port).await);
+    let group = Group::founded_at(first, 3).await;
+    let leader = group.at(0);
+    assert_eq!(group.leader().await, 0);
+    group.sites[0].slowness.set(Duration::from_millis(600));
+    let (created, ()) = tokio::join!(create_secret(group.at(1), "removed", 100), async {
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        group.sites[0].proxy.as_ref().unwrap().fall_silent();
+        group.sites[0].slowness.set(Duration::ZERO);
+        // Another client removes the secret before the follower notices the dead connection.
+        let exists = async {
+            while !has(leader, "removed") {
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+        };
+        timeout(DEADLINE, exists).await.unwrap();
+        let secret_id = "removed".to_owned();
+        let remove = Op::RemoveSecret(RemoveSecret { secret_id });
+        leader.propose(component("test"), remove).await.unwrap();
+    });
+    created.unwrap();
+    assert!(!has(leader, "removed"), "the secret was created again");
     group.end().await;
 }
 
