@@ -149,7 +149,8 @@ fn below_level_10_nothing_is_stored_that_earlier_releases_would_drop() {
     let mut state = with_running_service();
     set_level(&mut state, VERSIONS_LEVEL);
     deploy(&mut state, "shop", "payload").unwrap();
-    assert!(deploy(&mut state, "shop", "changed").is_err());
+    let refusal = deploy(&mut state, "shop", "changed").unwrap_err();
+    assert!(refusal.to_string().contains("requires feature level 10"));
     update(&mut state, "two");
     update(&mut state, "three");
     assert_eq!(change(&mut state, Change::Rollback(0)), Ok(2));
