@@ -16,6 +16,8 @@ mod daemon;
 mod demo;
 mod failure;
 mod flags;
+#[doc(hidden)]
+pub mod fuzz;
 mod input;
 mod memory;
 mod objects;

@@ -10,6 +10,8 @@
 
 mod context;
 mod docker;
+#[doc(hidden)]
+pub mod fuzz;
 mod html;
 mod pages;
 mod server;

@@ -11,6 +11,8 @@ mod context;
 mod daemon;
 mod error;
 mod files;
+#[doc(hidden)]
+pub mod fuzz;
 mod member;
 mod metrics;
 mod run;

@@ -7,6 +7,8 @@ mod certificates;
 mod challenge;
 mod endpoint;
 mod error_text;
+#[doc(hidden)]
+pub mod fuzz;
 mod manifest;
 mod proxy;
 mod request;

@@ -46,19 +46,35 @@ pub(crate) async fn describe(
     let accept = [MANIFEST, MANIFEST_LIST, OCI_MANIFEST, OCI_INDEX].join(", ");
     let path = format!("/v2/{repository}/manifests/{reference}");
     let (served_as, content) = session.get(&path, &accept, MAX_MANIFEST_BYTES).await?;
+    let (mut description, config) = parse(&content, served_as, repository, reference)?;
+    if let Some(digest) = config {
+        let platform = platform(session, repository, &digest).await;
+        description.platforms = platform.map(|platform| vec![platform]);
+    }
+    Ok(description)
+}
+
+/// Verifies and parses a manifest. If it doesn't list the platforms, this also returns the digest
+/// of the image configuration, which names the only platform.
+pub(crate) fn parse(
+    content: &[u8],
+    served_as: String,
+    repository: &str,
+    reference: &str,
+) -> Result<(ImageDescription, Option<String>), RegistryError> {
     // A tag can't contain a colon.
     let algorithm = reference.split_once(':').map(|(algorithm, _)| algorithm);
     let digest = match algorithm {
-        Some("sha384") => format!("sha384:{}", hex::encode(Sha384::digest(&content))),
-        Some("sha512") => format!("sha512:{}", hex::encode(Sha512::digest(&content))),
-        _ => format!("sha256:{}", hex::encode(Sha256::digest(&content))),
+        Some("sha384") => format!("sha384:{}", hex::encode(Sha384::digest(content))),
+        Some("sha512") => format!("sha512:{}", hex::encode(Sha512::digest(content))),
+        _ => format!("sha256:{}", hex::encode(Sha256::digest(content))),
     };
     if algorithm.is_some() && reference != digest {
         return Err(RegistryError::Failed(format!(
             "manifest verification failed for digest {reference}: the registry serves {digest}"
         )));
     }
-    let manifest: Manifest = read_json(&content).map_err(|error| {
+    let manifest: Manifest = read_json(content).map_err(|error| {
         RegistryError::Failed(format!(
             "failed to parse the manifest of {repository}:{reference}: {error}"
         ))
@@ -79,33 +95,26 @@ pub(crate) async fn describe(
              no longer supports"
         )));
     }
-    Ok(ImageDescription {
+    let entries = manifest.manifests.into_iter();
+    let platforms: Vec<Platform> = entries.map(|entry| entry.platform).collect();
+    let config = manifest.config.map(|config| config.digest);
+    let config = config.filter(|digest| platforms.is_empty() && !digest.is_empty());
+    let description = ImageDescription {
         descriptor: ImageDescriptor {
             media_type,
             digest,
             size: content.len() as u64,
         },
-        platforms: platforms(session, repository, manifest).await,
-    })
+        platforms: (!platforms.is_empty()).then_some(platforms),
+    };
+    Ok((description, config))
 }
 
-/// Returns `None` if the platforms are unknown, since the image can still be deployed.
-async fn platforms(
-    session: &Session<'_>,
-    repository: &str,
-    manifest: Manifest,
-) -> Option<Vec<Platform>> {
-    if !manifest.manifests.is_empty() {
-        let entries = manifest.manifests.into_iter();
-        return Some(entries.map(|entry| entry.platform).collect());
-    }
-    let digest = manifest.config?.digest;
-    if digest.is_empty() {
-        return None;
-    }
+/// Returns `None` if the platform is unknown, since the image can still be deployed.
+async fn platform(session: &Session<'_>, repository: &str, digest: &str) -> Option<Platform> {
     let path = format!("/v2/{repository}/blobs/{digest}");
     let (_, config) = session.get(&path, "", MAX_CONFIG_BYTES).await.ok()?;
     let platform: Platform = read_json(&config).ok()?;
     let is_known = !platform.os.is_empty() || !platform.architecture.is_empty();
-    is_known.then(|| vec![platform])
+    is_known.then_some(platform)
 }

@@ -36,7 +36,7 @@ impl Proxies {
         Proxies::from_variables(|name| env::var(name).ok())
     }
 
-    fn from_variables(lookup: impl Fn(&str) -> Option<String>) -> Proxies {
+    pub(crate) fn from_variables(lookup: impl Fn(&str) -> Option<String>) -> Proxies {
         // The lowercase variable applies only if the uppercase one is unset or empty.
         let value = |name: &str| {
             let values = [lookup(name), lookup(&name.to_lowercase())].into_iter();

@@ -45,10 +45,22 @@ pub(crate) struct Session<'c> {
 
 #[derive(Default, Deserialize, Zeroize)]
 #[serde(default)]
-struct Token {
+pub(crate) struct Token {
     token: String,
-    access_token: String,
+    pub(crate) access_token: String,
     refresh_token: String,
+}
+
+impl Token {
+    /// Reads a token server's response, and puts the token in `access_token` whichever field it
+    /// arrived in. Returns `None` if there is no token.
+    pub(crate) fn parse(content: &[u8]) -> Option<Zeroizing<Token>> {
+        let mut token = Zeroizing::new(read_json::<Token>(content).ok()?);
+        if token.access_token.is_empty() {
+            token.access_token = std::mem::take(&mut token.token);
+        }
+        (!token.access_token.is_empty()).then_some(token)
+    }
 }
 
 impl<'c> Session<'c> {
@@ -217,20 +229,11 @@ impl<'c> Session<'c> {
             return Err(refused(answer).await);
         }
         let content = Zeroizing::new(body(answer, MAX_TOKEN_BYTES).await?);
-        let token = read_json::<Token>(&content);
-        let mut token = Zeroizing::new(token.map_err(|_| wrong("did not send a token"))?);
+        let mut token = Token::parse(&content).ok_or_else(|| wrong("did not send a token"))?;
         if !token.refresh_token.is_empty() {
             self.identity_token = Zeroizing::new(std::mem::take(&mut token.refresh_token));
         }
-        let access = if token.access_token.is_empty() {
-            std::mem::take(&mut token.token)
-        } else {
-            std::mem::take(&mut token.access_token)
-        };
-        if access.is_empty() {
-            return Err(wrong("did not send a token"));
-        }
-        Ok(Zeroizing::new(access))
+        Ok(Zeroizing::new(std::mem::take(&mut token.access_token)))
     }
 
     fn url(&self, path: &str) -> Url {

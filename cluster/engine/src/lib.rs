@@ -12,6 +12,8 @@ mod certificates;
 mod context;
 mod dispatcher;
 mod docker;
+#[doc(hidden)]
+pub mod fuzz;
 mod logs;
 mod membership;
 mod presence;

@@ -32,6 +32,8 @@ mod testing;
 mod unknown_nodes;
 mod warning;
 
+#[doc(hidden)]
+pub use ca::fuzz;
 pub use ca::{ExternalConfigError, ExternalError, ExternalSigner, IssuerError, OwnCertificate};
 pub use config::{JoinCluster, ManagerConfig, NewCluster, Start};
 pub use consensus::node::RaftNode;

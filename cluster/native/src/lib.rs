@@ -19,6 +19,8 @@ mod check;
 mod control;
 mod error;
 mod executor;
+#[doc(hidden)]
+pub mod fuzz;
 mod image;
 mod launch_frame;
 mod logs;

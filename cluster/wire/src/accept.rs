@@ -3,9 +3,9 @@
 //! It owns connections from accept to close and enforces their limits. The services authorize each
 //! call based on the [`Peer`] in the request.
 
-mod body;
+pub(crate) mod body;
 mod connection_limit;
-mod envelope;
+pub(crate) mod envelope;
 mod handshakes;
 mod known_addresses;
 mod preface;

@@ -32,6 +32,8 @@ mod docker {
 mod accept;
 pub mod assignments;
 mod dial;
+#[doc(hidden)]
+pub mod fuzz;
 mod gossip;
 mod grpc;
 pub mod limits;

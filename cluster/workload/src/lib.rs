@@ -9,6 +9,8 @@
 mod authority;
 mod connection;
 mod endpoint;
+#[doc(hidden)]
+pub mod fuzz;
 mod grpc;
 mod limits;
 mod rate;

@@ -11,6 +11,8 @@
 mod change;
 mod error;
 mod files;
+#[doc(hidden)]
+pub mod fuzz;
 mod process;
 mod syscalls;
 mod view;

@@ -6,6 +6,8 @@
 
 mod error;
 mod exec;
+#[doc(hidden)]
+pub mod fuzz;
 mod vault;
 
 use std::time::Duration;

@@ -164,7 +164,7 @@ fn is_null(metadata: &Metadata) -> bool {
 }
 
 /// Parses the file's contents. The error lists all unknown keys.
-fn parse(bytes: &[u8]) -> Result<ConfigFile, String> {
+pub(super) fn parse(bytes: &[u8]) -> Result<ConfigFile, String> {
     let text = saved_text(bytes).ok_or("it is not valid UTF-8 or UTF-16")?;
     if text.trim_ascii().is_empty() {
         return Ok(ConfigFile::default());

@@ -32,6 +32,13 @@ const MAX_BLOCKING_THREADS: usize = 32;
 /// Open file limit below which the daemon warns, because each connected node needs a file.
 const MIN_OPEN_FILES: u64 = 8192;
 
+/// Returns the configuration for a daemon that has this configuration file and no flags.
+pub(crate) fn config_from(file: &[u8]) -> Result<waxseal_daemon::DaemonConfig, Failure> {
+    let file = file::parse(file).map_err(Failure::usage)?;
+    let settings = settings::Settings::merge(&Args::default(), &[], file, Underlay::default());
+    Ok(settings?.daemon)
+}
+
 pub(crate) fn run(
     args: Args,
     hosts: Vec<String>,

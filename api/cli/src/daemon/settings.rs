@@ -47,6 +47,16 @@ impl Settings {
         underlay: Underlay,
     ) -> Result<Settings, Failure> {
         let file = file::read(args.config_file.as_deref())?;
+        Settings::merge(args, hosts, file, underlay)
+    }
+
+    /// Like [`Settings::from_flags`], with a file that has already been read.
+    pub(super) fn merge(
+        args: &Args,
+        hosts: &[String],
+        file: ConfigFile,
+        underlay: Underlay,
+    ) -> Result<Settings, Failure> {
         reject_duplicate_options(args, hosts, &file)?;
         let from_file = file.settings;
         let log = log(args, &from_file);

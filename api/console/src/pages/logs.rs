@@ -31,10 +31,10 @@ const FRAME_HEADER_BYTES: usize = 8;
 const TASK_ATTRIBUTE: &str = "com.docker.swarm.task.id=";
 
 #[derive(Debug, PartialEq, Eq)]
-struct Line {
+pub(crate) struct Line {
     time: OffsetDateTime,
     task_id: String,
-    message: String,
+    pub(crate) message: String,
 }
 
 pub(super) async fn page(cx: &Context<'_>) -> Result<Page, Error> {
@@ -111,7 +111,7 @@ async fn read(cx: &Context<'_>, id: &str) -> Result<(Vec<u8>, bool), Error> {
 
 /// Returns the lines, and the daemon's error if the stream has one. Without a TTY, each line is a
 /// frame whose header ends with the line's length.
-fn parse(mut bytes: &[u8], is_tty: bool) -> (Vec<Line>, String) {
+pub(crate) fn parse(mut bytes: &[u8], is_tty: bool) -> (Vec<Line>, String) {
     let next_frame = || {
         let (header, rest) = bytes.split_first_chunk::<FRAME_HEADER_BYTES>()?;
         let length = u32::from_be_bytes(*header.last_chunk()?);

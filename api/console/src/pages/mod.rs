@@ -3,7 +3,7 @@
 mod attention;
 mod audit;
 mod certificates;
-mod logs;
+pub(crate) mod logs;
 mod nodes;
 mod overview;
 mod secrets;

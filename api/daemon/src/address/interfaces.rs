@@ -51,7 +51,7 @@ pub(crate) enum Link {
 
 /// An interface as reported by the kernel.
 #[derive(Debug)]
-struct InterfaceInfo {
+pub(crate) struct InterfaceInfo {
     name: String,
     index: u32,
     /// Index of the bridge or bond that this interface belongs to.
@@ -93,7 +93,7 @@ fn request() -> [u8; HEADER_BYTES + INFO_BYTES] {
 }
 
 /// Adds the interfaces in one part of the dump to `links`. Returns true for the last part.
-fn parse_dump_part(mut part: &[u8], links: &mut Vec<InterfaceInfo>) -> io::Result<bool> {
+pub(crate) fn parse_dump_part(mut part: &[u8], links: &mut Vec<InterfaceInfo>) -> io::Result<bool> {
     while !part.is_empty() {
         let (kind, message, rest) = split_message(part).ok_or(io::ErrorKind::InvalidData)?;
         match kind {
@@ -128,7 +128,7 @@ fn parse_link_message(message: &[u8]) -> Option<InterfaceInfo> {
     })
 }
 
-fn classify(links: &[InterfaceInfo]) -> BTreeMap<String, Link> {
+pub(crate) fn classify(links: &[InterfaceInfo]) -> BTreeMap<String, Link> {
     let leads_out = |bridge: &InterfaceInfo| {
         let is_inner = |kind: &str| matches!(kind, "veth" | "tun" | "dummy");
         let mut ports = links

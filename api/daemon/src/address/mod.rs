@@ -1,6 +1,6 @@
 //! Addresses that a node listens on and advertises.
 
-mod interfaces;
+pub(crate) mod interfaces;
 pub(crate) mod manager;
 
 use std::{

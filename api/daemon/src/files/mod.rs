@@ -2,7 +2,7 @@
 
 pub(crate) mod data_root;
 pub(crate) mod engine_record;
-mod issuer_rules;
+pub(crate) mod issuer_rules;
 pub(crate) mod keys;
 pub(crate) mod node_file;
 pub(crate) mod restore_from_log;

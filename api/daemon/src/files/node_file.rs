@@ -218,15 +218,20 @@ impl NodeFile {
                 });
             }
         };
+        NodeFile::parse(&bytes, path).map(Some)
+    }
+
+    /// Parses the content of the file at `path`.
+    pub(crate) fn parse(bytes: &[u8], path: &Path) -> Result<NodeFile, NodeFileError> {
         let damaged = || NodeFileError::Damaged {
             path: path.to_owned(),
         };
         if bytes.is_empty() || bytes.len() > MAX_BYTES {
             return Err(damaged());
         }
-        let file = NodeFile::decode(bytes.as_slice()).map_err(|_| damaged())?;
+        let file = NodeFile::decode(bytes).map_err(|_| damaged())?;
         match file.format {
-            1..=NODE_FILE_FORMAT if file.passes_integrity_check(&bytes) => Ok(Some(file)),
+            1..=NODE_FILE_FORMAT if file.passes_integrity_check(bytes) => Ok(file),
             0..=NODE_FILE_FORMAT => Err(damaged()),
             format => Err(NodeFileError::TooNew {
                 path: path.to_owned(),

@@ -57,7 +57,7 @@ impl UnlockHistory {
     }
 }
 
-fn encode(entries: &[Unlocked]) -> String {
+pub(crate) fn encode(entries: &[Unlocked]) -> String {
     let mut text = format!("{FIRST_LINE}\n");
     for entry in entries {
         let way = entry.way.replace(' ', "-");
@@ -71,7 +71,7 @@ fn encode(entries: &[Unlocked]) -> String {
     text
 }
 
-fn decode(text: &str) -> Option<Vec<Unlocked>> {
+pub(crate) fn decode(text: &str) -> Option<Vec<Unlocked>> {
     let (first, lines) = text.split_once('\n')?;
     let entry = |line: &str| {
         let mut parts = line.splitn(3, ' ');

@@ -36,7 +36,11 @@ pub(crate) async fn uid(connection: &TcpStream) -> io::Result<Option<u32>> {
     tokio::task::spawn_blocking(search).await?
 }
 
-fn find_uid(table: impl BufRead, client: SocketAddrV4, server: SocketAddrV4) -> Option<u32> {
+pub(crate) fn find_uid(
+    table: impl BufRead,
+    client: SocketAddrV4,
+    server: SocketAddrV4,
+) -> Option<u32> {
     let wanted = format!(
         " {} {} {ESTABLISHED} ",
         format_table_address(client),

@@ -3,5 +3,5 @@
 pub(crate) mod attach;
 pub(crate) mod ca;
 pub(crate) mod gossip;
-mod local_peer;
+pub(crate) mod local_peer;
 pub(crate) mod log_broker;

@@ -34,7 +34,7 @@ pub(super) struct Endpoint {
 
 impl Endpoint {
     /// Parses a URL. Errors don't include the URL because it may contain a password.
-    fn parse(url: &str) -> Result<Endpoint, String> {
+    pub(super) fn parse(url: &str) -> Result<Endpoint, String> {
         let uri: Uri = url.parse().map_err(|error| format!("{error}"))?;
         if uri.scheme_str() != Some("https") {
             return Err("invalid HTTP scheme".to_owned());
@@ -71,7 +71,7 @@ impl Endpoint {
             .map_err(|error| error.to_string())
     }
 
-    fn request(&self, body: Bytes) -> Result<Request<Full<Bytes>>, http::Error> {
+    pub(super) fn request(&self, body: Bytes) -> Result<Request<Full<Bytes>>, http::Error> {
         let mut request = Request::post(&self.path)
             .header(header::HOST, &self.authority)
             .header(header::CONTENT_TYPE, "application/json");

@@ -3,6 +3,7 @@
 pub(crate) mod clones;
 mod endpoint;
 mod external;
+pub mod fuzz;
 mod health;
 mod issuer;
 mod reclaim;

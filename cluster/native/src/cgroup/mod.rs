@@ -5,7 +5,7 @@
 //! and a task with limits is rejected.
 
 mod scope;
-mod systemd;
+pub(crate) mod systemd;
 
 use std::fs;
 use std::io;

@@ -206,14 +206,14 @@ impl Encoder {
 }
 
 /// A message from systemd.
-enum SystemdReply {
+pub(crate) enum SystemdReply {
     Done,
     Refused(String),
     Signal,
 }
 
 impl SystemdReply {
-    fn read(from: &mut impl Read) -> io::Result<Self> {
+    pub(crate) fn read(from: &mut impl Read) -> io::Result<Self> {
         let mut head = [0; 16];
         from.read_exact(&mut head)?;
         let [order, kind, ..] = head;

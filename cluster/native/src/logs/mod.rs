@@ -110,7 +110,7 @@ impl LogOptions {
     }
 }
 
-fn encode(record: &LogRecord, to: &mut Vec<u8>) {
+pub(crate) fn encode(record: &LogRecord, to: &mut Vec<u8>) {
     let nanos = record.time.unix_timestamp_nanos();
     let nanos = i64::try_from(nanos).unwrap_or(if nanos < 0 { i64::MIN } else { i64::MAX });
     let stream = match record.stream {
@@ -128,7 +128,7 @@ fn encode(record: &LogRecord, to: &mut Vec<u8>) {
 
 /// Decodes the first record in `bytes` and returns it with its length. Returns `Ok(None)` if the
 /// record is incomplete, or `Err` if it is invalid.
-fn decode(bytes: &[u8]) -> Result<Option<(LogRecord, usize)>, NotARecord> {
+pub(crate) fn decode(bytes: &[u8]) -> Result<Option<(LogRecord, usize)>, NotARecord> {
     let Some(header) = bytes.first_chunk::<HEADER_BYTES>() else {
         return Ok(None);
     };
@@ -185,7 +185,7 @@ fn decode(bytes: &[u8]) -> Result<Option<(LogRecord, usize)>, NotARecord> {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-struct NotARecord;
+pub(crate) struct NotARecord;
 
 #[cfg(test)]
 mod tests {

@@ -144,7 +144,7 @@ fn shrink(left: &mut usize, bytes: usize) -> Result<(), Status> {
 
 /// Tracks message boundaries in a streamed body.
 #[derive(Debug)]
-pub(super) struct Messages {
+pub(crate) struct Messages {
     limit: usize,
     header: [u8; MESSAGE_HEADER],
     header_read: usize,
@@ -152,7 +152,7 @@ pub(super) struct Messages {
 }
 
 impl Messages {
-    fn with_limit(limit: usize) -> Messages {
+    pub(crate) fn with_limit(limit: usize) -> Messages {
         Messages {
             limit,
             header: [0; MESSAGE_HEADER],
@@ -163,7 +163,7 @@ impl Messages {
 
     /// # Errors
     /// Returns `ResourceExhausted` as soon as a header announces a message over the limit.
-    fn follow(&mut self, mut data: &[u8]) -> Result<(), Status> {
+    pub(crate) fn follow(&mut self, mut data: &[u8]) -> Result<(), Status> {
         while !data.is_empty() {
             if self.message_left > 0 {
                 let skipped = self.message_left.min(data.len());

@@ -16,7 +16,7 @@ mod container;
 mod cover;
 mod error;
 mod lease;
-mod mount_table;
+pub(crate) mod mount_table;
 mod namespace;
 mod native;
 mod own_file;

@@ -20,13 +20,13 @@ const MAX_STACKED: usize = 64;
 const MAX_PATH_BYTES: usize = 4096;
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Mount {
+pub(crate) struct Mount {
     id: u64,
     parent: u64,
     pub(super) device: u64,
     /// The directory or file within the file system that forms the root of this mount.
     pub(super) root: PathBuf,
-    pub(super) path: PathBuf,
+    pub(crate) path: PathBuf,
     pub(super) is_tmpfs: bool,
     /// True for a tmpfs that Waxseal created, as identified by its source name.
     pub(super) is_ours: bool,
@@ -34,10 +34,10 @@ pub(super) struct Mount {
     pub(super) noswap: bool,
 }
 
-pub(super) struct MountTable(Vec<Mount>);
+pub(crate) struct MountTable(Vec<Mount>);
 
 impl MountTable {
-    pub(super) fn read(mountinfo: impl Read) -> io::Result<Self> {
+    pub(crate) fn read(mountinfo: impl Read) -> io::Result<Self> {
         let mut text = Vec::new();
         mountinfo.take(MAX_TABLE_BYTES).read_to_end(&mut text)?;
         let lines = text.split(|byte| *byte == b'\n');
@@ -51,7 +51,7 @@ impl MountTable {
 
     /// Returns the `wanted` mounts that aren't hidden by another mount. A mount whose path is too
     /// long to open counts as hidden.
-    pub(super) fn visible(&self, wanted: impl Fn(&Mount) -> bool) -> Vec<&Mount> {
+    pub(crate) fn visible(&self, wanted: impl Fn(&Mount) -> bool) -> Vec<&Mount> {
         let Some(root) = self.all().find(|mount| mount.path == Path::new("/")) else {
             return Vec::new();
         };

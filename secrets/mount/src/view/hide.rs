@@ -71,7 +71,7 @@ pub(crate) fn cgroups() -> Result<(), MountError> {
     Ok(())
 }
 
-fn cgroup_mount(line: &[u8]) -> Option<PathBuf> {
+pub(crate) fn cgroup_mount(line: &[u8]) -> Option<PathBuf> {
     let mark = b" - cgroup";
     line.windows(mark.len()).position(|part| part == mark)?;
     let path = line.split(|byte| *byte == b' ').nth(4)?;

@@ -1,6 +1,6 @@
 //! A task's view of the file system: the host's, with the task's files and mounts added.
 
-mod hide;
+pub(crate) mod hide;
 pub(crate) mod mirror;
 
 use std::collections::BTreeMap;

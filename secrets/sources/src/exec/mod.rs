@@ -2,7 +2,7 @@
 
 pub(crate) mod command_line;
 pub(crate) mod runner;
-mod user;
+pub(crate) mod user;
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -166,7 +166,10 @@ fn is_source_name(name: &str) -> bool {
         && name != "generate"
 }
 
-fn printed_value(outcome: &Outcome, source: &str) -> Result<Zeroizing<Vec<u8>>, FetchError> {
+pub(crate) fn printed_value(
+    outcome: &Outcome,
+    source: &str,
+) -> Result<Zeroizing<Vec<u8>>, FetchError> {
     let program = format!("the program for source {source}");
     let error = match outcome.status {
         // Check this first, because closing the pipe usually makes the program fail.

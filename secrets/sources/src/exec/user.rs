@@ -20,9 +20,9 @@ const DEFAULT_USER: &str = "nobody";
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct User {
-    pub(super) uid: u32,
-    gid: u32,
+pub(crate) struct User {
+    pub(crate) uid: u32,
+    pub(crate) gid: u32,
     home: String,
 }
 
@@ -43,7 +43,7 @@ impl User {
         }
     }
 
-    pub(super) fn parse(wanted: &str, passwd: &str) -> Result<User, SettingsError> {
+    pub(crate) fn parse(wanted: &str, passwd: &str) -> Result<User, SettingsError> {
         let ids = wanted.split_once(':');
         let ids = ids.and_then(|(uid, gid)| Some((uid.parse().ok()?, gid.parse().ok()?)));
         let user = match ids {

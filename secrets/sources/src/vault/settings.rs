@@ -70,7 +70,7 @@ impl Login {
     }
 }
 
-pub(super) fn parse_addresses(addresses: &[String]) -> Result<Vec<Url>, SettingsError> {
+pub(crate) fn parse_addresses(addresses: &[String]) -> Result<Vec<Url>, SettingsError> {
     if !(1..=MAX_ADDRESSES).contains(&addresses.len()) {
         return Err(SettingsError(format!(
             "the source has {} Vault addresses; specify 1 to {MAX_ADDRESSES}",
@@ -114,7 +114,7 @@ fn is_loopback(url: &Url) -> bool {
 }
 
 /// Validates a mount or namespace, and removes the outer slashes that Vault's own tools accept.
-pub(super) fn parse_path_setting(what: &str, text: &str) -> Result<String, SettingsError> {
+pub(crate) fn parse_path_setting(what: &str, text: &str) -> Result<String, SettingsError> {
     let path = text.trim_matches('/');
     let checked = if path.bytes().all(|byte| byte.is_ascii_graphic()) {
         check_path(path)
@@ -147,7 +147,7 @@ pub(super) fn check_path(path: &str) -> Result<(), &'static str> {
 }
 
 /// Percent-encodes everything except slashes and the unreserved characters of RFC 3986.
-pub(super) fn encode_path(path: &str) -> String {
+pub(crate) fn encode_path(path: &str) -> String {
     let mut encoded = String::with_capacity(path.len());
     for byte in path.bytes() {
         if byte.is_ascii_alphanumeric() || b"/-._~".contains(&byte) {

@@ -44,7 +44,7 @@ const TOKEN_USER: &str = "<token>";
 /// The registry fields of `config.json`.
 #[derive(Default, Deserialize)]
 #[serde(default, rename = "ConfigFile", rename_all = "camelCase")]
-struct Config {
+pub(crate) struct Config {
     auths: BTreeMap<String, Entry>,
     creds_store: String,
     cred_helpers: BTreeMap<String, String>,
@@ -83,7 +83,7 @@ pub(crate) struct Credentials {
 
 impl Config {
     /// Returns credentials from `config.json` itself. Older clients used URLs as registry keys.
-    fn stored(&self, registry: &str) -> Result<Option<Credentials>, Failure> {
+    pub(crate) fn stored(&self, registry: &str) -> Result<Option<Credentials>, Failure> {
         let exact = self.auths.get_key_value(registry);
         let entry = exact.or_else(|| {
             self.auths
@@ -245,7 +245,7 @@ fn parsed(text: &[u8]) -> Result<Config, JsonError> {
     }
 }
 
-fn parse_env_config(text: &[u8]) -> Result<Config, Failure> {
+pub(crate) fn parse_env_config(text: &[u8]) -> Result<Config, Failure> {
     parsed(text).map_err(|error| {
         Failure::usage(format!("cannot parse {VARIABLE}: {error}")).hint(
             "use the JSON format of Docker's config.json: {\"auths\": {\"REGISTRY\": {\"auth\": \

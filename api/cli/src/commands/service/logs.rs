@@ -190,7 +190,7 @@ fn print(is_stderr: bool, text: &[u8]) -> Result<(), Failure> {
     }
 }
 
-fn escape_control_chars(text: &[u8]) -> String {
+pub(crate) fn escape_control_chars(text: &[u8]) -> String {
     let mut safe = String::with_capacity(text.len());
     for character in String::from_utf8_lossy(text).chars() {
         match character {
@@ -260,7 +260,7 @@ impl TaskPrefixer<'_> {
 }
 
 /// Appends the decoded log attributes, except for the IDs, followed by a space.
-fn put_attributes(details: &str, text: &mut Vec<u8>) {
+pub(crate) fn put_attributes(details: &str, text: &mut Vec<u8>) {
     let is_id = |pair: &str| {
         pair.split_once('=')
             .is_some_and(|(key, _)| ID_KEYS.contains(&key))

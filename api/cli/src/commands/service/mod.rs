@@ -2,7 +2,7 @@
 
 mod change;
 mod create;
-mod credentials;
+pub(crate) mod credentials;
 mod flags;
 mod image;
 mod list;

@@ -1,0 +1,46 @@
+//! Entry points for the fuzz targets in `tests/fuzz`. They are not part of this crate's API.
+
+use std::{io, net::SocketAddr, path::Path};
+
+use prost::Message;
+use waxseal_api::Unlocked;
+use waxseal_ca::{BundleDigest, IssuerRules};
+
+use crate::{
+    address::{self, interfaces},
+    files::{issuer_rules, node_file::NodeFile},
+    unlock::history,
+};
+
+/// Reads `node.pb`, and encodes it again with the checksum that it had.
+pub fn node_file(bytes: &[u8]) -> Option<Vec<u8>> {
+    let file = NodeFile::parse(bytes, Path::new("node.pb")).ok()?;
+    Some(file.encode_to_vec())
+}
+
+/// Returns the rules in an issuer file, and their encoding.
+pub fn issuer_rules(text: &str, roots: &BundleDigest) -> Option<(IssuerRules, String)> {
+    let rules = issuer_rules::decode(text, roots)?;
+    let encoded = issuer_rules::encode(roots, &rules);
+    Some((rules, encoded))
+}
+
+/// Returns the entries in the unlock history, and their encoding.
+pub fn unlock_history(text: &str) -> Option<(Vec<Unlocked>, String)> {
+    let entries = history::decode(text)?;
+    let encoded = history::encode(&entries);
+    Some((entries, encoded))
+}
+
+/// Returns the interface names in a netlink response.
+pub fn interface_names(response: &[u8]) -> io::Result<Vec<String>> {
+    let mut links = Vec::new();
+    interfaces::parse_dump_part(response, &mut links)?;
+    Ok(interfaces::classify(&links).into_keys().collect())
+}
+
+/// Returns the address to advertise on a host without interfaces.
+pub fn advertise_address(listen: &str, advertise: &str) -> Option<SocketAddr> {
+    let listen = address::resolve_listen(listen, &[]).ok()?;
+    address::resolve_advertise(advertise, None, listen, &[]).ok()
+}

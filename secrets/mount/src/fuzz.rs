@@ -1,0 +1,18 @@
+//! Entry points for the fuzz targets in `tests/fuzz`. They are not part of this crate's API.
+
+use std::{io, path::PathBuf};
+
+use crate::{change::mount_table::MountTable, view::hide::cgroup_mount};
+
+/// Returns the paths of the visible mounts in a `mountinfo` file.
+pub fn visible_mounts(mountinfo: &[u8]) -> io::Result<Vec<PathBuf>> {
+    let table = MountTable::read(mountinfo)?;
+    let visible = table.visible(|_| true).into_iter();
+    Ok(visible.map(|mount| mount.path.clone()).collect())
+}
+
+/// Returns the paths of the cgroup mounts in a `mountinfo` file.
+pub fn cgroup_mounts(mountinfo: &[u8]) -> Vec<PathBuf> {
+    let lines = mountinfo.split(|byte| *byte == b'\n');
+    lines.filter_map(cgroup_mount).collect()
+}
