@@ -9,6 +9,8 @@ use waxseal_api::{RegistryError, read_json};
 
 /// Maximum number of characters to show from a registry's error message.
 const MAX_TEXT_CHARS: usize = 256;
+/// Maximum number of a response's errors to repeat. Registries rarely send more than one.
+const MAX_ERRORS: usize = 4;
 
 /// Builds the error for a request that got no response.
 pub(crate) fn unreachable(
@@ -125,7 +127,8 @@ struct ErrorEntry {
 
 pub(crate) fn from_status_and_body(status: StatusCode, content: &[u8]) -> RegistryError {
     let errors: Errors = read_json(content).unwrap_or_default();
-    let texts: Vec<String> = errors.errors.iter().map(ErrorEntry::text).collect();
+    let shown = errors.errors.iter().take(MAX_ERRORS);
+    let texts: Vec<String> = shown.map(ErrorEntry::text).collect();
     let said = match texts.as_slice() {
         [] if !errors.details.is_empty() => {
             format!("unauthorized: {}", sanitize_text(&errors.details))
@@ -169,7 +172,7 @@ impl ErrorEntry {
 }
 
 /// Sanitizes text from a registry for logs and terminals.
-fn sanitize_text(text: &str) -> String {
+pub(crate) fn sanitize_text(text: &str) -> String {
     let printable = text.chars().map(|c| if c.is_control() { ' ' } else { c });
     printable.take(MAX_TEXT_CHARS).collect()
 }

@@ -1,10 +1,16 @@
 //! Reads image manifests to find an image's digest and supported platforms.
 
-use serde::Deserialize;
+use std::fmt;
+
+use serde::{
+    Deserialize, Deserializer,
+    de::{self, SeqAccess, Visitor},
+};
 use sha2::{Digest as _, Sha256, Sha384, Sha512};
 use waxseal_api::{ImageDescription, ImageDescriptor, Platform, RegistryError, read_json};
+use waxseal_cluster::ImageReference;
 
-use crate::session::Session;
+use crate::{error_text::sanitize_text, session::Session};
 
 const MANIFEST: &str = "application/vnd.docker.distribution.manifest.v2+json";
 const MANIFEST_LIST: &str = "application/vnd.docker.distribution.manifest.list.v2+json";
@@ -15,6 +21,9 @@ const MAX_MANIFEST_BYTES: usize = 4 << 20;
 /// Maximum size of an image config, which is typically a few KiB. If a config is larger, its
 /// platform is not read.
 const MAX_CONFIG_BYTES: usize = 4 << 20;
+/// Maximum number of manifests in an index. Real images have a few dozen. Without this limit, an
+/// index of empty entries would need 80 times its size in memory.
+const MAX_ENTRIES: usize = 1024;
 
 /// The parts of a manifest or index that are needed to find the platforms.
 #[derive(Default, Deserialize)]
@@ -22,6 +31,7 @@ const MAX_CONFIG_BYTES: usize = 4 << 20;
 struct Manifest {
     media_type: String,
     config: Option<Config>,
+    #[serde(deserialize_with = "limited_entries")]
     manifests: Vec<Entry>,
 }
 
@@ -35,6 +45,30 @@ struct Config {
 #[serde(default)]
 struct Entry {
     platform: Platform,
+}
+
+fn limited_entries<'de, D: Deserializer<'de>>(list: D) -> Result<Vec<Entry>, D::Error> {
+    struct Entries;
+    impl<'de> Visitor<'de> for Entries {
+        type Value = Vec<Entry>;
+
+        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            f.write_str("a sequence")
+        }
+
+        fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Vec<Entry>, A::Error> {
+            let mut entries = Vec::new();
+            while let Some(entry) = list.next_element()? {
+                if entries.len() == MAX_ENTRIES {
+                    let text = format!("it lists more than {MAX_ENTRIES} manifests");
+                    return Err(de::Error::custom(text));
+                }
+                entries.push(entry);
+            }
+            Ok(entries)
+        }
+    }
+    list.deserialize_seq(Entries)
 }
 
 /// Looks up the image with this tag or digest.
@@ -75,6 +109,7 @@ pub(crate) fn parse(
         )));
     }
     let manifest: Manifest = read_json(content).map_err(|error| {
+        let error = sanitize_text(&error.to_string());
         RegistryError::Failed(format!(
             "failed to parse the manifest of {repository}:{reference}: {error}"
         ))
@@ -98,7 +133,9 @@ pub(crate) fn parse(
     let entries = manifest.manifests.into_iter();
     let platforms: Vec<Platform> = entries.map(|entry| entry.platform).collect();
     let config = manifest.config.map(|config| config.digest);
-    let config = config.filter(|digest| platforms.is_empty() && !digest.is_empty());
+    // The digest becomes part of a URL, so it must not be a path such as `../../other`.
+    let is_digest = |digest: &String| ImageReference::parse(&format!("a@{digest}")).is_some();
+    let config = config.filter(|digest| platforms.is_empty() && is_digest(digest));
     let description = ImageDescription {
         descriptor: ImageDescriptor {
             media_type,
