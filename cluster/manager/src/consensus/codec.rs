@@ -160,13 +160,13 @@ pub(crate) fn append_in(
         .map(|entry| entry_in(entry, sealing))
         .collect::<Result<Vec<_>, _>>()?;
     // openraft requires consecutive entries that come from an elected leader.
-    let mut next = prev_log_id.map_or(0, |id| id.index.saturating_add(1));
+    let mut next = prev_log_id.map_or(Some(0), |id| id.index.checked_add(1));
     let mut before = prev_log_id;
     for entry in &entries {
-        if entry.log_id.index != next || Some(entry.log_id) <= before {
+        if Some(entry.log_id.index) != next || Some(entry.log_id) <= before {
             return Err(Status::invalid_argument("the entries are not consecutive"));
         }
-        next = next.saturating_add(1);
+        next = entry.log_id.index.checked_add(1);
         before = Some(entry.log_id);
     }
     if !vote.committed {
