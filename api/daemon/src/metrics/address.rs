@@ -27,9 +27,12 @@ impl FromStr for MetricsAddress {
         let (host, port) = given.rsplit_once(':').ok_or_else(refused)?;
         let host = match host.strip_prefix('[') {
             Some(host) => host.strip_suffix(']').ok_or_else(refused)?,
-            None if host.contains([':', '/']) => return Err(refused()),
+            None if host.contains(':') => return Err(refused()),
             None => host,
         };
+        if host.contains(['/', '[', ']']) {
+            return Err(refused());
+        }
         Ok(MetricsAddress {
             host: host.to_owned(),
             port: port.parse().map_err(|_| refused())?,
