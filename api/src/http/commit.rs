@@ -7,6 +7,7 @@
 
 use std::cell::Cell;
 
+use http::StatusCode;
 use waxseal_cluster::Applied;
 
 use crate::http::error::ApiError;
@@ -46,6 +47,16 @@ pub(super) fn read_error(error: ApiError) -> ApiError {
     )
 }
 
+/// Returns the error for an object that is missing after a commit, or `None` before a commit.
+pub(super) fn removed_error(kind: &str, input: &str) -> Option<ApiError> {
+    version()?;
+    let text = format!(
+        "the change took effect, but another request removed {kind} {input} before this manager \
+         could read the result"
+    );
+    Some(ApiError::new(StatusCode::CONFLICT, text))
+}
+
 fn proposal_error(error: ApiError) -> ApiError {
     if version().is_none() {
         return error;
@@ -55,4 +66,22 @@ fn proposal_error(error: ApiError) -> ApiError {
     let cause = wrapped.map_or(error.message.as_str(), |(_, cause)| cause);
     let text = format!("part of the change took effect, but the rest failed: {cause}");
     ApiError::new(error.status, text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn an_object_that_is_removed_after_the_commit_is_not_a_rejection() {
+        track(async {
+            let before = ApiError::not_found("user", "alice");
+            assert_eq!(before.status, StatusCode::NOT_FOUND);
+            assert!(record(Ok(Applied::default())).is_ok());
+            let after = ApiError::not_found("user", "alice");
+            assert_eq!(after.status, StatusCode::CONFLICT);
+            assert!(after.message.starts_with("the change took effect"));
+        })
+        .await;
+    }
 }

@@ -14,7 +14,10 @@ use serde_json::{Value, json};
 use waxseal_api_types::ProblemDetails;
 use waxseal_cluster::{Lookup, Refusal};
 
-use crate::{cluster::ClusterError, http::APPLICATION_JSON};
+use crate::{
+    cluster::ClusterError,
+    http::{APPLICATION_JSON, commit},
+};
 
 /// A manager-only call on a node that is not in a swarm or is in the error state.
 pub(crate) const NOT_A_MANAGER: &str = "This node is not a swarm manager. Use \"docker swarm init\" or \"docker swarm join\" to connect this node to swarm and try again.";
@@ -142,9 +145,12 @@ impl ApiError {
     pub(crate) fn invalid_argument(text: impl std::fmt::Display) -> ApiError {
         ApiError::rpc(Code::InvalidArgument, text)
     }
-    /// Returns a 404 error with `<kind> <input> not found`.
+    /// Returns a 404 error with `<kind> <input> not found`, unless the request has already
+    /// committed a change.
     pub(crate) fn not_found(kind: &str, input: &str) -> ApiError {
-        ApiError::new(StatusCode::NOT_FOUND, format!("{kind} {input} not found"))
+        commit::removed_error(kind, input).unwrap_or_else(|| {
+            ApiError::new(StatusCode::NOT_FOUND, format!("{kind} {input} not found"))
+        })
     }
     /// Returns a 404 error with `page not found`, which is sent without API headers.
     pub(crate) fn page_not_found() -> ApiError {
