@@ -1,8 +1,9 @@
-//! Measures how much heap the input under test uses on this thread.
+//! Measures the CPU time of the input under test, and how much heap it uses on this thread.
 
 use std::{
     alloc::{GlobalAlloc, Layout, System},
     cell::Cell,
+    time::Duration,
 };
 
 thread_local! {
@@ -69,4 +70,19 @@ pub(crate) fn end() {
 /// Returns the peak of bytes allocated minus bytes freed since [`begin`].
 pub(crate) fn peak() -> usize {
     usize::try_from(PEAK.get()).unwrap_or(0)
+}
+
+/// Returns the CPU time that this process has used. Unlike the wall clock, it doesn't depend on
+/// the machine's load.
+#[expect(unsafe_code, reason = "the standard library has no CPU clock")]
+pub(crate) fn cpu_time() -> Duration {
+    let mut time = libc::timespec {
+        tv_sec: 0,
+        tv_nsec: 0,
+    };
+    // SAFETY: the pointer is valid for writing one `timespec`.
+    let result = unsafe { libc::clock_gettime(libc::CLOCK_PROCESS_CPUTIME_ID, &raw mut time) };
+    assert_eq!(result, 0, "Linux always has this clock");
+    Duration::from_secs(time.tv_sec.cast_unsigned())
+        + Duration::from_nanos(time.tv_nsec.cast_unsigned())
 }

@@ -1,146 +1,118 @@
-//! Generates new inputs by mutating existing ones.
+//! Adds the mutations that libFuzzer's byte-level changes would rarely produce.
+
+use std::hash::{DefaultHasher, Hash, Hasher};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use libfuzzer_sys::fuzzer_mutate;
+use serde_json::{Value, json};
 
-/// Maximum size of a mutated input. Only the parser for sealed state has a higher limit.
-const MAX_INPUT_BYTES: usize = 192 * 1024;
-/// Boundary values that tend to break lengths and counts.
-const NUMBERS: [u64; 14] = [
-    0,
-    1,
-    0x7f,
-    0x80,
-    0xff,
-    0x100,
-    0x7fff,
-    0xffff,
-    0x7fff_ffff,
-    0x8000_0000,
-    0xffff_ffff,
-    i64::MAX.cast_unsigned(),
-    1 << 63,
-    u64::MAX,
-];
-
-/// A deterministic source of mutations.
-pub(crate) struct Mutator {
-    state: u64,
-    words: &'static [&'static str],
+/// Mutates the first `size` bytes of `data`, and returns the new size, which is at most `limit`.
+pub(crate) fn mutate(data: &mut [u8], size: usize, limit: usize, seed: u32) -> usize {
+    // libFuzzer learns values from the most recent comparisons, and this module's own comparisons
+    // would displace the target's. So most mutations must start before anything else runs.
+    let choice = seed % 64;
+    if choice >= 24 {
+        return fuzzer_mutate(data, size, limit);
+    }
+    let mut random = Random(DefaultHasher::new());
+    seed.hash(&mut random.0);
+    let input = &data[..size];
+    let changed = match choice {
+        0 => repeat_piece(input, &mut random),
+        _ => change_pem(input, &mut random).or_else(|| change_json(input, &mut random)),
+    };
+    match changed.filter(|changed| changed.len() <= limit) {
+        Some(changed) => {
+            data[..changed.len()].copy_from_slice(&changed);
+            changed.len()
+        }
+        None => fuzzer_mutate(data, size, limit),
+    }
 }
 
-impl Mutator {
-    pub(crate) fn new(seed: u64, words: &'static [&'static str]) -> Mutator {
-        Mutator { state: seed, words }
-    }
+struct Random(DefaultHasher);
 
-    /// SplitMix64 (Steele, Lea, Flood 2014).
-    fn next(&mut self) -> u64 {
-        self.state = self.state.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.state;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-
-    /// Returns a random number below `end`, which must not be 0.
+impl Random {
+    /// Returns a number below `end`, or 0 if `end` is 0.
     fn below(&mut self, end: usize) -> usize {
-        usize::try_from(self.next() % (end as u64)).unwrap_or(0)
+        self.0.write_u8(0);
+        (self.0.finish() as usize).checked_rem(end).unwrap_or(0)
     }
+}
 
-    fn byte(&mut self) -> u8 {
-        self.next().to_le_bytes()[0]
-    }
+fn change_bytes(mut bytes: Vec<u8>) -> Vec<u8> {
+    let (size, limit) = (bytes.len(), bytes.len() + 64);
+    bytes.resize(limit, 0);
+    let size = fuzzer_mutate(&mut bytes, size, limit);
+    bytes.truncate(size);
+    bytes
+}
 
-    /// Picks an input from `kept` and changes it in a few places. Half of the time, PEM input is
-    /// changed beneath its base64 encoding.
-    pub(crate) fn mutate(&mut self, kept: &[Vec<u8>]) -> Vec<u8> {
-        let at = self.below(kept.len());
-        let mut input = kept[at].clone();
-        if self.below(2) == 0
-            && let Some(changed) = self.mutate_der(&input)
-        {
-            return changed;
-        }
-        for _ in 0..=self.below(4) {
-            self.change(&mut input, kept);
-        }
-        input.truncate(MAX_INPUT_BYTES);
-        input
-    }
+/// Creates deep nesting and long lists.
+fn repeat_piece(input: &[u8], random: &mut Random) -> Option<Vec<u8>> {
+    let (before, after) = input.split_at(random.below(input.len()));
+    let piece = after.get(..=random.below(16))?;
+    Some([before, &piece.repeat(1 << random.below(13)), after].concat())
+}
 
-    /// Mutates the decoded content of one PEM block.
-    fn mutate_der(&mut self, text: &[u8]) -> Option<Vec<u8>> {
-        let text = std::str::from_utf8(text).ok()?;
-        let starts: Vec<usize> = text
-            .match_indices("-----BEGIN ")
-            .map(|found| found.0)
-            .collect();
-        if starts.is_empty() {
-            return None;
-        }
-        let start = starts[self.below(starts.len())];
-        let body = start + text[start..].find('\n')? + 1;
-        let end = body + text[body..].find("-----END ")?;
-        let plain: String = text[body..end].split_whitespace().collect();
-        let mut der = STANDARD.decode(plain).ok()?;
-        for _ in 0..=self.below(3) {
-            self.change(&mut der, &[]);
-        }
-        let encoded = STANDARD.encode(der);
-        let mut changed = text[..body].to_owned();
-        for line in encoded.as_bytes().chunks(64) {
-            changed.push_str(std::str::from_utf8(line).ok()?);
-            changed.push('\n');
-        }
-        changed.push_str(&text[end..]);
-        Some(changed.into_bytes())
-    }
+/// Changes the decoded content of one PEM block.
+fn change_pem(input: &[u8], random: &mut Random) -> Option<Vec<u8>> {
+    let text = str::from_utf8(input).ok()?;
+    let starts: Vec<_> = text.match_indices("-----BEGIN ").collect();
+    let (start, _) = *starts.get(random.below(starts.len()))?;
+    let body = start + text[start..].find('\n')? + 1;
+    let end = body + text[body..].find("-----END ")?;
+    let encoded: String = text[body..end].split_whitespace().collect();
+    let encoded = STANDARD.encode(change_bytes(STANDARD.decode(encoded).ok()?));
+    let lines = encoded
+        .as_bytes()
+        .chunks(64)
+        .collect::<Vec<_>>()
+        .join(&b'\n');
+    Some([&input[..body], &lines, b"\n", &input[end..]].concat())
+}
 
-    fn change(&mut self, input: &mut Vec<u8>, others: &[Vec<u8>]) {
-        let length = input.len();
-        let at = self.below(length + 1);
-        let most = (length - at).min(1 << self.below(10));
-        let span = self.below(1 + most);
-        match self.below(10) {
-            0 if at < length => input[at] ^= 1 << self.below(8),
-            1 if at < length => input[at] = self.byte(),
-            2 => drop(input.drain(at..at + span)),
-            3 => {
-                let copy = input[at..at + span].to_vec();
-                let to = self.below(length + 1);
-                input.splice(to..to, copy);
-            }
-            4 => {
-                let noise: Vec<u8> = (0..self.below(16)).map(|_| self.byte()).collect();
-                input.splice(at..at + span.min(noise.len()), noise);
-            }
-            5 => {
-                let number = NUMBERS[self.below(NUMBERS.len())].to_be_bytes();
-                let number = &number[8 - (1 << self.below(4))..];
-                let end = (at + number.len()).min(length);
-                input.splice(at..end, number.iter().copied());
-            }
-            6 if !self.words.is_empty() => {
-                let word = self.words[self.below(self.words.len())];
-                let over = if self.below(2) == 0 { word.len() } else { 0 };
-                let end = (at + over).min(length);
-                input.splice(at..end, word.bytes());
-            }
-            7 if !others.is_empty() => {
-                let other = &others[self.below(others.len())];
-                let from = self.below(other.len() + 1);
-                input.truncate(at);
-                input.extend_from_slice(&other[from..]);
-            }
-            8 => {
-                // Create nesting and repetition, which single-bit changes would never produce.
-                let piece = input[at..at + span.min(64)].to_vec();
-                let times = 1 << self.below(11);
-                let many = piece.repeat(times);
-                input.splice(at..at, many);
-            }
-            _ => input.truncate(at),
+/// Changes one value in the JSON object at the end of the input, and keeps the syntax valid.
+fn change_json(input: &[u8], random: &mut Random) -> Option<Vec<u8>> {
+    let (before, text) = input.split_at(input.iter().position(|byte| *byte == b'{')?);
+    let mut json: Value = serde_json::from_slice(text).ok()?;
+    change_value(&mut json, random);
+    Some([before, json.to_string().as_bytes()].concat())
+}
+
+fn change_value(value: &mut Value, random: &mut Random) {
+    match (value, random.below(8)) {
+        (Value::Object(fields), 0) => fields.retain(|_, _| random.below(4) > 0),
+        (Value::Object(fields), _) if !fields.is_empty() => {
+            let index = random.below(fields.len());
+            change_value(fields.values_mut().nth(index).expect("in range"), random);
         }
-        input.truncate(MAX_INPUT_BYTES);
+        (Value::Array(items), 0) => items.extend(items.first().cloned()),
+        (Value::Array(items), 2..) if !items.is_empty() => {
+            let index = random.below(items.len());
+            change_value(&mut items[index], random);
+        }
+        (Value::String(text), 1..) => {
+            *text = String::from_utf8_lossy(&change_bytes(text.clone().into())).into_owned();
+        }
+        (value, _) => {
+            let edges = json!([
+                null,
+                true,
+                false,
+                "",
+                [],
+                {},
+                -1,
+                0,
+                1,
+                65_536,
+                u32::MAX,
+                i64::MIN,
+                i64::MAX,
+                u64::MAX
+            ]);
+            *value = edges[random.below(14)].clone();
+        }
     }
 }

@@ -115,7 +115,7 @@ fn commands() -> Vec<Vec<u8>> {
         .iter()
         .map(|command| encode_command(command).expect("a small command"))
         .collect();
-    let mut seeds = vec![include_bytes!("../golden/batch-v1.bin").to_vec()];
+    let mut seeds = vec![include_bytes!("../../golden/batch-v1.bin").to_vec()];
     seeds.push(encode_batch(&encoded).expect("a batch").to_vec());
     for command in &encoded {
         seeds.push(encode_batch(&[command]).expect("a batch").to_vec());
@@ -173,7 +173,7 @@ fn stores(state: &State) {
 
 fn snapshots() -> Vec<Vec<u8>> {
     vec![
-        include_bytes!("../golden/snapshot-v1.bin").to_vec(),
+        include_bytes!("../../golden/snapshot-v1.bin").to_vec(),
         STATE.snapshot().encode_to_vec(),
     ]
 }

@@ -17,9 +17,10 @@ use waxseal_cluster::{
 };
 use zeroize::Zeroizing;
 
-use crate::{Target, state::STATE};
+use super::state::STATE;
+use crate::Target;
 
-const SEALED_FILE: &str = include_str!("../../autolock/tests/golden/sealed-file-v1.sealed");
+const SEALED_FILE: &str = include_str!("../../../autolock/tests/golden/sealed-file-v1.sealed");
 
 static PLAIN: [u8; 70_000] = [0x5a; 70_000];
 

@@ -1,29 +1,26 @@
-//! Fuzzes the Engine API's JSON, paths, and queries through the full server, with an in-memory
-//! state.
+//! An in-memory cluster for the targets that run the API server.
 
-use std::{cell::RefCell, sync::Arc};
+use std::sync::{Arc, OnceLock};
 
 use async_trait::async_trait;
-use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt};
-use http::{Request, StatusCode, header::CONTENT_TYPE};
-use http_body_util::{BodyExt, Full};
 use parking_lot::{Mutex, MutexGuard};
 use time::{OffsetDateTime, macros::datetime};
-use tokio::{runtime::Runtime, sync::broadcast};
+use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
 use waxseal_api::{
-    ClusterError, DaemonInfo, EngineService, Fetched, ImageDescription, InitRequest, JoinRequest,
-    LocalNode, LocalNodeState, LogLine, LogRequest, ManagerGroup, Membership, NodeControl,
-    Registry, RegistryCredentials, RegistryError, RestoreRequest, Restored, Server, ShareProgress,
-    StateReader, Store, Takeover, Unlocked,
+    ClusterError, DaemonInfo, Fetched, ImageDescription, InitRequest, JoinRequest, LocalNode,
+    LocalNodeState, LogLine, LogRequest, ManagerGroup, Membership, NodeControl, Registry,
+    RegistryCredentials, RegistryError, RestoreRequest, Restored, ShareProgress, StateReader,
+    Store, Takeover, Unlocked,
 };
 use waxseal_api_types::takeover::{
     CancelRequest, FinishRequest, Finished, RunRequest, TakeoverPlan, TakeoverStatus,
 };
 use waxseal_ca::{JoinToken, JoinTokens, RootAuthority, rotation::UnsignedRoot};
 use waxseal_cluster::{
-    Applied, ChangeRecord, NewCluster, PlainVault, State, default_cluster_spec, new_cluster,
+    Applied, ChangeRecord, FEATURE_LEVEL, NewCluster, PlainVault, State, default_cluster_spec,
+    new_cluster,
     objects::{
         self, Actor, Annotations, Bootstrap, Command, CreateNode, Node, NodeRole, NodeSpec,
         RefreshReport, UpdateCluster, VaultSource, actor::Who, command::Op,
@@ -33,66 +30,43 @@ use waxseal_cluster::{
 };
 use zeroize::Zeroizing;
 
-use crate::Target;
-
-const NOW: OffsetDateTime = datetime!(2026-11-20 12:00 UTC);
+pub(super) const NOW: OffsetDateTime = datetime!(2026-11-20 12:00 UTC);
 const MANAGER: &str = "node00000000000000000000a";
-const WORKER: &str = "node00000000000000000000b";
+pub(super) const WORKER: &str = "node00000000000000000000b";
 
-pub(crate) fn targets() -> Vec<Target> {
-    // Initialize the API now, so that its one-time costs aren't charged to the first input.
-    WORLD.with_borrow(|_| ());
-    vec![Target {
-        name: "engine",
-        words: &[
-            "null",
-            "true",
-            "-1",
-            "1e99",
-            "18446744073709551616",
-            "\"\"",
-            "[]",
-            "{}",
-            ",",
-            ":",
-            "\"Name\":",
-            "\"Labels\":{",
-            "\"CAConfig\":{",
-            "\"ExternalCAs\":[",
-            "\"TaskTemplate\":{",
-            "\"Secrets\":[",
-            "\"ContainerSpec\":{",
-            "\\u0000",
-            "\\ud800",
-            "[[[[",
-            "{\"a\":{\"a\":",
-            "?filters={",
-            "&version=",
-            "/secrets/",
-            "/services/",
-            "%00",
-            "%2f",
-            "%2e",
-            "/../",
-            "//",
-            "/v1.24",
-            "POST ",
-        ],
-        // Allow for the API's own response buffers, and for errors that quote the input.
-        room: (1 << 20, 256),
-        seeds: crate::no_seeds,
-        check,
-    }]
-}
-
-/// A cluster with one manager and one worker, reset for each input.
-struct InMemory {
+/// A cluster with one manager and one worker.
+pub(super) struct InMemory {
     state: Mutex<State>,
+    /// The state that every input starts from.
+    start: OnceLock<State>,
     changes: broadcast::Sender<ChangeRecord>,
 }
 
 impl InMemory {
-    fn state(&self) -> MutexGuard<'_, State> {
+    pub(super) fn new(root: &RootAuthority) -> InMemory {
+        let cluster = InMemory {
+            state: Mutex::new(State::new(Arc::new(PlainVault))),
+            start: OnceLock::new(),
+            changes: broadcast::Sender::new(16),
+        };
+        let actor = Actor {
+            who: Some(Who::Component("fuzz".to_owned())),
+            client: None,
+        };
+        for op in beginning(root) {
+            cluster.apply(actor.clone(), op).expect("the beginning");
+        }
+        cluster
+    }
+
+    /// Returns to the state that the cluster had when this was first called.
+    pub(super) fn reset(&self) -> &State {
+        let start = self.start.get_or_init(|| self.state().clone());
+        *self.state() = start.clone();
+        start
+    }
+
+    pub(super) fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock()
     }
 
@@ -102,50 +76,10 @@ impl InMemory {
     }
 }
 
-struct World {
-    runtime: Runtime,
-    start: State,
-    cluster: Arc<InMemory>,
-    service: EngineService,
-}
-
-thread_local! {
-    static WORLD: RefCell<World> = RefCell::new(World::new());
-}
-
-impl World {
-    fn new() -> World {
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_time()
-            .build()
-            .expect("a runtime");
-        let cluster = Arc::new(InMemory {
-            state: Mutex::new(State::new(Arc::new(PlainVault))),
-            changes: broadcast::Sender::new(16),
-        });
-        let actor = Actor {
-            who: Some(Who::Component("fuzz".to_owned())),
-            client: None,
-        };
-        for op in beginning() {
-            cluster.apply(actor.clone(), op).expect("the beginning");
-        }
-        let start = cluster.state().clone();
-        let service = Server::new(Arc::clone(&cluster).into()).service(Some(0));
-        World {
-            runtime,
-            start,
-            cluster,
-            service,
-        }
-    }
-}
-
-fn beginning() -> [Op; 2] {
-    let root = RootAuthority::generate(NOW).expect("a root");
+fn beginning(root: &RootAuthority) -> [Op; 2] {
     let tokens = JoinTokens::generate(root.trust().digest(), &[1; 16], &[2; 16]);
     let text = |token: &JoinToken| token.expose_text().to_owned();
-    let cluster = new_cluster(NewCluster {
+    let mut cluster = new_cluster(NewCluster {
         id: "cluster000000000000000001".to_owned(),
         root_ca: objects::RootCa {
             ca_key: root.key_pem().as_bytes().to_vec(),
@@ -159,6 +93,7 @@ fn beginning() -> [Op; 2] {
         spec: default_cluster_spec(),
         unlock_key: None,
     });
+    cluster.feature_level = FEATURE_LEVEL;
     let node = |id: &str, role: NodeRole| Node {
         id: id.to_owned(),
         role: role.into(),
@@ -178,83 +113,6 @@ fn beginning() -> [Op; 2] {
             node: Some(node(WORKER, NodeRole::Worker)),
         }),
     ]
-}
-
-/// The input has `METHOD PATH` on the first line, followed by the body.
-fn check(input: &[u8]) -> String {
-    let line_end = input
-        .iter()
-        .position(|byte| *byte == b'\n')
-        .unwrap_or(input.len());
-    let (line, body) = input.split_at(line_end);
-    let body = body.strip_prefix(b"\n").unwrap_or(body);
-    let Some((method, path)) = std::str::from_utf8(line)
-        .ok()
-        .and_then(|line| line.split_once(' '))
-    else {
-        return "no request line".to_owned();
-    };
-    let request = Request::builder()
-        .method(method)
-        .uri(path)
-        .header(CONTENT_TYPE, "application/json")
-        .body(Full::new(Bytes::copy_from_slice(body)));
-    let Ok(request) = request else {
-        return "no HTTP".to_owned();
-    };
-    // Skip routes whose responses never end.
-    if ["/events", "/logs"]
-        .iter()
-        .any(|end| request.uri().path().ends_with(end))
-    {
-        return "a stream".to_owned();
-    }
-    WORLD.with_borrow_mut(|world| {
-        *world.cluster.state() = world.start.clone();
-        let (status, answer) = world.runtime.block_on(async {
-            let response = world.service.answer(request).await;
-            let status = response.status();
-            let answer = response
-                .into_body()
-                .collect()
-                .await
-                .expect("a whole answer");
-            (status, answer.to_bytes())
-        });
-        judge(&world.cluster, &world.start, status, &answer);
-        let text = String::from_utf8_lossy(&answer);
-        format!("{method} {status} {text}")
-    })
-}
-
-fn judge(cluster: &InMemory, start: &State, status: StatusCode, answer: &[u8]) {
-    let after = cluster.state();
-    if !status.is_success() {
-        assert!(
-            after.snapshot() == start.snapshot(),
-            "what was refused with {status} changed the state"
-        );
-        // An error is a single JSON object, or plain text for clients that are too old.
-        let text = String::from_utf8_lossy(answer);
-        let is_error = serde_json::from_slice::<serde_json::Value>(answer)
-            .is_ok_and(|json| json["message"].is_string() || json["title"].is_string());
-        assert!(
-            is_error || text.contains("is too old"),
-            "{status} with {text:?}"
-        );
-        return;
-    }
-    // An accepted request must leave a valid state that survives a snapshot and restore.
-    let restored = State::restore(after.snapshot(), Arc::new(PlainVault)).expect("a whole state");
-    assert!(
-        restored.snapshot() == after.snapshot(),
-        "it is not restored"
-    );
-    let key = "PRIVATE KEY";
-    assert!(
-        !String::from_utf8_lossy(answer).contains(key),
-        "a key is shown"
-    );
 }
 
 #[async_trait]

@@ -10,11 +10,12 @@ use waxseal_ca::{
     },
 };
 
-use crate::{Target, pki::NOW};
+use super::pki::NOW;
+use crate::Target;
 
 const HOUR: Duration = Duration::from_secs(3600);
-const RSA_KEY: &[u8] = include_bytes!("../../ca/testdata/import/rsa.key");
-const SEC1_KEY: &[u8] = include_bytes!("../../ca/testdata/import/p256.key");
+const RSA_KEY: &[u8] = include_bytes!("../../../ca/testdata/import/rsa.key");
+const SEC1_KEY: &[u8] = include_bytes!("../../../ca/testdata/import/p256.key");
 
 pub(crate) fn targets() -> Vec<Target> {
     const PEM: &[&str] = &[

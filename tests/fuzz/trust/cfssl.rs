@@ -8,10 +8,8 @@ use waxseal_ca::{
 };
 use waxseal_sources::response::{Fields, SecretsEngine, Token};
 
-use crate::{
-    Target,
-    pki::{NOW, profile},
-};
+use super::pki::{NOW, profile};
+use crate::Target;
 
 pub(crate) fn targets() -> Vec<Target> {
     vec![

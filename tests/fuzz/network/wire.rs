@@ -2,14 +2,22 @@
 
 use std::sync::LazyLock;
 
+use base64::{Engine as _, engine::general_purpose::STANDARD_NO_PAD};
+use http::HeaderValue;
 use prost::Message;
 use prost_types::Timestamp;
 use waxseal_cluster::objects::{
     EngineDescription, NodeDescription, Platform, PluginDescription, TaskStatus,
 };
-use waxseal_wire::{PEER_TEXT_LIMIT, clean_name, clean_text, peer_text, swarmkit, waxseal};
+use waxseal_wire::{
+    PEER_TEXT_LIMIT, Sealing, clean_name, clean_text, fuzz, peer_text, swarmkit,
+    waxseal::{self, raft_entry::Payload},
+};
 
-use crate::Target;
+use crate::{
+    Target,
+    part::{Part, part, target},
+};
 
 pub(crate) fn targets() -> Vec<Target> {
     vec![
@@ -29,6 +37,12 @@ pub(crate) fn targets() -> Vec<Target> {
             seeds: texts,
             check: text,
         },
+        target!(
+            "grpc-content",
+            (64 << 10, 1024),
+            &["[::1]:1", "\0\0\0\0\x01"],
+            CONTENT
+        ),
     ]
 }
 
@@ -179,4 +193,139 @@ fn text(input: &[u8]) -> String {
     clean_text(&mut free_again);
     assert_eq!((again, free_again), (name, free), "cleaning twice differs");
     "shown".to_owned()
+}
+
+/// The parsers that run before and after prost.
+const CONTENT: &[Part] = &[
+    part!(framing, [b"\0\0\0\0\x02ab\0\0\0\0\0"]),
+    part!(token_request, [b"\0\0\0\0\x06\x0a\x01a\x12\x01b"]),
+    part!(
+        envelope,
+        [waxseal::Envelope {
+            chain: vec![b"certificate".into()],
+            remote_addr: "10.0.0.1:1".to_owned(),
+            incarnation: 1,
+            binding: vec![1; 32],
+        }
+        .encode_to_vec()]
+    ),
+    part!(append, [append_request().encode_to_vec()]),
+    part!(
+        snapshot,
+        [waxseal::SnapshotBegin {
+            vote: append_request().vote,
+            last: append_request().prev,
+            membership: Some(membership()),
+            ..Default::default()
+        }
+        .encode_to_vec()]
+    ),
+];
+
+/// Checks that the size limit of a stream's messages doesn't depend on how the stream is split.
+fn framing(input: &[u8]) -> bool {
+    let is_within = fuzz::is_within_limit([input].into_iter(), 100);
+    assert_eq!(fuzz::is_within_limit(input.chunks(3), 100), is_within);
+    let first = input
+        .get(1..5)
+        .and_then(|it| it.try_into().ok())
+        .map(u32::from_be_bytes);
+    assert!(!is_within || first <= Some(100));
+    is_within
+}
+
+fn token_request(input: &[u8]) -> bool {
+    let Some(encoded) = waxseal_workload::fuzz::token_request(input) else {
+        return false;
+    };
+    assert_eq!(
+        waxseal_workload::fuzz::token_request(&encoded),
+        Some(encoded)
+    );
+    true
+}
+
+/// The input is tried both as a header and as the message inside one.
+fn envelope(input: &[u8]) -> bool {
+    let open = |header: &[u8]| fuzz::relayed_address(&HeaderValue::from_bytes(header).ok()?);
+    open(input);
+    let Some(address) = open(STANDARD_NO_PAD.encode(input).as_bytes()) else {
+        return false;
+    };
+    let sent = waxseal::Envelope::decode(input).expect("an accepted envelope");
+    assert_eq!(sent.remote_addr.parse(), Ok(address));
+    true
+}
+
+fn membership() -> waxseal::RaftMembership {
+    waxseal::RaftMembership {
+        configs: vec![waxseal::RaftVoters { ids: vec![7] }],
+        members: vec![waxseal::RaftMember {
+            raft_id: 7,
+            ..Default::default()
+        }],
+    }
+}
+
+fn append_request() -> waxseal::AppendRequest {
+    let id = |index| waxseal::RaftLogId {
+        term: 1,
+        leader: 7,
+        index,
+    };
+    let entry = |index, payload| waxseal::RaftEntry {
+        id: Some(id(index)),
+        payload: Some(payload),
+    };
+    waxseal::AppendRequest {
+        vote: Some(waxseal::RaftVote {
+            term: 1,
+            leader: 7,
+            committed: true,
+        }),
+        prev: Some(id(1)),
+        entries: vec![
+            entry(2, Payload::Batch(b"batch"[..].into())),
+            entry(3, Payload::Membership(membership())),
+        ],
+        ..Default::default()
+    }
+}
+
+/// Checks that openraft only gets consecutive entries. The batches are encrypted here.
+fn append(input: &[u8]) -> bool {
+    let Ok(mut request) = waxseal::AppendRequest::decode(input) else {
+        return false;
+    };
+    let (leader, follower) = Sealing::danger_pair();
+    for entry in &mut request.entries {
+        if let Some(Payload::Batch(batch)) = &mut entry.payload {
+            assert!(
+                follower.open(batch.clone()).is_err(),
+                "a forged batch opens"
+            );
+            *batch = leader.seal(batch);
+        }
+    }
+    let Some(accepted) = waxseal_manager::fuzz::append(request, &follower) else {
+        return false;
+    };
+    let ids = accepted
+        .prev
+        .iter()
+        .chain(accepted.entries.iter().flat_map(|it| &it.id));
+    assert!(ids.is_sorted_by(|a, b| a.index.checked_add(1) == Some(b.index) && a.term <= b.term));
+    true
+}
+
+fn snapshot(input: &[u8]) -> bool {
+    let begin = waxseal::SnapshotBegin::decode(input).ok();
+    let Some(accepted) = begin.and_then(waxseal_manager::fuzz::snapshot) else {
+        return false;
+    };
+    assert_eq!(
+        waxseal_manager::fuzz::snapshot(accepted.clone()),
+        Some(accepted)
+    );
+    true
 }

@@ -7,7 +7,8 @@ use waxseal_cluster::{
     objects::{AccessNote, Actor, Command, NoteAccess, command::Op},
 };
 
-use crate::{Target, state::STATE};
+use super::state::STATE;
+use crate::Target;
 
 pub(crate) fn targets() -> Vec<Target> {
     vec![

@@ -24,7 +24,8 @@ use waxseal_takeover::{
 
 use crate::Target;
 
-const RECORDING: &[u8] = include_bytes!("../../cluster/takeover/tests/data/20.10-snapshot.tar.gz");
+const RECORDING: &[u8] =
+    include_bytes!("../../../cluster/takeover/tests/data/20.10-snapshot.tar.gz");
 const KEY_FILE: &str = "swarm/certificates/swarm-node.key";
 const WAL: &str = "swarm/raft/wal-v3-encrypted/0000000000000000-0000000000000000.wal";
 const KEY: [u8; 32] = [1; 32];

@@ -11,7 +11,6 @@ use waxseal_autolock::{
     SEGMENT_HEADER_LEN, SNAPSHOT_HEADER_LEN, SegmentHeader, SegmentId, SnapshotHeader, TAG_LEN,
     UNLOCK_KEY_LEN, UnlockKey, open_slot, record_disk_len, seal_slot,
 };
-use waxseal_ca::NodeKey;
 
 use crate::{Target, no_seeds};
 
@@ -21,7 +20,7 @@ const ID: SegmentId = [0x1d; 16];
 pub(crate) fn targets() -> Vec<Target> {
     let target = |name, seeds, check| Target {
         name,
-        words: &["WXSSEGMT", "WXSVOTES", "WXSSNAPS"],
+        words: &["WXSLOGSG", "WXSVOTES", "WXSSNAPS"],
         room: (16 << 10, 4),
         seeds,
         check,
@@ -43,7 +42,7 @@ pub(crate) fn targets() -> Vec<Target> {
     ]
 }
 
-fn dek(fill: u8) -> Dek {
+pub(super) fn dek(fill: u8) -> Dek {
     let Ok(dek) = Dek::generate(|key| {
         key.fill(fill);
         Ok::<_, Infallible>(())
@@ -51,7 +50,7 @@ fn dek(fill: u8) -> Dek {
     dek
 }
 
-fn owner() -> Owner {
+pub(super) fn owner() -> Owner {
     Owner {
         cluster_id: "cluster".to_owned(),
         node_id: "node".to_owned(),
@@ -84,7 +83,8 @@ struct Files {
 }
 
 static FILES: LazyLock<Files> = LazyLock::new(|| {
-    let key = NodeKey::generate().expect("a key");
+    // The key is fixed, because the corpus keeps files from earlier runs.
+    let key = include_str!("../corpus/node-key/p256.pem");
     let header = KeyFileHeader {
         cluster_id: "cluster".to_owned(),
         node_id: "node".to_owned(),
@@ -95,7 +95,7 @@ static FILES: LazyLock<Files> = LazyLock::new(|| {
         current: dek(1),
         retired: vec![dek(2)],
     };
-    let file = KeyFile::new(header, &key.pkcs8_pem(), Some(raft)).expect("a key file");
+    let file = KeyFile::new(header, key, Some(raft)).expect("a key file");
     let unlock_key = UnlockKey::from_slice(&[6; UNLOCK_KEY_LEN]).expect("a key");
     Files {
         node_key: file.node_key_pkcs8_pem().to_string(),

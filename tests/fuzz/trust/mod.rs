@@ -1,0 +1,18 @@
+//! Targets for certificates, keys, and tokens.
+
+mod cfssl;
+mod import;
+mod pki;
+mod service;
+mod unlock;
+
+pub(crate) fn targets() -> Vec<crate::Target> {
+    let groups = [
+        cfssl::targets,
+        import::targets,
+        pki::targets,
+        service::targets,
+        unlock::targets,
+    ];
+    groups.into_iter().flat_map(|targets| targets()).collect()
+}
