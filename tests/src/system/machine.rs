@@ -78,6 +78,22 @@ impl Machine {
     pub fn waxseal_fault(&self) -> Result<PathBuf> {
         built("examples/waxseal-fault")
     }
+
+    /// Returns the path of an earlier release's binary.
+    ///
+    /// # Errors
+    /// Fails if `tests/releases/install` hasn't built it.
+    pub fn release(&self, commit: &str) -> Result<PathBuf> {
+        let target = self.waxseal.ancestors().nth(2);
+        let target = target.context("the binary is not in a target directory")?;
+        let binary = target.join("releases").join(commit).join("waxseal");
+        ensure!(
+            binary.is_file(),
+            "{} is missing; run `tests/releases/install {commit}`",
+            binary.display()
+        );
+        Ok(binary)
+    }
 }
 
 impl Docker {

@@ -1,4 +1,6 @@
 //! Tests that a cluster survives faults, upgrades, and long runs with all features turned on.
 
+mod features;
 mod leaks;
 mod robustness;
+mod upgrade;
