@@ -6,7 +6,8 @@ use std::{path::Path, process::ExitCode, sync::Arc};
 use waxseal::{MEMORY, Memory, Underlay};
 use waxseal_ca::{Clock, SystemClock};
 use waxseal_tests::fault::{
-    CLOCK_VARIABLE, FaultyDisk, LEVEL_VARIABLE, MovedClock, SOCKET_VARIABLE, serve,
+    CLOCK_VARIABLE, FaultyDisk, LEVEL_VARIABLE, MovedClock, NO_BIRTH_TIMES_VARIABLE,
+    SOCKET_VARIABLE, serve,
 };
 
 /// The same allocator as in `waxseal`.
@@ -18,7 +19,10 @@ fn main() -> ExitCode {
 }
 
 fn underlay() -> Underlay {
-    let disk = FaultyDisk::default();
+    let disk = match std::env::var_os(NO_BIRTH_TIMES_VARIABLE) {
+        Some(_) => FaultyDisk::without_birth_times(),
+        None => FaultyDisk::default(),
+    };
     if let Some(socket) = std::env::var_os(SOCKET_VARIABLE) {
         serve(disk.clone(), Path::new(&socket)).expect("the socket of faults can be made");
     }

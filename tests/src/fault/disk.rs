@@ -16,9 +16,20 @@ use super::{Effect, Op, Rule};
 #[derive(Debug, Default, Clone)]
 pub struct FaultyDisk {
     rules: Arc<Rules>,
+    hides_birth_times: bool,
 }
 
 impl FaultyDisk {
+    /// Returns a disk that doesn't report when files were created, like some file systems. A manager
+    /// on this disk can't tell a copy of its directory from the original.
+    #[must_use]
+    pub fn without_birth_times() -> FaultyDisk {
+        FaultyDisk {
+            hides_birth_times: true,
+            ..FaultyDisk::default()
+        }
+    }
+
     /// Adds a rule.
     pub fn add(&self, rule: Rule) {
         self.rules.state.lock().active.push(rule);
@@ -145,7 +156,10 @@ impl Disk for FaultyDisk {
     }
 
     fn identity(&self, path: &Path) -> io::Result<Option<FileIdentity>> {
-        OsDisk.identity(path)
+        Ok(OsDisk.identity(path)?.map(|identity| FileIdentity {
+            born: identity.born.filter(|_| !self.hides_birth_times),
+            ..identity
+        }))
     }
 
     fn free_bytes(&self, dir: &Path) -> io::Result<Option<u64>> {

@@ -25,5 +25,8 @@ pub const SOCKET_VARIABLE: &str = "WAXSEAL_FAULT_SOCKET";
 /// seconds.
 pub const CLOCK_VARIABLE: &str = "WAXSEAL_FAULT_CLOCK";
 
+/// Environment variable for `waxseal-fault` that selects [`FaultyDisk::without_birth_times`].
+pub const NO_BIRTH_TIMES_VARIABLE: &str = "WAXSEAL_FAULT_NO_BIRTH_TIMES";
+
 /// Environment variable for `waxseal-fault` that overrides its feature level.
 pub const LEVEL_VARIABLE: &str = "WAXSEAL_FAULT_LEVEL";

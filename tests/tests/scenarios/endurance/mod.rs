@@ -2,5 +2,6 @@
 
 mod features;
 mod leaks;
+mod released;
 mod robustness;
 mod upgrade;

@@ -1,0 +1,371 @@
+//! Tests that data directories and backups from earlier releases open completely.
+//! `tests/golden/released/record` recorded them with the released binaries.
+//!
+//! The daemons' clocks start at the time of the recording, so that no certificate, token, or
+//! retention period ever runs out.
+
+use std::{collections::BTreeMap, fs, os::unix::fs::MetadataExt, path::PathBuf, process::Command};
+
+use anyhow::{Context, Result, ensure};
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use time::OffsetDateTime;
+use waxseal_ca::{Clock, SystemClock};
+use waxseal_tests::{
+    DaemonClock, NetworkNamespace, Scene, Waxseal, eventually, fault::NO_BIRTH_TIMES_VARIABLE,
+    mounts_below, run, scenario, settled,
+};
+
+use super::features::{self, SOON};
+
+/// Fields that describe the present instead of stored data. Each entry has the start of a route,
+/// and the end of a field's path.
+const LIVE_FIELDS: &[(&str, &str)] = &[
+    // The leader raises the feature level, and nodes report their new version and their host.
+    ("/swarm", "Version"),
+    ("/swarm", "UpdatedAt"),
+    ("/nodes", "Version"),
+    ("/nodes", "UpdatedAt"),
+    ("/nodes", "Engine.EngineVersion"),
+    ("/nodes", "Engine.Plugins"),
+    ("/nodes", "Platform.Architecture"),
+    ("/nodes", "Resources.NanoCPUs"),
+    ("/nodes", "Resources.MemoryBytes"),
+    ("/nodes", "Status.Addr"),
+    ("/nodes", "Status.State"),
+    ("/nodes", "Status.Message"),
+    ("/nodes", "ManagerStatus.Leader"),
+    ("/nodes", "ManagerStatus.Reachability"),
+    // The worker is still offline.
+    ("/waxseal/v1/ca", "nodes.contact"),
+    ("/waxseal/v1/nodes/certificates", "ready"),
+    ("/waxseal/v1/configs", "tasks.pending"),
+    ("/waxseal/v1/configs", "tasks.problem"),
+    ("/waxseal/v1/secrets", "tasks.pending"),
+    ("/waxseal/v1/secrets", "tasks.problem"),
+    // A manager enrolls again after each start.
+    ("/waxseal/v1/unlock-key/peers", "enrolled_at"),
+];
+
+/// The list that gets a new entry when a manager opens its directory.
+const UNLOCKS: &str = "/waxseal/v1/unlocks";
+
+/// The routes whose objects a restore keeps. It replaces the managers, the tokens, and the keys.
+const RESTORED_ROUTES: [&str; 8] = [
+    "/configs",
+    "/networks",
+    "/secrets",
+    "/services",
+    "/tasks",
+    "/waxseal/v1/configs",
+    "/waxseal/v1/networks",
+    "/waxseal/v1/secrets",
+];
+
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
+fn the_directories_of_f5ee72f_open_completely() -> Result<()> {
+    directories_open("f5ee72f")
+}
+
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
+fn the_directories_of_62ec03a_open_completely() -> Result<()> {
+    directories_open("62ec03a")
+}
+
+/// The earlier release couldn't create backups.
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
+fn a_backup_of_62ec03a_is_restored_completely() -> Result<()> {
+    scenario("released-backup", |scene| {
+        let recording = Recording::unpack(scene, "62ec03a")?;
+        let manager = recording.start("new")?;
+        let (identity, key) = (scene.dir().join("identity"), scene.dir().join("key"));
+        fs::write(&identity, &recording.expected.identity)?;
+        fs::write(&key, &recording.expected.unlock_key)?;
+        let backup = recording.dir.join("cluster.backup");
+        let [identity, key, backup] = [identity, key, backup].map(|it| it.display().to_string());
+        let verify = ["backup", "verify", "--unlock-key-file", &key, &backup];
+        manager.cli.ok(&verify)?;
+        // The worker looks for a manager at this address.
+        let restore = "backup restore --listen-addr 127.77.0.1:2377 \
+                       --advertise-addr 127.77.0.1:2377 --identity";
+        let restore = restore.split_whitespace().chain([&*identity, &*backup]);
+        manager.cli.ok(&restore.collect::<Vec<_>>())?;
+        recording.compare(&manager, |route| {
+            RESTORED_ROUTES.iter().any(|it| route.starts_with(it))
+        })?;
+        // `waxseal node approve` would wait for the worker, which hasn't started yet.
+        let approve = "/waxseal/v1/returns/approve-restored";
+        manager.engine.call("POST", approve, None)?.expect(200)?;
+        let worker = recording.start_worker(&manager)?;
+        features::work(&manager, "log-binary")?;
+        stop_tasks(&manager, &worker)
+    })
+}
+
+fn directories_open(release: &str) -> Result<()> {
+    scenario("released", |scene| {
+        let recording = Recording::unpack(scene, release)?;
+        let Expected {
+            unlock_key, shares, ..
+        } = &recording.expected;
+        // Each manager uses another unlock method, if the release has shares and peer unlock.
+        let [first, second] = [recording.start("m1")?, recording.start("m2")?];
+        first.reaches("locked")?;
+        first.unlock(unlock_key)?;
+        second.reaches("locked")?;
+        if shares.is_empty() {
+            second.unlock(unlock_key)?;
+        }
+        for share in shares.iter().skip(1) {
+            let unlock = ["unlock", "--share"];
+            second.cli.ok_with_input(&unlock, share.as_bytes())?;
+        }
+        eventually("a manager leads", SOON, || first.engine.get("/swarm"))?;
+        recording.compare(&first, |_| true)?;
+        recording.compare(&second, |route| route != UNLOCKS)?;
+        ensure!(first.unlock_key()? == *unlock_key, "the unlock key changed");
+        let worker = recording.start_worker(&first)?;
+        // This manager was killed, and has missed everything above.
+        let third = recording.start("m3")?;
+        if shares.is_empty() {
+            third.reaches("locked")?;
+            third.unlock(unlock_key)?;
+        }
+        settled(&[&first, &second, &third].map(|node| node.engine.clone()))?;
+        features::work(&third, "log-binary")?;
+        stop_tasks(&first, &worker)
+    })
+}
+
+/// The contents of `expected.json`.
+#[derive(Deserialize)]
+struct Expected {
+    /// When the recording ended, in Unix seconds.
+    time: i64,
+    unlock_key: String,
+    /// Three shares, any two of which unlock a manager. Empty if the release has no shares.
+    shares: Vec<String>,
+    /// The age identity that opens the backup.
+    identity: String,
+    /// The mode, owner, and data of each file that a task saw, by service and file name.
+    files: BTreeMap<String, BTreeMap<String, String>>,
+}
+
+/// A release's recording, unpacked in a scene.
+struct Recording<'a> {
+    scene: &'a Scene,
+    dir: PathBuf,
+    /// The released API's response for each route.
+    api: BTreeMap<String, Value>,
+    expected: Expected,
+    clock: DaemonClock,
+    /// The recorded addresses are fixed, so the daemons get their own network.
+    network: NetworkNamespace,
+}
+
+impl<'a> Recording<'a> {
+    fn unpack(scene: &'a Scene, release: &str) -> Result<Recording<'a>> {
+        let dir = PathBuf::from(env!("CARGO_MANIFEST_DIR"))
+            .join("golden/released")
+            .join(release);
+        let nodes = scene.dir().join("nodes");
+        fs::create_dir(&nodes)?;
+        let mut tar = Command::new("tar");
+        tar.arg("-C").arg(nodes).arg("-xf");
+        let output = run(tar.arg(dir.join("nodes.tar.gz")), SOON)?;
+        ensure!(output.code == 0, "{}", output.err());
+        let expected: Expected = serde_json::from_slice(&fs::read(dir.join("expected.json"))?)?;
+        let offset = OffsetDateTime::from_unix_timestamp(expected.time + 60)? - SystemClock.now();
+        let mut api: BTreeMap<String, Value> =
+            serde_json::from_slice(&fs::read(dir.join("api.json"))?)?;
+        // The scheduler updates the reason why a task is pending whenever the nodes change.
+        let tasks = api.get_mut("/tasks").and_then(Value::as_array_mut);
+        for task in tasks.context("no tasks were recorded")? {
+            if task["Status"]["State"] == "pending" {
+                task["Status"] = json!({"State": "pending"});
+                let fields = task.as_object_mut().context("a task is not an object")?;
+                fields.retain(|name, _| name != "Version" && name != "UpdatedAt");
+            }
+        }
+        Ok(Recording {
+            scene,
+            api,
+            dir,
+            expected,
+            clock: DaemonClock::new(scene, "recording", offset)?,
+            network: NetworkNamespace::new(scene)?,
+        })
+    }
+
+    fn data_root(&self, name: &str) -> PathBuf {
+        self.scene.dir().join("nodes").join(name)
+    }
+
+    /// Starts a daemon with its recorded directory and flags.
+    fn start(&self, name: &str) -> Result<Waxseal> {
+        let mut options = self.clock.options();
+        options.data_root = Some(self.data_root(name));
+        options.arguments.push(format!("--label=name={name}"));
+        options.wrapper = self.network.enter();
+        // An upgrade happens in place, so the daemon must not notice that it runs on a copy.
+        let in_place = (NO_BIRTH_TIMES_VARIABLE, "1".to_owned());
+        options.environment.push(in_place);
+        if name == "w" {
+            let resource = "--node-generic-resource=gpu=4";
+            options.arguments.push(resource.to_owned());
+        } else {
+            // Peer unlock compares the hardware ID, and the recording has none.
+            let script = "mount -t tmpfs dmi /sys/class/dmi 2>/dev/null; exec \"$@\"";
+            let hidden = ["unshare", "--mount", "sh", "-c", script, "sh"];
+            options.wrapper.extend(hidden.map(str::to_owned));
+        }
+        if self.data_root(name).join("engine.pb").exists() {
+            let stopped = self.scene.dir().join("engine.sock");
+            let flag = format!("--engine=unix://{}", stopped.display());
+            options.arguments.push(flag);
+        }
+        Waxseal::start(self.scene, name, &options.with_hostname("released"))
+    }
+
+    /// Verifies that a manager still returns every recorded field of the selected routes.
+    fn compare(&self, node: &Waxseal, selects: impl Fn(&str) -> bool) -> Result<()> {
+        let mut found = Vec::new();
+        for (route, recorded) in self.api.iter().filter(|(route, _)| selects(route)) {
+            let current = node.engine.get(route).context(route.clone())?;
+            found.extend(differences(route, "", recorded, &current));
+        }
+        ensure!(found.is_empty(), "{}", found.join("\n"));
+        Ok(())
+    }
+
+    /// Starts the recorded worker, and verifies the files and logs of its tasks.
+    fn start_worker(&self, manager: &Waxseal) -> Result<Waxseal> {
+        let kept = ["engine.pb", "daemon-id"];
+        let kept = kept.map(|file| self.data_root("w").join(file));
+        let before = kept.each_ref().map(|path| fs::read(path).ok());
+        let worker = self.start("w")?;
+        worker.reaches("active")?;
+        // The daemon would replace an `engine.pb` that it can't read.
+        for (path, before) in kept.iter().zip(before) {
+            ensure!(fs::read(path).ok() == before, "{} changed", path.display());
+        }
+        for (service, files) in &self.expected.files {
+            eventually(format!("{service} gets its files"), SOON, || {
+                let seen = task_files(manager, service)?;
+                ensure!(seen == *files, "{seen:?}, not {files:?}");
+                Ok(())
+            })?;
+        }
+        for set in ["snapshot", "log"] {
+            let logs = format!("service logs --raw {set}-job");
+            let logs = manager.docker.ok_line(&logs)?;
+            ensure!(logs == format!("{set} is done"), "{logs}");
+            let versions = format!("/waxseal/v1/secrets/{set}-text/versions");
+            if self.api.contains_key(&versions) {
+                earlier_versions_are_intact(manager, set)?;
+            }
+        }
+        Ok(worker)
+    }
+}
+
+/// Rolls a secret back to each version that the recording replaced.
+fn earlier_versions_are_intact(manager: &Waxseal, set: &str) -> Result<()> {
+    for (version, data) in [(1, "first"), (2, "second")] {
+        let rollback = format!("secret rollback --to {version} {set}-text");
+        manager.cli.ok_line(&rollback)?;
+        eventually(format!("{set}-reader has version {version}"), SOON, || {
+            let files = task_files(manager, &format!("{set}-reader"))?;
+            let expected = format!("444 0:0 {}", STANDARD.encode(data));
+            ensure!(files.values().any(|it| *it == expected), "{files:?}");
+            Ok(())
+        })?;
+    }
+    Ok(())
+}
+
+/// Removes the services whose tasks would outlive the daemons.
+fn stop_tasks(manager: &Waxseal, worker: &Waxseal) -> Result<()> {
+    let remove = "service rm snapshot-reader log-reader snapshot-job log-job identified";
+    manager.docker.ok_line(remove)?;
+    eventually("the tasks have stopped", SOON, || {
+        for node in [manager, worker] {
+            let mut tasks = fs::read_dir(node.exec_root().join("tasks"))?;
+            ensure!(tasks.next().is_none() && mounts_below(node.dir())?.is_empty());
+        }
+        Ok(())
+    })
+}
+
+/// Returns the files of a service's running task, in the format of [`Expected::files`].
+fn task_files(manager: &Waxseal, service: &str) -> Result<BTreeMap<String, String>> {
+    let id = &manager.engine.get(&format!("/services/{service}"))?["ID"];
+    let tasks: Vec<Value> = serde_json::from_value(manager.engine.get("/tasks")?)?;
+    let mut own = tasks.iter().filter(|task| task["ServiceID"] == *id);
+    let task = own.find(|task| task["Status"]["State"] == "running");
+    let pid = &task.context("no task is running")?["Status"]["ContainerStatus"]["PID"];
+    let mut files = BTreeMap::new();
+    for entry in fs::read_dir(format!("/proc/{pid}/root/run/secrets"))? {
+        let entry = entry?;
+        let file = fs::metadata(entry.path())?;
+        let (mode, data) = (
+            file.mode() & 0o777,
+            STANDARD.encode(fs::read(entry.path())?),
+        );
+        let text = format!("{mode:o} {}:{} {data}", file.uid(), file.gid());
+        files.insert(entry.file_name().display().to_string(), text);
+    }
+    Ok(files)
+}
+
+/// Describes each recorded value that the current response lacks. The response may have additional
+/// fields, and may list objects in another order.
+fn differences(route: &str, path: &str, recorded: &Value, current: &Value) -> Vec<String> {
+    let is_live = |(start, end): &(&str, &str)| {
+        route.starts_with(start) && path.ends_with(&format!(".{end}"))
+    };
+    match (recorded, current) {
+        _ if recorded == current || LIVE_FIELDS.iter().any(is_live) => Vec::new(),
+        (Value::Object(fields), Value::Object(_)) => fields
+            .iter()
+            .flat_map(|(name, value)| {
+                differences(route, &format!("{path}.{name}"), value, &current[name])
+            })
+            .collect(),
+        (Value::Array(old), Value::Array(new))
+            if old.iter().all(Value::is_object)
+                && (old.len() == new.len() || (route == UNLOCKS && old.len() < new.len())) =>
+        {
+            let closest = |old| {
+                let all = new.iter().map(|new| differences(route, path, old, new));
+                all.min_by_key(Vec::len).unwrap_or_default()
+            };
+            old.iter().flat_map(closest).collect()
+        }
+        _ => vec![format!("{route} {path}: {recorded} became {current}")],
+    }
+}
+
+#[test]
+fn lost_and_changed_fields_are_differences_but_new_fields_are_not() {
+    let recorded = json!([{"ID": "a", "Args": ["x", "y"]}, {"ID": "b", "Version": 1}]);
+    let count = |route, current| differences(route, "", &recorded, &current).len();
+    let (a, b) = (&recorded[0], &recorded[1]);
+    assert_eq!(count("/tasks", json!([a])), 1);
+    assert_eq!(count("/tasks", json!([a, b, {"ID": "removed"}])), 1);
+    assert_eq!(count("/tasks", json!([{"ID": "a"}, b])), 1);
+    assert_eq!(
+        count("/tasks", json!([{"ID": "a", "Args": ["y", "x"]}, b])),
+        1
+    );
+    assert_eq!(count("/tasks", json!([a, {"ID": "b", "Version": 2}])), 1);
+    assert_eq!(count("/nodes", json!([a, {"ID": "b", "Version": 2}])), 0);
+    assert_eq!(
+        count("/tasks", json!([{"ID": "b", "Version": 1, "New": 1}, a])),
+        0
+    );
+}
