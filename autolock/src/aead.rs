@@ -1,9 +1,12 @@
-//! Encrypts and decrypts buffers in place with AES-256-GCM. The expanded key is wiped on drop.
+//! Encrypts and decrypts buffers in place with AES-256-GCM.
+//!
+//! ring doesn't wipe an expanded key, so each call expands the key on the stack and then wipes the
+//! stack.
 
 use std::fmt;
 
-use aes_gcm::aead::AeadInOut;
-use aes_gcm::{Aes256Gcm, KeyInit};
+use ring::aead::{self, AES_256_GCM, LessSafeKey, Nonce, UnboundKey};
+use zeroize::Zeroizing;
 
 use crate::scrub_stack;
 
@@ -16,8 +19,8 @@ pub type Tag = [u8; TAG_LEN];
 /// Length of a nonce in bytes.
 pub const NONCE_LEN: usize = 12;
 
-/// An expanded AES-256-GCM key.
-pub struct Sealer(Aes256Gcm);
+/// An AES-256-GCM key, which is wiped on drop.
+pub struct Sealer(Zeroizing<[u8; 32]>);
 
 /// Authentication failed because of a wrong key, a wrong position, or modified data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -31,20 +34,20 @@ impl fmt::Debug for Sealer {
 }
 
 impl Sealer {
-    /// Expands a key.
+    /// Copies a key.
     pub fn new(key: &[u8; 32]) -> Self {
-        Self(Aes256Gcm::new(key.into()))
+        Self(Zeroizing::new(*key))
     }
 
     /// Encrypts `buffer` in place. Never reuse a nonce with the same key.
     pub fn seal(&self, nonce: [u8; NONCE_LEN], aad: &[u8], buffer: &mut [u8]) -> Tag {
-        let tag = self
-            .0
-            .encrypt_inout_detached(&nonce.into(), aad, buffer.into())
-            .expect("buffers are far smaller than the 64 GiB limit per nonce")
-            .into();
+        let tag = self.with_expanded_key(|key| {
+            let nonce = Nonce::assume_unique_for_key(nonce);
+            key.seal_in_place_separate_tag(nonce, aead::Aad::from(aad), buffer)
+        });
         scrub_stack();
-        tag
+        let tag = tag.expect("buffers are far smaller than the 64 GiB limit per nonce");
+        tag.as_ref().try_into().expect("AES-GCM tags have 16 bytes")
     }
 
     /// Decrypts `buffer` in place. On failure, its contents are unspecified.
@@ -58,12 +61,21 @@ impl Sealer {
         buffer: &mut [u8],
         tag: &Tag,
     ) -> Result<(), Unauthentic> {
-        let opened = self
-            .0
-            .decrypt_inout_detached(&nonce.into(), aad, buffer.into(), tag.into())
-            .map_err(|_| Unauthentic);
+        let opened = self.with_expanded_key(|key| {
+            let (nonce, aad) = (Nonce::assume_unique_for_key(nonce), aead::Aad::from(aad));
+            key.open_in_place_separate_tag(nonce, aad, (*tag).into(), buffer, 0..)
+                .map(drop)
+        });
         scrub_stack();
-        opened
+        opened.map_err(|_| Unauthentic)
+    }
+
+    /// Never inlined, so that the expanded key is below the caller's frame, where [`scrub_stack`]
+    /// reaches it.
+    #[inline(never)]
+    fn with_expanded_key<T>(&self, work: impl FnOnce(&LessSafeKey) -> T) -> T {
+        let key = UnboundKey::new(&AES_256_GCM, &*self.0).expect("the key has 32 bytes");
+        work(&LessSafeKey::new(key))
     }
 }
 

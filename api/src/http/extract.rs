@@ -23,7 +23,7 @@ use waxseal_cluster::{
     access::{Grant, Scope},
     objects::Actor,
 };
-use zeroize::Zeroize;
+use zeroize::optimization_barrier;
 
 use crate::{
     access::peer::Principal,
@@ -390,7 +390,7 @@ async fn read_body(mut body: Body, length: Option<usize>) -> Result<Bytes, ApiEr
             Ok(Some(frame)) => frame,
             Ok(None) => break,
             Err(_) => {
-                gathered.unwrap_or_default().zeroize();
+                wipe(gathered.unwrap_or_default().freeze());
                 return Err(too_late());
             }
         };
@@ -404,7 +404,7 @@ async fn read_body(mut body: Body, length: Option<usize>) -> Result<Bytes, ApiEr
         let whole =
             gathered.get_or_insert_with(|| BytesMut::with_capacity(length.unwrap_or(data.len())));
         if whole.len() + data.len() > MAX_BODY_BYTES {
-            whole.zeroize();
+            wipe(std::mem::take(whole).freeze());
             return Err(too_large());
         }
         whole.extend_from_slice(&data);
@@ -417,6 +417,8 @@ async fn read_body(mut body: Body, length: Option<usize>) -> Result<Bytes, ApiEr
 /// freed, like all of the process's memory.
 fn wipe(bytes: Bytes) {
     if let Ok(mut bytes) = bytes.try_into_mut() {
-        bytes.zeroize();
+        // `Zeroize` writes one byte at a time, which is slow for large secrets.
+        bytes.fill(0);
+        optimization_barrier(&bytes[..]);
     }
 }

@@ -56,12 +56,12 @@ impl<'de> Deserialize<'de> for Base64 {
                 f.write_str("base64")
             }
             fn visit_str<E: de::Error>(self, text: &str) -> Result<Base64, E> {
+                self.visit_bytes(text.as_bytes())
+            }
+            fn visit_bytes<E: de::Error>(self, text: &[u8]) -> Result<Base64, E> {
                 decode(text)
                     .map(Base64)
                     .map_err(|at| E::custom(format_args!("illegal base64 data at input byte {at}")))
-            }
-            fn visit_bytes<E: de::Error>(self, text: &[u8]) -> Result<Base64, E> {
-                self.visit_str(str::from_utf8(text).map_err(E::custom)?)
             }
         }
         deserializer.deserialize_bytes(Decode)
@@ -72,20 +72,28 @@ impl<'de> Deserialize<'de> for Base64 {
 ///
 /// # Errors
 /// Returns the position of the first invalid byte.
-fn decode(text: &str) -> Result<Zeroizing<Vec<u8>>, usize> {
-    let joined = text.contains(LINE_ENDS).then(|| {
-        let mut joined = Zeroizing::new(String::with_capacity(text.len()));
-        joined.extend(text.split(LINE_ENDS));
-        joined
-    });
-    let joined = joined.as_ref().map_or(text, |joined| joined);
-    let mut bytes = Zeroizing::new(Vec::with_capacity(joined.len() / 4 * 3 + 3));
-    match STANDARD.decode_vec(joined, &mut bytes) {
+fn decode(text: &[u8]) -> Result<Zeroizing<Vec<u8>>, usize> {
+    // Searching for line breaks takes longer than decoding, so do it only if decoding fails.
+    decode_line(text).or_else(|_| {
+        let mut line = Zeroizing::new(Vec::with_capacity(text.len()));
+        let is_data = |byte: &&u8| !LINE_ENDS.contains(&char::from(**byte));
+        line.extend(text.iter().filter(is_data));
+        decode_line(&line)
+    })
+}
+
+fn decode_line(line: &[u8]) -> Result<Zeroizing<Vec<u8>>, usize> {
+    #[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
+    let engine = base64::engine::Simd::standard(base64::engine::general_purpose::PAD);
+    #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
+    let engine = STANDARD;
+    let mut bytes = Zeroizing::new(Vec::with_capacity(line.len() / 4 * 3 + 3));
+    match engine.decode_vec(line, &mut bytes) {
         Ok(()) => Ok(bytes),
         Err(error) => Err(match error {
             DecodeError::InvalidByte(at, _) => at,
-            DecodeError::InvalidLastSymbol(at, _) => at / 4 * 4,
-            DecodeError::InvalidLength(_) | DecodeError::InvalidPadding => joined.len() / 4 * 4,
+            DecodeError::InvalidLastSymbol { offset, .. } => offset / 4 * 4,
+            DecodeError::InvalidLength(_) | DecodeError::InvalidPadding => line.len() / 4 * 4,
         }),
     }
 }

@@ -24,8 +24,14 @@ pub(super) struct Armor {
 /// The first or the last line is enough, wherever it appears and however it is indented or encoded.
 /// That includes files with a merge conflict, and files that lost their beginning or their end.
 pub fn is_sealed(data: &[u8]) -> bool {
-    data.split(|byte| matches!(byte, b'\n' | b'\r'))
-        .any(|line| starts_with_marker(line, BEGIN) || starts_with_marker(line, END))
+    // Every new secret passes through here, so skip to the line breaks quickly.
+    let mut start = 0;
+    let mut ends = memchr::memchr2_iter(b'\n', b'\r', data).chain([data.len()]);
+    ends.any(|end| {
+        let line = &data[start..end];
+        start = end + 1;
+        starts_with_marker(line, BEGIN) || starts_with_marker(line, END)
+    })
 }
 
 /// Compares only visible ASCII characters. That skips byte order marks and the zeros in UTF-16
