@@ -25,7 +25,7 @@ pub use disk::{Disk, DiskFile, FileIdentity, OpenMode, OsDisk};
 pub use durations::DurationHistogram;
 pub use error::{LogFull, StoreError};
 pub use options::{LogLimits, LogUsage, SnapshotPolicy, StoreOptions};
-pub use payload::{Member, Payload, PayloadError, StoreConfig};
+pub use payload::{Member, Payload, PayloadError, StoreConfig, WeakPayload};
 #[cfg(any(test, feature = "sim"))]
 pub use sim::{DangerSimDisk, Fault};
 pub use snapshots::{

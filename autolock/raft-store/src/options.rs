@@ -94,7 +94,8 @@ pub struct LogUsage {
 pub struct SnapshotPolicy {
     /// Number of entries since the last snapshot that triggers a new snapshot.
     pub max_entries: u64,
-    /// Log growth in bytes that triggers a snapshot. A restart reads this much plus the snapshot.
+    /// Log growth in bytes that triggers a snapshot. If the last snapshot is larger, its size applies
+    /// instead, so that rewriting a large state doesn't cost more than writing the log.
     pub max_bytes: u64,
     /// Number of segments that triggers a snapshot. This keeps files from piling up when the daemon
     /// restarts often.
@@ -120,8 +121,9 @@ impl Default for SnapshotPolicy {
 }
 
 impl SnapshotPolicy {
-    /// Returns whether a snapshot is due, given the log's growth since the last snapshot.
-    pub fn is_due(&self, since_snapshot: LogUsage) -> bool {
+    /// Returns whether a snapshot is due, given the log's growth since the last snapshot and
+    /// that snapshot's size in bytes.
+    pub fn is_due(&self, since_snapshot: LogUsage, snapshot_bytes: u64) -> bool {
         let LogUsage {
             entries,
             bytes,
@@ -129,7 +131,27 @@ impl SnapshotPolicy {
         } = since_snapshot;
         entries > 0
             && (entries >= self.max_entries
-                || bytes >= self.max_bytes
+                || bytes >= self.max_bytes.max(snapshot_bytes)
                 || segments >= self.max_segments)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_large_snapshot_is_replaced_only_when_the_log_is_as_large() {
+        let policy = SnapshotPolicy::default();
+        let usage = |entries, mib: u64| LogUsage {
+            entries,
+            bytes: mib << 20,
+            segments: 1,
+        };
+        assert!(!policy.is_due(usage(1, 63), 0));
+        assert!(policy.is_due(usage(1, 64), 1 << 20));
+        assert!(!policy.is_due(usage(1, 199), 200 << 20));
+        assert!(policy.is_due(usage(1, 200), 200 << 20));
+        assert!(policy.is_due(usage(policy.max_entries, 1), 200 << 20));
     }
 }

@@ -20,7 +20,16 @@ pub trait Payload: AppData + Sized {
     /// # Errors
     /// Returns a [`PayloadError`], which stops the manager because entries must never be skipped.
     fn decode(bytes: &[u8]) -> Result<Self, PayloadError>;
+
+    /// Returns a weak reference to this command, if the type supports one. While the proposer holds
+    /// the command, the store then returns it without decrypting the entry again.
+    fn downgrade(&self) -> Option<WeakPayload<Self>> {
+        None
+    }
 }
+
+/// Returns a command if it is still in memory. It must not keep the plaintext alive.
+pub type WeakPayload<P> = Box<dyn Fn() -> Option<P> + Send>;
 
 /// An error from decoding a command in the log.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::fmt;
 use std::io;
-use std::marker::PhantomData;
 use std::ops::{Bound, Range, RangeBounds};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -13,6 +12,7 @@ use openraft::storage::{LogFlushed, LogState, RaftLogStorage};
 use openraft::{
     AnyError, Entry, EntryPayload, LogId, RaftLogReader, StorageError, StorageIOError, Vote,
 };
+use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::oneshot;
 use waxseal_autolock::{Dek, DekId, RecordKind, scrub_registers};
@@ -20,7 +20,7 @@ use waxseal_autolock::{Dek, DekId, RecordKind, scrub_registers};
 use super::core::{Core, NewRecord, Sealed};
 use super::writer::Done;
 use crate::options::{LogUsage, SnapshotPolicy};
-use crate::payload::{Payload, StoreConfig};
+use crate::payload::{Payload, StoreConfig, WeakPayload};
 use crate::records::{DiskMembership, RECORDS_FORMAT};
 use crate::{DurationHistogram, LogFull, PayloadError, SnapshotStore, StoreError};
 
@@ -34,12 +34,22 @@ type RaftResult<T> = Result<T, StorageError<u64>>;
 pub struct LogStore<C: StoreConfig> {
     core: Arc<Core>,
     snapshots: SnapshotStore,
-    config: PhantomData<fn() -> C>,
+    latest: Arc<Mutex<Option<Latest<C>>>>,
+}
+
+/// The most recently appended command. A leader reads it back to replicate and apply it.
+struct Latest<C: StoreConfig> {
+    log_id: LogId<u64>,
+    command: WeakPayload<C::D>,
 }
 
 impl<C: StoreConfig> Clone for LogStore<C> {
     fn clone(&self) -> Self {
-        Self::new(self.core.clone(), self.snapshots.clone())
+        Self {
+            core: Arc::clone(&self.core),
+            snapshots: self.snapshots.clone(),
+            latest: Arc::clone(&self.latest),
+        }
     }
 }
 
@@ -54,7 +64,7 @@ impl<C: StoreConfig> LogStore<C> {
         Self {
             core,
             snapshots,
-            config: PhantomData,
+            latest: Arc::default(),
         }
     }
 
@@ -260,9 +270,22 @@ impl<C: StoreConfig> LogStore<C> {
         written.load(Ordering::Relaxed)
     }
 
+    /// Returns an entry without decrypting it, if its proposer still holds the command.
+    fn recall(&self, log_id: LogId<u64>) -> Option<C::Entry> {
+        let latest = self.latest.lock();
+        let latest = latest.as_ref().filter(|it| it.log_id == log_id)?;
+        let payload = EntryPayload::Normal((latest.command)()?);
+        Some(Entry { log_id, payload })
+    }
+
     /// Reads entries, using a blocking thread if any must be read from disk.
     async fn read(&self, range: Range<u64>, budget: Option<usize>) -> RaftResult<Vec<C::Entry>> {
         let sealed = self.core.find(range, budget);
+        if let [only] = sealed.as_slice()
+            && let Some(entry) = self.recall(only.log_id())
+        {
+            return Ok(vec![entry]);
+        }
         let opened = if sealed.iter().any(Sealed::is_on_disk) {
             tokio::task::spawn_blocking(move || {
                 let opened = open_entries::<C>(&sealed);
@@ -335,6 +358,7 @@ impl<C: StoreConfig> RaftLogStorage<C> for LogStore<C> {
         I::IntoIter: Send,
     {
         let records: Vec<_> = entries.into_iter().map(EntryRecord::<C>::new).collect();
+        *self.latest.lock() = records.last().and_then(EntryRecord::downgrade);
         let done: Done = Box::new(|result| {
             callback.log_io_completed(result.map_err(io::Error::other));
         });
@@ -377,6 +401,16 @@ impl<C: StoreConfig> EntryRecord<C> {
             membership,
             len,
         }
+    }
+
+    fn downgrade(&self) -> Option<Latest<C>> {
+        let EntryPayload::Normal(command) = &self.entry.payload else {
+            return None;
+        };
+        Some(Latest {
+            log_id: self.entry.log_id,
+            command: command.downgrade()?,
+        })
     }
 }
 

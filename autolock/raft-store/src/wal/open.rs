@@ -366,6 +366,7 @@ fn start(
         retired: retired.clone(),
         committed: VecDeque::new(),
         copy_time: limits.copy_time,
+        zeroed_to: (0, 0),
     };
     begin_tail(&mut writer, &mut tail, &header).inspect_err(|_| spare.stop())?;
     segments.push(tail.segment.clone());

@@ -32,6 +32,13 @@ pub(crate) type Done = Box<dyn FnOnce(Result<(), Arc<StoreError>>) + Send>;
 /// Maximum number of bytes to batch into one write.
 const MAX_WRITE_BYTES: usize = 8 << 20;
 
+/// A small write fills its segment with zeros up to the next multiple of this size. File systems
+/// update their metadata when an allocated block is first written, which slows down the sync. This
+/// way, one sync pays that cost for many later ones.
+const ZERO_AHEAD_BYTES: usize = 128 << 10;
+/// Writes of this size or more cover several blocks, so zeros would cost more than they save.
+const LARGE_WRITE_BYTES: usize = 16 << 10;
+
 /// An operation for the writer. Operations run in order.
 pub(crate) enum Op {
     /// Write consecutive sealed records to a segment.
@@ -138,6 +145,8 @@ pub(crate) struct Writer {
     /// Timestamped commit indexes from the last `copy_time`, oldest first.
     pub(crate) committed: VecDeque<(Instant, u64)>,
     pub(crate) copy_time: Duration,
+    /// The segment and the offset up to which zeros were written ahead of the records.
+    pub(crate) zeroed_to: (u64, usize),
 }
 
 impl Writer {
@@ -270,38 +279,47 @@ impl Writer {
         for write in batch.iter_mut() {
             mark_synced_to(write, offset);
         }
-        let joined;
-        let bytes = match &*batch {
-            [one] => &one.bytes,
-            many => {
-                joined = many
-                    .iter()
-                    .map(|write| &write.bytes[..])
-                    .collect::<Vec<_>>()
-                    .concat();
-                &joined
-            }
-        };
         let file = segment.file().ok_or(StoreError::Stopped)?;
+        let mut bytes = std::mem::take(&mut batch[0].bytes);
+        for write in &batch[1..] {
+            bytes.extend_from_slice(&write.bytes);
+        }
+        let len = bytes.len();
+        let end = offset.saturating_add(u32::try_from(len).unwrap_or(u32::MAX));
+        let zeros = self.zeros_after(segment.sequence, end, len, &**file);
+        bytes.resize(len + zeros, 0);
         let begun = Instant::now();
         let written = file
-            .write_all_at(bytes, offset.into())
+            .write_all_at(&bytes, offset.into())
             .and_then(|()| file.sync_data());
         let took = begun.elapsed();
         self.progress.latency.record(took);
         self.progress.syncs.record(took);
         written.map_err(|err| StoreError::io(&segment.path, "write", err))?;
         let written_bytes = &self.progress.written_bytes;
-        written_bytes.fetch_add(bytes.len() as u64, Ordering::Relaxed);
+        written_bytes.fetch_add(len as u64, Ordering::Relaxed);
         if let Some(last) = batch.last() {
             self.state.head = Some(head(segment.sequence, &last.end));
         }
-        let end = offset.saturating_add(u32::try_from(bytes.len()).unwrap_or(u32::MAX));
         self.progress.set_synced(Point {
             sequence: segment.sequence,
             offset: end,
         });
         Ok(())
+    }
+
+    /// Returns how many zeros should follow a write of `len` bytes that ends at offset `end`. See
+    /// [`ZERO_AHEAD_BYTES`].
+    fn zeros_after(&mut self, sequence: u64, end: u32, len: usize, file: &dyn DiskFile) -> usize {
+        let end = end as usize;
+        if len >= LARGE_WRITE_BYTES || (sequence, end) <= self.zeroed_to {
+            return 0;
+        }
+        // Never grow the file, because the disk may be full.
+        let file_len = file.len().map_or(0, |len| len as usize);
+        let zeroed = end.next_multiple_of(ZERO_AHEAD_BYTES).min(file_len);
+        self.zeroed_to = (sequence, zeroed);
+        zeroed.saturating_sub(end)
     }
 
     /// Writes a segment's header. All earlier records are already synced; see [`Self::write`].

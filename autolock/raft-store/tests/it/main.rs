@@ -8,6 +8,7 @@
 mod conformance;
 mod copies;
 mod corruption;
+mod fast_paths;
 mod full_disk;
 mod power_failure;
 mod rotation;

@@ -17,7 +17,7 @@ use openraft::{
 use waxseal_autolock::{Dek, DekRing, Owner};
 use waxseal_raft_store::{
     Disk, LogLimits, LogStore, Member, Meta, Opened, Payload, PayloadError, SnapshotData,
-    SnapshotStore, StoreError, StoreOptions, open,
+    SnapshotStore, StoreError, StoreOptions, WeakPayload, open,
 };
 
 /// A command whose bytes a real manager would keep secret.
@@ -30,6 +30,9 @@ impl fmt::Debug for Note {
     }
 }
 
+pub(crate) const HELD: &[u8] = b"held ";
+pub(crate) const RECALLED: &[u8] = b"recalled ";
+
 impl Payload for Note {
     fn encoded_len(&self) -> usize {
         self.0.len()
@@ -41,6 +44,12 @@ impl Payload for Note {
 
     fn decode(bytes: &[u8]) -> Result<Self, PayloadError> {
         Ok(Self(bytes.to_vec()))
+    }
+
+    /// Acts as if a proposer held the notes that start with [`HELD`], and marks the result.
+    fn downgrade(&self) -> Option<WeakPayload<Note>> {
+        let recalled = Note([RECALLED, self.0.strip_prefix(HELD)?].concat());
+        Some(Box::new(move || Some(recalled.clone())))
     }
 }
 

@@ -25,7 +25,7 @@ use std::{
 
 use waxseal_autolock::Owner;
 use waxseal_cluster::{Applied, Refusal, Wiped};
-use waxseal_raft_store::{Member, PayloadError, SnapshotData};
+use waxseal_raft_store::{Member, PayloadError, SnapshotData, WeakPayload};
 use waxseal_wire::waxseal::RaftHeader;
 
 /// A manager's random ID in the Raft group.
@@ -97,6 +97,11 @@ impl waxseal_raft_store::Payload for Payload {
     fn decode(bytes: &[u8]) -> Result<Payload, PayloadError> {
         // Commands are decoded and their format is checked when they are applied.
         Ok(Payload::from(Wiped::new(bytes.to_vec())))
+    }
+
+    fn downgrade(&self) -> Option<WeakPayload<Payload>> {
+        let batch = Arc::downgrade(&self.0);
+        Some(Box::new(move || batch.upgrade().map(Payload)))
     }
 }
 

@@ -117,7 +117,8 @@ impl RaftNode {
             // writes can be opened.
             let usage = self.log.usage_since(taken_index);
             let is_first = taken.is_none() && usage.entries > 0;
-            let is_due = policy.is_due(usage) || is_first || erasure.is_due(now);
+            let snapshot_bytes = self.snapshots.latest().map_or(0, |it| it.file_bytes());
+            let is_due = policy.is_due(usage, snapshot_bytes) || is_first || erasure.is_due(now);
             if is_due && self.monitor.work.is_empty() {
                 match self.reserve(0).await {
                     Ok(()) => {

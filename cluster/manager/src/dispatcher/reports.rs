@@ -21,7 +21,7 @@ use crate::error::ProposeError;
 
 /// Maximum size of the reports in one command, chosen so that the command can share an entry with
 /// others. A single report is much smaller.
-const COMMAND_BYTES: usize = MAX_BATCH_BYTES / 2;
+const COMMAND_BYTES: usize = MAX_BATCH_BYTES / 8;
 
 type Written = Result<(), ProposeError>;
 type Caller = oneshot::Sender<Written>;

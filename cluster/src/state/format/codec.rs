@@ -17,9 +17,9 @@ use crate::{
 pub const COMMAND_FORMAT: u32 = 1;
 /// Maximum command size in bytes. This is swarmkit's transaction limit of 1.5 MiB.
 pub const MAX_COMMAND_BYTES: usize = 1_572_864;
-/// Maximum batch size in bytes. A larger command gets a batch of its own. 256 KiB keeps the entries
-/// that are sent to followers within the message size limit.
-pub const MAX_BATCH_BYTES: usize = 256 * 1024;
+/// Maximum batch size in bytes. A larger command gets a batch of its own. Each batch waits for one
+/// sync, and this limit is below [`MAX_COMMAND_BYTES`], so every batch fits in a message.
+pub const MAX_BATCH_BYTES: usize = 1024 * 1024;
 /// The newest batch format that this binary writes and reads.
 const BATCH_FORMAT: u8 = 1;
 /// Size of the batch header, which holds the format.
