@@ -108,10 +108,12 @@ impl Server {
 
     /// Converts cluster changes into events until the server stops. [`Server::serve`] calls this
     /// automatically.
-    pub async fn follow_changes(&self) {
-        let stopped = pin!(self.api.stopped());
-        let follow = pin!(self.api.hub.follow(&*self.api.store));
-        futures::future::select(stopped, follow).await;
+    pub fn follow_changes(&self) -> impl Future<Output = ()> + Send + use<> {
+        let api = Arc::clone(&self.api);
+        async move {
+            let follow = pin!(api.hub.follow(&*api.store));
+            futures::future::select(pin!(api.stopped()), follow).await;
+        }
     }
 
     async fn follow_engine(&self) {
@@ -138,8 +140,9 @@ impl Server {
 
     async fn accept_and_drain(&self, listeners: Vec<Listener>) {
         let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
-        // Accept in separate tasks. The caller may be on the main thread, which every new
-        // connection would otherwise have to wake.
+        // Use separate tasks. The caller may be on the main thread, which every change and every
+        // new connection would otherwise have to wake.
+        let following = JoinSet::from_iter([self.follow_changes()]);
         let accepting: JoinSet<_> = listeners
             .into_iter()
             .map(|listener| {
@@ -152,9 +155,9 @@ impl Server {
                 accept(self.connection_server(), listener, slots)
             })
             .collect();
-        let (connections, (), (), ()) = tokio::join!(
+        let (connections, _, (), ()) = tokio::join!(
             accepting.join_all(),
-            self.follow_changes(),
+            following.join_all(),
             self.follow_engine(),
             self.send_notes()
         );

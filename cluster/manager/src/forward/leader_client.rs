@@ -3,6 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use futures::future::BoxFuture;
+use openraft::metrics::RaftServerMetrics;
 use parking_lot::RwLock;
 use tokio::{
     sync::{Semaphore, watch},
@@ -150,9 +151,14 @@ impl LeaderClient {
         Some(self.raft_node.as_ref()?.raft.metrics())
     }
 
+    /// Returns the part of the metrics that doesn't change with every write.
+    fn server_metrics(&self) -> Option<watch::Receiver<RaftServerMetrics<RaftId, Member>>> {
+        Some(self.raft_node.as_ref()?.raft.server_metrics())
+    }
+
     /// Returns the managers in the latest membership, sorted by node ID.
     pub(crate) fn managers(&self) -> Vec<Member> {
-        let Some(metrics) = self.metrics() else {
+        let Some(metrics) = self.server_metrics() else {
             return Vec::new();
         };
         let metrics = metrics.borrow();
@@ -166,7 +172,7 @@ impl LeaderClient {
 
     /// Waits until the managers differ from `known`.
     pub(crate) async fn managers_changed(&self, known: &[Member]) {
-        let Some(mut metrics) = self.metrics() else {
+        let Some(mut metrics) = self.server_metrics() else {
             return std::future::pending().await;
         };
         while self.managers() == known {

@@ -172,6 +172,8 @@ impl Loops {
             }
             Change::Node { .. } | Change::Service { .. } => self.plan_due.notify_one(),
             Change::Network { .. } => self.plan_due.notify_one(),
+            // No task can use an object that was just created.
+            Change::Secret { old: None, .. } | Change::Config { old: None, .. } => {}
             Change::Secret { .. } | Change::Config { .. } => self.plan_due.notify_one(),
             Change::Certificate { .. } | Change::Erasure => {}
         }

@@ -21,6 +21,10 @@ use crate::{
 
 /// Maximum delay before a change in reachability is recorded.
 const RECORD_INTERVAL: Duration = Duration::from_millis(500);
+/// Ratio of the pause after each run to that run's duration. Planning reads all nodes, so the pause
+/// keeps a flood of joins from starting one run each.
+const PAUSE_FACTOR: u32 = 64;
+const MAX_PAUSE: Duration = Duration::from_millis(50);
 /// Maximum number of consecutive planning rounds. Each round removes at most one member.
 const MAX_ROUNDS: usize = 16;
 
@@ -55,6 +59,7 @@ impl Roles {
         let stopped = self.stopped.clone();
         let keep = async {
             loop {
+                let begin = Instant::now();
                 if let Err(error) = self.settle(&mut waiting).await {
                     tracing::debug!(%error, "failed to apply a role change; retrying");
                 }
@@ -64,9 +69,11 @@ impl Roles {
                 if let Err(error) = self.drop_abandoned(&mut silent).await {
                     tracing::debug!(%error, "failed to remove an abandoned learner");
                 }
+                let pause = begin.elapsed().saturating_mul(PAUSE_FACTOR).min(MAX_PAUSE);
+                tokio::time::sleep(pause).await;
                 tokio::select! {
                     () = self.due.notified() => {}
-                    () = tokio::time::sleep(RECORD_INTERVAL) => {}
+                    () = tokio::time::sleep(RECORD_INTERVAL - pause) => {}
                 }
             }
         };
