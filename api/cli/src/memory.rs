@@ -81,6 +81,7 @@ pub(crate) fn lock_all() -> std::io::Result<()> {
 /// Starts a thread that returns freed pages to the system every [`TRIM_INTERVAL`]. A burst of joins
 /// or a root rotation needs memory only briefly, but the system allocator would hold on to it.
 pub(crate) fn start_trimming() {
+    set_thresholds();
     let rounds = || {
         loop {
             thread::sleep(TRIM_INTERVAL);
@@ -94,6 +95,22 @@ pub(crate) fn start_trimming() {
         tracing::warn!(%error, "failed to start the thread that returns freed memory to the system");
     }
 }
+
+/// Makes the heap reuse the buffers that every large write needs, and return larger ones, such as
+/// whole log segments, to the system immediately. By default, glibc derives both thresholds from
+/// the largest block that was ever freed.
+#[cfg(target_env = "gnu")]
+fn set_thresholds() {
+    #[expect(unsafe_code, reason = "calls the C library")]
+    // SAFETY: both parameters accept any positive size up to 32 MiB; see mallopt(3).
+    unsafe {
+        libc::mallopt(libc::M_MMAP_THRESHOLD, 4 << 20);
+        libc::mallopt(libc::M_TRIM_THRESHOLD, 8 << 20);
+    }
+}
+
+#[cfg(not(target_env = "gnu"))]
+fn set_thresholds() {}
 
 #[cfg(target_env = "gnu")]
 fn trim() {

@@ -5,7 +5,7 @@ use std::{env, thread::sleep, time::Duration};
 use anyhow::{Context, Result, bail};
 use waxseal_tests::{Scene, eventually};
 
-use super::{joins, secrets, unlock::SETTLE};
+use super::{joins, secrets};
 use crate::{
     fleet,
     measure::{memory_kib, size},
@@ -80,7 +80,8 @@ fn memory(scene: &Scene, builds: &[Program], rounds: usize) -> Result<()> {
 /// Creates `count` secrets, restarts the server, and returns the [`READINGS`] in KiB.
 fn footprint(server: &mut Server, count: usize) -> Result<[u64; 4]> {
     let read = |pid| -> Result<_> {
-        sleep(SETTLE);
+        // The daemon returns freed memory to the system every 10 seconds.
+        sleep(Duration::from_secs(12));
         Ok((memory_kib(pid, "VmRSS")?, memory_kib(pid, "VmHWM")?))
     };
     secrets::fill(server, count)?;
