@@ -124,10 +124,10 @@ impl Event {
 /// Adds the old and new versions of a secret or config if its data changed.
 fn compare_versions(
     attributes: &mut Attributes,
-    old: &Option<VersionHistory>,
-    new: &Option<VersionHistory>,
+    old: &Option<Box<VersionHistory>>,
+    new: &Option<Box<VersionHistory>>,
 ) {
-    let [old, new] = [old, new].map(|history| present_version(history.as_ref()));
+    let [old, new] = [old, new].map(|history| present_version(history.as_deref()));
     add_if_changed(attributes, "version", old, new);
 }
 

@@ -30,10 +30,10 @@ impl<'a> PayloadView<'a> {
             id: &secret.id,
             annotations: spec.and_then(|spec| spec.annotations.as_ref()),
             meta: secret.meta.as_ref(),
-            history: secret.history.as_ref(),
+            history: secret.history.as_deref(),
             data: None,
             origin: secret.origin.as_deref(),
-            templating: spec.and_then(|spec| spec.templating.as_ref()),
+            templating: spec.and_then(|spec| spec.templating.as_deref()),
         }
     }
 
@@ -43,10 +43,10 @@ impl<'a> PayloadView<'a> {
             id: &config.id,
             annotations: spec.and_then(|spec| spec.annotations.as_ref()),
             meta: config.meta.as_ref(),
-            history: config.history.as_ref(),
+            history: config.history.as_deref(),
             data: Some(spec.map_or(&[], |spec| &spec.data)),
             origin: None,
-            templating: spec.and_then(|spec| spec.templating.as_ref()),
+            templating: spec.and_then(|spec| spec.templating.as_deref()),
         }
     }
 
@@ -144,7 +144,7 @@ impl From<PayloadSpec> for objects::SecretSpec {
             annotations: Some(annotations(spec.name, spec.labels)),
             data: spec.data.into_vec(),
             templating: template_driver(spec.templating),
-            driver: spec.driver.map(Into::into),
+            driver: spec.driver.map(|it| Box::new(it.into())),
         }
     }
 }
@@ -159,7 +159,9 @@ impl From<PayloadSpec> for objects::ConfigSpec {
     }
 }
 
-fn template_driver(driver: Option<Driver>) -> Option<objects::Driver> {
+fn template_driver(driver: Option<Driver>) -> Option<Box<objects::Driver>> {
     // Clients send an empty driver name to mean no templating, but engines fail tasks that have it.
-    driver.filter(|it| !it.name.is_empty()).map(Into::into)
+    driver
+        .filter(|it| !it.name.is_empty())
+        .map(|it| Box::new(it.into()))
 }

@@ -101,7 +101,7 @@ impl State {
 
     /// Returns true if a network has this name, ignoring case.
     pub fn is_network_name_taken(&self, name: &str) -> bool {
-        self.network_names.id_of(name).is_some()
+        self.network_names.get(name).is_some()
     }
 
     /// A removed network's record is kept, without its name, until its last tasks have stopped,

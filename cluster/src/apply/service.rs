@@ -30,7 +30,7 @@ impl State {
         check_required_parts(&spec)?;
         self.check_level(&spec)?;
         let name = names::name_of(spec.annotations.as_ref());
-        if self.services.contains_key(&service.id) || self.service_names.id_of(name).is_some() {
+        if self.services.contains_key(&service.id) || self.service_names.get(name).is_some() {
             return Err(Refusal::NameTaken {
                 kind: "service",
                 name: name.to_owned(),

@@ -374,7 +374,7 @@ impl State {
             .retain(&id, &history.numbers().collect());
         let data = data.map(Vec::as_slice);
         self.edit_payload((kind, &id), data, stamp, |_, stored| {
-            *stored = Some(history)
+            *stored = Some(Box::new(history))
         })
     }
 

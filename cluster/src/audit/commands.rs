@@ -438,7 +438,7 @@ impl Entry {
                 }
                 let old = old.as_ref().map(|old| {
                     let annotations = old.spec.as_ref().and_then(|it| it.annotations.as_ref());
-                    (annotations, present_version(old.history.as_ref()))
+                    (annotations, present_version(old.history.as_deref()))
                 });
                 complete_payload(fields, state, (Kind::Secret, &new.id), old);
             }
@@ -448,7 +448,7 @@ impl Entry {
             }) => {
                 let old = old.as_ref().map(|old| {
                     let annotations = old.spec.as_ref().and_then(|it| it.annotations.as_ref());
-                    (annotations, present_version(old.history.as_ref()))
+                    (annotations, present_version(old.history.as_deref()))
                 });
                 complete_payload(fields, state, (Kind::Config, &new.id), old);
             }

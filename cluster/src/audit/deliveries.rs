@@ -67,8 +67,8 @@ impl Entries {
 
     /// A node gets the current version of its tasks' secrets even if no task is told to switch.
     fn add_new_version(&mut self, state: &State, old: &Secret, new: &Secret) {
-        let version = present_version(new.history.as_ref());
-        if version == present_version(old.history.as_ref()) {
+        let version = present_version(new.history.as_deref());
+        if version == present_version(old.history.as_deref()) {
             return;
         }
         let tasks = state.tasks_with(Kind::Secret, &new.id);

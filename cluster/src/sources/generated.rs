@@ -62,7 +62,7 @@ impl State {
     /// options, and restore, so that a rotation never follows one of them immediately.
     pub fn next_rotation(&self, secret: &Secret) -> Option<i64> {
         let period = secret.origin.as_ref()?.generated()?.rotate_secs;
-        let history = secret.history.as_ref();
+        let history = secret.history.as_deref();
         let versions = history.into_iter().flat_map(|it| &it.versions);
         let starts = [
             secret.meta.as_ref().and_then(|it| it.created_at),

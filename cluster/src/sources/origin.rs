@@ -35,7 +35,8 @@ const FORMATS: [(Format, &str); 3] = [
 /// Returns [`Refusal::Invalid`]. The message never includes the value of an unknown option, which
 /// could be a credential for a plugin.
 pub fn take_origin(spec: &mut SecretSpec) -> Result<Option<SecretOrigin>, Refusal> {
-    let Some(Driver { name, mut options }) = spec.driver.take_if(|it| !it.name.is_empty()) else {
+    let driver = spec.driver.take_if(|it| !it.name.is_empty());
+    let Some(Driver { name, mut options }) = driver.map(|it| *it) else {
         return Ok(None);
     };
     if !spec.data.is_empty() {

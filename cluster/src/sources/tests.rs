@@ -27,10 +27,10 @@ const MARKER: &str = "MARKER";
 fn parse(driver: &str, options: &[(&str, &str)]) -> Result<SecretOrigin, Refusal> {
     let options = options.iter().map(|(k, v)| ((*k).into(), (*v).into()));
     let mut spec = SecretSpec {
-        driver: Some(Driver {
+        driver: Some(Box::new(Driver {
             name: driver.into(),
             options: options.collect(),
-        }),
+        })),
         ..SecretSpec::default()
     };
     take_origin(&mut spec).map(Option::unwrap)
@@ -167,14 +167,14 @@ fn labels_become_options_and_a_driver_survives_a_round_trip() {
     let labels = [("waxseal.source.ref", "a/b"), ("team", "x")];
     let labels = labels.map(|(key, value)| (key.to_owned(), value.to_owned()));
     spec.annotations.as_mut().unwrap().labels = labels.into();
-    spec.driver = Some(sourced("other").to_driver());
+    spec.driver = Some(Box::new(sourced("other").to_driver()));
     assert!(take_origin(&mut spec.clone()).is_err());
     spec.driver.as_mut().unwrap().options.clear();
     assert_eq!(take_origin(&mut spec), Ok(Some(sourced("a/b"))));
     assert_eq!(spec.annotations.as_ref().unwrap().labels.len(), 1);
     let options = [("format", "hex"), ("length", "64"), ("rotate", "90s")];
     for origin in [generated(), parse("generate", &options).unwrap()] {
-        spec.driver = Some(origin.to_driver());
+        spec.driver = Some(Box::new(origin.to_driver()));
         assert_eq!(take_origin(&mut spec), Ok(Some(origin)));
     }
     (spec.driver, spec.data) = (Some(generated().to_driver()), b"x".into());

@@ -86,11 +86,11 @@ impl Change {
             Change::Secret {
                 old: Some(old),
                 new: Some(new),
-            } => drops_versions(old.history.as_ref(), new.history.as_ref()),
+            } => drops_versions(old.history.as_deref(), new.history.as_deref()),
             Change::Config {
                 old: Some(old),
                 new: Some(new),
-            } => drops_versions(old.history.as_ref(), new.history.as_ref()),
+            } => drops_versions(old.history.as_deref(), new.history.as_deref()),
             _ => false,
         }
     }

@@ -5,35 +5,35 @@ use std::{
     sync::Arc,
 };
 
-/// Maps unique, case-insensitive names to object IDs.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Names(BTreeMap<String, String>);
+/// Maps unique, case-insensitive names to objects.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct Names<T>(BTreeMap<Box<str>, Arc<T>>);
 
-impl Names {
-    pub(crate) fn id_of(&self, name: &str) -> Option<&str> {
-        self.0.get(&name.to_ascii_lowercase()).map(String::as_str)
+impl<T> Names<T> {
+    pub(crate) fn get(&self, name: &str) -> Option<&Arc<T>> {
+        self.0.get(name.to_ascii_lowercase().as_str())
     }
 
-    /// Returns the IDs of the objects whose names start with a lowercase stack name and `_`.
-    pub(crate) fn in_stack(&self, stack: &str) -> impl Iterator<Item = &str> {
+    /// Returns the objects whose names start with a lowercase stack name and `_`.
+    pub(crate) fn in_stack(&self, stack: &str) -> impl Iterator<Item = &Arc<T>> {
         // The backtick is the character after the underscore.
-        let names = self.0.range(format!("{stack}_")..format!("{stack}`"));
-        names.map(|(_, id)| id.as_str())
+        let [first, end] = ['_', '`'].map(|next| format!("{stack}{next}").into_boxed_str());
+        self.0.range(first..end).map(|(_, object)| object)
     }
 
-    /// Replaces the name of the `old` object with the name of the `new` one.
-    pub(crate) fn shift<T>(
+    /// Replaces the `old` object with the `new` one.
+    pub(crate) fn shift(
         &mut self,
-        id: &str,
         old: &Option<Arc<T>>,
         new: &Option<Arc<T>>,
         name: fn(&T) -> &str,
     ) {
         if let Some(old) = old {
-            self.0.remove(&name(old).to_ascii_lowercase());
+            self.0.remove(name(old).to_ascii_lowercase().as_str());
         }
         if let Some(new) = new {
-            self.0.insert(name(new).to_ascii_lowercase(), id.to_owned());
+            let name = name(new).to_ascii_lowercase();
+            self.0.insert(name.into_boxed_str(), Arc::clone(new));
         }
     }
 }

@@ -50,7 +50,7 @@ impl State {
 
     /// Returns the secret with this name, ignoring case.
     pub fn secret_named(&self, name: &str) -> Option<&Arc<Secret>> {
-        self.secret(self.secret_names.id_of(name)?)
+        self.secret_names.get(name)
     }
 
     pub(crate) fn find_secret_among(
@@ -58,8 +58,10 @@ impl State {
         input: &str,
         accept: Accept<'_, Secret>,
     ) -> Lookup<Secret> {
-        let named = || self.secret(self.secret_names.id_of(input)?);
-        let prefixed = with_prefix(&self.secrets, input).map(|stored| &stored.object);
+        let named = || self.secret_names.get(input);
+        let from = (Bound::Included(input), Bound::Unbounded);
+        let prefixed = self.secrets.range::<str, _>(from).map(|it| &it.object);
+        let prefixed = prefixed.take_while(|it| !input.is_empty() && it.id.starts_with(input));
         first_match(self.secret(input), named, prefixed, accept)
     }
 
@@ -73,7 +75,7 @@ impl State {
         input: &str,
         accept: Accept<'_, Config>,
     ) -> Lookup<Config> {
-        let named = || self.config(self.config_names.id_of(input)?);
+        let named = || self.config_names.get(input);
         first_match(
             self.config(input),
             named,
@@ -93,7 +95,8 @@ impl State {
         accept: Accept<'_, Service>,
     ) -> Lookup<Service> {
         let named = || {
-            self.service(self.service_names.id_of(input)?)
+            self.service_names
+                .get(input)
                 .filter(|service| names::service_name(service) == input)
         };
         first_match(
@@ -115,7 +118,8 @@ impl State {
         accept: Accept<'_, Network>,
     ) -> Lookup<Network> {
         let named = || {
-            self.network(self.network_names.id_of(input)?)
+            self.network_names
+                .get(input)
                 .filter(|network| names::network_name(network) == input)
         };
         let prefixed = with_prefix(&self.networks, input).filter(|network| !network.is_removed);

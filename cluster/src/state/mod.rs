@@ -47,11 +47,12 @@ use crate::{
         identity::IdentityTables,
         index::{Groups, Names, Users},
         last_use::LastUses,
+        payload::StoredSecret,
         secrecy::{
             sources::{OriginIndex, SourceTables},
             vault::Vault,
         },
-        versions::{EarlierVersions, SealedData},
+        versions::EarlierVersions,
     },
 };
 
@@ -65,7 +66,7 @@ pub struct State {
     pub(crate) last_time: Option<Timestamp>,
     pub(crate) cluster: Option<Arc<Cluster>>,
     pub(crate) nodes: BTreeMap<String, Arc<Node>>,
-    pub(crate) secrets: BTreeMap<String, StoredSecret>,
+    pub(crate) secrets: BTreeSet<StoredSecret>,
     pub(crate) configs: BTreeMap<String, Arc<Config>>,
     pub(crate) earlier_versions: EarlierVersions,
     /// The secrets and configs that have a version history.
@@ -77,16 +78,16 @@ pub struct State {
     /// The same networks, in the form that is sent to nodes with each task.
     pub(crate) outgoing_networks: NetworkTable,
     pub(crate) removed_networks: BTreeSet<String>,
-    pub(crate) network_names: Names,
+    pub(crate) network_names: Names<Network>,
     pub(crate) address_book: AddressBook,
     pub(crate) bans: Bans,
     pub(crate) certificates: Certificates,
     pub(crate) join_tokens: BTreeMap<String, Arc<LimitedToken>>,
     /// IDs of limited tokens with a reserved use, by the node that holds the reservation.
     pub(crate) reserving: BTreeMap<String, String>,
-    pub(crate) secret_names: Names,
-    pub(crate) config_names: Names,
-    pub(crate) service_names: Names,
+    pub(crate) secret_names: Names<Secret>,
+    pub(crate) config_names: Names<Config>,
+    pub(crate) service_names: Names<Service>,
     pub(crate) hostnames: Groups,
     /// Nodes by the digest of the key in their latest certificate request.
     pub(crate) node_keys: Groups,
@@ -103,13 +104,6 @@ pub struct State {
     pub(crate) audit: Option<Log>,
 }
 
-/// A secret object with its data stripped, and its sealed payload.
-#[derive(Clone)]
-pub(crate) struct StoredSecret {
-    pub(crate) object: Arc<Secret>,
-    pub(crate) data: SealedData,
-}
-
 impl State {
     /// Creates the empty state that precedes the first command.
     pub fn new(vault: Arc<dyn Vault>) -> State {
@@ -119,7 +113,7 @@ impl State {
             last_time: None,
             cluster: None,
             nodes: BTreeMap::new(),
-            secrets: BTreeMap::new(),
+            secrets: BTreeSet::new(),
             configs: BTreeMap::new(),
             earlier_versions: EarlierVersions::default(),
             versioned: BTreeSet::new(),
@@ -236,7 +230,7 @@ impl State {
 
     /// Returns all secrets, without their payloads.
     pub fn secrets(&self) -> impl Iterator<Item = &Arc<Secret>> {
-        self.secrets.values().map(|stored| &stored.object)
+        self.secrets.iter().map(|stored| &stored.object)
     }
 
     /// Returns the secret with this full ID, without its payload.
@@ -262,7 +256,7 @@ impl State {
 
     /// Returns the total size in bytes of all sealed payloads, earlier versions, and credentials.
     pub fn sealed_bytes(&self) -> usize {
-        let secrets = self.secrets.values().map(|stored| stored.data.sealed.len());
+        let secrets = self.secrets.iter().map(|stored| stored.data.sealed.len());
         let retained = self.sources.retained.values();
         (secrets.chain(retained.map(|it| it.data.sealed.len()))).sum::<usize>()
             + self.earlier_versions.sealed_bytes()

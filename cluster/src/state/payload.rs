@@ -1,12 +1,50 @@
 //! Secrets and configs, which the state treats alike except for where it keeps their data.
 
+use std::{borrow::Borrow, cmp::Ordering, sync::Arc};
+
 use waxseal_secrets::Kind;
 
 use crate::{
     State,
-    objects::{Annotations, Driver, Meta, UsePolicy, VersionHistory, templates::is_template},
-    state::index::User,
+    objects::{
+        Annotations, Driver, Meta, Secret, UsePolicy, VersionHistory, templates::is_template,
+    },
+    state::{index::User, versions::SealedData},
 };
+
+/// A secret object with its data stripped, and its sealed payload. Secrets are compared by ID, so a
+/// set of them works like a map without storing every ID twice.
+#[derive(Clone)]
+pub(crate) struct StoredSecret {
+    pub(crate) object: Arc<Secret>,
+    pub(crate) data: SealedData,
+}
+
+impl Borrow<str> for StoredSecret {
+    fn borrow(&self) -> &str {
+        &self.object.id
+    }
+}
+
+impl Ord for StoredSecret {
+    fn cmp(&self, other: &StoredSecret) -> Ordering {
+        self.object.id.cmp(&other.object.id)
+    }
+}
+
+impl PartialOrd for StoredSecret {
+    fn partial_cmp(&self, other: &StoredSecret) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl PartialEq for StoredSecret {
+    fn eq(&self, other: &StoredSecret) -> bool {
+        self.object.id == other.object.id
+    }
+}
+
+impl Eq for StoredSecret {}
 
 /// The fields that a secret and a config have in common.
 pub(crate) struct Payload<'a> {
@@ -39,8 +77,8 @@ impl State {
         Some(Payload {
             meta: meta.as_ref(),
             annotations: spec.and_then(|(annotations, _)| annotations.as_ref()),
-            templating: spec.and_then(|(_, templating)| templating.as_ref()),
-            history: history.as_ref(),
+            templating: spec.and_then(|(_, templating)| templating.as_deref()),
+            history: history.as_deref(),
         })
     }
 
@@ -85,10 +123,10 @@ impl State {
 
     /// Returns true if an object of this kind already has the ID or the name.
     pub(crate) fn is_payload_taken(&self, kind: Kind, id: &str, name: &str) -> bool {
-        let names = match kind {
-            Kind::Secret => &self.secret_names,
-            Kind::Config => &self.config_names,
+        let is_name_taken = match kind {
+            Kind::Secret => self.secret_names.get(name).is_some(),
+            Kind::Config => self.config_names.get(name).is_some(),
         };
-        self.payload(kind, id).is_some() || names.id_of(name).is_some()
+        is_name_taken || self.payload(kind, id).is_some()
     }
 }

@@ -10,13 +10,13 @@ use waxseal_secrets::Kind;
 use crate::{
     objects::{
         Cluster, Config, LimitedToken, Network, NetworkAddress, Node, PortConfig, Secret, Service,
-        Shared, Task, TaskSpec, TaskState, VersionHistory, names,
+        Shared, Task, TaskSpec, TaskState, names,
         networks::{PREDEFINED, is_ingress},
         references,
     },
     state::{
-        State, StoredSecret, address_book::subnet, change::Change, credentials::handle_of,
-        index::User, versions::SealedData,
+        State, address_book::subnet, change::Change, credentials::handle_of, index::User,
+        payload::StoredSecret, versions::SealedData,
     },
 };
 
@@ -70,27 +70,27 @@ impl State {
     /// Adds or replaces a secret. If `payload` is `None`, the existing payload is kept.
     pub(crate) fn set_secret(&mut self, new: Secret, payload: Option<&[u8]>) -> Change {
         let id = new.id.clone();
-        let old = self.secrets.remove(&id);
+        let old = self.secrets.take(id.as_str());
         let data = match (payload, &old) {
             (None, Some(old)) => old.data.clone(),
             _ => SealedData::new(&*self.vault, payload.unwrap_or_default()),
         };
         let (old, object) = (old.map(|stored| stored.object), Arc::new(new));
         let new = Some(Arc::clone(&object));
-        self.secret_names.shift(&id, &old, &new, names::secret_name);
-        self.index_payload(Kind::Secret, &id, Some(&object.history));
+        self.secret_names.shift(&old, &new, names::secret_name);
+        self.index_payload(Kind::Secret, &id, Some(object.history.is_some()));
         if object.origin.is_some() {
             self.with_origin.insert(id.clone());
         } else {
             self.with_origin.remove(&id);
         }
-        self.secrets.insert(id, StoredSecret { object, data });
+        self.secrets.insert(StoredSecret { object, data });
         Change::Secret { old, new }
     }
 
     pub(crate) fn remove_secret_object(&mut self, id: &str) -> Change {
-        let old = self.secrets.remove(id).map(|stored| stored.object);
-        self.secret_names.shift(id, &old, &None, names::secret_name);
+        let old = self.secrets.take(id).map(|stored| stored.object);
+        self.secret_names.shift(&old, &None, names::secret_name);
         self.index_payload(Kind::Secret, id, None);
         self.with_origin.remove(id);
         Change::Secret { old, new: None }
@@ -98,19 +98,23 @@ impl State {
 
     pub(crate) fn set_config(&mut self, id: &str, new: Option<Config>) -> Change {
         let (old, new) = replace(&mut self.configs, id, new);
-        self.config_names.shift(id, &old, &new, names::config_name);
-        self.index_payload(Kind::Config, id, new.as_ref().map(|config| &config.history));
+        self.config_names.shift(&old, &new, names::config_name);
+        self.index_payload(
+            Kind::Config,
+            id,
+            new.as_ref().map(|it| it.history.is_some()),
+        );
         Change::Config { old, new }
     }
 
     /// Records whether a secret or config has a history. `None` means that the object was removed.
-    fn index_payload(&mut self, kind: Kind, id: &str, history: Option<&Option<VersionHistory>>) {
+    fn index_payload(&mut self, kind: Kind, id: &str, has_history: Option<bool>) {
         let key = (kind, id.to_owned());
-        if history.is_none() {
+        if has_history.is_none() {
             self.earlier_versions.forget(id);
             self.last_uses.remove(&key);
         }
-        if history.is_some_and(Option::is_some) {
+        if has_history == Some(true) {
             self.versioned.insert(key);
         } else {
             self.versioned.remove(&key);
@@ -119,8 +123,7 @@ impl State {
 
     pub(crate) fn set_service(&mut self, id: &str, new: Option<Service>) -> Change {
         let (old, new) = replace(&mut self.services, id, new);
-        self.service_names
-            .shift(id, &old, &new, names::service_name);
+        self.service_names.shift(&old, &new, names::service_name);
         let (before, after) = (old.as_deref(), new.as_deref());
         let addresses = |service: Option<&Service>| service.map_or(Vec::new(), vip_addresses);
         self.address_book
@@ -192,8 +195,7 @@ impl State {
         }
         let shown = |network: Option<Arc<Network>>| network.filter(|network| !network.is_removed);
         let (old, new) = (shown(old), shown(new));
-        self.network_names
-            .shift(id, &old, &new, names::network_name);
+        self.network_names.shift(&old, &new, names::network_name);
         if let Some(old) = &old {
             self.address_book.allocated.remove(old);
             self.address_book.ingress.take_if(|ingress| ingress == id);

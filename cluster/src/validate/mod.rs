@@ -33,8 +33,8 @@ pub fn validate_annotations(annotations: Option<&Annotations>) -> Result<(), Ref
 /// # Errors
 /// Returns [`Refusal::Invalid`] for the first problem found.
 pub fn validate_secret_spec(spec: &SecretSpec) -> Result<(), Refusal> {
-    let (annotations, templating) = (spec.annotations.as_ref(), spec.templating.as_ref());
-    let driver = spec.driver.as_ref();
+    let (annotations, templating) = (spec.annotations.as_ref(), spec.templating.as_deref());
+    let driver = spec.driver.as_deref();
     validate_payload(Kind::Secret, annotations, driver, templating, &spec.data)?;
     check_payload_template(Kind::Secret, templating, &spec.data)
 }
@@ -44,7 +44,7 @@ pub fn validate_secret_spec(spec: &SecretSpec) -> Result<(), Refusal> {
 /// # Errors
 /// Returns [`Refusal::Invalid`] for the first problem found.
 pub fn validate_config_spec(spec: &ConfigSpec) -> Result<(), Refusal> {
-    let (annotations, templating) = (spec.annotations.as_ref(), spec.templating.as_ref());
+    let (annotations, templating) = (spec.annotations.as_ref(), spec.templating.as_deref());
     validate_payload(Kind::Config, annotations, None, templating, &spec.data)?;
     check_payload_template(Kind::Config, templating, &spec.data)
 }
@@ -92,7 +92,7 @@ mod tests {
             texts(&spec),
             "secret data must be larger than 0 and less than 512000 bytes"
         );
-        spec.driver = Some(Driver::default());
+        spec.driver = Some(Box::default());
         assert_eq!(texts(&spec), "secret driver must have a name");
     }
 
@@ -101,10 +101,10 @@ mod tests {
         let spec = |data: &str, driver: &str| ConfigSpec {
             annotations: annotations("app"),
             data: data.into(),
-            templating: Some(Driver {
+            templating: Some(Box::new(Driver {
                 name: driver.into(),
                 ..Driver::default()
-            }),
+            })),
         };
         let refused = |data: &str, driver: &str| {
             validate_config_spec(&spec(data, driver))
@@ -128,7 +128,7 @@ mod tests {
         assert!(!text.contains("hunter2"), "{text}");
         // Newer versions may support more syntax, so a template that was accepted is always
         // applied.
-        let (name, templating) = (secret.annotations.as_ref(), secret.templating.as_ref());
+        let (name, templating) = (secret.annotations.as_ref(), secret.templating.as_deref());
         let applied = validate_payload(Kind::Secret, name, None, templating, &secret.data);
         assert_eq!(applied, Ok(()));
         // Without a template driver, braces are just data.

@@ -61,7 +61,7 @@ impl State {
                     Some(spec) => self.check_deployed_data(
                         Kind::Secret,
                         &op.secret_id,
-                        &spec.templating,
+                        spec.templating.as_deref(),
                         &spec.data,
                     ),
                     None => Ok(()),
@@ -104,17 +104,17 @@ impl State {
             let what = format!("deploying a changed file for a {kind}");
             self.require_level(VERSION_HISTORY_LEVEL, &what)?;
         }
-        self.check_deployed_data(kind, id, templating, data)
+        self.check_deployed_data(kind, id, templating.as_deref(), data)
     }
 
     fn check_deployed_data(
         &self,
         kind: Kind,
         id: &str,
-        templating: &Option<Driver>,
+        templating: Option<&Driver>,
         data: &[u8],
     ) -> Result<(), Refusal> {
-        if is_template(templating.as_ref()) != self.is_template(kind, id) {
+        if is_template(templating) != self.is_template(kind, id) {
             return Err(Refusal::invalid(format!(
                 "the template driver of a {kind} can't change; give the {kind} a new name"
             )));

@@ -215,7 +215,7 @@ fn outcome(secret: &Secret, report: &RefreshReport, grant: &Grant) -> SecretOutc
         version: if error.is_empty() {
             report.version
         } else {
-            waxseal_cluster::present_version(secret.history.as_ref())
+            waxseal_cluster::present_version(secret.history.as_deref())
         },
         error,
     }

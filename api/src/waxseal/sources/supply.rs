@@ -60,8 +60,8 @@ pub(crate) async fn complete_update(
     }
     let origin = origin_of(api, spec).await?;
     let is_file = origin.is_none() && !spec.data.is_empty() && !op.digest_key.is_empty();
-    let old_templating = old.spec.as_ref().and_then(|it| it.templating.as_ref());
-    if origin.is_some() && spec.templating.as_ref() != old_templating {
+    let old_templating = old.spec.as_ref().and_then(|it| it.templating.as_deref());
+    if origin.is_some() && spec.templating.as_deref() != old_templating {
         return Err(ApiError::bad_request(
             "the template driver of a secret can't change; give the secret a new name",
         ));
@@ -93,7 +93,7 @@ async fn origin_of(
     api: &ApiState,
     spec: &mut SecretSpec,
 ) -> Result<Option<SecretOrigin>, ApiError> {
-    let driver = spec.driver.as_ref().map_or("", |it| &it.name);
+    let driver = spec.driver.as_deref().map_or("", |it| &it.name);
     if !["", GENERATE_DRIVER].contains(&driver) {
         api.read(|state| state.source_for_driver(driver).map(drop))
             .await??;

@@ -102,9 +102,11 @@ impl AssignmentSource for EngineAssignments<'_> {
         let (kind, id) = payload.key.clone();
         let payload = self.assigned.payloads.get(&payload.key)?;
         let data = payload.data.to_vec();
-        let templating = payload.template_driver.clone().map(|name| Driver {
-            name,
-            ..Driver::default()
+        let templating = payload.template_driver.clone().map(|name| {
+            Box::new(Driver {
+                name,
+                ..Driver::default()
+            })
         });
         Some(match kind {
             Kind::Secret => Item::Secret(Secret {

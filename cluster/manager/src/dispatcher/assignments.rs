@@ -62,9 +62,11 @@ impl AssignmentSource for NodeAssignments<'_> {
         let (state, object_id) = (self.state, payload.source_id);
         let (kind, id) = payload.key.clone();
         let data = std::mem::take(&mut *state.version_data(kind, object_id, payload.version)?);
-        let history = state.history(kind, object_id).map(|_| VersionHistory {
-            present: payload.version,
-            ..VersionHistory::default()
+        let history = state.history(kind, object_id).map(|_| {
+            Box::new(VersionHistory {
+                present: payload.version,
+                ..VersionHistory::default()
+            })
         });
         Some(match kind {
             Kind::Secret => {

@@ -268,7 +268,7 @@ impl Refresher {
         };
         for (position, id) in proposed.into_iter().enumerate() {
             let before = secrets.iter().find(|it| it.id == id);
-            let before = before.map(|it| present_version(it.history.as_ref()));
+            let before = before.map(|it| present_version(it.history.as_deref()));
             let result = versions.as_ref().map_err(Clone::clone).map(|versions| {
                 match versions.get(position).copied().unwrap_or_default() {
                     version if Some(version) == before => (Outcome::Unchanged, version),
@@ -415,7 +415,9 @@ fn compare(
             }
         });
         if let Some(outcome) = outcome.transpose() {
-            let history = state.secret(&secret.id).and_then(|it| it.history.as_ref());
+            let history = state
+                .secret(&secret.id)
+                .and_then(|it| it.history.as_deref());
             let result = outcome.map(|outcome| (outcome, present_version(history)));
             settled.push((secret.id.clone(), result));
         }

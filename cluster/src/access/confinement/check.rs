@@ -127,8 +127,8 @@ impl<'a> Check<'a> {
     }
 
     /// Checks that a new object doesn't put the stack over its limit.
-    pub(super) fn count(&mut self, names: &Names, kind: GrantKind) {
-        if let Some(stack) = self.stack.filter(|_| names.id_of(self.name).is_none()) {
+    pub(super) fn count<T>(&mut self, names: &Names<T>, kind: GrantKind) {
+        if let Some(stack) = self.stack.filter(|_| names.get(self.name).is_none()) {
             let count = names.in_stack(&stack.stack).count() as u64 + 1;
             self.limit(stack, kind, &format!("number of {}s", self.kind), count);
         }

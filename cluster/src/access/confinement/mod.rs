@@ -115,11 +115,10 @@ impl State {
     ) -> Result<(), Refusal> {
         let mut check = Check::new(self.rules(), kind.as_str(), name_of(annotations));
         check.annotations(annotations);
-        let names = match kind {
-            Kind::Secret => &self.secret_names,
-            Kind::Config => &self.config_names,
-        };
-        check.count(names, GrantKind::MaxObjects);
+        match kind {
+            Kind::Secret => check.count(&self.secret_names, GrantKind::MaxObjects),
+            Kind::Config => check.count(&self.config_names, GrantKind::MaxObjects),
+        }
         check.finish()
     }
 

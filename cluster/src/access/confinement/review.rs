@@ -133,14 +133,27 @@ impl<'a> Rules<'a> {
     fn counts(self, stack: &'a Confinement) -> Check<'a> {
         let state = self.state;
         let mut check = self.stored("stack", &stack.stack);
-        for (what, names, kind) in [
-            ("services", &state.service_names, GrantKind::MaxObjects),
-            ("secrets", &state.secret_names, GrantKind::MaxObjects),
-            ("configs", &state.config_names, GrantKind::MaxObjects),
-            ("networks", &state.network_names, GrantKind::MaxNetworks),
+        let (name, objects) = (&stack.stack, GrantKind::MaxObjects);
+        let networks = state.network_names.in_stack(name).count();
+        for (what, count, kind) in [
+            (
+                "services",
+                state.service_names.in_stack(name).count(),
+                objects,
+            ),
+            (
+                "secrets",
+                state.secret_names.in_stack(name).count(),
+                objects,
+            ),
+            (
+                "configs",
+                state.config_names.in_stack(name).count(),
+                objects,
+            ),
+            ("networks", networks, GrantKind::MaxNetworks),
         ] {
-            let count = names.in_stack(&stack.stack).count() as u64;
-            check.limit(stack, kind, &format!("number of {what}"), count);
+            check.limit(stack, kind, &format!("number of {what}"), count as u64);
         }
         check
     }

@@ -149,7 +149,6 @@ impl Check<'_> {
         let others: u64 = state
             .service_names
             .in_stack(&stack.stack)
-            .filter_map(|id| state.service(id))
             .filter(|service| service_name(service) != self.name)
             .filter_map(|service| service.spec.as_ref())
             .map(|spec| count(ports_of(spec.endpoint.as_ref())))

@@ -61,8 +61,8 @@ impl State {
         let secrets = self.secret_names.in_stack(&stack);
         let configs = self.config_names.in_stack(&stack);
         let unprotected: Vec<_> = secrets
-            .map(|id| (Kind::Secret, id.to_owned()))
-            .chain(configs.map(|id| (Kind::Config, id.to_owned())))
+            .map(|it| (Kind::Secret, it.id.clone()))
+            .chain(configs.map(|it| (Kind::Config, it.id.clone())))
             .filter(|(kind, id)| self.use_policy(*kind, id).is_none())
             .collect();
         let policy = UsePolicy {

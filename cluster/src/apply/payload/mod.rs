@@ -87,8 +87,8 @@ impl State {
             .spec
             .as_ref()
             .ok_or(Refusal::missing("secret spec"))?;
-        let (annotations, templating) = (spec.annotations.as_ref(), spec.templating.as_ref());
-        let driver = spec.driver.as_ref();
+        let (annotations, templating) = (spec.annotations.as_ref(), spec.templating.as_deref());
+        let driver = spec.driver.as_deref();
         validate_payload(Kind::Secret, annotations, driver, templating, data)?;
         self.check_creation((Kind::Secret, &secret.id), annotations, templating)?;
         match &secret.origin {
@@ -137,7 +137,7 @@ impl State {
             .spec
             .as_ref()
             .ok_or(Refusal::missing("config spec"))?;
-        let (annotations, templating) = (spec.annotations.as_ref(), spec.templating.as_ref());
+        let (annotations, templating) = (spec.annotations.as_ref(), spec.templating.as_deref());
         validate_payload(Kind::Config, annotations, None, templating, &spec.data)?;
         self.check_creation((Kind::Config, &config.id), annotations, templating)?;
         config.meta = stamp.created();
@@ -231,7 +231,7 @@ impl State {
         (kind, id): (Kind, &str),
         data: Option<&[u8]>,
         stamp: &Stamp,
-        edit: impl FnOnce(&mut Option<Annotations>, &mut Option<VersionHistory>),
+        edit: impl FnOnce(&mut Option<Annotations>, &mut Option<Box<VersionHistory>>),
     ) -> Option<Change> {
         Some(match kind {
             Kind::Secret => {

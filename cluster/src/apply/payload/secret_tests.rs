@@ -67,10 +67,10 @@ fn invalid_secrets_are_refused() {
 fn templates_wait_until_all_managers_accept_them() {
     let mut state = bootstrapped();
     let template = |mut op: Op| {
-        let driver = Some(crate::objects::Driver {
+        let driver = Some(Box::new(crate::objects::Driver {
             name: "golang".into(),
             ..Default::default()
-        });
+        }));
         match &mut op {
             Op::CreateSecret(op) => {
                 let spec = op.secret.as_mut().unwrap().spec.as_mut();

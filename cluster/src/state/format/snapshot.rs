@@ -18,12 +18,13 @@ use crate::{
         Service, StateSnapshot, Task,
     },
     state::{
-        State, StoredSecret,
+        State,
         access::AccessTables,
         certificates::Record,
         credentials::SealedCredentials,
         format::codec::CodecError,
         identity::IdentityTables,
+        payload::StoredSecret,
         secrecy::{
             sources::SourceTables,
             vault::Vault,
@@ -217,7 +218,7 @@ impl State {
             last_time: self.last_time,
             cluster: self.cluster.clone(),
             nodes: self.nodes.values().cloned().collect(),
-            secrets: self.secrets.values().cloned().collect(),
+            secrets: self.secrets.iter().cloned().collect(),
             configs: self.configs.values().cloned().collect(),
             earlier_versions: self.earlier_versions.clone(),
             last_uses: self.last_uses.values().cloned().collect(),
@@ -402,8 +403,8 @@ impl Restorer {
         }
         for mut service in std::mem::take(&mut piece.services) {
             let name = crate::objects::names::service_name(&service);
-            let taken = state.services.contains_key(&service.id)
-                || state.service_names.id_of(name).is_some();
+            let taken =
+                state.services.contains_key(&service.id) || state.service_names.get(name).is_some();
             let id = checked_id(&service.id, taken, "service")?;
             state.seal_in_service(&mut service);
             state.set_service(&id, Some(service));
@@ -539,7 +540,7 @@ mod tests {
     fn restored_payloads_are_sealed() {
         let state = restore(|_| {}).unwrap();
         assert_eq!(state.secret_payload("s1").unwrap().as_slice(), b"payload");
-        assert_ne!(&*state.secrets["s1"].data.sealed, b"payload");
+        assert_ne!(&*state.secrets.get("s1").unwrap().data.sealed, b"payload");
         assert_eq!(state.secret_payload_bytes("s1"), Some(7));
         assert!(
             state

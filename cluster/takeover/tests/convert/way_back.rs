@@ -7,7 +7,7 @@ use waxseal_cluster::{
     objects::{
         Annotations, Cluster, Config, ConfigSpec, CreateConfig, EngineMove, LimitedToken,
         ManagerStatus, Node, NodeRole, NodeState, PluginDescription, RemoveService, RestoredNode,
-        Secret, StateSnapshot, UpdateService, VersionHistory, command::Op,
+        Secret, StateSnapshot, UpdateService, command::Op,
     },
     plan::{PLUGIN_ENGINE, PLUGIN_HOST, PLUGIN_TYPE},
     service_name,
@@ -104,7 +104,7 @@ fn losses_are_listed() {
         }
     });
     reports(Severity::Notice, "versions-lost", |it| {
-        it.secrets[0].history = Some(VersionHistory::default());
+        it.secrets[0].history = Some(Box::default());
     });
     reports(Severity::Notice, "limited-tokens", |it| {
         it.join_tokens.push(LimitedToken {
@@ -132,7 +132,7 @@ fn docker_gets_none_of_waxseals_own_fields() {
     let mut swarm = Swarm::new();
     let mut before = swarm.all::<Node>(Kind::Node).remove(0);
     assert_eq!(check_export(&taken_over(|_| ()), swarm.now), []);
-    let state = taken_over(|it| it.secrets[0].history = Some(VersionHistory::default()));
+    let state = taken_over(|it| it.secrets[0].history = Some(Box::default()));
     swarm.store = export(&state).unwrap().store;
     let after = swarm.all::<Node>(Kind::Node).remove(0);
     before.attachments.clone_from(&after.attachments);

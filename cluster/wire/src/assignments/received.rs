@@ -145,7 +145,7 @@ impl AssignedSet {
             template_driver: templating
                 .map(|driver| driver.name)
                 .filter(|name| !name.is_empty()),
-            version: present_version(history.as_ref()),
+            version: present_version(history.as_deref()),
         };
         match action {
             Action::Update => self.payloads.insert(key, Arc::new(payload)),
