@@ -19,6 +19,8 @@ pub(super) const PERMANENT_NETWORK: &str = "permanent";
 pub(super) const VALUE: &str = "v";
 /// Minimum pause after a failed call.
 const FAILURE_PAUSE: Duration = Duration::from_millis(25);
+/// A burst divides the pauses by this.
+const BURST_FACTOR: u32 = 50;
 /// Average number of objects of each kind that [`Operation::Churn`] maintains.
 const POPULATION: usize = 4;
 /// An error leaves a write's outcome open only if it has one of these texts. The first covers "may
@@ -63,9 +65,13 @@ impl<'a> Client<'a> {
     pub(super) fn run(&self, role: &Role, mut random: Random) {
         while !self.shared.stop.load(Ordering::Relaxed) {
             let operation = role.operations[random.below(role.operations.len())];
-            let pause = random.up_to(2 * role.pause);
+            let mut pause = random.up_to(2 * role.pause);
+            let result = self.perform(operation, &mut random);
+            if self.shared.begin.elapsed() < *self.shared.burst_end.lock() {
+                pause /= BURST_FACTOR;
+            }
             // Calls fail if the manager is down or has no leader. The history has the outcome.
-            thread::park_timeout(match self.perform(operation, &mut random) {
+            thread::park_timeout(match result {
                 Ok(()) => pause,
                 Err(_) => pause.max(FAILURE_PAUSE),
             });

@@ -124,6 +124,8 @@ struct Shared {
     begin: Instant,
     stop: AtomicBool,
     events: Mutex<Vec<Event>>,
+    /// Until this time, the clients pause only briefly.
+    burst_end: Mutex<Duration>,
     /// The source of unique names and register values.
     numbers: AtomicU64,
     /// The start of the names that clients create and remove.
@@ -223,6 +225,12 @@ impl Workload {
     /// Makes the clients renew a service's identities from now on.
     pub fn renew_identities(&self, service: &str) {
         self.shared.services.lock().push(service.to_owned());
+    }
+
+    /// Makes the clients much faster for a while, so that a fault interrupts many calls.
+    pub fn burst(&self, duration: Duration) {
+        *self.shared.burst_end.lock() = self.now() + duration;
+        self.threads.iter().for_each(|it| it.thread().unpark());
     }
 
     /// Returns the time since the start of the run.
@@ -371,6 +379,7 @@ impl Shared {
             begin: Instant::now(),
             stop: AtomicBool::new(false),
             events: Mutex::default(),
+            burst_end: Mutex::default(),
             numbers: AtomicU64::new(1),
             prefix: format!("h{run:08x}-"),
             kinds: &[Kind::Secret],

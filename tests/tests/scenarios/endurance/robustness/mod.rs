@@ -82,7 +82,8 @@ fn faults_rotations_and_role_changes_leave_a_consistent_history() -> Result<()> 
         if let Err(error) = checked {
             return Err(error.context(Workload::save(&events, scene.dir())?));
         }
-        services.remove(&cluster)
+        println!("{:.1?}: the history is consistent", load.now());
+        services.remove(scene, &cluster)
     });
     played.with_context(|| format!("repeat with {settings}"))
 }

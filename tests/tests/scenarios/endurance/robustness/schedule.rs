@@ -154,6 +154,7 @@ impl Round {
     }
 
     fn suffer(&self, cluster: &mut Cluster, load: &Workload, roles: Roles) -> Result<()> {
+        load.burst(self.fault_delay + DELAY);
         sleep(self.fault_delay);
         cluster.inject(self.fault, roles)?;
         let injected = load.now();

@@ -8,8 +8,9 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use waxseal_tests::{
-    Engine, Workload, eventually,
+    Engine, Scene, Workload, eventually,
     history::{Event, Task, Tasks},
+    mounts_below, processes_below,
 };
 
 use super::{SOON, cluster::Cluster};
@@ -70,8 +71,8 @@ impl Services {
         waited
     }
 
-    /// Removes the services, and waits until their processes and mounts are gone.
-    pub(super) fn remove(&self, cluster: &Cluster) -> Result<()> {
+    /// Removes the services, and waits until only the daemons are left.
+    pub(super) fn remove(&self, scene: &Scene, cluster: &Cluster) -> Result<()> {
         let manager = &cluster.nodes[cluster.managers()[0]];
         eventually("the tasks stop", SOON, || {
             for (name, ..) in SERVICES {
@@ -79,17 +80,14 @@ impl Services {
                     .engine
                     .call("DELETE", &format!("/services/{name}"), None)?;
             }
+            let (pids, mounts) = (self.pids()?, mounts_below(scene.dir())?);
+            ensure!(pids.is_empty() && mounts.is_empty(), "{pids:?} {mounts:?}");
             let tasks = manager.engine.get("/tasks")?;
             ensure!(tasks.as_array().is_some_and(Vec::is_empty), "{tasks}");
-            ensure!(self.pids()?.is_empty(), "some processes are still running");
+            let processes = processes_below(scene.dir())?;
+            ensure!(processes.len() == cluster.nodes.len(), "{processes:?}");
             Ok(())
-        })?;
-        let leave = |node: &waxseal_tests::Waxseal| node.cli.ok(&["swarm", "leave", "--force"]);
-        cluster
-            .nodes
-            .iter()
-            .rev()
-            .try_for_each(|node| leave(node).map(drop))
+        })
     }
 
     fn observe(&self, engine: &Engine, load: &Workload) -> Result<Tasks> {
