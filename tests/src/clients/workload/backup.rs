@@ -52,7 +52,7 @@ pub(super) fn contents(shared: &Shared, file: &[u8]) -> Result<Vec<Read>> {
     }
     for key in shared.secrets.iter().map(|secret| secret.name.clone()) {
         let secret = find(&key)?;
-        let current = present_version(secret.history.as_ref());
+        let current = present_version(secret.history.as_deref());
         let data = state.secret_payload(&secret.id);
         let value = data.and_then(|data| Workload::value_of(&data));
         let value = value.with_context(|| format!("secret {key} has the wrong data"))?;
