@@ -258,14 +258,14 @@ fn source_options(input: &[u8]) -> bool {
             labels,
             ..Annotations::default()
         }),
-        driver: Some(Driver { name, options }),
+        driver: Some(Box::new(Driver { name, options })),
         ..SecretSpec::default()
     };
     let Ok(Some(origin)) = take_origin(&mut spec) else {
         return false;
     };
     // Clients send back the driver that they were shown.
-    spec.driver = Some(origin.to_driver());
+    spec.driver = Some(Box::new(origin.to_driver()));
     assert_eq!(take_origin(&mut spec), Ok(Some(origin)));
     true
 }

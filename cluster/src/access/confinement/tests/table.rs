@@ -408,7 +408,7 @@ fn secret_drivers_are_rejected() {
     let mut op = create_secret("shop_b", "shop_b", b"x");
     if let Op::CreateSecret(op) = &mut op {
         let spec = op.secret.as_mut().unwrap().spec.as_mut().unwrap();
-        spec.driver = driver("vault", "");
+        spec.driver = driver("vault", "").map(Box::new);
     }
     let error = rejected(&mut confined(), op).to_string();
     assert!(error.contains("vault"), "{error}");
