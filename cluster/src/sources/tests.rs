@@ -177,7 +177,7 @@ fn labels_become_options_and_a_driver_survives_a_round_trip() {
         spec.driver = Some(Box::new(origin.to_driver()));
         assert_eq!(take_origin(&mut spec), Ok(Some(origin)));
     }
-    (spec.driver, spec.data) = (Some(generated().to_driver()), b"x".into());
+    (spec.driver, spec.data) = (Some(Box::new(generated().to_driver())), b"x".into());
     assert!(take_origin(&mut spec).is_err());
 }
 

@@ -191,6 +191,14 @@ impl<'a> Recording<'a> {
                 fields.retain(|name, _| name != "Version" && name != "UpdatedAt");
             }
         }
+        // A replaced certificate stays valid for a minute, which has passed on the daemons' clocks.
+        let list = api.get_mut("/waxseal/v1/certificates");
+        let certificates = list.and_then(|it| it["certificates"].as_array_mut());
+        for certificate in certificates.context("no certificates were recorded")? {
+            if certificate["standing"] == "valid" && !certificate["superseded_at"].is_null() {
+                certificate["standing"] = "superseded".into();
+            }
+        }
         Ok(Recording {
             scene,
             api,

@@ -275,6 +275,8 @@ impl<'a> Cluster<'a> {
             );
             Ok(())
         })?;
+        // Otherwise, `secret update --wait` would wait for that task to start.
+        manager.docker.ok_line("service rm waiting")?;
         self.secrets_reach_the_tasks()
     }
 
