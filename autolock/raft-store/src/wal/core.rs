@@ -216,6 +216,7 @@ impl Core {
             self.save_leaders(&state)?;
         }
         state.index.purge(log_id);
+        state.cache.purge(log_id.index);
         let first = state
             .index
             .first_segment()

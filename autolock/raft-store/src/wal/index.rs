@@ -217,6 +217,13 @@ impl Cache {
         }
     }
 
+    /// Evicts the bodies up to and including `index`, which can't be read after a purge.
+    pub(crate) fn purge(&mut self, index: u64) {
+        while let Some(first) = self.bodies.pop_front_if(|first| first.index <= index) {
+            self.bytes -= first.body.len();
+        }
+    }
+
     /// Evicts the oldest bodies until at most `limit` bytes remain. Never evicts unsynced entries.
     pub(crate) fn shrink(&mut self, limit: usize, synced: Point) {
         while self.bytes > limit {
@@ -366,6 +373,10 @@ mod tests {
         assert!(cache.find(3).is_none() && cache.find(2).is_some());
         cache.push(9, at(50), Bytes::from_static(&[0; 10]));
         assert!(cache.find(2).is_none() && cache.find(9).is_some());
+        assert_eq!(cache.bytes(), 10);
+        cache.push(10, at(60), Bytes::from_static(&[0; 10]));
+        cache.purge(9);
+        assert!(cache.find(9).is_none() && cache.find(10).is_some());
         assert_eq!(cache.bytes(), 10);
     }
 }

@@ -11,7 +11,6 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde_json::{Value, json};
-use waxseal_raft_store::LogLimits;
 use waxseal_tests::{
     DaemonOptions, EngineSwarm, GatedLayout, Scene, Waxseal, eventually, manager_token, node_id,
     require, settled, stretched,
@@ -81,18 +80,6 @@ impl Cluster {
         start_service(manager, "resident-container", flags, "bb:1")?;
         tasks_are(manager, "resident", RESIDENT_TASKS, |_| true)?;
         Ok(cluster)
-    }
-
-    /// Fills each manager's cache of Raft entries. Otherwise, it would look like a leak for the
-    /// first ten minutes.
-    pub(super) fn fill_caches(&self) -> Result<()> {
-        let manager = &self.swarm.managers.nodes[0];
-        let data = "x".repeat(64 << 10);
-        for _ in 0..=LogLimits::default().cache_bytes / data.len() {
-            create(manager, "secrets", "filler", &data)?;
-            remove(manager, "/secrets/filler")?;
-        }
-        Ok(())
     }
 
     /// Runs one round. The managers take turns, and no name is used twice, so that anything that a

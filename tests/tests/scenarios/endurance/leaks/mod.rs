@@ -53,9 +53,6 @@ fn nothing_leaks_under_steady_churn() -> Result<()> {
     let duration = duration()?;
     scenario("leaks", |scene| {
         let cluster = Cluster::start(scene)?;
-        if duration.is_some() {
-            cluster.fill_caches()?;
-        }
         let permanent = &cluster.swarm.managers.nodes;
         let addresses: Vec<Ipv4Addr> = permanent.iter().map(|node| node.address).collect();
         let nodes: Vec<&Waxseal> = permanent.iter().chain([&cluster.visitor]).collect();
@@ -168,9 +165,8 @@ fn metrics(visits: u64) -> [Metric; 10] {
     let count = |name, value, tolerance| metric(name, value, 1, Some(tolerance));
     let records = visits * BYTES_PER_VISIT;
     [
-        // The allocator's fragmentation adds up to about 1 MiB after the first quarter.
-        bytes("memory (KiB)", |it| it.memory, Some(2048 * KIB + records)),
-        count("threads", |it| it.threads, 8),
+        bytes("memory (KiB)", |it| it.memory, Some(1024 * KIB + records)),
+        count("threads", |it| it.threads, 4),
         // The leader has more connections, and any manager can become the leader.
         count("descriptors", |it| it.descriptors, 16),
         count("mounts", |it| it.held.mounts.len() as u64, 0),
