@@ -46,13 +46,13 @@ pub(crate) fn find(input: &str) -> Option<Predefined> {
     PREDEFINED.into_iter().find(|network| network.name == input)
 }
 
-/// Returns the cluster's creation time, if known. Predefined networks report it as their own.
-pub(super) async fn created(api: &ApiState) -> Option<Time> {
+/// Returns the cluster's creation time, which predefined networks report as their own.
+pub(super) async fn created(api: &ApiState) -> Result<Time, ApiError> {
     let created = api.store.read(|state| {
         let meta = state.cluster().and_then(|cluster| cluster.meta.as_ref());
         Time::from_timestamp(meta.and_then(|meta| meta.created_at.as_ref()))
     });
-    created.await.ok()
+    Ok(created.await?)
 }
 
 /// Inspects a predefined network, defaulting to the local scope.
@@ -62,13 +62,11 @@ pub(super) async fn inspect(
     scope: &str,
     network: Predefined,
 ) -> Result<Response, ApiError> {
-    let created = created(api).await;
-    let scope = match scope {
-        "" | LOCAL => Some(LOCAL),
-        SWARM => created.is_some().then_some(SWARM),
-        _ => None,
+    let (scope, created) = match scope {
+        "" | LOCAL => (LOCAL, created(api).await.unwrap_or_default()),
+        // If a manager can't read the state, "not found" would hide the reason.
+        SWARM if super::has_networks(api) => (SWARM, created(api).await?),
+        _ => return Err(ApiError::not_found("network", network.name)),
     };
-    let scope = scope.ok_or_else(|| ApiError::not_found("network", network.name))?;
-    let created = created.unwrap_or_default();
     respond::ok(&NetworkJson::predefined(network, scope, created, version))
 }
