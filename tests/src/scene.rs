@@ -92,6 +92,8 @@ fn play_on(machine: Machine, name: &str, play: impl FnOnce(&Scene) -> Result<()>
             Ok(())
         }
         Err(error) => {
+            // Print the cause first, because CI shows only the start of a failed test's output.
+            println!("{error:#}");
             scene.show_logs();
             let kept = scene.dir.display();
             Err(error.context(format!(
