@@ -86,20 +86,27 @@ impl Record {
 /// A log whose records can be found by subject.
 pub(super) struct Index<'a> {
     pub(super) log: &'a AuditLog,
-    by_subject: BTreeMap<&'a str, Vec<&'a Record>>,
+    /// Each record with its position, which is 1 for the first record in the log.
+    by_subject: BTreeMap<&'a str, Vec<(usize, &'a Record)>>,
 }
 
 impl<'a> Index<'a> {
     pub(super) fn new(log: &'a AuditLog) -> Index<'a> {
-        let mut by_subject: BTreeMap<&str, Vec<&Record>> = BTreeMap::new();
-        for record in &log.records {
-            by_subject.entry(&record.subject).or_default().push(record);
+        let mut by_subject: BTreeMap<&str, Vec<_>> = BTreeMap::new();
+        for (position, record) in (1..).zip(&log.records) {
+            let records = by_subject.entry(&record.subject).or_default();
+            records.push((position, record));
         }
         Index { log, by_subject }
     }
 
-    pub(super) fn records_about(&self, subject: &str) -> &[&'a Record] {
+    pub(super) fn records_about(&self, subject: &str) -> &[(usize, &'a Record)] {
         self.by_subject.get(subject).map_or(&[], Vec::as_slice)
+    }
+
+    pub(super) fn positions(&self, action: &str, subject: &str) -> impl Iterator<Item = usize> {
+        let records = self.records_about(subject).iter();
+        records.filter_map(move |(position, record)| (record.action == action).then_some(*position))
     }
 
     /// Requires one record for each change, given the times at which clients first observed the
@@ -111,8 +118,7 @@ impl<'a> Index<'a> {
         times: impl IntoIterator<Item = Duration>,
         found: &mut Found,
     ) {
-        let records = self.records_about(subject).iter();
-        let recorded = records.filter(|record| record.action == action).count();
+        let recorded = self.positions(action, subject).count();
         let (mut required, mut allowed) = (0, 0);
         for time in times {
             required += usize::from(time <= self.log.begin);

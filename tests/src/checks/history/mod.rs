@@ -10,10 +10,12 @@
 //! | Register, which is a label | Replaced by supplying the current version | That version |
 //! | Data of a secret | Updated or rolled back | The audit log |
 //!
-//! A backup is checked as a read of all of these objects.
+//! A backup is checked as a read of all of these objects. If the history has an audit log, the
+//! writes to all objects must also fit its order, and every read must fit one position in it.
 
 mod audit;
 mod names;
+mod order;
 mod registers;
 mod tasks;
 #[cfg(test)]
@@ -32,7 +34,7 @@ pub use self::{
 
 /// The start and end of a call, relative to the start of the run. A call without a response ends
 /// when the client gives up.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Span {
     /// A time just before the request was sent.
     pub begin: Duration,
@@ -139,7 +141,7 @@ pub enum Read {
         key: String,
         /// The current version.
         current: u64,
-        /// The number and value of retained versions, including the current one.
+        /// The number and value of all retained versions, including the current one.
         values: Vec<(u64, u64)>,
     },
 }
@@ -170,6 +172,8 @@ pub enum Violation {
     Phantom { name: String },
     /// A listing contains a name that was gone before the listing began.
     Resurrected { name: String },
+    /// The parts of a read or backup are each possible, but not at the same point in time.
+    Torn { span: Span },
     /// A call observed `version`, although `known` had replaced it before the call began.
     Stale {
         key: String,
@@ -184,9 +188,12 @@ pub enum Violation {
     LostUpdate { key: String, expected: u64 },
     /// A read returned a value that was never written, or whose write was rejected.
     Unwritten { key: String, value: u64 },
-    /// Another value appeared between the version that an acknowledged write replaced and the
-    /// version that it created.
+    /// A write took effect, although the version that it expected wasn't current.
     Overtaken { key: String, value: u64 },
+    /// A register returned to a value that had been replaced.
+    Reverted { key: String, value: u64 },
+    /// A read whose newest version is `newest` lacks a version that the secret must still have had.
+    Pruned { key: String, newest: u64 },
     /// One update created two versions.
     AppliedTwice { key: String, value: u64 },
     /// An acknowledged backup failed verification.
@@ -195,6 +202,8 @@ pub enum Violation {
     Unrecorded { manager: String, change: String },
     /// A manager's audit log has more records of a change than can have taken effect.
     ExtraRecord { manager: String, change: String },
+    /// The audit log records a change after another that was requested only after it took effect.
+    Misordered { change: String },
     /// A manager's audit log failed verification.
     BrokenChain { manager: String, error: String },
     /// A manager's record number `seq` differs from the first manager's.
@@ -239,15 +248,25 @@ pub fn violations(events: &[Event]) -> Vec<Violation> {
         }
     }
     audit::check_chains(&logs, &mut found);
+    // Each check returns the object's changes in the last log.
+    let mut changes = order::Changes::new();
     for (object, calls) in &objects {
-        match *object {
+        let recorded = match *object {
             Object::Names(kind) => names::check(kind, calls, &logs, &mut found),
             Object::Register(key) => registers::check(key, calls, &logs, &mut found),
             Object::Data(key) => versions::check(key, calls, &logs, &mut found),
             Object::Other(action, field) => {
                 audit::check_count(action, field, calls, &logs, &mut found);
+                continue;
             }
-        }
+        };
+        changes.insert(*object, recorded);
+    }
+    // Without violations, the logs agree with each other, and their records match the writes.
+    if let Some(last) = logs.last()
+        && found.is_empty()
+    {
+        order::check(events, &changes, last.log, &mut found);
     }
     found.into_iter().collect()
 }
@@ -255,15 +274,12 @@ pub fn violations(events: &[Event]) -> Vec<Violation> {
 fn group(events: &[Event]) -> BTreeMap<Object<'_>, Calls<'_>> {
     let mut objects: BTreeMap<Object<'_>, Calls<'_>> = BTreeMap::new();
     for event in events {
-        let (reads, span) = match event {
-            Event::Write(write, fate, span) => {
-                let calls = objects.entry(write.object()).or_default();
-                calls.writes.push((write, *fate, *span));
-                continue;
-            }
-            Event::Read(read, span) => (std::slice::from_ref(read), *span),
-            Event::Backup(Ok(reads), span) => (&reads[..], *span),
-            _ => continue,
+        if let Event::Write(write, fate, span) = event {
+            let calls = objects.entry(write.object()).or_default();
+            calls.writes.push((write, *fate, *span));
+        }
+        let Some((reads, span)) = event.reads() else {
+            continue;
         };
         for read in reads {
             let calls = objects.entry(read.object()).or_default();
@@ -281,6 +297,17 @@ fn current_values(objects: &BTreeMap<Object<'_>, Calls<'_>>) -> BTreeMap<String,
     let last_reads = objects.values().filter_map(|calls| calls.reads.last());
     let values = last_reads.filter_map(|(read, _)| read.current_value());
     values.collect()
+}
+
+impl Event {
+    /// Returns the contents and span of a read or a valid backup.
+    fn reads(&self) -> Option<(&[Read], Span)> {
+        match self {
+            Event::Read(read, span) => Some((std::slice::from_ref(read), *span)),
+            Event::Backup(Ok(reads), span) => Some((reads, *span)),
+            _ => None,
+        }
+    }
 }
 
 impl Write {

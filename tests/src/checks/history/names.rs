@@ -1,8 +1,16 @@
 //! Checks objects that are created once and then removed.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
-use super::{Calls, Fate, Found, Kind, Read, Violation, Write, audit::Index, lower};
+use super::{
+    Calls, Fate, Found, Kind, Read, Span, Violation, Write,
+    audit::Index,
+    lower,
+    order::{Change, State, digest},
+};
 
 /// The earliest times at which clients could or did learn something about a name.
 #[derive(Default)]
@@ -17,7 +25,12 @@ struct Life {
     is_gone: Option<Duration>,
 }
 
-pub(super) fn check(kind: Kind, calls: &Calls<'_>, logs: &[Index<'_>], found: &mut Found) {
+pub(super) fn check(
+    kind: Kind,
+    calls: &Calls<'_>,
+    logs: &[Index<'_>],
+    found: &mut Found,
+) -> Vec<Change> {
     let mut lives = lives(calls);
     check_listings(calls, &mut lives, found);
     let [create, remove] = ["create", "remove"].map(|verb| format!("{}.{verb}", kind.as_str()));
@@ -27,6 +40,35 @@ pub(super) fn check(kind: Kind, calls: &Calls<'_>, logs: &[Index<'_>], found: &m
             log.expect_changes(&remove, name, life.is_gone, found);
         }
     }
+    logs.last()
+        .map_or_else(Vec::new, |log| changes(&lives, &create, &remove, log))
+}
+
+fn changes(
+    lives: &BTreeMap<&str, Life>,
+    create: &str,
+    remove: &str,
+    log: &Index<'_>,
+) -> Vec<Change> {
+    let mut records = BTreeMap::new();
+    for (name, life) in lives {
+        let (creations, removals) = (log.positions(create, name), log.positions(remove, name));
+        records.extend(creations.map(|at| (at, (name, life.may_exist, life.exists))));
+        records.extend(removals.map(|at| (at, (name, life.may_be_gone, life.is_gone))));
+    }
+    let mut names = 0;
+    let changes = records
+        .into_iter()
+        .map(|(position, (name, earliest, latest))| {
+            names ^= digest(name);
+            Change {
+                position,
+                state: State::Names(names),
+                earliest: earliest.unwrap_or_default(),
+                latest,
+            }
+        });
+    changes.collect()
 }
 
 fn lives<'a>(calls: &Calls<'a>) -> BTreeMap<&'a str, Life> {
@@ -62,10 +104,11 @@ fn check_listings(calls: &Calls<'_>, lives: &mut BTreeMap<&str, Life>, found: &m
     let births = births.filter_map(|(name, life)| Some((life.exists?, *name)));
     let mut births: Vec<_> = births.collect();
     births.sort_unstable();
-    let mut births = births.into_iter().peekable();
+    let mut births = births.as_slice();
     let mut existing = Vec::new();
     for &(read, span) in &calls.reads {
         let Read::List(_, names) = read else { continue };
+        let violations = found.len();
         let was_gone = |life: &Life| life.is_gone.is_some_and(|at| at < span.begin);
         for name in names {
             let life = &lives[name.as_str()];
@@ -75,10 +118,10 @@ fn check_listings(calls: &Calls<'_>, lives: &mut BTreeMap<&str, Life>, found: &m
                 found.insert(Violation::Resurrected { name: name.clone() });
             }
         }
-        while let Some((_, name)) = births.next_if(|(at, _)| *at < span.begin) {
-            existing.push(name);
-        }
-        existing.retain(|name| {
+        let (born, unborn) = births.split_at(births.partition_point(|(at, _)| *at < span.begin));
+        existing.extend_from_slice(born);
+        births = unborn;
+        existing.retain(|(_, name)| {
             let life = lives.entry(name).or_default();
             if names.contains(*name) {
                 return true;
@@ -91,5 +134,34 @@ fn check_listings(calls: &Calls<'_>, lives: &mut BTreeMap<&str, Life>, found: &m
             lower(&mut life.is_gone, span.end);
             !was_gone(life)
         });
+        let births = existing.iter().chain(unborn);
+        if found.len() == violations && !fits_one_time(names, span, births, lives) {
+            found.insert(Violation::Torn { span });
+        }
     }
+}
+
+/// Returns true if exactly `names` can have existed at some time in `span`. `births` has the time
+/// by which each name existed, in ascending order. It may omit names that were gone before `span`.
+fn fits_one_time<'a>(
+    names: &BTreeSet<String>,
+    span: Span,
+    births: impl Iterator<Item = &'a (Duration, &'a str)>,
+    lives: &BTreeMap<&str, Life>,
+) -> bool {
+    let (mut earliest, mut latest) = (span.begin, span.end);
+    for life in names.iter().map(|name| &lives[name.as_str()]) {
+        earliest = earliest.max(life.may_exist.unwrap_or(Duration::MAX));
+        latest = latest.min(life.is_gone.unwrap_or(Duration::MAX));
+    }
+    for &(born, name) in births {
+        if born >= earliest || earliest > latest {
+            break;
+        }
+        // The listing is too late to precede this name's creation, so it must follow its removal.
+        if !names.contains(name) {
+            earliest = earliest.max(lives[name].may_be_gone.unwrap_or(Duration::MAX));
+        }
+    }
+    earliest <= latest
 }

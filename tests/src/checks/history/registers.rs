@@ -1,8 +1,18 @@
 //! Checks values that a client replaces by supplying the version that it read.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
-use super::{Calls, Fate, Found, Read, Span, Violation, Write, audit::Index, lower};
+use super::{
+    Calls, Fate, Found, Read, Span, Violation, Write,
+    audit::Index,
+    lower,
+    order::{Change, State},
+};
+
+const UPDATE: &str = "secret.update";
 
 /// The history of one register.
 struct Register<'a> {
@@ -16,15 +26,36 @@ struct Register<'a> {
     seen: BTreeMap<u64, Option<Duration>>,
 }
 
-pub(super) fn check(key: &str, calls: &Calls<'_>, logs: &[Index<'_>], found: &mut Found) {
+pub(super) fn check(
+    key: &str,
+    calls: &Calls<'_>,
+    logs: &[Index<'_>],
+    found: &mut Found,
+) -> Vec<Change> {
     let register = Register::new(key, calls);
     register.check_values(found);
     register.check_writes(found);
+    let values = register.check_succession(found);
     register.check_order(found);
     for log in logs {
         let times = register.seen.values().flatten().copied();
-        log.expect_changes("secret.update", key, times, found);
+        log.expect_changes(UPDATE, key, times, found);
     }
+    // A record doesn't name the value, but records and values have the same order.
+    let positions = logs
+        .last()
+        .into_iter()
+        .flat_map(|log| log.positions(UPDATE, key));
+    let changes = positions.zip(values).filter_map(|(position, value)| {
+        let (_, fate, span) = register.writes.get(&value)?;
+        Some(Change {
+            position,
+            state: State::Value(value),
+            earliest: span.begin,
+            latest: (*fate == Fate::Done).then_some(span.end),
+        })
+    });
+    changes.collect()
 }
 
 impl<'a> Register<'a> {
@@ -71,11 +102,8 @@ impl<'a> Register<'a> {
         }
     }
 
-    /// Checks that each version is replaced only once, and that the next value is that write's.
+    /// Checks that each version is replaced only once, and that acknowledged values are read.
     fn check_writes(&self, found: &mut Found) {
-        let key = || self.key.to_owned();
-        let values = self.reads.iter().map(|read| (read.0, read.1));
-        let values: BTreeMap<u64, u64> = values.collect();
         let mut replaced = BTreeMap::new();
         for (&value, &(expected, fate, span)) in &self.writes {
             if fate != Fate::Done {
@@ -86,17 +114,35 @@ impl<'a> Register<'a> {
             let last = self.reads.last();
             let is_due = last.is_some_and(|read| read.0 > expected && read.2.begin > span.end);
             if replaced.insert(expected, value).is_some() || (is_due && !is_seen) {
-                let key = key();
+                let key = self.key.to_owned();
                 found.insert(Violation::LostUpdate { key, expected });
             }
-            // The version may increase for other reasons while the value stays the same.
-            let mut later = values.range(expected + 1..).map(|(_, value)| *value);
-            let previous = values.get(&expected);
-            let next = previous.and_then(|previous| later.find(|next| next != previous));
-            if is_seen && next.is_some_and(|next| next != value) {
-                found.insert(Violation::Overtaken { key: key(), value });
-            }
         }
+    }
+
+    /// Checks that each value replaced the version that its write expected, and that no value
+    /// returns. A value that was read took effect, regardless of the response to its write. Returns
+    /// the written values in order.
+    fn check_succession(&self, found: &mut Found) -> Vec<u64> {
+        let key = || self.key.to_owned();
+        let by_version = self.reads.iter().map(|read| (read.0, read.1));
+        let by_version: BTreeMap<u64, u64> = by_version.collect();
+        let (mut values, mut used) = (Vec::new(), BTreeSet::from([0]));
+        let (mut last_version, mut last_value) = (0, 0);
+        for (version, value) in by_version {
+            // The version may increase for other reasons while the value stays the same.
+            if value != last_value {
+                let write = self.writes.get(&value);
+                if !used.insert(value) {
+                    found.insert(Violation::Reverted { key: key(), value });
+                } else if write.is_some_and(|it| !(last_version..version).contains(&it.0)) {
+                    found.insert(Violation::Overtaken { key: key(), value });
+                }
+                values.push(value);
+            }
+            (last_version, last_value) = (version, value);
+        }
+        values
     }
 
     /// Checks that no read returns a version that was already replaced when the read began.

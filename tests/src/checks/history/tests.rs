@@ -67,13 +67,25 @@ fn rollback(version: u64, fate: Fate, begin: u64, end: u64) -> Event {
     Event::Write(rollback, fate, span(begin, end))
 }
 
-fn current(version: u64, value: u64, begin: u64, end: u64) -> Event {
+/// Returns a read of a secret that has the given versions and values.
+fn versions(current: u64, values: &[(u64, u64)], begin: u64, end: u64) -> Event {
     let read = Read::Versions {
         key: key(),
-        current: version,
-        values: vec![(version, value)],
+        current,
+        values: values.to_vec(),
     };
     Event::Read(read, span(begin, end))
+}
+
+/// Returns a read of a secret whose versions equal their values.
+fn retained(current: u64, numbers: impl IntoIterator<Item = u64>, begin: u64, end: u64) -> Event {
+    let values: Vec<_> = numbers.into_iter().map(|it| (it, it)).collect();
+    versions(current, &values, begin, end)
+}
+
+/// Returns a read of a secret that has only the first version and the current one.
+fn current(version: u64, value: u64, begin: u64, end: u64) -> Event {
+    versions(version, &[(version, value), (1, 1)], begin, end)
 }
 
 fn rotate(fate: Fate) -> Event {
@@ -403,18 +415,20 @@ fn concurrent_updates_and_rollbacks_can_be_observed_in_the_order_of_the_log() {
         update(3, Fate::Unknown, 0, 2),
         rollback(1, Fate::Unknown, 1, 2),
         rollback(2, Fate::Unknown, 1, 2),
-        // Nobody reads this value before it is pruned.
         update(4, Fate::Unknown, 0, 2),
+        // Nobody reads this value.
+        update(5, Fate::Unknown, 12, 13),
         current(1, 1, 1, 2),
         current(2, 2, 3, 4),
-        current(1, 1, 5, 6),
+        versions(1, &[(1, 1), (2, 2), (3, 4)], 5, 6),
         current(2, 2, 5, 8),
-        current(4, 3, 10, 11),
+        versions(4, &[(1, 1), (2, 2), (3, 4), (4, 3)], 10, 11),
         audit(&[
             "secret.update r 2",
             "secret.update r 3",
             "secret.rollback r 1",
             "secret.update r 4",
+            "secret.update r 5",
         ]),
     ];
     assert_eq!(violations(&events), []);
@@ -581,4 +595,157 @@ fn every_task_runs_with_the_current_data_and_root() {
             "{found:?}"
         );
     }
+}
+
+#[test]
+fn a_replaced_value_never_returns() {
+    let reverted = |value| Violation::Reverted { key: key(), value };
+    let mut events = vec![
+        read(5, 0, 0, 1),
+        write(5, 1, Fate::Done, 2, 3),
+        read(6, 1, 4, 5),
+    ];
+    only(&[&events[..], &[read(7, 0, 6, 7)]].concat(), reverted(0));
+    events.extend([
+        write(6, 2, Fate::Done, 6, 7),
+        read(7, 2, 8, 9),
+        read(8, 1, 10, 11),
+    ]);
+    only(&events, reverted(1));
+}
+
+#[test]
+fn a_write_with_an_unknown_outcome_also_needs_the_current_version() {
+    let overtaken = || Violation::Overtaken {
+        key: key(),
+        value: 2,
+    };
+    let mut events = vec![
+        read(5, 0, 0, 1),
+        write(5, 2, Fate::Unknown, 2, 9),
+        read(7, 2, 10, 11),
+    ];
+    assert_eq!(violations(&events), []);
+    only(&[&events[..], &[read(6, 0, 4, 5)]].concat(), overtaken());
+    events.extend([write(5, 1, Fate::Done, 2, 3), read(6, 1, 4, 5)]);
+    only(&events, overtaken());
+}
+
+#[test]
+fn a_listing_fits_one_point_in_time() {
+    let torn = || Violation::Torn { span: span(0, 9) };
+    let check = |writes: &[Event], names| violations(&[writes, &[list(names, 0, 9)]].concat());
+    let (a, b) = (create("a", Fate::Done, 1, 2), create("b", Fate::Done, 5, 6));
+    let mut writes = vec![a, b];
+    for names in [&[][..], &["a"], &["a", "b"]] {
+        assert_eq!(check(&writes, names), []);
+    }
+    assert_eq!(check(&writes, &["b"]), [torn()]);
+    writes.push(remove("a", Fate::Unknown, 7, 8));
+    assert_eq!(check(&writes, &["b"]), []);
+    writes.push(remove("a", Fate::Done, 3, 4));
+    assert_eq!(check(&writes, &["a", "b"]), [torn()]);
+}
+
+#[test]
+fn listings_observe_concurrent_writes_in_the_order_of_the_log() {
+    let events = |names| {
+        [
+            create("a", Fate::Done, 0, 9),
+            create("b", Fate::Done, 0, 9),
+            list(names, 1, 2),
+            audit(&["secret.create a", "secret.create b"]),
+        ]
+    };
+    assert_eq!(violations(&events(&["a"])), []);
+    only(&events(&["b"]), Violation::Torn { span: span(1, 2) });
+}
+
+#[test]
+fn a_backup_fits_one_position_in_the_log() {
+    let events = |names, version, value| {
+        let register = Read::Register {
+            key: key(),
+            version,
+            value,
+        };
+        [
+            create("a", Fate::Done, 1, 2),
+            write(5, 1, Fate::Done, 3, 4),
+            Event::Backup(Ok(vec![listing(names), register]), span(0, 5)),
+            read(6, 1, 6, 7),
+            audit(&["secret.create a", "secret.update r"]),
+        ]
+    };
+    for (names, version, value) in [(&[][..], 5, 0), (&["a"], 5, 0), (&["a"], 6, 1)] {
+        assert_eq!(violations(&events(names, version, value)), []);
+    }
+    only(&events(&[], 6, 1), Violation::Torn { span: span(0, 5) });
+}
+
+#[test]
+fn all_objects_change_in_one_order() {
+    let swapped = || audit(&["secret.update r", "secret.create a"]);
+    let events = [
+        create("a", Fate::Done, 1, 2),
+        write(5, 1, Fate::Done, 3, 4),
+        read(6, 1, 5, 6),
+        swapped(),
+    ];
+    let change = "secret.create a".to_owned();
+    only(&events, Violation::Misordered { change });
+    let events = [
+        create("a", Fate::Done, 0, 9),
+        write(5, 1, Fate::Done, 0, 9),
+        list(&["a"], 1, 2),
+        read(5, 0, 3, 4),
+        read(6, 1, 10, 11),
+        swapped(),
+    ];
+    only(&events, Violation::Torn { span: span(3, 4) });
+}
+
+#[test]
+fn a_version_is_listed_only_after_it_was_requested() {
+    let events = [retained(1, 1..=2, 0, 1), update(2, Fate::Done, 5, 6)];
+    only(
+        &events,
+        Violation::Premature {
+            key: key(),
+            version: 2,
+        },
+    );
+}
+
+#[test]
+fn a_rollback_keeps_the_newest_version() {
+    let events = |newest| {
+        [
+            update(2, Fate::Done, 0, 1),
+            rollback(1, Fate::Done, 2, 3),
+            retained(1, 1..=newest, 4, 5),
+            audit(&["secret.update r 2", "secret.rollback r 1"]),
+        ]
+    };
+    assert_eq!(violations(&events(2)), []);
+    only(&events(1), Violation::Torn { span: span(4, 5) });
+}
+
+#[test]
+fn only_an_update_prunes_versions_and_it_leaves_ten() {
+    let pruned = |newest| [Violation::Pruned { key: key(), newest }];
+    let check = |reads: &[Event]| {
+        let updates = (2..=13).map(|value| update(value, Fate::Done, 0, 9));
+        violations(&updates.chain(reads.iter().cloned()).collect::<Vec<_>>())
+    };
+    assert_eq!(check(&[retained(3, [3], 1, 2)]), pruned(3));
+    assert_eq!(check(&[retained(12, 4..=12, 1, 2)]), pruned(12));
+    assert_eq!(check(&[retained(2, 3..=12, 1, 2)]), pruned(12));
+    // A task holds version 1, and version 11 was rolled back.
+    let held = || retained(12, (1..=10).chain([12]), 1, 2);
+    let later = retained(13, (3..=10).chain([12, 13]), 3, 4);
+    assert_eq!(check(&[held(), later]), []);
+    assert_eq!(check(&[held(), retained(13, 4..=13, 3, 4)]), pruned(12));
+    let shorter = retained(12, (2..=10).chain([12]), 3, 4);
+    assert_eq!(check(&[held(), shorter]), pruned(12));
 }

@@ -5,16 +5,23 @@
 
 use std::{
     cmp::Reverse,
-    collections::{BTreeMap, BinaryHeap},
+    collections::{BTreeMap, BTreeSet, BinaryHeap},
     time::Duration,
 };
 
-use super::{Calls, Fate, Found, Read, Span, Violation, Write, audit::Index};
+use super::{
+    Calls, Fate, Found, Read, Span, Violation, Write,
+    audit::Index,
+    order::{Change, State},
+};
 
 const UPDATE: &str = "secret.update";
 const ROLLBACK: &str = "secret.rollback";
 /// The action that creates version 1, whose value is also 1.
 const CREATE: &str = "secret.create";
+/// An update prunes versions, but leaves at least this many. Which versions remain depends on
+/// rollbacks and tasks. Nothing else prunes versions during a run.
+const KEPT_VERSIONS: usize = 10;
 
 /// An action and the version that it makes current. Each occurs at most once.
 type Step = (&'static str, u64);
@@ -26,16 +33,23 @@ struct Secret<'a> {
     requests: BTreeMap<Step, (Fate, Span)>,
     /// The number of updates with an unknown outcome whose value was never read.
     unseen_updates: usize,
-    /// The current version according to each read.
-    reads: Vec<(u64, Span)>,
+    /// The current version and the retained versions according to each read.
+    reads: Vec<(u64, BTreeSet<u64>, Span)>,
 }
 
-pub(super) fn check(key: &str, calls: &Calls<'_>, logs: &[Index<'_>], found: &mut Found) {
+pub(super) fn check(
+    key: &str,
+    calls: &Calls<'_>,
+    logs: &[Index<'_>],
+    found: &mut Found,
+) -> Vec<Change> {
     let secret = Secret::new(key, calls, found);
+    secret.check_retention(found);
     for log in logs {
         let steps = secret.steps(log, found);
         secret.check_order(&steps, log.log.begin, found);
     }
+    logs.last().map_or_else(Vec::new, |log| secret.changes(log))
 }
 
 /// Returns the version of each value, and checks that versions and values match one to one.
@@ -82,7 +96,9 @@ impl<'a> Secret<'a> {
             value,
         }));
         let reads = calls.reads.iter().filter_map(|(read, span)| match read {
-            Read::Versions { current, .. } => Some((*current, *span)),
+            Read::Versions {
+                current, values, ..
+            } => Some((*current, values.iter().map(|it| it.0).collect(), *span)),
             _ => None,
         });
         Secret {
@@ -93,20 +109,74 @@ impl<'a> Secret<'a> {
         }
     }
 
+    /// Checks that reads list only requested versions, and lack only versions that were pruned.
+    fn check_retention(&self, found: &mut Found) {
+        let key = || self.key.to_owned();
+        let updates = self.requests.keys().filter(|step| step.0 == UPDATE);
+        let created: Vec<u64> = [1].into_iter().chain(updates.map(|step| step.1)).collect();
+        let mut listings = BTreeSet::new();
+        for (current, versions, span) in &self.reads {
+            for &version in versions {
+                let request = self.requests.get(&(UPDATE, version));
+                if request.is_some_and(|(_, asked)| asked.begin > span.end) {
+                    found.insert(Violation::Premature {
+                        key: key(),
+                        version,
+                    });
+                }
+            }
+            let newest = versions.last().copied().unwrap_or_default();
+            let required = created
+                .partition_point(|it| *it <= newest)
+                .min(KEPT_VERSIONS);
+            if versions.len() < required || !versions.contains(current) {
+                found.insert(Violation::Pruned { key: key(), newest });
+            }
+            listings.insert((newest, versions.len(), versions));
+        }
+        // A pruned version never returns. Among reads with the same newest version, the shortest
+        // comes first, so they must all be equal.
+        for (&(newest, _, earlier), (.., later)) in listings.iter().zip(listings.iter().skip(1)) {
+            if later.range(..=newest).any(|it| !earlier.contains(it)) {
+                found.insert(Violation::Pruned { key: key(), newest });
+            }
+        }
+    }
+
+    fn changes(&self, log: &Index<'_>) -> Vec<Change> {
+        let mut newest = 1;
+        let changes = self.records(log).map(|(position, step @ (_, current))| {
+            newest = current.max(newest);
+            let request = self.requests.get(&step);
+            let done = request.filter(|(fate, _)| *fate == Fate::Done);
+            Change {
+                position,
+                state: State::Versions { current, newest },
+                earliest: request.map_or(Duration::ZERO, |(_, span)| span.begin),
+                latest: done.map(|(_, span)| span.end),
+            }
+        });
+        changes.collect()
+    }
+
+    /// Returns the secret's updates and rollbacks in a log, with their positions among all records.
+    fn records(&self, log: &Index<'_>) -> impl Iterator<Item = (usize, Step)> {
+        let records = log.records_about(self.key).iter();
+        records.filter_map(|(position, record)| {
+            let action = [UPDATE, ROLLBACK]
+                .into_iter()
+                .find(|it| *it == record.action)?;
+            Some((*position, (action, record.version)))
+        })
+    }
+
     /// Returns the position of each step in a log, and the earliest time at which it can have
     /// happened. Checks that the steps match the requests.
     fn steps(&self, log: &Index<'_>, found: &mut Found) -> BTreeMap<Step, (usize, Duration)> {
         let describe = |(action, version): Step| format!("{action} {} {version}", self.key);
         let mut steps = BTreeMap::from([((CREATE, 1), (0, Duration::ZERO))]);
         let (mut earliest, mut unidentified) = (Duration::ZERO, 0);
-        for record in log.records_about(self.key) {
-            let Some(action) = [UPDATE, ROLLBACK]
-                .into_iter()
-                .find(|it| *it == record.action)
-            else {
-                continue;
-            };
-            let step = (action, record.version);
+        for (_, step @ (action, _)) in self.records(log) {
             let is_requested = if let Some((_, span)) = self.requests.get(&step) {
                 earliest = earliest.max(span.begin);
                 true
@@ -141,7 +211,7 @@ impl<'a> Secret<'a> {
         let done = done.filter(|(step, _)| steps.contains_key(step));
         let writes = done.map(|(&(action, version), &(_, span))| (span, version, Some(action)));
         let reads = self.reads.iter();
-        let reads = reads.map(|&(version, span)| (span, version, None));
+        let reads = reads.map(|&(version, _, span)| (span, version, None));
         let calls = writes.chain(reads).filter(|(span, ..)| span.end <= until);
         let mut calls: Vec<_> = calls.collect();
         calls.sort_by_key(|(span, ..)| span.begin);

@@ -50,16 +50,26 @@ pub(super) fn contents(shared: &Shared, file: &[u8]) -> Result<Vec<Read>> {
             value: value.map_or(Ok(0), |value| value.parse())?,
         });
     }
+    let snapshot = state.snapshot();
     for key in shared.secrets.iter().map(|secret| secret.name.clone()) {
         let secret = find(&key)?;
         let current = present_version(secret.history.as_deref());
         let data = state.secret_payload(&secret.id);
         let value = data.and_then(|data| Workload::value_of(&data));
         let value = value.with_context(|| format!("secret {key} has the wrong data"))?;
+        let mut values = vec![(current, value)];
+        let retained = secret.history.iter().flat_map(|it| &it.versions);
+        for number in retained.map(|it| it.number).filter(|it| *it != current) {
+            let mut earlier = snapshot.earlier_versions.iter();
+            let earlier = earlier.find(|it| it.object_id == secret.id && it.version == number);
+            let value = earlier.and_then(|it| Workload::value_of(&it.data));
+            let problem = || format!("version {number} of secret {key} has the wrong data");
+            values.push((number, value.with_context(problem)?));
+        }
         reads.push(Read::Versions {
             key,
             current,
-            values: vec![(current, value)],
+            values,
         });
     }
     for secret in state.secrets() {

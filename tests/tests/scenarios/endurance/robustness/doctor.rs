@@ -11,6 +11,8 @@ pub(super) fn rejects_every_forgery(events: &[Event], tampered: &AuditLog) -> Re
     let last = events.iter().rposition(|it| matches!(it, Event::Audit(_)));
     let mut doctor = Doctor(events[..=last.context("there is no audit log")?].to_vec());
     doctor.forge_reads()?;
+    doctor.forge_torn_listing()?;
+    doctor.forge_versions()?;
     doctor.forge_writes()?;
     doctor.forge_audit_logs(tampered)?;
     doctor.forge_backups()?;
@@ -92,11 +94,59 @@ impl Doctor {
             Read::List(_, names) => names.extract_if(.., |it| !removals.contains(it)).count() > 0,
             _ => false,
         })?;
+        self.rejects_read("Reverted", |read| match read {
+            Read::Register { version, value, .. } if *value != 0 => {
+                (*version, *value) = (u64::MAX, 0);
+                true
+            }
+            _ => false,
+        })?;
         self.rejects_read("Stale", |it| {
             matches!(it, Read::Register { .. }) && rewind(it)
         })?;
         self.rejects_read("Stale", |it| {
             matches!(it, Read::Versions { .. }) && rewind(it)
+        })
+    }
+
+    /// Makes a slow listing return the first secret that was removed, along with much later ones.
+    fn forge_torn_listing(&mut self) -> Result<()> {
+        let removed = self.removed(Kind::Secret)?;
+        self.rejects("Torn", |event| match event {
+            Event::Read(Read::List(Kind::Secret, names), span) if !names.is_empty() => {
+                span.begin = Duration::ZERO;
+                names.insert(removed.clone())
+            }
+            _ => false,
+        })
+    }
+
+    fn forge_versions(&mut self) -> Result<()> {
+        // Only the newest version is left.
+        self.rejects_read("Pruned", |read| match read {
+            Read::Versions { values, .. } => values.drain(1..).count() > 0,
+            _ => false,
+        })?;
+        // A read lists a version before it was requested.
+        let last_update = self.0.iter().rev().find_map(|event| match event {
+            Event::Write(
+                Write::Update {
+                    key,
+                    value,
+                    version,
+                },
+                _,
+                span,
+            ) => Some((key.clone(), ((*version)?, *value), span.begin)),
+            _ => None,
+        });
+        let (secret, version, requested) = last_update.context("nothing was updated")?;
+        self.rejects("Premature", |event| match event {
+            Event::Read(Read::Versions { key, values, .. }, span) => {
+                values.push(version);
+                *key == secret && span.end < requested
+            }
+            _ => false,
         })
     }
 
@@ -123,6 +173,14 @@ impl Doctor {
             }
             _ => false,
         })?;
+        // A write with an unknown outcome replaced a newer version than it expected.
+        self.rejects("Overtaken", |event| match event {
+            Event::Write(Write::Replace { expected, .. }, fate @ Fate::Done, _) => {
+                (*expected, *fate) = (*expected - 1, Fate::Unknown);
+                true
+            }
+            _ => false,
+        })?;
         // An update was acknowledged with one version, and also created another.
         self.rejects("AppliedTwice", |event| match event {
             Event::Write(Write::Update { version, .. }, ..) => version.replace(u64::MAX).is_some(),
@@ -142,6 +200,10 @@ impl Doctor {
             self.rejects_records("Unrecorded", |all| all.retain(|it| it.action != action))?;
         }
         self.rejects_records("Premature", |all| all.reverse())?;
+        // Users are removed before they are created.
+        self.rejects_records("Misordered", |all| {
+            all.sort_by_key(|it| it.action != "user.remove");
+        })?;
         for expected in ["BrokenChain", "Diverged"] {
             self.rejects(expected, |event| {
                 let Event::Audit(log) = event else {
@@ -161,6 +223,15 @@ impl Doctor {
             };
             *contents = Err("truncated".to_owned());
             true
+        })?;
+        // A slow backup has recent labels, but everything else is from the start of the run.
+        self.rejects("Torn", |event| {
+            let Event::Backup(Ok(reads), span) = event else {
+                return false;
+            };
+            span.begin = Duration::ZERO;
+            let is_register = |read: &Read| matches!(read, Read::Register { .. });
+            reads.iter_mut().all(|it| is_register(it) || rewind(it))
         })?;
         // A backup at the end of the run has the state from the start of the run.
         for expected in ["Lost ", "Stale"] {
