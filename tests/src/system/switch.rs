@@ -141,6 +141,18 @@ impl Switch {
         inside(&self.host(host).space, &words)
     }
 
+    /// Limits the traffic to a host, in megabits per second.
+    ///
+    /// # Errors
+    /// Fails if the kernel can't shape traffic.
+    pub fn limit_rate(&self, host: u8, megabits: u32) -> Result<()> {
+        let bucket = format!("tbf rate {megabits}mbit burst 16k latency 50ms");
+        inside(
+            &self.segment,
+            &format!("tc qdisc add dev h{host} root {bucket}"),
+        )
+    }
+
     /// Restores connectivity between all hosts.
     ///
     /// # Errors

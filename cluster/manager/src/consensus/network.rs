@@ -8,7 +8,7 @@ use std::{
 };
 
 use openraft::{
-    LogId, Snapshot, Vote,
+    EntryPayload, LogId, Snapshot, Vote,
     error::{
         Fatal, NetworkError, PayloadTooLarge, RPCError, RaftError, ReplicationClosed,
         StreamingError, Unreachable,
@@ -20,7 +20,10 @@ use openraft::{
 };
 use tokio::{sync::mpsc, time::timeout};
 use tokio_stream::wrappers::ReceiverStream;
-use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::{
+    sync::{CancellationToken, DropGuard},
+    task::AbortOnDropHandle,
+};
 use tonic::{Code, Status};
 use waxseal_raft_store::{LogStore, Member, SnapshotData, SnapshotReader, StoredSnapshot};
 use waxseal_wire::{
@@ -41,6 +44,10 @@ const UNREACHABLE_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 const STREAMING_WINDOW: Duration = Duration::from_millis(50);
 /// Timeout for notifying a member of a commit.
 const NOTIFICATION_TIMEOUT: Duration = Duration::from_millis(800);
+/// An entry of this size may not cross a slow link before openraft's timeout.
+const LARGE_ENTRY_BYTES: usize = 64 * 1024;
+/// Timeout for a member to accept a large entry.
+const LARGE_ENTRY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Size of a snapshot piece. Stream messages are limited to 256 KiB.
 const PIECE_BYTES: usize = 192 * 1024;
 const PIECES_AHEAD: usize = 4;
@@ -50,6 +57,7 @@ const PIECE_TIMEOUT: Duration = Duration::from_secs(10);
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 type RpcError = RPCError<RaftId, Member, RaftError<RaftId>>;
+type AppendResult = Result<AppendEntriesResponse<RaftId>, RpcError>;
 
 /// Creates clients for members.
 #[derive(Clone)]
@@ -81,6 +89,15 @@ pub(crate) struct Client {
     taken: Option<(LogId<RaftId>, Instant)>,
     /// Cancels a pending commit notification when dropped.
     note: Option<DropGuard>,
+    large: Option<LargeAppend>,
+}
+
+/// An append with one large entry. It continues after openraft's timeout, because the entry can't
+/// be split, and starting over would never finish on a slow link.
+struct LargeAppend {
+    vote: Vote<RaftId>,
+    entry: LogId<RaftId>,
+    sending: AbortOnDropHandle<AppendResult>,
 }
 
 impl RaftNetwork<TypeConfig> for Client {
@@ -88,7 +105,7 @@ impl RaftNetwork<TypeConfig> for Client {
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         _option: RPCOption,
-    ) -> Result<AppendEntriesResponse<RaftId>, RpcError> {
+    ) -> AppendResult {
         let entries = rpc.entries.len() as u64;
         if entries == 0
             && self.is_streaming(rpc.prev_log_id)
@@ -101,6 +118,10 @@ impl RaftNetwork<TypeConfig> for Client {
         }
         // This append carries the commit index, so cancel the pending notification.
         self.note = None;
+        if let Some(entry) = self.resume_large(&rpc).await {
+            self.record_accepted(entry);
+            return Ok(AppendEntriesResponse::PartialSuccess(Some(entry)));
+        }
         // On a slow link, send fewer entries at a time so that they arrive before the timeout.
         let before = std::mem::take(&mut self.unanswered);
         if before > 1 && entries >= before {
@@ -111,13 +132,13 @@ impl RaftNetwork<TypeConfig> for Client {
         self.unanswered = entries;
         let last = rpc.entries.last().map(|entry| entry.log_id);
         let prev = rpc.prev_log_id;
-        let answer = self.append(rpc).await;
+        let answer = match single_large_entry(&rpc) {
+            Some(entry) => self.append_large(rpc, entry).await,
+            None => self.append(rpc).await,
+        };
         self.unanswered = 0;
         match (&answer, last) {
-            (Ok(AppendEntriesResponse::Success), Some(last)) => {
-                self.taken = Some((last, Instant::now()));
-                self.network.conditions.record_confirmed(self.target, last);
-            }
+            (Ok(AppendEntriesResponse::Success), Some(last)) => self.record_accepted(last),
             (Ok(AppendEntriesResponse::Conflict), _) => {
                 self.taken = None;
                 self.detect_old_disk(prev);
@@ -177,7 +198,48 @@ impl Client {
             unanswered: 0,
             taken: None,
             note: None,
+            large: None,
         }
+    }
+
+    fn record_accepted(&mut self, last: LogId<RaftId>) {
+        self.taken = Some((last, Instant::now()));
+        self.network.conditions.record_confirmed(self.target, last);
+    }
+
+    /// Sends a large entry from a separate task. If this future is dropped, the task continues.
+    async fn append_large(
+        &mut self,
+        rpc: AppendEntriesRequest<TypeConfig>,
+        entry: LogId<RaftId>,
+    ) -> AppendResult {
+        let (client, vote) = (Client::new(self.target, &self.network), rpc.vote);
+        let sending = AbortOnDropHandle::new(tokio::spawn(async move {
+            let sent = timeout(LARGE_ENTRY_TIMEOUT, client.append(rpc)).await;
+            sent.map_err(|late| RPCError::Network(NetworkError::new(&late)))?
+        }));
+        let large = self.large.insert(LargeAppend {
+            vote,
+            entry,
+            sending,
+        });
+        let answer = (&mut large.sending).await;
+        self.large = None;
+        answer.map_err(|ended| RPCError::Network(NetworkError::new(&ended)))?
+    }
+
+    /// Waits for the large entry that is still being sent, if `rpc` starts with it. Returns the
+    /// entry's ID if the member has accepted it.
+    async fn resume_large(
+        &mut self,
+        rpc: &AppendEntriesRequest<TypeConfig>,
+    ) -> Option<LogId<RaftId>> {
+        let first = rpc.entries.first()?.log_id;
+        self.large
+            .take_if(|large| (large.vote, large.entry) != (rpc.vote, first));
+        let answer = (&mut self.large.as_mut()?.sending).await;
+        self.large = None;
+        matches!(answer, Ok(Ok(AppendEntriesResponse::Success))).then_some(first)
     }
 
     /// Handles a member that is missing an entry. Normally, it has a different entry at that index,
@@ -226,10 +288,7 @@ impl Client {
         note
     }
 
-    async fn append(
-        &self,
-        rpc: AppendEntriesRequest<TypeConfig>,
-    ) -> Result<AppendEntriesResponse<RaftId>, RpcError> {
+    async fn append(&self, rpc: AppendEntriesRequest<TypeConfig>) -> AppendResult {
         let channel = self.channel(Lane::Log).await?;
         let sent = codec::SentAppend::from_request(&rpc);
         let request =
@@ -282,6 +341,17 @@ impl Client {
         let vote = codec::vote_in(answer.vote).map_err(lost)?;
         Ok(SnapshotResponse::new(vote))
     }
+}
+
+/// Returns the ID of the request's only entry, if that entry is large.
+fn single_large_entry(rpc: &AppendEntriesRequest<TypeConfig>) -> Option<LogId<RaftId>> {
+    let [entry] = &rpc.entries[..] else {
+        return None;
+    };
+    let EntryPayload::Normal(payload) = &entry.payload else {
+        return None;
+    };
+    (payload.batch().len() >= LARGE_ENTRY_BYTES).then_some(entry.log_id)
 }
 
 /// Reads a snapshot and sends it in pieces.

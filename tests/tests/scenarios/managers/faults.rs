@@ -1,15 +1,16 @@
-//! Tests managers with slow and full disks.
+//! Tests managers with slow links, slow disks, and full disks.
 
 use std::{thread::sleep, time::Duration};
 
 use anyhow::{Result, ensure};
+use serde_json::json;
 use waxseal_tests::{
     DaemonOptions, Managers, Workload, eventually,
     fault::{Fault, Op},
-    local_scenario, next_write,
+    local_scenario, next_write, scenario,
 };
 
-use super::{FAILOVER, SOON};
+use super::{FAILOVER, SOON, on_switch};
 
 /// Duration of a slow sync. Even with a heartbeat interval added, it is below a follower's timeout.
 const STALL: Duration = Duration::from_secs(1);
@@ -68,5 +69,27 @@ fn slow_and_full_disks_lose_nothing() -> Result<()> {
         let count = load.finish(&all, scene.dir())?;
         ensure!(count > 10, "{count}");
         Ok(())
+    })
+}
+
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
+fn a_large_entry_crosses_a_slow_link() -> Result<()> {
+    scenario("slow-link", |scene| {
+        let (switch, group) = on_switch(scene, 3)?;
+        let leader = &group.nodes[group.leader(0)?].engine;
+        for follower in group.followers()? {
+            switch.limit_rate(u8::try_from(follower)?, 4)?;
+        }
+        // These 900 kB take two seconds, which is longer than the timeout for ordinary entries.
+        let body = json!({"Name": "large", "Data": "eHh4".repeat(300_000)});
+        let created = leader.call("POST", "/configs/create", Some(&body))?;
+        created.expect(201)?;
+        for node in &group.nodes {
+            eventually("every manager has the config", SOON, || {
+                node.engine.get("/configs/large")
+            })?;
+        }
+        next_write(leader, "next", FAILOVER).map(drop)
     })
 }
