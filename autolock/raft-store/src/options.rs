@@ -89,13 +89,18 @@ pub struct LogUsage {
     pub segments: usize,
 }
 
+/// Log growth that always triggers a snapshot. It's below the segment limit, because a purge at that
+/// limit keeps no entries for lagging followers.
+const MAX_LOG_GROWTH: u64 = 768 << 20;
+
 /// The policy for taking snapshots and purging the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SnapshotPolicy {
     /// Number of entries since the last snapshot that triggers a new snapshot.
     pub max_entries: u64,
     /// Log growth in bytes that triggers a snapshot. If the last snapshot is larger, its size applies
-    /// instead, so that rewriting a large state doesn't cost more than writing the log.
+    /// instead, up to 768 MiB, so that rewriting a large state doesn't cost more than writing the
+    /// log.
     pub max_bytes: u64,
     /// Number of segments that triggers a snapshot. This keeps files from piling up when the daemon
     /// restarts often.
@@ -131,7 +136,7 @@ impl SnapshotPolicy {
         } = since_snapshot;
         entries > 0
             && (entries >= self.max_entries
-                || bytes >= self.max_bytes.max(snapshot_bytes)
+                || bytes >= self.max_bytes.max(snapshot_bytes.min(MAX_LOG_GROWTH))
                 || segments >= self.max_segments)
     }
 }
@@ -152,6 +157,7 @@ mod tests {
         assert!(policy.is_due(usage(1, 64), 1 << 20));
         assert!(!policy.is_due(usage(1, 199), 200 << 20));
         assert!(policy.is_due(usage(1, 200), 200 << 20));
+        assert!(policy.is_due(usage(1, 768), 2000 << 20));
         assert!(policy.is_due(usage(policy.max_entries, 1), 200 << 20));
     }
 }

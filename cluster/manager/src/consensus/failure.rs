@@ -10,7 +10,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use waxseal_raft_store::{Member, StoreError};
 
 use crate::{
-    consensus::RaftId,
+    consensus::{RaftId, snapshots::LastRemoval},
     error::{Failure, StartError},
     forward::RecentRemovals,
     health::timings::Timings,
@@ -34,6 +34,7 @@ pub(crate) struct Monitor {
     pub(crate) timings: Arc<Timings>,
     /// Updated while the state is locked, so that readers of the state see matching removals.
     pub(crate) removals: Arc<RecentRemovals>,
+    pub(crate) last_removal: Arc<LastRemoval>,
 }
 
 impl Monitor {

@@ -3,15 +3,10 @@
 use std::{sync::Arc, time::Duration};
 
 use openraft::LogId;
-use tokio::{
-    sync::{
-        broadcast::{self, error::RecvError},
-        watch,
-    },
-    time::{self, Instant},
-};
+use parking_lot::Mutex;
+use tokio::time::{self, Instant};
 use tokio_util::sync::CancellationToken;
-use waxseal_cluster::{Change, ChangeRecord, objects::RaftConfig};
+use waxseal_cluster::objects::RaftConfig;
 use waxseal_raft_store::SnapshotPolicy;
 
 use crate::{
@@ -25,8 +20,22 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// in the meantime.
 const ERASE_AFTER: Duration = Duration::from_secs(60);
 
-/// Maximum delay between publishing a removal and openraft reporting its entry as applied.
+/// Maximum delay between recording a removal and openraft reporting its entry as applied.
 const MAX_ANNOUNCEMENT_LEAD: Duration = CHECK_INTERVAL;
+
+/// The last time that a secret's or config's data was, or may have been, removed from the state.
+#[derive(Debug, Default)]
+pub(crate) struct LastRemoval(Mutex<Option<Instant>>);
+
+impl LastRemoval {
+    pub(crate) fn record(&self) {
+        *self.0.lock() = Some(Instant::now());
+    }
+
+    fn time(&self) -> Option<Instant> {
+        *self.0.lock()
+    }
+}
 
 /// Tracks removed secret and config data that is still on disk.
 #[derive(Debug, Default)]
@@ -63,36 +72,20 @@ impl Erasure {
 impl RaftNode {
     /// Takes snapshots and purges the log that they cover until the manager stops. Snapshots are
     /// triggered by log size and by the entry count in the cluster's settings.
-    pub(crate) async fn keep_snapshots(
-        self,
-        core: Arc<Core>,
-        changes: broadcast::Receiver<ChangeRecord>,
-        stopped: CancellationToken,
-    ) {
-        let (removals, removed) = watch::channel(None);
-        tokio::select! {
-            () = self.take_snapshots(core, removed, stopped) => {}
-            // Keep watching while a snapshot waits for the disk. Missed changes would have to be
-            // treated as a removal.
-            () = watch_removals(changes, removals) => {}
-        }
-    }
-
-    async fn take_snapshots(
-        self,
-        core: Arc<Core>,
-        removed: watch::Receiver<Option<Instant>>,
-        stopped: CancellationToken,
-    ) {
+    pub(crate) async fn keep_snapshots(self, core: Arc<Core>, stopped: CancellationToken) {
         let mut tick = time::interval(CHECK_INTERVAL);
         let (mut waits, mut kept) = (false, None);
         let mut erasure = Erasure::default();
+        // The previous process may have stopped before it could erase a removed payload.
+        if self.log.usage_since(None).segments > 1 {
+            self.monitor.last_removal.record();
+        }
         loop {
             tokio::select! {
                 _ = tick.tick() => {}
                 () = stopped.cancelled() => return,
             }
-            erasure.record(*removed.borrow());
+            erasure.record(self.monitor.last_removal.time());
             let (policy, older) = core.read(|state| {
                 let spec = state.cluster().and_then(|cluster| cluster.spec.as_ref());
                 snapshot_settings(spec.and_then(|spec| spec.raft.as_ref()))
@@ -163,22 +156,6 @@ impl RaftNode {
     }
 }
 
-/// Publishes the last time that a payload was, or may have been, removed. Never returns.
-async fn watch_removals(
-    mut changes: broadcast::Receiver<ChangeRecord>,
-    removals: watch::Sender<Option<Instant>>,
-) {
-    loop {
-        match changes.recv().await {
-            Ok(record) if !record.changes.iter().any(Change::erases_versions) => {}
-            Ok(_) | Err(RecvError::Lagged(_)) => {
-                removals.send_replace(Some(Instant::now()));
-            }
-            Err(RecvError::Closed) => return std::future::pending().await,
-        }
-    }
-}
-
 /// Returns the snapshot policy and the number of older snapshots to keep (`--snapshot-interval`,
 /// `--max-snapshots`). Clients send an entry count of zero to mean "not set".
 fn snapshot_settings(raft: Option<&RaftConfig>) -> (SnapshotPolicy, usize) {
@@ -224,29 +201,5 @@ mod tests {
         erasure.begin(None, at(130));
         erasure.record(Some(late));
         assert!(erasure.is_due(at(190)));
-    }
-
-    #[tokio::test]
-    async fn missed_changes_count_as_a_removal() {
-        let (changes, watched) = broadcast::channel(2);
-        let record = ChangeRecord {
-            time: ::time::OffsetDateTime::UNIX_EPOCH,
-            changes: Vec::new(),
-        };
-        let (removals, mut removed) = watch::channel(None);
-        for _ in 0..2 {
-            changes.send(record.clone()).unwrap();
-        }
-        let watching = tokio::spawn(watch_removals(watched, removals));
-        tokio::task::yield_now().await;
-        assert!(!removed.has_changed().unwrap());
-        for _ in 0..9 {
-            changes.send(record.clone()).unwrap();
-        }
-        removed.changed().await.unwrap();
-        assert!(removed.borrow_and_update().is_some());
-        tokio::task::yield_now().await;
-        assert!(!removed.has_changed().unwrap());
-        watching.abort();
     }
 }

@@ -163,6 +163,9 @@ impl StateMachine {
             }
             if let Ok(applied) = &outcome {
                 self.monitor.removals.record(&applied.changes);
+                if applied.changes.iter().any(Change::erases_versions) {
+                    self.monitor.last_removal.record();
+                }
             }
             self.monitor.timings.locked.record(locked.elapsed());
             check_level(&state, self.feature_level).map_err(ApplyError::Level)?;
@@ -355,6 +358,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             let old = current.cluster().cloned();
             *current = state;
             self.monitor.removals.record_gap();
+            self.monitor.last_removal.record();
             if let (Some(audit), Some(log)) = (&self.audit, current.audit_log()) {
                 audit.skip_to(log);
             }

@@ -421,10 +421,9 @@ fn spawn_common_tasks(
     disconnector.load();
     tasks.spawn(disconnector.clone().follow(changes.subscribe()));
     tasks.spawn(disconnect::announce(disconnector, changes.clone()));
-    let keeping =
-        raft_node
-            .clone()
-            .keep_snapshots(Arc::clone(core), changes.subscribe(), stopped.clone());
+    let keeping = raft_node
+        .clone()
+        .keep_snapshots(Arc::clone(core), stopped.clone());
     tasks.spawn(keeping);
     // The leader keeps its role until open calls have finished.
     tasks.spawn(raft_node.clone().keep_leadership(time, ended.clone()));

@@ -2,6 +2,7 @@
 
 mod backup;
 mod disk;
+mod erasure;
 mod formats;
 mod kill;
 mod node_files;
