@@ -3,21 +3,16 @@
 //! Flow control is the only rate limit. A `PublishLogs` call ends with a closing message only if
 //! all output was sent. Otherwise, the manager reports an error to the client reading the logs.
 
-use std::{
-    collections::{HashMap, HashSet},
-    convert::Infallible,
-    fmt, io,
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::HashMap, convert::Infallible, fmt, io, sync::Arc, time::Duration};
 
 use prost_types::Timestamp;
 use tokio::{
-    sync::{mpsc, watch},
+    sync::{Semaphore, mpsc, watch},
     task::{AbortHandle, JoinSet},
     time,
 };
 use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::{Code, Status};
 use tracing::{debug, warn};
 use waxseal_cluster::{date_time, objects::Task, timestamp};
@@ -48,6 +43,9 @@ const ENGINE_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Initial interval between checks for a log that doesn't exist yet. It doubles after each check.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long a follower may keep reading the log of a task that was removed.
+const REMOVED_LOG_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Serves a session's log subscriptions.
 ///
@@ -175,19 +173,28 @@ impl Subscription {
                 senders.spawn(read_containers(gate, message, note, output));
             }
         }
-        let mut known = HashSet::new();
+        // Dropping a task's guard tells its sender that the task was removed.
+        let mut known = HashMap::<String, DropGuard>::new();
+        let waiting_note = Arc::new(Semaphore::new(1));
         let mut outcome = Ok(());
         loop {
             if let Some(assigned) = &*self.assigned.borrow_and_update() {
+                if options.follow {
+                    known.retain(|id, _| assigned.tasks.contains_key(id));
+                }
                 for task in assigned.tasks.values() {
                     if matches(&selector, task, &self.agent.node_id)
-                        && known.insert(task.id.clone())
+                        && !known.contains_key(&task.id)
                     {
+                        let removed = CancellationToken::new();
+                        known.insert(task.id.clone(), removed.clone().drop_guard());
                         let task_sender = TaskLogSender {
                             agent: Arc::clone(&self.agent),
                             context: context_of(task, &self.agent),
                             options: log_options(&options),
                             output: output.clone(),
+                            removed,
+                            waiting_note: Arc::clone(&waiting_note),
                         };
                         senders.spawn(task_sender.run());
                     }
@@ -301,20 +308,25 @@ struct TaskLogSender {
     context: LogContext,
     options: LogOptions,
     output: Output,
+    removed: CancellationToken,
+    /// Lets only one of a subscription's removed tasks wait to report its missing output, so that
+    /// they don't pile up behind a client that has stopped reading.
+    waiting_note: Arc<Semaphore>,
 }
 
 impl TaskLogSender {
-    /// Opens the task's log. When following, waits until the log exists.
+    /// Opens the task's log. When following, waits until the log exists or the task is removed.
     async fn open(&self) -> io::Result<mpsc::Receiver<io::Result<LogRecord>>> {
         let mut options = self.options.clone();
         let mut pause = MIN_POLL_INTERVAL;
         loop {
+            let may_appear = options.follow && !self.removed.is_cancelled();
             let opened = self
                 .agent
                 .executor
                 .logs(&self.context.task_id, options.clone());
             match opened {
-                Err(error) if error.kind() == io::ErrorKind::NotFound && options.follow => {
+                Err(error) if error.kind() == io::ErrorKind::NotFound && may_appear => {
                     time::sleep(pause).await;
                     pause = (pause * 2).min(MAX_POLL_INTERVAL);
                     // The log didn't exist before, so all of its records are new.
@@ -328,12 +340,30 @@ impl TaskLogSender {
     async fn run(self) -> Result<(), Incomplete> {
         // A missing-output warning reuses the last line's timestamp to keep the lines in order.
         let mut time = timestamp(self.agent.now());
+        let expired = async {
+            self.removed.cancelled().await;
+            time::sleep(REMOVED_LOG_TIMEOUT).await;
+        };
+        tokio::select! {
+            sent = self.send_records(&mut time) => return sent,
+            () = expired => {}
+        }
+        if let Ok(_permit) = self.waiting_note.try_acquire() {
+            let reason = "tasks were removed before their output was read";
+            let note = gap_note(&self.context, time, reason);
+            self.output.send(vec![note], false).await?;
+        }
+        Err(Incomplete)
+    }
+
+    /// Sends the log, and sets `time` to the timestamp of each record.
+    async fn send_records(&self, time: &mut Timestamp) -> Result<(), Incomplete> {
         let mut records = match self.open().await {
             Ok(records) => records,
             // The task never started.
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             Err(error) => {
-                let note = gap_note(&self.context, time, error);
+                let note = gap_note(&self.context, *time, error);
                 self.output.send(vec![note], false).await?;
                 return Err(Incomplete);
             }
@@ -346,12 +376,12 @@ impl TaskLogSender {
             while let Some(record) = next {
                 match record {
                     Ok(record) => {
-                        time = timestamp(record.time);
+                        *time = timestamp(record.time);
                         bytes += record.data.len();
                         self.push(&mut lines, record);
                     }
                     Err(error) => {
-                        lines.push(gap_note(&self.context, time, error));
+                        lines.push(gap_note(&self.context, *time, error));
                         outcome = Err(Incomplete);
                     }
                 }
