@@ -361,6 +361,8 @@ impl IdentityAuthority {
             published_until: Some(timestamp(until)),
         });
         self.previous_jwt_keys.extend(old);
+        // The new key hasn't signed any token with an earlier, longer lifetime.
+        self.longest_jwt_lifetime_secs = 0;
         Ok(())
     }
 

@@ -393,6 +393,13 @@ fn a_token_key_stays_published_until_its_longest_token_expires() {
     );
     let later = authority.without_expired_jwt_keys(NOW + 2 * Duration::HOUR);
     assert_eq!(later.unwrap().jwt_keys().count(), 1);
+    // The second key has signed only short-lived tokens, so it's withdrawn before the first.
+    change(&mut state, |it| it.publish_jwt_key(None)).unwrap();
+    change(&mut state, |it| it.activate_jwt_key(NOW)).unwrap();
+    let authority = state.identity_settings();
+    let later = authority.without_expired_jwt_keys(NOW + Duration::HOUR);
+    let expected = &authority.previous_jwt_keys[..1];
+    assert!(later.unwrap().previous_jwt_keys == expected);
 }
 
 #[test]
