@@ -692,6 +692,7 @@ mod tests {
         };
         assert_eq!(bytes("eA==").unwrap(), b"x");
         assert_eq!(bytes("e\\u0041==").unwrap(), b"x");
+        assert_eq!(bytes("eB==").unwrap(), b"x");
         assert_eq!(bytes("").unwrap(), b"");
         assert_eq!(bytes("\\neH\\r\\nh4eA\\n==\\n").unwrap(), b"xxxx");
         assert_eq!(

@@ -2,7 +2,11 @@
 
 use std::{fmt, ops::Deref};
 
-use base64::{DecodeError, Engine, display::Base64Display, engine::general_purpose::STANDARD};
+use base64::{
+    DecodeError, Engine,
+    display::Base64Display,
+    engine::general_purpose::{PAD, STANDARD},
+};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use zeroize::Zeroizing;
@@ -83,10 +87,12 @@ fn decode(text: &[u8]) -> Result<Zeroizing<Vec<u8>>, usize> {
 }
 
 fn decode_line(line: &[u8]) -> Result<Zeroizing<Vec<u8>>, usize> {
+    // Like Docker, ignore the unused bits of the last symbol.
+    let config = PAD.with_decode_allow_trailing_bits(true);
     #[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
-    let engine = base64::engine::Simd::standard(base64::engine::general_purpose::PAD);
+    let engine = base64::engine::Simd::standard(config);
     #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
-    let engine = STANDARD;
+    let engine = base64::engine::GeneralPurpose::new(&base64::alphabet::STANDARD, config);
     let mut bytes = Zeroizing::new(Vec::with_capacity(line.len() / 4 * 3 + 3));
     match engine.decode_vec(line, &mut bytes) {
         Ok(()) => Ok(bytes),
