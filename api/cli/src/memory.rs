@@ -98,14 +98,15 @@ pub(crate) fn start_trimming() {
 
 /// Makes the heap reuse the buffers that every large write needs, and return larger ones, such as
 /// whole log segments, to the system immediately. By default, glibc derives both thresholds from
-/// the largest block that was ever freed.
+/// the largest block that was ever freed. Each thread's heap may keep up to the trim threshold, which
+/// even [`trim`] doesn't release.
 #[cfg(target_env = "gnu")]
 fn set_thresholds() {
     #[expect(unsafe_code, reason = "calls the C library")]
     // SAFETY: both parameters accept any positive size up to 32 MiB; see mallopt(3).
     unsafe {
-        libc::mallopt(libc::M_MMAP_THRESHOLD, 4 << 20);
-        libc::mallopt(libc::M_TRIM_THRESHOLD, 8 << 20);
+        libc::mallopt(libc::M_MMAP_THRESHOLD, 2 << 20);
+        libc::mallopt(libc::M_TRIM_THRESHOLD, 2 << 20);
     }
 }
 
