@@ -243,6 +243,9 @@ impl Dockerd {
         for part in ["data", "exec"] {
             leftovers::clear(&self.dir.join(part));
         }
+        // Remove the files that those namespaces were mounted on, as a reboot would. Otherwise, the
+        // next engine can fail to create an overlay network with "file exists".
+        let _ = fs::remove_dir_all(self.dir.join("exec/netns"));
         ended.map(drop)
     }
 

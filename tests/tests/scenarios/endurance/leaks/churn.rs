@@ -36,7 +36,7 @@ const ROTATIONS: [&[&str]; 7] = [
     &["user rotate-ca --yes"],
     &["identity rotate-jwt", "identity rotate-jwt --activate"],
     &["identity rotate --detach"],
-    &["network rotate-keys"],
+    &["network rotate-keys --once"],
     &["swarm join-token --rotate worker"],
 ];
 
