@@ -69,6 +69,7 @@ pub(super) async fn events(
         };
         stream::iter(past).chain(live).map(Ok::<_, io::Error>)
     };
+    head.headers.remove(header::CONTENT_LENGTH);
     head.headers.remove(header::TRANSFER_ENCODING);
     head.extensions.insert(Streamed);
     Response::from_parts(head, Body::from_stream(events.flatten_stream()))
