@@ -22,6 +22,10 @@ use super::recipient::{
 /// Maximum header size in bytes, enough for about 300 recipients.
 pub const MAX_HEADER_BYTES: usize = 64 * 1024;
 
+/// Maximum number of arguments in all of a header's stanzas, which limits the memory to parse it. A
+/// header that is full of real recipients has fewer.
+const MAX_WORDS: usize = 2048;
+
 /// Maximum number of passphrases in one header. Each one slows down decryption with another key
 /// derivation. The CLI writes only one, but API clients can request more.
 const MAX_PASSPHRASES: usize = 3;
@@ -218,6 +222,7 @@ impl Header {
     pub fn parse(bytes: &[u8]) -> Result<Option<(Header, usize)>, HeaderError> {
         let mut stanzas: Vec<Stanza> = Vec::new();
         let (mut at, mut number, mut is_open) = (0, 0, false);
+        let mut word_count = 0;
         loop {
             let rest = &bytes[at..];
             if number == 0 && rest.starts_with(b"-----BEGIN AGE") {
@@ -266,6 +271,10 @@ impl Header {
                         return Ok(Some((header, next)));
                     }
                     let words = line.strip_prefix("-> ").ok_or(malformed.clone())?;
+                    word_count += words.split(' ').count();
+                    if word_count > MAX_WORDS {
+                        return Err(malformed);
+                    }
                     let words: Vec<_> = words.split(' ').map(str::to_owned).collect();
                     let is_word = |word: &String| {
                         !word.is_empty() && word.bytes().all(|byte| byte.is_ascii_graphic())
@@ -514,6 +523,17 @@ mod tests {
         let dear = b"age-encryption.org/v1\n-> waxseal/argon2id AQ 4000000000 1 AQ\nAA\n--- ";
         let dear = [dear.as_slice(), &[b'A'; 43], b"\n"].concat();
         assert_eq!(open(&dear, &passphrase("x")), Err(HeaderError::Cost));
+    }
+
+    #[test]
+    fn the_number_of_arguments_is_limited() {
+        let parse = |stanzas: String| Header::parse(format!("{INTRO}\n{stanzas}").as_bytes());
+        assert_eq!(parse("-> a\n\n".repeat(MAX_WORDS)), Ok(None));
+        let line = 2 * MAX_WORDS + 2;
+        let many_stanzas = parse("-> a\n\n".repeat(MAX_WORDS + 1));
+        assert_eq!(many_stanzas, Err(HeaderError::Malformed { line }));
+        let one_stanza = parse(format!("->{}\n", " a".repeat(MAX_WORDS + 1)));
+        assert_eq!(one_stanza, Err(HeaderError::Malformed { line: 2 }));
     }
 
     #[test]
