@@ -98,15 +98,18 @@ pub(crate) fn start_trimming() {
 
 /// Makes the heap reuse the buffers that every large write needs, and return larger ones, such as
 /// whole log segments, to the system immediately. By default, glibc derives both thresholds from
-/// the largest block that was ever freed. Each thread's heap may keep up to the trim threshold, which
-/// even [`trim`] doesn't release.
+/// the largest block that was ever freed.
+///
+/// Each thread's heap may keep up to the trim threshold, which even [`trim`] doesn't release. The
+/// threshold must stay below the 1 MiB buffer for writing a snapshot. Otherwise, memory use grows by
+/// that amount whenever a snapshot is written on a different heap.
 #[cfg(target_env = "gnu")]
 fn set_thresholds() {
     #[expect(unsafe_code, reason = "calls the C library")]
     // SAFETY: both parameters accept any positive size up to 32 MiB; see mallopt(3).
     unsafe {
         libc::mallopt(libc::M_MMAP_THRESHOLD, 2 << 20);
-        libc::mallopt(libc::M_TRIM_THRESHOLD, 2 << 20);
+        libc::mallopt(libc::M_TRIM_THRESHOLD, 512 << 10);
     }
 }
 
