@@ -8,7 +8,7 @@ use std::{
 };
 
 use openraft::{
-    EntryPayload, LogId, Snapshot, Vote,
+    Entry, EntryPayload, LogId, Snapshot, Vote,
     error::{
         Fatal, NetworkError, PayloadTooLarge, RPCError, RaftError, ReplicationClosed,
         StreamingError, Unreachable,
@@ -83,7 +83,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 pub(crate) struct Client {
     target: RaftId,
     network: Network,
-    /// Number of entries in the last append, if it timed out.
+    /// Number of entries in the last append that had any, if it timed out.
     unanswered: u64,
     /// The last entry that the member accepted from this client, and when.
     taken: Option<(LogId<RaftId>, Instant)>,
@@ -118,27 +118,22 @@ impl RaftNetwork<TypeConfig> for Client {
         }
         // This append carries the commit index, so cancel the pending notification.
         self.note = None;
-        if let Some(entry) = self.resume_large(&rpc).await {
-            self.record_accepted(entry);
-            return Ok(AppendEntriesResponse::PartialSuccess(Some(entry)));
-        }
-        // On a slow link, send fewer entries at a time so that they arrive before the timeout.
-        let before = std::mem::take(&mut self.unanswered);
-        if before > 1 && entries >= before {
-            return Err(RPCError::PayloadTooLarge(
-                PayloadTooLarge::new_entries_hint(before / 2),
-            ));
-        }
-        self.unanswered = entries;
+        let first = rpc.entries.first().map(|entry| entry.log_id);
         let last = rpc.entries.last().map(|entry| entry.log_id);
         let prev = rpc.prev_log_id;
-        let answer = match single_large_entry(&rpc) {
-            Some(entry) => self.append_large(rpc, entry).await,
-            None => self.append(rpc).await,
+        let answer = match resume_large(&mut self.large, rpc.vote, first).await {
+            Some(answer) => answer,
+            // An empty append says nothing about how many entries the link can carry.
+            None if entries == 0 => self.append(rpc).await,
+            None => self.append_unless_present(rpc).await,
         };
-        self.unanswered = 0;
         match (&answer, last) {
             (Ok(AppendEntriesResponse::Success), Some(last)) => self.record_accepted(last),
+            (Ok(AppendEntriesResponse::PartialSuccess(Some(entry))), _)
+                if Some(*entry) >= first =>
+            {
+                self.record_accepted(*entry);
+            }
             (Ok(AppendEntriesResponse::Conflict), _) => {
                 self.taken = None;
                 self.detect_old_disk(prev);
@@ -207,6 +202,46 @@ impl Client {
         self.network.conditions.record_confirmed(self.target, last);
     }
 
+    /// Sends entries, unless the member turns out to have them. To find the end of a member's log, a
+    /// new leader sends batches from several positions. An empty append can test a position too, so
+    /// the time to take over doesn't depend on the size of the entries.
+    async fn append_unless_present(
+        &mut self,
+        rpc: AppendEntriesRequest<TypeConfig>,
+    ) -> AppendResult {
+        if let Some(last) = last_inherited_entry(&rpc) {
+            let probe = AppendEntriesRequest {
+                vote: rpc.vote,
+                prev_log_id: Some(last),
+                entries: Vec::new(),
+                leader_commit: rpc.leader_commit,
+            };
+            if self.append(probe).await? == AppendEntriesResponse::Success {
+                return Ok(AppendEntriesResponse::PartialSuccess(Some(last)));
+            }
+        }
+        self.append_in_time(rpc).await
+    }
+
+    /// Sends entries. If the previous attempt timed out, this asks openraft for fewer entries, so
+    /// that they can cross a slow link in time.
+    async fn append_in_time(&mut self, rpc: AppendEntriesRequest<TypeConfig>) -> AppendResult {
+        let entries = rpc.entries.len() as u64;
+        let before = std::mem::take(&mut self.unanswered);
+        if before > 1 && entries >= before {
+            return Err(RPCError::PayloadTooLarge(
+                PayloadTooLarge::new_entries_hint(before / 2),
+            ));
+        }
+        self.unanswered = entries;
+        let answer = match single_large_entry(&rpc) {
+            Some(entry) => self.append_large(rpc, entry).await,
+            None => self.append(rpc).await,
+        };
+        self.unanswered = 0;
+        answer
+    }
+
     /// Sends a large entry from a separate task. If this future is dropped, the task continues.
     async fn append_large(
         &mut self,
@@ -226,20 +261,6 @@ impl Client {
         let answer = (&mut large.sending).await;
         self.large = None;
         answer.map_err(|ended| RPCError::Network(NetworkError::new(&ended)))?
-    }
-
-    /// Waits for the large entry that is still being sent, if `rpc` starts with it. Returns the
-    /// entry's ID if the member has accepted it.
-    async fn resume_large(
-        &mut self,
-        rpc: &AppendEntriesRequest<TypeConfig>,
-    ) -> Option<LogId<RaftId>> {
-        let first = rpc.entries.first()?.log_id;
-        self.large
-            .take_if(|large| (large.vote, large.entry) != (rpc.vote, first));
-        let answer = (&mut self.large.as_mut()?.sending).await;
-        self.large = None;
-        matches!(answer, Ok(Ok(AppendEntriesResponse::Success))).then_some(first)
     }
 
     /// Handles a member that is missing an entry. Normally, it has a different entry at that index,
@@ -343,15 +364,48 @@ impl Client {
     }
 }
 
+/// Waits for the large entry that is still being sent, if a new request starts with that entry.
+/// Returns the member's response, in which success applies only to that entry.
+async fn resume_large(
+    large: &mut Option<LargeAppend>,
+    vote: Vote<RaftId>,
+    first: Option<LogId<RaftId>>,
+) -> Option<AppendResult> {
+    let first = first?;
+    large.take_if(|large| (large.vote, large.entry) != (vote, first));
+    let answer = (&mut large.as_mut()?.sending).await;
+    *large = None;
+    Some(match answer.ok()? {
+        Ok(AppendEntriesResponse::Success) => {
+            Ok(AppendEntriesResponse::PartialSuccess(Some(first)))
+        }
+        other => other,
+    })
+}
+
 /// Returns the ID of the request's only entry, if that entry is large.
 fn single_large_entry(rpc: &AppendEntriesRequest<TypeConfig>) -> Option<LogId<RaftId>> {
     let [entry] = &rpc.entries[..] else {
         return None;
     };
-    let EntryPayload::Normal(payload) = &entry.payload else {
-        return None;
-    };
-    (payload.batch().len() >= LARGE_ENTRY_BYTES).then_some(entry.log_id)
+    (payload_bytes(entry) >= LARGE_ENTRY_BYTES).then_some(entry.log_id)
+}
+
+/// Returns the ID of the request's last entry from an earlier leader, if those entries are large
+/// enough to justify asking the member about them first.
+fn last_inherited_entry(rpc: &AppendEntriesRequest<TypeConfig>) -> Option<LogId<RaftId>> {
+    let term = rpc.vote.leader_id.term;
+    let count = (rpc.entries).partition_point(|entry| entry.log_id.leader_id.term < term);
+    let inherited = &rpc.entries[..count];
+    let bytes: usize = inherited.iter().map(payload_bytes).sum();
+    (bytes >= LARGE_ENTRY_BYTES).then_some(inherited.last()?.log_id)
+}
+
+fn payload_bytes(entry: &Entry<TypeConfig>) -> usize {
+    match &entry.payload {
+        EntryPayload::Normal(payload) => payload.batch().len(),
+        EntryPayload::Blank | EntryPayload::Membership(_) => 0,
+    }
 }
 
 /// Reads a snapshot and sends it in pieces.
@@ -407,5 +461,49 @@ fn failed(status: &Status) -> RpcError {
     match status.code() {
         Code::DeadlineExceeded | Code::Aborted => RPCError::Network(NetworkError::new(status)),
         _ => RPCError::Unreachable(Unreachable::new(status)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use AppendEntriesResponse::{Conflict, HigherVote, PartialSuccess, Success};
+    use openraft::CommittedLeaderId;
+
+    use super::*;
+
+    fn entry(index: u64) -> LogId<RaftId> {
+        LogId::new(CommittedLeaderId::new(1, 1), index)
+    }
+
+    /// Resumes entry 5 of term 1, to which the member has sent `response`.
+    async fn resume(
+        response: AppendEntriesResponse<RaftId>,
+        term: u64,
+        index: u64,
+    ) -> Option<AppendEntriesResponse<RaftId>> {
+        let mut large = Some(LargeAppend {
+            vote: Vote::new_committed(1, 1),
+            entry: entry(5),
+            sending: AbortOnDropHandle::new(tokio::spawn(async { Ok(response) })),
+        });
+        let vote = Vote::new_committed(term, 1);
+        let resumed = resume_large(&mut large, vote, Some(entry(index))).await;
+        assert!(large.is_none());
+        resumed.map(Result::unwrap)
+    }
+
+    #[tokio::test]
+    async fn a_late_response_counts_only_for_the_same_entry_and_vote() {
+        assert_eq!(resume(Success, 2, 5).await, None);
+        assert_eq!(resume(Success, 1, 6).await, None);
+        let accepted = PartialSuccess(Some(entry(5)));
+        assert_eq!(resume(Success, 1, 5).await, Some(accepted));
+    }
+
+    #[tokio::test]
+    async fn a_late_rejection_reaches_raft() {
+        assert_eq!(resume(Conflict, 1, 5).await, Some(Conflict));
+        let higher = || HigherVote(Vote::new(2, 2));
+        assert_eq!(resume(higher(), 1, 5).await, Some(higher()));
     }
 }

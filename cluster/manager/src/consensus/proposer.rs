@@ -34,8 +34,9 @@ const OUTCOME_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for a quorum to store an entry. Shorter than the timeout for forwarded commands.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Error for commands queued behind an entry that exceeded the commit timeout.
-const QUORUM_CANNOT_STORE: &str = "a majority of managers cannot store changes, possibly because their disks are full; run \
-     `waxseal status` to see which ones, then free up space to resume changes";
+const QUORUM_CANNOT_STORE: &str = "a majority of managers cannot store changes, possibly because their disks are full or their \
+     network links are too slow; run `waxseal status` to see which ones, and free up space or \
+     repair the links to resume changes";
 
 struct Proposal {
     command: Wiped,

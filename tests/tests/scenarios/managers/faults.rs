@@ -1,6 +1,9 @@
 //! Tests managers with slow links, slow disks, and full disks.
 
-use std::{thread::sleep, time::Duration};
+use std::{
+    thread::{self, sleep},
+    time::Duration,
+};
 
 use anyhow::{Result, ensure};
 use serde_json::json;
@@ -91,5 +94,58 @@ fn a_large_entry_crosses_a_slow_link() -> Result<()> {
             })?;
         }
         next_write(leader, "next", FAILOVER).map(drop)
+    })
+}
+
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
+fn a_new_leader_does_not_resend_entries_that_the_followers_have() -> Result<()> {
+    scenario("no-resend", |scene| {
+        let (switch, mut group) = on_switch(scene, 3)?;
+        let (leader, followers) = (group.leader(0)?, group.followers()?);
+        let leading = &group.nodes[leader].engine;
+        for number in 0..32 {
+            let body = json!({"Name": format!("large{number}"), "Data": "eHh4".repeat(150_000)});
+            let created = leading.call("POST", "/configs/create", Some(&body))?;
+            created.expect(201)?;
+        }
+        for &follower in &followers {
+            eventually("the follower has the configs", SOON, || {
+                group.nodes[follower].engine.get("/configs/large31")
+            })?;
+            // At this rate, each config would take four seconds.
+            switch.limit_rate(u8::try_from(follower)?, 1)?;
+        }
+        group.nodes[leader].kill()?;
+        next_write(&group.nodes[followers[0]].engine, "next", FAILOVER).map(drop)
+    })
+}
+
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
+fn a_follower_on_a_slow_link_catches_up_while_writes_continue() -> Result<()> {
+    scenario("slow-follower", |scene| {
+        let (switch, group) = on_switch(scene, 3)?;
+        let leader = &group.nodes[group.leader(0)?].engine;
+        let slow = group.followers()?[0];
+        switch.limit_rate(u8::try_from(slow)?, 4)?;
+        // Each of these entries crosses the link in time, but a batch of them doesn't.
+        for number in 0..12 {
+            let body = json!({"Name": format!("large{number}"), "Data": "eHh4".repeat(50_000)});
+            let created = leader.call("POST", "/configs/create", Some(&body))?;
+            created.expect(201)?;
+        }
+        thread::scope(|threads| {
+            let reader = threads.spawn(|| {
+                eventually("the slow follower has the configs", SOON, || {
+                    group.nodes[slow].engine.get("/configs/large11")
+                })
+            });
+            for number in (0..).take_while(|_| !reader.is_finished()) {
+                next_write(leader, &format!("small{number}"), FAILOVER)?;
+                sleep(Duration::from_millis(100));
+            }
+            reader.join().expect("the reader panicked").map(drop)
+        })
     })
 }
