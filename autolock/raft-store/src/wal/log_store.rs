@@ -170,8 +170,12 @@ impl<C: StoreConfig> LogStore<C> {
             tokio::time::sleep(SPARE_POLL_INTERVAL).await;
         }
         self.wait(|done| self.core.rotate_dek(new, done)).await?;
-        // Raft doesn't purge the same entry twice. If the log is already empty, the previous
-        // segment would keep its key in use until the next write.
+        self.remove_segments_if_empty().await
+    }
+
+    /// Raft doesn't purge the same entry twice. If the log is already empty when a segment begins,
+    /// the previous segment would otherwise stay until the next write and purge.
+    async fn remove_segments_if_empty(&self) -> Result<(), StoreError> {
         if let Some(purged) = self.core.fully_purged() {
             self.wait(|done| self.core.purge(purged, done)).await?;
         }
@@ -183,7 +187,8 @@ impl<C: StoreConfig> LogStore<C> {
     /// # Errors
     /// Returns [`StoreError::NoSpace`] and changes nothing if the new file isn't allocated yet.
     pub async fn begin_segment(&self) -> Result<(), StoreError> {
-        self.wait(|done| self.core.begin_segment(done)).await
+        self.wait(|done| self.core.begin_segment(done)).await?;
+        self.remove_segments_if_empty().await
     }
 
     /// Returns the retired keys that segments or snapshots on disk still use. The vote file always

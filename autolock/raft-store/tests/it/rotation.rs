@@ -71,6 +71,25 @@ fn a_rotation_of_an_empty_log_needs_no_further_purge() {
     assert_eq!(run(read(&mut opened.log, ..)).len(), 1);
 }
 
+/// This is the state of the log after a snapshot is installed.
+#[test]
+fn a_new_segment_replaces_one_whose_entries_are_all_purged() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut opened = open::<TypeConfig>(options(dir.path(), 1, &[])).unwrap();
+    run(append(&mut opened.log, 1..5, 100)).unwrap();
+    snapshot(&opened, 4);
+    run(opened.log.purge(log_id(1, 4))).unwrap();
+    while opened.log.is_preparing() {
+        std::thread::yield_now();
+    }
+    run(opened.log.begin_segment()).unwrap();
+    assert_eq!(opened.log.usage_since(None).segments, 1);
+    drop(opened);
+    let mut opened = open::<TypeConfig>(options(dir.path(), 1, &[])).unwrap();
+    run(append(&mut opened.log, 5..6, 100)).unwrap();
+    assert_eq!(run(read(&mut opened.log, ..)).len(), 1);
+}
+
 /// The manager may repeat a rotation to the same key after a restart.
 #[test]
 fn a_rotation_can_be_repeated() {

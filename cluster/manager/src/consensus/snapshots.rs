@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use openraft::LogId;
+use openraft::{LogId, storage::RaftLogStorage};
 use parking_lot::Mutex;
 use tokio::time::{self, Instant};
 use tokio_util::sync::CancellationToken;
@@ -44,7 +44,7 @@ struct Erasure {
     removed: Option<Instant>,
     /// Payloads removed before this time are erased, or will be by the snapshot in progress.
     covered: Option<Instant>,
-    /// The log is purged up to this entry as soon as a snapshot covers it.
+    /// The last entry in the segments to erase. The erasure ends when a snapshot covers it.
     upto: Option<LogId<RaftId>>,
 }
 
@@ -59,12 +59,18 @@ impl Erasure {
         self.removed.is_some_and(|at| now - at >= ERASE_AFTER)
     }
 
-    /// Records the start of a snapshot that omits the payloads removed up to entry `applied`.
-    fn begin(&mut self, applied: Option<LogId<RaftId>>, now: Instant) {
+    /// Returns true if the last snapshot was taken before all entries to erase were applied, and
+    /// they are applied now.
+    fn needs_snapshot(&self, taken: Option<LogId<RaftId>>, applied: Option<LogId<RaftId>>) -> bool {
+        taken < self.upto && self.upto <= applied
+    }
+
+    /// Records the start of an erasure of the segments that end with entry `last`.
+    fn begin(&mut self, last: Option<LogId<RaftId>>, now: Instant) {
         *self = Erasure {
             removed: None,
             covered: now.checked_sub(MAX_ANNOUNCEMENT_LEAD),
-            upto: applied,
+            upto: last,
         };
     }
 }
@@ -111,7 +117,10 @@ impl RaftNode {
             let usage = self.log.usage_since(taken_index);
             let is_first = taken.is_none() && usage.entries > 0;
             let snapshot_bytes = self.snapshots.latest().map_or(0, |it| it.file_bytes());
-            let is_due = policy.is_due(usage, snapshot_bytes) || is_first || erasure.is_due(now);
+            let is_due = policy.is_due(usage, snapshot_bytes)
+                || is_first
+                || erasure.is_due(now)
+                || erasure.needs_snapshot(taken, applied);
             if is_due && self.monitor.work.is_empty() {
                 match self.reserve(0).await {
                     Ok(()) => {
@@ -123,7 +132,10 @@ impl RaftNode {
                                 tracing::debug!(%error, "could not create a new log segment yet");
                                 continue;
                             }
-                            erasure.begin(applied, now);
+                            let Ok(log) = self.log.clone().get_log_state().await else {
+                                return;
+                            };
+                            erasure.begin(log.last_log_id, now);
                         }
                         if self.raft.trigger().snapshot().await.is_err() {
                             return;
@@ -140,11 +152,11 @@ impl RaftNode {
                 }
             }
             let target = match erasure.upto {
-                Some(upto) if taken >= Some(upto) => {
-                    erasure.upto = None;
+                Some(_) => {
+                    erasure.upto.take_if(|upto| taken >= Some(*upto));
                     taken_index
                 }
-                _ => taken_index.and_then(|taken| self.log.purge_target(taken, &policy)),
+                None => taken_index.and_then(|taken| self.log.purge_target(taken, &policy)),
             };
             if let Some(target) =
                 target.filter(|target| purged.is_none_or(|purged| *target > purged.index))
@@ -176,6 +188,17 @@ fn snapshot_settings(raft: Option<&RaftConfig>) -> (SnapshotPolicy, usize) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_entry_that_was_not_applied_yet_gets_another_snapshot() {
+        let id = |index| Some(LogId::new(openraft::CommittedLeaderId::new(1, 1), index));
+        let mut erasure = Erasure::default();
+        assert!(!erasure.needs_snapshot(id(8), id(9)));
+        erasure.begin(id(9), Instant::now());
+        assert!(!erasure.needs_snapshot(id(8), id(8)));
+        assert!(erasure.needs_snapshot(id(8), id(9)));
+        assert!(!erasure.needs_snapshot(id(9), id(10)));
+    }
 
     #[test]
     fn payloads_removed_together_are_erased_by_one_snapshot() {
