@@ -15,7 +15,8 @@ use tonic::Code;
 use waxseal_ca::Clock;
 use waxseal_cluster::{
     Applied, CodecError, MAX_COMMAND_BYTES, State, Wiped, decode_command, encode_command,
-    objects::RefreshReport, timestamp,
+    objects::{Command, RefreshReport},
+    timestamp,
 };
 use waxseal_raft_store::{LogFull, Member};
 use waxseal_wire::{
@@ -208,7 +209,24 @@ impl LeaderClient {
 
     /// Re-encodes a command with the current time as its timestamp.
     pub(crate) fn stamped(&self, command: &[u8]) -> Result<Wiped, CodecError> {
-        let mut command = decode_command(command)?;
+        self.encode_stamped(decode_command(command)?)
+    }
+
+    /// Like [`Self::stamped`], for another manager's command. Returns `None` if the command is a
+    /// create that has already taken effect.
+    pub(super) fn stamped_unless_repeated(
+        &self,
+        command: &[u8],
+    ) -> Result<Option<Wiped>, CodecError> {
+        let command = decode_command(command)?;
+        let repeats = |op| write_outcome::repeats_create(&self.state(), &self.removals, op);
+        if command.op.as_ref().is_some_and(repeats) {
+            return Ok(None);
+        }
+        self.encode_stamped(command).map(Some)
+    }
+
+    fn encode_stamped(&self, mut command: Command) -> Result<Wiped, CodecError> {
         command.time = Some(timestamp(self.stamp()));
         encode_command(&command)
     }

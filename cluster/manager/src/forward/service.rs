@@ -53,9 +53,13 @@ impl control_server::Control for ControlService {
         self.check(&request, request.get_ref().incarnation)?;
         let sealed = std::mem::take(&mut request.get_mut().command);
         let encoded = Peer::from_request(&request)?.sealing()?.open(sealed)?;
-        let encoded = self.core.leader_client.stamped(&encoded).map_err(|error| {
+        let encoded = self.core.leader_client.stamped_unless_repeated(&encoded);
+        let encoded = encoded.map_err(|error| {
             Status::failed_precondition(format!("the command cannot be proposed: {error}"))
         })?;
+        // A caller that is still waiting looks up the outcome in its own state.
+        let encoded =
+            encoded.ok_or_else(|| Status::already_exists("the object was already created"))?;
         // Record the waiting reader both before and after proposing, because the calling manager
         // must apply the command before it responds to its client.
         self.raft_node.commits.record_waiting_reader();

@@ -68,9 +68,30 @@ impl RecentRemovals {
     /// Returns whether an object that can't have existed before `since` was removed, if that is
     /// known.
     fn was_removed(&self, id: &str, since: Instant) -> Option<bool> {
-        let removals = self.0.lock();
-        let is_removed = removals.ids.iter().any(|(removed, _)| removed == id);
-        (is_removed || removals.incomplete_until < Some(since)).then_some(is_removed)
+        let is_removed = self.contains(id);
+        (is_removed || self.0.lock().incomplete_until < Some(since)).then_some(is_removed)
+    }
+
+    fn contains(&self, id: &str) -> bool {
+        self.0.lock().ids.iter().any(|(removed, _)| removed == id)
+    }
+}
+
+/// Returns true if `op` creates an object that exists or was recently removed. A forwarded request
+/// can arrive after its own retry, and it must not bring back an object that was removed since.
+pub(crate) fn repeats_create(state: &State, removals: &RecentRemovals, op: &Op) -> bool {
+    let is_repeated = |id: &str| {
+        let exists =
+            state.secret(id).is_some() || state.config(id).is_some() || state.service(id).is_some();
+        exists || removals.contains(id)
+    };
+    match op {
+        Op::CreateSecret(create) => create.secret.as_ref().is_some_and(|it| is_repeated(&it.id)),
+        Op::CreateConfig(create) => create.config.as_ref().is_some_and(|it| is_repeated(&it.id)),
+        Op::CreateService(create) => {
+            (create.service.as_ref()).is_some_and(|it| is_repeated(&it.id))
+        }
+        _ => false,
     }
 }
 
@@ -218,6 +239,8 @@ mod tests {
         let outcome = |id, begun| outcome_with(&world, &removals, create(id), begun);
         assert_eq!(outcome("s2", begun), WriteOutcome::Done { version });
         assert_eq!(outcome("s3", begun), WriteOutcome::NotYet);
+        let repeats = |id| repeats_create(&world.state, &removals, &create(id));
+        assert_eq!(["s1", "s2", "s3"].map(repeats), [true, true, false]);
         // After a removal is forgotten, any missing object may have been the one that was removed.
         (0..MAX_REMOVALS).for_each(|_| removals.record(&changes));
         assert_eq!(removals.0.lock().ids.len(), MAX_REMOVALS);

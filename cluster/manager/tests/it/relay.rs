@@ -27,7 +27,7 @@ use waxseal_wire::{
 use crate::{
     group::{Group, Site},
     proxy::Proxy,
-    support::{DEADLINE, add_node, create_secret, open_session},
+    support::{DEADLINE, add_node, create_secret, open_session, secret_creation},
 };
 
 impl Group {
@@ -54,7 +54,11 @@ async fn any_manager_writes_and_reads_acknowledged_data() {
         let own = format!("own{follower}");
         create_secret(group.at(follower), &own, 100).await.unwrap();
         assert!(has(group.at(follower), &own), "its own writes at once");
-        let taken = create_secret(group.at(follower), &own, 100).await;
+        let same_name = secret_creation("another-id", &own, 100);
+        let taken = group
+            .at(follower)
+            .propose(component("test"), same_name)
+            .await;
         assert!(
             matches!(
                 taken,
@@ -83,6 +87,22 @@ async fn any_manager_writes_and_reads_acknowledged_data() {
     for written in futures_all(writes).await {
         written.unwrap();
     }
+    group.end().await;
+}
+
+/// The second create stands for a request that the network delayed until after its own retry.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_late_copy_of_a_create_does_not_bring_back_a_removed_secret() {
+    let group = Group::of(2).await;
+    let follower = group.at(group.followers().await[0]);
+    create_secret(follower, "late", 100).await.unwrap();
+    let removal = Op::RemoveSecret(RemoveSecret {
+        secret_id: "late".into(),
+    });
+    follower.propose(component("test"), removal).await.unwrap();
+    create_secret(follower, "late", 100).await.unwrap();
+    follower.linearize().await.unwrap();
+    assert!(!has(follower, "late"));
     group.end().await;
 }
 

@@ -239,9 +239,14 @@ pub(crate) async fn create_secret(
     id: &str,
     bytes: usize,
 ) -> Result<(), ProposeError> {
+    let op = secret_creation(id, id, bytes);
+    manager.propose(component("test"), op).await.map(drop)
+}
+
+pub(crate) fn secret_creation(id: &str, name: &str, bytes: usize) -> Op {
     let spec = SecretSpec {
         annotations: Some(Annotations {
-            name: id.into(),
+            name: name.into(),
             ..Annotations::default()
         }),
         data: vec![7; bytes],
@@ -252,8 +257,7 @@ pub(crate) async fn create_secret(
         spec: Some(spec),
         ..Secret::default()
     });
-    let op = Op::CreateSecret(CreateSecret { secret });
-    manager.propose(component("test"), op).await.map(drop)
+    Op::CreateSecret(CreateSecret { secret })
 }
 
 /// Opens a session, and returns its stream and first message.
