@@ -36,6 +36,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 const MAX_LINE_BYTES: usize = 64 * 1024;
 /// Maximum memory for the attributes of one line.
 const MAX_ATTRIBUTE_BYTES: usize = 64 * 1024;
+/// Number of tasks that a node's output can name before the deleted ones are forgotten.
+const MAX_REMEMBERED_TASKS: usize = 1024;
 
 // Boxed, because each node has a channel, and a channel allocates 32 slots at a time.
 type ToNode = mpsc::Sender<Result<Box<SubscriptionMessage>, Status>>;
@@ -467,6 +469,9 @@ impl Part {
         if !self.contexts.contains_key(&claimed.task_id) {
             let context = self.subscriptions.core.read(|state| {
                 let task = state.task(&claimed.task_id)?;
+                if self.contexts.len() >= MAX_REMEMBERED_TASKS {
+                    self.contexts.retain(|id, _| state.task(id).is_some());
+                }
                 (task.node_id == self.node_id && subscription.selects(task)).then(|| LogContext {
                     service_id: task.service_id.clone(),
                     node_id: task.node_id.clone(),

@@ -16,7 +16,7 @@ use zeroize::Zeroizing;
 pub use self::stores::check_vault_source;
 pub(crate) use self::{
     refresh::{REQUEST_TIMEOUT, Refresher},
-    stores::Stores,
+    stores::{Stores, drop_outdated_clients},
 };
 use crate::context::{Core, component};
 

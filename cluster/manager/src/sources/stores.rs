@@ -3,8 +3,13 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
-use tokio::{sync::Semaphore, time::timeout};
+use tokio::{
+    sync::Semaphore,
+    time::{sleep, timeout},
+};
+use tokio_util::sync::CancellationToken;
 use waxseal_cluster::{
+    State,
     objects::{SecretSource, VaultSource},
     sources::Fetch,
 };
@@ -18,6 +23,8 @@ use crate::context::Core;
 pub(super) const MAX_READS: usize = 8;
 /// How long a client's first fetch may take, including the wait for other reads.
 const FIRST_FETCH_TIMEOUT: Duration = Duration::from_secs(35);
+/// How often to look for clients whose source was changed or removed.
+const CLIENT_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 pub(super) type Value = Result<Zeroizing<Vec<u8>>, FetchError>;
 
@@ -40,6 +47,12 @@ struct Client {
     source: Arc<SecretSource>,
     vault: Option<Vault>,
     reads: Semaphore,
+}
+
+impl Client {
+    fn is_for(&self, source: &SecretSource) -> bool {
+        self.source.meta == source.meta
+    }
 }
 
 impl Stores {
@@ -108,9 +121,8 @@ impl Stores {
     }
 
     fn client(&self, core: &Core, source: &Arc<SecretSource>) -> Result<Arc<Client>, FetchError> {
-        let is_for = |client: &Client, source: &SecretSource| client.source.meta == source.meta;
         if let Some(client) = self.clients.lock().get(&source.name)
-            && is_for(client, source)
+            && client.is_for(source)
         {
             return Ok(Arc::clone(client));
         }
@@ -122,17 +134,33 @@ impl Stores {
         });
         core.read(|state| {
             let mut clients = self.clients.lock();
-            clients.retain(|name, client| state.source(name).is_some_and(|it| is_for(client, it)));
+            retain_current(&mut clients, state);
             // Concurrent reads must share one client, so that they share its login.
             let shared = clients.entry(source.name.clone());
             let shared = shared.or_insert_with(|| Arc::clone(&client));
-            Ok(Arc::clone(if is_for(shared, source) {
+            Ok(Arc::clone(if shared.is_for(source) {
                 shared
             } else {
                 &client
             }))
         })
     }
+}
+
+/// Drops the clients of changed and removed sources until the manager stops, so that their
+/// credentials and tokens don't stay in memory.
+pub(crate) async fn drop_outdated_clients(core: Arc<Core>, stopped: CancellationToken) {
+    let dropping = async {
+        loop {
+            sleep(CLIENT_CHECK_INTERVAL).await;
+            core.read(|state| retain_current(&mut core.stores.clients.lock(), state));
+        }
+    };
+    stopped.run_until_cancelled(dropping).await;
+}
+
+fn retain_current(clients: &mut BTreeMap<String, Arc<Client>>, state: &State) {
+    clients.retain(|name, client| state.source(name).is_some_and(|it| client.is_for(it)));
 }
 
 fn settings(vault: &VaultSource) -> VaultSettings {
@@ -168,5 +196,25 @@ pub(super) fn error(message: &str) -> FetchError {
         message: message.to_owned(),
         detail: String::new(),
         is_unavailable: false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::World;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_client_of_a_removed_source_is_dropped_without_another_read() {
+        let core = World::new().core();
+        let removed = Arc::new(SecretSource {
+            name: "corp".into(),
+            ..SecretSource::default()
+        });
+        let client = Arc::downgrade(&core.stores.client(&core, &removed).unwrap());
+        assert!(client.upgrade().is_some());
+        let dropping = drop_outdated_clients(Arc::clone(&core), CancellationToken::new());
+        let _ = timeout(2 * CLIENT_CHECK_INTERVAL, dropping).await;
+        assert!(client.upgrade().is_none());
     }
 }

@@ -1,9 +1,11 @@
 use futures::{FutureExt, StreamExt};
 use time::OffsetDateTime;
+use waxseal_cluster::objects::{ChangeTasks, Command, TaskChange, command::Op, task_change};
 use waxseal_wire::swarmkit::LogAttr;
 
 use super::*;
 use crate::{
+    context::component,
     log_broker::IncompleteLogs,
     testing::{NOW, World},
 };
@@ -272,4 +274,33 @@ fn lines_keep_their_attributes_up_to_a_limit() {
         (long.data.len(), long.attrs),
         (MAX_LINE_BYTES, vec![attr(10)])
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_follower_does_not_remember_every_deleted_task() {
+    let (broker, world) = (broker(), World::new());
+    let (mut messages, _listener) = broker.listen("w1");
+    let mut lines = broker.subscribe(true);
+    let id = asked(&mut messages).unwrap().id;
+    let mut part = broker.publish(&id, "w1").unwrap();
+    let apply = |change| {
+        let changes = vec![TaskChange {
+            change: Some(change),
+        }];
+        let now = timestamp(OffsetDateTime::from_unix_timestamp(NOW).unwrap());
+        let op = Op::ChangeTasks(ChangeTasks { changes });
+        let mut state = broker.subscriptions.core.state.write();
+        state
+            .apply(Command::new(component("test"), now, op))
+            .unwrap();
+    };
+    for number in 0..2 * MAX_REMEMBERED_TASKS {
+        let id = format!("job{number}");
+        let task = world.task("svc1", &id, "w1", TaskState::Complete);
+        apply(task_change::Change::Create(task));
+        assert!(part.send(vec![line(&id, "w1", 1, "done\n")]).await);
+        assert_eq!(lines.next().await.unwrap().unwrap().len(), 1);
+        apply(task_change::Change::Remove(id));
+        assert!(part.contexts.len() <= MAX_REMEMBERED_TASKS);
+    }
 }
