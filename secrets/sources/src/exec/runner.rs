@@ -3,7 +3,8 @@
 //! Input and output pass only through pipes, never through arguments or the environment.
 
 use std::{
-    io,
+    io::{self, Write},
+    os::fd::OwnedFd,
     pin::pin,
     process::{ExitStatus, Stdio},
     time::Duration,
@@ -12,7 +13,7 @@ use std::{
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWriteExt},
-    process::{Child, Command},
+    process::{Child, ChildStdin, Command},
 };
 use zeroize::Zeroizing;
 
@@ -20,6 +21,8 @@ use super::{command_line::CommandLine, user::User};
 
 /// Maximum number of bytes to keep from a command's standard error.
 const MAX_STDERR_BYTES: usize = 4096;
+/// The number of bytes that always fit in an empty pipe.
+const MIN_PIPE_BYTES: usize = 4096;
 /// Time that the children of a confined program have to finish writing after the program exits.
 const LEFTOVER_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -59,7 +62,7 @@ impl CommandLine {
             .env_remove("LISTEN_PID")
             // Use a new process group so that the program's children can be killed too.
             .process_group(0);
-        supervise(command.spawn()?, run, false).await
+        supervise(command, run, false).await
     }
 
     /// Runs the program as `user`, with a clean environment. Its process group is always killed
@@ -67,7 +70,7 @@ impl CommandLine {
     pub(super) async fn run_confined(&self, user: &User, run: Run<'_>) -> io::Result<Outcome> {
         let mut command = self.command();
         user.confine(&mut command);
-        supervise(command.spawn()?, run, true).await
+        supervise(command, run, true).await
     }
 
     fn command(&self) -> Command {
@@ -75,15 +78,29 @@ impl CommandLine {
         command
             .args(&self.arguments)
             .current_dir("/")
-            .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
         command
     }
 }
 
-/// Feeds a child that leads its own process group, and collects its output.
-async fn supervise(mut child: Child, run: Run<'_>, is_confined: bool) -> io::Result<Outcome> {
+/// Starts a program with the beginning of its input already in the pipe, and returns the rest.
+///
+/// If the daemon dies right after the start, the program still gets a short input in full. Otherwise,
+/// a command that saves the unlock key would replace the saved key with nothing.
+fn start(mut command: Command, input: &[u8]) -> io::Result<(Child, &[u8])> {
+    let (first, rest) = input.split_at(input.len().min(MIN_PIPE_BYTES));
+    let (reader, mut writer) = io::pipe()?;
+    writer.write_all(first)?;
+    let stdin = ChildStdin::from_std(OwnedFd::from(writer).into())?;
+    let mut child = command.stdin(reader).spawn()?;
+    child.stdin = Some(stdin);
+    Ok((child, rest))
+}
+
+/// Runs a command that leads its own process group, and collects its output.
+async fn supervise(command: Command, run: Run<'_>, is_confined: bool) -> io::Result<Outcome> {
+    let (mut child, rest) = start(command, run.input)?;
     let mut group = ProcessGroup::from_child(&child);
     let mut output = Buffer::new(run.max_output_bytes, is_confined);
     let mut errors = Buffer::new(MAX_STDERR_BYTES, false);
@@ -92,7 +109,7 @@ async fn supervise(mut child: Child, run: Run<'_>, is_confined: bool) -> io::Res
         let writing = async move {
             if let Some(mut stdin) = stdin {
                 // Ignore errors, since a program that needs no input may close the pipe.
-                let _ = stdin.write_all(run.input).await;
+                let _ = stdin.write_all(rest).await;
             }
         };
         let mut pipes = pin!(async {
@@ -176,5 +193,31 @@ impl Buffer {
                 return;
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn cat() -> CommandLine {
+        "/bin/cat".parse().unwrap()
+    }
+
+    #[tokio::test]
+    async fn a_short_input_arrives_even_if_nothing_is_written_after_the_start() {
+        let (child, _) = start(cat().command(), b"key").unwrap();
+        assert_eq!(child.wait_with_output().await.unwrap().stdout, b"key");
+    }
+
+    #[tokio::test]
+    async fn an_input_that_is_larger_than_the_pipe_arrives_in_full() {
+        let input: Vec<u8> = (0..=250).cycle().take(200_000).collect();
+        let run = Run {
+            input: &input,
+            max_output_bytes: 2 * input.len(),
+            timeout: Duration::from_secs(60),
+        };
+        assert!(*cat().run(run).await.unwrap().stdout == input);
     }
 }
