@@ -316,6 +316,7 @@ impl IdentityAuthority {
             ));
             self.next_jwt_key = None;
             self.previous_jwt_keys.clear();
+            self.longest_jwt_lifetime_secs = 0;
             return Ok(());
         }
         self.check_not_rotating()?;
