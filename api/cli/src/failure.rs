@@ -196,7 +196,7 @@ fn failure_from_response(status: http::StatusCode, text: &str) -> Failure {
 }
 
 /// Hints for Docker Engine messages that lack one, as pairs of substring and hint.
-const HINTS: [(&str, &str); 8] = [
+const HINTS: [(&str, &str); 9] = [
     (
         " is in use by the following service",
         "remove it from those services first, with `waxseal service update --secret-rm` or \
@@ -223,6 +223,10 @@ const HINTS: [(&str, &str); 8] = [
     (
         "secret not found: ",
         "run `waxseal secret ls` to list the secrets",
+    ),
+    (
+        "page not found",
+        "the daemon is probably older than this command; upgrade the daemon and restart it",
     ),
     (
         " not found",
@@ -382,6 +386,12 @@ mod tests {
             let failure = failure_from_response(StatusCode::BAD_REQUEST, text);
             assert!(failure.hint.is_some(), "{text}");
         }
+    }
+
+    #[test]
+    fn an_unknown_route_is_not_mistaken_for_an_unknown_object() {
+        let failure = failure_from_response(StatusCode::NOT_FOUND, "page not found");
+        assert!(failure.hint.unwrap().contains("older than this command"));
     }
 
     #[test]

@@ -58,6 +58,12 @@ pub struct GroupStatus {
     pub managers_up: Option<usize>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub autolock: Option<bool>,
+    /// The cluster's feature level. Omitted if there is no leader.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub feature_level: Option<u32>,
+    /// The highest feature level that this manager's version supports.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub supported_feature_level: Option<u32>,
     /// The creation time of the backup that the cluster was restored from, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backup_at: Option<DateTime>,

@@ -25,8 +25,8 @@ use crate::{
 
 /// How far object versions skip ahead after a restore, so that no version is reused.
 const VERSION_GAP: u64 = 1 << 32;
-const AWAITING_APPROVAL: &str =
-    "this node was restored from a backup: run `waxseal node approve NODE` to readmit it";
+const AWAITING_APPROVAL: &str = "this node was restored from a backup and hasn't connected since: if it isn't approved yet, run \
+     `waxseal node approve NODE`";
 
 /// The root of a restored cluster.
 pub enum RestoredRoot {

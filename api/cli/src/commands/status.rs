@@ -105,6 +105,7 @@ fn print(status: &NodeStatus) -> Result<(), Failure> {
         )
         .add_all("Behind", behind.map(|lag| counted(lag, "entry")))
         .add_all("Docker Engine", status.engine.as_ref().map(engine_text))
+        .add_all("Feature level", group.and_then(feature_level))
         .add("Version", &status.version);
     pairs.print()?;
     for warning in &status.warnings {
@@ -115,6 +116,16 @@ fn print(status: &NodeStatus) -> Result<(), Failure> {
     suggested_steps(status)
         .iter()
         .try_for_each(|step| output::line(format!("  {}", shown(step))))
+}
+
+fn feature_level(group: &GroupStatus) -> Option<String> {
+    let level = group.feature_level?;
+    Some(match group.supported_feature_level {
+        Some(supported) if supported > level => {
+            format!("{level}; rises to {supported} when all managers are upgraded")
+        }
+        _ => level.to_string(),
+    })
 }
 
 /// Describes the quorum and, if known, how many managers are reachable.

@@ -13,7 +13,7 @@ use waxseal_api_types::identity::{
 };
 use waxseal_ca::service::{JwtKey, ServiceCa};
 use waxseal_cluster::{
-    Refusal, State as ClusterState,
+    IDENTITY_LEVEL, Refusal, State as ClusterState,
     access::Scope,
     chain_text,
     identity::{Reports, SettingsChange, settings_of},
@@ -98,7 +98,11 @@ async fn status(State(api): State<ApiState>) -> Result<Response, Problem> {
 }
 
 async fn bundle(State(api): State<ApiState>) -> Result<Response, Problem> {
-    let authority = api.read(|it| it.identity_authority().cloned()).await?;
+    let authority = api.read(|state| {
+        state.require_level(IDENTITY_LEVEL, "a service identity")?;
+        Ok::<_, Refusal>(state.identity_authority().cloned())
+    });
+    let authority = authority.await?.map_err(ApiError::from)?;
     let authority = authority.ok_or_else(|| {
         let text = "this cluster has no root for services yet; create a service with the label \
                     `waxseal.identity=true`, or run `waxseal identity update` to create the root now";

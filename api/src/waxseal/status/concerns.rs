@@ -13,6 +13,7 @@ pub(super) struct Health {
     /// The number of managers that the leader can reach, including itself.
     pub(super) managers_up: usize,
     pub(super) autolock: bool,
+    pub(super) feature_level: u32,
     /// The creation time of the backup that the cluster was restored from.
     pub(super) backup_at: Option<DateTime>,
     /// The time when the last complete backup was stored.
@@ -82,6 +83,7 @@ impl Health {
             managers_up: managers()
                 .filter(|manager| manager.leader || is_up(manager.reachability()))
                 .count(),
+            feature_level: state.cluster().map_or(0, |it| it.feature_level),
             autolock: spec
                 .and_then(|spec| spec.encryption_config.as_ref())
                 .is_some_and(|encryption| encryption.auto_lock_managers),

@@ -56,6 +56,8 @@ async fn status(State(api): State<ApiState>) -> Result<Response, Problem> {
         lag: group.lag,
         managers_up: health.as_ref().map(|health| health.managers_up),
         autolock: health.as_ref().map(|health| health.autolock),
+        feature_level: health.as_ref().map(|health| health.feature_level),
+        supported_feature_level: Some(waxseal_cluster::FEATURE_LEVEL),
         backup_at: health.as_ref().and_then(|health| health.backup_at.clone()),
         last_backup_at: health
             .as_ref()

@@ -10,7 +10,7 @@ pub(super) const SOON: Duration = Duration::from_secs(120);
 
 /// Each feature's level and `waxseal` command, in an order that works. `FILE` stands for a `.env`
 /// file, and `SECRET` for an existing secret.
-const FEATURES: [(u32, &str); 17] = [
+const FEATURES: [(u32, &str); 18] = [
     (11, "audit ls"),
     (11, "audit checkpoint"),
     (11, "audit export"),
@@ -19,6 +19,7 @@ const FEATURES: [(u32, &str); 17] = [
     (11, "stack confine shop"),
     (11, "secret allow SECRET --service identified"),
     (12, "identity update --lifetime 2h"),
+    (12, "identity bundle"),
     (12, "identity rotate-jwt"),
     (
         12,
@@ -50,6 +51,8 @@ pub(super) fn wait_for_the_level(node: &Waxseal, secret: &str, level: u32) -> Re
         }
     }
     ensure!(wrong.is_empty(), "{wrong:#?}");
+    let status = node.cli.run(&["status"])?.out();
+    ensure!(status.contains(&format!("{level}; rises to")), "{status}");
     let audit = console_works(node)?;
     ensure!(audit.contains(&message(11)), "{audit}");
     Ok(())

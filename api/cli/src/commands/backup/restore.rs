@@ -172,7 +172,7 @@ async fn print_restore_summary(client: &Client, restored: &Restored) -> Result<(
     if restored.workers > 0 {
         output::line(
             "\nif the manager addresses have changed, run this on each worker: waxseal manager \
-             peer ADDRESS",
+             peer ADDRESS\nworkers with a stock Docker Engine must leave and join again instead",
         )?;
     }
     match restored.root.as_str() {
