@@ -40,6 +40,9 @@ const LEAVE_LOCKED: &str = "Swarm is encrypted and locked. Please unlock it firs
 impl Daemon {
     /// Leaves the cluster and removes all its files.
     pub(crate) async fn leave_cluster(&self, force: bool) -> Result<(), ClusterError> {
+        if !force {
+            self.wait_for_role_change().await;
+        }
         let mut control = self.control.lock().await;
         match &*control {
             Control::Inactive => return Err(ClusterError::NotInSwarm),
@@ -101,6 +104,17 @@ impl Daemon {
         self.context.root.clear_swarm().map_err(|error| {
             ClusterError::Internal(format!("failed to remove the cluster's files: {error}"))
         })
+    }
+
+    /// A demoted node stops its manager before it installs the worker certificate. In between,
+    /// `docker info` already shows a worker, so the node must be allowed to leave as one.
+    async fn wait_for_role_change(&self) {
+        let waiting = async {
+            while self.view().is_manager() && self.view().manager().is_none() {
+                tokio::time::sleep(DEMOTION_POLL_INTERVAL).await;
+            }
+        };
+        let _ = tokio::time::timeout(DEMOTION_TIMEOUT, waiting).await;
     }
 
     /// Leaves a cluster that failed to start and whose state exists only on this node. The files

@@ -10,7 +10,7 @@ use serde_json::json;
 use waxseal_tests::{
     DaemonOptions, Managers, Workload, eventually,
     fault::{Fault, Op},
-    local_scenario, next_write, scenario,
+    local_scenario, next_write, node_id, scenario,
 };
 
 use super::{FAILOVER, SOON, on_switch};
@@ -72,6 +72,28 @@ fn slow_and_full_disks_lose_nothing() -> Result<()> {
         let count = load.finish(&all, scene.dir())?;
         ensure!(count > 10, "{count}");
         Ok(())
+    })
+}
+
+#[test]
+fn a_demoted_node_can_leave_as_soon_as_it_shows_as_a_worker() -> Result<()> {
+    local_scenario("demoted-leave", |scene| {
+        let options = DaemonOptions {
+            faults: true,
+            ..DaemonOptions::default()
+        };
+        let group = Managers::with(scene, vec![options; 2], &[])?;
+        let leader = &group.nodes[group.leader(0)?];
+        let demoted = &group.nodes[group.followers()?[0]];
+        Fault::on(demoted).delay("swarm-node.key.tmp", Op::Write, STALL)?;
+        let id = node_id(&demoted.engine)?;
+        leader.cli.ok(&["node", "demote", &id])?;
+        eventually("the node shows as a worker", SOON, || {
+            let swarm = &demoted.engine.get("/info")?["Swarm"];
+            ensure!(swarm["ControlAvailable"] == false, "{swarm}");
+            Ok(())
+        })?;
+        demoted.cli.ok_line("swarm leave").map(drop)
     })
 }
 
