@@ -168,7 +168,7 @@ fn metrics(visits: u64) -> [Metric; 10] {
         bytes("memory (KiB)", |it| it.memory, Some(1024 * KIB + records)),
         count("threads", |it| it.threads, 4),
         // The leader has more connections, and any manager can become the leader.
-        count("descriptors", |it| it.descriptors, 16),
+        count("descriptors", |it| it.descriptors, 8),
         count("mounts", |it| it.held.mounts.len() as u64, 0),
         count("task directories", |it| it.held.tasks.len() as u64, 0),
         // A task's previous identity files stay for a while after each renewal.
