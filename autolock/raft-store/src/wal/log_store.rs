@@ -173,8 +173,8 @@ impl<C: StoreConfig> LogStore<C> {
         self.remove_segments_if_empty().await
     }
 
-    /// Raft doesn't purge the same entry twice. If the log is already empty when a segment begins,
-    /// the previous segment would otherwise stay until the next write and purge.
+    /// Removes old segments if every entry has been purged. Raft doesn't repeat a purge, so these
+    /// segments would otherwise stay on disk until a new entry is written and purged.
     async fn remove_segments_if_empty(&self) -> Result<(), StoreError> {
         if let Some(purged) = self.core.fully_purged() {
             self.wait(|done| self.core.purge(purged, done)).await?;

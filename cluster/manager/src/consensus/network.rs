@@ -83,7 +83,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 pub(crate) struct Client {
     target: RaftId,
     network: Network,
-    /// Number of entries in the last append that had any, if it timed out.
+    /// Number of entries in the last non-empty append if that append timed out, or 0 otherwise.
     unanswered: u64,
     /// The last entry that the member accepted from this client, and when.
     taken: Option<(LogId<RaftId>, Instant)>,
@@ -202,9 +202,9 @@ impl Client {
         self.network.conditions.record_confirmed(self.target, last);
     }
 
-    /// Sends entries, unless the member turns out to have them. To find the end of a member's log, a
-    /// new leader sends batches from several positions. An empty append can test a position too, so
-    /// the time to take over doesn't depend on the size of the entries.
+    /// Sends entries unless the member already has them. A new leader finds the end of a member's
+    /// log by trying several positions. Checking each position with an empty append first avoids
+    /// resending large entries, which would slow down failover.
     async fn append_unless_present(
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,

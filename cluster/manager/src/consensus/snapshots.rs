@@ -59,8 +59,8 @@ impl Erasure {
         self.removed.is_some_and(|at| now - at >= ERASE_AFTER)
     }
 
-    /// Returns true if the last snapshot was taken before all entries to erase were applied, and
-    /// they are applied now.
+    /// Returns true if all entries to erase have been applied, but the latest snapshot doesn't
+    /// cover all of them yet.
     fn needs_snapshot(&self, taken: Option<LogId<RaftId>>, applied: Option<LogId<RaftId>>) -> bool {
         taken < self.upto && self.upto <= applied
     }

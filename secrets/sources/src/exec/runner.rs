@@ -84,10 +84,11 @@ impl CommandLine {
     }
 }
 
-/// Starts a program with the beginning of its input already in the pipe, and returns the rest.
+/// Writes the first part of the input to the pipe, starts the program, and returns the unwritten
+/// input.
 ///
-/// If the daemon dies right after the start, the program still gets a short input in full. Otherwise,
-/// a command that saves the unlock key would replace the saved key with nothing.
+/// A short input reaches the program even if the daemon dies immediately. Otherwise, a command that
+/// saves the unlock key could overwrite the key with empty input.
 fn start(mut command: Command, input: &[u8]) -> io::Result<(Child, &[u8])> {
     let (first, rest) = input.split_at(input.len().min(MIN_PIPE_BYTES));
     let (reader, mut writer) = io::pipe()?;
