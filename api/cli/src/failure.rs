@@ -196,7 +196,7 @@ fn failure_from_response(status: http::StatusCode, text: &str) -> Failure {
 }
 
 /// Hints for Docker Engine messages that lack one, as pairs of substring and hint.
-const HINTS: [(&str, &str); 9] = [
+const HINTS: [(&str, &str); 8] = [
     (
         " is in use by the following service",
         "remove it from those services first, with `waxseal service update --secret-rm` or \
@@ -225,17 +225,19 @@ const HINTS: [(&str, &str); 9] = [
         "run `waxseal secret ls` to list the secrets",
     ),
     (
-        "page not found",
-        "the daemon is probably older than this command; upgrade the daemon and restart it",
-    ),
-    (
         " not found",
         "use a full name or an ID prefix; the `ls` command lists the existing objects",
     ),
 ];
 
 /// Known responses: prefix, exit code, replacement message (empty keeps the original), and hint.
-const KNOWN_ERRORS: [(&str, Exit, &str, &str); 14] = [
+const KNOWN_ERRORS: [(&str, Exit, &str, &str); 15] = [
+    (
+        "page not found",
+        Exit::Refused,
+        "",
+        "the daemon is probably older than this command; upgrade the daemon and restart it",
+    ),
     (
         "Swarm is encrypted and needs to be unlocked",
         Exit::Locked,
@@ -392,6 +394,8 @@ mod tests {
     fn an_unknown_route_is_not_mistaken_for_an_unknown_object() {
         let failure = failure_from_response(StatusCode::NOT_FOUND, "page not found");
         assert!(failure.hint.unwrap().contains("older than this command"));
+        let failure = failure_from_response(StatusCode::NOT_FOUND, "service homepage not found");
+        assert!(failure.hint.unwrap().contains("use a full name"));
     }
 
     #[test]
