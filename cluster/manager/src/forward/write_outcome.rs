@@ -241,7 +241,7 @@ mod tests {
         assert_eq!(outcome("s3", begun), WriteOutcome::NotYet);
         let repeats = |id| repeats_create(&world.state, &removals, &create(id));
         assert_eq!(["s1", "s2", "s3"].map(repeats), [true, true, false]);
-        // After a removal is forgotten, any missing object may have been the one that was removed.
+        // Once the list overflows, it can't prove that a missing object was never created.
         (0..MAX_REMOVALS).for_each(|_| removals.record(&changes));
         assert_eq!(removals.0.lock().ids.len(), MAX_REMOVALS);
         assert_eq!(outcome("s3", begun), WriteOutcome::Unclear);
