@@ -145,7 +145,8 @@ async fn only_the_engine_of_this_host_is_served() {
         token: token.as_bytes().to_vec(),
         ..IssueNodeCertificateRequest::default()
     };
-    let wrong = format!("{}x", &token[..token.len() - 1]);
+    let other = if token.ends_with('x') { 'y' } else { 'x' };
+    let wrong = format!("{}{other}", &token[..token.len() - 1]);
     let mut node_ca = stranger.node_ca();
     let refused = node_ca.issue_node_certificate(request(&wrong)).await;
     assert_eq!(refused.unwrap_err().code(), Code::PermissionDenied);
