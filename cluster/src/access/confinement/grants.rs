@@ -160,8 +160,10 @@ impl StackGrant {
 
     /// Returns `None` if no grant can have this value.
     pub(super) fn new(kind: GrantKind, value: &str) -> Option<StackGrant> {
-        let value = is_safe_value(value).then(|| kind.canonical(value))??;
-        is_safe_value(&value).then_some(StackGrant {
+        let canonical = |text: &str| is_safe_value(text).then(|| kind.canonical(text))?;
+        let value = canonical(value)?;
+        // A stored value is parsed again whenever the stack's grants change.
+        (canonical(&value)? == value).then_some(StackGrant {
             kind: kind.into(),
             value,
         })

@@ -86,6 +86,15 @@ fn grants_have_one_spelling() {
 }
 
 #[test]
+fn a_value_is_rejected_if_its_stored_form_could_not_be_parsed_again() {
+    // With `docker.io/` in front, this name exceeds the limit of 255 bytes.
+    let long = format!("{}/*", "a".repeat(250));
+    for (kind, value) in [("image", long.as_str()), ("cap", "cap_cap_chown")] {
+        StackGrant::parse(kind, value).unwrap_err();
+    }
+}
+
+#[test]
 fn confining_needs_the_feature_level_and_a_current_version() {
     let mut state = cluster();
     let early = confine(&state, "shop", [("port", "80")].into_iter(), false).unwrap();
