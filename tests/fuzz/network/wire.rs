@@ -62,11 +62,30 @@ fn read<M: Message + Default + PartialEq>(bytes: &[u8]) -> Option<usize> {
     Some(encoded.len())
 }
 
+/// Like [`read`], but a request that exceeds a limit must be cut down to one that doesn't.
+fn read_statuses(bytes: &[u8]) -> Option<usize> {
+    let request = swarmkit::UpdateTaskStatusRequest::decode(bytes).ok()?;
+    if !request.too_many {
+        return read::<swarmkit::UpdateTaskStatusRequest>(bytes);
+    }
+    let encoded = request.encode_to_vec();
+    let kept = swarmkit::UpdateTaskStatusRequest::decode(&encoded[..]).expect("our own encoding");
+    assert!(!kept.too_many, "more than the limit was decoded");
+    assert!(kept.session_id == request.session_id && kept.updates == request.updates);
+    Some(encoded.len())
+}
+
 macro_rules! kinds {
+    (@read $package:ident UpdateTaskStatusRequest) => {
+        read_statuses
+    };
+    (@read $package:ident $message:ident) => {
+        read::<$package::$message>
+    };
     ($($package:ident: $($message:ident)+;)+) => {
         [$($(Kind {
             name: stringify!($message),
-            read: read::<$package::$message>,
+            read: kinds!(@read $package $message),
         },)+)+]
     };
 }
