@@ -83,9 +83,29 @@ impl Snapshot {
     pub(super) fn settled(swarm: &StockSwarm) -> Result<Snapshot> {
         eventually("the swarm stops changing", SOON, || {
             let before = Snapshot::take(swarm)?;
+            before.roots_are_current()?;
             sleep(QUIET);
             before.equals(&Snapshot::take(swarm)?).map(|()| before)
         })
+    }
+
+    /// Checks that every ready node reports the swarm's root, unless the root is being rotated.
+    ///
+    /// An engine also trusts the gate's root while it moves back to Docker. If it drops that root
+    /// while it is opening a session, it reports the change only at its next check, 20 s later.
+    fn roots_are_current(&self) -> Result<()> {
+        let swarm = &self.0[&("swarm", String::new())];
+        if swarm["RootRotationInProgress"] == true {
+            return Ok(());
+        }
+        for ((kind, _), node) in &self.0 {
+            if *kind == "nodes" && node["Status"]["State"] == "ready" {
+                let root = &node["Description"]["TLSInfo"]["TrustRoot"];
+                let is_current = *root == swarm["TLSInfo"]["TrustRoot"];
+                ensure!(is_current, "{} reports the roots {root}", name(node));
+            }
+        }
+        Ok(())
     }
 
     /// Leaves out everything except containers.
