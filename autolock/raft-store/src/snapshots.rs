@@ -47,6 +47,8 @@ struct StoreState {
     next_number: Mutex<u64>,
     /// The next draft, whose space is already allocated.
     reserved: Mutex<Option<Draft>>,
+    /// Each draft in use holds a clone of this until it is installed or dropped.
+    drafts: Arc<()>,
     retired: Arc<RetiredFiles>,
 }
 
@@ -143,6 +145,7 @@ impl SnapshotStore {
             older: Mutex::new(older),
             next_number: Mutex::new(next_number),
             reserved: Mutex::default(),
+            drafts: Arc::default(),
             retired: retired.clone(),
         })))
     }
@@ -178,6 +181,17 @@ impl SnapshotStore {
         self.0.latest.lock().clone()
     }
 
+    /// Returns whether the latest snapshot includes the entry at `index`.
+    pub(crate) fn covers(&self, index: u64) -> bool {
+        let last = self.latest().and_then(|latest| latest.meta().last_log_id);
+        last.is_some_and(|last| last.index >= index)
+    }
+
+    /// Returns whether a snapshot has been started but hasn't been installed or dropped yet.
+    pub(crate) fn has_draft(&self) -> bool {
+        Arc::strong_count(&self.0.drafts) > 1
+    }
+
     /// Returns the path of the latest snapshot and whether its file still exists.
     pub(crate) fn latest_file(&self) -> Option<(PathBuf, bool)> {
         let latest = self.latest()?;
@@ -195,10 +209,11 @@ impl SnapshotStore {
     /// Returns [`StoreError::Io`] if the file can't be created.
     pub fn begin(&self) -> Result<SnapshotDraft, StoreError> {
         let reserved = self.0.reserved.lock().take();
-        let draft = match reserved {
+        let mut draft = match reserved {
             Some(draft) if draft.is_current(&self.0.keys) => draft,
             _ => Draft::create(&self.0, 0)?,
         };
+        draft.in_use = Some(Arc::clone(&self.0.drafts));
         Ok(SnapshotDraft(Arc::new(Mutex::new(Some(draft)))))
     }
 
@@ -221,19 +236,22 @@ impl SnapshotStore {
         Ok(())
     }
 
-    /// Sets how many snapshots to keep in addition to the latest. The default is zero.
+    /// Sets how many snapshots to keep in addition to the latest. The default is zero. Excess
+    /// snapshots are removed immediately, so that a restart doesn't keep a replaced one for longer.
     ///
     /// # Errors
     /// Returns [`StoreError::Io`] if an excess snapshot can't be removed.
     pub fn keep_older(&self, keep: usize) -> Result<(), StoreError> {
         let mut older = self.0.older.lock();
         older.keep = keep;
-        self.prune(&mut older)
+        let surplus = older.files.len().saturating_sub(keep);
+        self.remove(&mut older.files.drain(..surplus))
     }
 
     /// Durably installs `data` as the latest snapshot and removes older snapshots beyond the
     /// [`Self::keep_older`] limit. A stored snapshot is copied unless it is already this store's
-    /// latest snapshot and its metadata matches `meta`.
+    /// latest snapshot and its metadata matches `meta`. If the latest snapshot is newer than `meta`,
+    /// this discards `data` and returns the latest snapshot.
     ///
     /// # Errors
     /// Returns [`StoreError::Io`], or [`StoreError::Corrupt`] for a damaged source or finished
@@ -300,6 +318,11 @@ impl SnapshotStore {
 
     fn finish(&self, meta: &Meta, mut draft: Draft) -> Result<StoredSnapshot, StoreError> {
         let mut next_number = self.0.next_number.lock();
+        // A snapshot from the leader can be installed while a local one is still being written.
+        let index = |meta: &Meta| meta.last_log_id.map(|id| id.index);
+        if let Some(newer) = self.latest().filter(|it| index(it.meta()) > index(meta)) {
+            return Ok(newer);
+        }
         let number = *next_number;
         // 1. Make the complete file durable under its temporary name.
         draft.write_metadata(meta, number)?;
@@ -379,6 +402,8 @@ struct Draft {
     /// Space for the chunk header, followed by the plaintext buffered so far.
     buffer: Zeroizing<Vec<u8>>,
     renamed: bool,
+    /// A clone of [`StoreState::drafts`], unless this draft only reserves space.
+    in_use: Option<Arc<()>>,
 }
 
 impl Draft {
@@ -406,6 +431,7 @@ impl Draft {
             number: 0,
             buffer: Zeroizing::new(Vec::new()),
             renamed: false,
+            in_use: None,
         };
         let fail = |err| StoreError::io(&draft.path, "write", err);
         if reserved_bytes > 0 {

@@ -24,8 +24,8 @@ use crate::payload::{Payload, StoreConfig, WeakPayload};
 use crate::records::{DiskMembership, RECORDS_FORMAT};
 use crate::{DurationHistogram, LogFull, PayloadError, SnapshotStore, StoreError};
 
-/// How often to check whether the next segment's file has been allocated.
-const SPARE_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// How often to check whether the next segment's file or a snapshot is ready.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 type RaftResult<T> = Result<T, StorageError<u64>>;
 
@@ -163,14 +163,28 @@ impl<C: StoreConfig> LogStore<C> {
     /// key, and the manager retries later. After any other error, the manager restarts with both
     /// keys.
     pub async fn rotate_dek(&self, new: Dek) -> Result<(), StoreError> {
-        // Flushing ensures that the next segment's file has been requested.
+        self.allocate_spare().await?;
+        self.wait(|done| self.core.rotate_dek(new, done)).await?;
+        self.remove_segments_if_empty().await
+    }
+
+    /// Waits for an attempt to allocate the next segment's file, even if an earlier one failed.
+    async fn allocate_spare(&self) -> Result<(), StoreError> {
+        // Flushing ensures that the file has been requested.
         self.wait(|done| self.core.flush(done)).await?;
         self.core.spare.retry();
         while self.core.spare.is_preparing() {
-            tokio::time::sleep(SPARE_POLL_INTERVAL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
-        self.wait(|done| self.core.rotate_dek(new, done)).await?;
-        self.remove_segments_if_empty().await
+        Ok(())
+    }
+
+    /// Waits until a durable snapshot includes the entry at `index`. Returns false if none will.
+    async fn wait_for_snapshot(&self, index: u64) -> bool {
+        while self.snapshots.has_draft() && !self.snapshots.covers(index) {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        self.snapshots.covers(index)
     }
 
     /// Removes old segments if every entry has been purged. Raft doesn't repeat a purge, so these
@@ -185,8 +199,9 @@ impl<C: StoreConfig> LogStore<C> {
     /// Starts a new segment so that purging all entries can also remove the current segment.
     ///
     /// # Errors
-    /// Returns [`StoreError::NoSpace`] and changes nothing if the new file isn't allocated yet.
+    /// Returns [`StoreError::NoSpace`] and changes nothing if the new file can't be allocated.
     pub async fn begin_segment(&self) -> Result<(), StoreError> {
+        self.allocate_spare().await?;
         self.wait(|done| self.core.begin_segment(done)).await?;
         self.remove_segments_if_empty().await
     }
@@ -376,7 +391,13 @@ impl<C: StoreConfig> RaftLogStorage<C> for LogStore<C> {
         truncated.map_err(|err| StorageIOError::write_logs(AnyError::new(&err)).into())
     }
 
+    /// openraft purges the log while it is still installing a leader's snapshot. The purge waits
+    /// for that snapshot, because the log couldn't be opened after a crash without it.
     async fn purge(&mut self, log_id: LogId<u64>) -> RaftResult<()> {
+        if !self.wait_for_snapshot(log_id.index).await {
+            let what = format!("cannot purge entry {}: no snapshot covers it", log_id.index);
+            return Err(StorageIOError::write_logs(AnyError::error(what)).into());
+        }
         let purged = self.wait(|done| self.core.purge(log_id, done)).await;
         purged.map_err(|err| StorageIOError::write_logs(AnyError::new(&err)).into())
     }

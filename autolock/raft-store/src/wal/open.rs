@@ -285,21 +285,15 @@ fn check_purged(
     state: &DiskState,
     snapshots: &SnapshotStore,
 ) -> Result<(), StoreError> {
-    let Some(purged) = &state.purged else {
-        return Ok(());
-    };
-    let covered = snapshots
-        .latest()
-        .and_then(|latest| latest.meta().last_log_id);
-    match covered {
-        Some(covered) if covered.index >= purged.index => Ok(()),
-        _ => {
+    match &state.purged {
+        Some(purged) if !snapshots.covers(purged.index) => {
             let what = format!(
                 "no snapshot covers entry {}, which was purged",
                 purged.index
             );
             Err(StoreError::corrupt(&options.dir, 0, what))
         }
+        _ => Ok(()),
     }
 }
 

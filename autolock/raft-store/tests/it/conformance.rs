@@ -3,9 +3,9 @@
 use openraft::testing::{StoreBuilder, Suite};
 use openraft::{AnyError, StorageError, StorageIOError};
 use tempfile::TempDir;
-use waxseal_raft_store::{LogLimits, StoreOptions, open};
+use waxseal_raft_store::{LogLimits, open};
 
-use crate::support::{Log, StateMachine, TypeConfig, options};
+use crate::support::{Log, StateMachine, TypeConfig, install, options};
 
 struct Builder {
     limits: fn(LogLimits) -> LogLimits,
@@ -14,13 +14,14 @@ struct Builder {
 impl StoreBuilder<TypeConfig, Log, StateMachine, TempDir> for Builder {
     async fn build(&self) -> Result<(TempDir, Log, StateMachine), StorageError<u64>> {
         let dir = tempfile::tempdir().map_err(|err| StorageIOError::write(AnyError::new(&err)))?;
-        let options = options(dir.path(), 1, &[]);
-        let options = StoreOptions {
-            limits: (self.limits)(options.limits),
-            ..options
-        };
-        let opened = open(options).map_err(|err| StorageIOError::read(AnyError::new(&err)))?;
-        Ok((dir, opened.log, StateMachine::new(opened.snapshots)))
+        let [log, machine] = ["log", "machine"].map(|name| {
+            let mut options = options(&dir.path().join(name), 1, &[]);
+            options.limits = (self.limits)(options.limits);
+            open::<TypeConfig>(options).unwrap()
+        });
+        // The suite purges without taking snapshots, so the log gets one that covers everything.
+        install(&log.snapshots, log.snapshots.begin().unwrap(), u64::MAX);
+        Ok((dir, log.log, StateMachine::new(machine.snapshots)))
     }
 }
 

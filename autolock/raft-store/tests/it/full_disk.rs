@@ -74,6 +74,18 @@ fn a_full_disk_refuses_commands_before_they_are_proposed() {
 }
 
 #[test]
+fn a_new_segment_can_be_started_once_there_is_space_again() {
+    let disk = Arc::new(DangerSimDisk::new(1));
+    let Opened { log, .. } = open_on(&disk, 1, &[]).unwrap();
+    // The second segment is already allocated, and there is no space for a third.
+    disk.set_capacity(Some(disk.used() + SEGMENT / 2));
+    run(log.begin_segment()).unwrap();
+    assert!(run(log.begin_segment()).unwrap_err().is_full());
+    disk.set_capacity(None);
+    run(log.begin_segment()).unwrap();
+}
+
+#[test]
 fn a_log_opens_on_a_full_disk_and_writes_resume_with_space() {
     let disk = Arc::new(DangerSimDisk::new(1));
     let open = || {

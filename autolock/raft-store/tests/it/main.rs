@@ -10,6 +10,7 @@ mod copies;
 mod corruption;
 mod fast_paths;
 mod full_disk;
+mod installs;
 mod power_failure;
 mod rotation;
 mod single_node;

@@ -79,9 +79,6 @@ fn a_new_segment_replaces_one_whose_entries_are_all_purged() {
     run(append(&mut opened.log, 1..5, 100)).unwrap();
     snapshot(&opened, 4);
     run(opened.log.purge(log_id(1, 4))).unwrap();
-    while opened.log.is_preparing() {
-        std::thread::yield_now();
-    }
     run(opened.log.begin_segment()).unwrap();
     assert_eq!(opened.log.usage_since(None).segments, 1);
     drop(opened);

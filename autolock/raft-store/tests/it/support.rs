@@ -17,7 +17,7 @@ use openraft::{
 use waxseal_autolock::{Dek, DekRing, Owner};
 use waxseal_raft_store::{
     Disk, LogLimits, LogStore, Member, Meta, Opened, Payload, PayloadError, SnapshotData,
-    SnapshotStore, StoreError, StoreOptions, WeakPayload, open,
+    SnapshotDraft, SnapshotStore, StoreError, StoreOptions, WeakPayload, open,
 };
 
 /// A command whose bytes a real manager would keep secret.
@@ -157,6 +157,16 @@ pub(crate) async fn read(
             _ => (entry.log_id.index, Vec::new()),
         })
         .collect()
+}
+
+/// Installs `draft` as a snapshot that ends at `index`. Returns where the latest snapshot ends.
+pub(crate) fn install(snapshots: &SnapshotStore, draft: SnapshotDraft, index: u64) -> u64 {
+    let meta = Meta {
+        last_log_id: Some(log_id(1, index)),
+        ..Meta::default()
+    };
+    let latest = snapshots.install(&meta, SnapshotData::Draft(draft));
+    latest.unwrap().meta().last_log_id.unwrap().index
 }
 
 /// Runs a test's future.

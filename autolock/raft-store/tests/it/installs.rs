@@ -1,0 +1,79 @@
+//! Tests snapshots that are installed while the log is purged or another snapshot is written.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::storage::RaftLogStorage;
+use waxseal_raft_store::{DangerSimDisk, Opened, open};
+
+use crate::support::{
+    TypeConfig, append, files, install, log_id, open_on, options, read, run, text,
+};
+
+#[test]
+fn a_purge_waits_for_its_snapshot_and_fails_without_it() {
+    for is_installed in [true, false] {
+        let disk = Arc::new(DangerSimDisk::new(1));
+        let Opened {
+            mut log, snapshots, ..
+        } = open_on(&disk, 1, &[]).unwrap();
+        run(async {
+            append(&mut log, 1..5, 100).await.unwrap();
+            let draft = snapshots.begin().unwrap();
+            let mut purger = log.clone();
+            let purge = tokio::spawn(async move { purger.purge(log_id(1, 9)).await });
+            tokio::task::yield_now().await;
+            assert_eq!(read(&mut log, ..).await.len(), 4, "nothing is purged yet");
+            if is_installed {
+                install(&snapshots, draft, 9);
+                purge.await.unwrap().unwrap();
+            } else {
+                drop(draft);
+                let error = text(&purge.await.unwrap().unwrap_err());
+                assert!(error.contains("no snapshot covers it"), "{error}");
+            }
+        });
+        drop(log);
+        let Opened { mut log, .. } = open_on(&disk, 1, &[]).unwrap();
+        assert_eq!(run(read(&mut log, ..)).is_empty(), is_installed);
+    }
+}
+
+#[test]
+fn a_slow_local_snapshot_does_not_replace_a_newer_one() {
+    let disk = Arc::new(DangerSimDisk::new(1));
+    let Opened {
+        mut log, snapshots, ..
+    } = open_on(&disk, 1, &[]).unwrap();
+    run(append(&mut log, 1..5, 100)).unwrap();
+    let local = snapshots.begin().unwrap();
+    install(&snapshots, snapshots.begin().unwrap(), 9);
+    run(log.purge(log_id(1, 9))).unwrap();
+    assert_eq!(install(&snapshots, local, 4), 9);
+    drop(log);
+    open_on(&disk, 1, &[]).unwrap();
+}
+
+#[test]
+fn a_replaced_snapshot_is_not_kept_after_a_restart() {
+    let dir = tempfile::tempdir().unwrap();
+    let start = || {
+        let mut options = options(dir.path(), 1, &[]);
+        options.limits.copy_time = Duration::from_secs(300);
+        let opened = open::<TypeConfig>(options).unwrap();
+        opened.snapshots.keep_older(0).unwrap();
+        opened
+    };
+    let count = || {
+        let names = files(dir.path()).unwrap().into_keys();
+        names.filter(|name| name.starts_with("snapshot-")).count()
+    };
+    let opened = start();
+    for index in [1, 2] {
+        install(&opened.snapshots, opened.snapshots.begin().unwrap(), index);
+    }
+    assert_eq!(count(), 2, "the first one is kept for copies");
+    drop(opened);
+    start();
+    assert_eq!(count(), 1);
+}
