@@ -44,8 +44,10 @@ struct Erasure {
     removed: Option<Instant>,
     /// Payloads removed before this time are erased, or will be by the snapshot in progress.
     covered: Option<Instant>,
-    /// The last entry in the segments to erase. The erasure ends when a snapshot covers it.
+    /// The last entry in the segments to erase. It is purged when a snapshot covers it.
     upto: Option<LogId<RaftId>>,
+    /// That entry and the time when its purge was requested, until the purge is done.
+    purging: Option<(LogId<RaftId>, Instant)>,
 }
 
 impl Erasure {
@@ -71,7 +73,29 @@ impl Erasure {
             removed: None,
             covered: now.checked_sub(MAX_ANNOUNCEMENT_LEAD),
             upto: last,
+            purging: None,
         };
+    }
+
+    /// Returns true if everything that the latest snapshot covers must be purged.
+    ///
+    /// A leader postpones a purge while it is sending those entries, and forgets the purge if it
+    /// steps down. The erasure therefore starts over if its purge doesn't happen.
+    fn needs_purge(
+        &mut self,
+        taken: Option<LogId<RaftId>>,
+        purged: Option<LogId<RaftId>>,
+        now: Instant,
+    ) -> bool {
+        self.purging.take_if(|(upto, _)| purged >= Some(*upto));
+        if let Some((_, since)) = self.purging.take_if(|(_, at)| now - *at >= ERASE_AFTER) {
+            self.removed.get_or_insert(since);
+        }
+        let is_erasing = self.upto.is_some();
+        if let Some(upto) = self.upto.take_if(|upto| taken >= Some(*upto)) {
+            self.purging = Some((upto, now));
+        }
+        is_erasing
     }
 }
 
@@ -119,24 +143,26 @@ impl RaftNode {
             let snapshot_bytes = self.snapshots.latest().map_or(0, |it| it.file_bytes());
             let is_due = policy.is_due(usage, snapshot_bytes)
                 || is_first
-                || erasure.is_due(now)
                 || erasure.needs_snapshot(taken, applied);
-            if is_due && self.monitor.work.is_empty() {
-                match self.reserve(0).await {
-                    Ok(()) => {
-                        waits = false;
-                        if erasure.is_due(now) {
-                            // Start a new segment for later entries so that the old one can be
-                            // purged.
-                            if let Err(error) = self.log.begin_segment().await {
-                                tracing::debug!(%error, "could not create a new log segment yet");
-                                continue;
-                            }
+            if (is_due || erasure.is_due(now)) && self.monitor.work.is_empty() {
+                let mut ready = self.reserve(0).await;
+                if ready.is_ok() && erasure.is_due(now) {
+                    // Start a new segment for later entries so that the old one can be purged.
+                    match self.log.begin_segment().await {
+                        Ok(()) => {
                             let Ok(log) = self.log.clone().get_log_state().await else {
                                 return;
                             };
                             erasure.begin(log.last_log_id, now);
                         }
+                        // A snapshot that is due anyway goes ahead, because it can free up space.
+                        Err(_) if is_due => {}
+                        Err(error) => ready = Err(error),
+                    }
+                }
+                match ready {
+                    Ok(()) => {
+                        waits = false;
                         if self.raft.trigger().snapshot().await.is_err() {
                             return;
                         }
@@ -151,12 +177,10 @@ impl RaftNode {
                     Err(_) => {}
                 }
             }
-            let target = match erasure.upto {
-                Some(_) => {
-                    erasure.upto.take_if(|upto| taken >= Some(*upto));
-                    taken_index
-                }
-                None => taken_index.and_then(|taken| self.log.purge_target(taken, &policy)),
+            let target = if erasure.needs_purge(taken, purged, now) {
+                taken_index
+            } else {
+                taken_index.and_then(|taken| self.log.purge_target(taken, &policy))
             };
             if let Some(target) =
                 target.filter(|target| purged.is_none_or(|purged| *target > purged.index))
@@ -198,6 +222,20 @@ mod tests {
         assert!(!erasure.needs_snapshot(id(8), id(8)));
         assert!(erasure.needs_snapshot(id(8), id(9)));
         assert!(!erasure.needs_snapshot(id(9), id(10)));
+    }
+
+    #[test]
+    fn an_erasure_starts_over_if_its_purge_does_not_happen() {
+        let id = |index| Some(LogId::new(openraft::CommittedLeaderId::new(1, 1), index));
+        let now = Instant::now();
+        let later = now + ERASE_AFTER;
+        for (purged, is_repeated) in [(id(9), false), (id(8), true)] {
+            let mut erasure = Erasure::default();
+            erasure.begin(id(9), now);
+            assert!(erasure.needs_purge(id(9), None, now));
+            assert!(!erasure.needs_purge(id(9), purged, later));
+            assert_eq!(erasure.is_due(later), is_repeated);
+        }
     }
 
     #[test]
