@@ -250,8 +250,8 @@ impl SnapshotStore {
 
     /// Durably installs `data` as the latest snapshot and removes older snapshots beyond the
     /// [`Self::keep_older`] limit. A stored snapshot is copied unless it is already this store's
-    /// latest snapshot and its metadata matches `meta`. If the latest snapshot is newer than `meta`,
-    /// this discards `data` and returns the latest snapshot.
+    /// latest snapshot and its metadata matches `meta`. If the latest snapshot is newer than
+    /// `meta`, this discards `data` and returns the latest snapshot.
     ///
     /// # Errors
     /// Returns [`StoreError::Io`], or [`StoreError::Corrupt`] for a damaged source or finished
