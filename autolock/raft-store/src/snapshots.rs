@@ -237,7 +237,7 @@ impl SnapshotStore {
     }
 
     /// Sets how many snapshots to keep in addition to the latest. The default is zero. Excess
-    /// snapshots are removed immediately, so that a restart doesn't keep a replaced one for longer.
+    /// snapshots are removed immediately. Otherwise, a restart would delay their removal.
     ///
     /// # Errors
     /// Returns [`StoreError::Io`] if an excess snapshot can't be removed.

@@ -62,7 +62,7 @@ fn read<M: Message + Default + PartialEq>(bytes: &[u8]) -> Option<usize> {
     Some(encoded.len())
 }
 
-/// Like [`read`], but a request that exceeds a limit must be cut down to one that doesn't.
+/// Like [`read`], but also checks that decoding truncates an oversized request to fit the limit.
 fn read_statuses(bytes: &[u8]) -> Option<usize> {
     let request = swarmkit::UpdateTaskStatusRequest::decode(bytes).ok()?;
     if !request.too_many {

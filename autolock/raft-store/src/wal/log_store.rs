@@ -392,7 +392,7 @@ impl<C: StoreConfig> RaftLogStorage<C> for LogStore<C> {
     }
 
     /// openraft purges the log while it is still installing a leader's snapshot. The purge waits
-    /// for that snapshot, because the log couldn't be opened after a crash without it.
+    /// until that snapshot is durable. Otherwise, a crash could leave a log that fails to open.
     async fn purge(&mut self, log_id: LogId<u64>) -> RaftResult<()> {
         if !self.wait_for_snapshot(log_id.index).await {
             let what = format!("cannot purge entry {}: no snapshot covers it", log_id.index);

@@ -46,7 +46,7 @@ struct Erasure {
     covered: Option<Instant>,
     /// The last entry in the segments to erase. It is purged when a snapshot covers it.
     upto: Option<LogId<RaftId>>,
-    /// That entry and the time when its purge was requested, until the purge is done.
+    /// The last entry that the pending purge must remove, and when the purge was requested.
     purging: Option<(LogId<RaftId>, Instant)>,
 }
 
@@ -155,7 +155,7 @@ impl RaftNode {
                             };
                             erasure.begin(log.last_log_id, now);
                         }
-                        // A snapshot that is due anyway goes ahead, because it can free up space.
+                        // Still take a snapshot that is due anyway, since it can free up space.
                         Err(_) if is_due => {}
                         Err(error) => ready = Err(error),
                     }

@@ -162,7 +162,7 @@ impl StackGrant {
     pub(super) fn new(kind: GrantKind, value: &str) -> Option<StackGrant> {
         let canonical = |text: &str| is_safe_value(text).then(|| kind.canonical(text))?;
         let value = canonical(value)?;
-        // A stored value is parsed again whenever the stack's grants change.
+        // The canonical value must be valid too, because it is parsed again when grants change.
         (canonical(&value)? == value).then_some(StackGrant {
             kind: kind.into(),
             value,

@@ -92,7 +92,7 @@ impl Snapshot {
     /// Checks that every ready node reports the swarm's root, unless the root is being rotated.
     ///
     /// An engine also trusts the gate's root while it moves back to Docker. If it drops that root
-    /// while it is opening a session, it reports the change only at its next check, 20 s later.
+    /// while it is opening a session, it doesn't report the change for up to 20 seconds.
     fn roots_are_current(&self) -> Result<()> {
         let swarm = &self.0[&("swarm", String::new())];
         if swarm["RootRotationInProgress"] == true {
