@@ -358,11 +358,8 @@ impl SnapshotStore {
     fn remove(&self, stored: &mut dyn Iterator<Item = StoredSnapshot>) -> Result<(), StoreError> {
         for stored in stored {
             let path = &stored.0.path;
-            self.0
-                .disk
-                .remove(path)
-                .and_then(|()| self.0.disk.sync_dir(&self.0.dir))
-                .map_err(|err| StoreError::io(path, "remove", err))?;
+            let removed = self.0.retired.remove(path);
+            removed.map_err(|err| StoreError::io(path, "remove", err))?;
         }
         Ok(())
     }

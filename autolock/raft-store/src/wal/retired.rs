@@ -120,7 +120,7 @@ impl RetiredFiles {
     }
 
     /// Removes a file if it exists.
-    fn remove(&self, path: &Path) -> io::Result<()> {
+    pub(crate) fn remove(&self, path: &Path) -> io::Result<()> {
         match self.disk.remove(path) {
             Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(()),
             removed => removed.and_then(|()| self.disk.sync_dir(&self.dir)),

@@ -77,3 +77,20 @@ fn a_replaced_snapshot_is_not_kept_after_a_restart() {
     start();
     assert_eq!(count(), 1);
 }
+
+#[test]
+fn a_snapshot_that_was_deleted_by_hand_does_not_keep_others_on_disk() {
+    let dir = tempfile::tempdir().unwrap();
+    let opened = open::<TypeConfig>(options(dir.path(), 1, &[])).unwrap();
+    opened.snapshots.keep_older(2).unwrap();
+    for index in [1, 2, 3] {
+        install(&opened.snapshots, opened.snapshots.begin().unwrap(), index);
+    }
+    let names = || {
+        let names = files(dir.path()).unwrap().into_keys();
+        names.filter(|name| name.starts_with("snapshot-"))
+    };
+    std::fs::remove_file(dir.path().join(names().next().unwrap())).unwrap();
+    opened.snapshots.keep_older(0).unwrap();
+    assert_eq!(names().count(), 1);
+}
