@@ -6,15 +6,13 @@ use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use waxseal_cluster::ACCESS_LEVEL;
 use waxseal_tests::{
-    Acknowledged, DaemonOptions, Managers, SecretLoad, Waxseal, eventually,
+    DaemonOptions, Managers, SecretLoad, Waxseal, eventually,
     fault::{Fault, LEVEL_VARIABLE, Op},
     local_scenario, manager_token, next_write, node_id,
 };
 
 use super::{SOON, list, save};
-
-/// The snapshot interval and the number of entries kept for slow followers.
-const ENTRIES: u64 = 20;
+use crate::storage::snapshots::{compact_often, wait_for, write_until_purged};
 
 #[test]
 #[ignore = "slow; run tests/run"]
@@ -92,42 +90,6 @@ fn all_managers_hold_every_acknowledged_change_exactly_once() -> Result<()> {
         }
         Ok(())
     })
-}
-
-fn compact_often(node: &Waxseal) -> Result<()> {
-    let mut swarm = node.engine.get("/swarm")?;
-    swarm["Spec"]["Raft"]["SnapshotInterval"] = ENTRIES.into();
-    swarm["Spec"]["Raft"]["LogEntriesForSlowFollowers"] = ENTRIES.into();
-    let path = format!("/swarm/update?version={}", swarm["Version"]["Index"]);
-    let answer = node.engine.call("POST", &path, Some(&swarm["Spec"]))?;
-    answer.expect(200).map(drop)
-}
-
-fn wait_for(load: &SecretLoad, count: usize) -> Result<()> {
-    eventually("the load runs", SOON, || {
-        ensure!(load.count() >= count, "{} secrets", load.count());
-        Ok(())
-    })
-}
-
-/// Writes until the manager has taken two snapshots. It purges the log between them.
-fn write_until_purged(node: &Waxseal, round: usize) -> Result<Vec<Acknowledged>> {
-    let newest = || {
-        let entries = fs::read_dir(node.data_root().join("swarm/raft"))?;
-        let names = entries.flatten().map(|entry| entry.file_name());
-        let snapshots = names.filter(|name| name.to_string_lossy().ends_with(".snap"));
-        snapshots.max().context("no snapshot")
-    };
-    let load = SecretLoad::start(&node.engine, &format!("purge{round}"), 1);
-    wait_for(&load, 2 * ENTRIES as usize)?;
-    for _ in 0..2 {
-        let before = eventually("a snapshot exists", SOON, newest)?;
-        eventually("a snapshot is taken", SOON, || {
-            ensure!(newest()? != before);
-            Ok(())
-        })?;
-    }
-    Ok(load.finish())
 }
 
 #[test]

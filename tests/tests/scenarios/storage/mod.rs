@@ -6,3 +6,4 @@ mod erasure;
 mod formats;
 mod kill;
 mod node_files;
+pub(crate) mod snapshots;
