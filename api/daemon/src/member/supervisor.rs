@@ -51,19 +51,17 @@ impl Supervisor {
             };
             let retry = tokio::time::sleep(if failed { pause } else { POLL_INTERVAL });
             tokio::select! {
-                            changed = self.renewed.changed() => {
-                                if changed.is_err() {
-                                    return;
-                                }
-                                pause = RETRY_DELAY;
-                            }
-                            () = retry => pause = if failed {
-            (pause * 2).min(MAX_RETRY_DELAY)
-            } else {
-            RETRY_DELAY
-            },
-                            () = self.local_manager.stopped.cancelled() => return,
-                        }
+                changed = self.renewed.changed() => {
+                    if changed.is_err() {
+                        return;
+                    }
+                    pause = RETRY_DELAY;
+                }
+                () = retry => {
+                    pause = if failed { (pause * 2).min(MAX_RETRY_DELAY) } else { RETRY_DELAY };
+                }
+                () = self.local_manager.stopped.cancelled() => return,
+            }
         }
     }
 
