@@ -168,10 +168,12 @@ impl RaftNode {
                         }
                     }
                     Err(error) if !waits => {
-                        tracing::warn!(
-                            %error,
-                            "a snapshot is due, but there is not enough disk space"
-                        );
+                        let cause = if error.is_full() {
+                            "there is not enough disk space"
+                        } else {
+                            "its files could not be created; check the disk"
+                        };
+                        tracing::warn!(%error, "a snapshot is due, but {cause}");
                         waits = true;
                     }
                     Err(_) => {}
