@@ -53,11 +53,11 @@ pub(crate) enum MemberError {
 }
 
 impl MemberError {
-    /// Returns true if this manager may already have joined the Raft group. The swarm may then
-    /// depend on its log, so none of its files may be removed.
-    pub(crate) fn may_be_in_group(&self) -> bool {
+    /// Returns true if this manager is waiting for a leader or may already have joined the Raft
+    /// group. The swarm may depend on its log, so none of its files may be removed.
+    pub(crate) fn should_retry_join(&self) -> bool {
         match self {
-            MemberError::Manager(StartError::Join { may_count, .. }) => *may_count,
+            MemberError::Manager(StartError::Join { should_retry, .. }) => *should_retry,
             MemberError::Manager(StartError::NotCaughtUp { .. }) => true,
             // The manager joined the group, but recording that failed.
             MemberError::NodeFile(_) => true,
@@ -148,15 +148,18 @@ mod tests {
 
     #[test]
     fn a_join_that_may_be_in_the_group_is_not_undone() {
-        let join = |may_count| {
+        let join = |should_retry| {
             let reason = String::new();
-            MemberError::Manager(StartError::Join { reason, may_count })
+            MemberError::Manager(StartError::Join {
+                reason,
+                should_retry,
+            })
         };
-        assert!(!join(false).may_be_in_group());
-        assert!(join(true).may_be_in_group());
+        assert!(!join(false).should_retry_join());
+        assert!(join(true).should_retry_join());
         let within = Duration::from_secs(60);
         let voter = MemberError::Manager(StartError::NotCaughtUp { within });
-        assert!(voter.may_be_in_group());
-        assert!(!MemberError::NoRaftKeys.may_be_in_group());
+        assert!(voter.should_retry_join());
+        assert!(!MemberError::NoRaftKeys.should_retry_join());
     }
 }

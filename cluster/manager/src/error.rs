@@ -96,9 +96,9 @@ pub enum StartError {
     Join {
         /// The message from the manager that rejected the join, or why no manager was reached.
         reason: String,
-        /// True if a response was lost and the swarm may already rely on this manager's log. In
-        /// that case, the manager must keep its files and retry.
-        may_count: bool,
+        /// True if the manager must keep its files and retry. Either no leader was available, or a
+        /// response was lost and the swarm may already rely on this manager's log.
+        should_retry: bool,
     },
     /// There is no state to recover, because this manager never received any from the others.
     #[error(

@@ -154,14 +154,14 @@ impl LocalManager {
         self.launch(start).await
     }
 
-    /// Starts a new manager and waits for it to join the Raft group. If the outcome is unknown, the
-    /// join is retried in the background, because the group may already count on this manager.
+    /// Starts a new manager and waits for it to join the Raft group. If no leader is available or
+    /// the outcome is unknown, the join is retried in the background.
     ///
     /// # Errors
     /// Returns a [`MemberError`] only if the manager is definitely not in the group.
     pub(crate) async fn join_group(&self) -> Result<(), MemberError> {
         match self.start().await {
-            Err(error) if error.may_be_in_group() => {
+            Err(error) if error.should_retry_join() => {
                 let error = chain_text(&error);
                 tracing::warn!(%error, "this manager may not have joined the Raft group yet; retrying in the \
                      background");

@@ -84,7 +84,7 @@ impl RaftNode {
             }
             time::sleep(RETRY_INTERVAL).await;
         }
-        Err(problems.into_error())
+        Err(problems.timed_out())
     }
 
     async fn ask_one_to_join(
@@ -253,14 +253,14 @@ impl RaftNode {
 struct JoinProblems {
     reason: String,
     /// Whether a leader may have made this manager a voter even though its response was lost.
-    may_count: bool,
+    may_be_voter: bool,
 }
 
 impl Default for JoinProblems {
     fn default() -> JoinProblems {
         JoinProblems {
             reason: "no manager to contact".to_owned(),
-            may_count: false,
+            may_be_voter: false,
         }
     }
 }
@@ -268,21 +268,22 @@ impl Default for JoinProblems {
 impl JoinProblems {
     fn record_failure(&mut self, remote: &str, status: &Status) {
         self.reason = format!("{remote}: {}", status.message());
-        self.may_count |= !is_refusal(status);
+        self.may_be_voter |= !is_refusal(status);
     }
 
-    /// Keeps `may_count`, because an earlier join request may still have succeeded.
+    /// A rejection is final unless an earlier request may have succeeded.
     fn refused(self, status: &Status) -> StartError {
         StartError::Join {
             reason: status.message().to_owned(),
-            may_count: self.may_count,
+            should_retry: self.may_be_voter,
         }
     }
 
-    fn into_error(self) -> StartError {
+    /// No leader has accepted or rejected the join, so a later attempt can still succeed.
+    fn timed_out(self) -> StartError {
         StartError::Join {
             reason: self.reason,
-            may_count: self.may_count,
+            should_retry: true,
         }
     }
 }
@@ -304,33 +305,34 @@ fn is_final(status: &Status) -> bool {
 mod tests {
     use super::*;
 
-    fn may_count(error: StartError) -> bool {
+    fn should_retry(error: StartError) -> bool {
         match error {
-            StartError::Join { may_count, .. } => may_count,
+            StartError::Join { should_retry, .. } => should_retry,
             other => panic!("{other}"),
         }
     }
 
     #[test]
-    fn only_a_refusal_proves_that_a_join_changed_nothing() {
+    fn only_a_definite_rejection_ends_a_join() {
         let lost = Status::unavailable("the connection was lost");
         let early = Status::failed_precondition("no manager has been recorded yet; try again");
         let refused = Status::failed_precondition("the joining node is unreachable");
-        // Either no request was sent, or the response confirmed that nothing changed.
-        assert!(!may_count(JoinProblems::default().into_error()));
-        assert!(!may_count(JoinProblems::default().refused(&refused)));
+        // No manager was reachable.
+        assert!(should_retry(JoinProblems::default().timed_out()));
+        // The response confirmed that nothing changed.
+        assert!(!should_retry(JoinProblems::default().refused(&refused)));
         let mut problems = JoinProblems::default();
         problems.record_failure("m1", &early);
         assert!(!is_final(&early) && is_final(&refused) && !is_final(&lost));
-        assert!(!may_count(problems.refused(&refused)));
+        assert!(!should_retry(problems.refused(&refused)));
         // A response was lost, so the leader may have gone ahead with the join.
         let lost_and = |then: fn(JoinProblems, &Status) -> StartError| {
             let mut problems = JoinProblems::default();
             problems.record_failure("m1", &lost);
             problems.record_failure("m1", &early);
-            may_count(then(problems, &refused))
+            should_retry(then(problems, &refused))
         };
-        assert!(lost_and(|problems, _| problems.into_error()));
+        assert!(lost_and(|problems, _| problems.timed_out()));
         assert!(lost_and(JoinProblems::refused));
     }
 }

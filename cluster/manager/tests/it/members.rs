@@ -36,10 +36,14 @@ async fn an_unreachable_manager_does_not_join() {
         })
     };
     let refused = Manager::start_on(site.disk.clone(), config, join()).await;
-    let Err(StartError::Join { reason, may_count }) = refused else {
+    let Err(StartError::Join {
+        reason,
+        should_retry,
+    }) = refused
+    else {
         panic!("it joined");
     };
-    assert!(!may_count, "a refusal undoes it");
+    assert!(!should_retry, "a refusal undoes it");
     assert!(
         reason.contains("127.0.0.1:1") && reason.contains("--advertise-addr"),
         "{reason}"

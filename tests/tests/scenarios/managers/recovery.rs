@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use waxseal_tests::{
     DaemonOptions, Managers, Waxseal, eventually,
     fault::{Fault, Op},
-    long_run, manager_token, next_write, scenario,
+    local_scenario, long_run, manager_token, next_write, scenario,
 };
 
 use super::{FAILOVER, SOON};
@@ -208,5 +208,43 @@ fn a_join_that_is_cut_short_costs_no_quorum() -> Result<()> {
             })?;
         }
         Ok(())
+    })
+}
+
+#[test]
+#[ignore = "slow; run tests/run"]
+fn a_manager_that_has_its_certificate_finishes_joining_after_an_outage() -> Result<()> {
+    local_scenario("join-outage", |scene| {
+        let mut first = Waxseal::start(scene, "first", &slow())?;
+        first.init(&[])?;
+        let node = Waxseal::start(scene, "node", &slow())?;
+        let (token, remote) = (manager_token(&first)?, first.remote());
+        // 1. The node creates its log after it gets a certificate and before it asks to join the
+        //    Raft group. The only manager dies at that point.
+        let fault = Fault::on(&node);
+        fault.delay("raft/", Op::Sync, SOON)?;
+        let joined = thread::scope(|scope| {
+            let joining = scope.spawn(|| node.join(&token, &remote));
+            eventually("the node creates its log", SOON, || {
+                ensure!(fault.hits()? > 0);
+                Ok(())
+            })?;
+            first.kill()?;
+            fault.clear()?;
+            joining.join().map_err(|_| anyhow::anyhow!("a panic"))
+        })?;
+        let said = format!("{joined:?}");
+        ensure!(said.contains("keeps trying in the background"), "{said}");
+        // 2. The outage outlasts the first attempt, and the status shows the cause.
+        eventually("the status shows the cause", SOON, || {
+            let status = node.cli.run(&["status"])?.out().to_string();
+            let expected = ["manager is not running", &remote];
+            ensure!(expected.iter().all(|it| status.contains(it)), "{status}");
+            Ok(())
+        })?;
+        // 3. The join finishes without another command.
+        first.up()?;
+        let nodes = vec![first, node];
+        Managers { nodes }.settled()
     })
 }
