@@ -12,8 +12,8 @@ use std::time::Instant;
 use openraft::{RaftTypeConfig, Snapshot, SnapshotMeta};
 use prost::Message as _;
 use waxseal_autolock::{
-    CHUNK_HEADER_LEN, ChunkHeader, ChunkKind, DekId, MAX_CHUNK_BYTES, Owner, SNAPSHOT_HEADER_LEN,
-    SnapshotCipher, SnapshotHeader, TAG_LEN, Tag,
+    CHUNK_HEADER_LEN, ChunkHeader, ChunkKind, Dek, DekId, MAX_CHUNK_BYTES, Owner,
+    SNAPSHOT_HEADER_LEN, SnapshotCipher, SnapshotHeader, TAG_LEN, Tag,
 };
 use zeroize::Zeroizing;
 
@@ -47,8 +47,8 @@ struct StoreState {
     next_number: Mutex<u64>,
     /// The next draft, whose space is already allocated.
     reserved: Mutex<Option<Draft>>,
-    /// Each draft in use holds a clone of this until it is installed or dropped.
-    drafts: Arc<()>,
+    /// The key ID of each draft in use. An entry expires when its draft is installed or dropped.
+    drafts: Mutex<Vec<Weak<DekId>>>,
     retired: Arc<RetiredFiles>,
 }
 
@@ -145,7 +145,7 @@ impl SnapshotStore {
             older: Mutex::new(older),
             next_number: Mutex::new(next_number),
             reserved: Mutex::default(),
-            drafts: Arc::default(),
+            drafts: Mutex::default(),
             retired: retired.clone(),
         })))
     }
@@ -189,7 +189,15 @@ impl SnapshotStore {
 
     /// Returns whether a snapshot has been started but hasn't been installed or dropped yet.
     pub(crate) fn has_draft(&self) -> bool {
-        Arc::strong_count(&self.0.drafts) > 1
+        !self.draft_deks().is_empty()
+    }
+
+    fn draft_deks(&self) -> Vec<DekId> {
+        let drafts = self.0.drafts.lock();
+        drafts
+            .iter()
+            .filter_map(|id| Some(*id.upgrade()?))
+            .collect()
     }
 
     /// Returns the path of the latest snapshot and whether its file still exists.
@@ -208,13 +216,25 @@ impl SnapshotStore {
     /// # Errors
     /// Returns [`StoreError::Io`] if the file can't be created.
     pub fn begin(&self) -> Result<SnapshotDraft, StoreError> {
+        let draft = self.begin_draft()?;
+        Ok(SnapshotDraft(Arc::new(Mutex::new(Some(draft)))))
+    }
+
+    fn begin_draft(&self) -> Result<Draft, StoreError> {
+        // Choose and record the key under one lock, so that a rotation can't delete it in between.
+        let mut drafts = self.0.drafts.lock();
+        let ring = self.0.keys.ring();
+        let dek_id = Arc::new(ring.current().id());
+        drafts.retain(|id| id.strong_count() > 0);
+        drafts.push(Arc::downgrade(&dek_id));
+        drop(drafts);
         let reserved = self.0.reserved.lock().take();
         let mut draft = match reserved {
-            Some(draft) if draft.is_current(&self.0.keys) => draft,
-            _ => Draft::create(&self.0, 0)?,
+            Some(draft) if draft.cipher.header().dek_id == *dek_id => draft,
+            _ => Draft::create(&self.0, ring.current(), 0)?,
         };
-        draft.in_use = Some(Arc::clone(&self.0.drafts));
-        Ok(SnapshotDraft(Arc::new(Mutex::new(Some(draft)))))
+        draft.in_use = Some(dek_id);
+        Ok(draft)
     }
 
     /// Allocates disk space for the next draft. The manager calls this before triggering a snapshot
@@ -225,10 +245,11 @@ impl SnapshotStore {
     pub fn reserve(&self, bytes: u64) -> Result<(), StoreError> {
         let overhead = SNAPSHOT_HEADER_LEN as u64 + MAX_CHUNK_BYTES as u64 / 4;
         let bytes = bytes + bytes / 64 + overhead;
-        let draft = match Draft::create(&self.0, bytes) {
+        let ring = self.0.keys.ring();
+        let draft = match Draft::create(&self.0, ring.current(), bytes) {
             // The disk is full, so remove the files kept for backups and retry.
             Err(err) if err.is_full() && self.0.retired.clear().is_ok() => {
-                Draft::create(&self.0, bytes)?
+                Draft::create(&self.0, ring.current(), bytes)?
             }
             draft => draft?,
         };
@@ -299,16 +320,18 @@ impl SnapshotStore {
         self.remove(&mut retired)
     }
 
-    /// Returns the IDs of the keys used by the snapshots on disk.
+    /// Returns the IDs of the keys used by the snapshots on disk, including unfinished ones.
     pub fn deks_in_use(&self) -> Vec<DekId> {
+        // Read the drafts first, because a draft can become the latest snapshot at any time.
+        let drafts = self.draft_deks();
         let latest = self.latest();
         let older = self.0.older.lock();
         let all = latest.iter().chain(&older.files);
-        all.map(StoredSnapshot::dek_id).collect()
+        all.map(StoredSnapshot::dek_id).chain(drafts).collect()
     }
 
     fn copy(&self, meta: &Meta, source: &StoredSnapshot) -> Result<StoredSnapshot, StoreError> {
-        let mut draft = Draft::create(&self.0, 0)?;
+        let mut draft = self.begin_draft()?;
         let mut reader = source.reader();
         while let Some(chunk) = reader.next_chunk()? {
             draft.write(&chunk)?;
@@ -399,12 +422,16 @@ struct Draft {
     /// Space for the chunk header, followed by the plaintext buffered so far.
     buffer: Zeroizing<Vec<u8>>,
     renamed: bool,
-    /// A clone of [`StoreState::drafts`], unless this draft only reserves space.
-    in_use: Option<Arc<()>>,
+    /// Keeps this draft listed in [`StoreState::drafts`]. `None` if it only reserves space.
+    in_use: Option<Arc<DekId>>,
 }
 
 impl Draft {
-    fn create(shared: &Arc<StoreState>, reserved_bytes: u64) -> Result<Self, StoreError> {
+    fn create(
+        shared: &Arc<StoreState>,
+        dek: &Dek,
+        reserved_bytes: u64,
+    ) -> Result<Self, StoreError> {
         let snapshot_id: [u8; 16] = random()?;
         let number = u64::from_be_bytes(random()?);
         let mut name = snapshot_name(number);
@@ -412,12 +439,11 @@ impl Draft {
         let path = shared.dir.join(name);
         let fail = |err| StoreError::io(&path, "write", err);
         let file = shared.disk.open(&path, OpenMode::CreateNew).map_err(fail)?;
-        let ring = shared.keys.ring();
         let header = SnapshotHeader {
-            dek_id: ring.current().id(),
+            dek_id: dek.id(),
             snapshot_id,
         };
-        let (bytes, cipher) = header.seal(ring.current(), &shared.owner);
+        let (bytes, cipher) = header.seal(dek, &shared.owner);
         let draft = Self {
             store: Arc::downgrade(shared),
             disk: shared.disk.clone(),
@@ -436,10 +462,6 @@ impl Draft {
         }
         draft.file.write_all_at(&bytes, 0).map_err(fail)?;
         Ok(draft)
-    }
-
-    fn is_current(&self, keys: &Keys) -> bool {
-        self.cipher.header().dek_id == keys.ring().current().id()
     }
 
     fn write(&mut self, mut bytes: &[u8]) -> Result<(), StoreError> {

@@ -1,4 +1,4 @@
-//! Tests snapshots that are installed while the log is purged or another snapshot is written.
+//! Tests snapshots that are installed during a purge, a key rotation, or another snapshot.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use openraft::storage::RaftLogStorage;
 use waxseal_raft_store::{DangerSimDisk, Opened, open};
 
 use crate::support::{
-    TypeConfig, append, files, install, log_id, open_on, options, read, run, text,
+    TypeConfig, append, dek, files, install, log_id, open_on, options, read, run, text,
 };
 
 #[test]
@@ -93,4 +93,33 @@ fn a_snapshot_that_was_deleted_by_hand_does_not_keep_others_on_disk() {
     std::fs::remove_file(dir.path().join(names().next().unwrap())).unwrap();
     opened.snapshots.keep_older(0).unwrap();
     assert_eq!(names().count(), 1);
+}
+
+#[test]
+fn a_rotation_keeps_the_key_of_a_snapshot_that_is_still_being_received() {
+    for (is_reserved, is_installed) in [(false, true), (true, true), (false, false)] {
+        let disk = Arc::new(DangerSimDisk::new(1));
+        let Opened {
+            mut log, snapshots, ..
+        } = open_on(&disk, 1, &[]).unwrap();
+        run(append(&mut log, 1..5, 100)).unwrap();
+        if is_reserved {
+            snapshots.reserve(0).unwrap();
+        }
+        let received = snapshots.begin().unwrap();
+        run(log.rotate_dek(dek(2))).unwrap();
+        install(&snapshots, snapshots.begin().unwrap(), 4);
+        run(log.purge(log_id(1, 4))).unwrap();
+        assert_eq!(log.retired_in_use(), [dek(1).id()]);
+        log.forget_retired();
+        if is_installed {
+            assert_eq!(install(&snapshots, received, 9), 9);
+            snapshots.reseal().unwrap();
+        } else {
+            drop(received);
+        }
+        assert_eq!(log.retired_in_use(), []);
+        drop(log);
+        open_on(&disk, 2, &[]).unwrap();
+    }
 }
