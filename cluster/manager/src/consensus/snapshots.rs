@@ -79,16 +79,20 @@ impl Erasure {
 
     /// Returns true if everything that the latest snapshot covers must be purged.
     ///
-    /// A leader postpones a purge while it is sending those entries, and forgets the purge if it
-    /// steps down. The erasure therefore starts over if its purge doesn't happen.
+    /// A leader postpones a purge while it is sending those entries, and only a newer snapshot
+    /// resumes the purge after the leader steps down. The erasure therefore starts over if its
+    /// purge doesn't happen, but not until there are new entries for that snapshot.
     fn needs_purge(
         &mut self,
         taken: Option<LogId<RaftId>>,
         purged: Option<LogId<RaftId>>,
+        applied: Option<LogId<RaftId>>,
         now: Instant,
     ) -> bool {
         self.purging.take_if(|(upto, _)| purged >= Some(*upto));
-        if let Some((_, since)) = self.purging.take_if(|(_, at)| now - *at >= ERASE_AFTER) {
+        if applied > taken
+            && let Some((_, since)) = self.purging.take_if(|(_, at)| now - *at >= ERASE_AFTER)
+        {
             self.removed.get_or_insert(since);
         }
         let is_erasing = self.upto.is_some();
@@ -179,7 +183,7 @@ impl RaftNode {
                     Err(_) => {}
                 }
             }
-            let target = if erasure.needs_purge(taken, purged, now) {
+            let target = if erasure.needs_purge(taken, purged, applied, now) {
                 taken_index
             } else {
                 taken_index.and_then(|taken| self.log.purge_target(taken, &policy))
@@ -234,8 +238,13 @@ mod tests {
         for (purged, is_repeated) in [(id(9), false), (id(8), true)] {
             let mut erasure = Erasure::default();
             erasure.begin(id(9), now);
-            assert!(erasure.needs_purge(id(9), None, now));
-            assert!(!erasure.needs_purge(id(9), purged, later));
+            assert!(erasure.needs_purge(id(9), None, id(9), now));
+            assert!(!erasure.needs_purge(id(9), purged, id(9), later));
+            assert!(
+                !erasure.is_due(later),
+                "a new segment would only waste space"
+            );
+            assert!(!erasure.needs_purge(id(9), purged, id(10), later));
             assert_eq!(erasure.is_due(later), is_repeated);
         }
     }
