@@ -408,6 +408,26 @@ impl SnapshotDraft {
             .ok_or(StoreError::Stopped)?
             .write(bytes)
     }
+
+    /// Syncs the data and reserves space for `meta`, so that installing the draft is fast and
+    /// doesn't grow the file. Unlike an error during the installation, an error here doesn't stop
+    /// Raft. Discard the draft if this fails.
+    ///
+    /// # Errors
+    /// Same as [`Self::write`].
+    pub fn prepare(&self, meta: &Meta) -> Result<(), StoreError> {
+        let mut draft = self.0.lock();
+        let draft = draft.as_mut().ok_or(StoreError::Stopped)?;
+        draft.flush(ChunkKind::State)?;
+        let longest = DiskSnapshotMeta {
+            number: u64::MAX,
+            ..meta.into()
+        };
+        let zeros = vec![0; CHUNK_HEADER_LEN + longest.encoded_len() + TAG_LEN];
+        let written = draft.file.write_all_at(&zeros, draft.offset);
+        let synced = written.and_then(|()| draft.file.sync_data());
+        synced.map_err(|err| StoreError::io(&draft.path, "write", err))
+    }
 }
 
 #[derive(Debug)]

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::storage::RaftLogStorage;
-use waxseal_raft_store::{DangerSimDisk, Opened, open};
+use waxseal_raft_store::{DangerSimDisk, Meta, Opened, open};
 
 use crate::support::{
     TypeConfig, append, dek, files, install, log_id, open_on, options, read, run, text,
@@ -122,4 +122,24 @@ fn a_rotation_keeps_the_key_of_a_snapshot_that_is_still_being_received() {
         drop(log);
         open_on(&disk, 2, &[]).unwrap();
     }
+}
+
+#[test]
+fn a_prepared_snapshot_can_be_installed_on_a_full_disk() {
+    let disk = Arc::new(DangerSimDisk::new(1));
+    let Opened { log, snapshots, .. } = open_on(&disk, 1, &[]).unwrap();
+    let meta = Meta {
+        last_log_id: Some(log_id(1, 9)),
+        ..Meta::default()
+    };
+    let [fits, too_large] = [(); 2].map(|()| snapshots.begin().unwrap());
+    fits.write(b"state").unwrap();
+    too_large.write(&[0; 10_000]).unwrap();
+    fits.prepare(&meta).unwrap();
+    disk.set_capacity(Some(disk.used()));
+    assert!(too_large.prepare(&meta).unwrap_err().is_full());
+    assert_eq!(install(&snapshots, fits, 9), 9);
+    let state = snapshots.latest().unwrap().reader().read_to_end().unwrap();
+    assert_eq!(*state, b"state");
+    drop(log);
 }

@@ -336,7 +336,8 @@ impl Client {
         let channel = self.network.peers.channel(self.target, Lane::Log).await;
         let channel =
             channel.map_err(|error| StreamingError::Unreachable(Unreachable::new(&error)))?;
-        let lost = |status: Status| StreamingError::Network(NetworkError::new(&status));
+        // `Unreachable` makes openraft wait before it sends the snapshot again.
+        let lost = |status: Status| StreamingError::Unreachable(Unreachable::new(&status));
         let header = self.network.me.header(self.target);
         let leaders = self.network.log.leaders().into_iter();
         let begin = waxseal_wire::waxseal::SnapshotBegin {

@@ -4,7 +4,10 @@ mod admission;
 
 use std::{
     net::IpAddr,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::{Duration, Instant},
 };
 
@@ -17,8 +20,8 @@ use tokio_stream::StreamExt;
 use tokio_util::task::TaskTracker;
 use tonic::{Request, Response, Status, Streaming};
 use waxseal_ca::NodeIdentity;
-use waxseal_cluster::{Wiped, timestamp};
-use waxseal_raft_store::{Member, SnapshotData, SnapshotDraft};
+use waxseal_cluster::timestamp;
+use waxseal_raft_store::{Member, Meta, SnapshotData, SnapshotDraft, StoreError};
 use waxseal_wire::{
     Peer, Sealing, peer_text,
     waxseal::{
@@ -37,6 +40,7 @@ use crate::{
     consensus::{clones::AddressReport, node::RaftNode},
     context::Core,
     election::{lease::VoteRejection, quorum::Quorum},
+    error::Failure,
     health::conditions::Condition,
 };
 
@@ -57,6 +61,8 @@ pub(crate) struct RaftService {
     tasks: TaskTracker,
     appends: Arc<Semaphore>,
     snapshots: Arc<Semaphore>,
+    /// Prevents a new warning each time the leader resends a snapshot that doesn't fit.
+    warned_disk_full: AtomicBool,
 }
 
 impl RaftService {
@@ -66,6 +72,7 @@ impl RaftService {
             raft_node,
             tasks,
             appends: Arc::new(Semaphore::new(MAX_APPENDS)),
+            warned_disk_full: AtomicBool::new(false),
             snapshots: Arc::new(Semaphore::new(1)),
         }
     }
@@ -260,7 +267,7 @@ impl RaftService {
     async fn install(
         &self,
         begin: waxseal_wire::waxseal::SnapshotBegin,
-        mut parts: Streaming<SnapshotRequest>,
+        parts: Streaming<SnapshotRequest>,
         sealing: &Sealing,
     ) -> Result<VoteResponse, Status> {
         let raft_node = &self.raft_node;
@@ -281,31 +288,12 @@ impl RaftService {
         }
         self.check_not_diverged(&vote)?;
         self.record_heartbeat(&vote)?;
-        let data = raft_node.raft.begin_receiving_snapshot().await;
-        let data = data.map_err(|_| stopped())?;
-        let SnapshotData::Draft(draft) = &*data else {
-            return Err(Status::internal("the snapshot has no file"));
-        };
-        loop {
-            let part = timeout(PIECE_TIMEOUT, parts.next())
-                .await
-                .map_err(|_| {
-                    Status::deadline_exceeded("timed out waiting for the rest of the snapshot")
-                })?
-                .ok_or_else(|| Status::aborted("the snapshot is incomplete"))??;
-            match part.part {
-                Some(Part::Chunk(chunk)) => write(draft.clone(), sealing.open(chunk)?).await?,
-                Some(Part::End(true)) => break,
-                _ => {
-                    return Err(Status::invalid_argument(
-                        "unexpected message in the snapshot stream",
-                    ));
-                }
-            }
-        }
+        // Wait until the state machine responds. If it is stalled, an installation would block Raft.
+        raft_node.raft.get_snapshot().await.map_err(|_| stopped())?;
+        let draft = self.receive(meta.clone(), parts, sealing).await?;
         let snapshot = Snapshot {
             meta,
-            snapshot: data,
+            snapshot: Box::new(SnapshotData::Draft(draft)),
         };
         let answer = raft_node.raft.install_full_snapshot(vote, snapshot).await;
         let answer = answer.map_err(|_| stopped())?;
@@ -319,6 +307,67 @@ impl RaftService {
             last: None,
             conditions: Vec::new(),
         })
+    }
+
+    /// Writes a snapshot to disk without involving openraft, which would stop if the disk is full.
+    /// After an error, the leader sends the snapshot again.
+    async fn receive(
+        &self,
+        meta: Meta,
+        mut parts: Streaming<SnapshotRequest>,
+        sealing: &Sealing,
+    ) -> Result<SnapshotDraft, Status> {
+        let (monitor, snapshots) = (&self.raft_node.monitor, self.raft_node.snapshots.clone());
+        let not_stored = |error| self.snapshot_error(error);
+        let draft = monitor
+            .blocking(move || snapshots.begin())
+            .await
+            .map_err(not_stored)?;
+        loop {
+            let part = timeout(PIECE_TIMEOUT, parts.next())
+                .await
+                .map_err(|_| {
+                    Status::deadline_exceeded("timed out waiting for the rest of the snapshot")
+                })?
+                .ok_or_else(|| Status::aborted("the snapshot is incomplete"))??;
+            match part.part {
+                Some(Part::Chunk(chunk)) => {
+                    let (draft, chunk) = (draft.clone(), sealing.open(chunk)?);
+                    monitor
+                        .blocking(move || draft.write(&chunk))
+                        .await
+                        .map_err(not_stored)?;
+                }
+                Some(Part::End(true)) => break,
+                _ => {
+                    return Err(Status::invalid_argument(
+                        "unexpected message in the snapshot stream",
+                    ));
+                }
+            }
+        }
+        let preparing = move || draft.prepare(&meta).map(|()| draft);
+        let draft = monitor.blocking(preparing).await.map_err(not_stored)?;
+        self.warned_disk_full.store(false, Ordering::Relaxed);
+        Ok(draft)
+    }
+
+    /// Rejects a snapshot that doesn't fit on the disk. Any other disk error stops the manager.
+    fn snapshot_error(&self, error: StoreError) -> Status {
+        if !error.is_full() {
+            self.raft_node
+                .monitor
+                .stop_for(Failure::Store(Arc::new(error)));
+            return stopped();
+        }
+        if !self.warned_disk_full.swap(true, Ordering::Relaxed) {
+            tracing::warn!(
+                %error,
+                "not enough disk space for the leader's snapshot; free some space so that this \
+                 manager can catch up"
+            );
+        }
+        Status::resource_exhausted(error.to_string())
     }
 }
 
@@ -520,18 +569,6 @@ fn arrival(
         addr,
         host,
     }
-}
-
-async fn write(draft: SnapshotDraft, chunk: Wiped) -> Result<(), Status> {
-    let writing = move || {
-        let written = draft.write(&chunk);
-        drop(chunk);
-        waxseal_autolock::scrub_registers();
-        written
-    };
-    let written = tokio::task::spawn_blocking(writing).await;
-    let written = written.map_err(|_| stopped())?;
-    written.map_err(|error| Status::resource_exhausted(error.to_string()))
 }
 
 fn validate_addr(text: &str) -> Result<String, Status> {

@@ -4,8 +4,8 @@ use std::{ffi::OsString, fs, thread::sleep, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use waxseal_tests::{
-    Acknowledged, DaemonOptions, Managers, SecretLoad, Waxseal, eventually,
-    fault::{Fault, Op},
+    Acknowledged, DaemonOptions, Managers, Scene, SecretLoad, Waxseal, eventually,
+    fault::{Effect, Fault, Op, Rule},
     local_scenario, next_write,
 };
 
@@ -19,48 +19,92 @@ const STALL: Duration = Duration::from_secs(600);
 #[ignore = "slow; run tests/run"]
 fn a_manager_that_is_killed_while_installing_a_snapshot_catches_up() -> Result<()> {
     local_scenario("snapshot-kill", |scene| {
-        let options = DaemonOptions {
-            faults: true,
-            quiet: true,
-            ..DaemonOptions::default()
-        };
-        let mut group = Managers::with(scene, vec![options; 3], &[])?;
+        let mut group = start(scene)?;
         // The first stall comes before the snapshot has its final name. The second comes after
         // that, but before the log is purged.
-        for (round, op) in [Op::Sync, Op::Read].into_iter().enumerate() {
-            let (late, others) = group.nodes.split_last_mut().context("no managers")?;
-            // 1. One manager misses entries that both of the others purge.
-            eventually("a snapshot exists", SOON, || latest_snapshot(late))?;
-            late.kill()?;
-            next_write(&others[0].engine, &format!("next{round}"), SOON)?;
-            eventually("the settings change", SOON, || compact_often(&others[0]))?;
-            let mut written = write_until_purged(&others[0], 2 * round)?;
-            written.extend(write_until_purged(&others[1], 2 * round + 1)?);
-            // 2. It starts alone, so that its disk stalls before a snapshot can arrive.
-            others.iter_mut().try_for_each(Waxseal::kill)?;
-            late.up()?;
-            late.reaches("active")?;
-            Fault::on(late).delay("raft/snapshot-", op, STALL)?;
-            for other in others {
-                other.up()?;
-            }
-            eventually("the installation stalls", SOON, || {
-                ensure!(Fault::on(late).hits()? > 0);
-                Ok(())
-            })?;
-            // 3. Give a premature purge time to reach the disk, and then kill the manager.
+        for (round, op) in [Op::Rename, Op::Read].into_iter().enumerate() {
+            let written = send_snapshot(&mut group, round, Effect::Delay(STALL), op)?;
+            // Give a premature purge time to reach the disk.
             sleep(Duration::from_millis(500));
-            late.kill()?;
-            late.up()?;
-            late.reaches("active")?;
-            group.settled()?;
-            let names = eventually("it serves reads", SOON, || group.nodes[2].secret_names())?;
-            for secret in written {
-                ensure!(names.contains(&secret.name), "{} is missing", secret.name);
-            }
+            group.nodes[2].kill()?;
+            group.nodes[2].up()?;
+            check_caught_up(&group, &written)?;
         }
         Ok(())
     })
+}
+
+#[test]
+#[ignore = "slow; run tests/run"]
+fn a_manager_without_space_for_a_snapshot_catches_up_once_it_has_space() -> Result<()> {
+    local_scenario("snapshot-full", |scene| {
+        let mut group = start(scene)?;
+        // The disk fills up at the start of the transfer, and then at its end.
+        for (round, op) in [Op::Write, Op::Sync].into_iter().enumerate() {
+            let written = send_snapshot(&mut group, round, Effect::Full, op)?;
+            let late = &group.nodes[2];
+            eventually("the leader retries after one warning", SOON, || {
+                ensure!(Fault::on(late).hits()? > 3);
+                let log = fs::read_to_string(late.log())?;
+                let warnings = log.matches("space for the leader's snapshot").count();
+                ensure!(warnings == round + 1, "{warnings} warnings");
+                ensure!(!log.contains("the node is not running"));
+                Ok(())
+            })?;
+            Fault::on(late).clear()?;
+            check_caught_up(&group, &written)?;
+        }
+        Ok(())
+    })
+}
+
+fn start(scene: &Scene) -> Result<Managers> {
+    let options = DaemonOptions {
+        faults: true,
+        quiet: true,
+        ..DaemonOptions::default()
+    };
+    Managers::with(scene, vec![options; 3], &[])
+}
+
+/// Makes the leader send a snapshot to the last manager, and waits until the snapshot triggers the
+/// given disk fault. Returns the secrets that the manager missed.
+fn send_snapshot(
+    group: &mut Managers,
+    round: usize,
+    effect: Effect,
+    op: Op,
+) -> Result<Vec<Acknowledged>> {
+    let (late, others) = group.nodes.split_last_mut().context("no managers")?;
+    // 1. The manager misses entries that both of the others purge.
+    eventually("a snapshot exists", SOON, || latest_snapshot(late))?;
+    late.kill()?;
+    next_write(&others[0].engine, &format!("next{round}"), SOON)?;
+    eventually("the settings change", SOON, || compact_often(&others[0]))?;
+    let mut written = write_until_purged(&others[0], 2 * round)?;
+    written.extend(write_until_purged(&others[1], 2 * round + 1)?);
+    // 2. It starts alone, so that the fault is in place before a snapshot can arrive.
+    others.iter_mut().try_for_each(Waxseal::kill)?;
+    late.up()?;
+    late.reaches("active")?;
+    let fault = Fault::on(late);
+    fault.set(&Rule::new(effect, op, "raft/snapshot-"))?;
+    others.iter_mut().try_for_each(Waxseal::up)?;
+    eventually("the snapshot triggers the fault", SOON, || {
+        ensure!(fault.hits()? > 0);
+        Ok(())
+    })?;
+    Ok(written)
+}
+
+fn check_caught_up(group: &Managers, written: &[Acknowledged]) -> Result<()> {
+    group.nodes[2].reaches("active")?;
+    group.settled()?;
+    let names = eventually("it serves reads", SOON, || group.nodes[2].secret_names())?;
+    for secret in written {
+        ensure!(names.contains(&secret.name), "{} is missing", secret.name);
+    }
+    Ok(())
 }
 
 /// Makes the managers take a snapshot and purge their logs every few entries.
