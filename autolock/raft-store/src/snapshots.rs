@@ -221,7 +221,8 @@ impl SnapshotStore {
     }
 
     fn begin_draft(&self) -> Result<Draft, StoreError> {
-        // Choose and record the key under one lock, so that a rotation can't delete it in between.
+        // Hold the lock while choosing and recording the key, so that a rotation can't delete the
+        // key between those steps.
         let mut drafts = self.0.drafts.lock();
         let ring = self.0.keys.ring();
         let dek_id = Arc::new(ring.current().id());
@@ -410,8 +411,8 @@ impl SnapshotDraft {
     }
 
     /// Syncs the data and reserves space for `meta`, so that installing the draft is fast and
-    /// doesn't grow the file. Unlike an error during the installation, an error here doesn't stop
-    /// Raft. Discard the draft if this fails.
+    /// doesn't grow the file. An error while installing the draft stops Raft, but an error from
+    /// this method doesn't. Discard the draft if this fails.
     ///
     /// # Errors
     /// Same as [`Self::write`].
@@ -442,7 +443,8 @@ struct Draft {
     /// Space for the chunk header, followed by the plaintext buffered so far.
     buffer: Zeroizing<Vec<u8>>,
     renamed: bool,
-    /// Keeps this draft listed in [`StoreState::drafts`]. `None` if it only reserves space.
+    /// Keeps this draft listed in [`StoreState::drafts`]. `None` if the draft exists only to
+    /// reserve space.
     in_use: Option<Arc<DekId>>,
 }
 

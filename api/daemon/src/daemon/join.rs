@@ -134,8 +134,8 @@ pub(crate) async fn cancel_join(cancel: CancellationToken, task: JoinHandle<()>)
 ///
 /// A failed join is reported to the managers, which remove the node's record. If the daemon crashes
 /// before `node.pb` marks the node as a member, the next start removes the files, and the managers
-/// remove the record after a day without a session. A manager that is waiting for a leader or may
-/// already be in the Raft group keeps retrying instead; see [`Phase::JoiningRaft`].
+/// remove the record after a day without a session. If a manager is waiting for a leader or may
+/// already be in the Raft group, it keeps retrying instead; see [`Phase::JoiningRaft`].
 ///
 /// `cancelled` aborts the join, except while a manager is starting. That step has its own timeouts,
 /// and a partially started manager would keep writing.

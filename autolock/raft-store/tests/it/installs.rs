@@ -1,4 +1,4 @@
-//! Tests snapshots that are installed during a purge, a key rotation, or another snapshot.
+//! Tests installing a snapshot while a purge, a key rotation, or another snapshot is in progress.
 
 use std::sync::Arc;
 use std::time::Duration;

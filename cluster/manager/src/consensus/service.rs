@@ -61,7 +61,7 @@ pub(crate) struct RaftService {
     tasks: TaskTracker,
     appends: Arc<Semaphore>,
     snapshots: Arc<Semaphore>,
-    /// Prevents a new warning each time the leader resends a snapshot that doesn't fit.
+    /// Suppresses repeated warnings when the leader resends a snapshot that doesn't fit.
     warned_disk_full: AtomicBool,
 }
 
@@ -288,7 +288,8 @@ impl RaftService {
         }
         self.check_not_diverged(&vote)?;
         self.record_heartbeat(&vote)?;
-        // Wait until the state machine responds. If it is stalled, an installation would block Raft.
+        // Wait until the state machine responds. Installing a snapshot while the state machine is
+        // stalled would block Raft.
         raft_node.raft.get_snapshot().await.map_err(|_| stopped())?;
         let draft = self.receive(meta.clone(), parts, sealing).await?;
         let snapshot = Snapshot {
@@ -309,7 +310,7 @@ impl RaftService {
         })
     }
 
-    /// Writes a snapshot to disk without involving openraft, which would stop if the disk is full.
+    /// Writes a snapshot to disk directly, because openraft stops if it encounters a full disk.
     /// After an error, the leader sends the snapshot again.
     async fn receive(
         &self,

@@ -79,9 +79,10 @@ impl Erasure {
 
     /// Returns true if everything that the latest snapshot covers must be purged.
     ///
-    /// A leader postpones a purge while it is sending those entries, and only a newer snapshot
-    /// resumes the purge after the leader steps down. The erasure therefore starts over if its
-    /// purge doesn't happen, but not until there are new entries for that snapshot.
+    /// A leader postpones a purge while it is sending those entries. If the leader steps down, the
+    /// purge doesn't resume until a newer snapshot is taken. The erasure therefore starts over if
+    /// the purge doesn't happen. It first waits for new entries, because a newer snapshot requires
+    /// them.
     fn needs_purge(
         &mut self,
         taken: Option<LogId<RaftId>>,
@@ -242,7 +243,7 @@ mod tests {
             assert!(!erasure.needs_purge(id(9), purged, id(9), later));
             assert!(
                 !erasure.is_due(later),
-                "a new segment would only waste space"
+                "it must not restart without new entries"
             );
             assert!(!erasure.needs_purge(id(9), purged, id(10), later));
             assert_eq!(erasure.is_due(later), is_repeated);

@@ -43,7 +43,7 @@ async fn an_unreachable_manager_does_not_join() {
     else {
         panic!("it joined");
     };
-    assert!(!should_retry, "a refusal undoes it");
+    assert!(!should_retry, "a rejected join must not be retried");
     assert!(
         reason.contains("127.0.0.1:1") && reason.contains("--advertise-addr"),
         "{reason}"

@@ -53,7 +53,9 @@ fn cut_short<'a>(
         let asking = scope.spawn(move || docker.run(words));
         sleep(moment);
         die()?;
-        let output = asking.join().map_err(|_| anyhow::anyhow!("a panic"))??;
+        let output = asking
+            .join()
+            .map_err(|_| anyhow::anyhow!("the command's thread panicked"))??;
         Ok(output.code == 0)
     })
 }
@@ -231,7 +233,9 @@ fn a_manager_that_has_its_certificate_finishes_joining_after_an_outage() -> Resu
             })?;
             first.kill()?;
             fault.clear()?;
-            joining.join().map_err(|_| anyhow::anyhow!("a panic"))
+            joining
+                .join()
+                .map_err(|_| anyhow::anyhow!("the command's thread panicked"))
         })?;
         let said = format!("{joined:?}");
         ensure!(said.contains("keeps trying in the background"), "{said}");
@@ -242,7 +246,7 @@ fn a_manager_that_has_its_certificate_finishes_joining_after_an_outage() -> Resu
             ensure!(expected.iter().all(|it| status.contains(it)), "{status}");
             Ok(())
         })?;
-        // 3. The join finishes without another command.
+        // 3. The join completes automatically.
         first.up()?;
         let nodes = vec![first, node];
         Managers { nodes }.settled()

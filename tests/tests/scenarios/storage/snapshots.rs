@@ -20,11 +20,11 @@ const STALL: Duration = Duration::from_secs(600);
 fn a_manager_that_is_killed_while_installing_a_snapshot_catches_up() -> Result<()> {
     local_scenario("snapshot-kill", |scene| {
         let mut group = start(scene)?;
-        // The first stall comes before the snapshot has its final name. The second comes after
-        // that, but before the log is purged.
+        // The first round stalls before the snapshot file is renamed. The second round stalls after
+        // the rename but before the log is purged.
         for (round, op) in [Op::Rename, Op::Read].into_iter().enumerate() {
             let written = send_snapshot(&mut group, round, Effect::Delay(STALL), op)?;
-            // Give a premature purge time to reach the disk.
+            // Wait long enough for any premature purge to reach the disk.
             sleep(Duration::from_millis(500));
             group.nodes[2].kill()?;
             group.nodes[2].up()?;
@@ -39,18 +39,23 @@ fn a_manager_that_is_killed_while_installing_a_snapshot_catches_up() -> Result<(
 fn a_manager_without_space_for_a_snapshot_catches_up_once_it_has_space() -> Result<()> {
     local_scenario("snapshot-full", |scene| {
         let mut group = start(scene)?;
-        // The disk fills up at the start of the transfer, and then at its end.
+        // In the first round, the disk fills up at the start of the transfer. In the second, it
+        // fills up at the end.
         for (round, op) in [Op::Write, Op::Sync].into_iter().enumerate() {
             let written = send_snapshot(&mut group, round, Effect::Full, op)?;
             let late = &group.nodes[2];
-            eventually("the leader retries after one warning", SOON, || {
-                ensure!(Fault::on(late).hits()? > 3);
-                let log = fs::read_to_string(late.log())?;
-                let warnings = log.matches("space for the leader's snapshot").count();
-                ensure!(warnings == round + 1, "{warnings} warnings");
-                ensure!(!log.contains("the node is not running"));
-                Ok(())
-            })?;
+            eventually(
+                "the leader retries and only one warning is logged",
+                SOON,
+                || {
+                    ensure!(Fault::on(late).hits()? > 3);
+                    let log = fs::read_to_string(late.log())?;
+                    let warnings = log.matches("space for the leader's snapshot").count();
+                    ensure!(warnings == round + 1, "{warnings} warnings");
+                    ensure!(!log.contains("the node is not running"));
+                    Ok(())
+                },
+            )?;
             Fault::on(late).clear()?;
             check_caught_up(&group, &written)?;
         }
@@ -76,14 +81,14 @@ fn send_snapshot(
     op: Op,
 ) -> Result<Vec<Acknowledged>> {
     let (late, others) = group.nodes.split_last_mut().context("no managers")?;
-    // 1. The manager misses entries that both of the others purge.
+    // 1. While the manager is offline, the other two write new entries and then purge them.
     eventually("a snapshot exists", SOON, || latest_snapshot(late))?;
     late.kill()?;
     next_write(&others[0].engine, &format!("next{round}"), SOON)?;
     eventually("the settings change", SOON, || compact_often(&others[0]))?;
     let mut written = write_until_purged(&others[0], 2 * round)?;
     written.extend(write_until_purged(&others[1], 2 * round + 1)?);
-    // 2. It starts alone, so that the fault is in place before a snapshot can arrive.
+    // 2. Start only this manager, so that the fault is in place before a snapshot can arrive.
     others.iter_mut().try_for_each(Waxseal::kill)?;
     late.up()?;
     late.reaches("active")?;
@@ -125,7 +130,7 @@ pub(crate) fn wait_for(load: &SecretLoad, count: usize) -> Result<()> {
     })
 }
 
-/// Writes until the manager has taken two snapshots. It purges the log between them.
+/// Writes until the manager has taken two snapshots. The manager purges its log between them.
 pub(crate) fn write_until_purged(node: &Waxseal, round: usize) -> Result<Vec<Acknowledged>> {
     let load = SecretLoad::start(&node.engine, &format!("purge{round}"), 1);
     wait_for(&load, 2 * ENTRIES as usize)?;
