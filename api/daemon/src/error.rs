@@ -86,7 +86,10 @@ impl MemberError {
         match self {
             MemberError::NodeFile(NodeFileError::Io { source, .. })
             | MemberError::Keys(KeysError::Io { source, .. }) => {
-                source.kind() == io::ErrorKind::StorageFull
+                matches!(
+                    source.kind(),
+                    io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
+                )
             }
             MemberError::Manager(StartError::Store(error)) => error.is_full(),
             _ => false,

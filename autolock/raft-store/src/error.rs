@@ -139,11 +139,14 @@ impl StoreError {
         }
     }
 
-    /// Returns whether the error was caused by a full disk.
+    /// Returns whether the error was caused by a full disk or an exceeded quota.
     pub fn is_full(&self) -> bool {
         match self {
             Self::NoSpace { .. } => true,
-            Self::Io { source, .. } => source.kind() == io::ErrorKind::StorageFull,
+            Self::Io { source, .. } => matches!(
+                source.kind(),
+                io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
+            ),
             _ => false,
         }
     }
