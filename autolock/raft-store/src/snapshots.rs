@@ -192,6 +192,12 @@ impl SnapshotStore {
         !self.draft_deks().is_empty()
     }
 
+    /// Returns whether an unfinished snapshot uses a retired key.
+    pub fn has_draft_with_retired_key(&self) -> bool {
+        let current = self.0.keys.ring().current().id();
+        self.draft_deks().iter().any(|id| *id != current)
+    }
+
     fn draft_deks(&self) -> Vec<DekId> {
         let drafts = self.0.drafts.lock();
         drafts

@@ -107,7 +107,9 @@ fn a_rotation_keeps_the_key_of_a_snapshot_that_is_still_being_received() {
             snapshots.reserve(0).unwrap();
         }
         let received = snapshots.begin().unwrap();
+        assert!(!snapshots.has_draft_with_retired_key());
         run(log.rotate_dek(dek(2))).unwrap();
+        assert!(snapshots.has_draft_with_retired_key());
         install(&snapshots, snapshots.begin().unwrap(), 4);
         run(log.purge(log_id(1, 4))).unwrap();
         assert_eq!(log.retired_in_use(), [dek(1).id()]);

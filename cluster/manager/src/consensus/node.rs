@@ -50,6 +50,8 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 /// written so far.
 const RETIRE_ATTEMPTS: usize = 20;
 const RETIRE_RETRY_INTERVAL: Duration = Duration::from_millis(50);
+/// Interval between checks for an unfinished snapshot. A shutdown waits for all of the attempts.
+const DRAFT_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// This manager's Raft node: openraft with its log, snapshots, membership, and elections. Cloning
 /// shares the node.
@@ -227,6 +229,11 @@ impl RaftNode {
             if self.log.retired_in_use().is_empty() {
                 self.log.forget_retired();
                 return Ok(());
+            }
+            // Taking another snapshot can't release the key of a snapshot that is still arriving.
+            if self.snapshots.has_draft_with_retired_key() {
+                tokio::time::sleep(DRAFT_POLL_INTERVAL).await;
+                continue;
             }
             self.reserve(0).await?;
             let applied = self.raft.metrics().borrow().last_applied;
