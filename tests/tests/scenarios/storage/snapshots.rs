@@ -88,6 +88,10 @@ fn send_snapshot(
     eventually("the settings change", SOON, || compact_often(&others[0]))?;
     let mut written = write_until_purged(&others[0], 2 * round)?;
     written.extend(write_until_purged(&others[1], 2 * round + 1)?);
+    // Restore a long interval, so that no local snapshot can trigger the next round's fault.
+    eventually("the settings change", SOON, || {
+        set_interval(&others[0], 10_000)
+    })?;
     // 2. Start only this manager, so that the fault is in place before a snapshot can arrive.
     others.iter_mut().try_for_each(Waxseal::kill)?;
     late.up()?;
@@ -114,8 +118,12 @@ fn check_caught_up(group: &Managers, written: &[Acknowledged]) -> Result<()> {
 
 /// Makes the managers take a snapshot and purge their logs every few entries.
 pub(crate) fn compact_often(node: &Waxseal) -> Result<()> {
+    set_interval(node, ENTRIES)
+}
+
+fn set_interval(node: &Waxseal, entries: u64) -> Result<()> {
     let mut swarm = node.engine.get("/swarm")?;
-    swarm["Spec"]["Raft"]["SnapshotInterval"] = ENTRIES.into();
+    swarm["Spec"]["Raft"]["SnapshotInterval"] = entries.into();
     swarm["Spec"]["Raft"]["LogEntriesForSlowFollowers"] = ENTRIES.into();
     let path = format!("/swarm/update?version={}", swarm["Version"]["Index"]);
     let answer = node.engine.call("POST", &path, Some(&swarm["Spec"]))?;
