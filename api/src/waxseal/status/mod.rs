@@ -171,8 +171,8 @@ fn next_steps<'a>(local: &'a LocalNode, group: Option<&GroupStatus>) -> Vec<&'a 
              a manager",
         ],
         LocalNodeState::Pending => vec![
-            "wait while the node retries until a manager responds and signs its certificate; run \
-             waxseal ca status on a manager to check for CA problems",
+            "wait while the node retries until a manager accepts it; check that the manager is \
+             running, and run waxseal ca status there to check for CA problems",
             "or run waxseal swarm leave --force to stop trying",
         ],
         LocalNodeState::Locked => vec![
@@ -187,7 +187,11 @@ fn next_steps<'a>(local: &'a LocalNode, group: Option<&GroupStatus>) -> Vec<&'a 
         LocalNodeState::Active if local.entering => vec![
             "wait until the other managers add this manager; a warning appears if something is \
              blocking that",
-            "or run waxseal node demote NODE on another manager to make this node a worker again",
+            "if the manager that this node joined through is offline, run waxseal manager peer \
+             HOST:PORT with another manager's address",
+            "to make this node a worker instead, run waxseal node demote NODE on another manager",
+            "if the managers reject this node, run waxseal swarm leave --force, fix the problem \
+             in the warning, and join again",
         ],
         LocalNodeState::Active if group.is_some_and(|group| group.leader.is_none()) => vec![
             "start the other managers and unlock any that are locked; more than half of the \
