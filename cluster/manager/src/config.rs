@@ -3,6 +3,7 @@
 use std::{net::SocketAddr, path::PathBuf, sync::Arc};
 
 use tokio::sync::broadcast;
+use tokio_util::sync::CancellationToken;
 use waxseal_autolock::{DekRing, Owner};
 use waxseal_ca::{CertificateExpiry, Clock, LiveTls};
 use waxseal_cluster::{
@@ -62,6 +63,18 @@ pub struct NewCluster {
 pub struct JoinCluster {
     /// Manager addresses, as `host:port`. Only one has to be reachable.
     pub remotes: Vec<String>,
+    /// Stops further attempts. A request that was already sent can still succeed.
+    pub canceled: CancellationToken,
+}
+
+impl JoinCluster {
+    /// Describes a join through the given manager addresses.
+    pub fn new(remotes: Vec<String>) -> JoinCluster {
+        JoinCluster {
+            remotes,
+            canceled: CancellationToken::new(),
+        }
+    }
 }
 
 /// Startup mode of a manager.

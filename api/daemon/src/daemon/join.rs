@@ -17,7 +17,7 @@ use crate::{
         resolve_advertise, resolve_listen, source_address, with_default_port,
     },
     context::DaemonContext,
-    daemon::{Control, Daemon, status::view::View},
+    daemon::{Control, Daemon, leave::undo_raft_join, status::view::View},
     error::{MemberError, internal},
     files::{
         keys::{Keys, new_raft_keys},
@@ -114,6 +114,10 @@ impl Daemon {
                 Err(error)
             }
             (None, Ok(member)) => {
+                // After a shutdown, the next start resumes the join.
+                if !self.stopped.is_cancelled() {
+                    undo_raft_join(&member).await;
+                }
                 member.stop(false).await;
                 Err(join_cancelled())
             }
@@ -137,8 +141,8 @@ pub(crate) async fn cancel_join(cancel: CancellationToken, task: JoinHandle<()>)
 /// remove the record after a day without a session. If a manager is waiting for a leader or may
 /// already be in the Raft group, it keeps retrying instead; see [`Phase::JoiningRaft`].
 ///
-/// `cancelled` aborts the join, except while a manager is starting. That step has its own timeouts,
-/// and a partially started manager would keep writing.
+/// `cancelled` aborts the join. A manager that is starting first finishes its current request,
+/// because a partially started manager would keep writing.
 async fn join(
     context: &Arc<DaemonContext>,
     request: JoinRequest,
@@ -148,7 +152,7 @@ async fn join(
     let (written, withdrawal) = written.unwrap_or_else(|| Err(join_cancelled()))?;
     let node_id = written.node_file.node_id.clone();
     let is_manager = written.node_file.manager;
-    let member = match written.start(context).await {
+    let member = match written.start(context, cancelled).await {
         Ok(member) => member,
         Err(error) if withdrawal.withdraw().await || !is_manager => return Err(error.into()),
         Err(error) => return Err(with_cleanup_hint(error.into(), &node_id)),
@@ -279,7 +283,11 @@ impl WrittenJoin {
     /// Starts the node. A manager also requests to join the Raft group. Once that request may have
     /// been sent, the group may count this node toward its quorum, so neither a crash nor a lost
     /// response undoes the join. The node stays a member, and its manager keeps retrying.
-    async fn start(mut self, context: &Arc<DaemonContext>) -> Result<Member, MemberError> {
+    async fn start(
+        mut self,
+        context: &Arc<DaemonContext>,
+        canceled: &CancellationToken,
+    ) -> Result<Member, MemberError> {
         let is_manager = self.node_file.manager;
         let phase = if is_manager {
             Phase::JoiningRaft
@@ -290,7 +298,7 @@ impl WrittenJoin {
         context.write_node_file(&self.node_file)?;
         let local_manager = LocalManager::new(context, self.keys, self.trust, self.credentials)?;
         if is_manager {
-            local_manager.join_group().await?;
+            local_manager.join_group(canceled).await?;
         }
         Member::start(local_manager).await
     }

@@ -8,7 +8,7 @@ use waxseal_cluster::{
     State,
     objects::{Actor, NodeRole, Reachability, UpdateNode, actor::Who, command::Op},
 };
-use waxseal_manager::{Leader, Manager};
+use waxseal_manager::{Leader, Manager, ProposeError};
 
 use crate::{
     daemon::{
@@ -17,6 +17,7 @@ use crate::{
         status::{next_steps::StateCopy, view::View},
     },
     files::node_file::Phase,
+    member::Member,
 };
 
 /// Timeout for demoting a leaving manager. With a leader, this takes two log entries, plus a leader
@@ -44,6 +45,7 @@ impl Daemon {
             self.wait_for_role_change().await;
         }
         let mut control = self.control.lock().await;
+        let mut had_manager = false;
         match &*control {
             Control::Inactive => return Err(ClusterError::NotInSwarm),
             _ if self.is_moving() => {
@@ -63,6 +65,7 @@ impl Daemon {
             }
             Control::Member(member) => {
                 if let Some(manager) = member.local_manager.manager() {
+                    had_manager = true;
                     demote_before_leaving(&manager, &member.node_file.node_id).await;
                 }
             }
@@ -95,6 +98,9 @@ impl Daemon {
                 self.remove_tasks().await;
             }
             Control::Member(member) => {
+                if !had_manager {
+                    undo_raft_join(&member).await;
+                }
                 member.stop(true).await;
             }
             Control::Inactive | Control::Locked { .. } | Control::Error => {
@@ -226,6 +232,15 @@ fn refusal_text(counts: Option<ReachabilityCounts>) -> String {
     format!("{MANAGER}{RESTORE}")
 }
 
+/// Demotes a manager whose join succeeds while the node is leaving. Otherwise, the swarm would
+/// count on a voter that no longer exists.
+pub(super) async fn undo_raft_join(member: &Member) {
+    member.stop_background_work().await;
+    if let Some(manager) = member.local_manager.manager() {
+        demote_before_leaving(&manager, &member.node_file.node_id).await;
+    }
+}
+
 /// Demotes this manager before it leaves, so that it no longer counts toward the quorum. If the
 /// cluster has no leader, or the other managers would lose their quorum, the demotion is skipped.
 /// This manager then stays in their member list until an operator demotes and removes it.
@@ -235,28 +250,7 @@ async fn demote_before_leaving(manager: &Manager, node_id: &str) {
         members.len() > 1 && members.iter().any(|member| member.node_id == node_id)
     };
     let goes = async {
-        let spec = manager.read(|state| {
-            let node = state.node(node_id)?;
-            Some((
-                waxseal_cluster::version_of(node.meta.as_ref()),
-                node.spec.clone()?,
-            ))
-        });
-        let Some((expected_version, mut spec)) = spec else {
-            return;
-        };
-        spec.set_desired_role(NodeRole::Worker);
-        let op = Op::UpdateNode(UpdateNode {
-            node_id: node_id.to_owned(),
-            expected_version,
-            spec: Some(spec),
-            ..UpdateNode::default()
-        });
-        let actor = Actor {
-            who: Some(Who::Component("leave".to_owned())),
-            client: None,
-        };
-        if let Err(error) = manager.propose(actor, op).await {
+        if let Err(error) = request_demotion(manager, node_id).await {
             return tracing::warn!(%error, "the leader rejected this manager's demotion; leaving without it");
         }
         while is_member() {
@@ -276,6 +270,41 @@ async fn demote_before_leaving(manager: &Manager, node_id: &str) {
     if tokio::time::timeout(DEMOTION_TIMEOUT, goes).await.is_err() {
         tracing::warn!("timed out waiting for this manager to be demoted; leaving anyway");
     }
+}
+
+/// Sets the node's desired role to worker. Retries if the node's record changed in the meantime,
+/// which is likely just after a join.
+async fn request_demotion(manager: &Manager, node_id: &str) -> Result<(), ProposeError> {
+    let record = || {
+        manager.read(|state| {
+            let node = state.node(node_id)?;
+            Some((
+                waxseal_cluster::version_of(node.meta.as_ref()),
+                node.spec.clone()?,
+            ))
+        })
+    };
+    while let Some((expected_version, mut spec)) = record() {
+        spec.set_desired_role(NodeRole::Worker);
+        let op = Op::UpdateNode(UpdateNode {
+            node_id: node_id.to_owned(),
+            expected_version,
+            spec: Some(spec),
+            ..UpdateNode::default()
+        });
+        let actor = Actor {
+            who: Some(Who::Component("leave".to_owned())),
+            client: None,
+        };
+        let Err(error) = manager.propose(actor, op).await else {
+            break;
+        };
+        tokio::time::sleep(DEMOTION_POLL_INTERVAL).await;
+        if record().is_some_and(|(version, _)| version == expected_version) {
+            return Err(error);
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -171,9 +171,7 @@ impl NodeFile {
     /// Returns the start mode for this node's manager.
     pub(crate) fn manager_start(&self) -> Start {
         match self.phase() {
-            Phase::JoiningRaft => Start::Join(JoinCluster {
-                remotes: self.remotes(),
-            }),
+            Phase::JoiningRaft => Start::Join(JoinCluster::new(self.remotes())),
             Phase::ForcingNewCluster => Start::ForceNew,
             Phase::Incomplete | Phase::Member => Start::Resume,
         }

@@ -141,7 +141,7 @@ impl LocalManager {
         let _turn = self.turn.lock().await;
         match self.manager() {
             Some(_) => Ok(()),
-            None => self.start_from_files().await,
+            None => self.start_from_files(&self.stopped).await,
         }
     }
 
@@ -159,8 +159,10 @@ impl LocalManager {
     ///
     /// # Errors
     /// Returns a [`MemberError`] only if the manager is definitely not in the group.
-    pub(crate) async fn join_group(&self) -> Result<(), MemberError> {
-        match self.start().await {
+    pub(crate) async fn join_group(&self, canceled: &CancellationToken) -> Result<(), MemberError> {
+        let _turn = self.turn.lock().await;
+        match self.start_from_files(canceled).await {
+            Err(error) if error.should_retry_join() && canceled.is_cancelled() => Ok(()),
             Err(error) if error.should_retry_join() => {
                 let error = chain_text(&error);
                 tracing::warn!(%error, "this manager may not have joined the Raft group yet; retrying in the \
@@ -182,10 +184,10 @@ impl LocalManager {
         let _turn = self.turn.lock().await;
         self.clear().await;
         prepare()?;
-        self.start_from_files().await
+        self.start_from_files(&self.stopped).await
     }
 
-    async fn start_from_files(&self) -> Result<(), MemberError> {
+    async fn start_from_files(&self, canceled: &CancellationToken) -> Result<(), MemberError> {
         let file = self.context.node_file()?;
         if file.log_void {
             // Replace the keys first, because nothing may be written with the old ones.
@@ -194,7 +196,11 @@ impl LocalManager {
             self.context
                 .change_node_file(|file| file.log_void = false)?;
         }
-        self.launch(file.manager_start()).await
+        let mut start = file.manager_start();
+        if let Start::Join(join) = &mut start {
+            join.canceled = canceled.clone();
+        }
+        self.launch(start).await
     }
 
     async fn launch(&self, start: Start) -> Result<(), MemberError> {

@@ -132,11 +132,16 @@ impl Member {
         Ok(self.node_file.node_id.clone())
     }
 
-    /// Stops the member. Its tasks keep running under their shims unless `leave` is set.
-    pub(crate) async fn stop(self, leave: bool) {
+    /// Stops the background work. This waits for a Raft join request that was already sent.
+    pub(crate) async fn stop_background_work(&self) {
         self.local_manager.stopped.cancel();
         self.tasks.close();
         self.tasks.wait().await;
+    }
+
+    /// Stops the member. Its tasks keep running under their shims unless `leave` is set.
+    pub(crate) async fn stop(self, leave: bool) {
+        self.stop_background_work().await;
         if leave {
             // Each task stops within its own grace period.
             for left in self.agent.leave().await {

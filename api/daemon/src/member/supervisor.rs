@@ -43,6 +43,7 @@ impl Supervisor {
             self.renewed.mark_unchanged();
             let failed = match self.step(&mut leaderless).await {
                 Ok(()) => false,
+                Err(_) if self.local_manager.stopped.is_cancelled() => return,
                 Err(error) => {
                     let error = chain_text(&error);
                     tracing::warn!(%error, "this node's manager is not running; retrying shortly");

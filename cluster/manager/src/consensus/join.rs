@@ -14,6 +14,7 @@ use waxseal_wire::{
 };
 
 use crate::{
+    config::JoinCluster,
     consensus::{clones::REFUSED_RETRY_INTERVAL, node::RaftNode},
     election::Leader,
     error::{MembershipError, StartError},
@@ -31,18 +32,18 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 impl RaftNode {
-    /// Joins the cluster that `remotes` belong to. Returns once this manager is a voter and has
-    /// applied all previously acknowledged commands.
+    /// Joins the cluster. Returns once this manager is a voter and has applied all previously
+    /// acknowledged commands.
     ///
     /// # Errors
     /// Returns [`StartError::Join`] with the message from the manager that rejected the join, or
     /// [`StartError::NotCaughtUp`] if this manager is a voter but has no leader.
     pub(crate) async fn join(
         &self,
-        remotes: &[String],
+        cluster: &JoinCluster,
         feature_level: u32,
     ) -> Result<(), StartError> {
-        let joined = self.ask_to_join(remotes, feature_level).await?;
+        let joined = self.ask_to_join(cluster, feature_level).await?;
         self.me.learn_incarnation(joined.incarnation);
         time::timeout(CATCH_UP_TIMEOUT, self.await_membership())
             .await
@@ -53,14 +54,14 @@ impl RaftNode {
 
     async fn ask_to_join(
         &self,
-        remotes: &[String],
+        cluster: &JoinCluster,
         feature_level: u32,
     ) -> Result<Joined, StartError> {
         let begun = Instant::now();
         let mut problems = JoinProblems::default();
         let mut queue: Vec<String> = Vec::new();
-        let mut rest = remotes.iter().cycle();
-        while begun.elapsed() < FIND_LEADER_TIMEOUT {
+        let mut rest = cluster.remotes.iter().cycle();
+        while begun.elapsed() < FIND_LEADER_TIMEOUT && !cluster.canceled.is_cancelled() {
             let remote = match queue.pop() {
                 Some(leader) => leader,
                 None => match rest.next() {
@@ -84,7 +85,7 @@ impl RaftNode {
             }
             time::sleep(RETRY_INTERVAL).await;
         }
-        Err(problems.timed_out())
+        Err(problems.undecided())
     }
 
     async fn ask_one_to_join(
@@ -280,7 +281,7 @@ impl JoinProblems {
     }
 
     /// No leader has accepted or rejected the join, so a later attempt can still succeed.
-    fn timed_out(self) -> StartError {
+    fn undecided(self) -> StartError {
         StartError::Join {
             reason: self.reason,
             should_retry: true,
@@ -318,7 +319,7 @@ mod tests {
         let early = Status::failed_precondition("no manager has been recorded yet; try again");
         let refused = Status::failed_precondition("the joining node is unreachable");
         // No manager was reachable.
-        assert!(should_retry(JoinProblems::default().timed_out()));
+        assert!(should_retry(JoinProblems::default().undecided()));
         // The response confirmed that nothing changed.
         assert!(!should_retry(JoinProblems::default().refused(&refused)));
         let mut problems = JoinProblems::default();
@@ -332,7 +333,7 @@ mod tests {
             problems.record_failure("m1", &early);
             should_retry(then(problems, &refused))
         };
-        assert!(lost_and(|problems, _| problems.timed_out()));
+        assert!(lost_and(|problems, _| problems.undecided()));
         assert!(lost_and(JoinProblems::refused));
     }
 }

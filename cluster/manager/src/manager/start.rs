@@ -19,7 +19,7 @@ use waxseal_wire::{LeaderRoute, listen};
 use crate::{
     audit::{self, AUDIT_DIR},
     authorize,
-    config::{JoinCluster, ManagerConfig, NewCluster, Start},
+    config::{ManagerConfig, NewCluster, Start},
     consensus::{
         Identity,
         failure::Monitor,
@@ -197,9 +197,9 @@ impl Manager {
             let asking = raft_node.clone().ask_former_log(self.stopped.clone());
             self.tasks.spawn(asking);
         }
-        if let Start::Join(JoinCluster { remotes }) = &start {
+        if let Start::Join(cluster) = &start {
             self.tasks.spawn(leader_tasks.run());
-            return raft_node.join(remotes, config.feature_level()).await;
+            return raft_node.join(cluster, config.feature_level()).await;
         }
         if !is_bootstrap && !raft_node.is_alone() {
             self.tasks.spawn(leader_tasks.run());

@@ -195,7 +195,7 @@ async fn a_manager_whose_log_was_removed_hands_its_state_to_another() {
     // The new manager joins, becomes the leader, and acknowledges writes again.
     group.sites.push(Site::new(2));
     let remotes = vec![group.sites[0].addr()];
-    let start = Start::Join(JoinCluster { remotes });
+    let start = Start::Join(JoinCluster::new(remotes));
     group.start(1, start).await.unwrap();
     group.all_have(&["before".into()]).await;
     let begun = Instant::now();

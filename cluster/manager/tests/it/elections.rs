@@ -110,7 +110,7 @@ async fn a_voter_that_joins_again_with_its_log_votes() {
     group.kill(again);
     let remotes = group.running().map(|site| group.sites[site].addr());
     let remotes = remotes.collect();
-    let start = Start::Join(JoinCluster { remotes });
+    let start = Start::Join(JoinCluster::new(remotes));
     group.start(again, start).await.unwrap();
     group.write("two").await;
     group.kill(leader);

@@ -138,7 +138,7 @@ impl Group {
         let mut remotes: Vec<_> = remotes.collect();
         remotes.reverse();
         self.sites.push(site);
-        let start = Start::Join(JoinCluster { remotes });
+        let start = Start::Join(JoinCluster::new(remotes));
         self.start(self.sites.len() - 1, start).await
     }
 

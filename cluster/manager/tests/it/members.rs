@@ -30,11 +30,7 @@ async fn an_unreachable_manager_does_not_join() {
     // Nothing listens on the address that the new manager advertises.
     let mut config = group.world.config("manager2", site.raft_id, site.port);
     config.advertise_addr = "127.0.0.1:1".into();
-    let join = || {
-        Start::Join(JoinCluster {
-            remotes: vec![addr.clone()],
-        })
-    };
+    let join = || Start::Join(JoinCluster::new(vec![addr.clone()]));
     let refused = Manager::start_on(site.disk.clone(), config, join()).await;
     let Err(StartError::Join {
         reason,

@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use waxseal_tests::{
     DaemonOptions, Managers, Waxseal, eventually,
     fault::{Fault, Op},
-    local_scenario, long_run, manager_token, next_write, scenario,
+    local_scenario, long_run, manager_token, next_write, scenario, settled,
 };
 
 use super::{FAILOVER, SOON};
@@ -227,10 +227,7 @@ fn a_manager_that_has_its_certificate_finishes_joining_after_an_outage() -> Resu
         fault.delay("raft/", Op::Sync, SOON)?;
         let joined = thread::scope(|scope| {
             let joining = scope.spawn(|| node.join(&token, &remote));
-            eventually("the node creates its log", SOON, || {
-                ensure!(fault.hits()? > 0);
-                Ok(())
-            })?;
+            wait_for_stall(&node)?;
             first.kill()?;
             fault.clear()?;
             joining
@@ -250,5 +247,45 @@ fn a_manager_that_has_its_certificate_finishes_joining_after_an_outage() -> Resu
         first.up()?;
         let nodes = vec![first, node];
         Managers { nodes }.settled()
+    })
+}
+
+#[test]
+#[ignore = "slow; run tests/run"]
+fn leaving_during_a_manager_join_keeps_the_quorum() -> Result<()> {
+    local_scenario("join-leave", |scene| {
+        let first = Waxseal::start(scene, "first", &slow())?;
+        first.init(&[])?;
+        let node = Waxseal::start(scene, "node", &slow())?;
+        let (token, remote) = (manager_token(&first)?, first.remote());
+        // The node leaves before it asks to join the Raft group, and then while it is being added.
+        for (round, stalled) in [&node, &first].into_iter().enumerate() {
+            Fault::on(&node).delay("raft/", Op::Sync, SOON)?;
+            thread::scope(|scope| {
+                scope.spawn(|| node.join(&token, &remote));
+                wait_for_stall(&node)?;
+                if round == 1 {
+                    Fault::on(&first).delay("raft/log-", Op::Sync, SOON)?;
+                    Fault::on(&node).clear()?;
+                    wait_for_stall(&first)?;
+                }
+                let leaving = scope.spawn(|| node.cli.ok_line("swarm leave --force"));
+                node.reaches("inactive")?;
+                Fault::on(stalled).clear()?;
+                leaving
+                    .join()
+                    .map_err(|_| anyhow::anyhow!("the command's thread panicked"))?
+            })?;
+            next_write(&first.engine, &format!("after{round}"), SOON)?;
+            settled(std::slice::from_ref(&first.engine))?;
+        }
+        Ok(())
+    })
+}
+
+fn wait_for_stall(node: &Waxseal) -> Result<()> {
+    eventually("the disk stalls", SOON, || {
+        ensure!(Fault::on(node).hits()? > 0);
+        Ok(())
     })
 }
