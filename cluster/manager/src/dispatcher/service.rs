@@ -38,7 +38,7 @@ use super::{
     description, engine_move,
     messages::run_session,
     reports,
-    session::{Session, SessionRequester, Sessions, StreamSignals, ToNode},
+    session::{Session, SessionRequester, Sessions, StreamSignals, ToNode, invalid_session},
 };
 use crate::{authorize, context::Core, error::propose_status};
 
@@ -57,10 +57,13 @@ pub(crate) struct Dispatcher {
 }
 
 impl Dispatcher {
-    fn session(&self, node_id: &str, session_id: &str) -> Result<Arc<Session>, Status> {
+    /// Authenticates the caller, and returns its session.
+    fn session<T>(&self, request: &Request<T>, session_id: &str) -> Result<Arc<Session>, Status> {
+        let identity = authorize::member(&self.core, request)?;
         self.sessions
-            .current(node_id, session_id)
-            .ok_or_else(|| Status::invalid_argument("session invalid"))
+            .current(&identity.node_id, Caller::from_request(request)?.address)
+            .filter(|session| session.id == session_id)
+            .ok_or_else(invalid_session)
     }
 
     /// Returns the address to record for a node, normally the source address of its call. A manager
@@ -227,8 +230,7 @@ impl dispatcher_server::Dispatcher for Dispatcher {
         &self,
         request: Request<HeartbeatRequest>,
     ) -> Result<Response<HeartbeatResponse>, Status> {
-        let identity = authorize::member(&self.core, &request)?;
-        let session = self.session(&identity.node_id, &request.get_ref().session_id)?;
+        let session = self.session(&request, &request.get_ref().session_id)?;
         let period = jittered(self.period());
         session.beat(period);
         self.confirm_keys(&session);
@@ -241,9 +243,8 @@ impl dispatcher_server::Dispatcher for Dispatcher {
         &self,
         request: Request<UpdateTaskStatusRequest>,
     ) -> Result<Response<UpdateTaskStatusResponse>, Status> {
-        let identity = authorize::member(&self.core, &request)?;
+        let session = self.session(&request, &request.get_ref().session_id)?;
         let request = request.into_inner();
-        let session = self.session(&identity.node_id, &request.session_id)?;
         if request.too_many {
             return Err(Status::resource_exhausted(format!(
                 "more than {} statuses or {} ports in one call; send fewer per call",
@@ -255,7 +256,7 @@ impl dispatcher_server::Dispatcher for Dispatcher {
             task_id: update.task_id,
             status: update.status,
         });
-        let node_id = identity.node_id;
+        let node_id = session.node_id.clone();
         let reports = self
             .core
             .read(|state| reports::changed_reports(state, &node_id, updates));
@@ -282,8 +283,7 @@ impl dispatcher_server::Dispatcher for Dispatcher {
         &self,
         request: Request<AssignmentsRequest>,
     ) -> Result<Response<Self::AssignmentsStream>, Status> {
-        let identity = authorize::member(&self.core, &request)?;
-        let session = self.session(&identity.node_id, &request.get_ref().session_id)?;
+        let session = self.session(&request, &request.get_ref().session_id)?;
         let (sender, receiver) = mpsc::channel(STREAM_BACKLOG);
         let core = Arc::clone(&self.core);
         let turn = session

@@ -37,6 +37,11 @@ const OVERDUE_TENTHS: u32 = 15;
 /// This is two heartbeats at the usual period.
 const MOVED_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Returns the error that makes a node register again. The text is swarmkit's.
+pub(crate) fn invalid_session() -> Status {
+    Status::invalid_argument("session invalid")
+}
+
 /// Sends a stream's messages. They are boxed because a channel allocates 32 slots at a time.
 pub(super) type ToNode<T> = mpsc::Sender<Result<Box<T>, Status>>;
 
@@ -285,7 +290,8 @@ impl Sessions {
             tasks_changed: watch::channel(()).0,
             assignments: Mutex::default(),
             ended: self.stopped.child_token(),
-            reports: Reports::default(),
+            // Share the queue so that the previous session's reports aren't written last.
+            reports: before.map(|it| it.reports.clone()).unwrap_or_default(),
             clock: SessionClock::default(),
             is_new_process: shown_id.is_empty(),
             keys: UnconfirmedKeys::default(),
@@ -304,10 +310,18 @@ impl Sessions {
         Ok(session)
     }
 
-    /// Returns the node's session if it has this ID and hasn't ended.
-    pub(crate) fn current(&self, node_id: &str, session_id: &str) -> Option<Arc<Session>> {
+    /// Returns the node's session if it hasn't ended and was opened on the caller's connection.
+    ///
+    /// When a partition heals, TCP still delivers the calls that a node made before it reconnected.
+    /// They must not replace its newer reports, because a node sends each change only once. The
+    /// session ID can't identify such calls, since a resumed session keeps its ID.
+    pub(crate) fn current(&self, node_id: &str, caller: SocketAddr) -> Option<Arc<Session>> {
         let session = self.for_node(node_id)?;
-        (session.id == session_id && !session.ended.is_cancelled()).then_some(session)
+        if session.caller != caller {
+            tracing::debug!(node = node_id, %caller, "rejected a call from an earlier connection");
+            return None;
+        }
+        (!session.ended.is_cancelled()).then_some(session)
     }
 
     /// Returns the node's session if it may belong to a process other than the caller. A copy of a
@@ -400,11 +414,14 @@ pub(crate) fn try_record_call(recent: &mut VecDeque<Instant>, now: Instant, limi
 
 #[cfg(test)]
 mod tests {
+    use std::net::Ipv4Addr;
+
     use waxseal_cluster::serial_of;
 
     use super::*;
 
     const PERIOD: Duration = Duration::from_secs(5);
+    const CALLER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 1);
 
     fn sessions(stopped: CancellationToken) -> Sessions {
         Sessions::new(stopped, Arc::new(AwakeClock::new(Instant::now())))
@@ -415,7 +432,7 @@ mod tests {
             node_id,
             shown_id,
             address: IpAddr::from([192, 0, 2, 1]),
-            caller: SocketAddr::from(([192, 0, 2, 1], 1)),
+            caller: CALLER,
             certificate: serial_of(&[7]),
         }
     }
@@ -436,12 +453,13 @@ mod tests {
         sessions
             .open(asker("n1", ""), "one".into(), PERIOD)
             .unwrap();
-        assert!(sessions.current("n1", "two").is_none());
-        assert!(sessions.current("n2", "one").is_none());
-        let session = sessions.current("n1", "one").unwrap();
+        let other_connection = SocketAddr::new(CALLER.ip(), 2);
+        assert!(sessions.current("n1", other_connection).is_none());
+        assert!(sessions.current("n2", CALLER).is_none());
+        let session = sessions.current("n1", CALLER).unwrap();
         sessions.close("n1");
         assert!(session.ended.is_cancelled());
-        assert!(sessions.current("n1", "one").is_none());
+        assert!(sessions.current("n1", CALLER).is_none());
     }
 
     #[test]
@@ -496,7 +514,7 @@ mod tests {
             .open(asker("n2", ""), "two".into(), PERIOD)
             .unwrap();
         assert!(before.ended.is_cancelled() && after.ended.is_cancelled());
-        assert!(sessions.current("n2", "two").is_none());
+        assert!(sessions.current("n2", CALLER).is_none());
     }
 
     #[test]
@@ -509,10 +527,10 @@ mod tests {
             .open(asker("n1", ""), "two".into(), PERIOD)
             .unwrap();
         sessions.end(&old);
-        assert!(sessions.current("n1", "two").is_some());
+        assert_eq!(sessions.current("n1", CALLER).unwrap().id, "two");
         sessions.end_silent("n1");
         assert!(
-            sessions.current("n1", "two").is_some(),
+            sessions.current("n1", CALLER).is_some(),
             "it has just beaten"
         );
         sessions
@@ -556,6 +574,6 @@ mod tests {
         assert_eq!(held.contest(&other), Holder::Gone);
         assert!(sessions.held_by_other(other).is_none());
         assert!(!held.heartbeat().open);
-        assert!(sessions.current("n1", "one").is_some());
+        assert!(sessions.current("n1", CALLER).is_some());
     }
 }

@@ -277,8 +277,12 @@ fn routes(loops: &Loops, identities: &Arc<Identities>, tasks: &TaskTracker) -> R
         .max_decoding_message_size(limits::JOIN_MESSAGE_LIMIT);
     let machines = MachinesServer::new(Machines::new(Arc::clone(core), Arc::clone(sessions)))
         .max_decoding_message_size(limits::JOIN_MESSAGE_LIMIT);
-    let identities = IdentitiesServer::new(IdentitiesService(Arc::clone(identities)))
-        .max_decoding_message_size(IDENTITIES_MESSAGE_LIMIT);
+    let identities = IdentitiesService {
+        identities: Arc::clone(identities),
+        sessions: Arc::clone(sessions),
+    };
+    let identities =
+        IdentitiesServer::new(identities).max_decoding_message_size(IDENTITIES_MESSAGE_LIMIT);
     Routes::new(node_ca)
         .add_service(identities)
         .add_service(reclaim)

@@ -1,23 +1,24 @@
-//! Tests which nodes get certificates for which tasks.
+//! Tests which nodes get certificates for which tasks, and which of their reports count.
 
 use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
-use tonic::Code;
-use waxseal_ca::{NodeKey, service::Svid};
+use tonic::{Code, Streaming};
+use waxseal_ca::{NodeKey, Role, service::Svid};
 use waxseal_cluster::{
     identity::MAX_SIGN_BATCH,
     objects::{
         Annotations, ContainerSpec, CreateService, EngineDescription, HeldIdentity,
         NodeDescription, Placement, PluginDescription, RemoveService, RenewIdentities,
-        ReplicatedService, Service, ServiceSpec, TaskSpec, command::Op, service_spec::Mode,
+        ReplicatedService, Service, ServiceSpec, TaskSpec, TaskState, TaskStatus, command::Op,
+        service_spec::Mode,
     },
     plan::{PLUGIN_HOST, PLUGIN_IDENTITY, PLUGIN_TYPE},
 };
 use waxseal_manager::{Manager, component};
 use waxseal_wire::{
     ManagerChannel,
-    swarmkit::SessionRequest,
+    swarmkit::{SessionMessage, SessionRequest, TaskStatusUpdate, UpdateTaskStatusRequest},
     waxseal::{
         IdentityReport, IdentityRequest, SignIdentitiesRequest, SignedIdentity,
         WatchIdentitiesRequest,
@@ -78,8 +79,14 @@ async fn ready_worker(
     world: &World,
     manager: &Manager,
     id: &str,
-) -> (ManagerChannel, impl Send + use<>) {
+) -> (ManagerChannel, Streaming<SessionMessage>) {
     add_worker(manager, id).await;
+    let channel = world.worker(manager, id).await;
+    let session = open_session(&channel, "").await;
+    (channel, session)
+}
+
+async fn open_session(channel: &ManagerChannel, previous_id: &str) -> Streaming<SessionMessage> {
     let plugins = [PLUGIN_HOST, PLUGIN_IDENTITY].map(|name| PluginDescription {
         r#type: PLUGIN_TYPE.into(),
         name: name.into(),
@@ -93,11 +100,10 @@ async fn ready_worker(
             engine: Some(engine),
             ..NodeDescription::default()
         }),
-        session_id: String::new(),
+        session_id: previous_id.into(),
     };
-    let channel = world.worker(manager, id).await;
     let session = channel.dispatcher().session(request).await.unwrap();
-    (channel, session)
+    session.into_inner()
 }
 
 fn request(task_id: &str, key: &NodeKey) -> IdentityRequest {
@@ -194,5 +200,52 @@ async fn a_node_gets_identities_only_for_the_tasks_that_it_runs() {
     propose(&manager, Op::RemoveService(RemoveService { service_id })).await;
     let signed = sign(&node, vec![requests[2].clone()]).await.unwrap();
     assert!(signed[0].chain.is_empty() && !signed[0].refusal.is_empty());
+    manager.shutdown(DEADLINE).await;
+}
+
+/// When a partition heals, TCP still delivers what a node sent before it reconnected elsewhere.
+#[tokio::test]
+async fn late_reports_from_an_earlier_connection_do_not_replace_newer_reports() {
+    let world = World::new();
+    let manager = world.found().await;
+    add_worker(&manager, "w3").await;
+    let credentials = world.credentials("w3", Role::Worker);
+    let old = world.dial(&manager, credentials.clone()).await;
+    let mut session = open_session(&old, "").await;
+    let session_id = session.message().await.unwrap().unwrap().session_id;
+    let task_id = run_on(&manager, "web", "w3").await;
+    let new = world.dial(&manager, credentials).await;
+    let _resumed = open_session(&new, &session_id).await;
+
+    let mut codes = Vec::new();
+    for (channel, text) in [(&new, "new"), (&old, "old")] {
+        let tasks = vec![HeldIdentity {
+            task_id: task_id.clone(),
+            error: text.into(),
+            ..HeldIdentity::default()
+        }];
+        let response = channel.identities().report(IdentityReport { tasks }).await;
+        codes.push(response.err().map(|status| status.code()));
+        let update = TaskStatusUpdate {
+            task_id: task_id.clone(),
+            status: Some(TaskStatus {
+                state: TaskState::Running.into(),
+                message: text.into(),
+                ..TaskStatus::default()
+            }),
+        };
+        let request = UpdateTaskStatusRequest::new(&session_id, vec![update]);
+        let response = channel.dispatcher().update_task_status(request).await;
+        codes.push(response.err().map(|status| status.code()));
+    }
+    let held = manager.held_identities("").await.unwrap();
+    let status = manager.read(|state| state.task(&task_id).unwrap().status.clone());
+    assert_eq!([&held[0].error, &status.unwrap().message], ["new", "new"]);
+    let rejected = Some(Code::InvalidArgument);
+    assert_eq!(codes, [None, None, rejected, rejected]);
+    // The right connection doesn't make up for a wrong session ID.
+    let request = UpdateTaskStatusRequest::new("wrong", Vec::new());
+    let response = new.dispatcher().update_task_status(request).await;
+    assert_eq!(response.unwrap_err().code(), Code::InvalidArgument);
     manager.shutdown(DEADLINE).await;
 }

@@ -10,7 +10,7 @@ use waxseal_cluster::{
     identity::{MAX_SIGN_BATCH, MAX_TOKEN_FILES, Signer, Subject, uses_identity},
 };
 use waxseal_wire::{
-    peer_text, refusal_status,
+    Peer, peer_text, refusal_status,
     waxseal::{
         IdentityReport, IdentityReportResponse, IdentityRequest, IdentityView,
         SignIdentitiesRequest, SignIdentitiesResponse, SignedIdentity, WatchIdentitiesRequest,
@@ -19,12 +19,18 @@ use waxseal_wire::{
 };
 
 use super::{Identities, complete_view};
-use crate::authorize;
+use crate::{
+    authorize,
+    dispatcher::{Sessions, invalid_session},
+};
 
 /// How long a call waits for the authority to be created.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(3);
 
-pub(crate) struct IdentitiesService(pub(crate) Arc<Identities>);
+pub(crate) struct IdentitiesService {
+    pub(crate) identities: Arc<Identities>,
+    pub(crate) sessions: Arc<Sessions>,
+}
 
 #[tonic::async_trait]
 impl identities_server::Identities for IdentitiesService {
@@ -34,16 +40,16 @@ impl identities_server::Identities for IdentitiesService {
         &self,
         request: Request<WatchIdentitiesRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        let node_id = authorize::member(&self.0.core, &request)?.node_id;
-        self.0.require_authority(&node_id).await?;
-        let mut views = self.0.view.subscribe();
+        let node_id = authorize::member(&self.identities.core, &request)?.node_id;
+        self.identities.require_authority(&node_id).await?;
+        let mut views = self.identities.view.subscribe();
         views.mark_changed();
         let views = stream::unfold(views, async |mut views| {
             views.changed().await.ok()?;
             let view = views.borrow_and_update().as_deref().cloned()?;
             Some((Ok(view), views))
         });
-        let views = views.take_until(self.0.stopped.clone().cancelled_owned());
+        let views = views.take_until(self.identities.stopped.clone().cancelled_owned());
         let end = stream::once(async { Err(not_leader()) });
         Ok(Response::new(views.chain(end).boxed()))
     }
@@ -53,7 +59,7 @@ impl identities_server::Identities for IdentitiesService {
         request: Request<SignIdentitiesRequest>,
     ) -> Result<Response<SignIdentitiesResponse>, Status> {
         // 1. Authenticate the node, and wait for a turn.
-        let identities = Arc::clone(&self.0);
+        let identities = Arc::clone(&self.identities);
         let node_id = authorize::member(&identities.core, &request)?.node_id;
         if request.get_ref().requests.len() > MAX_SIGN_BATCH {
             return Err(Status::invalid_argument(format!(
@@ -79,9 +85,13 @@ impl identities_server::Identities for IdentitiesService {
         &self,
         request: Request<IdentityReport>,
     ) -> Result<Response<IdentityReportResponse>, Status> {
-        let node_id = authorize::member(&self.0.core, &request)?.node_id;
-        self.0.core.read(|state| {
-            let mut reports = self.0.reports.lock();
+        let node_id = authorize::member(&self.identities.core, &request)?.node_id;
+        let caller = Peer::from_request(&request)?.address;
+        self.identities.core.read(|state| {
+            let mut reports = self.identities.reports.lock();
+            if self.sessions.current(&node_id, caller).is_none() {
+                return Err(invalid_session());
+            }
             for task in state.tasks_of_node(&node_id) {
                 reports.remove(&task.id);
             }
@@ -94,8 +104,8 @@ impl identities_server::Identities for IdentitiesService {
                     reports.insert(held.task_id.clone(), held);
                 }
             }
-        });
-        Ok(Response::new(IdentityReportResponse {}))
+            Ok(Response::new(IdentityReportResponse {}))
+        })
     }
 }
 
