@@ -52,6 +52,8 @@ pub struct Dockerd {
     /// A raw API client for this engine.
     pub engine: Engine,
     program: Vec<String>,
+    /// The command that enters the engine's network namespace. Empty unless it's on a switch.
+    enter_host: Vec<String>,
     environment: &'static [(&'static str, &'static str)],
     network: &'static [&'static str],
     /// Extra command-line arguments.
@@ -127,6 +129,7 @@ impl Dockerd {
             docker: Cli::new(scene, Some(&docker.cli), &socket),
             engine: Engine::new(&socket),
             program,
+            enter_host: Vec::new(),
             environment,
             network: NO_NETWORK,
             arguments: Vec::new(),
@@ -166,6 +169,7 @@ impl Dockerd {
         engine.program.extend(own_host.map(str::to_owned));
         engine.program.extend(dockerd);
         engine.address = switch.address(host);
+        engine.enter_host = switch.space(host).enter();
         engine.arguments = arguments.iter().map(|word| (*word).to_owned()).collect();
         engine.network = &[
             "--bip=172.31.7.1/24",
@@ -243,10 +247,37 @@ impl Dockerd {
         for part in ["data", "exec"] {
             leftovers::clear(&self.dir.join(part));
         }
-        // Remove the files that those namespaces were mounted on, as a reboot would. Otherwise, the
-        // next engine can fail to create an overlay network with "file exists".
+        // Remove the files that those namespaces were mounted on, as a reboot would.
         let _ = fs::remove_dir_all(self.dir.join("exec/netns"));
-        ended.map(drop)
+        ended?;
+        self.remove_vxlan_interfaces()
+    }
+
+    /// Removes leftover overlay interfaces from the engine's own host, as a reboot would.
+    ///
+    /// dockerd moves an interface to the host before deleting it, and can exit between those steps.
+    /// The next engine then fails with "error creating vxlan interface: file exists".
+    fn remove_vxlan_interfaces(&self) -> Result<()> {
+        let Some((program, arguments)) = self.enter_host.split_first() else {
+            return Ok(());
+        };
+        let link = |words: &[&str]| {
+            let mut command = Command::new(program);
+            let output = run(
+                command
+                    .args(arguments)
+                    .args(["ip", "-brief", "link"])
+                    .args(words),
+                STOP,
+            )?;
+            ensure!(output.code == 0, "ip link: {}", output.err());
+            Ok(String::from_utf8(output.stdout)?)
+        };
+        let listed = link(&["show", "type", "vxlan"])?;
+        for name in listed.split_whitespace().filter(|it| it.starts_with("vx-")) {
+            link(&["delete", name])?;
+        }
+        Ok(())
     }
 
     /// Kills only the engine with SIGKILL. Its containers and their shims keep running.
