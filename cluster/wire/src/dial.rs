@@ -243,6 +243,11 @@ async fn connect(
         .connect(name, tcp)
         .await
         .map_err(|error| failed(Unreachable::tls(error)))?;
+    // Discard unsent data on close. Otherwise, the kernel keeps retransmitting abandoned requests,
+    // and they can arrive after a partition heals, when newer requests have replaced them.
+    let (tcp, _) = tls.get_ref();
+    tcp.set_zero_linger()
+        .map_err(|error| failed(Unreachable::tcp(error)))?;
     let server = match tls.get_ref().1.peer_certificates() {
         Some(chain) if is_verified => waxseal_ca::peer_identity(chain).ok().map(Arc::new),
         _ => None,

@@ -8,8 +8,8 @@ use std::{
 use ::time::OffsetDateTime;
 use parking_lot::Mutex;
 use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    net::TcpStream,
+    io::{AsyncReadExt, AsyncWriteExt, Interest, copy_bidirectional},
+    net::{TcpSocket, TcpStream},
     time::timeout,
 };
 use tokio_stream::{StreamExt, wrappers::ReceiverStream};
@@ -219,6 +219,40 @@ async fn the_listen_queue_is_longer_than_the_systems_default() {
     let connect = |_| std::net::TcpStream::connect_timeout(&address, patience).unwrap();
     let callers: Vec<_> = (0..200).map(connect).collect();
     assert_eq!(callers.len(), 200);
+}
+
+#[tokio::test]
+async fn dropping_a_channel_discards_a_request_that_is_stuck() {
+    const REQUEST_BYTES: usize = 24 * 1024;
+    let world = World::new().await;
+    // This proxy stops reading after the first call, and its buffer can't hold the second one.
+    let proxy = TcpSocket::new_v4().unwrap();
+    proxy.set_recv_buffer_size(4096).unwrap();
+    proxy.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let address = proxy.local_addr().unwrap().to_string();
+    let proxy = proxy.listen(1).unwrap();
+    let live = world.live("worker", Role::Worker);
+    let dialing = tokio::spawn(async move {
+        let channel = ManagerChannel::dial(&address, Credentials::Member(&live));
+        let channel = channel.await.unwrap();
+        heartbeat(&channel).await.unwrap();
+        channel
+    });
+    let (mut client, _) = proxy.accept().await.unwrap();
+    let mut server = TcpStream::connect(&world.address).await.unwrap();
+    let mut dispatcher = tokio::select! {
+        channel = dialing => channel.unwrap().dispatcher(),
+        ended = copy_bidirectional(&mut client, &mut server) => panic!("{ended:?}"),
+    };
+    let session_id = "s".repeat(REQUEST_BYTES);
+    let call = dispatcher.heartbeat(HeartbeatRequest { session_id });
+    assert!(timeout(Duration::from_millis(200), call).await.is_err());
+    drop(dispatcher);
+
+    let reset = timeout(Duration::from_secs(10), client.ready(Interest::ERROR)).await;
+    let mut delivered = Vec::new();
+    let ended = client.read_to_end(&mut delivered).await;
+    assert!(delivered.len() < REQUEST_BYTES, "{reset:?}, {ended:?}");
 }
 
 #[tokio::test]
