@@ -70,6 +70,7 @@ impl RaftNode {
                 },
             };
             let channel = match self.peers.dial(&remote).await {
+                Ok(_) if cluster.canceled.is_cancelled() => break,
                 Ok(channel) => channel,
                 Err(error) => {
                     problems.reason = format!("{remote}: {}", connection_error_text(&error));
