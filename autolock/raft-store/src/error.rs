@@ -192,3 +192,24 @@ pub enum LogFull {
     #[error("the Raft log stopped after a failed write; check the disk, then restart the daemon")]
     Stopped,
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_exceeded_quota_counts_as_a_full_disk_but_other_errors_do_not() {
+        for (kind, is_full) in [
+            (io::ErrorKind::ReadOnlyFilesystem, false),
+            (io::ErrorKind::StorageFull, true),
+            (io::ErrorKind::QuotaExceeded, true),
+        ] {
+            let error = StoreError::Io {
+                file: "snapshot".into(),
+                action: "write",
+                source: kind.into(),
+            };
+            assert_eq!(error.is_full(), is_full, "{kind}");
+        }
+    }
+}
