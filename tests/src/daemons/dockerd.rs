@@ -52,7 +52,8 @@ pub struct Dockerd {
     /// A raw API client for this engine.
     pub engine: Engine,
     program: Vec<String>,
-    /// The command that enters the engine's network namespace. Empty unless it's on a switch.
+    /// The command that enters the engine's network namespace. Empty unless the engine is attached
+    /// to a switch.
     enter_host: Vec<String>,
     environment: &'static [(&'static str, &'static str)],
     network: &'static [&'static str],
@@ -253,7 +254,7 @@ impl Dockerd {
         self.remove_vxlan_interfaces()
     }
 
-    /// Removes leftover overlay interfaces from the engine's own host, as a reboot would.
+    /// Removes leftover overlay interfaces from the engine's simulated host, as a reboot would.
     ///
     /// dockerd moves an interface to the host before deleting it, and can exit between those steps.
     /// The next engine then fails with "error creating vxlan interface: file exists".

@@ -37,7 +37,7 @@ const OVERDUE_TENTHS: u32 = 15;
 /// This is two heartbeats at the usual period.
 const MOVED_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Returns the error that makes a node register again. The text is swarmkit's.
+/// Returns the error that makes a node register again. The message matches swarmkit's.
 pub(crate) fn invalid_session() -> Status {
     Status::invalid_argument("session invalid")
 }
@@ -290,7 +290,7 @@ impl Sessions {
             tasks_changed: watch::channel(()).0,
             assignments: Mutex::default(),
             ended: self.stopped.child_token(),
-            // Share the queue so that the previous session's reports aren't written last.
+            // Share the queue so that the previous session's reports can't overwrite newer ones.
             reports: before.map(|it| it.reports.clone()).unwrap_or_default(),
             clock: SessionClock::default(),
             is_new_process: shown_id.is_empty(),

@@ -1,4 +1,4 @@
-//! Tests which nodes get certificates for which tasks, and which of their reports count.
+//! Tests which nodes get certificates for which tasks, and which reports the leader accepts.
 
 use std::time::Duration;
 
@@ -203,7 +203,7 @@ async fn a_node_gets_identities_only_for_the_tasks_that_it_runs() {
     manager.shutdown(DEADLINE).await;
 }
 
-/// When a partition heals, TCP still delivers what a node sent before it reconnected elsewhere.
+/// When a partition heals, TCP still delivers requests from a node's previous connection.
 #[tokio::test]
 async fn late_reports_from_an_earlier_connection_do_not_replace_newer_reports() {
     let world = World::new();
@@ -243,7 +243,7 @@ async fn late_reports_from_an_earlier_connection_do_not_replace_newer_reports() 
     assert_eq!([&held[0].error, &status.unwrap().message], ["new", "new"]);
     let rejected = Some(Code::InvalidArgument);
     assert_eq!(codes, [None, None, rejected, rejected]);
-    // The right connection doesn't make up for a wrong session ID.
+    // An incorrect session ID is rejected even on the current connection.
     let request = UpdateTaskStatusRequest::new("wrong", Vec::new());
     let response = new.dispatcher().update_task_status(request).await;
     assert_eq!(response.unwrap_err().code(), Code::InvalidArgument);
