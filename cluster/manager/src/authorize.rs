@@ -9,7 +9,10 @@ use waxseal_cluster::{
 };
 use waxseal_wire::{Peer, Retain, unknown_node_status};
 
-use crate::context::Core;
+use crate::{context::Core, election::Leader};
+
+/// Allows for different clocks and rounding when comparing the start times of two certificates.
+const ISSUER_CLOCK_MARGIN_SECS: i64 = 5 * 60;
 
 /// Returns the caller's identity if it is a member with the role in its certificate.
 ///
@@ -132,6 +135,7 @@ pub(crate) fn check_identity<'a>(
         return Err(denied(format!("node {node_id} was removed from swarm")));
     }
     check_certificate(state, now, identity)?;
+    check_not_moving_engine(state, identity)?;
     // 3. A connection may outlive the certificate that it was opened with.
     if now > identity.not_after {
         return Err(Status::unauthenticated(
@@ -173,10 +177,6 @@ pub(crate) fn check_certificate(
         let doubtful = |key| requires_certificate_record(cluster, key);
         return if identity.chain_keys.iter().any(doubtful) {
             over()
-        } else if is_moving_engine(state, identity) {
-            Err(denied(format!(
-                "node {node_id} now belongs to the Waxseal daemon on its host"
-            )))
         } else {
             Ok(())
         };
@@ -203,6 +203,41 @@ pub(crate) fn check_certificate(
             Ok(())
         }
     }
+}
+
+/// Rejects an unrecorded certificate for a node whose engine is still moving after a takeover.
+pub(crate) fn check_not_moving_engine(
+    state: &State,
+    identity: &NodeIdentity,
+) -> Result<(), Status> {
+    if is_moving_engine(state, identity) && state.certificate(identity.serial.as_bytes()).is_none()
+    {
+        return Err(denied(format!(
+            "node {} now belongs to the Waxseal daemon on its host",
+            identity.node_id
+        )));
+    }
+    Ok(())
+}
+
+/// Returns true if the caller's certificate may have been issued in a log entry that this manager
+/// hasn't applied and can't get from another leader. The caller's node record may then be outdated.
+pub(crate) fn may_have_missed_certificate(
+    state: &State,
+    leader: &Leader,
+    identity: &NodeIdentity,
+) -> bool {
+    let has_other_leader = match leader {
+        Leader::Me { .. } => true,
+        Leader::Other { node_id, .. } => *node_id != identity.node_id,
+        Leader::None => false,
+    };
+    let start = identity.not_before.unix_timestamp();
+    let newest = state
+        .certificates_of(&identity.node_id)
+        .rfind(|it| it.not_before != 0);
+    let is_older = newest.is_some_and(|it| start + ISSUER_CLOCK_MARGIN_SECS < it.not_before);
+    !has_other_leader && !is_older && state.certificate(identity.serial.as_bytes()).is_none()
 }
 
 /// Returns true for the Docker Engine of a stock manager that was taken over, until it has moved to
@@ -247,7 +282,10 @@ mod tests {
     use waxseal_ca::{RootAuthority, rotation::NewRoot, serial::Serial};
     use waxseal_cluster::{
         PlainVault, RotationOptions, abort_rotation,
-        objects::{Cluster, RemoveNode, UpdateCluster, command::Op},
+        objects::{
+            Certificate, Cluster, IssuanceState, IssuanceStatus, RemoveNode, RequestCertificate,
+            StoreCertificate, UpdateCluster, command::Op,
+        },
         start_rotation, timestamp,
     };
 
@@ -320,6 +358,79 @@ mod tests {
         world.state = State::restore(snapshot, Arc::new(PlainVault)).unwrap();
         assert_eq!(code(&world.state, &engine), Code::PermissionDenied);
         assert!(is_moving_engine(&world.state, &engine));
+        // A lagging manager sees the daemon's next certificate the same way, and must accept it for
+        // Raft calls.
+        check_certificate(&world.state, now(), &engine).unwrap();
+        assert!(may_have_missed_certificate(
+            &world.state,
+            &Leader::None,
+            &engine
+        ));
+    }
+
+    #[test]
+    fn a_missed_certificate_must_be_unrecorded_and_new_with_no_other_leader() {
+        let mut world = World::new();
+        let caller = NodeIdentity {
+            role: Role::Manager,
+            ..identity("w1")
+        };
+        let other = |node_id: &str| Leader::Other {
+            raft_id: 1,
+            node_id: node_id.into(),
+            addr: String::new(),
+        };
+        let leaders = [
+            Leader::Me { term: 1 },
+            other("m1"),
+            other("w1"),
+            Leader::None,
+        ];
+        let results = |state: &State, caller: &NodeIdentity| {
+            leaders
+                .each_ref()
+                .map(|it| may_have_missed_certificate(state, it, caller))
+        };
+        assert_eq!(results(&world.state, &caller), [false, false, true, true]);
+        world.run(Op::RequestCertificate(RequestCertificate {
+            node_id: "w1".into(),
+            certificate: Some(Certificate {
+                csr: b"request".into(),
+                serial: caller.serial.as_bytes().to_vec(),
+                public_key_digest: vec![1; 32],
+                status: Some(IssuanceStatus {
+                    state: IssuanceState::Renew.into(),
+                    ..IssuanceStatus::default()
+                }),
+                ..Certificate::default()
+            }),
+        }));
+        assert_eq!(results(&world.state, &caller), [false; 4]);
+        world.run(Op::StoreCertificate(StoreCertificate {
+            node_id: "w1".into(),
+            certificate: Some(Certificate {
+                certificate: b"signed".into(),
+                serial: caller.serial.as_bytes().to_vec(),
+                not_before: Some(timestamp(caller.not_before)),
+                not_after: Some(timestamp(caller.not_after)),
+                status: Some(IssuanceStatus {
+                    state: IssuanceState::Issued.into(),
+                    ..IssuanceStatus::default()
+                }),
+                ..Certificate::default()
+            }),
+        }));
+        for (offset, is_new) in [(-Duration::HOUR, false), (Duration::ZERO, true)] {
+            let unrecorded = NodeIdentity {
+                serial: Serial::from_random([9; 20]).unwrap(),
+                not_before: caller.not_before + offset,
+                ..caller.clone()
+            };
+            assert_eq!(
+                results(&world.state, &unrecorded),
+                [false, false, is_new, is_new]
+            );
+        }
     }
 
     #[test]

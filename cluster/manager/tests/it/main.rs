@@ -11,6 +11,7 @@ mod external_refusals;
 mod full_disks;
 mod group;
 mod identities;
+mod lagging;
 mod lifecycle;
 mod machines;
 mod members;

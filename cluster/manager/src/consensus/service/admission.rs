@@ -81,8 +81,8 @@ impl RaftService {
                  swarm leave --force` on it and join it again"
             )));
         }
-        // 3. The node's record must have the manager role. A node without a record may be newer
-        //    than the state that this manager has applied.
+        // 3. The node's record must have the manager role, unless the node or its promotion may be
+        //    newer than the state that this manager has applied.
         self.check_record(&identity)?;
         if theirs != 0 && ours != 0 && theirs > ours && call != Call::Leader {
             return Err(Status::failed_precondition(
@@ -115,11 +115,18 @@ impl RaftService {
                 "the node certificate has expired; the node must renew it or leave and join again",
             ));
         }
+        let leader = self.raft_node.leader.borrow().clone();
         core.read(|state| {
             if state.is_banned(&identity.node_id) {
                 return Err(denied("the node was removed from the swarm"));
             }
             authorize::check_certificate(state, core.clock.now(), identity)?;
+            // If this manager rejected its leader over an outdated record, it would never get the
+            // entries that update the record.
+            if authorize::may_have_missed_certificate(state, &leader, identity) {
+                return Ok(());
+            }
+            authorize::check_not_moving_engine(state, identity)?;
             match state.node(&identity.node_id) {
                 Some(node) if node.role() != NodeRole::Manager => Err(denied(WORKER_REFUSAL)),
                 _ => Ok(()),
