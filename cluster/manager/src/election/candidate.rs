@@ -85,6 +85,11 @@ impl RaftNode {
                 if now < due.max(not_before) || !self.lease.has_former_log() {
                     continue;
                 }
+                // With more than three voters, a transfer ends in a normal election, because the
+                // followers first wait for their promises to expire. Don't win that election.
+                if self.transfer_lock.try_lock().is_err() {
+                    continue;
+                }
                 // Another host holds this membership.
                 if self.hosts.refusal().is_some() {
                     continue;

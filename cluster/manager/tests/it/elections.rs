@@ -117,3 +117,20 @@ async fn a_voter_that_joins_again_with_its_log_votes() {
     group.write("three").await;
     group.end().await;
 }
+
+/// With more than three voters, the successor also needs votes from followers that have promised
+/// not to replace the leader.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leadership_is_transferred_when_every_remaining_vote_is_needed() {
+    let mut group = Group::of(4).await;
+    let offline = (group.leader().await + 1) % 4;
+    group.kill(offline);
+    for round in 0..6 {
+        group.write(&format!("round{round}")).await;
+        let leader = group.leader().await;
+        let raft = &group.sites[leader].manager().raft;
+        raft.transfer_leadership(None).await.unwrap();
+        assert_ne!(group.leader().await, leader);
+    }
+    group.end().await;
+}
