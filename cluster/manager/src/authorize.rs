@@ -11,7 +11,7 @@ use waxseal_wire::{Peer, Retain, unknown_node_status};
 
 use crate::{context::Core, election::Leader};
 
-/// Allows for different clocks and rounding when comparing the start times of two certificates.
+/// Allows for clock skew and rounding when comparing the start times of two certificates.
 const ISSUER_CLOCK_MARGIN_SECS: i64 = 5 * 60;
 
 /// Returns the caller's identity if it is a member with the role in its certificate.
@@ -205,7 +205,8 @@ pub(crate) fn check_certificate(
     }
 }
 
-/// Rejects an unrecorded certificate for a node whose engine is still moving after a takeover.
+/// Rejects an unrecorded certificate for a node whose Docker Engine hasn't yet switched to the
+/// local gate after a takeover.
 pub(crate) fn check_not_moving_engine(
     state: &State,
     identity: &NodeIdentity,
@@ -358,8 +359,8 @@ mod tests {
         world.state = State::restore(snapshot, Arc::new(PlainVault)).unwrap();
         assert_eq!(code(&world.state, &engine), Code::PermissionDenied);
         assert!(is_moving_engine(&world.state, &engine));
-        // A lagging manager sees the daemon's next certificate the same way, and must accept it for
-        // Raft calls.
+        // To a lagging manager, the daemon's renewed certificate is also unrecorded. The manager
+        // must still accept it for Raft calls.
         check_certificate(&world.state, now(), &engine).unwrap();
         assert!(may_have_missed_certificate(
             &world.state,

@@ -111,7 +111,7 @@ async fn a_manager_follows_a_leader_whose_promotion_it_missed() {
 async fn a_manager_votes_for_a_candidate_whose_promotion_it_missed() {
     let (mut group, previous_leader) = group_after_a_missed_promotion().await;
     // The removed manager stays online, because a restarted manager votes only after it has heard
-    // from a quorum of the members that it knows.
+    // from a quorum of the members in its records.
     for site in [previous_leader, PROMOTED] {
         group.kill(site);
     }

@@ -121,8 +121,8 @@ impl RaftService {
                 return Err(denied("the node was removed from the swarm"));
             }
             authorize::check_certificate(state, core.clock.now(), identity)?;
-            // If this manager rejected its leader over an outdated record, it would never get the
-            // entries that update the record.
+            // If this manager rejected its leader because of an outdated record, it would never get
+            // the entries that update the record.
             if authorize::may_have_missed_certificate(state, &leader, identity) {
                 return Ok(());
             }
