@@ -78,6 +78,28 @@ pub(crate) fn lock_all() -> std::io::Result<()> {
     Ok(locked?)
 }
 
+/// Allows one heap for each of the runtime's worker threads, one for the main thread, and one for
+/// the log thread. Threads that start later share these heaps. Call this before starting the
+/// runtime. `MALLOC_ARENA_MAX` overrides the limit.
+///
+/// By default, glibc gives every new thread its own heap, up to eight per core. Each heap keeps
+/// some freed memory, so memory use would rise whenever the pool of blocking threads grew.
+#[cfg(target_env = "gnu")]
+pub(crate) fn limit_heaps(workers: usize) {
+    if std::env::var_os("MALLOC_ARENA_MAX").is_none()
+        && let Ok(heaps) = (workers + 2).try_into()
+    {
+        #[expect(unsafe_code, reason = "calls the C library")]
+        // SAFETY: this parameter accepts any positive number; see mallopt(3).
+        unsafe {
+            libc::mallopt(libc::M_ARENA_MAX, heaps);
+        }
+    }
+}
+
+#[cfg(not(target_env = "gnu"))]
+pub(crate) fn limit_heaps(_workers: usize) {}
+
 /// Starts a thread that returns freed pages to the system every [`TRIM_INTERVAL`]. A burst of joins
 /// or a root rotation needs memory only briefly, but the system allocator would hold on to it.
 pub(crate) fn start_trimming() {
@@ -100,9 +122,9 @@ pub(crate) fn start_trimming() {
 /// whole log segments, to the system immediately. By default, glibc derives both thresholds from
 /// the largest block that was ever freed.
 ///
-/// Each thread's heap may keep up to the trim threshold, which even [`trim`] doesn't release. The
-/// threshold must stay below the 1 MiB buffer for writing a snapshot. Otherwise, memory use grows by
-/// that amount whenever a snapshot is written on a different heap.
+/// Each heap may keep up to the trim threshold, which even [`trim`] doesn't release. The threshold
+/// must stay below the 1 MiB buffer for writing a snapshot. Otherwise, memory use grows by that
+/// amount whenever a snapshot is written on a different heap.
 #[cfg(target_env = "gnu")]
 fn set_thresholds() {
     #[expect(unsafe_code, reason = "calls the C library")]

@@ -62,8 +62,8 @@ pub(crate) fn run(
     }
     let (filter, log) = log::start(&settings.log)?;
     raise_open_files();
-    memory::start_trimming();
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    memory::limit_heaps(cores);
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(cores)
         .max_blocking_threads(MAX_BLOCKING_THREADS)
@@ -73,6 +73,7 @@ pub(crate) fn run(
         .enable_all()
         .build()
         .map_err(|error| runtime_failure(&error))?;
+    memory::start_trimming();
     let stop = Arc::new(Notify::new());
     let reload = reload::Reload::start(reload::Configuration {
         args,
