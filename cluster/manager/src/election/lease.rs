@@ -438,10 +438,12 @@ impl LeaderLease {
 
     pub(crate) fn retain(&self, members: &[RaftId]) {
         let mut state = self.0.lock();
-        state.matched.retain(|raft_id, _| members.contains(raft_id));
-        state
-            .answered
-            .retain(|raft_id, _| members.contains(raft_id));
+        state.matched.retain(|id, _| members.contains(id));
+        state.answered.retain(|id, _| members.contains(id));
+        if let Some(leading) = &mut state.leading {
+            leading.acked.retain(|id, _| members.contains(id));
+            leading.ahead.retain(|id, _| members.contains(id));
+        }
     }
 
     /// Records which entries this manager used to have, according to the other managers.

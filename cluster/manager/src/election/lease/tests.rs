@@ -261,3 +261,21 @@ fn a_manager_on_an_older_disk_votes_as_if_it_had_all_entries() {
     assert_eq!(stands(log(4, 199)), Err(VoteRejection::Behind));
     assert_eq!(stands(log(4, 200)), Ok(()));
 }
+
+#[test]
+fn the_clocks_of_removed_managers_do_not_count() {
+    let (lease, now) = lease();
+    let membership = membership(&[1, 2, 3]);
+    let quorum = Quorum {
+        membership: &membership,
+        me: 1,
+    };
+    lease.lead(Some(led(4, 1)));
+    let own = OffsetDateTime::UNIX_EPOCH;
+    for (member, hours) in [(2, 0), (3, 0), (4, 1), (5, 1), (6, 1)] {
+        lease.clock(member, own + time::Duration::hours(hours), own, now);
+    }
+    assert_eq!(lease.has_right_time(&quorum), Some(false));
+    lease.retain(&[1, 2, 3]);
+    assert_eq!(lease.has_right_time(&quorum), Some(true));
+}
