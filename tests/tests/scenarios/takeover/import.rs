@@ -69,7 +69,7 @@ fn import_stopped(scene: &Scene, input: impl Fn(&Path) -> Result<PathBuf>) -> Re
     node_is(&swarm, 1, "Ready")?;
     before.survives_as(&Snapshot::settled(&swarm)?.without_host(0))?;
     // 3. The secret's data and the unlock key are the same.
-    task_reads(swarm.docker(), "read", "e1", &[("password", "swordfish")])?;
+    task_reads(&swarm, "read", "e1", &[("password", "swordfish")])?;
     swarm.daemons[0].restart()?;
     swarm.daemons[0].reaches("locked")?;
     swarm.daemons[0].unlock(&key)?;

@@ -243,6 +243,6 @@ fn has_data(swarm: &StockSwarm, written: &Written) -> Result<()> {
     for secret in written.secrets.iter().step_by(step) {
         sample.push((&*secret.name, str::from_utf8(&secret.data)?));
     }
-    task_reads(swarm.docker(), "read", "e0", &sample)?;
+    task_reads(swarm, "read", "e0", &sample)?;
     say(swarm.docker(), "service rm read").map(drop)
 }

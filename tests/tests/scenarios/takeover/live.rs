@@ -12,7 +12,7 @@ use waxseal_tests::{
 };
 
 use super::{
-    create, node_is, runs, say,
+    check_logs, create, node_is, runs, say,
     snapshot::Snapshot,
     stack::{self, Networking, SECRETS},
     task_reads,
@@ -84,12 +84,7 @@ pub(super) fn round_trip(
     ensure!(plan.contains("from-waxseal"), "a change is missing: {plan}");
     // 2. Docker's managers get the swarm back with those changes, and manage it.
     move_intact(&mut swarm, Move::Back, "back")?;
-    task_reads(
-        swarm.docker(),
-        "reread",
-        "e0",
-        &[("from-waxseal", "waxseal")],
-    )?;
+    task_reads(&swarm, "reread", "e0", &[("from-waxseal", "waxseal")])?;
     change(&swarm, "docker", 3)?;
     // 3. Waxseal takes over again, and the way back is closed.
     move_intact(&mut swarm, Move::Run, "second")?;
@@ -155,20 +150,23 @@ fn change(swarm: &StockSwarm, manager: &str, replicas: usize) -> Result<()> {
     let name = format!("from-{manager}");
     docker.ok_with_input(&["secret", "create", &name, "-"], manager.as_bytes())?;
     task_reads(
-        docker,
+        swarm,
         &name,
         "e0",
         &[SECRETS[0], SECRETS[1], (&name, manager)],
     )?;
     runs(docker, "shop_queue", replicas)?;
-    let logs = say(docker, "service logs --raw shop_agent")?;
-    ensure!(
-        logs.matches("started").count() == swarm.engines.len(),
-        "{logs}"
-    );
-    let logs = say(docker, "service logs --raw migrate")?;
-    ensure!(logs == "migrated", "{logs}");
-    Ok(())
+    check_logs(swarm, "shop_agent", |logs| {
+        ensure!(
+            logs.matches("started").count() == swarm.engines.len(),
+            "{logs}"
+        );
+        Ok(())
+    })?;
+    check_logs(swarm, "migrate", |logs| {
+        ensure!(logs == "migrated", "{logs}");
+        Ok(())
+    })
 }
 
 /// Joins a new stock worker with a token from before the takeover. It runs on the outside host.

@@ -53,22 +53,45 @@ fn runs(docker: &Cli, service: &str, count: usize) -> Result<()> {
 
 /// Checks that a new task on `host` reads the expected data from each secret. The API never returns
 /// the data.
-fn task_reads(docker: &Cli, service: &str, host: &str, secrets: &[(&str, &str)]) -> Result<()> {
+fn task_reads(
+    swarm: &StockSwarm,
+    service: &str,
+    host: &str,
+    secrets: &[(&str, &str)],
+) -> Result<()> {
     let flags = secrets.iter().map(|(name, _)| format!("--secret {name} "));
     let script = "for file in /run/secrets/*; do echo \"$file=$(cat $file).\"; done";
     let flags = format!(
         "--constraint node.hostname=={host} {}",
         String::from_iter(flags)
     );
-    create(docker, service, &flags, script)?;
-    runs(docker, service, 1)?;
+    create(swarm.docker(), service, &flags, script)?;
+    runs(swarm.docker(), service, 1)?;
     eventually(format!("{service} logs its secrets"), SOON, || {
-        let logs = say(docker, &format!("service logs --raw {service}"))?;
-        for (name, data) in secrets {
-            let line = format!("/run/secrets/{name}={data}.");
-            ensure!(logs.contains(&line), "{name} is wrong in: {logs}");
-        }
-        Ok(())
+        check_logs(swarm, service, |logs| {
+            for (name, data) in secrets {
+                let line = format!("/run/secrets/{name}={data}.");
+                ensure!(logs.contains(&line), "{name} is wrong in: {logs}");
+            }
+            Ok(())
+        })
+    })
+}
+
+/// Reads a service's logs through the manager, and passes them to `check`.
+///
+/// With a stock manager, this uses `--follow`. If a node's previous log stream closes after its new
+/// one opens, a stock manager reports the node as unavailable to all other readers.
+fn check_logs(swarm: &StockSwarm, service: &str, check: impl Fn(&str) -> Result<()>) -> Result<()> {
+    if swarm.is_taken {
+        return check(&swarm.docker().ok(&["service", "logs", "--raw", service])?);
+    }
+    let output = swarm.engines[0].dir().join("service.log");
+    fs::write(&output, "")?;
+    let command = ["service", "logs", "--raw", "--follow", service];
+    let _reader = swarm.docker().start(&command, b"", &output)?;
+    eventually(format!("the logs of {service} arrive"), SOON, || {
+        check(fs::read_to_string(&output)?.trim())
     })
 }
 
