@@ -87,7 +87,7 @@ impl RaftNode {
                 }
                 // With more than three voters, a transfer ends in a normal election, because the
                 // followers first wait for their promises to expire. Don't win that election.
-                if self.transfer_lock.try_lock().is_err() {
+                if others.len() > 2 && self.transfer_lock.try_lock().is_err() {
                     continue;
                 }
                 // Another host holds this membership.

@@ -73,6 +73,9 @@ impl RaftNode {
                 {
                     return Ok(());
                 }
+                if !self.leads_as(&vote) {
+                    break;
+                }
             }
             Err(MembershipError::NotTaken {
                 within: begun.elapsed(),
