@@ -82,7 +82,7 @@ impl RaftNode {
     pub(crate) async fn start(
         me: Identity,
         forced: bool,
-        peers: Peers,
+        (peers, leader): (Peers, watch::Sender<Leader>),
         mut log: LogStore<TypeConfig>,
         snapshots: SnapshotStore,
         (mut machine, audit): (StateMachine, Arc<AuditStore>),
@@ -142,7 +142,7 @@ impl RaftNode {
             lease,
             commits,
             conditions,
-            leader: watch::Sender::default(),
+            leader,
             membership_lock: Arc::default(),
             transfer_lock: Arc::default(),
             disk_space: DiskSpace::default(),

@@ -30,7 +30,7 @@ use crate::{
     },
     context::{Core, component},
     disconnect::{self, Disconnector},
-    election::clock::LeaderClock,
+    election::{Leader, clock::LeaderClock},
     engines::{gossip::introduce_engines, ports::check_engine_ports},
     error::StartError,
     forward::{LeaderClient, LeaderConnection},
@@ -315,14 +315,19 @@ async fn open_raft_node(
     let log = opened.log.clone();
     let peers = Peers::new(Arc::clone(&config.tls));
     let (known, clock) = (Arc::clone(&state), Arc::clone(&config.clock));
+    let leader = watch::Sender::<Leader>::default();
+    let current_leader = leader.subscribe();
     peers.set_certificate_check(move |manager| {
+        let leader = current_leader.borrow().clone();
         let state = known.read();
         authorize::check_certificate(&state, clock.now(), manager).is_ok()
+            && (authorize::check_not_moving_engine(&state, manager).is_ok()
+                || authorize::may_have_missed_certificate(&state, &leader, manager))
     });
     match RaftNode::start(
         me,
         forced,
-        peers,
+        (peers, leader),
         opened.log,
         opened.snapshots,
         (machine, audit),
