@@ -261,7 +261,7 @@ fn two_swarms_warning(name: &str) -> String {
     )
 }
 
-fn is_disk_condition(condition: &Condition) -> bool {
+pub(crate) fn is_disk_condition(condition: &Condition) -> bool {
     matches!(condition, Condition::DiskFull | Condition::DiskFails)
 }
 

@@ -40,6 +40,8 @@ pub struct MemberView {
     pub leader: bool,
     /// True if the member has recently responded to the leader, or is the leader.
     pub reachable: bool,
+    /// False if the member can't store log entries because its disk is full or failing.
+    pub writable: bool,
 }
 
 /// One step of a [`RolesPlan`]. Steps are safe to repeat.
@@ -97,14 +99,14 @@ pub fn joins(state: &State, node_id: &str) -> bool {
     })
 }
 
-/// Returns true if the leader could still reach a quorum after removing this member.
+/// Returns true if the leader could still commit entries after removing this member.
 pub fn keeps_quorum(members: &[MemberView], raft_id: u64) -> bool {
     let rest = || {
         let voters = members.iter().filter(|member| member.voter);
         voters.filter(move |member| member.raft_id != raft_id)
     };
-    let reachable = rest().filter(|member| member.reachable || member.leader);
-    has_quorum(reachable.count(), rest().count())
+    let healthy = rest().filter(|member| (member.reachable && member.writable) || member.leader);
+    has_quorum(healthy.count(), rest().count())
 }
 
 /// Returns one command that updates every manager status that differs from the leader's view.
@@ -216,7 +218,7 @@ fn membership_step(state: &State, members: &[MemberView], plan: &mut RolesPlan) 
         }
         let successors = members
             .iter()
-            .filter(|other| other.voter && other.reachable && !other.leader);
+            .filter(|other| other.voter && other.reachable && other.writable && !other.leader);
         // Prefer a member that is staying, so that leadership isn't transferred twice.
         match successors.min_by_key(|other| (leaving.contains(other), Reverse(other.raft_id))) {
             Some(next) => {

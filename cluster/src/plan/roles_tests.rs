@@ -94,6 +94,7 @@ impl Group {
             voter: member.voter,
             leader: self.leader == Some(raft_id),
             reachable: self.seen.contains(&member.node_id),
+            writable: true,
         });
         views.collect()
     }
@@ -398,6 +399,31 @@ fn a_leader_hands_over_before_it_goes() {
     group.seen = BTreeSet::from([leads.clone()]);
     let plan = group.plan();
     assert_eq!(plan.waiting, [leads]);
+}
+
+#[test]
+fn a_demotion_does_not_rely_on_a_manager_with_a_full_disk() {
+    // The last manager's disk is full. It would otherwise be the preferred successor.
+    let plan = |managers, demoted| {
+        let mut group = Group::with_managers(managers, 0);
+        group.request_role(demoted, NodeRole::Worker).unwrap();
+        let mut members = group.view();
+        members.last_mut().unwrap().writable = false;
+        plan_roles(&group.world.state, &members, LEVEL)
+    };
+    for healthy in [FIRST, "n1"] {
+        let plan = plan(3, healthy);
+        assert_eq!((plan.steps, plan.waiting), (vec![], vec![healthy.into()]));
+    }
+    assert!(
+        plan(3, "n2")
+            .steps
+            .contains(&RoleStep::RemoveMember { raft_id: 3 })
+    );
+    assert_eq!(
+        plan(4, FIRST).steps,
+        [RoleStep::TransferLeadership { to: 3 }]
+    );
 }
 
 #[test]

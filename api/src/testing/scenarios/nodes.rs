@@ -225,6 +225,7 @@ async fn the_raft_group_is_shown_with_and_without_a_leader() {
         voter,
         leader: false,
         reachable: false,
+        writable: true,
     };
     let mut group = ManagerGroup {
         members: vec![

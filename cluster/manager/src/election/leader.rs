@@ -25,6 +25,7 @@ use crate::{
         peers::Lane,
     },
     election::{Leader, clock::LeaderClock, lease::VoteRejection},
+    health::is_disk_condition,
 };
 
 /// Interval at which the leader checks that it is still the leader.
@@ -233,6 +234,7 @@ impl RaftNode {
     /// Returns the Raft members, including learners. Reachability is only accurate on the leader.
     pub fn members(&self) -> Vec<MemberView> {
         let leader = self.leading_member().map(|(raft_id, _)| raft_id);
+        let conditions = self.conditions.all();
         let view = self.raft.server_metrics();
         let view = view.borrow();
         let membership = view.membership_config.membership();
@@ -245,6 +247,9 @@ impl RaftNode {
             voter: voters.contains(raft_id),
             leader: leader == Some(*raft_id),
             reachable: *raft_id == self.me.raft_id || self.lease.is_reachable(*raft_id, now),
+            writable: !conditions
+                .iter()
+                .any(|(id, condition)| id == raft_id && is_disk_condition(condition)),
         };
         membership.nodes().map(view).collect()
     }

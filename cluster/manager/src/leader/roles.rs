@@ -172,7 +172,8 @@ fn log_waiting_demotions(known: &mut BTreeSet<String>, waiting: Vec<String>) {
     for node in waiting.difference(known) {
         tracing::warn!(
             %node,
-            "a demotion is on hold because the other reachable managers would not form a quorum"
+            "a demotion is on hold because too few of the other managers are reachable and can \
+             write to disk"
         );
     }
     *known = waiting;
@@ -190,6 +191,7 @@ mod tests {
             voter,
             leader: raft_id == 1,
             reachable,
+            writable: true,
         }
     }
 

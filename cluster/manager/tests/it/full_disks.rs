@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use waxseal_cluster::plan::keeps_quorum;
 use waxseal_manager::ProposeError;
 
 use crate::{
     group::Group,
-    support::{DEADLINE, create_secret},
+    support::{DEADLINE, create_secret, wait_until},
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -29,8 +30,18 @@ async fn a_follower_with_a_full_disk_waits_for_space() {
     assert!(failed.await.is_err(), "it ended");
     let last = full.manager().read(|state| state.secret("s89").is_none());
     assert!(last, "it had room");
+    // The other follower can't be demoted until this one has space.
+    let healthy = group.sites[(leader + 2) % 3].raft_id;
+    let members = || group.sites[leader].manager().raft.members();
+    wait_until(|| !keeps_quorum(&members(), healthy)).await;
+    assert!(
+        members()
+            .iter()
+            .any(|it| it.raft_id == full.raft_id && !it.writable)
+    );
     full.disk.set_capacity(None);
     group.all_have(&ids).await;
+    wait_until(|| keeps_quorum(&members(), healthy)).await;
     group.end().await;
 }
 

@@ -1,8 +1,5 @@
 //! Tests a manager that was offline while a worker was promoted.
 
-use std::time::Duration;
-
-use tokio::time::{sleep, timeout};
 use waxseal_cluster::{
     FEATURE_LEVEL, feature_level_plugin,
     objects::{
@@ -16,7 +13,7 @@ use waxseal_manager::{JoinCluster, Start, component};
 
 use crate::{
     group::{Group, Site},
-    support::{DEADLINE, node},
+    support::{DEADLINE, node, wait_until},
 };
 
 const LAGGING: usize = 2;
@@ -89,15 +86,6 @@ async fn assert_catches_up(group: Group) {
     let lagging = group.sites[LAGGING].manager();
     wait_until(|| lagging.read(|state| state.secret("after").is_some())).await;
     group.end().await;
-}
-
-async fn wait_until(is_done: impl Fn() -> bool) {
-    let waiting = async {
-        while !is_done() {
-            sleep(Duration::from_millis(10)).await;
-        }
-    };
-    timeout(DEADLINE, waiting).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -270,3 +270,12 @@ pub(crate) async fn open_session(
     let first = messages.next().await.unwrap()?;
     Ok((messages, first))
 }
+
+pub(crate) async fn wait_until(is_done: impl Fn() -> bool) {
+    let waiting = async {
+        while !is_done() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(DEADLINE, waiting).await.unwrap();
+}
