@@ -155,7 +155,8 @@ impl State {
         let id = op.node_id;
         if is_manager(&node) && !wants_manager(&node) {
             return Err(Refusal::precondition(format!(
-                "node {id} is being demoted and is still a manager; try again in a moment"
+                "node {id} is being demoted and is still a manager; check `waxseal status` for \
+                 unreachable managers or full disks, and try again in a moment"
             )));
         }
         if wants_manager(&node) {

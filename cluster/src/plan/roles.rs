@@ -105,7 +105,7 @@ pub fn keeps_quorum(members: &[MemberView], raft_id: u64) -> bool {
         let voters = members.iter().filter(|member| member.voter);
         voters.filter(move |member| member.raft_id != raft_id)
     };
-    let healthy = rest().filter(|member| (member.reachable && member.writable) || member.leader);
+    let healthy = rest().filter(|member| (member.reachable || member.leader) && member.writable);
     has_quorum(healthy.count(), rest().count())
 }
 

@@ -403,25 +403,25 @@ fn a_leader_hands_over_before_it_goes() {
 
 #[test]
 fn a_demotion_does_not_rely_on_a_manager_with_a_full_disk() {
-    // The last manager's disk is full. It would otherwise be the preferred successor.
-    let plan = |managers, demoted| {
+    let plan = |managers, demoted, full: usize| {
         let mut group = Group::with_managers(managers, 0);
         group.request_role(demoted, NodeRole::Worker).unwrap();
         let mut members = group.view();
-        members.last_mut().unwrap().writable = false;
+        members[full].writable = false;
         plan_roles(&group.world.state, &members, LEVEL)
     };
-    for healthy in [FIRST, "n1"] {
-        let plan = plan(3, healthy);
-        assert_eq!((plan.steps, plan.waiting), (vec![], vec![healthy.into()]));
+    for (demoted, full) in [(FIRST, 2), ("n1", 2), ("n1", 0)] {
+        let plan = plan(3, demoted, full);
+        assert_eq!((plan.steps, plan.waiting), (vec![], vec![demoted.into()]));
     }
     assert!(
-        plan(3, "n2")
+        plan(3, "n2", 2)
             .steps
             .contains(&RoleStep::RemoveMember { raft_id: 3 })
     );
+    // The last manager would otherwise be the preferred successor.
     assert_eq!(
-        plan(4, FIRST).steps,
+        plan(4, FIRST, 3).steps,
         [RoleStep::TransferLeadership { to: 3 }]
     );
 }
