@@ -78,9 +78,9 @@ pub(crate) fn lock_all() -> std::io::Result<()> {
     Ok(locked?)
 }
 
-/// Allows one heap for each of the runtime's worker threads, one for the main thread, and one for
-/// the log thread. Threads that start later share these heaps. Call this before starting the
-/// runtime. `MALLOC_ARENA_MAX` overrides the limit.
+/// Limits the number of glibc heaps (arenas) to one per runtime worker thread, one for the main
+/// thread, and one for the log thread. Threads that start later share these heaps. Call this before
+/// starting the runtime. `MALLOC_ARENA_MAX` overrides the limit.
 ///
 /// By default, glibc gives every new thread its own heap, up to eight per core. Each heap keeps
 /// some freed memory, so memory use would rise whenever the pool of blocking threads grew.

@@ -359,7 +359,7 @@ mod tests {
         world.state = State::restore(snapshot, Arc::new(PlainVault)).unwrap();
         assert_eq!(code(&world.state, &engine), Code::PermissionDenied);
         assert!(is_moving_engine(&world.state, &engine));
-        // To a lagging manager, the daemon's renewed certificate is also unrecorded. The manager
+        // A lagging manager has no record of the daemon's renewed certificate either. The manager
         // must still accept it for Raft calls.
         check_certificate(&world.state, now(), &engine).unwrap();
         assert!(may_have_missed_certificate(

@@ -85,8 +85,10 @@ impl RaftNode {
                 if now < due.max(not_before) || !self.lease.has_former_log() {
                     continue;
                 }
-                // With more than three voters, a transfer ends in a normal election, because the
-                // followers first wait for their promises to expire. Don't win that election.
+                // Followers can't vote until their promises not to replace the leader expire. With
+                // more than three voters, a leadership transfer therefore ends in a normal
+                // election. Don't become a candidate during the transfer, or this manager could be
+                // reelected.
                 if others.len() > 2 && self.transfer_lock.try_lock().is_err() {
                     continue;
                 }

@@ -172,8 +172,8 @@ fn log_waiting_demotions(known: &mut BTreeSet<String>, waiting: Vec<String>) {
     for node in waiting.difference(known) {
         tracing::warn!(
             %node,
-            "a demotion is on hold because too few of the other managers are reachable and can \
-             write to disk"
+            "a demotion is on hold because the remaining managers would not form a quorum; check \
+             that they are reachable and can write to disk"
         );
     }
     *known = waiting;

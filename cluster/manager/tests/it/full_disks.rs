@@ -30,7 +30,7 @@ async fn a_follower_with_a_full_disk_waits_for_space() {
     assert!(failed.await.is_err(), "it ended");
     let last = full.manager().read(|state| state.secret("s89").is_none());
     assert!(last, "it had room");
-    // The other follower can't be demoted until this one has space.
+    // The healthy follower can't be demoted while the other follower's disk is full.
     let healthy = group.sites[(leader + 2) % 3].raft_id;
     let members = || group.sites[leader].manager().raft.members();
     wait_until(|| !keeps_quorum(&members(), healthy)).await;

@@ -80,8 +80,8 @@ fn task_reads(
 
 /// Reads a service's logs through the manager, and passes them to `check`.
 ///
-/// With a stock manager, this uses `--follow`. If a node's previous log stream closes after its new
-/// one opens, a stock manager reports the node as unavailable to all other readers.
+/// With a stock manager, this uses `--follow`. Without that flag, a stock manager reports a node as
+/// unavailable if the node's previous log stream closed after its new stream opened.
 fn check_logs(swarm: &StockSwarm, service: &str, check: impl Fn(&str) -> Result<()>) -> Result<()> {
     if swarm.is_taken {
         return check(&swarm.docker().ok(&["service", "logs", "--raw", service])?);
