@@ -158,6 +158,7 @@ pub(crate) async fn hold_sessions(
         backoff: SessionBackoff::default(),
         failures: 0,
         logged_refusal: false,
+        refused_by: None,
         tried: Vec::new(),
     };
     loop {
@@ -184,6 +185,8 @@ struct SessionLoop {
     failures: u32,
     /// Whether a rejection by the managers has been logged since the last session.
     logged_refusal: bool,
+    /// Address of the manager whose rejection the status currently shows.
+    refused_by: Option<String>,
     /// The managers that have failed since the last backoff.
     tried: Vec<String>,
 }
@@ -209,6 +212,7 @@ impl SessionLoop {
         self.backoff.reset();
         self.failures = 0;
         self.logged_refusal = false;
+        self.refused_by = None;
         self.tried.clear();
         context.recent_failures().record_success(&manager.address);
         let since = context.now();
@@ -320,14 +324,30 @@ impl SessionLoop {
         } else {
             debug!(%end, failures, "session failed, retrying");
         }
-        self.context
-            .status
-            .send_modify(|status| status.session = session);
+        if !self.would_hide_refusal(end) {
+            self.refused_by = self.tried.last().filter(|_| end.is_refusal()).cloned();
+            self.context
+                .status
+                .send_modify(|status| status.session = session);
+        }
         // Rejoin on a certificate error only after every manager has been tried.
         let managers = self.context.status.borrow().managers.len();
         if end.is_certificate_failure() && failures as usize >= managers {
             self.context.reclaim_needed.notify_one();
         }
+    }
+
+    /// Returns true if one manager has rejected this node, and `end` only says that a different
+    /// manager is unreachable. The rejection is the error that tells the operator what to do.
+    fn would_hide_refusal(&self, end: &SessionEnd) -> bool {
+        let status = self.context.status.borrow();
+        let is_other_known_manager = |address: &String| {
+            self.tried.last() != Some(address)
+                && status.managers.iter().any(|it| it.address == *address)
+        };
+        matches!(end, SessionEnd::Unreachable(_) | SessionEnd::Silent)
+            && !end.is_refusal()
+            && self.refused_by.as_ref().is_some_and(is_other_known_manager)
     }
 
     /// Stops all tasks. Returns false if there were none.

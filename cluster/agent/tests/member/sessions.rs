@@ -2,8 +2,9 @@
 
 use std::time::{Duration, Instant};
 
+use tokio::{net::TcpListener, time::timeout};
 use tonic::Status;
-use waxseal_agent::SessionStatus;
+use waxseal_agent::{AgentStatus, SessionStatus};
 use waxseal_ca::{Clock, IssuerRules, PublicKeyDigest, Role, RootAuthority};
 use waxseal_cluster::objects::{Node, NodeRole, NodeSpec};
 use waxseal_wire::swarmkit::{EncryptionKey, Peer, SessionMessage, WeightedPeer};
@@ -67,6 +68,33 @@ async fn a_removed_node_keeps_its_tasks_and_reports_it() {
     })
     .await;
     assert!(host.with(|kept| kept.stopped.is_empty() && kept.removed.is_empty()));
+}
+
+#[tokio::test]
+async fn an_unreachable_manager_does_not_hide_a_rejection() {
+    let (manager, host) = (Manager::start().await, Host::default());
+    manager.with(|behaviour| behaviour.refusal = Some(Status::permission_denied(REMOVED)));
+    let agent = host.agent(&manager);
+    let is_refused = |status: &AgentStatus| matches!(status.session, SessionStatus::Refused { .. });
+    wait_for_status(&agent, is_refused).await;
+    let broken = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    agent
+        .known_managers()
+        .add(&broken.local_addr().unwrap().to_string());
+    let two_attempts = async {
+        for _ in 0..2 {
+            drop(broken.accept().await.unwrap());
+        }
+    };
+    let mut status = agent.status();
+    tokio::select! {
+        hidden = status.wait_for(|it| !is_refused(it)) => panic!("{:?}", hidden.unwrap().session),
+        done = timeout(Duration::from_secs(60), two_attempts) => done.unwrap(),
+    }
+    drop(broken);
+    // A different response from the first manager replaces its rejection.
+    manager.with(|behaviour| behaviour.refusal = Some(Status::unavailable("no leader")));
+    wait_for_status(&agent, |status| !is_refused(status)).await;
 }
 
 #[tokio::test]
