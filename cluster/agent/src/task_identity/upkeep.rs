@@ -218,7 +218,7 @@ async fn signal(context: &AgentContext, task: &Task, name: String) -> Signaled {
         }
         Err(_) => return Signaled::Blocked(None),
     };
-    match spawn_blocking(move || send_signal(&process, &name)).await {
+    match spawn_blocking(move || send_signal(&*process, &name)).await {
         Ok(Ok(outcome)) => {
             debug!(task = %task.id, outcome, "signaled the task about its identity");
             Signaled::Done

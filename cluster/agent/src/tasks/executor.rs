@@ -5,7 +5,7 @@ use std::io;
 use futures::future::BoxFuture;
 use tokio::sync::mpsc;
 use waxseal_cluster::objects::Task;
-use waxseal_mount::RunningProcess;
+use waxseal_mount::{ChangeError, FileOrigin, NewContent, RunningProcess};
 
 use waxseal_native::{
     Adopted, Exit, LaunchError, LogOptions, LogRecord, NativeExecutor, RunningTask, TaskLaunch,
@@ -44,7 +44,7 @@ pub trait Executor: Send + Sync {
     }
 
     /// Returns the main process of a task that is running on this node.
-    fn process(&self, _task_id: &str) -> Option<RunningProcess> {
+    fn process(&self, _task_id: &str) -> Option<Box<dyn TaskProcess>> {
         None
     }
 
@@ -99,6 +99,49 @@ pub trait Execution: Send + Sync {
     }
 }
 
+/// A running task's main process, and the secrets and configs that it sees. The methods can block.
+pub trait TaskProcess: Send + Sync {
+    /// Replaces the content of the task's files.
+    ///
+    /// # Errors
+    /// The same as for [`waxseal_mount::change_files`].
+    fn change_files(&self, origin: FileOrigin, files: &[NewContent]) -> Result<(), ChangeError>;
+
+    /// Returns whether each of the task's files differs from the given content.
+    ///
+    /// # Errors
+    /// The same as for [`waxseal_mount::differing_files`].
+    fn differing_files(
+        &self,
+        origin: FileOrigin,
+        files: &[NewContent],
+    ) -> Result<Vec<bool>, ChangeError>;
+
+    /// Sends a signal and returns true, unless the program has no handler for that signal.
+    ///
+    /// # Errors
+    /// Fails if the process can't be inspected or signaled.
+    fn signal_if_handled(&self, signal: i32) -> io::Result<bool>;
+}
+
+impl TaskProcess for RunningProcess {
+    fn change_files(&self, origin: FileOrigin, files: &[NewContent]) -> Result<(), ChangeError> {
+        waxseal_mount::change_files(self, origin, files).map(drop)
+    }
+
+    fn differing_files(
+        &self,
+        origin: FileOrigin,
+        files: &[NewContent],
+    ) -> Result<Vec<bool>, ChangeError> {
+        waxseal_mount::differing_files(self, origin, files)
+    }
+
+    fn signal_if_handled(&self, signal: i32) -> io::Result<bool> {
+        RunningProcess::signal_if_handled(self, signal)
+    }
+}
+
 impl Executor for NativeExecutor {
     fn runs_image(&self, image: &str) -> bool {
         is_native_image(image)
@@ -134,8 +177,8 @@ impl Executor for NativeExecutor {
         Box::pin(NativeExecutor::restore_limits(self, task))
     }
 
-    fn process(&self, task_id: &str) -> Option<RunningProcess> {
-        NativeExecutor::process(self, task_id)
+    fn process(&self, task_id: &str) -> Option<Box<dyn TaskProcess>> {
+        Some(Box::new(NativeExecutor::process(self, task_id)?))
     }
 
     fn remove<'a>(&'a self, task_id: &'a str) -> BoxFuture<'a, io::Result<()>> {

@@ -18,15 +18,16 @@ use waxseal_cluster::{
     wanted_version,
 };
 use waxseal_engine::ContainerState;
-use waxseal_mount::{
-    ChangeError, FileOrigin, NewContent, RunningProcess, change_files, differing_files,
-};
+use waxseal_mount::{ChangeError, FileOrigin, NewContent, RunningProcess};
 use waxseal_native::signal_number;
 use waxseal_wire::assignments::AssignedSet;
 
 use crate::{
     context::AgentContext,
-    tasks::launch::{NodeNames, SpecError, updated_files},
+    tasks::{
+        executor::TaskProcess,
+        launch::{NodeNames, SpecError, updated_files},
+    },
 };
 
 /// Maximum number of file updates that start concurrently. Each needs its own thread.
@@ -217,7 +218,7 @@ impl TaskUpdater {
             let found = self.on_thread(move || {
                 let mut found = HashMap::new();
                 for (files, versions) in candidates {
-                    let differs = differing_files(&process, files_of, &files)?;
+                    let differs = process.differing_files(files_of, &files)?;
                     let same = files.iter().zip(differs).filter(|(_, differs)| !differs);
                     found.extend(same.filter_map(|(file, _)| {
                         Some((file.name.clone(), *versions.get(&file.name)?))
@@ -233,8 +234,8 @@ impl TaskUpdater {
         self.begin(task);
         let signal = task.contents.as_ref().map(|order| order.signal.clone());
         let writing = self.on_thread(move || {
-            change_files(&process, files_of, &files)?;
-            let sent = send_signal(&process, &signal.unwrap_or_default());
+            process.change_files(files_of, &files)?;
+            let sent = send_signal(&*process, &signal.unwrap_or_default());
             Ok(sent.unwrap_or_else(|problem| problem))
         });
         let signal = writing.await?;
@@ -325,7 +326,7 @@ fn render_task_files(
 }
 
 /// Sends the reload signal, if there is one, and describes the result for the operator.
-pub(crate) fn send_signal(process: &RunningProcess, name: &str) -> Result<String, String> {
+pub(crate) fn send_signal(process: &dyn TaskProcess, name: &str) -> Result<String, String> {
     if name.is_empty() {
         return Ok(String::new());
     }
@@ -342,7 +343,7 @@ pub(crate) async fn task_main_process(
     context: &AgentContext,
     task: &Task,
     status: TaskStatus,
-) -> Result<(RunningProcess, FileOrigin), Obstacle> {
+) -> Result<(Box<dyn TaskProcess>, FileOrigin), Obstacle> {
     if !context.containers.is_container(task) {
         let process = context.executor.process(&task.id);
         let process = process.filter(|_| status.state() == TaskState::Running);
@@ -368,7 +369,7 @@ pub(crate) async fn task_main_process(
     };
     // The PID can't have been reused if the engine reports the same state again.
     match process {
-        Some(process) if state().await? == before => Ok((process, FileOrigin::Container)),
+        Some(process) if state().await? == before => Ok((Box::new(process), FileOrigin::Container)),
         _ => Err(Obstacle::NotStarted),
     }
 }
