@@ -1,8 +1,9 @@
 //! Daemon configuration.
 
-use std::{path::PathBuf, sync::Arc, time::Duration};
+use std::{fmt::Debug, path::PathBuf, sync::Arc, time::Duration};
 
 use tokio::sync::{Notify, watch};
+use waxseal_agent::{Executor, HostFacts};
 use waxseal_cluster::objects::GenericResource;
 use waxseal_raft_store::Disk;
 use waxseal_registry::Registries;
@@ -53,6 +54,17 @@ pub struct DaemonConfig {
     pub recover_log: bool,
     /// Overrides this binary's feature level. Only for the test harness.
     pub danger_feature_level: Option<u32>,
+    /// Replaces this host's task executor and description. Only for the test harness.
+    pub danger_host: Option<Arc<dyn HostOverride>>,
+}
+
+/// Lets several daemons in one test process behave as if each had its own host.
+pub trait HostOverride: Debug + Send + Sync {
+    /// Returns the executor to use for native tasks.
+    fn executor(&self) -> Arc<dyn Executor>;
+
+    /// Changes the facts that the daemon read from the real host.
+    fn describe(&self, facts: &mut HostFacts);
 }
 
 /// Settings that can be reloaded while the daemon runs.

@@ -20,7 +20,7 @@ mod sockets;
 mod unlock;
 
 pub use cluster::DaemonCluster;
-pub use config::{DaemonConfig, LiveConfig};
+pub use config::{DaemonConfig, HostOverride, LiveConfig};
 pub use daemon::Daemon;
 pub use files::data_root::{DataRoot, DataRootError};
 pub use files::keys::KeysError;

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, future::Future, io, path::PathBuf, sync::Arc};
 use futures::future::LocalBoxFuture;
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
-use waxseal_agent::{HostFacts, NodeSettings, TaskIdentities};
+use waxseal_agent::{Executor, HostFacts, NodeSettings, TaskIdentities};
 use waxseal_api::{Listener, Server};
 use waxseal_ca::Clock;
 use waxseal_cluster::chain_text;
@@ -170,20 +170,7 @@ fn start_executors(
     id: String,
     own_sockets: &[PathBuf],
 ) -> Result<(Arc<DaemonContext>, AbortOnDropHandle<()>), RunError> {
-    let native = NativeExecutor::new(NativeConfig {
-        exec_root: config.exec_root.clone(),
-        data_root: config.data_root.clone(),
-        shim_exe: PathBuf::from("/proc/self/exe"),
-        users: config.native_tasks,
-        orphans: config.orphan_tasks,
-        orphan_after: NativeConfig::ORPHAN_AFTER,
-        cgroup: None,
-        hidden: [config.data_root.clone(), config.exec_root.clone()]
-            .into_iter()
-            .chain(own_sockets.iter().cloned())
-            .collect(),
-    })
-    .map_err(RunError::Native)?;
+    let (executor, enforces_limits) = native_executor(&config, own_sockets)?;
     let identities = TaskIdentities::open(&config.exec_root, Arc::clone(&clock))
         .map_err(RunError::Identities)?;
     let gate = config.engine.clone().map(|docker| {
@@ -201,24 +188,52 @@ fn start_executors(
         env!("CARGO_PKG_VERSION"),
         declared,
         config.native_tasks,
-        native.limits_enforceable(),
+        enforces_limits,
     );
     facts.identities = identities.can_deliver();
     if let Some(level) = config.danger_feature_level {
         facts.feature_level = level;
     }
-    let memory = u64::try_from(facts.memory_bytes).unwrap_or(0);
-    let info = daemon_info(&config, id, memory, &*clock);
+    if let Some(host) = &config.danger_host {
+        host.describe(&mut facts);
+    }
+    let info = daemon_info(&config, id, &facts, &*clock);
     let context = DaemonContext::new(
         config,
         root,
         clock,
-        (Arc::new(native), gate),
+        (executor, gate),
         identities,
         facts,
         info,
     );
     Ok((context, following))
+}
+
+/// Returns the executor for native tasks, and whether it enforces resource limits.
+fn native_executor(
+    config: &DaemonConfig,
+    own_sockets: &[PathBuf],
+) -> Result<(Arc<dyn Executor>, bool), RunError> {
+    if let Some(host) = &config.danger_host {
+        return Ok((host.executor(), false));
+    }
+    let native = NativeExecutor::new(NativeConfig {
+        exec_root: config.exec_root.clone(),
+        data_root: config.data_root.clone(),
+        shim_exe: PathBuf::from("/proc/self/exe"),
+        users: config.native_tasks,
+        orphans: config.orphan_tasks,
+        orphan_after: NativeConfig::ORPHAN_AFTER,
+        cgroup: None,
+        hidden: [config.data_root.clone(), config.exec_root.clone()]
+            .into_iter()
+            .chain(own_sockets.iter().cloned())
+            .collect(),
+    })
+    .map_err(RunError::Native)?;
+    let enforces_limits = native.limits_enforceable();
+    Ok((Arc::new(native), enforces_limits))
 }
 
 /// Opens the API listeners. Until the returned handle is dropped, each configuration reload also

@@ -110,6 +110,7 @@ impl Settings {
             danger_certificate_expiry: None,
             recover_log: args.recover_log.unwrap_or(false),
             danger_feature_level: underlay.danger_feature_level,
+            danger_host: None,
         };
         daemon.user_api = access::user_api(text(&args.user_api, &from_file.user_api), &daemon)?;
         daemon.sockets = access::sockets(list(&args.sockets, &from_file.sockets), &daemon)?;

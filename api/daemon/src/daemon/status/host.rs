@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use waxseal_agent::HostFacts;
 use waxseal_api::DaemonInfo;
 use waxseal_ca::Clock;
 
@@ -10,23 +11,23 @@ use crate::config::{DaemonConfig, LiveConfig};
 pub(crate) fn daemon_info(
     config: &DaemonConfig,
     id: String,
-    memory_bytes: u64,
+    facts: &HostFacts,
     clock: &dyn Clock,
 ) -> DaemonInfo {
     let system = rustix::system::uname();
     let live = config.live.borrow();
     DaemonInfo {
         id,
-        name: system.nodename().to_string_lossy().into_owned(),
+        name: facts.hostname.clone(),
         data_root: config.data_root.display().to_string(),
         labels: live.labels.clone(),
         generic_resources: live.generic_resources.clone(),
         debug: live.debug,
         kernel_version: system.release().to_string_lossy().into_owned(),
         operating_system: operating_system(Path::new("/etc/os-release")),
-        architecture: system.machine().to_string_lossy().into_owned(),
+        architecture: facts.architecture.clone(),
         cpus: std::thread::available_parallelism().map_or(1, usize::from),
-        memory_bytes,
+        memory_bytes: u64::try_from(facts.memory_bytes).unwrap_or(0),
         cgroup_version: cgroup_version(Path::new("/sys/fs/cgroup")),
         started_at: clock.now(),
         user_api: config.user_api.clone(),
