@@ -25,7 +25,7 @@ mod output;
 
 use std::{process::ExitCode, sync::Arc};
 
-use clap::{CommandFactory, Parser};
+use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser};
 use waxseal_ca::{Clock, SystemClock};
 use waxseal_daemon::{Disk, OsDisk};
 
@@ -77,6 +77,16 @@ pub fn main_on(underlay: fn() -> Underlay) -> ExitCode {
         return waxseal_native::shim_main();
     }
     match run(Args::parse(), underlay) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(failure) => output::report(&failure),
+    }
+}
+
+/// Runs a command line that [`command`] has parsed, for tests that don't start a process.
+pub fn run_parsed(mut matches: ArgMatches) -> ExitCode {
+    let args = Args::from_arg_matches_mut(&mut matches);
+    let args = args.map_err(|error| Failure::usage(error.to_string()));
+    match args.and_then(|args| run(args, Underlay::default)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => output::report(&failure),
     }
