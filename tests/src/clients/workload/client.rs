@@ -65,7 +65,7 @@ impl<'a> Client<'a> {
     pub(super) fn run(&self, role: &Role, mut random: Random) {
         while !self.shared.stop.load(Ordering::Relaxed) {
             let operation = role.operations[random.below(role.operations.len())];
-            let mut pause = random.up_to(2 * role.pause);
+            let mut pause = random.up_to(2 * self.shared.slowdown * role.pause);
             let result = self.perform(operation, &mut random);
             if self.shared.begin.elapsed() < *self.shared.burst_end.lock() {
                 pause /= BURST_FACTOR;

@@ -126,6 +126,8 @@ struct Shared {
     events: Mutex<Vec<Event>>,
     /// Until this time, the clients pause only briefly.
     burst_end: Mutex<Duration>,
+    /// The factor for the clients' pauses.
+    slowdown: u32,
     /// The source of unique names and register values.
     numbers: AtomicU64,
     /// The start of the names that clients create and remove.
@@ -170,10 +172,19 @@ impl Workload {
     /// # Errors
     /// Fails if the objects that the clients share can't be created.
     pub fn start_mixed(managers: &[Engine], seed: u64) -> Result<Workload> {
+        Workload::start_mixed_slowly(managers, seed, 1)
+    }
+
+    /// Like [`Workload::start_mixed`], but multiplies the clients' pauses by `slowdown`.
+    ///
+    /// # Errors
+    /// Fails if the objects that the clients share can't be created.
+    pub fn start_mixed_slowly(managers: &[Engine], seed: u64, slowdown: u32) -> Result<Workload> {
         let mut shared = Shared::new(managers)?;
+        shared.slowdown = slowdown;
         shared.kinds = &Kind::ALL;
         for number in 0..OBJECTS {
-            let name = format!("data-{number}");
+            let name = format!("data-{}{number}", shared.prefix);
             create_secret(&managers[0], &name)?;
             shared.secrets.push(VersionedSecret {
                 name,
@@ -183,7 +194,10 @@ impl Workload {
         }
         let body = json!({"Name": client::PERMANENT_NETWORK, "Driver": "overlay"});
         let created = managers[0].call("POST", "/networks/create", Some(&body))?;
-        created.expect(201)?;
+        // An earlier workload may have created the network.
+        if created.status != 409 {
+            created.expect(201)?;
+        }
         let roles = [&WRITER, &WRITER, &READER, &ARCHIVIST];
         Ok(Workload::spawn(shared, managers, &roles, seed))
     }
@@ -380,6 +394,7 @@ impl Shared {
             stop: AtomicBool::new(false),
             events: Mutex::default(),
             burst_end: Mutex::default(),
+            slowdown: 1,
             numbers: AtomicU64::new(1),
             prefix: format!("h{run:08x}-"),
             kinds: &[Kind::Secret],
