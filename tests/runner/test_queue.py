@@ -1,0 +1,71 @@
+"""Tests the queue with a shell script in place of a test binary."""
+
+import json
+import os
+import subprocess
+import tempfile
+import unittest
+from pathlib import Path
+
+HERE = Path(__file__).resolve().parent
+BINARY = """#!/bin/sh
+[ "$1" != --list ] || exec printf '%s: test\\n' $NAMES
+echo "+$3" >>"$0.events"
+sleep 0.1
+echo "-$3" >>"$0.events"
+[ "$3" != exits_early ] || exit 0
+[ "$3" != hangs ] || sleep 600
+echo "test result: ok. 1 passed; 0 failed"
+[ "$3" != crashes ]
+"""
+
+
+class QueueTest(unittest.TestCase):
+    def setUp(self) -> None:
+        self.dir = Path(self.enterContext(tempfile.TemporaryDirectory()))
+
+    def run_queue(self, names: list[str], *arguments: str) -> int:
+        binary, build = self.dir / "binary", self.dir / "build"
+        binary.write_text(BINARY)
+        binary.chmod(0o755)
+        artifact = {
+            "executable": str(binary),
+            "manifest_path": str(HERE.parent / "Cargo.toml"),
+            "profile": {"test": True},
+            "target": {"kind": ["test"], "name": "scenarios"},
+        }
+        build.write_text(json.dumps(artifact))
+        return subprocess.call(
+            [HERE / "queue", "--jobs=4", build, self.dir, *arguments],
+            env=os.environ | {"NAMES": " ".join(names), "TMPDIR": str(self.dir)},
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+        )
+
+    def lines(self, name: str) -> list[str]:
+        return (self.dir / name).read_text().splitlines()
+
+    def test_failures_are_counted_and_not_retried(self) -> None:
+        self.assertEqual(self.run_queue(["crashes", "exits_early", "passes"]), 1)
+        self.assertEqual(self.lines("summary")[-1], "1 passed, 2 failed")
+        self.assertEqual(self.lines("binary.events").count("+crashes"), 1)
+
+    def test_a_test_that_hangs_fails(self) -> None:
+        self.assertEqual(self.run_queue(["hangs"], "--timeout=1"), 1)
+        self.assertEqual(self.lines("summary")[-1], "0 passed, 1 failed")
+
+    def test_an_empty_selection_fails(self) -> None:
+        self.assertEqual(self.run_queue(["passes"], "misspelled"), 1)
+
+    def test_an_exclusive_test_runs_alone_and_last(self) -> None:
+        name = "takeover::live::moves_both_ways_without_disruption"
+        self.assertEqual(self.run_queue([name, "first", "second"]), 0)
+        self.assertEqual(self.lines("binary.events")[-2:], [f"+{name}", f"-{name}"])
+
+    def test_a_fourth_engine_scenario_waits(self) -> None:
+        self.assertEqual(self.run_queue([f"engines::{index}" for index in range(4)]), 0)
+        self.assertIn("-", [event[0] for event in self.lines("binary.events")[:4]])
+
+
+if __name__ == "__main__":
+    unittest.main()
