@@ -54,9 +54,23 @@ impl ListFormat {
     }
 }
 
-pub(crate) fn decode_response<T: DeserializeOwned>(raw: Value) -> Result<T, Failure> {
+/// Decodes a response, and treats a `null` field as a missing one, as Docker's clients do. Engines
+/// send `null` for empty lists and maps, and the affected fields vary between versions.
+pub(crate) fn decode_response<T: DeserializeOwned>(mut raw: Value) -> Result<T, Failure> {
+    remove_null_fields(&mut raw);
     serde_json::from_value(raw)
         .map_err(|error| Failure::refused(format!("cannot parse the daemon's response: {error}")))
+}
+
+fn remove_null_fields(value: &mut Value) {
+    match value {
+        Value::Object(fields) => {
+            fields.retain(|_, field| !field.is_null());
+            fields.values_mut().for_each(remove_null_fields);
+        }
+        Value::Array(items) => items.iter_mut().for_each(remove_null_fields),
+        _ => {}
+    }
 }
 
 /// Maximum length of untrusted text in a table cell, so that it can't flood the terminal.

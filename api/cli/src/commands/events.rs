@@ -1,7 +1,5 @@
 //! `waxseal events`.
 
-use std::collections::BTreeMap;
-
 use serde::Deserialize;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 use waxseal_client::{Client, next_body_chunk, segment};
@@ -9,6 +7,7 @@ use waxseal_client::{Client, next_body_chunk, segment};
 use crate::{
     failure::Failure,
     flags::filter_query,
+    objects::Labels,
     output::{self, Format},
 };
 
@@ -52,7 +51,7 @@ struct Actor {
     #[serde(rename = "ID")]
     id: String,
     #[serde(rename = "Attributes")]
-    attributes: BTreeMap<String, String>,
+    attributes: Labels,
 }
 
 /// The last line of a stream that the daemon closed with an error.
@@ -103,7 +102,7 @@ fn show(format: Format, line: &[u8]) -> Result<(), Failure> {
         .ok()
         .and_then(|time| time.format(&Rfc3339).ok())
         .unwrap_or_default();
-    let attributes = output::labels(&event.actor.attributes);
+    let attributes = output::labels(&event.actor.attributes.0);
     output::line(output::shown(&format!(
         "{time} {} {} {} ({attributes})",
         event.kind, event.action, event.actor.id

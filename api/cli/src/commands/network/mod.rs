@@ -178,7 +178,8 @@ impl Service {
     fn text(&self) -> String {
         let tasks = counted(self.tasks.len(), "task");
         match self.vip.as_str() {
-            "" => tasks,
+            // Engines report "<nil>" for a service without a virtual IP.
+            "" | "<nil>" => tasks,
             vip => format!("{vip}, {tasks}"),
         }
     }
@@ -256,6 +257,17 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn null_lists_and_maps_are_empty() {
+        let networks: Vec<Network> = decode_response(json!([
+            {"Name": "host", "IPAM": {"Config": null}, "Peers": null, "Services": null},
+            {"Name": "front", "Services": {"web": {"Tasks": null}}},
+        ]))
+        .unwrap();
+        assert_eq!(networks[0].subnets(), "");
+        assert!(networks[1].services["web"].tasks.is_empty());
+    }
 
     #[test]
     fn networks_are_described_in_words() {
