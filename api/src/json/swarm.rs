@@ -13,6 +13,9 @@ use super::common::{
 
 pub(crate) use waxseal_api_types::Concealed;
 
+/// Docker Engine's default prefix length for subnets allocated from the pool.
+pub(crate) const DEFAULT_SUBNET_SIZE: u32 = 24;
+
 /// The cluster object. Join tokens are included only in `GET /swarm`.
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
@@ -67,7 +70,11 @@ impl<'a> Swarm<'a> {
             tls_info: ClusterTlsInfo::from_cluster(cluster, now),
             root_rotation_in_progress: root_ca.is_some_and(|root| root.root_rotation.is_some()),
             default_addr_pool: (!pool.is_empty()).then_some(pool),
-            subnet_size: cluster.subnet_size,
+            subnet_size: match cluster.subnet_size {
+                // A swarm that was taken over from Docker can store 0 for the default.
+                0 => DEFAULT_SUBNET_SIZE,
+                size => size,
+            },
             data_path_port: cluster.data_path_port,
             join_tokens: None,
             signer_trouble: cluster

@@ -6,13 +6,14 @@ use std::ops::RangeInclusive;
 use ipnet::{IpNet, Ipv4Net};
 use waxseal_cluster::objects::Cluster;
 
-use crate::{http::error::ApiError, json::swarm::InitBody};
+use crate::{
+    http::error::ApiError,
+    json::swarm::{DEFAULT_SUBNET_SIZE, InitBody},
+};
 
 /// The default address pool, as in Docker Engine. The CLI sends an empty list instead, which is
 /// stored as is and also means this pool.
 const DEFAULT_POOL: &str = "10.0.0.0/8";
-/// Docker Engine's default prefix length for subnets allocated from the pool.
-const DEFAULT_SUBNET_SIZE: u32 = 24;
 /// The longest IPv4 prefix.
 const MAX_SUBNET_SIZE: u32 = 32;
 /// The longest prefix that leaves addresses for a gateway and a task.
