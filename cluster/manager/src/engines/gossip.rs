@@ -14,12 +14,12 @@ use std::{
 
 use tokio::{
     net::{TcpListener, TcpStream},
-    sync::Semaphore,
-    time::sleep,
+    sync::{Semaphore, broadcast},
+    time::{sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
 use waxseal_cluster::{
-    State,
+    Change, ChangeRecord, State,
     objects::{Node, NodeState},
     runs_containers,
 };
@@ -39,7 +39,11 @@ pub(crate) struct GossipRelay {
 }
 
 /// Listens for gossip whenever the cluster has Docker Engines.
-pub(crate) async fn introduce_engines(core: Arc<Core>, stopped: CancellationToken) {
+pub(crate) async fn introduce_engines(
+    core: Arc<Core>,
+    changes: broadcast::Sender<ChangeRecord>,
+    stopped: CancellationToken,
+) {
     let Ok(advertised) = core.advertise_addr.parse::<SocketAddr>() else {
         return;
     };
@@ -47,17 +51,16 @@ pub(crate) async fn introduce_engines(core: Arc<Core>, stopped: CancellationToke
         core,
         address: advertised.ip().to_canonical(),
     });
-    stopped.run_until_cancelled(introduction.keep()).await;
+    stopped
+        .run_until_cancelled(introduction.keep(changes))
+        .await;
 }
 
 impl GossipRelay {
-    async fn keep(self: Arc<Self>) {
+    async fn keep(self: Arc<Self>, changes: broadcast::Sender<ChangeRecord>) {
         let mut was_busy = false;
         loop {
-            sleep(CHECK_INTERVAL).await;
-            if !self.is_needed() {
-                continue;
-            }
+            self.wait_until_needed(changes.subscribe()).await;
             match TcpListener::bind((self.address, GOSSIP_PORT)).await {
                 Ok(listener) => {
                     was_busy = false;
@@ -72,6 +75,18 @@ impl GossipRelay {
                     was_busy = true;
                     sleep(BUSY_INTERVAL).await;
                 }
+            }
+        }
+    }
+
+    /// Takes the receiver by value, because an idle receiver would keep old changes in memory.
+    async fn wait_until_needed(&self, mut changes: broadcast::Receiver<ChangeRecord>) {
+        loop {
+            // An engine connects within milliseconds of registering. If the port is still closed,
+            // newer engines don't try again for a minute.
+            let _ = timeout(CHECK_INTERVAL, engine_added(&mut changes)).await;
+            if self.is_needed() {
+                return;
             }
         }
     }
@@ -95,13 +110,14 @@ impl GossipRelay {
         let exchanges = Arc::new(Semaphore::new(MAX_EXCHANGES));
         loop {
             let accepted = tokio::select! {
-                            accepted = listener.accept() => accepted,
-                            () = sleep(CHECK_INTERVAL) => if self.is_needed() {
-            continue;
-            } else {
-            return;
-            },
-                        };
+                accepted = listener.accept() => accepted,
+                () = sleep(CHECK_INTERVAL) => {
+                    if self.is_needed() {
+                        continue;
+                    }
+                    return;
+                }
+            };
             let Ok((newcomer, from)) = accepted else {
                 // The error may be temporary, such as too many open files.
                 sleep(CHECK_INTERVAL).await;
@@ -128,6 +144,19 @@ impl GossipRelay {
         match connect_engine(others).await {
             Some(other) => introduce(newcomer, other).await,
             None => Err(io::Error::other("no other engine is responding yet")),
+        }
+    }
+}
+
+/// Waits until a node starts to report a Docker Engine, or until such a change may have been missed.
+async fn engine_added(changes: &mut broadcast::Receiver<ChangeRecord>) {
+    let adds_engine = |change: &Change| {
+        matches!(change, Change::Node { old, new: Some(new) }
+            if is_engine(new) && !old.as_deref().is_some_and(is_engine))
+    };
+    while let Ok(record) = changes.recv().await {
+        if record.changes.iter().any(adds_engine) {
+            return;
         }
     }
 }

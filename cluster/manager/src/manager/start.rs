@@ -447,6 +447,10 @@ fn spawn_common_tasks(
     tasks.spawn(raft_node.clone().keep_address(stopped.clone()));
     let dropping = sources::drop_outdated_clients(Arc::clone(core), stopped.clone());
     tasks.spawn(dropping);
-    tasks.spawn(introduce_engines(Arc::clone(core), stopped.clone()));
+    tasks.spawn(introduce_engines(
+        Arc::clone(core),
+        changes.clone(),
+        stopped.clone(),
+    ));
     tasks.spawn(check_engine_ports(Arc::clone(core), stopped.clone()));
 }

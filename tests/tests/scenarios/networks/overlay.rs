@@ -161,6 +161,12 @@ fn four_engines_that_join_at_once_all_reach_each_other() -> Result<()> {
         let create_network = ["network", "create", "-d", "overlay", "front"];
         swarm.docker().ok(&create_network)?;
         let tasks = create(&swarm, "web", "8081")?;
+        // Engines that the manager didn't introduce would be alone until they retry after a minute.
+        eventually("an engine has a peer", Duration::from_secs(45), || {
+            let network = swarm.engines[0].engine.get("/networks/front")?;
+            ensure!(network["Peers"].get(1).is_some(), "{network}");
+            Ok(())
+        })?;
         meet(&tasks, "web")
     })
 }
