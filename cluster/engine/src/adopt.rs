@@ -71,10 +71,21 @@ impl Gate {
         !self.context.former_roots().is_empty()
     }
 
-    /// Waits until the expected engine has connected.
-    pub async fn arrived(&self) {
+    /// Returns true if the engine with the node ID `former_id` has moved here and kept that ID.
+    ///
+    /// A stock manager's engine requests a new certificate 16 seconds after its manager stops. It
+    /// can therefore complete its move before the cluster has recorded its arrival.
+    pub fn has_adopted(&self, former_id: &str) -> bool {
+        self.context.has_engine_as(former_id)
+    }
+
+    /// Waits until the expected engine, whose node ID is `former_id`, has connected.
+    pub async fn arrived(&self, former_id: &str) {
+        let mut arrived = self.context.arrived.subscribe();
         // This can't fail because the gate holds the sender.
-        let _ = self.context.arrived.subscribe().wait_for(|has| *has).await;
+        let _ = arrived
+            .wait_for(|has| *has || self.has_adopted(former_id))
+            .await;
     }
 }
 

@@ -241,6 +241,12 @@ impl GateContext {
         self.record.lock().former_roots.clone()
     }
 
+    /// Returns true if the engine is behind the gate and uses this node ID.
+    pub(crate) fn has_engine_as(&self, node_id: &str) -> bool {
+        let record = self.record.lock();
+        record.has_engine_behind() && record.node_id == node_id
+    }
+
     /// Checks that the caller is the engine, using either the certificate from the gate or its
     /// previous node certificate. Any user or container on the host's network can connect.
     ///

@@ -182,4 +182,12 @@ async fn only_the_engine_of_this_host_is_served() {
     let mut of_root = of_root.into_std().unwrap();
     let still_open = io::Read::read(&mut of_root, &mut [0]).unwrap_err();
     assert_eq!(still_open.kind(), io::ErrorKind::WouldBlock);
+    // 5. An expected engine has also arrived if it connects with a certificate from the gate.
+    gate.expect("node", "node", &root).unwrap();
+    assert!(!gate.has_adopted("node"));
+    let arrived = timeout(SOON, gate.arrived("node"));
+    let (arrived, session) = tokio::join!(arrived, dispatcher.session(SessionRequest::default()));
+    session.unwrap();
+    arrived.unwrap();
+    assert!(gate.has_adopted("node") && !gate.has_adopted("other"));
 }

@@ -60,16 +60,18 @@ async fn adopt(
     channel: &ManagerChannel,
     engine: &str,
 ) -> Result<(), Box<dyn Error + Send + Sync>> {
-    let offer = gate.expect(engine, &context.node_id, context.tls.trust().pem())?;
     let mut engines = channel.engines();
-    let offer = OfferGateRequest {
-        engine_node_id: engine.to_owned(),
-        gate_id: offer.gate_id,
-        gate_addr: offer.gate_addr,
-        gate_root: offer.gate_root,
-    };
-    engines.offer(offer).await?;
-    gate.arrived().await;
+    if !gate.has_adopted(engine) {
+        let offer = gate.expect(engine, &context.node_id, context.tls.trust().pem())?;
+        let offer = OfferGateRequest {
+            engine_node_id: engine.to_owned(),
+            gate_id: offer.gate_id,
+            gate_addr: offer.gate_addr,
+            gate_root: offer.gate_root,
+        };
+        engines.offer(offer).await?;
+        gate.arrived(engine).await;
+    }
     let engine_node_id = engine.to_owned();
     engines.take(TakeEngineRequest { engine_node_id }).await?;
     Ok(())
