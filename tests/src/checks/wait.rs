@@ -11,8 +11,10 @@ use anyhow::{Result, bail};
 
 /// The first polling interval. Each later interval is twice as long.
 const FIRST_PAUSE: Duration = Duration::from_millis(4);
-/// The maximum polling interval.
+/// The maximum polling interval for a check that returns quickly.
 const PAUSE: Duration = Duration::from_millis(50);
+/// The maximum polling interval for a slow check.
+const SLOW_PAUSE: Duration = Duration::from_millis(400);
 
 /// Multiplies a timeout by `WAXSEAL_SLOWNESS`, which is set in guests with an emulated CPU.
 #[must_use]
@@ -40,12 +42,13 @@ pub fn eventually<T>(
     let begin = Instant::now();
     let mut pause = FIRST_PAUSE;
     loop {
+        let attempt = Instant::now();
         match look() {
             Ok(found) => return Ok(found),
             Err(error) if begin.elapsed() >= limit => {
                 return Err(error.context(format!("{what}: not within {limit:?}")));
             }
-            Err(_) => sleep(pause),
+            Err(_) => sleep(pause.max(rest(begin, attempt))),
         }
         pause = stretched(PAUSE).min(2 * pause);
     }
@@ -62,10 +65,18 @@ pub fn holds_for(
 ) -> Result<()> {
     let begin = Instant::now();
     while begin.elapsed() < time {
+        let attempt = Instant::now();
         if let Err(error) = look() {
             bail!("{what}: no longer after {:?}: {error:#}", begin.elapsed());
         }
-        sleep(PAUSE);
+        sleep(PAUSE.max(rest(begin, attempt)));
     }
     Ok(())
+}
+
+/// Returns how long to pause after a slow check, so that a long wait doesn't occupy a processor.
+/// Starting the Docker CLI alone takes 80 ms of CPU time. The pause extends a wait by at most 20%.
+fn rest(begin: Instant, attempt: Instant) -> Duration {
+    let limit = stretched(SLOW_PAUSE).min(begin.elapsed() / 5);
+    limit.min(4 * attempt.elapsed())
 }
