@@ -3,9 +3,9 @@
 use std::{
     fs,
     net::Ipv4Addr,
+    ops::Range,
     path::{Path, PathBuf},
-    process::Command,
-    sync::OnceLock,
+    process::{Command, Stdio},
     time::Duration,
 };
 
@@ -13,12 +13,13 @@ use anyhow::{Context, Result, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::{
-    Cli, Engine, NetworkNamespace, Running, Scene, Switch, checks::wait::is_emulated, eventually,
-    require, run, run_with_input, scene::LOG, system::leftovers,
+    Cli, Engine, NetworkNamespace, Running, Scene, Switch,
+    checks::wait::is_emulated,
+    eventually, require, run,
+    scene::LOG,
+    system::{gateway_bridge::GatewayBridge, leftovers},
 };
 
-/// The bridge between containers on overlay networks and the engine's host.
-const GATEWAY_BRIDGE: &str = "docker_gwbridge";
 /// Timeout for an engine to start responding.
 const START: Duration = Duration::from_secs(40);
 /// Timeout for an engine and its containers to stop.
@@ -52,6 +53,7 @@ pub struct Dockerd {
     /// A raw API client for this engine.
     pub engine: Engine,
     program: Vec<String>,
+    runc: PathBuf,
     /// The command that enters the engine's network namespace. Empty unless the engine is attached
     /// to a switch.
     enter_host: Vec<String>,
@@ -61,6 +63,7 @@ pub struct Dockerd {
     arguments: Vec<String>,
     dir: PathBuf,
     running: Option<Running>,
+    _bridge: Option<GatewayBridge>,
 }
 
 impl Dockerd {
@@ -119,7 +122,6 @@ impl Dockerd {
         environment: &'static [(&'static str, &'static str)],
     ) -> Result<Dockerd> {
         let docker = scene.machine().docker()?;
-        had_gateway_bridge();
         let dir = scene.dir().join(name);
         fs::create_dir(&dir)?;
         let socket = Dockerd::socket_of(scene, name);
@@ -130,12 +132,14 @@ impl Dockerd {
             docker: Cli::new(scene, Some(&docker.cli), &socket),
             engine: Engine::new(&socket),
             program,
+            runc: docker.programs.join("runc"),
             enter_host: Vec::new(),
             environment,
             network: NO_NETWORK,
             arguments: Vec::new(),
             dir,
             running: None,
+            _bridge: namespace.is_none().then(GatewayBridge::share).transpose()?,
         })
     }
 
@@ -149,6 +153,41 @@ impl Dockerd {
     /// # Errors
     /// Fails with the tail of the engine's log if it doesn't respond.
     pub fn on_switch(
+        scene: &Scene,
+        name: &str,
+        switch: &Switch,
+        host: u8,
+        arguments: &[&str],
+    ) -> Result<Dockerd> {
+        let mut engine = Dockerd::prepare_on_switch(scene, name, switch, host, arguments)?;
+        engine.up()?;
+        engine.import_image()?;
+        Ok(engine)
+    }
+
+    /// Like `on_switch`, for several hosts concurrently. `name` returns each host's name.
+    pub(crate) fn all_on_switch(
+        scene: &Scene,
+        name: impl Fn(u8) -> String,
+        switch: &Switch,
+        hosts: Range<u8>,
+        arguments: &[&str],
+    ) -> Result<Vec<Dockerd>> {
+        let mut engines = Vec::new();
+        for host in hosts {
+            let mut engine =
+                Dockerd::prepare_on_switch(scene, &name(host), switch, host, arguments)?;
+            engine.launch()?;
+            engines.push(engine);
+        }
+        for engine in &mut engines {
+            engine.wait_for_api()?;
+            engine.import_image()?;
+        }
+        Ok(engines)
+    }
+
+    fn prepare_on_switch(
         scene: &Scene,
         name: &str,
         switch: &Switch,
@@ -177,8 +216,6 @@ impl Dockerd {
             "--ip6tables=false",
             "--host=unix:///run/docker.sock",
         ];
-        engine.up()?;
-        engine.import_image()?;
         Ok(engine)
     }
 
@@ -203,6 +240,11 @@ impl Dockerd {
     /// Fails with the tail of the engine's log if it doesn't respond.
     pub fn up(&mut self) -> Result<()> {
         ensure!(self.running.is_none(), "the engine runs already");
+        self.launch()?;
+        self.wait_for_api()
+    }
+
+    fn launch(&mut self) -> Result<()> {
         let path = |name: &str| self.dir.join(name).display().to_string();
         let mut words = self.program.clone();
         words.extend(
@@ -220,12 +262,16 @@ impl Dockerd {
         ]);
         let log = self.dir.join(LOG);
         self.running = Some(Running::start(&words, self.environment, &log)?);
+        Ok(())
+    }
+
+    fn wait_for_api(&mut self) -> Result<()> {
         eventually("the engine answers", START, || {
             // dockerd gives its containerd 15 s to start, which may not be enough on a slow
             // machine.
             let running = self.running.as_mut().context("the engine does not run")?;
             if running.ended()?.is_some() {
-                *running = Running::start(&words, self.environment, &log)?;
+                self.launch()?;
             }
             self.engine.call("GET", "/_ping", None)?.expect(200)
         })
@@ -242,16 +288,56 @@ impl Dockerd {
         running.signal(Signal::TERM)?;
         let ended = running.wait(STOP);
         self.running = None;
+        self.clear_leftovers();
+        // Remove the files that those namespaces were mounted on, as a reboot would.
+        let _ = fs::remove_dir_all(self.dir.join("exec/netns"));
+        ended?;
+        self.remove_vxlan_interfaces()
+    }
+
+    fn clear_leftovers(&self) {
         // dockerd leaves behind network namespace mounts and anything it couldn't stop. Clean only
         // these directories, to spare the host's daemon, whose command line contains the socket
         // path.
         for part in ["data", "exec"] {
             leftovers::clear(&self.dir.join(part));
         }
-        // Remove the files that those namespaces were mounted on, as a reboot would.
-        let _ = fs::remove_dir_all(self.dir.join("exec/netns"));
-        ended?;
-        self.remove_vxlan_interfaces()
+    }
+
+    /// Ends the engine and its containers without waiting for their grace periods.
+    fn discard(&mut self) {
+        if self.enter_host.is_empty() {
+            // This engine must stop cleanly, because it shares this machine's network and `/run`.
+            self.runc_on_all(&["kill"], &["KILL"]);
+            let _ = self.stop();
+            return;
+        }
+        let _ = self.kill_with_containerd();
+        // The second pass finds containers that were still being created during the first.
+        for _ in 0..2 {
+            self.runc_on_all(&["delete", "--force"], &[]);
+            self.clear_leftovers();
+        }
+    }
+
+    /// Runs `runc COMMAND ID ARGUMENTS` for all containers concurrently. Ignores failures, because a
+    /// container can exit at any time.
+    fn runc_on_all(&self, command: &[&str], arguments: &[&str]) {
+        let entries = |dir: &Path| fs::read_dir(dir).into_iter().flatten().flatten();
+        let mut children = Vec::new();
+        for namespace in entries(&self.dir.join("exec/runtime-runc")) {
+            for container in entries(&namespace.path()) {
+                let mut runc = Command::new(&self.runc);
+                runc.arg("--root").arg(namespace.path());
+                runc.args(command)
+                    .arg(container.file_name())
+                    .args(arguments);
+                children.extend(runc.stderr(Stdio::null()).spawn());
+            }
+        }
+        for mut child in children {
+            let _ = child.wait();
+        }
     }
 
     /// Removes leftover overlay interfaces from the engine's simulated host, as a reboot would.
@@ -383,8 +469,10 @@ impl Dockerd {
     /// # Errors
     /// Fails if the engine doesn't respond.
     pub fn containers(&self) -> Result<Vec<String>> {
-        let ids = self.docker.ok(&["ps", "-q", "--no-trunc"])?;
-        Ok(ids.lines().map(str::to_owned).collect())
+        let list = self.engine.get("/containers/json")?;
+        let list = list.as_array().context("the response is not a list")?;
+        let ids = list.iter().filter_map(|one| one["Id"].as_str());
+        Ok(ids.map(str::to_owned).collect())
     }
 
     /// Builds and imports `bb:1`, which contains busybox and its applets.
@@ -405,17 +493,8 @@ impl Dockerd {
             limit,
         )?;
         ensure!(tar.code == 0, "tar: {}", tar.err());
-        let output = run_with_input(
-            Command::new("docker")
-                .env(
-                    "DOCKER_HOST",
-                    format!("unix://{}", self.engine.socket().display()),
-                )
-                .args(["import", "-", "bb:1"]),
-            &tar.stdout,
-            limit,
-        )?;
-        ensure!(output.code == 0, "docker import: {}", output.err());
+        self.docker
+            .ok_with_input(&["import", "-", "bb:1"], &tar.stdout)?;
         fs::remove_dir_all(root)?;
         Ok(())
     }
@@ -423,22 +502,9 @@ impl Dockerd {
 
 impl Drop for Dockerd {
     fn drop(&mut self) {
-        // A clean stop also stops containerd and the containers. The scene kills anything left.
+        // The scene kills anything left.
         if self.running.is_some() {
-            let _ = self.stop();
-        }
-        if !had_gateway_bridge() {
-            let _ = Command::new("ip")
-                .args(["link", "delete", GATEWAY_BRIDGE])
-                .output();
+            self.discard();
         }
     }
-}
-
-/// Returns true if the bridge existed before this process started its first engine, which means
-/// that it doesn't belong to the tests. An engine in a swarm creates the bridge and leaves it
-/// behind.
-fn had_gateway_bridge() -> bool {
-    static HAD: OnceLock<bool> = OnceLock::new();
-    *HAD.get_or_init(|| Path::new("/sys/class/net").join(GATEWAY_BRIDGE).exists())
 }

@@ -7,8 +7,8 @@ use std::{collections::BTreeSet, process::Command, thread, time::Duration};
 use anyhow::{Context, Result, anyhow, ensure};
 
 use crate::{
-    Cli, DaemonOptions, Dockerd, Managers, Scene, Switch, Waxseal, eventually, node_id, require,
-    run, system::shared_mount::SharedMount,
+    Cli, DaemonOptions, Dockerd, Engine, Managers, Scene, Switch, Waxseal, eventually, node_id,
+    require, run, system::shared_mount::SharedMount,
 };
 
 /// Timeout for tasks to start. Engines that join a network together wait up to 30 s for each other.
@@ -55,7 +55,7 @@ pub struct Container {
     pub engine: usize,
     /// The container ID.
     pub id: String,
-    docker: Cli,
+    api: Engine,
 }
 
 impl EngineSwarm {
@@ -81,17 +81,13 @@ impl EngineSwarm {
             ..switch.options(host)
         });
         let managers = Managers::with(scene, options.collect(), init)?;
-        let first = managers.nodes.len();
-        let engine = |index: usize| {
-            let host = u8::try_from(first + index)?;
-            Dockerd::on_switch(scene, &format!("e{index}"), &switch, host, &[])
-        };
-        let engines = (0..usize::from(engines)).map(engine);
+        let first = u8::try_from(managers.nodes.len())?;
+        let name = |host| format!("e{}", host - first);
         Ok(EngineSwarm {
-            engines: engines.collect::<Result<_>>()?,
+            engines: Dockerd::all_on_switch(scene, name, &switch, first..first + engines, &[])?,
             managers,
             switch,
-            first_engine: u8::try_from(first)?,
+            first_engine: first,
             _exec_roots: Vec::new(),
         })
     }
@@ -156,10 +152,9 @@ impl EngineSwarm {
             .iter()
             .map(|node| SharedMount::new(node.exec_root()));
         let exec_roots = exec_roots.collect::<Result<_>>()?;
-        let start = |host| Dockerd::on_switch(scene, &name(host), &switch, host, layout.engine);
-        let engines = (layout.first_engine..hosts).map(start);
+        let with_engine = layout.first_engine..hosts;
         let swarm = EngineSwarm {
-            engines: engines.collect::<Result<_>>()?,
+            engines: Dockerd::all_on_switch(scene, name, &switch, with_engine, layout.engine)?,
             managers: nodes,
             switch,
             first_engine: layout.first_engine,
@@ -182,8 +177,10 @@ impl EngineSwarm {
             let info = daemon.engine.get("/info")?;
             let (own, engines) = (node_id(&daemon.engine)?, engine.node_id()?);
             ensure!(own == engines, "{own}, not {engines}: {}", info["Warnings"]);
-            let inspect = ["node", "inspect", "--format", "{{json .Description}}", &own];
-            let description = self.docker().ok(&inspect)?;
+            let node = self.managers.nodes[0]
+                .engine
+                .get(&format!("/nodes/{own}"))?;
+            let description = node["Description"].to_string();
             ensure!(description.contains("\"overlay\""), "{description}");
             Ok(())
         })
@@ -268,7 +265,7 @@ impl EngineSwarm {
                 .chars()
                 .take(12)
                 .collect(),
-            docker: engine.docker.clone(),
+            api: engine.engine.clone(),
         };
         Ok(own.map(container).collect())
     }
@@ -299,8 +296,8 @@ impl Container {
     /// # Errors
     /// Fails if the engine doesn't respond.
     pub fn pid(&self) -> Result<String> {
-        let inspect = ["inspect", "--format", "{{.State.Pid}}", &self.id];
-        self.docker.ok(&inspect)
+        let container = self.api.get(&format!("/containers/{}/json", self.id))?;
+        Ok(container["State"]["Pid"].to_string())
     }
 
     /// Fetches a URL from inside this container.
@@ -309,7 +306,16 @@ impl Container {
     /// Fails if the server doesn't respond.
     pub fn fetch(&self, url: &str) -> Result<String> {
         // wget's own timeout option crashes the static busybox.
-        self.busybox(&["timeout", "10", "busybox", "wget", "-q", "-O", "-", url])
+        self.busybox(&[
+            "timeout",
+            "10",
+            "/bin/busybox",
+            "wget",
+            "-q",
+            "-O",
+            "-",
+            url,
+        ])
     }
 
     /// Resolves a name to IPv4 addresses from inside this container.
@@ -325,8 +331,23 @@ impl Container {
         Ok(addresses.map(str::to_owned).collect())
     }
 
+    /// Runs an applet in the container's namespaces. `docker exec` would take far more CPU time.
     fn busybox(&self, words: &[&str]) -> Result<String> {
-        let exec = ["exec", &self.id, "busybox"];
-        self.docker.ok(&[&exec, words].concat())
+        let pid = self.pid()?;
+        ensure!(pid != "0", "the container {} isn't running", self.id);
+        let mut command = Command::new("nsenter");
+        command.args([
+            "--target",
+            &pid,
+            "--mount",
+            "--net",
+            "--pid",
+            "--",
+            "/bin/busybox",
+        ]);
+        let output = run(command.args(words), 3 * REQUEST)?;
+        let (out, err) = (output.out(), output.err());
+        ensure!(output.code == 0, "{words:?} in {}: {out} {err}", self.id);
+        Ok(out)
     }
 }

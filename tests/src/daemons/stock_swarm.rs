@@ -45,11 +45,10 @@ impl StockSwarm {
     /// Fails if an engine or a daemon doesn't start, or an engine doesn't join.
     pub fn start(scene: &Scene, managers: u8, workers: u8, autolock: bool) -> Result<StockSwarm> {
         let switch = Switch::new(scene, managers + workers + 1)?;
-        let engine = |host| Dockerd::on_switch(scene, &format!("e{host}"), &switch, host, &[]);
-        let engines = (0..managers + workers).map(engine);
+        let name = |host| format!("e{host}");
         let mut swarm = StockSwarm {
             daemons: Vec::new(),
-            engines: engines.collect::<Result<_>>()?,
+            engines: Dockerd::all_on_switch(scene, name, &switch, 0..managers + workers, &[])?,
             switch,
             unlock_key: None,
             is_taken: false,

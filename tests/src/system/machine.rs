@@ -3,10 +3,12 @@
 use std::{
     env,
     path::{Path, PathBuf},
-    sync::OnceLock,
 };
 
-use anyhow::{Context, Result, anyhow, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
+
+use super::binaries::built;
+use crate::{Docker, EngineVersion};
 
 /// The error for a local scenario that tries to use Docker.
 pub(crate) const NO_DOCKER: &str =
@@ -23,19 +25,7 @@ pub fn long_run() -> bool {
 pub struct Machine {
     /// The `waxseal` binary from the same build as the test.
     pub waxseal: PathBuf,
-    docker: Option<&'static Docker>,
-}
-
-/// Paths of the installed Docker programs.
-#[derive(Debug)]
-pub struct Docker {
-    /// The stock Docker Engine.
-    pub dockerd: PathBuf,
-    /// The stock Docker CLI.
-    pub cli: PathBuf,
-    /// The last Docker CLI on the PATH. This is the distribution's CLI, which may be years older
-    /// than the first.
-    pub last_cli: PathBuf,
+    docker: Option<Docker>,
 }
 
 impl Machine {
@@ -49,25 +39,24 @@ impl Machine {
 
     /// Finds the programs for a scenario that needs root and Docker.
     pub(crate) fn privileged() -> Result<Machine> {
-        static DOCKER: OnceLock<Result<Docker, String>> = OnceLock::new();
         ensure!(
             rustix::process::geteuid().is_root(),
             "this scenario needs root and Docker Engine; run tests/run as root"
         );
         require("setpriv", "util-linux")?;
-        let docker = DOCKER.get_or_init(|| Docker::find().map_err(|error| format!("{error:#}")));
-        Ok(Machine {
-            docker: Some(docker.as_ref().map_err(|text| anyhow!("{text}"))?),
-            ..Machine::local()?
-        })
+        let mut machine = Machine::local()?;
+        let version = EngineVersion::selected()?;
+        println!("Docker Engine {version}");
+        machine.docker = Some(Docker::find(machine.target_dir()?, version)?);
+        Ok(machine)
     }
 
     /// Returns the Docker programs.
     ///
     /// # Errors
     /// In a local scenario, even if Docker is installed.
-    pub fn docker(&self) -> Result<&'static Docker> {
-        self.docker.context(NO_DOCKER)
+    pub fn docker(&self) -> Result<&Docker> {
+        self.docker.as_ref().context(NO_DOCKER)
     }
 
     /// Returns the path of the binary with fault injection. It is built as an example, so that
@@ -84,8 +73,7 @@ impl Machine {
     /// # Errors
     /// Fails if `tests/releases/install` hasn't built it.
     pub fn release(&self, commit: &str) -> Result<PathBuf> {
-        let target = self.waxseal.ancestors().nth(2);
-        let target = target.context("the binary is not in a target directory")?;
+        let target = self.target_dir()?;
         let binary = target.join("releases").join(commit).join("waxseal");
         ensure!(
             binary.is_file(),
@@ -94,43 +82,11 @@ impl Machine {
         );
         Ok(binary)
     }
-}
 
-impl Docker {
-    /// Finds the programs and prints the version of each CLI.
-    fn find() -> Result<Docker> {
-        let found = Docker {
-            dockerd: require("dockerd", "docker.io")?,
-            cli: require("docker", "docker.io")?,
-            last_cli: candidates("docker").last().context("no docker")?,
-        };
-        for docker in [&found.cli, &found.last_cli] {
-            let version = std::process::Command::new(docker)
-                .arg("--version")
-                .output()?;
-            println!(
-                "docker CLI: {}",
-                String::from_utf8_lossy(&version.stdout).trim()
-            );
-        }
-        Ok(found)
+    fn target_dir(&self) -> Result<&Path> {
+        let target = self.waxseal.ancestors().nth(2);
+        target.context("the binary is not in a target directory")
     }
-}
-
-/// Returns the path of a workspace binary, located relative to the test executable.
-fn built(name: &str) -> Result<PathBuf> {
-    let test = env::current_exe()?;
-    let profile = test
-        .parent()
-        .and_then(Path::parent)
-        .context("the test has no directory")?;
-    let binary = profile.join(name);
-    ensure!(
-        binary.is_file(),
-        "{} is not built; run `cargo test -- NAME` from the repository root, which builds it",
-        binary.display()
-    );
-    Ok(binary)
 }
 
 /// Returns every location of a program, in PATH order.

@@ -1,8 +1,15 @@
 //! An isolated network for engines that create bridges and tunnels.
 
-use std::{fs, process::Command, time::Duration};
+use std::{
+    fs::{self, File},
+    os::fd::AsFd,
+    process::Command,
+    thread,
+    time::Duration,
+};
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, anyhow, ensure};
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use crate::{Running, Scene, eventually, require};
 
@@ -50,6 +57,20 @@ impl NetworkNamespace {
     #[must_use]
     pub fn pid(&self) -> u32 {
         self.holder.pid()
+    }
+
+    /// Calls `work` on a thread in this namespace, which is much cheaper than starting a program.
+    ///
+    /// # Errors
+    /// Returns the error from `work`, or fails if the thread can't enter the namespace.
+    pub fn run<T: Send>(&self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+        let namespace = File::open(format!("/proc/{}/ns/net", self.pid()))?;
+        let inside = || {
+            move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?;
+            work()
+        };
+        thread::scope(|scope| scope.spawn(inside).join())
+            .map_err(|_| anyhow!("a thread in a network namespace panicked"))?
     }
 
     /// Returns the command prefix that runs a program in this namespace.

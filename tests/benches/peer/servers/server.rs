@@ -24,7 +24,7 @@ const PAUSE: Duration = Duration::from_millis(1);
 pub(crate) enum Side {
     /// `waxseal daemon`.
     Ours,
-    /// The distribution's `dockerd`.
+    /// The `dockerd` that `WAXSEAL_TEST_ENGINE` selects.
     Stock,
 }
 
@@ -35,7 +35,7 @@ pub(crate) enum Program {
     Current,
     /// Waxseal, built from this earlier commit.
     Release(&'static str),
-    /// The distribution's `dockerd`.
+    /// The `dockerd` that `WAXSEAL_TEST_ENGINE` selects.
     Stock,
 }
 

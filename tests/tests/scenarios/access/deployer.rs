@@ -52,7 +52,7 @@ fn words(command: &str) -> Vec<&str> {
 
 fn deploy(file: &Path, stack: &str) -> String {
     let file = file.display();
-    format!("stack deploy --detach=true --resolve-image never -c {file} {stack}")
+    format!("stack deploy --resolve-image never -c {file} {stack}")
 }
 
 /// Runs the `waxseal` commands that an error suggests.

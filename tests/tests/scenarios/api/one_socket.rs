@@ -98,7 +98,7 @@ fn containers_and_images_work_through_our_socket() -> Result<()> {
         docker.ok_with_input(&["build", "--network", "host", "-t", "made:1", "-"], recipe)?;
         ensure!(pair.same(&[&run[..], &["made:1"]].concat(), b"")? == b"built\n");
         ensure!(buildkit(scene, &pair)? == b"s3cret\n");
-        let saved = pair.same(&["save", "made:1"], b"")?;
+        let saved = save(&pair, "made:1")?;
         docker.ok(&["rmi", "made:1"])?;
         let loaded = docker.ok_with_input(&["load"], &saved)?;
         ensure!(loaded == "Loaded image: made:1", "{loaded}");
@@ -150,6 +150,33 @@ fn exec_without_upgrade(api: &waxseal_tests::Engine) -> Result<String> {
     Ok(answer)
 }
 
+/// Saves an image through both sockets, and compares the archives' files. Newer engines put the
+/// current time in the archive's headers.
+fn save(pair: &Pair, image: &str) -> Result<Vec<u8>> {
+    let read = |docker: &Cli| {
+        let output = docker.run(&["save", image])?;
+        ensure!(
+            output.code == 0 && output.stderr.is_empty(),
+            "{}",
+            output.err()
+        );
+        let mut files = Vec::new();
+        for entry in tar::Archive::new(&*output.stdout).entries()? {
+            let (mut entry, mut data) = (entry?, Vec::new());
+            entry.read_to_end(&mut data)?;
+            let mut header = entry.header().clone();
+            header.set_mtime(0);
+            header.set_cksum();
+            files.push((*header.as_bytes(), data));
+        }
+        Ok((files, output.stdout))
+    };
+    let (direct, _) = read(&pair.engine.docker)?;
+    let (through, archive) = read(&pair.front.docker)?;
+    ensure!(direct == through, "the archives of {image} differ");
+    Ok(archive)
+}
+
 /// Runs a BuildKit build, which fetches files and secrets from the client over a separate session.
 fn buildkit(scene: &Scene, pair: &Pair) -> Result<Vec<u8>> {
     let dir = scene.dir().join("project");
@@ -161,7 +188,7 @@ fn buildkit(scene: &Scene, pair: &Pair) -> Result<Vec<u8>> {
     fs::write(scene.dir().join("pw"), "s3cret\n")?;
     let secret = format!("id=pw,src={}", scene.dir().join("pw").display());
     let (program, project) = (
-        &scene.machine().docker()?.last_cli,
+        scene.machine().docker()?.oldest_cli()?,
         dir.display().to_string(),
     );
     let program = program.display().to_string();

@@ -125,6 +125,7 @@ impl Host {
 
     fn run(&self, scene: &Scene, step: &Step, line: &str) -> Result<String> {
         let programs = scene.machine().waxseal.parent().context("no directory")?;
+        let docker = scene.machine().docker()?.programs.display();
         let socket = self.daemon.engine.socket();
         let home = self.daemon.dir().join("home");
         let mut command = Command::new(&self.enter[0]);
@@ -134,7 +135,7 @@ impl Host {
             .env_clear()
             .env(
                 "PATH",
-                format!("{}:{}", programs.display(), env::var("PATH")?),
+                format!("{}:{docker}:{}", programs.display(), env::var("PATH")?),
             )
             .env("DOCKER_HOST", format!("unix://{}", socket.display()))
             .env("HOME", &home)

@@ -40,7 +40,7 @@ networks:
 fn deploy(docker: &Cli, file: &Path, stack: &str) -> Result<()> {
     let file = file.display().to_string();
     let deploy = ["stack", "deploy", "--resolve-image", "never", "-c", &file];
-    docker.ok(&[&deploy[..], &["--detach=true", stack]].concat())?;
+    docker.ok(&[&deploy[..], &[stack]].concat())?;
     Ok(())
 }
 

@@ -16,8 +16,8 @@ const SOON: Duration = Duration::from_secs(20);
 fn services_from_create_to_rm() -> Result<()> {
     scenario("service", |scene| {
         let mut node = scene.waxseal("node")?;
-        // Most scenarios use the first CLI on the PATH, but this one uses the distribution's.
-        node.docker = node.docker.by(&scene.machine().docker()?.last_cli);
+        // Most scenarios use their engine's CLI, but this one uses the oldest.
+        node.docker = node.docker.by(&scene.machine().docker()?.oldest_cli()?);
         node.init(&[])?;
         let docker = &node.docker;
         docker.ok_with_input(&["secret", "create", "db_pass", "-"], b"s3cret\n")?;

@@ -436,7 +436,7 @@ fn a_demo_that_is_kept_can_be_used_and_removed() -> Result<()> {
         };
         let host = last_word_after("export DOCKER_HOST=")?;
         let dir = last_word_after("waxseal demo --remove ")?;
-        let mut list = Command::new("docker");
+        let mut list = Command::new(&scene.machine().docker()?.cli);
         let nodes = run(list.args(["-H", &host, "node", "ls", "-q"]), limit)?;
         ensure!(nodes.out().lines().count() == 2, "{}", nodes.out());
         // A directory that isn't a demo is not removed.

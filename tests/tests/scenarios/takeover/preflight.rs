@@ -31,10 +31,7 @@ fn check_names_each_blocker_and_changes_nothing() -> Result<()> {
         swarm.engines[1].stop()?;
         node_is(&swarm, 1, "Down")?;
         say(swarm.docker(), "swarm ca --rotate --detach")?;
-        say(
-            swarm.docker(),
-            "network create -d overlay --ipv6 --subnet fd00:1::/64 external",
-        )?;
+        say(swarm.docker(), "network create -d overlay --ipv6 external")?;
         let before = Snapshot::settled(&swarm)?;
         let plan = check(&swarm, 1)?;
         let blockers = codes(&plan, "blockers")?;

@@ -215,7 +215,7 @@ fn remove(object: &mut Value, pointer: &str) {
     }
 }
 
-/// Removes the differences in how Docker 20.10 and Waxseal present the same object.
+/// Removes the differences in how Docker and Waxseal present the same object.
 fn normalize(object: &mut Value) {
     // Docker shows its default address pool only after it has loaded the swarm from disk.
     if let Some(pool) = object.get_mut("DefaultAddrPool").filter(|it| it.is_null()) {
@@ -239,6 +239,10 @@ fn normalize(object: &mut Value) {
         if let Some(Value::Object(privileges)) = privileges {
             privileges.entry("NoNewPrivileges").or_insert(json!(false));
         }
+    }
+    // Newer engines show this task field from API 1.42 at every API version.
+    if object.get("Volumes") == Some(&Value::Null) {
+        remove(object, "/Volumes");
     }
     // Docker lists each host port twice, for IPv4 and for IPv6.
     if let Some(Value::Array(ports)) = object.pointer_mut("/Status/PortStatus/Ports") {

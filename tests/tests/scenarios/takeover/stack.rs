@@ -49,7 +49,7 @@ pub(super) fn deploy(scene: &Scene, swarm: &StockSwarm, networking: Networking) 
     let services = services(swarm, networking);
     let file = scene.dir().join("shop.yml");
     fs::write(&file, compose(&services, networking).to_string())?;
-    let deploy = "stack deploy --resolve-image never --detach=true shop -c";
+    let deploy = "stack deploy --resolve-image never shop -c";
     say(docker, &format!("{deploy} {}", file.display()))?;
     for (name, tasks, _) in &services {
         runs(docker, &format!("shop_{name}"), *tasks)?;

@@ -1,6 +1,6 @@
 //! Tests clients that need a full engine, using the single socket of a host that is in a swarm.
 
-use std::fs;
+use std::{fs, path::Path};
 
 use anyhow::{Result, ensure};
 use waxseal_tests::{EngineSwarm, Scene, eventually, require, scenario};
@@ -60,10 +60,18 @@ fn compose(scene: &Scene, swarm: &EngineSwarm) -> Result<()> {
     fs::write(&file, PROJECT)?;
     let docker = swarm.docker();
     docker.ok(&["network", "create", "-d", "overlay", "--attachable", "wide"])?;
-    let program = docker.by(&require("docker-compose", "docker-compose")?);
+    // Compose runs the Docker CLI to build images and to execute commands.
+    let path = format!(
+        "PATH={}:/usr/bin",
+        scene.machine().docker()?.programs.display()
+    );
+    let compose = require("docker-compose", "docker-compose")?
+        .display()
+        .to_string();
+    let program = docker.by(Path::new("env"));
     let file = file.display().to_string();
     let say = |words: &str| {
-        let start = ["--file", &file, "--project-name", "shop"];
+        let start = [&path, &compose, "--file", &file, "--project-name", "shop"];
         program.ok(&start
             .into_iter()
             .chain(words.split(' '))
