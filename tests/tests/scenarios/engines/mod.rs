@@ -3,4 +3,5 @@
 mod gate;
 mod manager;
 mod registry;
+mod versions;
 pub(crate) mod worker;

@@ -12,7 +12,7 @@ const SOON: Duration = Duration::from_secs(40);
 /// The containers' script, which exits on SIGTERM.
 const SHOW: &str =
     "trap 'exit 0' TERM; cat /run/secrets/db_pass; echo complaint >&2; sleep 1000 & wait";
-const SECRET: &[u8] = b"s3cret for an engine\n";
+pub(super) const SECRET: &[u8] = b"s3cret for an engine\n";
 
 /// A Waxseal manager and an engine that has joined it.
 pub(crate) struct Pair {
@@ -339,7 +339,7 @@ fn given(pair: &Pair, service: &str, expected: &[&str]) -> Result<()> {
     Ok(())
 }
 
-fn secret_in(engine: &Dockerd, container: &str) -> Result<()> {
+pub(super) fn secret_in(engine: &Dockerd, container: &str) -> Result<()> {
     let file = "/run/secrets/db_pass";
     let bytes = engine.docker.run(&["exec", container, "cat", file])?;
     ensure!(bytes.stdout == SECRET, "{}{}", bytes.out(), bytes.err());

@@ -62,6 +62,31 @@ fn a_dead_worker_does_not_delay_a_move_and_can_return_later() -> Result<()> {
     })
 }
 
+/// Moves a single node with one service to Waxseal and back.
+pub(crate) fn short_round_trip(scene: &Scene) -> Result<()> {
+    let mut swarm = StockSwarm::start(scene, 1, 0, true)?;
+    let (docker, (name, data)) = (swarm.docker(), SECRETS[0]);
+    docker.ok_with_input(&["secret", "create", name, "-"], data.as_bytes())?;
+    say(docker, "network create -d overlay front")?;
+    create(
+        docker,
+        "web",
+        &format!("--network front --secret {name}"),
+        ":",
+    )?;
+    runs(docker, "web", 1)?;
+    for (direction, preview, service) in [
+        (Move::Run, "takeover check", "taken"),
+        (Move::Back, "takeover back --dry-run", "returned"),
+    ] {
+        say(&swarm.daemons[0].cli, preview)?;
+        move_intact(&mut swarm, direction, service)?;
+        say(&swarm.daemons[0].cli, "takeover status")?;
+        task_reads(&swarm, service, "e0", &[(name, data)])?;
+    }
+    Ok(())
+}
+
 /// Deploys the stack, and moves it to Waxseal, back to Docker, and to Waxseal again.
 pub(super) fn round_trip(
     scene: &Scene,

@@ -4,7 +4,7 @@ mod caller;
 mod guest;
 mod import;
 mod kills;
-mod live;
+pub(crate) mod live;
 mod preflight;
 mod recorded;
 mod roles;

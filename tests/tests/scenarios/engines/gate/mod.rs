@@ -24,7 +24,7 @@ const SOON: Duration = Duration::from_secs(40);
 
 /// Runs `docker service create --detach`, with the image that every engine has or as a native
 /// service.
-fn create(docker: &Cli, name: &str, words: &str, command: &[&str]) -> Result<()> {
+pub(super) fn create(docker: &Cli, name: &str, words: &str, command: &[&str]) -> Result<()> {
     let start = "service create --detach --no-resolve-image --name";
     let words = start.split(' ').chain([name]).chain(words.split(' '));
     let words: Vec<&str> = words.chain(command.iter().copied()).collect();
