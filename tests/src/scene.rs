@@ -1,18 +1,19 @@
 //! The environment in which one scenario runs.
 
 use std::{
-    collections::VecDeque,
-    fs,
+    env, fs,
     net::Ipv4Addr,
     panic::{AssertUnwindSafe, catch_unwind},
     path::{Path, PathBuf},
-    sync::LazyLock,
 };
 
 use anyhow::{Result, anyhow, ensure};
 use parking_lot::{Mutex, RwLock};
 
-use crate::{Dockerd, Machine, Waxseal, mounts_below, processes_below, system::leftovers};
+use crate::{
+    DaemonOptions, Dockerd, Machine, Waxseal, mounts_below, processes_below,
+    system::{leftovers, loopback::LoopbackAddress},
+};
 
 /// Name of the log file in a daemon's directory.
 pub(crate) const LOG: &str = "log";
@@ -20,10 +21,6 @@ pub(crate) const LOG: &str = "log";
 const SHOWN_LINES: usize = 40;
 /// Maximum number of characters to print per line.
 const SHOWN_CHARS: usize = 300;
-
-/// Last bytes of the loopback addresses that no scene is using, least recently used first.
-static FREE_ADDRESSES: LazyLock<Mutex<VecDeque<u8>>> =
-    LazyLock::new(|| Mutex::new((1..=250).collect()));
 
 /// Shared by ordinary scenarios, and held exclusively by a scenario that must run alone.
 static PROCESSORS: RwLock<()> = RwLock::new(());
@@ -33,8 +30,8 @@ static PROCESSORS: RwLock<()> = RwLock::new(());
 pub struct Scene {
     dir: PathBuf,
     machine: Machine,
-    /// Last bytes of the loopback addresses that this scene has reserved.
-    addresses: Mutex<Vec<u8>>,
+    /// The loopback addresses that this scene has reserved.
+    addresses: Mutex<Vec<LoopbackAddress>>,
 }
 
 /// Runs a scenario that needs neither root nor Docker, and cleans up after it. Its daemons run on
@@ -60,11 +57,18 @@ pub fn scenario(name: &str, play: impl FnOnce(&Scene) -> Result<()>) -> Result<(
 
 /// Like [`scenario`], but runs while no other scenario does. Use it if a slow response counts as an
 /// outage: while another scenario starts dozens of containers, a container can wait many seconds
-/// for a processor.
+/// for a processor. Also list the test as `exclusive` in `tests/runner/groups`.
 ///
 /// # Errors
 /// The same as for [`scenario`].
 pub fn exclusive_scenario(name: &str, play: impl FnOnce(&Scene) -> Result<()>) -> Result<()> {
+    // The lock doesn't help in `tests/run`, where each test has its own process.
+    if let Ok(group) = env::var("WAXSEAL_TEST_GROUP") {
+        ensure!(
+            group == "exclusive",
+            "this scenario must run alone; list it as exclusive in tests/runner/groups"
+        );
+    }
     let _exclusive = PROCESSORS.write();
     play_on(Machine::privileged()?, name, play)
 }
@@ -130,20 +134,26 @@ impl Scene {
     /// Returns a loopback address that nothing else on this machine uses.
     #[must_use]
     pub fn address(&self) -> Ipv4Addr {
-        let next = FREE_ADDRESSES.lock().pop_front();
-        let next = next.expect("concurrent scenarios use at most 250 addresses");
-        self.addresses.lock().push(next);
-        // Include 16 bits of the process ID to separate concurrent runs on the same machine.
-        let [_, _, high, low] = std::process::id().to_be_bytes();
-        Ipv4Addr::new(127, high | 0x80, low, next)
+        let reserved = LoopbackAddress::reserve();
+        let address = reserved.address;
+        self.addresses.lock().push(reserved);
+        address
     }
 
-    /// Starts a Waxseal daemon that logs at trace level.
+    /// Starts a Waxseal daemon with the default options.
     ///
     /// # Errors
     /// Fails if the daemon doesn't respond in time.
     pub fn waxseal(&self, name: &str) -> Result<Waxseal> {
-        Waxseal::start(self, name, &crate::DaemonOptions::default())
+        Waxseal::start(self, name, &DaemonOptions::default())
+    }
+
+    /// Starts a Waxseal daemon whose log the scenario searches for secrets.
+    ///
+    /// # Errors
+    /// Fails if the daemon doesn't respond in time.
+    pub fn traced_waxseal(&self, name: &str) -> Result<Waxseal> {
+        Waxseal::start(self, name, &DaemonOptions::traced())
     }
 
     /// Starts a stock Docker Engine with the image `bb:1`.
@@ -176,13 +186,5 @@ impl Scene {
         let mounts = mounts_below(&self.dir)?;
         ensure!(mounts.is_empty(), "mounts were left behind: {mounts:?}");
         Ok(())
-    }
-}
-
-impl Drop for Scene {
-    fn drop(&mut self) {
-        FREE_ADDRESSES
-            .lock()
-            .extend(self.addresses.get_mut().drain(..));
     }
 }

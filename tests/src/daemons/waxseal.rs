@@ -16,6 +16,8 @@ use crate::{Cli, Engine, Running, Scene, eventually, fault::SOCKET_VARIABLE, sce
 
 /// Name of the socket for injecting faults.
 const FAULT_SOCKET: &str = "fault";
+/// The default log filter: all of Waxseal's messages, but only the libraries' warnings.
+const LOG_FILTER: &str = "warn,openraft::replication=off,waxseal=trace";
 /// Timeout for a daemon to start responding.
 const START: Duration = Duration::from_secs(20);
 /// Timeout for a daemon to stop.
@@ -36,6 +38,9 @@ pub struct DaemonOptions {
     pub faults: bool,
     /// True to log only at info level. Use this for long runs whose logs aren't searched.
     pub quiet: bool,
+    /// True to log the libraries' details too, which triples the daemon's CPU time. Use this if the
+    /// log is searched for secrets. It overrides `quiet`.
+    pub full_trace: bool,
     /// The address to use instead of a unique loopback address.
     pub address: Option<Ipv4Addr>,
     /// The binary to use for the daemon and its CLI, instead of the one that was just built.
@@ -43,6 +48,15 @@ pub struct DaemonOptions {
 }
 
 impl DaemonOptions {
+    /// Returns the default options with [`full_trace`](Self::full_trace) enabled.
+    #[must_use]
+    pub fn traced() -> DaemonOptions {
+        DaemonOptions {
+            full_trace: true,
+            ..DaemonOptions::default()
+        }
+    }
+
     /// Runs the daemon with its own hostname.
     #[must_use]
     pub fn with_hostname(mut self, hostname: &str) -> DaemonOptions {
@@ -105,6 +119,14 @@ impl Waxseal {
         if options.faults {
             environment.push((SOCKET_VARIABLE, path(&dir.join(FAULT_SOCKET))));
         }
+        let log_level = match (options.full_trace, options.quiet) {
+            (true, _) => "trace",
+            (false, true) => "info",
+            (false, false) => {
+                environment.insert(0, ("WAXSEAL_LOG", LOG_FILTER.to_owned()));
+                "trace"
+            }
+        };
         let mut words = options.wrapper.clone();
         words.extend([
             path(&program),
@@ -118,7 +140,7 @@ impl Waxseal {
             "--pidfile".to_owned(),
             path(&dir.join("pid")),
             "--log-level".to_owned(),
-            if options.quiet { "info" } else { "trace" }.to_owned(),
+            log_level.to_owned(),
         ]);
         words.extend(options.arguments.iter().cloned());
         let docker = scene.machine().docker().ok().map(|docker| &*docker.cli);
@@ -263,7 +285,7 @@ impl Waxseal {
         self.dir.join(FAULT_SOCKET)
     }
 
-    /// Returns the path of the daemon's trace log, which covers all of its runs.
+    /// Returns the path of the daemon's log, which covers all of its runs.
     #[must_use]
     pub fn log(&self) -> PathBuf {
         self.dir.join(LOG)

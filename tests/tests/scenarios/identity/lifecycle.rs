@@ -16,7 +16,7 @@ use super::{
 #[ignore = "needs root and Docker Engine; run tests/run"]
 fn an_identity_follows_its_labels_and_ends_with_its_task() -> Result<()> {
     scenario("identity-labels", |scene| {
-        let node = scene.waxseal("node")?;
+        let node = scene.traced_waxseal("node")?;
         node.init(&[])?;
         rejects_bad_labels(&node)?;
         create(&node, "web", "", &NATIVE)?;

@@ -18,7 +18,7 @@ use super::{LIMIT, SOON, answers, clean, disk, memory};
 fn credentials_of_registries_are_in_no_answer_memory_or_file() -> Result<()> {
     scenario("marker-registry", |scene| {
         let markers = Markers::new()?;
-        let mut manager = scene.waxseal("node")?;
+        let mut manager = scene.traced_waxseal("node")?;
         manager.init(&["--autolock", "--availability", "drain"])?;
         let key = manager.unlock_key()?;
         let socket = manager.engine.socket().to_owned();

@@ -85,7 +85,7 @@ fn are_gone(scene: &Scene, node: &Waxseal, wanted: &Wanted, when: &str) -> Resul
 #[ignore = "needs root and Docker Engine; run tests/run"]
 fn keys_are_gone_from_memory_after_their_use() -> Result<()> {
     scenario("marker-keys", |scene| {
-        let mut node = scene.waxseal("node")?;
+        let mut node = scene.traced_waxseal("node")?;
         node.init(&["--autolock"])?;
         let key = node.unlock_key()?;
         let text = key.strip_prefix("SWMKEY-1-").context("no key")?;

@@ -46,7 +46,7 @@ fn no_marker_is_found_without_autolock() -> Result<()> {
 
 fn search(scene: &Scene, init: &[&str]) -> Result<()> {
     let markers = Markers::new()?;
-    let mut node = scene.waxseal("node")?;
+    let mut node = scene.traced_waxseal("node")?;
     node.init(init)?;
     let key = if init.is_empty() {
         None
@@ -85,9 +85,9 @@ fn search(scene: &Scene, init: &[&str]) -> Result<()> {
 fn nothing_stays_in_memory_after_a_task() -> Result<()> {
     scenario("marker-used", |scene| {
         let markers = Markers::new()?;
-        let manager = scene.waxseal("node")?;
+        let manager = scene.traced_waxseal("node")?;
         manager.init(&[])?;
-        let worker = scene.waxseal("worker")?;
+        let worker = scene.traced_waxseal("worker")?;
         worker.join(&manager.worker_token()?, &manager.remote())?;
         create(&manager, &markers)?;
         large(&manager, &markers)?;
@@ -138,7 +138,7 @@ fn nothing_stays_in_memory_of_several_managers() -> Result<()> {
             let drain = ["node", "update", "--availability", "drain", &id];
             group.nodes[leader].docker.ok(&drain)?;
         }
-        let worker = scene.waxseal("worker")?;
+        let worker = scene.traced_waxseal("worker")?;
         let (asked, leading) = (&group.nodes[relaying], &group.nodes[leader]);
         worker.join(&leading.worker_token()?, &leading.remote())?;
         // 1. Write through a follower, so that the data passes between managers twice.
@@ -163,7 +163,7 @@ fn nothing_stays_in_memory_of_several_managers() -> Result<()> {
         }
         // 2. A manager that joins later receives the secrets in a snapshot or a long log.
         let token = manager_token(&group.nodes[leader])?;
-        let late = scene.waxseal("late")?;
+        let late = scene.traced_waxseal("late")?;
         late.join(&token, &group.nodes[leader].remote())?;
         group.nodes.push(late);
         group.settled()?;
@@ -179,7 +179,7 @@ fn nothing_stays_in_memory_of_several_managers() -> Result<()> {
 fn nothing_stays_in_memory_after_a_task_of_an_engine() -> Result<()> {
     scenario("marker-engine", |scene| {
         let markers = Markers::new()?;
-        let manager = scene.waxseal("manager")?;
+        let manager = scene.traced_waxseal("manager")?;
         manager.init(&["--availability", "drain"])?;
         let engine = scene.dockerd("engine")?;
         engine.join(&manager.worker_token()?, &manager.remote())?;
@@ -210,7 +210,7 @@ fn nothing_stays_in_memory_of_an_engines_worker() -> Result<()> {
         let manager = Dockerd::start(scene, "manager", Some(&namespace))?;
         let options = DaemonOptions {
             wrapper: namespace.enter(),
-            ..DaemonOptions::default()
+            ..DaemonOptions::traced()
         };
         let worker = Waxseal::start(scene, "worker", &options)?;
         let remote = format!("{}:2377", manager.address);
@@ -247,7 +247,7 @@ fn nothing_stays_in_memory_of_an_engines_worker() -> Result<()> {
 fn nothing_stays_in_memory_after_clients_have_left() -> Result<()> {
     scenario("marker-left", |scene| {
         let markers = Markers::new()?;
-        let node = scene.waxseal("node")?;
+        let node = scene.traced_waxseal("node")?;
         node.init(&[])?;
         let mut clients = Vec::new();
         for (what, answers, parts) in conversations(&markers) {
@@ -667,7 +667,7 @@ fn refused(pid: u32, user: u32) -> Result<()> {
 #[ignore = "needs root and Docker Engine; run tests/run"]
 fn another_user_learns_nothing_of_daemon_shim_and_task() -> Result<()> {
     scenario("proc", |scene| {
-        let node = scene.waxseal("node")?;
+        let node = scene.traced_waxseal("node")?;
         node.init(&[])?;
         node.docker
             .ok_with_input(&["secret", "create", "m0", "-"], b"content")?;
@@ -732,7 +732,7 @@ fn a_daemon_without_root_is_not_dumpable() -> Result<()> {
             ]
             .map(str::to_owned)
             .to_vec(),
-            ..DaemonOptions::default()
+            ..DaemonOptions::traced()
         };
         let mut node = Waxseal::prepare(scene, "node", &options)?;
         std::os::unix::fs::chown(node.dir(), Some(NOBODY), Some(NOBODY))?;

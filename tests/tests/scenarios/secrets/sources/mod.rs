@@ -59,7 +59,7 @@ fn manager_options(scene: &Scene) -> DaemonOptions {
     let options = DaemonOptions {
         arguments: vec![format!("--metrics-addr={address}:{}", monitoring::PORT)],
         address: Some(address),
-        ..DaemonOptions::default()
+        ..DaemonOptions::traced()
     };
     options.with_user_api(scene)
 }
