@@ -5,32 +5,32 @@
 
 use std::{
     collections::BTreeSet,
-    fs,
+    fs::{self, File},
+    io::{Read, Write},
+    net::SocketAddr,
     path::Path,
-    process::Command,
     thread::sleep,
     time::{Duration, Instant},
 };
 
 use anyhow::{Context, Result, ensure};
-use waxseal_tests::{Cli, Container, EngineSwarm, Running, Switch, eventually, run, scenario};
+use rustix::{
+    io::Errno,
+    net::{
+        self, AddressFamily, SocketFlags, SocketType, ipproto,
+        sockopt::{Timeout, set_socket_timeout},
+    },
+};
+use waxseal_tests::{Cli, Container, EngineSwarm, Running, Scene, Switch, eventually, scenario};
 
 /// Timeout for engines to gossip about a change. The guest's CPU is emulated.
 const SOON: Duration = Duration::from_secs(60);
-/// Timeout for one request.
-const REQUEST: Duration = Duration::from_secs(20);
+/// Timeout for each step of a request.
+const REQUEST: Duration = Duration::from_secs(5);
 /// A server that responds with its container ID and the client's address.
 const ANSWER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/guest/answer.py");
 /// The ports that this server publishes in the routing mesh.
 const PORTS: &str = "-p 8080:80 -p 8053:53/udp -p 5000:5000/sctp";
-/// A script that prints the first message from an SCTP server.
-const ASK_OVER_SCTP: &str = "
-import socket, sys
-server = socket.socket(socket.AF_INET, socket.SOCK_STREAM, socket.IPPROTO_SCTP)
-server.settimeout(5)
-server.connect((sys.argv[1], int(sys.argv[2])))
-print(server.recv(100).decode())
-";
 /// Number of key rotations under load.
 const ROTATIONS: u32 = 5;
 
@@ -54,6 +54,7 @@ fn create(swarm: &EngineSwarm, name: &str, words: &[&str]) -> Result<()> {
         "chroot",
         "/machine",
         "/usr/bin/python3",
+        "-IS",
         ANSWER,
     ];
     swarm.docker().ok(&[&start, words, &command].concat())?;
@@ -65,33 +66,60 @@ fn client_of(swarm: &EngineSwarm, engine: usize) -> u8 {
     u8::from(swarm.host(engine) == 0)
 }
 
-/// Runs a program on the client's host and returns its output.
-fn ask_by(swarm: &EngineSwarm, engine: usize, program: &[&str]) -> Result<String> {
-    let mut words = swarm.switch.space(client_of(swarm, engine)).enter();
-    words.extend(program.iter().map(|word| (*word).to_owned()));
-    let output = run(Command::new(&words[0]).args(&words[1..]), REQUEST)?;
-    ensure!(!output.stdout.is_empty(), "no answer: {}", output.err());
-    Ok(output.out())
+#[derive(Clone, Copy)]
+enum Protocol {
+    Tcp,
+    Udp,
+    Sctp,
+}
+
+/// Connects to a port on an engine's host from another host.
+fn connect(swarm: &EngineSwarm, engine: usize, protocol: Protocol, port: u16) -> Result<File> {
+    let address = SocketAddr::from((swarm.engines[engine].address, port));
+    let (kind, protocol) = match protocol {
+        Protocol::Tcp => (SocketType::STREAM, ipproto::TCP),
+        Protocol::Udp => (SocketType::DGRAM, ipproto::UDP),
+        Protocol::Sctp => (SocketType::STREAM, ipproto::SCTP),
+    };
+    swarm.switch.space(client_of(swarm, engine)).run(|| {
+        let socket = net::socket_with(
+            AddressFamily::INET,
+            kind,
+            SocketFlags::CLOEXEC,
+            Some(protocol),
+        )?;
+        for direction in [Timeout::Send, Timeout::Recv] {
+            set_socket_timeout(&socket, direction, Some(REQUEST))?;
+        }
+        net::connect(&socket, &address).with_context(|| format!("connect to {address}"))?;
+        Ok(File::from(socket))
+    })
+}
+
+fn read_message(mut socket: File) -> Result<String> {
+    let mut message = [0; 100];
+    let length = socket.read(&mut message)?;
+    Ok(str::from_utf8(&message[..length])?.to_owned())
 }
 
 fn ask_over_udp(swarm: &EngineSwarm, engine: usize, port: u16) -> Result<String> {
-    let address = swarm.engines[engine].address;
-    let script = format!(
-        "exec 3<>/dev/udp/{address}/{port}; echo hello >&3; timeout 5 dd bs=100 count=1 <&3 2>/dev/null"
-    );
-    ask_by(swarm, engine, &["bash", "-c", &script])
+    let mut socket = connect(swarm, engine, Protocol::Udp, port)?;
+    socket.write_all(b"hello")?;
+    read_message(socket).context("UDP")
 }
 
 fn ask_over_sctp(swarm: &EngineSwarm, engine: usize, port: u16) -> Result<String> {
-    let (address, port) = (swarm.engines[engine].address.to_string(), port.to_string());
-    let program = ["/usr/bin/python3", "-c", ASK_OVER_SCTP, &address, &port];
-    ask_by(swarm, engine, &program)
+    read_message(connect(swarm, engine, Protocol::Sctp, port)?).context("SCTP")
 }
 
 fn ask(swarm: &EngineSwarm, engine: usize, port: u16) -> Result<String> {
-    let address = swarm.engines[engine].address;
-    let client = client_of(swarm, engine);
-    swarm.fetch_from(client, &format!("http://{address}:{port}/"))
+    let mut socket = connect(swarm, engine, Protocol::Tcp, port)?;
+    socket.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
+    let mut response = String::new();
+    socket.read_to_string(&mut response).context("TCP")?;
+    let body = response.strip_prefix("HTTP/1.0 200 OK\r\n\r\n");
+    body.map(str::to_owned)
+        .with_context(|| format!("unexpected response {response:?}"))
 }
 
 /// Sends this many requests, and returns the containers that responded and the client addresses
@@ -148,59 +176,68 @@ fn virtual_ip_leads_to(containers: &[Container]) -> Result<()> {
     })
 }
 
+/// The two parts share a swarm, because engines start slowly on an emulated CPU.
 #[test]
-#[ignore = "needs IP_VS; run `tests/run --guest`"]
-fn the_mesh_and_virtual_ips_lead_to_the_tasks_wherever_they_are() -> Result<()> {
+#[ignore = "needs IP_VS and ESP; run `tests/run --guest`"]
+fn stock_workers_have_encrypted_networks_virtual_ips_and_the_mesh() -> Result<()> {
     scenario("mesh", |scene| {
         let swarm = EngineSwarm::start(scene, 1, 2, &[])?;
-        let docker = swarm.docker();
-        docker.ok(&["network", "create", "-d", "overlay", "front"])?;
-        let words = format!("--replicas 2 --replicas-max-per-node 1 --network front {PORTS}");
-        create(&swarm, "web", &words.split(' ').collect::<Vec<_>>())?;
-        // 1. Requests are balanced across the tasks, both from outside and from a task.
-        let two = swarm.containers("web", 2)?;
-        mesh_leads_to(&swarm, &two)?;
-        virtual_ip_leads_to(&two)?;
-        // 2. Every engine forwards to the one remaining task.
-        docker.ok(&["service", "scale", "--detach", "web=1"])?;
-        let one = swarm.containers("web", 1)?;
-        mesh_leads_to(&swarm, &one)?;
-        // 3. The mesh hides the client's address, but a host-mode port preserves it.
-        let (_, clients) = answers(4, || ask(&swarm, 0, 8080))?;
-        ensure!(
-            clients.iter().all(|client| client.starts_with("10.0.0.")),
-            "{clients:?}"
-        );
-        let published = "--mode global --publish mode=host,published=9090,target=80";
-        create(&swarm, "direct", &published.split(' ').collect::<Vec<_>>())?;
-        let direct = swarm.containers("direct", 2)?;
-        let client = swarm.switch.address(0);
-        for container in &direct {
-            let said = eventually("a port of the host answers", SOON, || {
-                ask(&swarm, container.engine, 9090)
-            })?;
-            ensure!(said == format!("{} {client}", container.id), "{said}");
-        }
-        // 4. Traffic follows the task to another node.
-        let from = swarm.engines[one[0].engine].node_id()?;
-        docker.ok(&["node", "update", "--availability", "drain", &from])?;
-        let moved = eventually("the task has moved", SOON, || {
-            let now = swarm.containers("web", 1)?;
-            ensure!(now[0].engine != one[0].engine);
-            Ok(now)
+        // This part comes first, because the mesh's traffic isn't encrypted.
+        nothing_is_in_clear_while_keys_rotate(scene, &swarm).context("encrypted network")?;
+        traffic_reaches_the_tasks_wherever_they_are(&swarm).context("mesh and virtual IPs")
+    })
+}
+
+fn traffic_reaches_the_tasks_wherever_they_are(swarm: &EngineSwarm) -> Result<()> {
+    let docker = swarm.docker();
+    docker.ok(&["network", "create", "-d", "overlay", "front"])?;
+    let words = format!("--replicas 2 --replicas-max-per-node 1 --network front {PORTS}");
+    create(swarm, "web", &words.split(' ').collect::<Vec<_>>())?;
+    // 1. Requests are balanced across the tasks, both from outside and from a task.
+    let two = swarm.containers("web", 2)?;
+    mesh_leads_to(swarm, &two)?;
+    virtual_ip_leads_to(&two)?;
+    // 2. Every engine forwards to the one remaining task.
+    docker.ok(&["service", "scale", "--detach", "web=1"])?;
+    let one = swarm.containers("web", 1)?;
+    mesh_leads_to(swarm, &one)?;
+    // 3. The mesh hides the client's address, but a host-mode port preserves it.
+    let (_, clients) = answers(4, || ask(swarm, 0, 8080))?;
+    ensure!(
+        clients.iter().all(|client| client.starts_with("10.0.0.")),
+        "{clients:?}"
+    );
+    let published = "--mode global --publish mode=host,published=9090,target=80";
+    create(swarm, "direct", &published.split(' ').collect::<Vec<_>>())?;
+    let direct = swarm.containers("direct", 2)?;
+    let client = swarm.switch.address(0);
+    for container in &direct {
+        let said = eventually("a port of the host answers", SOON, || {
+            ask(swarm, container.engine, 9090)
         })?;
-        mesh_leads_to(&swarm, &moved)?;
-        // 5. The port is closed once the service is removed.
-        docker.ok(&["service", "rm", "web"])?;
-        eventually("the port is closed", SOON, || {
-            for engine in 0..2 {
-                let address = swarm.engines[engine].address;
-                let said = swarm.fetch_from(0, &format!("http://{address}:8080/"));
-                let said = said.err().context("it still answers")?.to_string();
-                ensure!(said.contains("Couldn't connect"), "{said}");
-            }
-            Ok(())
-        })
+        ensure!(said == format!("{} {client}", container.id), "{said}");
+    }
+    // 4. Traffic follows the task to another node.
+    let from = swarm.engines[one[0].engine].node_id()?;
+    docker.ok(&["node", "update", "--availability", "drain", &from])?;
+    let moved = eventually("the task has moved", SOON, || {
+        let now = swarm.containers("web", 1)?;
+        ensure!(now[0].engine != one[0].engine);
+        Ok(now)
+    })?;
+    mesh_leads_to(swarm, &moved)?;
+    // 5. The port is closed once the service is removed.
+    docker.ok(&["service", "rm", "web"])?;
+    eventually("the port is closed", SOON, || {
+        for engine in 0..2 {
+            let error = connect(swarm, engine, Protocol::Tcp, 8080).err();
+            let error = error.context("it still accepts connections")?;
+            ensure!(
+                error.downcast_ref() == Some(&Errno::CONNREFUSED),
+                "{error:#}"
+            );
+        }
+        Ok(())
     })
 }
 
@@ -237,45 +274,40 @@ fn create_encrypted(docker: &Cli) -> Result<()> {
     docker.ok(&words.split(' ').collect::<Vec<_>>()).map(drop)
 }
 
-#[test]
-#[ignore = "needs ESP; run `tests/run --guest`"]
-fn encrypted_networks_carry_nothing_in_clear_while_keys_rotate() -> Result<()> {
-    scenario("esp", |scene| {
-        let swarm = EngineSwarm::start(scene, 1, 2, &[])?;
-        let docker = swarm.docker();
-        create_encrypted(docker)?;
-        let log = scene.dir().join("wire.log");
-        let watcher = watch(&swarm.switch, &log)?;
-        let words = "--replicas 2 --replicas-max-per-node 1 --network safe";
-        create(&swarm, "web", &words.split(' ').collect::<Vec<_>>())?;
-        let tasks = swarm.containers("web", 2)?;
-        let (one, other) = (&tasks[0], &tasks[1]);
-        let reach = || -> Result<()> {
-            for (from, to) in [(one, other), (other, one)] {
-                let addresses = from.addresses("tasks.web")?;
-                let answers = addresses
-                    .iter()
-                    .map(|address| from.fetch(&format!("http://{address}/")));
-                let answers = answers.collect::<Result<Vec<_>>>()?;
-                ensure!(
-                    answers.iter().any(|said| said.starts_with(&to.id)),
-                    "{answers:?}"
-                );
-            }
-            Ok(())
-        };
-        eventually("both tasks reach each other", SOON, reach)?;
-        for number in 0..ROTATIONS {
-            swarm.rotate_keys()?;
-            let begin = Instant::now();
-            while begin.elapsed() < Duration::from_secs(10) {
-                reach().with_context(|| format!("after rotation {number}"))?;
-            }
+fn nothing_is_in_clear_while_keys_rotate(scene: &Scene, swarm: &EngineSwarm) -> Result<()> {
+    let docker = swarm.docker();
+    create_encrypted(docker)?;
+    let log = scene.dir().join("wire.log");
+    let watcher = watch(&swarm.switch, &log)?;
+    let words = "--replicas 2 --replicas-max-per-node 1 --network safe";
+    create(swarm, "vault", &words.split(' ').collect::<Vec<_>>())?;
+    let tasks = swarm.containers("vault", 2)?;
+    let (one, other) = (&tasks[0], &tasks[1]);
+    let reach = || -> Result<()> {
+        for (from, to) in [(one, other), (other, one)] {
+            let addresses = from.addresses("tasks.vault")?;
+            let answers = addresses
+                .iter()
+                .map(|address| from.fetch(&format!("http://{address}/")));
+            let answers = answers.collect::<Result<Vec<_>>>()?;
+            ensure!(
+                answers.iter().any(|said| said.starts_with(&to.id)),
+                "{answers:?}"
+            );
         }
-        let seen = captured(watcher, &log)?;
-        ensure!(!seen.contains("VXLAN"), "in clear: {seen}");
         Ok(())
-    })
+    };
+    eventually("both tasks reach each other", SOON, reach)?;
+    for number in 0..ROTATIONS {
+        swarm.rotate_keys()?;
+        let begin = Instant::now();
+        while begin.elapsed() < Duration::from_secs(10) {
+            reach().with_context(|| format!("after rotation {number}"))?;
+        }
+    }
+    let seen = captured(watcher, &log)?;
+    ensure!(!seen.contains("VXLAN"), "in clear: {seen}");
+    docker.ok(&["service", "rm", "vault"]).map(drop)
 }
 
 #[test]
