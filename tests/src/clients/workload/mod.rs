@@ -165,6 +165,17 @@ impl Workload {
         Ok(Workload::spawn(shared, managers, &roles, seed()?))
     }
 
+    /// Like [`Workload::start`] without nodes, but multiplies the clients' pauses by `slowdown`.
+    ///
+    /// # Errors
+    /// Fails if the secrets can't be created.
+    pub fn start_slowly(managers: &[Engine], clients: usize, slowdown: u32) -> Result<Workload> {
+        let mut shared = Shared::new(managers)?;
+        shared.slowdown = slowdown;
+        let roles = vec![&BASIC; clients];
+        Ok(Workload::spawn(shared, managers, &roles, seed()?))
+    }
+
     /// Starts slower clients that also use secret versions, networks, users, identities, and
     /// backups. They remove what they create, so they can run for hours. `managers` may include
     /// nodes that are promoted later, but not as its first entry.

@@ -1,12 +1,10 @@
 //! Tests nodes whose certificates expired while they were offline.
 
-use std::{fs, path::PathBuf, process::Command, time::Duration};
+use std::{process::Command, time::Duration};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use serde_json::Value;
-use waxseal_tests::{
-    DaemonClock, Scene, Waxseal, eventually, local_scenario, node_id, run, scenario,
-};
+use waxseal_tests::{DaemonClock, Scene, Waxseal, eventually, node_id, run, scenario};
 
 const SOON: Duration = Duration::from_secs(60);
 /// Longer than the lifetime of a one-hour certificate.
@@ -186,96 +184,4 @@ fn clone_is_refused(
     is_ready(manager, id)?;
     ensure!(warnings(worker)? == "[]", "{}", warnings(worker)?);
     Ok(())
-}
-
-#[test]
-fn a_manager_whose_certificate_expired_returns_to_the_others() -> Result<()> {
-    local_scenario("manager-returns", |scene| {
-        let mut clock = WallClock::new(scene)?;
-        let first = clock.daemon(scene, "first")?;
-        first.init(&[])?;
-        let token = first.cli.ok(&["swarm", "join-token", "-q", "manager"])?;
-        let second = clock.daemon(scene, "second")?;
-        second.join(&token, &first.remote())?;
-        let mut third = clock.daemon(scene, "third")?;
-        third.join(&token, &first.remote())?;
-        let id = node_id(&third.engine)?;
-        miss(&mut clock, &first, &mut third, &id)?;
-        first
-            .cli
-            .ok_with_input(&["secret", "create", "meanwhile", "-"], b"x")?;
-        third.up()?;
-        is_ready(&first, &id)?;
-        eventually("it is reached, and has what was written", SOON, || {
-            let node = seen(&first, &id)?;
-            let reached = node["ManagerStatus"]["Reachability"] == "reachable";
-            ensure!(reached, "{}", node["ManagerStatus"]);
-            let secrets = third.engine.get("/secrets")?;
-            let secrets = secrets.as_array().context("no list")?;
-            ensure!(secrets.len() == 1, "{secrets:?}");
-            Ok(())
-        })
-    })
-}
-
-/// Rotates the root without waiting for offline nodes.
-fn rotate(manager: &Waxseal, more: &[&str]) -> Result<String> {
-    let mut words = vec!["ca", "rotate", "--deadline", "3s"];
-    words.extend(["--laggards", "quarantine"]);
-    words.extend(more);
-    manager.cli.ok(&words)?;
-    let swarm = manager.engine.get("/swarm")?;
-    let root = swarm["TLSInfo"]["TrustRoot"].as_str();
-    Ok(root.context("no root")?.to_owned())
-}
-
-#[test]
-#[ignore = "needs root and Docker Engine; run tests/run"]
-fn a_worker_that_missed_rotations_returns_unless_the_root_was_compromised() -> Result<()> {
-    scenario("missed", |scene| {
-        let manager = scene.waxseal("manager")?;
-        manager.init(&[])?;
-        let mut worker = scene.waxseal("worker")?;
-        worker.join(&manager.worker_token()?, &manager.remote())?;
-        let id = node_id(&worker.engine)?;
-        is_ready(&manager, &id)?;
-        let held = || fs::read_to_string(worker_root(scene));
-
-        // 1. After two rotations, the node follows the chain of roots to the current one.
-        let old = serial(&worker)?;
-        worker.stop()?;
-        let first = rotate(&manager, &[])?;
-        let second = rotate(&manager, &[])?;
-        ensure!(first != second && held()? != second, "no other root");
-        worker.up()?;
-        is_ready(&manager, &id)?;
-        ensure!(serial(&worker)? != old, "{old}");
-        ensure!(node_id(&worker.engine)? == id, "another node");
-        eventually("it trusts the present root", SOON, || {
-            ensure!(held()? == second, "another root");
-            Ok(())
-        })?;
-
-        // 2. There is no path from a compromised root.
-        worker.stop()?;
-        rotate(&manager, &["--compromised"])?;
-        worker.up()?;
-        eventually("it is told to leave and join", SOON, || {
-            let warnings = warnings(&worker)?;
-            ensure!(
-                warnings.contains("docker swarm leave --force"),
-                "{warnings}"
-            );
-            Ok(())
-        })?;
-        ensure!(held()? == second, "it took a root that nothing leads to");
-        let state = seen(&manager, &id)?["Status"]["State"].clone();
-        ensure!(state != "ready", "it is {state}");
-        Ok(())
-    })
-}
-
-fn worker_root(scene: &Scene) -> PathBuf {
-    let dir = scene.dir().join("worker/data/swarm/certificates");
-    dir.join("swarm-root-ca.crt")
 }

@@ -7,7 +7,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use waxseal_tests::{Managers, Waxseal, eventually, local_scenario, node_id, scenario, standings};
+use waxseal_tests::{Managers, Waxseal, eventually, node_id, scenario, standings};
 
 const SOON: Duration = Duration::from_secs(40);
 /// Time limit for a change to appear immediate to an operator, on a busy machine.
@@ -174,44 +174,6 @@ fn certificates_are_on_record_and_are_revoked_everywhere() -> Result<()> {
         leader.docker.ok(&["node", "rm", "--force", &id])?;
         worker.docker.ok(&["swarm", "leave"])?;
         engine.docker.ok(&["swarm", "leave"])?;
-        Ok(())
-    })
-}
-
-#[test]
-fn a_revoked_manager_is_told_to_join_again_and_nothing_else() -> Result<()> {
-    local_scenario("revoke-manager", |scene| {
-        let group = Managers::start(scene, 3, &[])?;
-        let leader = &group.nodes[group.leader(0)?];
-        let revoked = &group.nodes[group.followers()?[0]];
-        let id = node_id(&revoked.engine)?;
-        let said = leader
-            .cli
-            .ok(&["cert", "revoke", "--node", &id, "--force"])?;
-        ensure!(said.contains(&format!("docker node demote {id}")), "{said}");
-        eventually("it is told to join again", SOON, || {
-            let said = revoked.cli.ok(&["status"])?;
-            ensure!(
-                said.contains("  run waxseal swarm leave --force on this node"),
-                "{said}"
-            );
-            Ok(())
-        })?;
-        // The errors that the node gets vary between attempts, but the advice must not.
-        for _ in 0..20 {
-            let said = revoked.cli.ok(&["status"])?;
-            ensure!(!said.contains("--force-new-cluster"), "{said}");
-            sleep(Duration::from_millis(200));
-        }
-        let said = leader.cli.ok(&["status"])?;
-        ensure!(said.contains("certificate was revoked"), "{said}");
-        ensure!(!said.contains("  start "), "{said}");
-        // Follow the advice from `cert revoke`.
-        leader.cli.ok(&["node", "demote", &id])?;
-        eventually("its record is removed", SOON, || {
-            leader.cli.ok(&["node", "rm", "--force", &id]).map(drop)
-        })?;
-        revoked.cli.ok(&["swarm", "leave", "--force"])?;
         Ok(())
     })
 }

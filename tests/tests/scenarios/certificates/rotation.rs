@@ -4,9 +4,7 @@ use std::{fs, path::Path, process::Command, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
-use waxseal_tests::{
-    Engine, Managers, Scene, Waxseal, eventually, holds_for, local_scenario, require, run, scenario,
-};
+use waxseal_tests::{Engine, Managers, Scene, Waxseal, eventually, require, run, scenario};
 
 const SOON: Duration = Duration::from_secs(60);
 const LIMIT: Duration = Duration::from_secs(20);
@@ -214,102 +212,5 @@ fn a_rotation_outlives_its_leader_a_second_one_and_an_abort() -> Result<()> {
         ensure!(trust_root(&node.engine)? != old_root);
         all_ready(&group.nodes[other], 5)?;
         group.settled()
-    })
-}
-
-/// Waits until every node has the cluster's root and issuer. Unlike `all_ready`, it uses the API.
-fn all_trust_the_root(manager: &Waxseal, count: usize) -> Result<()> {
-    eventually("every node trusts the root", SOON, || {
-        let cluster = swarm(&manager.engine)?;
-        let nodes = manager.engine.get("/nodes")?;
-        let nodes = nodes.as_array().context("the response is not a list")?;
-        let is_current = |node: &Value| node["Description"]["TLSInfo"] == cluster["TLSInfo"];
-        ensure!(
-            nodes.len() == count && nodes.iter().all(is_current),
-            "{nodes:?}"
-        );
-        Ok(())
-    })
-}
-
-/// Creates a manager with one running worker and one killed worker.
-fn one_is_away(scene: &Scene) -> Result<(Waxseal, Waxseal, Waxseal)> {
-    let manager = scene.waxseal("manager")?;
-    manager.init(&[])?;
-    let mut away = scene.waxseal("away")?;
-    let here = scene.waxseal("here")?;
-    for node in [&away, &here] {
-        node.join(&manager.worker_token()?, &manager.remote())?;
-    }
-    all_trust_the_root(&manager, 3)?;
-    away.kill()?;
-    Ok((manager, away, here))
-}
-
-#[test]
-fn a_deadline_ends_it_without_those_who_are_away() -> Result<()> {
-    local_scenario("rotation-deadline", |scene| {
-        let (manager, mut away, _here) = one_is_away(scene)?;
-        let old_root = trust_root(&manager.engine)?;
-        eventually("it is known to be away", SOON, || {
-            let plan = manager.cli.ok(&["ca", "rotate", "--plan"])?;
-            ensure!(plan.contains("1 of them can't right now"), "{plan}");
-            Ok(())
-        })?;
-        let contradiction =
-            manager
-                .cli
-                .fails(&["ca", "rotate", "--laggards", "wait", "--deadline", "5s"])?;
-        ensure!(
-            contradiction.contains("a deadline has no effect"),
-            "{contradiction}"
-        );
-
-        manager.cli.ok(&["ca", "rotate", "--deadline", "3s"])?;
-        ensure!(trust_root(&manager.engine)? != old_root, "not rotated");
-        let status = status(&manager)?;
-        let nodes = status["nodes"].as_array().context("no nodes")?;
-        let out = nodes
-            .iter()
-            .filter(|node| node["progress"] == "quarantined");
-        ensure!(out.count() == 1, "{status}");
-        // The node's certificate is no longer accepted, so it rejoins by proving that it has its
-        // old key.
-        away.up()?;
-        all_trust_the_root(&manager, 3)?;
-        Ok(())
-    })
-}
-
-#[test]
-fn laggards_are_removed_at_the_deadline_if_the_operator_says_so() -> Result<()> {
-    local_scenario("rotation-evict", |scene| {
-        let (manager, mut away, _here) = one_is_away(scene)?;
-        let old_root = trust_root(&manager.engine)?;
-        // 1. The rotation renews one node at a time, and would wait indefinitely.
-        let paced = ["ca", "rotate", "--detach", "--pace", "1"];
-        manager.cli.ok(&paced)?;
-        eventually("only one is missing", SOON, || {
-            let status = status(&manager)?;
-            ensure!(
-                status["pace"] == 1 && status["laggards"] == "wait",
-                "{status}"
-            );
-            ensure!(status["nodes_done"] == 2, "{status}");
-            Ok(())
-        })?;
-        // 2. With new settings the rotation finishes, and the offline node is evicted.
-        let evict = ["--laggards", "evict", "--deadline", "1s"];
-        let running = ["ca", "rotate", "--running"];
-        manager.cli.ok(&[&running[..], &evict].concat())?;
-        ensure!(trust_root(&manager.engine)? != old_root, "not rotated");
-        all_trust_the_root(&manager, 2)?;
-        away.up()?;
-        holds_for("it is no member any more", Duration::from_secs(3), || {
-            let rows = manager.cli.ok(&["node", "ls", "--quiet"])?;
-            ensure!(rows.lines().count() == 2, "{rows}");
-            Ok(())
-        })?;
-        all_trust_the_root(&manager, 2)
     })
 }

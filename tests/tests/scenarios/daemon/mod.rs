@@ -2,7 +2,6 @@
 
 mod cli;
 pub(crate) mod monitoring;
-pub(crate) mod pauses;
 mod process;
 mod refusals;
 mod wire;

@@ -1,4 +1,4 @@
-//! Tests managers with slow links, slow disks, and full disks.
+//! Tests managers with slow links and slow disks.
 
 use std::{
     thread::{self, sleep},
@@ -8,72 +8,15 @@ use std::{
 use anyhow::{Result, ensure};
 use serde_json::json;
 use waxseal_tests::{
-    DaemonOptions, Managers, Workload, eventually,
+    DaemonOptions, Managers, eventually,
     fault::{Fault, Op},
     local_scenario, next_write, node_id, scenario,
 };
 
 use super::{FAILOVER, SOON, on_switch};
 
-/// Duration of a slow sync. Even with a heartbeat interval added, it is below a follower's timeout.
+/// Duration of a slow write.
 const STALL: Duration = Duration::from_secs(1);
-const CLIENTS: usize = 2;
-
-#[test]
-#[ignore = "slow; run tests/run"]
-fn slow_and_full_disks_lose_nothing() -> Result<()> {
-    local_scenario("disks", |scene| {
-        let options = DaemonOptions {
-            faults: true,
-            quiet: true,
-            ..DaemonOptions::default()
-        };
-        let group = Managers::with(scene, vec![options; 3], &[])?;
-        let all = group.engines(0..3);
-        let load = Workload::start(&all, CLIENTS, &[])?;
-        sleep(STALL);
-        // 1. Each of the leader's syncs takes a second, but writes are acknowledged throughout.
-        let leader = group.leader(0)?;
-        let fault = Fault::on(&group.nodes[leader]);
-        fault.delay("raft/log-", Op::Sync, STALL)?;
-        for round in 0..3 {
-            let other = &group.nodes[(leader + 1) % 3].engine;
-            next_write(other, &format!("slow{round}"), FAILOVER)?;
-        }
-        fault.clear()?;
-        group.settled()?;
-        // 2. A follower's disk fills up. The others continue, and the follower recovers afterward.
-        let follower = group.followers()?[0];
-        let fault = Fault::on(&group.nodes[follower]);
-        for op in [Op::Write, Op::Allocate, Op::Open] {
-            fault.full("raft/", op)?;
-        }
-        let leader = group.leader((follower + 1) % 3)?;
-        for round in 0..5 {
-            next_write(
-                &group.nodes[leader].engine,
-                &format!("full{round}"),
-                FAILOVER,
-            )?;
-        }
-        sleep(2 * STALL);
-        fault.clear()?;
-        let mut group = group;
-        // If the full disk stopped the follower, it reports that and is restarted.
-        let state = group.nodes[follower].engine.get("/info")?["Swarm"]["LocalNodeState"].clone();
-        if state != "active" {
-            println!("the follower was {state}");
-            group.nodes[follower].restart()?;
-        }
-        eventually("it follows again", SOON, || {
-            group.nodes[follower].engine.get("/secrets")
-        })?;
-        group.settled()?;
-        let count = load.finish(&all, scene.dir())?;
-        ensure!(count > 10, "{count}");
-        Ok(())
-    })
-}
 
 #[test]
 fn a_demoted_node_can_leave_as_soon_as_it_shows_as_a_worker() -> Result<()> {

@@ -1,14 +1,9 @@
 //! Tests clusters with several managers.
 
-mod clocks;
-mod copies;
 mod disks;
 mod faults;
-mod forced;
 mod group;
-mod levels;
 mod locked;
-mod moves;
 mod recovery;
 mod removal;
 mod roles;
@@ -37,8 +32,4 @@ fn on_switch(scene: &Scene, count: u8) -> Result<(Switch, Managers)> {
         .collect();
     let group = Managers::with(scene, options, &[])?;
     Ok((switch, group))
-}
-
-fn host(index: usize) -> u8 {
-    u8::try_from(index).unwrap_or(u8::MAX)
 }

@@ -4,11 +4,11 @@ use std::fs;
 
 use anyhow::{Context, Result, ensure};
 use waxseal_tests::{
-    DaemonClock, Managers, Switch, Waxseal, eventually, local_scenario, next_write, node_id,
-    scenario, standings,
+    DaemonClock, Switch, Waxseal, eventually, local_scenario, next_write, node_id, scenario,
+    standings,
 };
 
-use super::{FAILOVER, SOON};
+use super::SOON;
 
 /// More than half of a certificate's lifetime, but less than all of it.
 const AHEAD: time::Duration = time::Duration::days(80);
@@ -79,24 +79,6 @@ fn the_only_manager_outlives_a_clock_that_was_ahead() -> Result<()> {
     })
 }
 
-#[test]
-fn managers_whose_certificates_all_expired_elect_a_leader() -> Result<()> {
-    local_scenario("all-expired", |scene| {
-        let clock = DaemonClock::new(scene, "all", time::Duration::ZERO)?;
-        let mut group = Managers::with(scene, vec![clock.options(); 3], &[])?;
-        for node in &mut group.nodes {
-            node.stop()?;
-        }
-        clock.set(AHEAD * 2)?;
-        for node in &mut group.nodes {
-            node.up()?;
-        }
-        next_write(&group.nodes[0].engine, "later", SOON * 2)?;
-        group.settled()?;
-        Ok(())
-    })
-}
-
 /// Simulates `systemctl restart waxseal && docker secret ls`.
 #[test]
 fn the_first_request_after_a_restart_finds_the_manager() -> Result<()> {
@@ -118,58 +100,6 @@ fn the_first_request_after_a_restart_finds_the_manager() -> Result<()> {
         }
         Ok(())
     })
-}
-
-#[test]
-fn a_missing_log_is_damage_and_such_a_manager_does_not_vote() -> Result<()> {
-    local_scenario("missing-log", |scene| {
-        let mut group = Managers::start(scene, 3, &[])?;
-        let (precious, lost) = (0, 2);
-        // 1. Two managers acknowledge a write. Then one of them loses its log, and the other goes
-        //    down.
-        group.nodes[1].kill()?;
-        next_write(&group.nodes[precious].engine, "precious", FAILOVER)?;
-        group.nodes[lost].stop()?;
-        group.nodes[precious].kill()?;
-        let log = group.nodes[lost].data_root().join("swarm/raft");
-        let away = log.with_file_name("away");
-        fs::rename(&log, &away)?;
-        fs::create_dir(&log)?;
-        group.nodes[lost].up()?;
-        group.nodes[1].up()?;
-        group.nodes[lost].reaches("error")?;
-        let id = node_id_of_stopped(&group.nodes[lost])?;
-        let said = group.nodes[lost].cli.run(&["status"])?.out();
-        for part in [
-            "Make sure that the disk is mounted",
-            &format!("node demote {id}"),
-        ] {
-            ensure!(said.contains(part), "no {part:?} in {said}");
-        }
-        let refused = group.nodes[1].cli.fails(&["secret", "ls"])?;
-        ensure!(refused.contains("leader"), "{refused}");
-        // 2. With its log restored, the manager has all of its data again.
-        group.nodes[lost].stop()?;
-        fs::remove_dir(&log)?;
-        fs::rename(&away, &log)?;
-        group.nodes[lost].up()?;
-        let names = || group.nodes[1].secret_names();
-        eventually("it is there again", SOON, || {
-            let names = names()?.join("\n");
-            ensure!(names.contains("precious"), "{names}");
-            Ok(())
-        })?;
-        group.nodes[precious].up()?;
-        group.settled()?;
-        Ok(())
-    })
-}
-
-/// Returns the node ID from a node's own certificate.
-fn node_id_of_stopped(node: &Waxseal) -> Result<String> {
-    let pem = fs::read(node.data_root().join("swarm/certificates/swarm-node.crt"))?;
-    let chain = waxseal_ca::chain_from_pem(&pem)?;
-    Ok(waxseal_ca::peer_identity(&chain)?.node_id)
 }
 
 #[test]

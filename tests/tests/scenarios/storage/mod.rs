@@ -2,7 +2,6 @@
 
 mod backup;
 mod disk;
-mod erasure;
 mod formats;
 mod kill;
 mod node_files;

@@ -1,12 +1,15 @@
 //! Tests a daemon that is stopped, paused, or locked while its engine keeps running.
 
-use std::time::{Duration, Instant};
+use std::{
+    thread::sleep,
+    time::{Duration, Instant},
+};
 
-use anyhow::{Result, ensure};
-use waxseal_tests::{EngineSwarm, eventually, holds_for, scenario};
+use anyhow::{Context, Result, ensure};
+use rustix::process::{Pid, Signal, kill_process};
+use waxseal_tests::{EngineSwarm, Waxseal, eventually, holds_for, scenario};
 
 use super::{SOON, WAIT, create, pids, tasks_are};
-use crate::daemon::pauses::pause;
 
 /// Time for an engine to reconnect to the gate.
 const RECONNECT: Duration = Duration::from_secs(8);
@@ -114,4 +117,12 @@ fn containers_outlive_restarts_and_locks_of_the_daemon() -> Result<()> {
         }
         Ok(())
     })
+}
+
+fn pause(node: &Waxseal, span: Duration) -> Result<()> {
+    let pid = Pid::from_raw(i32::try_from(node.pid()?)?).context("no pid")?;
+    kill_process(pid, Signal::STOP)?;
+    sleep(span);
+    kill_process(pid, Signal::CONT)?;
+    Ok(())
 }

@@ -5,13 +5,10 @@ use std::{fs, path::Path, process::Command};
 use anyhow::{Result, ensure};
 use base64::{Engine as _, engine::general_purpose::STANDARD_NO_PAD};
 use waxseal_tests::{
-    DaemonOptions, Managers, Scene, Switch, Waxseal, Workload, eventually, manager_token, run,
-    scenario,
+    DaemonOptions, Managers, Scene, Switch, Waxseal, eventually, manager_token, run, scenario,
 };
 
 use super::{SOON, warns, works};
-
-const CLIENTS: usize = 2;
 
 /// Starts three managers that unlock each other, each on its own host, plus a spare host.
 pub(super) fn helpful(scene: &Scene) -> Result<(Switch, Managers)> {
@@ -62,51 +59,6 @@ fn on_hardware(id: &Path) -> [String; 7] {
 
 fn unlocks_itself(node: &Waxseal) -> Result<()> {
     eventually("the others unlock it", SOON, || node.reaches("active"))
-}
-
-#[test]
-#[ignore = "needs root and Docker Engine; run tests/run"]
-fn a_restart_of_any_minority_needs_nobody() -> Result<()> {
-    scenario("unlock-peers", |scene| {
-        let (_switch, mut group) = helpful(scene)?;
-        let all = group.engines(0..3);
-        let load = Workload::start(&all, CLIENTS, &[])?;
-        for index in 0..3 {
-            group.nodes[index].kill()?;
-            group.nodes[index].up()?;
-            unlocks_itself(&group.nodes[index])?;
-            group.settled()?;
-            works(&group.nodes[index])?;
-        }
-        // A disk from before a rotation needs the previous key, because it could be a copy.
-        let previous = group.nodes[0].unlock_key()?;
-        group.nodes[2].kill()?;
-        let rotated = eventually("the key is rotated", SOON, || {
-            let rotated = group.nodes[0].cli.run(&["unlock-key", "--rotate", "-q"])?;
-            ensure!(rotated.code == 0, "{}", rotated.err());
-            Ok(rotated)
-        })?;
-        ensure!(
-            rotated.err().contains("keep the previous key"),
-            "{}",
-            rotated.err()
-        );
-        group.nodes[2].up()?;
-        warns(&group.nodes[2], "changed while this manager was offline")?;
-        group.nodes[2].unlock(&previous)?;
-        group.settled()?;
-        // A rotation returns only when a restart is safe.
-        group.nodes[0]
-            .docker
-            .ok(&["swarm", "unlock-key", "--rotate"])?;
-        group.nodes[2].restart()?;
-        unlocks_itself(&group.nodes[2])?;
-        group.settled()?;
-        load.finish(&all, scene.dir())?;
-        let log = group.nodes[2].cli.ok(&["unlock-key", "log"])?;
-        ensure!(log.contains("managers"), "{log}");
-        Ok(())
-    })
 }
 
 #[test]

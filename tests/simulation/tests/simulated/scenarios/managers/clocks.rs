@@ -1,17 +1,15 @@
 //! Tests managers with wrong clocks.
 
-use std::{fs, process::Command, thread::sleep, time::Duration};
+use std::{path::Path, thread::sleep, time::Duration};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 use waxseal_ca::{Clock, SystemClock};
-use waxseal_tests::{
-    DaemonClock, Managers, Scene, Waxseal, Workload, eventually, long_run, next_write, node_id,
-    require, run, scenario, standings,
-};
+use waxseal_simulation::{Node, ROOT, simulate};
+use waxseal_tests::{eventually, long_run, next_write, node_id, standings};
 
-use super::{FAILOVER, SOON};
+use crate::scenarios::support::{FAILOVER, Managers, SOON, certificate, read_leaf, start_load};
 
 /// The cluster is created this far in the past, so that its certificates stay valid for a clock
 /// that is set back.
@@ -20,19 +18,23 @@ const YOUTH: time::Duration = time::Duration::days(-10);
 /// it.
 const HOURS: time::Duration = time::Duration::hours(2);
 const DAYS: time::Duration = time::Duration::days(100);
+/// The offset of a correct clock.
+const CORRECT: time::Duration = time::Duration::ZERO;
 /// How long a clock stays wrong.
 const WRONG: Duration = Duration::from_secs(2);
-/// Time limit for a manager to be back in the group after its clock is corrected (issue 3).
+/// Time limit for a manager to be back in the group after its clock is corrected.
 const BACK: Duration = Duration::from_secs(10);
-/// Tolerance for recorded times, which allows for a slow test.
+/// Tolerance for recorded times.
 const MINUTES: time::Duration = time::Duration::minutes(2);
 /// How far certificates are backdated.
 const BACKDATE: time::Duration = time::Duration::HOUR;
 
-fn with_clock(scene: &Scene, name: &str) -> Result<(Waxseal, DaemonClock)> {
-    let clock = DaemonClock::new(scene, name, YOUTH)?;
-    let options = clock.options();
-    Ok((Waxseal::start(scene, name, &options)?, clock))
+/// Starts a daemon whose clock is behind by `YOUTH`.
+fn start_in_past(name: &str) -> Result<Node> {
+    let mut node = Node::prepare(name);
+    node.host.set_clock(YOUTH);
+    node.up()?;
+    Ok(node)
 }
 
 /// Checks that recorded times date from either the cluster's creation or this test.
@@ -52,7 +54,7 @@ impl Times {
     }
 
     /// Checks the times of all objects that a manager lists.
-    fn of_objects(&self, node: &Waxseal) -> Result<()> {
+    fn of_objects(&self, node: &Node) -> Result<()> {
         for kind in ["secrets", "nodes", "services", "tasks"] {
             let list = node.engine.get(&format!("/{kind}"))?;
             for object in list.as_array().context("no list")? {
@@ -72,38 +74,19 @@ impl Times {
     }
 
     /// Checks the time of a node's certificate.
-    fn of_certificate(&self, node: &Waxseal) -> Result<()> {
+    fn of_certificate(&self, node: &Node) -> Result<()> {
         self.check(begins(node)? + BACKDATE, "a certificate")
     }
 }
 
 /// Returns the time at which a node's certificate becomes valid.
-fn begins(node: &Waxseal) -> Result<OffsetDateTime> {
-    let file = node.data_root().join("swarm/certificates/swarm-node.crt");
-    let mut command = Command::new(require("openssl", "openssl")?);
-    command.args([
-        "x509",
-        "-noout",
-        "-startdate",
-        "-dateopt",
-        "iso_8601",
-        "-in",
-    ]);
-    let said = run(command.arg(file), SOON)?.out();
-    let date = said.strip_prefix("notBefore=").context(said.clone())?;
-    Ok(OffsetDateTime::parse(&date.replace(' ', "T"), &Rfc3339)?)
-}
-
-/// Returns a node's certificate as it is stored on disk.
-fn certificate(node: &Waxseal) -> Result<Vec<u8>> {
-    Ok(fs::read(
-        node.data_root().join("swarm/certificates/swarm-node.crt"),
-    )?)
+fn begins(node: &Node) -> Result<OffsetDateTime> {
+    read_leaf(node, |leaf| leaf.validity().not_before.to_datetime())
 }
 
 /// Checks that a manager serves cluster requests, is reachable according to `asked`, and has a
 /// session.
-fn is_back(node: &Waxseal, asked: &Waxseal) -> Result<()> {
+fn is_back(node: &Node, asked: &Node) -> Result<()> {
     let hasty = node.engine.clone().with_limit(BACK);
     hasty.get("/secrets")?;
     let id = node_id(&node.engine)?;
@@ -117,34 +100,21 @@ fn is_back(node: &Waxseal, asked: &Waxseal) -> Result<()> {
 }
 
 #[test]
-#[ignore = "needs root and Docker Engine; run tests/run"]
+#[ignore = "slow; run tests/run"]
 fn one_wrong_clock_of_three_is_outvoted() -> Result<()> {
-    scenario("clocks", |scene| {
-        let mut group = Managers { nodes: Vec::new() };
-        let mut clocks = Vec::new();
-        for index in 0..3 {
-            let (node, clock) = with_clock(scene, &format!("m{index}"))?;
-            clocks.push(clock);
-            match group.nodes.first() {
-                None => drop(node.init(&[])?),
-                Some(first) => {
-                    drop(node.join(&waxseal_tests::manager_token(first)?, &first.remote())?)
-                }
-            }
-            group.nodes.push(node);
-        }
-        let (worker, clock) = with_clock(scene, "worker")?;
+    simulate(|| {
+        let mut group = Managers::with(3, &[], |_, name| start_in_past(name))?;
+        let worker = start_in_past("worker")?;
         worker.join(&group.nodes[0].worker_token()?, &group.nodes[0].remote())?;
-        clocks.push(clock);
         let times = Times {
             begin: SystemClock.now(),
         };
-        for clock in &clocks {
-            clock.set_right()?;
+        for node in group.nodes.iter().chain([&worker]) {
+            node.host.set_clock(CORRECT);
         }
         group.settled()?;
-        let all = group.engines(0..3);
-        let load = Workload::start(&all, 1, &[])?;
+        let all = group.engines();
+        let load = start_load(&all, 1)?;
         let offsets: &[(bool, time::Duration)] = if long_run() {
             &[
                 (false, HOURS),
@@ -164,7 +134,7 @@ fn one_wrong_clock_of_three_is_outvoted() -> Result<()> {
             let wrong = if *leads { leader } else { (leader + 1) % 3 };
             let (one, other) = ((wrong + 1) % 3, (wrong + 2) % 3);
             let what = format!("{offset}, the leader's: {leads}");
-            clocks[wrong].set(*offset)?;
+            group.nodes[wrong].host.set_clock(*offset);
             // 1. The other two acknowledge writes, and certificates are signed with a correct
             //    clock.
             for asked in [one, other] {
@@ -190,7 +160,7 @@ fn one_wrong_clock_of_three_is_outvoted() -> Result<()> {
             })
             .with_context(|| what.clone())?;
             // 2. Once its clock is corrected, the manager is back in the group.
-            clocks[wrong].set_right()?;
+            group.nodes[wrong].host.set_clock(CORRECT);
             eventually("it is back", BACK, || {
                 is_back(&group.nodes[wrong], &group.nodes[one])
             })
@@ -206,37 +176,28 @@ fn one_wrong_clock_of_three_is_outvoted() -> Result<()> {
         //    corrected.
         let wrong = group.followers()?[0];
         let other = (wrong + 1) % 3;
-        group.nodes[wrong].kill()?;
-        clocks[wrong].set(-DAYS)?;
+        group.nodes[wrong].kill();
+        group.nodes[wrong].host.set_clock(-DAYS);
         group.nodes[wrong].up()?;
         group.nodes[wrong].reaches("error")?;
-        clocks[wrong].set_right()?;
+        group.nodes[wrong].host.set_clock(CORRECT);
         eventually("it starts", BACK, || {
             is_back(&group.nodes[wrong], &group.nodes[other])
         })?;
-        load.finish(&all, scene.dir())?;
-        worker.docker.ok(&["swarm", "leave"])?;
+        load.finish(&all, Path::new(ROOT))?;
+        worker.cli.ok(&["swarm", "leave"])?;
         Ok(())
     })
 }
 
 #[test]
-#[ignore = "needs root and Docker Engine; run tests/run"]
 fn alone_or_two_a_manager_in_the_past_signs_nothing_and_says_so() -> Result<()> {
-    scenario("past", |scene| {
-        let (first, clock) = with_clock(scene, "first")?;
-        first.init(&[])?;
-        let (second, second_clock) = with_clock(scene, "second")?;
-        second.join(&waxseal_tests::manager_token(&first)?, &first.remote())?;
-        let (worker, worker_clock) = with_clock(scene, "worker")?;
-        worker.join(&first.worker_token()?, &first.remote())?;
-        let mut group = Managers {
-            nodes: vec![first, second],
-        };
-        group.settled()?;
-        let clocks = [clock, second_clock];
-        for clock in clocks.iter().chain([&worker_clock]) {
-            clock.set_right()?;
+    simulate(|| {
+        let mut group = Managers::with(2, &[], |_, name| start_in_past(name))?;
+        let worker = start_in_past("worker")?;
+        worker.join(&group.nodes[0].worker_token()?, &group.nodes[0].remote())?;
+        for node in group.nodes.iter().chain([&worker]) {
+            node.host.set_clock(CORRECT);
         }
         // The leader hands over leadership, because its clock jumped.
         sleep(WRONG);
@@ -246,32 +207,31 @@ fn alone_or_two_a_manager_in_the_past_signs_nothing_and_says_so() -> Result<()> 
         let leader = group.leader(0)?;
         let other = 1 - leader;
         next_write(&group.nodes[leader].engine, "now", SOON)?;
-        clocks[other].set(-HOURS)?;
+        group.nodes[other].host.set_clock(-HOURS);
         group.nodes[leader].restart()?;
         group.settled()?;
         eventually("the other is seen to lead", SOON, || {
             ensure!(group.leader(leader)? == other, "it does not");
             Ok(())
         })?;
-        signs_nothing(scene, &group.nodes[other], &clocks[other], "two")?;
+        signs_nothing(&group.nodes[other], "two")?;
         // 2. The same applies to a lone manager, even if it starts with the wrong clock.
         group.settled()?;
         let mut alone = group.nodes.remove(other);
-        group.nodes[0].docker.ok(&["swarm", "leave", "--force"])?;
+        group.nodes[0].cli.ok(&["swarm", "leave", "--force"])?;
         eventually("it is alone", SOON, || {
             let shown = alone.cli.ok(&["manager", "ls"])?;
             ensure!(shown.contains("1 of 1 managers"), "{shown}");
             Ok(())
         })?;
         next_write(&alone.engine, "alone", SOON)?;
-        let clock = &clocks[other];
-        clock.set(-HOURS)?;
-        alone.kill()?;
+        alone.host.set_clock(-HOURS);
+        alone.kill();
         alone.up()?;
         alone.reaches("active")?;
-        signs_nothing(scene, &alone, clock, "alone")?;
+        signs_nothing(&alone, "alone")?;
         // 3. A node that needs to renew its certificate also gets the reason.
-        clock.set(-HOURS)?;
+        alone.host.set_clock(-HOURS);
         let former = certificate(&worker)?;
         let id = node_id(&worker.engine)?;
         alone.cli.ok(&["node", "renew", "--detach", &id])?;
@@ -281,8 +241,8 @@ fn alone_or_two_a_manager_in_the_past_signs_nothing_and_says_so() -> Result<()> 
             Ok(())
         })?;
         ensure!(certificate(&worker)? == former, "a certificate was signed");
-        clock.set_right()?;
-        worker.docker.ok(&["swarm", "leave"])?;
+        alone.host.set_clock(CORRECT);
+        worker.cli.ok(&["swarm", "leave"])?;
         Ok(())
     })
 }
@@ -296,8 +256,8 @@ fn is_told(text: &str) -> bool {
 
 /// Checks that a manager stops signing when its clock is set back, and resumes when it is
 /// corrected.
-fn signs_nothing(scene: &Scene, manager: &Waxseal, clock: &DaemonClock, name: &str) -> Result<()> {
-    clock.set(-HOURS)?;
+fn signs_nothing(manager: &Node, name: &str) -> Result<()> {
+    manager.host.set_clock(-HOURS);
     // 1. Writes still succeed, and the operator can see the problem.
     let body = json!({"Name": format!("past-{name}"), "Data": "eA=="});
     let answer = manager
@@ -307,27 +267,21 @@ fn signs_nothing(scene: &Scene, manager: &Waxseal, clock: &DaemonClock, name: &s
     eventually("the operator is told", SOON, || {
         let status = manager.cli.ok(&["status"])?;
         ensure!(is_told(&status), "{status}");
-        let info = manager.docker.run(&["info"])?;
-        ensure!(is_told(&info.err()), "{}", info.err());
+        let warnings = manager.engine.get("/info")?["Warnings"].to_string();
+        ensure!(is_told(&warnings), "{warnings}");
         Ok(())
     })?;
     // 2. A joining node is told why it can't get a certificate. Its clock is equally wrong, so it
     //    sees no skew.
-    let (joiner, joiners_clock) = with_clock(scene, &format!("joins-{name}"))?;
-    joiners_clock.set(-HOURS)?;
+    let joiner = start_in_past(&format!("joins-{name}"))?;
+    joiner.host.set_clock(-HOURS);
     let token = manager.worker_token()?;
-    let said = crate::certificates::join::refused(&joiner, &token, &manager.remote())?;
+    let said = joiner.join_fails(&token, &manager.remote())?;
     ensure!(is_told(&said), "{said}");
     // 3. With its clock corrected, the manager signs again.
-    clock.set_right()?;
-    joiners_clock.set_right()?;
-    eventually("it signs", BACK, || {
-        let said = joiner.join(&token, &manager.remote());
-        if let Err(error) = said {
-            bail!("{error}");
-        }
-        Ok(())
-    })?;
+    manager.host.set_clock(CORRECT);
+    joiner.host.set_clock(CORRECT);
+    eventually("it signs", BACK, || joiner.join(&token, &manager.remote()))?;
     let begins = begins(&joiner)? + BACKDATE;
     ensure!(
         (SystemClock.now() - begins).abs() < MINUTES,
@@ -335,6 +289,6 @@ fn signs_nothing(scene: &Scene, manager: &Waxseal, clock: &DaemonClock, name: &s
     );
     let status = manager.cli.ok(&["status"])?;
     ensure!(!is_told(&status), "{status}");
-    joiner.docker.ok(&["swarm", "leave"])?;
+    joiner.cli.ok(&["swarm", "leave"])?;
     Ok(())
 }

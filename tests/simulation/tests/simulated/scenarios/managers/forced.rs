@@ -3,15 +3,16 @@
 use std::{thread::sleep, time::Duration};
 
 use anyhow::{Result, ensure};
-use waxseal_tests::{Managers, Waxseal, eventually, next_write, node_id, scenario};
+use waxseal_simulation::{Node, simulate};
+use waxseal_tests::{eventually, next_write, node_id};
 
-use super::{FAILOVER, SOON, host, on_switch};
+use crate::scenarios::support::{FAILOVER, Managers, SOON, api_error};
 
 /// Time within which managers that can elect a leader have done so.
 const ELECTION: Duration = Duration::from_secs(6);
 const FORCE: [&str; 3] = ["swarm", "init", "--force-new-cluster"];
 
-fn says(node: &Waxseal, words: &str) -> Result<()> {
+fn says(node: &Node, words: &str) -> Result<()> {
     eventually(words, SOON, || {
         let said = node.cli.ok(&["status"])?;
         ensure!(said.contains(words), "{said}");
@@ -20,20 +21,19 @@ fn says(node: &Waxseal, words: &str) -> Result<()> {
 }
 
 #[test]
-#[ignore = "needs root and Docker Engine; run tests/run"]
 fn former_managers_begin_no_second_swarm() -> Result<()> {
-    scenario("former", |scene| {
-        let mut group = Managers::start(scene, 3, &[])?;
+    simulate(|| {
+        let mut group = Managers::start(3, &[])?;
         let former = [0, 2];
         let ids: Vec<String> = former
             .iter()
             .map(|index| node_id(&group.nodes[*index].engine))
             .collect::<Result<_>>()?;
         for index in former {
-            group.nodes[index].kill()?;
+            group.nodes[index].kill();
         }
         let forced = &group.nodes[1];
-        forced.docker.ok(&FORCE)?;
+        forced.cli.ok(&FORCE)?;
         // 1. The status doesn't advise starting the old managers as they are.
         says(forced, "in a different swarm since --force-new-cluster")?;
         let said = forced.cli.ok(&["status"])?;
@@ -52,18 +52,18 @@ fn former_managers_begin_no_second_swarm() -> Result<()> {
             }
             sleep(ELECTION);
             for index in former {
-                let refused = group.nodes[index].docker.fails(&["secret", "ls"])?;
+                let refused = api_error(&group.nodes[index], "/secrets")?;
                 ensure!(
                     refused.contains("this manager is no longer part of the swarm"),
                     "{refused}"
                 );
-                group.nodes[index].kill()?;
+                group.nodes[index].kill();
             }
             for id in ids.iter().filter(|_| round == 0) {
-                group.nodes[1].docker.ok(&["node", "demote", id])?;
+                group.nodes[1].cli.ok(&["node", "demote", id])?;
                 eventually("its record is removed", SOON, || {
                     let forced = &group.nodes[1];
-                    forced.docker.ok(&["node", "rm", "--force", id]).map(drop)
+                    forced.cli.ok(&["node", "rm", "--force", id]).map(drop)
                 })?;
             }
         }
@@ -73,18 +73,17 @@ fn former_managers_begin_no_second_swarm() -> Result<()> {
 }
 
 #[test]
-#[ignore = "needs root and Docker Engine; run tests/run"]
 fn two_swarms_say_so_and_neither_stops() -> Result<()> {
-    scenario("two-swarms", |scene| {
-        let (switch, mut group) = on_switch(scene, 3)?;
-        switch.isolate(host(1))?;
+    simulate(|| {
+        let mut group = Managers::start(3, &[])?;
+        group.nodes[1].host.isolate();
         eventually("it is forced", SOON, || {
-            group.nodes[1].docker.ok(&FORCE).map(drop)
+            group.nodes[1].cli.ok(&FORCE).map(drop)
         })?;
         next_write(&group.nodes[0].engine, "majority", FAILOVER)?;
         next_write(&group.nodes[1].engine, "forced", FAILOVER)?;
         // 1. The two swarms discover each other.
-        switch.heal()?;
+        group.nodes[1].host.reconnect();
         for node in &group.nodes {
             says(node, "there are two swarms")?;
             says(node, "decide which of the two swarms to keep")?;
@@ -92,7 +91,7 @@ fn two_swarms_say_so_and_neither_stops() -> Result<()> {
         // 2. The swarm that continued with a leader still works after all of its managers restart.
         sleep(Duration::from_secs(2));
         for index in [0, 2] {
-            group.nodes[index].kill()?;
+            group.nodes[index].kill();
         }
         for index in [0, 2] {
             group.nodes[index].up()?;
@@ -101,13 +100,13 @@ fn two_swarms_say_so_and_neither_stops() -> Result<()> {
         says(&group.nodes[2], "there are two swarms")?;
         // 3. Follow the advice and keep the majority.
         let id = node_id(&group.nodes[1].engine)?;
-        group.nodes[1].docker.ok(&["swarm", "leave", "--force"])?;
+        group.nodes[1].cli.ok(&["swarm", "leave", "--force"])?;
         let kept = &group.nodes[0];
-        kept.docker.ok(&["node", "demote", &id])?;
+        kept.cli.ok(&["node", "demote", &id])?;
         eventually("its record is removed", SOON, || {
-            kept.docker.ok(&["node", "rm", "--force", &id]).map(drop)
+            kept.cli.ok(&["node", "rm", "--force", &id]).map(drop)
         })?;
-        let token = waxseal_tests::manager_token(kept)?;
+        let token = kept.manager_token()?;
         group.nodes[1].join(&token, &kept.remote())?;
         group.settled()?;
         eventually("nothing is said any more", SOON, || {

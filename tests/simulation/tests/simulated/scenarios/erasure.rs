@@ -3,16 +3,16 @@
 use std::{collections::BTreeSet, ffi::OsString, fs, time::Duration};
 
 use anyhow::{Result, ensure};
-use waxseal_tests::{Waxseal, eventually, local_scenario};
+use waxseal_simulation::{Node, simulate};
+use waxseal_tests::eventually;
 
 /// Timeout for the snapshot that follows one minute after a removal.
 const ERASED: Duration = Duration::from_secs(120);
 
 #[test]
-#[ignore = "slow; run tests/run"]
 fn a_restart_does_not_cancel_the_erasure_of_a_removed_secret() -> Result<()> {
-    local_scenario("erasure", |scene| {
-        let mut manager = scene.waxseal("manager")?;
+    simulate(|| {
+        let mut manager = Node::start("manager")?;
         manager.init(&[])?;
         let create = ["secret", "create", "old", "-"];
         manager.cli.ok_with_input(&create, b"data")?;
@@ -35,7 +35,7 @@ fn a_restart_does_not_cancel_the_erasure_of_a_removed_secret() -> Result<()> {
 }
 
 /// Returns the names in the Raft directory that contain `part`.
-fn files(manager: &Waxseal, part: &str) -> Result<BTreeSet<OsString>> {
+fn files(manager: &Node, part: &str) -> Result<BTreeSet<OsString>> {
     let entries = fs::read_dir(manager.data_root().join("swarm/raft"))?;
     let names = entries.flatten().map(|entry| entry.file_name());
     Ok(names

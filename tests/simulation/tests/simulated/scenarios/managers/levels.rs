@@ -1,33 +1,31 @@
 //! Tests managers at two different feature levels.
 
+use std::path::Path;
+
 use anyhow::{Result, ensure};
 use waxseal_cluster::{FEATURE_LEVEL, feature_level_plugin};
-use waxseal_tests::{
-    DaemonOptions, Managers, Waxseal, Workload, eventually, fault::LEVEL_VARIABLE, local_scenario,
-    manager_token, next_write, node_id,
-};
+use waxseal_simulation::{Node, ROOT, simulate};
+use waxseal_tests::{eventually, next_write, node_id};
 
-use super::{FAILOVER, SOON};
+use crate::scenarios::support::{FAILOVER, Managers, SOON, start_load};
 
 /// The feature level of a future binary.
 const NEXT: u32 = FEATURE_LEVEL + 1;
 
-fn with_level(level: u32) -> DaemonOptions {
-    DaemonOptions {
-        faults: true,
-        quiet: true,
-        environment: vec![(LEVEL_VARIABLE, level.to_string())],
-        ..DaemonOptions::default()
-    }
+fn start_at_level(name: &str, level: u32) -> Result<Node> {
+    let mut node = Node::prepare(name);
+    node.feature_level = Some(level);
+    node.up()?;
+    Ok(node)
 }
 
-fn replaced(node: &mut Waxseal, level: u32) -> Result<()> {
-    node.set_variable(LEVEL_VARIABLE, level.to_string());
+fn replaced(node: &mut Node, level: u32) -> Result<()> {
+    node.feature_level = Some(level);
     node.restart()
 }
 
 /// Waits until a node's description shows this feature level.
-fn describes(asked: &Waxseal, node: &Waxseal, level: u32) -> Result<()> {
+fn describes(asked: &Node, node: &Node, level: u32) -> Result<()> {
     let path = format!("/nodes/{}", node_id(&node.engine)?);
     eventually("its level is known", SOON, || {
         let shown = asked.engine.get(&path)?["Description"]["Engine"]["Plugins"].to_string();
@@ -37,14 +35,12 @@ fn describes(asked: &Waxseal, node: &Waxseal, level: u32) -> Result<()> {
 }
 
 #[test]
-#[ignore = "slow; run tests/run"]
 fn managers_of_two_levels_serve_until_all_have_the_newer() -> Result<()> {
-    local_scenario("levels", |scene| {
+    simulate(|| {
         let levels = [FEATURE_LEVEL, NEXT, FEATURE_LEVEL];
-        let options = levels.map(with_level).to_vec();
-        let mut group = Managers::with(scene, options, &[])?;
-        let all = group.engines(0..3);
-        let load = Workload::start(&all, 1, &[])?;
+        let mut group = Managers::with(3, &[], |index, name| start_at_level(name, levels[index]))?;
+        let all = group.engines();
+        let load = start_load(&all, 1)?;
         // 1. They work together under either leader, and nothing is written that the older one
         //    can't read.
         for index in [1, 0] {
@@ -85,26 +81,14 @@ fn managers_of_two_levels_serve_until_all_have_the_newer() -> Result<()> {
         ensure!(error.contains("start the version"), "{error}");
         let asked = &group.nodes[(old + 1) % 3];
         next_write(&asked.engine, "without", FAILOVER)?;
-        let late = Waxseal::start(scene, "late", &with_level(FEATURE_LEVEL))?;
-        let own = late.remote();
-        let token = manager_token(asked)?;
-        let said = late.cli.fails(&[
-            "swarm",
-            "join",
-            "--listen-addr",
-            &own,
-            "--advertise-addr",
-            &own,
-            "--token",
-            &token,
-            &asked.remote(),
-        ])?;
+        let late = start_at_level("late", FEATURE_LEVEL)?;
+        let said = late.join_fails(&asked.manager_token()?, &asked.remote())?;
         let needed = format!("feature level {FEATURE_LEVEL}, but the swarm requires {NEXT}");
         ensure!(said.contains(&needed), "{said}");
         // 4. Its disk is unchanged.
         replaced(&mut group.nodes[old], NEXT)?;
         eventually("it follows again", SOON, || all[old].get("/secrets"))?;
-        load.finish(&all, scene.dir())?;
+        load.finish(&all, Path::new(ROOT))?;
         Ok(())
     })
 }

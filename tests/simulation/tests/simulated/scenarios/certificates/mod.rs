@@ -1,0 +1,6 @@
+//! Tests the expiration, revocation, and rotation of certificates and tokens.
+
+mod returns;
+mod revocation;
+mod rotation;
+mod tokens;

@@ -1,0 +1,119 @@
+//! Tests root rotations that have a deadline.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use serde_json::Value;
+use waxseal_simulation::{Node, simulate};
+use waxseal_tests::{Engine, eventually, holds_for};
+
+const SOON: Duration = Duration::from_secs(60);
+
+fn trust_root(engine: &Engine) -> Result<String> {
+    let swarm = engine.get("/swarm")?;
+    let root = swarm["TLSInfo"]["TrustRoot"].as_str().context("no root")?;
+    Ok(root.to_owned())
+}
+
+/// Returns the rotation status from `waxseal ca status`.
+fn status(node: &Node) -> Result<Value> {
+    let text = node.cli.ok(&["ca", "status", "--format", "json"])?;
+    serde_json::from_str(&text).context("no JSON")
+}
+
+/// Waits until every node has the cluster's root and issuer.
+fn all_trust_the_root(manager: &Node, count: usize) -> Result<()> {
+    eventually("every node trusts the root", SOON, || {
+        let cluster = manager.engine.get("/swarm")?;
+        let nodes = manager.engine.get("/nodes")?;
+        let nodes = nodes.as_array().context("the response is not a list")?;
+        let is_current = |node: &Value| node["Description"]["TLSInfo"] == cluster["TLSInfo"];
+        ensure!(
+            nodes.len() == count && nodes.iter().all(is_current),
+            "{nodes:?}"
+        );
+        Ok(())
+    })
+}
+
+/// Creates a manager with one running worker and one killed worker.
+fn one_is_away() -> Result<(Node, Node, Node)> {
+    let manager = Node::start("manager")?;
+    manager.init(&[])?;
+    let mut away = Node::start("away")?;
+    let here = Node::start("here")?;
+    for node in [&away, &here] {
+        node.join(&manager.worker_token()?, &manager.remote())?;
+    }
+    all_trust_the_root(&manager, 3)?;
+    away.kill();
+    Ok((manager, away, here))
+}
+
+#[test]
+fn a_deadline_ends_it_without_those_who_are_away() -> Result<()> {
+    simulate(|| {
+        let (manager, mut away, _here) = one_is_away()?;
+        let old_root = trust_root(&manager.engine)?;
+        eventually("it is known to be away", SOON, || {
+            let plan = manager.cli.ok(&["ca", "rotate", "--plan"])?;
+            ensure!(plan.contains("1 of them can't right now"), "{plan}");
+            Ok(())
+        })?;
+        let contradiction =
+            manager
+                .cli
+                .fails(&["ca", "rotate", "--laggards", "wait", "--deadline", "5s"])?;
+        ensure!(
+            contradiction.contains("a deadline has no effect"),
+            "{contradiction}"
+        );
+
+        manager.cli.ok(&["ca", "rotate", "--deadline", "3s"])?;
+        ensure!(trust_root(&manager.engine)? != old_root, "not rotated");
+        let status = status(&manager)?;
+        let nodes = status["nodes"].as_array().context("no nodes")?;
+        let out = nodes
+            .iter()
+            .filter(|node| node["progress"] == "quarantined");
+        ensure!(out.count() == 1, "{status}");
+        // The node's certificate is no longer accepted, so it rejoins by proving that it has its
+        // old key.
+        away.up()?;
+        all_trust_the_root(&manager, 3)?;
+        Ok(())
+    })
+}
+
+#[test]
+fn laggards_are_removed_at_the_deadline_if_the_operator_says_so() -> Result<()> {
+    simulate(|| {
+        let (manager, mut away, _here) = one_is_away()?;
+        let old_root = trust_root(&manager.engine)?;
+        // 1. The rotation renews one node at a time, and would wait indefinitely.
+        let paced = ["ca", "rotate", "--detach", "--pace", "1"];
+        manager.cli.ok(&paced)?;
+        eventually("only one is missing", SOON, || {
+            let status = status(&manager)?;
+            ensure!(
+                status["pace"] == 1 && status["laggards"] == "wait",
+                "{status}"
+            );
+            ensure!(status["nodes_done"] == 2, "{status}");
+            Ok(())
+        })?;
+        // 2. With new settings the rotation finishes, and the offline node is evicted.
+        let evict = ["--laggards", "evict", "--deadline", "1s"];
+        let running = ["ca", "rotate", "--running"];
+        manager.cli.ok(&[&running[..], &evict].concat())?;
+        ensure!(trust_root(&manager.engine)? != old_root, "not rotated");
+        all_trust_the_root(&manager, 2)?;
+        away.up()?;
+        holds_for("it is no member any more", Duration::from_secs(3), || {
+            let rows = manager.cli.ok(&["node", "ls", "--quiet"])?;
+            ensure!(rows.lines().count() == 2, "{rows}");
+            Ok(())
+        })?;
+        all_trust_the_root(&manager, 2)
+    })
+}

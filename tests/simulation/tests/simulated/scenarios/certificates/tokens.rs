@@ -1,0 +1,67 @@
+//! Tests the limits of join tokens.
+
+use std::{thread::sleep, time::Duration};
+
+use anyhow::{Context, Result, ensure};
+use serde_json::Value;
+use waxseal_simulation::{Node, simulate};
+
+/// Returns a token's entry in `waxseal join-token ls`.
+fn token(manager: &Node, label: &str) -> Result<Value> {
+    let tokens: Value =
+        serde_json::from_str(&manager.cli.ok(&["join-token", "ls", "--format", "json"])?)?;
+    let tokens = tokens.as_array().context("no list")?;
+    let is_it = |token: &&Value| token["labels"]["for"] == label;
+    Ok(tokens.iter().find(is_it).context("no such token")?.clone())
+}
+
+fn create(manager: &Node, label: &str, words: &[&str]) -> Result<String> {
+    let label = format!("for={label}");
+    let mut all = vec!["join-token", "create", "-q", "--label", &label];
+    all.extend(words);
+    manager.cli.ok(&all)
+}
+
+#[test]
+fn joins_are_refused_for_what_limits_their_token() -> Result<()> {
+    simulate(|| {
+        let manager = Node::start("manager")?;
+        manager.init(&[])?;
+        let worker = Node::start("worker")?;
+        let refused = |token: &str, text: &str| -> Result<()> {
+            let remote = manager.remote();
+            let said = worker
+                .cli
+                .fails(&["swarm", "join", "--token", token, &remote])?;
+            ensure!(said.contains(text), "{said}");
+            worker.reaches("inactive")
+        };
+        // 1. A token is rejected after it expires, from other networks, or after it is revoked.
+        let short = create(&manager, "short", &["--ttl", "1s"])?;
+        sleep(Duration::from_secs(2));
+        refused(&short, "has expired\nhint: create a new token")?;
+        let far = create(&manager, "far", &["--cidr", "198.51.100.0/24"])?;
+        refused(&far, "does not allow joins from 192.0.2.")?;
+        let revoked = create(&manager, "revoked", &[])?;
+        let id = token(&manager, "revoked")?["id"].clone();
+        let id = id.as_str().context("no id")?;
+        manager.cli.ok(&["join-token", "revoke", &id[..12]])?;
+        refused(&revoked, "was revoked\nhint: create a new token")?;
+        // 2. A single use admits one node, and the stored record doesn't contain the token.
+        let once = create(&manager, "once", &["--cidr", "192.0.2.0/24"])?;
+        worker.join(&once, &manager.remote())?;
+        ensure!(token(&manager, "once")?["standing"] == "spent");
+        let list = manager.cli.ok(&["join-token", "ls", "--format", "json"])?;
+        let secret = once.rsplit('-').next().context("no secret")?;
+        ensure!(!list.contains(secret), "the list shows a token");
+        let table = manager.cli.ok(&["join-token", "ls"])?;
+        ensure!(table.contains("spent") && table.contains("1/1"), "{table}");
+        worker.cli.ok(&["swarm", "leave"])?;
+        refused(&once, "has no uses left (1 of 1 used)")?;
+        // 3. The cluster's regular join tokens have no limits.
+        worker.join(&manager.worker_token()?, &manager.remote())?;
+        worker.cli.ok(&["swarm", "leave"])?;
+        manager.cli.ok(&["swarm", "leave", "--force"])?;
+        Ok(())
+    })
+}

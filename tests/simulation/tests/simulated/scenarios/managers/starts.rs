@@ -1,0 +1,80 @@
+//! Tests managers that start with expired certificates or without a Raft log.
+
+use std::{fs, time::Duration};
+
+use anyhow::{Result, ensure};
+use waxseal_simulation::{Node, simulate, skip};
+use waxseal_tests::{eventually, next_write};
+
+use crate::scenarios::support::{FAILOVER, Managers, SOON, certificate};
+
+/// Longer than a certificate's lifetime.
+const OUTAGE: Duration = Duration::from_secs(160 * 24 * 60 * 60);
+
+#[test]
+fn managers_whose_certificates_all_expired_elect_a_leader() -> Result<()> {
+    simulate(|| {
+        let mut group = Managers::start(3, &[])?;
+        for node in &mut group.nodes {
+            node.stop()?;
+        }
+        skip(OUTAGE);
+        for node in &mut group.nodes {
+            node.up()?;
+        }
+        next_write(&group.nodes[0].engine, "later", SOON * 2)?;
+        group.settled()?;
+        Ok(())
+    })
+}
+
+#[test]
+fn a_missing_log_is_damage_and_such_a_manager_does_not_vote() -> Result<()> {
+    simulate(|| {
+        let mut group = Managers::start(3, &[])?;
+        let (precious, lost) = (0, 2);
+        // 1. Two managers acknowledge a write. Then one of them loses its log, and the other goes
+        //    down.
+        group.nodes[1].kill();
+        next_write(&group.nodes[precious].engine, "precious", FAILOVER)?;
+        group.nodes[lost].stop()?;
+        group.nodes[precious].kill();
+        let log = group.nodes[lost].data_root().join("swarm/raft");
+        let away = log.with_file_name("away");
+        fs::rename(&log, &away)?;
+        fs::create_dir(&log)?;
+        group.nodes[lost].up()?;
+        group.nodes[1].up()?;
+        group.nodes[lost].reaches("error")?;
+        let id = node_id_of_stopped(&group.nodes[lost])?;
+        let said = group.nodes[lost].cli.run(&["status"])?.out();
+        for part in [
+            "Make sure that the disk is mounted",
+            &format!("node demote {id}"),
+        ] {
+            ensure!(said.contains(part), "no {part:?} in {said}");
+        }
+        let refused = group.nodes[1].cli.fails(&["secret", "ls"])?;
+        ensure!(refused.contains("leader"), "{refused}");
+        // 2. With its log restored, the manager has all of its data again.
+        group.nodes[lost].stop()?;
+        fs::remove_dir(&log)?;
+        fs::rename(&away, &log)?;
+        group.nodes[lost].up()?;
+        let names = || group.nodes[1].secret_names();
+        eventually("it is there again", SOON, || {
+            let names = names()?.join("\n");
+            ensure!(names.contains("precious"), "{names}");
+            Ok(())
+        })?;
+        group.nodes[precious].up()?;
+        group.settled()?;
+        Ok(())
+    })
+}
+
+/// Returns the node ID from a node's own certificate.
+fn node_id_of_stopped(node: &Node) -> Result<String> {
+    let chain = waxseal_ca::chain_from_pem(&certificate(node)?)?;
+    Ok(waxseal_ca::peer_identity(&chain)?.node_id)
+}

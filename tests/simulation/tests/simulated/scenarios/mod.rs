@@ -1,0 +1,8 @@
+//! Scenarios that mostly wait for timers. Each feature also has a scenario with real processes in
+//! `tests/tests/scenarios`.
+
+mod certificates;
+mod erasure;
+mod managers;
+mod support;
+mod unlock;

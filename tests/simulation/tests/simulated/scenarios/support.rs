@@ -1,0 +1,112 @@
+//! Setup that several scenarios share.
+
+use std::{fs, path::Path, time::Duration};
+
+use anyhow::{Result, ensure};
+use waxseal_simulation::Node;
+use waxseal_tests::{Engine, Workload, leader, settled};
+use x509_parser::{certificate::X509Certificate, pem::parse_x509_pem};
+
+/// Timeout for anything that happens automatically.
+pub(super) const SOON: Duration = Duration::from_secs(30);
+/// Timeout from killing the leader to the next acknowledged write.
+pub(super) const FAILOVER: Duration = Duration::from_secs(15);
+/// Limits each client to about ten requests per second. Requests take almost no simulated time, so
+/// faster clients would use most of a test's CPU time.
+const SLOWDOWN: u32 = 25;
+
+/// The managers of a cluster, in the order in which they joined.
+pub(super) struct Managers {
+    pub(super) nodes: Vec<Node>,
+}
+
+impl Managers {
+    /// Starts a cluster. `words` has extra arguments for `swarm init`.
+    pub(super) fn start(count: usize, words: &[&str]) -> Result<Managers> {
+        Managers::with(count, words, |_, name| Node::start(name))
+    }
+
+    /// Like `start`, with a function that starts each daemon, given its index and name.
+    pub(super) fn with(
+        count: usize,
+        words: &[&str],
+        start: impl Fn(usize, &str) -> Result<Node>,
+    ) -> Result<Managers> {
+        let mut nodes: Vec<Node> = Vec::new();
+        for index in 0..count {
+            let node = start(index, &format!("m{index}"))?;
+            if let Some(first) = nodes.first() {
+                let output = node.join(&first.manager_token()?, &first.remote())?;
+                ensure!(output.contains("as a manager"), "{output}");
+            } else {
+                node.init(words)?;
+            }
+            nodes.push(node);
+        }
+        let managers = Managers { nodes };
+        managers.settled()?;
+        Ok(managers)
+    }
+
+    pub(super) fn engines(&self) -> Vec<Engine> {
+        self.nodes.iter().map(|node| node.engine.clone()).collect()
+    }
+
+    /// Waits until every daemon reports a leader and all managers as reachable.
+    pub(super) fn settled(&self) -> Result<()> {
+        settled(&self.engines())
+    }
+
+    /// Returns the index of the leader, according to the manager `asked`.
+    pub(super) fn leader(&self, asked: usize) -> Result<usize> {
+        leader(&self.engines(), asked)
+    }
+
+    pub(super) fn followers(&self) -> Result<Vec<usize>> {
+        let leader = self.leader(0)?;
+        Ok((0..self.nodes.len()).filter(|it| *it != leader).collect())
+    }
+}
+
+/// Starts `clients` clients for each manager.
+pub(super) fn start_load(managers: &[Engine], clients: usize) -> Result<Workload> {
+    Workload::start_slowly(managers, clients, SLOWDOWN)
+}
+
+/// Sends a GET request that must fail, and returns the message that Docker clients get. The
+/// `waxseal` command rewords some of these messages.
+pub(super) fn api_error(node: &Node, path: &str) -> Result<String> {
+    let response = node.engine.call("GET", path, None)?;
+    ensure!(response.status.is_server_error(), "{response:?}");
+    response.message()
+}
+
+/// Returns a node's certificate chain as it is stored on disk.
+pub(super) fn certificate(node: &Node) -> Result<Vec<u8>> {
+    let path = node.data_root().join("swarm/certificates/swarm-node.crt");
+    Ok(fs::read(path)?)
+}
+
+/// Returns a field of a node's own certificate.
+pub(super) fn read_leaf<T>(node: &Node, field: fn(&X509Certificate<'_>) -> T) -> Result<T> {
+    let (_, pem) = parse_x509_pem(&certificate(node)?)?;
+    Ok(field(&pem.parse_x509()?))
+}
+
+/// Copies a directory recursively, with its permissions.
+pub(super) fn copy_dir(from: &Path, to: &Path) -> Result<()> {
+    fs::create_dir(to)?;
+    fs::set_permissions(to, fs::metadata(from)?.permissions())?;
+    let mut entries = fs::read_dir(from)?.collect::<Result<Vec<_>, _>>()?;
+    // The real file system's order can differ between runs.
+    entries.sort_by_key(fs::DirEntry::file_name);
+    for entry in entries {
+        let target = to.join(entry.file_name());
+        if entry.file_type()?.is_dir() {
+            copy_dir(&entry.path(), &target)?;
+        } else {
+            fs::copy(entry.path(), target)?;
+        }
+    }
+    Ok(())
+}
