@@ -1,0 +1,191 @@
+//! An operator who does exactly what `waxseal status` advises, and checks its conditions honestly.
+//!
+//! The checks make no allowance for what this operator does, so advice that costs the quorum or
+//! loses data fails the run. Advice with a command that isn't handled here fails the run too.
+
+use anyhow::{Context, Result};
+
+use super::{
+    changes::report,
+    cluster::{Cluster, Condition, Membership, Vote},
+    say,
+    step::{HostName, Role},
+};
+use crate::Space;
+
+const NODE_ID_LENGTH: usize = 25;
+
+#[derive(Clone, Copy)]
+enum Action {
+    Unlock,
+    FreeSpace,
+    SetClock,
+    Restart,
+    /// Leave the cluster and join again.
+    Rejoin,
+    RejoinNamedHosts,
+    /// Remove this manager through another manager, and then rejoin.
+    Replace,
+    NamePeer,
+    RunCommands,
+    RunCommandsIfGone,
+    /// The advice only shows information, is optional, or has a condition that doesn't hold.
+    Nothing,
+}
+
+/// The first entry that the advice starts with applies.
+const ACTIONS: [(&str, Action); 27] = [
+    ("run waxseal unlock", Action::Unlock),
+    ("free up space", Action::FreeSpace),
+    ("check this host's clock", Action::SetClock),
+    ("fix the problem above and restart", Action::Restart),
+    ("restart the daemon", Action::Restart),
+    (
+        "run waxseal swarm leave --force on this node",
+        Action::Rejoin,
+    ),
+    ("or run waxseal swarm leave --force", Action::Rejoin),
+    ("to keep the other host", Action::Rejoin),
+    (
+        "run waxseal swarm leave --force on",
+        Action::RejoinNamedHosts,
+    ),
+    ("or replace this manager", Action::Replace),
+    (
+        "if the manager that this node joined through",
+        Action::NamePeer,
+    ),
+    ("run waxseal node", Action::RunCommands),
+    ("run waxseal ca status", Action::RunCommands),
+    ("start n", Action::RunCommandsIfGone),
+    // `Cluster::recover` follows this advice.
+    (
+        "if the other managers are permanently lost",
+        Action::Nothing,
+    ),
+    ("if the other managers' addresses changed", Action::Nothing),
+    ("if the managers reject this node", Action::Nothing),
+    ("to keep this host", Action::Nothing),
+    ("to make this node a worker instead", Action::Nothing),
+    ("run waxseal swarm init --autolock", Action::Nothing),
+    ("or run the waxseal swarm join command", Action::Nothing),
+    ("run waxseal swarm join-token manager", Action::Nothing),
+    ("run waxseal secret ps", Action::Nothing),
+    ("start ", Action::Nothing),
+    ("wait ", Action::Nothing),
+    ("copy the data directory", Action::Nothing),
+    ("decide which", Action::Nothing),
+];
+
+impl Cluster {
+    pub(super) fn follow_advice(&mut self, name: HostName) -> Result<()> {
+        if self.member(name)?.observe().is_err() {
+            return Ok(());
+        }
+        for advice in self.members[&name].status.next.clone() {
+            let action = ACTIONS.iter().find(|(start, _)| advice.starts_with(start));
+            let action = action
+                .map(|it| it.1)
+                .or(commands(&advice).is_empty().then_some(Action::Nothing));
+            let action = action.with_context(|| format!("advice: add an action for {advice:?}"))?;
+            let member = self.member(name)?;
+            // An earlier step may have solved the problem.
+            if !matches!(action, Action::Nothing)
+                && member.observe().is_ok()
+                && member.status.next.contains(&advice)
+            {
+                say(format_args!("  {name} advises: {advice}"));
+                report(self.act(name, action, &advice));
+            }
+        }
+        Ok(())
+    }
+
+    fn act(&mut self, name: HostName, action: Action, advice: &str) -> Result<()> {
+        let named = advice
+            .split([' ', ','])
+            .flat_map(|it| HostName::try_from(it.to_owned()));
+        let named: Vec<_> = named.collect();
+        let are_gone = named
+            .iter()
+            .all(|it| self.members[it].condition == Condition::Destroyed);
+        let (operator, peer) = (self.operator(), self.leader().map(|it| it.node.remote()));
+        let member = self.members.get_mut(&name).context("the host is missing")?;
+        match action {
+            Action::Unlock => self.keyring.unlock(member, false)?,
+            Action::FreeSpace => member.node.host.set_space(Space::Free),
+            Action::SetClock => member.node.host.set_clock(time::Duration::ZERO),
+            Action::Restart => {
+                member.node.host.set_space(Space::Free);
+                member.node.restart()?;
+            }
+            Action::Rejoin => self.rejoin(name, advice)?,
+            Action::RejoinNamedHosts => named.iter().try_for_each(|it| self.rejoin(*it, advice))?,
+            Action::Replace => {
+                member.membership = Membership::Optional;
+                if member.vote == Vote::Certain {
+                    member.vote = Vote::Guarded;
+                }
+                for line in commands(advice).iter().filter(|it| it.starts_with("node")) {
+                    operator.run(line)?;
+                }
+                self.rejoin(name, advice)?;
+            }
+            Action::NamePeer => {
+                drop(
+                    member
+                        .node
+                        .cli
+                        .ok(&["manager", "peer", &peer.context("no leader")?])?,
+                )
+            }
+            Action::RunCommandsIfGone if !are_gone => {}
+            Action::RunCommands | Action::RunCommandsIfGone => {
+                for line in commands(advice) {
+                    member.node.cli.ok_line(&line)?;
+                }
+            }
+            Action::Nothing => {}
+        }
+        Ok(())
+    }
+
+    fn rejoin(&mut self, name: HostName, advice: &str) -> Result<()> {
+        let member = self.member(name)?;
+        member.observe()?;
+        let role = if member.vote == Vote::None {
+            Role::Worker
+        } else {
+            Role::Manager
+        };
+        if member.vote == Vote::Certain {
+            member.vote = Vote::Guarded;
+        }
+        member.membership = Membership::Optional;
+        let (cli, status) = (
+            member.node.cli.clone(),
+            self.summarize(&self.members[&name]),
+        );
+        self.note(format!(
+            "the operator followed the advice {advice:?} on {name}: {status}"
+        ));
+        cli.ok_line("swarm leave --force")?;
+        self.join(name, role)
+    }
+}
+
+/// Returns the complete commands in a piece of advice, without the program's name.
+fn commands(advice: &str) -> Vec<String> {
+    let command = |text: &str| {
+        let words: Vec<_> = text.split([',', ';']).next()?.split(' ').collect();
+        let is_argument = |word: &&&str| word.starts_with("--") || word.len() == NODE_ID_LENGTH;
+        let words = &words[..2 + words.get(2..)?.iter().take_while(is_argument).count()];
+        let lacks_node = matches!(words, ["node", _] | ["node", _, "--force"]);
+        (words[0] != "unlock" && !lacks_node).then(|| words.join(" "))
+    };
+    advice
+        .split("waxseal ")
+        .skip(1)
+        .filter_map(command)
+        .collect()
+}

@@ -1,0 +1,142 @@
+//! Checks that each node's session, role, certificate, and Raft membership agree.
+
+use std::{collections::BTreeSet, fs};
+
+use anyhow::{Context, Result, ensure};
+use serde_json::Value;
+use waxseal_api_types::{WarningCode, managers::Managers};
+use waxseal_ca::{Clock, SystemClock};
+use x509_parser::pem::parse_x509_pem;
+
+use super::cluster::{Cluster, Member, Membership};
+
+impl Cluster {
+    pub(super) fn check_agreement(&self) -> Result<()> {
+        let leader = self.leader().context("quorum: no manager is the leader")?;
+        let is_node = |it: &&Member| it.membership == Membership::Required || !it.is_inactive();
+        let nodes: Vec<_> = self.healthy().filter(is_node).collect();
+        nodes.iter().try_for_each(|it| self.check_session(it))?;
+        let records: Vec<Value> = leader.read("/nodes")?;
+        for member in &nodes {
+            let record = records.iter().find(|it| it["ID"] == member.id());
+            self.blame(member, check_record(member, record.unwrap_or(&Value::Null)))?;
+        }
+        let managers = || nodes.iter().filter(|it| it.is_manager());
+        let voters: BTreeSet<_> = managers().map(|it| it.id()).collect();
+        for member in managers() {
+            self.blame(member, check_membership(member, leader, &voters))?;
+        }
+        let certificates: Vec<Value> = leader.read("/waxseal/v1/nodes/certificates")?;
+        for member in &nodes {
+            let issued = certificates.iter().find(|it| it["node_id"] == member.id());
+            self.blame(
+                member,
+                check_certificate(member, issued.unwrap_or(&Value::Null)),
+            )?;
+        }
+        let ca: Value = leader.read("/waxseal/v1/ca")?;
+        let mut old_issuers = ca["open_issuers"].as_array().into_iter().flatten();
+        let are_unused = old_issuers.all(|it| it["kept_open_by"][0].is_null());
+        ensure!(
+            ca["rotating"] == false && are_unused,
+            "rotation: it doesn't finish: {ca}"
+        );
+        Ok(())
+    }
+
+    pub(super) fn check_session(&self, member: &Member) -> Result<()> {
+        let mut codes = member.status.warning_details.iter().map(|it| it.code);
+        let is_cut_off =
+            codes.any(|it| matches!(it, WarningCode::NoSession | WarningCode::RejoinPending));
+        ensure!(
+            member.status.state == "active" && !is_cut_off,
+            "session: {} has none: {}",
+            member.node.name,
+            self.summarize(member)
+        );
+        Ok(())
+    }
+
+    /// Adds a host's status to an error about it.
+    fn blame(&self, member: &Member, result: Result<()>) -> Result<()> {
+        result.map_err(|error| {
+            anyhow::anyhow!(
+                "{error:#}: {}: {}",
+                member.node.name,
+                self.summarize(member)
+            )
+        })
+    }
+}
+
+fn check_record(member: &Member, record: &Value) -> Result<()> {
+    let (state, role) = (&record["Status"]["State"], &record["Spec"]["Role"]);
+    ensure!(
+        state == "ready",
+        "session: the leader lists a node as {state}"
+    );
+    ensure!(
+        role.as_str() == member.status.role.as_deref(),
+        "role: the recorded role is {role}"
+    );
+    let reachability = &record["ManagerStatus"]["Reachability"];
+    ensure!(
+        reachability.as_str() == member.is_manager().then_some("reachable"),
+        "membership: the recorded reachability is {reachability}"
+    );
+    Ok(())
+}
+
+fn check_membership(member: &Member, leader: &Member, voters: &BTreeSet<&str>) -> Result<()> {
+    let group: Managers = member.read("/waxseal/v1/managers")?;
+    ensure!(
+        group.leader.as_deref() == Some(leader.id()),
+        "membership: a manager doesn't follow the leader"
+    );
+    let own = group
+        .managers
+        .iter()
+        .filter(|it| it.voter)
+        .map(|it| it.node_id.as_str());
+    ensure!(
+        own.collect::<BTreeSet<_>>() == *voters && group.managers.len() == voters.len(),
+        "membership: the Raft members aren't exactly the managers"
+    );
+    Ok(())
+}
+
+/// Compares the certificate on a node's disk with its role and with the leader's record.
+fn check_certificate(member: &Member, issued: &Value) -> Result<()> {
+    let file = fs::read(
+        member
+            .node
+            .data_root()
+            .join("swarm/certificates/swarm-node.crt"),
+    );
+    let (_, pem) = parse_x509_pem(&file.context("certificate")?).context("certificate")?;
+    let certificate = pem.parse_x509().context("certificate")?;
+    let role = member.status.role.as_deref().unwrap_or_default();
+    let subject = certificate.subject().to_string();
+    ensure!(
+        subject.contains(&format!("OU=swarm-{role}")) && subject.contains(member.id()),
+        "certificate: the subject is {subject}"
+    );
+    ensure!(
+        certificate.validity().is_valid_at(SystemClock.now().into()),
+        "certificate: it isn't valid now"
+    );
+    ensure!(
+        issued["state"] == "issued",
+        "certificate: its recorded state is {}",
+        issued["state"]
+    );
+    let serial = issued["serial"]
+        .as_str()
+        .unwrap_or_default()
+        .trim_start_matches('0');
+    ensure!(
+        serial.eq_ignore_ascii_case(&certificate.serial.to_str_radix(16)),
+        "certificate: the leader recorded a different one"
+    );
+    Ok(())
+}

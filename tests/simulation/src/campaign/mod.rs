@@ -1,0 +1,105 @@
+//! Plays a schedule of changes and faults against a cluster under load, and checks the results.
+
+mod advice;
+mod agreement;
+mod authority;
+mod changes;
+mod cluster;
+mod faults;
+mod generate;
+mod load;
+mod recovery;
+mod settle;
+pub(crate) mod step;
+mod unlock;
+
+use std::{
+    fmt::Display,
+    fs::{self, File},
+    io::Write,
+};
+
+use anyhow::{Context, Result, bail};
+
+use self::{
+    cluster::Cluster,
+    generate::Generator,
+    step::{Authority, HostName, Role, Schedule, Step, Unlock},
+};
+use crate::os;
+
+/// Lists the steps that have started, so that they're known even after a crash.
+pub(crate) const PLAYED_FILE: &str = "played";
+/// After a failure, contains a schedule that skips everything before the nodes last agreed.
+pub(crate) const ENDING_FILE: &str = "ending";
+/// Number of rounds in a generated schedule. Longer schedules take longer to reduce.
+const ROUNDS: usize = 12;
+
+/// Plays a schedule, or generates one from the seed. Playing a generated schedule with the same seed
+/// repeats the run exactly.
+pub(crate) fn play(seed: u64, schedule: Option<Schedule>) -> Result<()> {
+    let mut generator = Generator::new(seed);
+    let (steps, rounds) = match schedule {
+        Some(schedule) => (schedule.0, 0),
+        None => (generator.opening(), ROUNDS),
+    };
+    let mut played = File::create(PLAYED_FILE)?;
+    let mut record = |step: Step| {
+        say(step);
+        writeln!(played, "{step}")
+    };
+    let [
+        first @ Step::Cluster(managers, workers, authority, unlock),
+        ref rest @ ..,
+    ] = steps[..]
+    else {
+        bail!("the schedule doesn't start with `cluster`");
+    };
+    record(first)?;
+    let mut cluster = Cluster::new(seed, authority, unlock)?;
+    let mut run = || {
+        cluster.create(managers, workers).context("setup")?;
+        let mut perform = |cluster: &mut Cluster, step: Step| {
+            record(step)?;
+            cluster.perform(step)
+        };
+        rest.iter()
+            .try_for_each(|step| perform(&mut cluster, *step))?;
+        for _ in 0..rounds {
+            for step in generator.round(&cluster) {
+                perform(&mut cluster, step)?;
+            }
+        }
+        cluster.settle()?;
+        cluster.finish_load()
+    };
+    run().or_else(|error| {
+        fs::write(ENDING_FILE, ending(&cluster, authority, unlock))?;
+        // An inconsistent history is worse than any other failure, and a known one must not hide it.
+        let error = cluster.end_load().err().unwrap_or(error);
+        bail!("{error:#}\n{}", cluster.describe())
+    })
+}
+
+/// Returns the recent steps, with the hosts renamed to fit a new cluster of the same shape.
+fn ending(cluster: &Cluster, authority: Authority, unlock: Unlock) -> String {
+    let [mut managers, workers, others] = [Some(Role::Manager), Some(Role::Worker), None]
+        .map(|role| cluster.names(|it| it.role == role));
+    managers.sort_by_key(|name| Some(*name) != cluster.settled_leader);
+    let first = Step::Cluster(managers.len() as u8, workers.len() as u8, authority, unlock);
+    let names = [managers, workers, others].concat();
+    let rename = |word: &str| match names
+        .iter()
+        .position(|it| it.to_string() == word.trim_end())
+    {
+        Some(index) => word.replace(word.trim_end(), &HostName(index as u8 + 1).to_string()),
+        None => word.to_owned(),
+    };
+    let text = Schedule([&[first], &cluster.recent_steps[..]].concat()).to_string();
+    text.split_inclusive([' ', '\n']).map(rename).collect()
+}
+
+/// Prints a line of the run's transcript.
+fn say(text: impl Display) {
+    println!("{:9.3} {text}", os::elapsed().as_secs_f64());
+}

@@ -1,0 +1,154 @@
+//! Backups, and the manual's procedures for a quorum that is permanently lost.
+
+use std::fs;
+
+use anyhow::{Context, Result, ensure};
+
+use super::{
+    changes::report,
+    cluster::{Cluster, Condition, Member, Membership, Vote},
+    step::HostName,
+};
+use crate::{ROOT, elapsed};
+
+/// An age key pair that protects only simulated backups. A passphrase would be slow by design.
+const RECIPIENT: &str = "age1d3a9a40rqxv4r258v7gat2zqrhh7ps3yqs2rmn2t8wfcan8g3a7qrds80l";
+const IDENTITY: &str = "AGE-SECRET-KEY-1F93QVHQLCGMT33WEL6KVV4D7K8S3788TWCJKZ7EZVLFL3SRSR34S0ZSSC7";
+
+impl Cluster {
+    pub(super) fn back_up(&mut self) -> Result<()> {
+        let (Some(leader), Some(load)) = (self.leader(), &self.load) else {
+            return Ok(());
+        };
+        let path = format!("{ROOT}/{}.backup", elapsed().as_micros());
+        let created = load.record_backup(|| {
+            leader
+                .node
+                .cli
+                .ok(&["backup", "create", "--recipient", RECIPIENT, &path])
+        });
+        match created {
+            Ok(_) => self.backup = Some((path, self.markers.clone())),
+            Err(error) if self.backup.is_none() => return Err(error),
+            Err(error) => report(Err(error)),
+        }
+        Ok(())
+    }
+
+    /// Forces a new cluster where `status` advises it, or else restores the latest backup.
+    pub(super) fn recover(&mut self) -> Result<()> {
+        if self.leader().is_some() && self.write_marker().is_ok() {
+            return Ok(());
+        }
+        self.end_commands();
+        let mut survivors = Vec::new();
+        self.wait_until(|cluster| {
+            let advises = |it: &Member| {
+                it.status
+                    .next
+                    .iter()
+                    .any(|step| step.contains("init --force-new-cluster"))
+            };
+            survivors = cluster.names(|it| it.is_healthy() && advises(it));
+            let has_state = cluster
+                .healthy()
+                .any(|it| it.status.role.as_deref() == Some("manager"));
+            let has_advice = !survivors.is_empty() || !has_state;
+            ensure!(
+                has_advice || cluster.write_marker().is_ok(),
+                "advice: no manager says how to regain the quorum"
+            );
+            Ok(())
+        })?;
+        match survivors.get(self.markers.len() % survivors.len().max(1)) {
+            Some(name) => {
+                // The advice must not lose what any surviving manager holds.
+                let holders = self.names(|it| it.is_healthy() && it.is_manager());
+                self.force(*name, &holders)
+            }
+            None if self.leader().is_some() => Ok(()),
+            None => self.restore(),
+        }
+    }
+
+    /// Forces a new cluster while all other managers are down.
+    pub(super) fn force_new_cluster(&mut self, name: HostName) -> Result<()> {
+        let running = self.names(|it| it.vote != Vote::None && it.node.is_running());
+        let member = self.member(name)?;
+        if running == [name]
+            && member.is_healthy()
+            && member.vote == Vote::Certain
+            && member.observe().is_ok()
+            && member.is_manager()
+        {
+            self.end_commands();
+            self.force(name, &[name])?;
+        }
+        Ok(())
+    }
+
+    fn force(&mut self, name: HostName, holders: &[HostName]) -> Result<()> {
+        self.end_load()?;
+        self.note(format!("the operator forced a new cluster on {name}"));
+        self.markers
+            .retain(|marker| holders.iter().any(|it| marker.holders.contains(it)));
+        let cli = &self.member(name)?.node.cli;
+        cli.ok_line("swarm init --force-new-cluster")
+            .context("recovery")?;
+        self.start_over(name)
+    }
+
+    fn restore(&mut self) -> Result<()> {
+        self.end_load()?;
+        let name = self.unused_name();
+        self.note(format!("the operator restored a backup on {name}"));
+        let (path, markers) = self.backup.clone().context("there is no backup")?;
+        self.markers = markers;
+        let identity = format!("{ROOT}/backup.key");
+        fs::write(&identity, IDENTITY)?;
+        let node = &self.member(name)?.node;
+        let flags = format!(
+            "--approve-nodes --identity {identity} --advertise-addr {}",
+            node.remote()
+        );
+        node.cli
+            .ok_line(&format!("backup restore {flags} {path}"))
+            .context("recovery")?;
+        self.start_over(name)
+    }
+
+    /// Makes one host the only manager, and tells the workers its address.
+    fn start_over(&mut self, manager: HostName) -> Result<()> {
+        for (name, member) in &mut self.members {
+            (member.vote, member.membership) = match member.vote {
+                _ if *name == manager => (Vote::Certain, Membership::Required),
+                // The recovered state may be older than the node.
+                Vote::None => (Vote::None, Membership::Optional),
+                _ => (Vote::None, Membership::Ended),
+            };
+        }
+        let node = &self.member(manager)?.node;
+        let (cli, address) = (node.cli.clone(), node.remote());
+        self.wait_until(|cluster| cluster.keyring.save(&cli).context("recovery"))?;
+        for member in self.members.values_mut() {
+            if member.condition == Condition::Healthy
+                && member.vote == Vote::None
+                && !member.is_inactive()
+            {
+                report(member.node.cli.ok(&["manager", "peer", &address]).map(drop));
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits for all background commands, so that none of them reaches the recovered cluster.
+    fn end_commands(&mut self) {
+        while self.has_commands() {
+            self.await_commands();
+        }
+    }
+
+    pub(super) fn unused_name(&self) -> HostName {
+        HostName(self.members.keys().last().map_or(1, |last| last.0 + 1))
+    }
+}

@@ -1,0 +1,197 @@
+//! The liveness checks, and the routine work that the operator does while waiting for them.
+
+use std::{
+    thread::sleep,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, Result, bail, ensure};
+use serde_json::Value;
+
+use super::{
+    changes::report,
+    cluster::{Cluster, Member, Membership, Vote},
+    step::{HostName, Role, Step},
+};
+
+/// The time that a healed cluster gets to recover. It covers the longest retry intervals.
+const TIMEOUT: Duration = Duration::from_secs(90);
+/// Extra time after a clock has jumped, because a manager then distrusts its clock for two minutes.
+const CLOCK_TIMEOUT: Duration = Duration::from_secs(180);
+/// How long the operator waits for a leader before treating destroyed managers as a lost quorum.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(12);
+/// How long the operator waits for a join before asking `status` for advice.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(150);
+
+impl Cluster {
+    /// Heals every host that still exists, and requires that all nodes agree.
+    pub(super) fn settle(&mut self) -> Result<()> {
+        for name in self.names(|_| true) {
+            self.heal(name)?;
+        }
+        if !self.must_have_quorum()
+            && self
+                .poll(LEADER_TIMEOUT, Cluster::remove_lost_nodes)
+                .is_err()
+        {
+            self.recover()?;
+        }
+        let began = Instant::now();
+        self.wait_until(|cluster| {
+            if began.elapsed() > JOIN_TIMEOUT {
+                for name in cluster.names(Member::is_joining) {
+                    cluster.follow_advice(name)?;
+                }
+            }
+            cluster.remove_lost_nodes()?;
+            cluster.check_agreement()?;
+            cluster.write_marker()
+        })?;
+        self.wait_until(|cluster| cluster.read_markers())?;
+        for member in self.members.values_mut() {
+            (member.role, member.vote, member.membership) =
+                if !member.is_healthy() || member.is_inactive() {
+                    (None, Vote::None, Membership::Optional)
+                } else if member.is_manager() {
+                    (Some(Role::Manager), Vote::Certain, Membership::Required)
+                } else {
+                    (Some(Role::Worker), Vote::None, Membership::Required)
+                };
+        }
+        self.direct_load()?;
+        self.settled_leader = self.names(|it| it.is_healthy() && it.is_leader()).pop();
+        self.recent_steps.clear();
+        self.notes.clear();
+        self.has_failed_command = false;
+        Ok(())
+    }
+
+    /// Requires progress among the healthy hosts, while the faults on the others continue.
+    pub(super) fn check_majority(&mut self) -> Result<()> {
+        self.wait_until(Cluster::write_marker)?;
+        self.wait_until(|cluster| {
+            let mut nodes = cluster
+                .healthy()
+                .filter(|it| it.membership == Membership::Required);
+            nodes.try_for_each(|member| cluster.check_session(member))?;
+            drop(nodes);
+            cluster.read_markers()
+        })
+    }
+
+    /// Looks after the healthy hosts until `check` succeeds.
+    pub(super) fn wait_until(
+        &mut self,
+        check: impl FnMut(&mut Cluster) -> Result<()>,
+    ) -> Result<()> {
+        let is_jump = |step: &Step| matches!(step, Step::Skew(..) | Step::SkipDays(_));
+        let has_jumped = self.recent_steps.iter().any(is_jump);
+        self.poll(TIMEOUT + CLOCK_TIMEOUT * has_jumped.into(), check)
+    }
+
+    fn poll(
+        &mut self,
+        timeout: Duration,
+        mut check: impl FnMut(&mut Cluster) -> Result<()>,
+    ) -> Result<()> {
+        let began = Instant::now();
+        loop {
+            // Observations are outdated if a command finishes after them.
+            self.has_commands();
+            let names = self.names(Member::is_healthy);
+            let tended: Vec<_> = names.into_iter().map(|name| self.tend(name)).collect();
+            match tended
+                .into_iter()
+                .collect::<Result<()>>()
+                .and_then(|()| check(self))
+            {
+                Err(_) if began.elapsed() < timeout => {
+                    sleep(MIN_POLL_INTERVAL + began.elapsed() / 4)
+                }
+                result => return result,
+            }
+        }
+    }
+
+    /// Reads a host's status, and does what only an operator can do.
+    fn tend(&mut self, name: HostName) -> Result<()> {
+        let has_leader = self.leader().is_some() && self.must_have_quorum();
+        let member = self.members.get_mut(&name).context("the host is missing")?;
+        member.observe()?;
+        match member.status.state.as_str() {
+            "locked" if member.membership != Membership::Ended => {
+                self.keyring.unlock(member, has_leader)?
+            }
+            _ if member.membership == Membership::Ended => {
+                if !member.is_inactive() {
+                    member.node.cli.ok_line("swarm leave --force")?;
+                }
+                member.membership = Membership::Optional;
+            }
+            "error" if std::mem::take(&mut member.had_full_disk) => member.node.restart()?,
+            _ => return Ok(()),
+        }
+        member.observe()
+    }
+
+    /// Removes the records of nodes that are gone, and makes removed nodes leave. Fails unless there
+    /// was nothing to do.
+    fn remove_lost_nodes(&mut self) -> Result<()> {
+        let leader = self.leader().context("quorum: no manager is the leader")?;
+        let records: Vec<Value> = leader.read("/nodes")?;
+        ensure!(
+            self.commands.is_empty(),
+            "command: a command is still running"
+        );
+        let is_known = |id: &str| records.iter().any(|record| record["ID"] == id);
+        let is_removed = |it: &Member| {
+            it.membership == Membership::Optional && !it.id().is_empty() && !is_known(it.id())
+        };
+        if let Some(name) = self.names(|it| it.is_healthy() && is_removed(it)).pop() {
+            self.member(name)?.membership = Membership::Ended;
+            bail!("removal: {name} hasn't left");
+        }
+        if let Some(member) = self
+            .healthy()
+            .find(|it| it.status.state != "active" && !it.is_inactive())
+        {
+            bail!("state: {} is {}", member.node.name, self.summarize(member));
+        }
+        let ids = records.iter().filter_map(|record| record["ID"].as_str());
+        let lost: Vec<_> = ids
+            .filter(|id| self.healthy().all(|it| it.id() != *id))
+            .collect();
+        if !lost.is_empty() {
+            let (cli, lost) = (&leader.node.cli, lost.join(" "));
+            cli.ok_line(&format!("node demote {lost}"))
+                .context("removal")?;
+            cli.ok_line(&format!("node rm --force {lost}"))
+                .context("removal")?;
+            bail!("removal: {lost} is still listed");
+        }
+        if self.healthy().any(|it| !it.status.warnings.is_empty()) {
+            approve_returns(leader)?;
+        }
+        Ok(())
+    }
+}
+
+impl Member {
+    fn is_joining(&self) -> bool {
+        let is_entering = self.status.role.as_deref() == Some("becoming a manager");
+        self.is_healthy() && self.role.is_none() && (self.status.state == "pending" || is_entering)
+    }
+}
+
+/// Admits the nodes that were offline for longer than the return window.
+fn approve_returns(leader: &Member) -> Result<()> {
+    let returns: Value = leader.read("/waxseal/v1/returns")?;
+    for node in returns["nodes"].as_array().into_iter().flatten() {
+        if node["waiting"]["approved"] == false {
+            let id = node["node_id"].as_str().unwrap_or_default();
+            report(leader.node.cli.ok(&["node", "approve", id]).map(drop));
+        }
+    }
+    Ok(())
+}
