@@ -2,7 +2,6 @@
 
 use std::{ops::Range, sync::Arc};
 
-use async_trait::async_trait;
 use futures::{
     StreamExt,
     stream::{self, BoxStream},
@@ -15,6 +14,7 @@ use waxseal_api::{
     LogLine, LogRequest, ManagerGroup, Membership, NodeControl, Registry, RegistryCredentials,
     RegistryError, RestoreRequest, Restored, ShareProgress, StateReader, Store, Unlocked, Warning,
 };
+use waxseal_async_impl::async_impl;
 use waxseal_ca::rotation::UnsignedRoot;
 use waxseal_cluster::{
     Applied, ChangeRecord, State,
@@ -43,7 +43,7 @@ use crate::{
 #[derive(Clone)]
 pub struct DaemonCluster(pub Arc<Daemon>);
 
-#[async_trait]
+#[async_impl]
 impl NodeControl for DaemonCluster {
     fn daemon(&self) -> DaemonInfo {
         let context = &self.0.context;
@@ -195,7 +195,7 @@ impl NodeControl for DaemonCluster {
     }
 }
 
-#[async_trait]
+#[async_impl]
 impl Store for DaemonCluster {
     async fn with_state(&self, read: StateReader<'_>) -> Result<(), ClusterError> {
         let manager = self.0.manager()?;
@@ -327,7 +327,7 @@ impl Store for DaemonCluster {
     }
 }
 
-#[async_trait]
+#[async_impl]
 impl Registry for DaemonCluster {
     async fn describe_image(
         &self,

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use futures::stream::{self, BoxStream, StreamExt};
 use parking_lot::{Mutex, MutexGuard};
 use time::OffsetDateTime;
@@ -11,6 +10,7 @@ use tokio_util::sync::CancellationToken;
 use waxseal_api_types::takeover::{
     CancelRequest, FinishRequest, Finished, RunRequest, TakeoverPlan, TakeoverStatus,
 };
+use waxseal_async_impl::async_impl;
 use waxseal_autolock::UnlockKey;
 use waxseal_ca::{JoinToken, RootAuthority, rotation::UnsignedRoot};
 use waxseal_cluster::{
@@ -399,7 +399,7 @@ pub(super) fn node(id: &str, hostname: &str, role: objects::NodeRole) -> objects
     node
 }
 
-#[async_trait]
+#[async_impl]
 impl NodeControl for FakeCluster {
     fn daemon(&self) -> DaemonInfo {
         DaemonInfo {
@@ -633,7 +633,7 @@ impl NodeControl for FakeCluster {
     }
 }
 
-#[async_trait]
+#[async_impl]
 impl Store for FakeCluster {
     async fn with_state(&self, read: StateReader<'_>) -> Result<(), ClusterError> {
         self.check_manager()?;
@@ -712,7 +712,7 @@ impl Store for FakeCluster {
     }
 }
 
-#[async_trait]
+#[async_impl]
 impl Registry for FakeCluster {
     async fn describe_image(
         &self,
@@ -731,7 +731,7 @@ impl Registry for FakeCluster {
     }
 }
 
-#[async_trait]
+#[async_impl]
 impl Takeover for FakeCluster {
     async fn status(&self) -> Result<TakeoverStatus, ClusterError> {
         Ok(TakeoverStatus {

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use tonic::{Request, Response, Status};
+use waxseal_async_impl::async_impl;
 use waxseal_cluster::timestamp;
 use waxseal_wire::{
     FEATURES,
@@ -15,7 +16,7 @@ use crate::context::Core;
 /// The `Hello` gRPC service, which doesn't require a certificate.
 pub(crate) struct HelloService(pub(crate) Arc<Core>);
 
-#[tonic::async_trait]
+#[async_impl]
 impl hello_server::Hello for HelloService {
     async fn greet(
         &self,

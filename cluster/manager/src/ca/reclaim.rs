@@ -10,6 +10,7 @@ use std::{sync::Arc, time::Instant};
 
 use time::OffsetDateTime;
 use tonic::{Code, Request, Response, Status};
+use waxseal_async_impl::async_impl;
 use waxseal_ca::{
     IssuerInfo, PublicKeyDigest, Serial,
     reclaim::{
@@ -54,7 +55,7 @@ const PENDING_REFRESH_SECS: i64 = 60 * 60;
 /// Serves `RootPath` on every manager.
 pub(crate) struct RootPathService(pub(crate) Arc<Core>);
 
-#[tonic::async_trait]
+#[async_impl]
 impl root_path_server::RootPath for RootPathService {
     async fn path(&self, request: Request<PathRequest>) -> Result<Response<PathResponse>, Status> {
         let held = request.into_inner().held;
@@ -92,7 +93,7 @@ impl root_path_server::RootPath for RootPathService {
 /// Serves `Reclaim`.
 pub(crate) struct ReclaimService(pub(crate) Arc<Ca>);
 
-#[tonic::async_trait]
+#[async_impl]
 impl reclaim_server::Reclaim for ReclaimService {
     async fn reclaim(
         &self,

@@ -16,6 +16,7 @@ use time::OffsetDateTime;
 use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tonic::{Request, Response, Status};
+use waxseal_async_impl::async_impl;
 use waxseal_ca::{
     CertificateExpiry, Csr, IssuanceDecision, IssuanceRefusal, IssuanceView, IssuedNode,
     JoinRequest, LiveTls, NodeProfile, NodeRecord, NodeTable, PublicKeyDigest, Role, Serial,
@@ -570,7 +571,7 @@ pub(super) fn new_serial() -> Result<Serial, Status> {
 /// The `CA` gRPC service, which runs on every manager.
 pub(crate) struct CaService(pub(crate) Arc<Core>);
 
-#[tonic::async_trait]
+#[async_impl]
 impl ca_server::Ca for CaService {
     async fn get_root_ca_certificate(
         &self,
@@ -598,7 +599,7 @@ impl ca_server::Ca for CaService {
 /// The `NodeCA` gRPC service.
 pub(crate) struct NodeCaService(pub(crate) Arc<Ca>);
 
-#[tonic::async_trait]
+#[async_impl]
 impl node_ca_server::NodeCa for NodeCaService {
     async fn issue_node_certificate(
         &self,

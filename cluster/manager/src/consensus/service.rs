@@ -19,6 +19,7 @@ use tokio::{sync::Semaphore, time::timeout};
 use tokio_stream::StreamExt;
 use tokio_util::task::TaskTracker;
 use tonic::{Request, Response, Status, Streaming};
+use waxseal_async_impl::async_impl;
 use waxseal_ca::NodeIdentity;
 use waxseal_cluster::timestamp;
 use waxseal_raft_store::{Member, Meta, SnapshotData, SnapshotDraft, StoreError};
@@ -372,7 +373,7 @@ impl RaftService {
     }
 }
 
-#[tonic::async_trait]
+#[async_impl]
 impl raft_server::Raft for RaftService {
     async fn append(
         &self,

@@ -11,6 +11,7 @@ use tokio::sync::{mpsc, watch};
 use tokio_stream::{Stream, StreamExt, wrappers::ReceiverStream};
 use tokio_util::task::TaskTracker;
 use tonic::{Request, Response, Status};
+use waxseal_async_impl::async_impl;
 use waxseal_ca::NodeIdentity;
 use waxseal_cluster::{
     Change,
@@ -161,7 +162,7 @@ impl Dispatcher {
 
 type MessageStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-#[tonic::async_trait]
+#[async_impl]
 impl dispatcher_server::Dispatcher for Dispatcher {
     type SessionStream = MessageStream<SessionMessage>;
     type AssignmentsStream = MessageStream<AssignmentsMessage>;

@@ -7,6 +7,7 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::time::{sleep, timeout};
 use tonic::{Request, Response, Status};
+use waxseal_async_impl::async_impl;
 use waxseal_cluster::{
     Lookup, Refusal, network_name,
     objects::{Actor, AttachContainer, DetachContainer, actor, command::Op},
@@ -34,7 +35,7 @@ const RELEASE_INTERVAL: Duration = Duration::from_millis(50);
 /// swarmkit's `ResourceAllocator` gRPC service, which runs on every manager.
 pub(crate) struct ResourceAllocator(pub(crate) Arc<Core>);
 
-#[tonic::async_trait]
+#[async_impl]
 impl resource_allocator_server::ResourceAllocator for ResourceAllocator {
     async fn attach_network(
         &self,

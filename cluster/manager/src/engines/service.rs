@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use tonic::{Request, Response, Status};
+use waxseal_async_impl::async_impl;
 use waxseal_cluster::objects::{Actor, EngineMove, OfferGate, TakeEngine, actor, command::Op};
 use waxseal_wire::{
     MAX_INTRODUCTIONS,
@@ -30,7 +31,7 @@ impl Engines {
     }
 }
 
-#[tonic::async_trait]
+#[async_impl]
 impl engines_server::Engines for Engines {
     async fn others(
         &self,

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use tonic::{Request, Response, Status};
+use waxseal_async_impl::async_impl;
 use waxseal_wire::{
     Peer,
     swarmkit::{ProcessRaftMessageRequest, ProcessRaftMessageResponse, raft_server},
@@ -19,7 +20,7 @@ const REMOVED: &str = "raft: member was removed from the cluster";
 /// Serves swarmkit's `Raft` to stock managers whose node was taken over.
 pub(crate) struct StockRaft(pub(crate) Arc<Core>);
 
-#[tonic::async_trait]
+#[async_impl]
 impl raft_server::Raft for StockRaft {
     async fn process_raft_message(
         &self,

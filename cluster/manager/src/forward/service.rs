@@ -5,6 +5,7 @@ use std::{pin::Pin, sync::Arc};
 use futures::StreamExt;
 use tokio_stream::Stream;
 use tonic::{Request, Response, Status};
+use waxseal_async_impl::async_impl;
 use waxseal_cluster::{Wiped, audit::Stored};
 use waxseal_wire::{
     Peer,
@@ -42,7 +43,7 @@ fn not_leader_status() -> Status {
     Status::unavailable("this manager is not the swarm leader")
 }
 
-#[tonic::async_trait]
+#[async_impl]
 impl control_server::Control for ControlService {
     type LogsStream = Pin<Box<dyn Stream<Item = Result<LogsResponse, Status>> + Send>>;
 

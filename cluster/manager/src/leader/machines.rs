@@ -9,6 +9,7 @@ use std::{
 };
 
 use tonic::{Code, Request, Response, Status};
+use waxseal_async_impl::async_impl;
 use waxseal_ca::machine::{MachineProofError, MachineStatement};
 use waxseal_cluster::{
     objects::{MachineRecord, NodeState, UnlockMachine, command::Op},
@@ -133,7 +134,7 @@ impl Machines {
     }
 }
 
-#[tonic::async_trait]
+#[async_impl]
 impl machines_server::Machines for Machines {
     async fn unlock(
         &self,

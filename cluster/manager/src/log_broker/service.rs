@@ -6,6 +6,7 @@ use futures::StreamExt;
 use tokio_stream::{Stream, wrappers::ReceiverStream};
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
+use waxseal_async_impl::async_impl;
 use waxseal_wire::{
     logs::LogBatches,
     swarmkit::{
@@ -66,7 +67,7 @@ impl LogBroker {
     }
 }
 
-#[tonic::async_trait]
+#[async_impl]
 impl log_broker_server::LogBroker for LogBroker {
     type ListenSubscriptionsStream =
         Pin<Box<dyn Stream<Item = Result<SubscriptionMessage, Status>> + Send>>;

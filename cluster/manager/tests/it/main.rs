@@ -2,6 +2,7 @@
 
 #![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
+mod async_impl;
 mod calls;
 mod clones;
 mod disks;

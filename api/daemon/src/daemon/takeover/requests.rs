@@ -2,12 +2,12 @@
 
 use std::{path::PathBuf, sync::Arc};
 
-use async_trait::async_trait;
 use tokio::task::block_in_place;
 use waxseal_api::{ClusterError, Store, Takeover};
 use waxseal_api_types::takeover::{
     CancelRequest, FinishRequest, Finished, RunRequest, TakeoverPlan, TakeoverStatus,
 };
+use waxseal_async_impl::async_impl;
 use waxseal_autolock::LocalNodeState;
 use waxseal_cluster::{
     chain_text,
@@ -40,7 +40,7 @@ fn texts(paths: Vec<PathBuf>) -> Vec<String> {
     paths.iter().map(|it| it.display().to_string()).collect()
 }
 
-#[async_trait]
+#[async_impl]
 impl Takeover for DaemonCluster {
     async fn status(&self) -> Result<TakeoverStatus, ClusterError> {
         let daemon = &self.0;

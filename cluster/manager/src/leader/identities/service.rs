@@ -4,6 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use futures::{StreamExt, stream, stream::BoxStream};
 use tonic::{Request, Response, Status};
+use waxseal_async_impl::async_impl;
 use waxseal_ca::SERIAL_BYTES;
 use waxseal_cluster::{
     Refusal,
@@ -32,7 +33,7 @@ pub(crate) struct IdentitiesService {
     pub(crate) sessions: Arc<Sessions>,
 }
 
-#[tonic::async_trait]
+#[async_impl]
 impl identities_server::Identities for IdentitiesService {
     type WatchStream = BoxStream<'static, Result<IdentityView, Status>>;
 
