@@ -15,7 +15,7 @@ use std::{
 use tokio::{
     net::{TcpListener, TcpStream},
     sync::{Semaphore, broadcast},
-    time::{sleep, timeout},
+    time::{MissedTickBehavior, interval, sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
 use waxseal_cluster::{
@@ -64,7 +64,7 @@ impl GossipRelay {
             match TcpListener::bind((self.address, GOSSIP_PORT)).await {
                 Ok(listener) => {
                     was_busy = false;
-                    self.serve(listener).await;
+                    self.serve(listener, changes.subscribe()).await;
                 }
                 Err(error) => {
                     if !was_busy {
@@ -106,17 +106,27 @@ impl GossipRelay {
         })
     }
 
-    async fn serve(self: &Arc<Self>, listener: TcpListener) {
+    async fn serve(
+        self: &Arc<Self>,
+        listener: TcpListener,
+        mut changes: broadcast::Receiver<ChangeRecord>,
+    ) {
         let exchanges = Arc::new(Semaphore::new(MAX_EXCHANGES));
+        // The first tick is immediate, which covers changes from before the subscription.
+        let mut checks = interval(CHECK_INTERVAL);
+        checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let accepted = tokio::select! {
-                accepted = listener.accept() => accepted,
-                () = sleep(CHECK_INTERVAL) => {
-                    if self.is_needed() {
-                        continue;
-                    }
-                    return;
+                accepted = listener.accept() => Some(accepted),
+                _ = checks.tick() => None,
+                // A new engine on this host needs the port immediately.
+                () = engine_added(&mut changes) => None,
+            };
+            let Some(accepted) = accepted else {
+                if self.is_needed() {
+                    continue;
                 }
+                return;
             };
             let Ok((newcomer, from)) = accepted else {
                 // The error may be temporary, such as too many open files.
