@@ -60,6 +60,24 @@ impl Gate {
         })
     }
 
+    /// Calls [`Gate::expect`], or returns `None` if the engine has already moved here. The move
+    /// can't finish between the check and the change.
+    ///
+    /// # Errors
+    /// Fails if `roots`, the cluster's roots in PEM format, is invalid.
+    pub fn expect_unless_adopted(
+        &self,
+        former_id: &str,
+        node_id: &str,
+        roots: &[u8],
+    ) -> Result<Option<GateOffer>, waxseal_ca::TrustError> {
+        let _adoption = self.context.adoption.lock();
+        if self.has_adopted(former_id) {
+            return Ok(None);
+        }
+        self.expect(former_id, node_id, roots).map(Some)
+    }
+
     /// Sets the description of an expected engine, until the engine sends its own. A node that
     /// reported no engine in the meantime would have its tasks stopped.
     pub fn assume_description(&self, description: NodeDescription) {
@@ -113,6 +131,7 @@ impl GateContext {
 
     /// Stops accepting the previous certificate, now that the engine has one from the gate.
     pub(crate) fn finish_adoption(&self) {
+        let _adoption = self.adoption.lock();
         if self.former_roots().is_empty() {
             return;
         }

@@ -71,6 +71,8 @@ pub(crate) struct GateContext {
     pub(crate) joining: Mutex<Option<OpenJoin>>,
     /// Set while the engine is being handed to a stock swarm.
     pub(crate) release: Mutex<Option<Arc<Release>>>,
+    /// Prevents an adoption from finishing while the gate decides whether to expect the engine.
+    pub(crate) adoption: Mutex<()>,
     /// True once the gate has opened its port.
     pub(crate) is_listening: AtomicBool,
     /// Whether the engine is behind the gate, and so leaves the gate's gossip port free.
@@ -174,6 +176,7 @@ impl GateContext {
             engine_is_new: AtomicBool::new(false),
             joining: Mutex::default(),
             release: Mutex::default(),
+            adoption: Mutex::new(()),
             is_listening: AtomicBool::new(false),
         }
     }

@@ -190,4 +190,6 @@ async fn only_the_engine_of_this_host_is_served() {
     session.unwrap();
     arrived.unwrap();
     assert!(gate.has_adopted("node") && !gate.has_adopted("other"));
+    let offer = gate.expect_unless_adopted("node", "node", &root).unwrap();
+    assert!(offer.is_none() && !gate.is_engine_moving());
 }

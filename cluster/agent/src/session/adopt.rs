@@ -61,8 +61,8 @@ async fn adopt(
     engine: &str,
 ) -> Result<(), Box<dyn Error + Send + Sync>> {
     let mut engines = channel.engines();
-    if !gate.has_adopted(engine) {
-        let offer = gate.expect(engine, &context.node_id, context.tls.trust().pem())?;
+    let offer = gate.expect_unless_adopted(engine, &context.node_id, context.tls.trust().pem())?;
+    if let Some(offer) = offer {
         let offer = OfferGateRequest {
             engine_node_id: engine.to_owned(),
             gate_id: offer.gate_id,
