@@ -65,9 +65,14 @@ pub(super) fn check_unchanged(body: &InitBody, cluster: &Cluster) -> Result<(), 
     // The Docker CLI sends the default subnet size even if the flag is absent.
     let has_size =
         body.subnet_size != 0 && (body.subnet_size != DEFAULT_SUBNET_SIZE || !pools.is_empty());
+    let subnet_size = match cluster.subnet_size {
+        // A swarm that was taken over from Docker can store 0 for the default.
+        0 => DEFAULT_SUBNET_SIZE,
+        size => size,
+    };
     let flag = if !pools.is_empty() && pools != cluster.default_addr_pool && !has_default_pool {
         "--default-addr-pool"
-    } else if has_size && body.subnet_size != cluster.subnet_size {
+    } else if has_size && body.subnet_size != subnet_size {
         "--default-addr-pool-mask-length"
     } else if body.data_path_port != 0 && body.data_path_port != cluster.data_path_port {
         "--data-path-port"
@@ -131,6 +136,16 @@ mod tests {
 
     fn init(body: Value) -> Result<Settings, ApiError> {
         settings(&serde_json::from_value(body).unwrap())
+    }
+
+    #[test]
+    fn a_stored_subnet_size_of_zero_matches_the_default() {
+        let check = |size: u32| {
+            let body = json!({"DefaultAddrPool": [DEFAULT_POOL], "SubnetSize": size});
+            check_unchanged(&serde_json::from_value(body).unwrap(), &Cluster::default())
+        };
+        check(24).unwrap();
+        assert!(check(26).unwrap_err().message.contains("mask-length"));
     }
 
     #[test]
