@@ -7,7 +7,7 @@ use waxseal_tests::{
     DaemonOptions, Managers, Switch, Waxseal, eventually, local_scenario, scenario,
 };
 
-use super::{SOON, options, warns, works, write};
+use super::{SOON, traced, warns, works, write};
 
 #[test]
 fn a_manager_unlocks_itself_with_a_command() -> Result<()> {
@@ -29,7 +29,7 @@ fn a_manager_unlocks_itself_with_a_command() -> Result<()> {
             "--unlock-key-save-command",
             &words[1],
         ];
-        let mut node = Waxseal::start(scene, "node", &options(&words))?;
+        let mut node = Waxseal::start(scene, "node", &traced(&words))?;
         node.init(&["--autolock"])?;
         // 1. The first key is stored automatically, and so is the next.
         works(&node)?;

@@ -5,14 +5,14 @@ use std::{fs, os::unix::fs::PermissionsExt};
 use anyhow::{Result, ensure};
 use waxseal_tests::{Waxseal, eventually, local_scenario};
 
-use super::{SOON, options, warns, works, write};
+use super::{SOON, options, traced, warns, works, write};
 
 #[test]
 fn a_manager_unlocks_itself_with_a_file() -> Result<()> {
     local_scenario("unlock-file", |scene| {
         let file = scene.dir().join("unlock key");
         let shown = file.display().to_string();
-        let mut node = Waxseal::start(scene, "node", &options(&["--unlock-key-file", &shown]))?;
+        let mut node = Waxseal::start(scene, "node", &traced(&["--unlock-key-file", &shown]))?;
         node.init(&["--autolock"])?;
         let first = node.unlock_key()?;
         // 1. A missing file causes a warning both before and after a restart. A manual unlock still

@@ -24,6 +24,14 @@ fn options(words: &[&str]) -> DaemonOptions {
     }
 }
 
+/// Returns the same options for a daemon whose log the scenario searches for keys.
+fn traced(words: &[&str]) -> DaemonOptions {
+    DaemonOptions {
+        full_trace: true,
+        ..options(words)
+    }
+}
+
 fn write(path: &Path, text: &str, mode: u32) -> Result<()> {
     fs::write(path, text)?;
     fs::set_permissions(path, fs::Permissions::from_mode(mode))?;

@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use waxseal_tests::{Waxseal, local_scenario};
 
-use super::{options, warns};
+use super::{traced, warns};
 
 fn split(node: &Waxseal) -> Result<Vec<String>> {
     let words = [
@@ -41,7 +41,7 @@ fn refused(node: &Waxseal, share: &str, why: &str) -> Result<()> {
 #[test]
 fn shares_unlock_a_manager_together_until_the_key_is_rotated() -> Result<()> {
     local_scenario("unlock-shares", |scene| {
-        let mut node = Waxseal::start(scene, "node", &options(&[]))?;
+        let mut node = Waxseal::start(scene, "node", &traced(&[]))?;
         node.init(&[])?;
         let said = node.cli.fails(&["unlock-key", "split"])?;
         ensure!(said.contains("autolock is disabled"), "{said}");
