@@ -112,7 +112,13 @@ impl RaftNode {
     /// acknowledged before the call.
     async fn confirm(self) -> bool {
         let confirmed = time::timeout(CONFIRM_TIMEOUT, self.raft.ensure_linearizable()).await;
-        matches!(confirmed, Ok(Ok(_)))
+        let is_confirmed = matches!(confirmed, Ok(Ok(_)));
+        if !is_confirmed {
+            // A call to a manager that is known to be down fails immediately, so the caller's
+            // retries would otherwise use a whole CPU.
+            sleep(CHECK_INTERVAL).await;
+        }
+        is_confirmed
     }
 
     pub(crate) fn publish(&self, leader: Leader) {
