@@ -20,7 +20,8 @@ const COMMAND: &str = "tests/simulation/run";
 #[command(
     bin_name = COMMAND,
     group = ArgGroup::new("selection").required(true),
-    after_help = "Set WAXSEAL_LOG=waxseal=debug with --seed to print the daemons' logs.\n\n\
+    after_help = "Set WAXSEAL_LOG=waxseal=debug with --seed to print the daemons' logs. Set \
+                  WAXSEAL_OPTIMIZE=1 for a slower build that runs seeds faster.\n\n\
                   Exits with 1 if a seed has a new failure, and with 2 if the simulator can't run."
 )]
 struct Args {
@@ -169,9 +170,10 @@ impl Totals {
         }
         println!("seed {seed}: FAILED: {failure}");
         println!("  files and logs: {}", run.keep().display());
+        let schedule = args.schedule.as_ref().map(|_| run.keep().join("schedule"));
         println!(
             "  replay: {}",
-            replay_command(args, seed, args.schedule.as_ref())
+            replay_command(args, seed, schedule.as_ref())
         );
         self.failed.push(run);
     }

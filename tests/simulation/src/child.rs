@@ -41,15 +41,15 @@ pub struct Outcome {
     pub cpu_time: Duration,
 }
 
-/// Runs a test in the simulator, with the seed in `WAXSEAL_SEED` or else with seed 1. This call must
-/// be the test's entire body.
+/// Runs a test in the simulator, with the seed in `WAXSEAL_SEED`. The default is 1, or a random
+/// seed in a long run. This call must be the test's entire body.
 ///
 /// # Errors
 /// Returns the error from `test`, with the path of the hosts' files and logs.
 pub fn simulate(test: impl FnOnce() -> Result<()> + Send + 'static) -> Result<()> {
     run_if_child(|_| test());
-    let seed = env::var("WAXSEAL_SEED").map_or(Ok(1), |text| text.parse());
-    let seed = seed.context("WAXSEAL_SEED must be a number")?;
+    let is_chosen = waxseal_tests::long_run() || env::var_os("WAXSEAL_SEED").is_some();
+    let seed = if is_chosen { waxseal_tests::seed()? } else { 1 };
     let dir = scratch_dir()?;
     let output = command(seed, dir.path())?.output()?;
     print!(
@@ -74,6 +74,11 @@ pub(crate) fn scratch_dir() -> io::Result<TempDir> {
 
 /// Returns the command that starts a child. In a test binary, the child runs only the calling test.
 pub(crate) fn command(seed: u64, dir: &Path) -> Result<Command> {
+    if let Ok(filter) = env::var(LOG_VARIABLE) {
+        filter
+            .parse::<Targets>()
+            .context("WAXSEAL_LOG must be a filter such as waxseal=debug")?;
+    }
     // Unlike the executable's path, this link still works after a rebuild.
     let mut command = Command::new("/proc/self/exe");
     let test = thread::current()

@@ -1,9 +1,9 @@
-//! An operator who does exactly what `waxseal status` advises, and checks its conditions honestly.
+//! An operator who follows the advice from `waxseal status` exactly, if its conditions are met.
 //!
 //! The checks make no allowance for what this operator does, so advice that costs the quorum or
 //! loses data fails the run. Advice with a command that isn't handled here fails the run too.
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 
 use super::{
     changes::report,
@@ -21,7 +21,7 @@ enum Action {
     FreeSpace,
     SetClock,
     Restart,
-    /// Leave the cluster and join again.
+    /// Leave the cluster, and join again if the advice includes that.
     Rejoin,
     RejoinNamedHosts,
     /// Remove this manager through another manager, and then rejoin.
@@ -34,7 +34,7 @@ enum Action {
 }
 
 /// The first entry that the advice starts with applies.
-const ACTIONS: [(&str, Action); 27] = [
+const ACTIONS: &[(&str, Action)] = &[
     ("run waxseal unlock", Action::Unlock),
     ("free up space", Action::FreeSpace),
     ("check this host's clock", Action::SetClock),
@@ -57,7 +57,7 @@ const ACTIONS: [(&str, Action); 27] = [
     ),
     ("run waxseal node", Action::RunCommands),
     ("run waxseal ca status", Action::RunCommands),
-    ("start n", Action::RunCommandsIfGone),
+    ("start ", Action::RunCommandsIfGone),
     // `Cluster::recover` follows this advice.
     (
         "if the other managers are permanently lost",
@@ -71,10 +71,7 @@ const ACTIONS: [(&str, Action); 27] = [
     ("or run the waxseal swarm join command", Action::Nothing),
     ("run waxseal swarm join-token manager", Action::Nothing),
     ("run waxseal secret ps", Action::Nothing),
-    ("start ", Action::Nothing),
-    ("wait ", Action::Nothing),
-    ("copy the data directory", Action::Nothing),
-    ("decide which", Action::Nothing),
+    ("wait while the node retries", Action::Nothing),
 ];
 
 impl Cluster {
@@ -95,6 +92,13 @@ impl Cluster {
                 && member.status.next.contains(&advice)
             {
                 say(format_args!("  {name} advises: {advice}"));
+                let keepers =
+                    self.names(|it| it.vote != Vote::None && it.condition != Condition::Destroyed);
+                let has_only_copy = keepers == [name] && self.members[&name].vote == Vote::Certain;
+                ensure!(
+                    !(has_only_copy && matches!(action, Action::Rejoin)),
+                    "advice: {name} has the only copy, but advises {advice:?}"
+                );
                 report(self.act(name, action, &advice));
             }
         }
@@ -106,9 +110,10 @@ impl Cluster {
             .split([' ', ','])
             .flat_map(|it| HostName::try_from(it.to_owned()));
         let named: Vec<_> = named.collect();
-        let are_gone = named
-            .iter()
-            .all(|it| self.members[it].condition == Condition::Destroyed);
+        let are_gone = !named.is_empty()
+            && named
+                .iter()
+                .all(|it| self.members[it].condition == Condition::Destroyed);
         let (operator, peer) = (self.operator(), self.leader().map(|it| it.node.remote()));
         let member = self.members.get_mut(&name).context("the host is missing")?;
         match action {
@@ -170,13 +175,19 @@ impl Cluster {
             "the operator followed the advice {advice:?} on {name}: {status}"
         ));
         cli.ok_line("swarm leave --force")?;
-        self.join(name, role)
+        if advice.contains("join") {
+            self.join(name, role)?;
+        }
+        Ok(())
     }
 }
 
 /// Returns the complete commands in a piece of advice, without the program's name.
 fn commands(advice: &str) -> Vec<String> {
     let command = |text: &str| {
+        if let Some((quoted, _)) = text.split_once('`').filter(|(it, _)| !it.ends_with(' ')) {
+            return Some(quoted.to_owned());
+        }
         let words: Vec<_> = text.split([',', ';']).next()?.split(' ').collect();
         let is_argument = |word: &&&str| word.starts_with("--") || word.len() == NODE_ID_LENGTH;
         let words = &words[..2 + words.get(2..)?.iter().take_while(is_argument).count()];

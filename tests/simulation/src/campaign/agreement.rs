@@ -1,6 +1,6 @@
 //! Checks that each node's session, role, certificate, and Raft membership agree.
 
-use std::{collections::BTreeSet, fs};
+use std::collections::BTreeSet;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
@@ -8,7 +8,10 @@ use waxseal_api_types::{WarningCode, managers::Managers};
 use waxseal_ca::{Clock, SystemClock};
 use x509_parser::pem::parse_x509_pem;
 
-use super::cluster::{Cluster, Member, Membership};
+use super::{
+    cluster::{Cluster, Member, Membership},
+    step::{HostName, Key, Step},
+};
 
 impl Cluster {
     pub(super) fn check_agreement(&self) -> Result<()> {
@@ -39,8 +42,39 @@ impl Cluster {
         let are_unused = old_issuers.all(|it| it["kept_open_by"][0].is_null());
         ensure!(
             ca["rotating"] == false && are_unused,
-            "rotation: it doesn't finish: {ca}"
+            "rotation: the CA rotation didn't finish: {ca}"
         );
+        Ok(())
+    }
+
+    /// Requires that each acknowledged change took effect, unless something may have undone it.
+    pub(super) fn check_effects(&self) -> Result<()> {
+        let has_role = |name: HostName, role: Option<&str>| {
+            let requests = self
+                .recent_steps
+                .iter()
+                .filter(|it| it.changes_role_of(name));
+            let member = &self.members[&name];
+            requests.count() > 1 || !member.is_healthy() || member.status.role.as_deref() == role
+        };
+        let has_renewed = |it: &Member| {
+            !it.is_healthy() || it.is_inactive() || it.read_certificate() != it.certificate
+        };
+        let is_aborted = self.recent_steps.contains(&Step::Rotate(Key::Abort));
+        for step in self.acknowledged.iter().filter(|_| self.notes.is_empty()) {
+            let took_effect = match *step {
+                Step::Join(name, role) => has_role(name, Some(role.as_str())),
+                Step::Promote(name) => has_role(name, Some("manager")),
+                Step::Demote(name) => has_role(name, Some("worker")),
+                Step::Leave(name) | Step::Remove(name) => has_role(name, None),
+                Step::Renew(name) => has_renewed(&self.members[&name]),
+                Step::Rotate(Key::NodeCa | Key::CompromisedNodeCa) => {
+                    is_aborted || self.healthy().all(has_renewed)
+                }
+                _ => true,
+            };
+            ensure!(took_effect, "effect: `{step}` succeeded but had no effect");
+        }
         Ok(())
     }
 
@@ -50,7 +84,7 @@ impl Cluster {
             codes.any(|it| matches!(it, WarningCode::NoSession | WarningCode::RejoinPending));
         ensure!(
             member.status.state == "active" && !is_cut_off,
-            "session: {} has none: {}",
+            "session: {} has no session: {}",
             member.node.name,
             self.summarize(member)
         );
@@ -107,13 +141,9 @@ fn check_membership(member: &Member, leader: &Member, voters: &BTreeSet<&str>) -
 
 /// Compares the certificate on a node's disk with its role and with the leader's record.
 fn check_certificate(member: &Member, issued: &Value) -> Result<()> {
-    let file = fs::read(
-        member
-            .node
-            .data_root()
-            .join("swarm/certificates/swarm-node.crt"),
-    );
-    let (_, pem) = parse_x509_pem(&file.context("certificate")?).context("certificate")?;
+    let file = member.read_certificate();
+    let (_, pem) = parse_x509_pem(&file.context("certificate: the file is missing")?)
+        .context("certificate")?;
     let certificate = pem.parse_x509().context("certificate")?;
     let role = member.status.role.as_deref().unwrap_or_default();
     let subject = certificate.subject().to_string();

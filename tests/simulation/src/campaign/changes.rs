@@ -75,14 +75,17 @@ impl Cluster {
         self.await_commands();
         ensure!(
             !self.has_commands() && !self.has_failed_command,
-            "command: a command didn't succeed; see the transcript"
+            "command: a change failed or was skipped"
         );
         Ok(())
     }
 
     pub(super) fn has_commands(&mut self) -> bool {
         for command in self.commands.extract_if(.., |it| it.is_finished()) {
-            self.has_failed_command |= !command.join().unwrap_or(false);
+            match command.join() {
+                Ok(Some(step)) => self.acknowledged.push(step),
+                _ => self.has_failed_command = true,
+            }
         }
         !self.commands.is_empty()
     }
@@ -90,7 +93,7 @@ impl Cluster {
     pub(super) fn join(&mut self, name: HostName, role: Role) -> Result<()> {
         let member = self.member(name)?;
         if !member.is_healthy() || member.observe().is_err() || !member.is_inactive() {
-            return Ok(());
+            return self.skip_step("the host is faulty or already in a cluster");
         }
         let (cli, own) = (member.node.cli.clone(), member.node.remote());
         self.spawn(move |operator| {
@@ -113,10 +116,16 @@ impl Cluster {
         let member = self.member(name)?;
         if member.role.is_none() && member.observe().is_ok() && member.status.state == "pending" {
             let cli = member.node.cli.clone();
-            self.note(format!("the operator canceled the join of {name}"));
+            let is_calm = self
+                .members
+                .values()
+                .all(|it| it.is_healthy() || it.role.is_none() && it.vote == Vote::None);
+            let when = if is_calm { "" } else { " during a fault" };
+            self.note(format!("the operator canceled the join of {name}{when}"));
             self.spawn(move |_| cli.ok_line("swarm leave --force").map(drop));
+            return Ok(());
         }
-        Ok(())
+        self.skip_step("the host isn't joining")
     }
 
     pub(super) fn promote(&mut self, name: HostName) -> Result<()> {
@@ -199,7 +208,7 @@ impl Cluster {
     /// nobody could unlock them.
     fn rotate_unlock_key(&mut self) -> Result<()> {
         if !self.keyring.is_used() || !self.must_have_quorum() {
-            return Ok(());
+            return self.skip_step("autolock is off, or too few managers are healthy");
         }
         self.check_majority()?;
         let Some((_, cli)) = self
@@ -208,9 +217,11 @@ impl Cluster {
             .pop()
             .filter(|(_, it)| it.ok_line("unlock-key -q").is_ok())
         else {
-            return Ok(());
+            return self.skip_step("the manager can't read the unlock key");
         };
-        report(cli.ok_line("unlock-key -q --rotate").map(drop));
+        let rotated = cli.ok_line("unlock-key -q --rotate");
+        self.has_failed_command |= rotated.is_err();
+        report(rotated.map(drop));
         self.wait_until(|cluster| {
             let manager = cluster.healthy().find(|it| it.is_manager());
             let cli = manager
@@ -222,18 +233,33 @@ impl Cluster {
         })
     }
 
+    /// Records that the current step doesn't apply, so that `confirm` fails.
+    pub(super) fn skip_step(&mut self, reason: &str) -> Result<()> {
+        say(format_args!("  skipped: {reason}"));
+        self.has_failed_command = true;
+        Ok(())
+    }
+
     fn node_id(&mut self, name: HostName) -> Result<Option<String>> {
         let member = self.member(name)?;
         if member.status.node_id.is_none() && member.is_healthy() {
             report(member.observe());
         }
-        Ok(member.status.node_id.clone())
+        let id = member.status.node_id.clone();
+        if id.is_none() {
+            self.skip_step("the host isn't in the cluster")?;
+        }
+        Ok(id)
     }
 
     fn spawn(&mut self, work: impl FnOnce(&Operator) -> Result<()> + Send + 'static) {
         let operator = self.operator();
+        let step = self.recent_steps.last().copied().unwrap_or(Step::Settle);
         self.commands.push(thread::spawn(move || {
-            work(&operator).map_err(|error| report(Err(error))).is_ok()
+            work(&operator)
+                .map(|()| step)
+                .map_err(|error| report(Err(error)))
+                .ok()
         }));
     }
 }

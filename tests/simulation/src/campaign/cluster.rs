@@ -34,8 +34,10 @@ pub(super) struct Cluster {
     pub(super) markers: Vec<Marker>,
     /// The path of the latest backup, and the markers in it.
     pub(super) backup: Option<(String, Vec<Marker>)>,
-    /// The commands that are running in the background. Each returns true if it succeeded.
-    pub(super) commands: Vec<JoinHandle<bool>>,
+    /// The commands that are running in the background. Each returns its step if it succeeded.
+    pub(super) commands: Vec<JoinHandle<Option<Step>>>,
+    /// The recent steps whose commands succeeded.
+    pub(super) acknowledged: Vec<Step>,
     pub(super) has_failed_command: bool,
     pub(super) last_fault: Option<Instant>,
     /// The leader when the nodes last agreed.
@@ -50,6 +52,8 @@ pub(super) struct Member {
     pub(super) node: Node,
     /// The node's role when the nodes last agreed.
     pub(super) role: Option<Role>,
+    /// The node's certificate at that time.
+    pub(super) certificate: Option<Vec<u8>>,
     /// The last status that the daemon returned.
     pub(super) status: NodeStatus,
     pub(super) condition: Condition,
@@ -99,6 +103,7 @@ impl Cluster {
             markers: Vec::new(),
             backup: None,
             commands: Vec::new(),
+            acknowledged: Vec::new(),
             has_failed_command: false,
             last_fault: None,
             settled_leader: None,
@@ -179,7 +184,7 @@ impl Cluster {
                 .fault(name)?
                 .host
                 .set_clock(time::Duration::seconds(seconds)),
-            Step::SkipDays(days) => crate::skip(Duration::from_hours(24) * days),
+            Step::SkipDays(days) => crate::skip(Duration::from_hours(24) * days.into()),
             Step::Mend(from, to) => self.mend(from, to)?,
             Step::Start(name) => self.start(name)?,
             Step::Heal(name) => self.heal(name)?,
@@ -205,6 +210,7 @@ impl Cluster {
             let member = Member {
                 node,
                 role: None,
+                certificate: None,
                 status: NodeStatus::default(),
                 condition: Condition::Healthy,
                 vote: Vote::None,
@@ -231,7 +237,7 @@ impl Cluster {
         self.healthy().find(|it| it.is_leader())
     }
 
-    /// Returns true if the healthy hosts have a quorum, however far the role changes have gotten.
+    /// Returns true if the healthy hosts have a quorum at every stage of the role changes.
     pub(super) fn must_have_quorum(&self) -> bool {
         let counts = |it: &&Member| matches!(it.vote, Vote::Certain | Vote::Guarded);
         let missing = self
@@ -261,7 +267,15 @@ impl Cluster {
     /// Describes a host by its last status.
     pub(super) fn summarize(&self, member: &Member) -> String {
         if !member.is_healthy() {
-            return format!("{:?}", member.condition).to_lowercase();
+            let mut leaders = self
+                .healthy()
+                .filter_map(|it| it.status.group.as_ref()?.leader.as_deref());
+            let leads = if leaders.any(|id| id == member.id()) {
+                ", but still the leader"
+            } else {
+                ""
+            };
+            return format!("{:?}{leads}", member.condition).to_lowercase();
         }
         let status = &member.status;
         let host_at = |addr: &String| {
@@ -327,6 +341,15 @@ impl Member {
             .and_then(|it| it.expect(200));
         let response = response.with_context(|| format!("read: {path} on {}", self.node.name))?;
         Ok(serde_json::from_slice(&response.body)?)
+    }
+
+    pub(super) fn read_certificate(&self) -> Option<Vec<u8>> {
+        std::fs::read(
+            self.node
+                .data_root()
+                .join("swarm/certificates/swarm-node.crt"),
+        )
+        .ok()
     }
 
     /// Returns the node ID, or an empty string if the host isn't in a cluster.

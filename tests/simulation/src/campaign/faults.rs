@@ -47,7 +47,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Blames the sender, unless the receiver is already faulty.
+    /// Marks the sender as faulty, unless the receiver is already faulty.
     pub(super) fn cut(&mut self, from: HostName, to: HostName) -> Result<()> {
         let receiver = self.member(to)?;
         let (host, blamed) = (

@@ -218,10 +218,11 @@ impl Generator {
         let name = self.spares.remove(0);
         self.steps.push(Step::Join(name, role));
         self.targets.push(name);
-        if self.one_in(4) {
-            let time = self.random.below(150) as u32;
+        if self.one_in(3) {
+            // A worker joins in about 80 ms, and a manager takes about 100 ms longer.
+            let time = self.random.below(100) as u32 + 70 * u32::from(role == Role::Manager);
             self.steps
-                .extend([Step::Wait(time), Step::CancelJoin(name)]);
+                .extend([Step::Wait(time), Step::CancelJoin(name), Step::Await]);
         } else if role == Role::Manager {
             self.managers.push(name);
         } else {

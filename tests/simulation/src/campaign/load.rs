@@ -19,7 +19,7 @@ use waxseal_tests::{
 };
 
 use super::{
-    cluster::{Cluster, Member, Vote},
+    cluster::{Cluster, Member, Membership, Vote},
     say,
     step::HostName,
 };
@@ -43,6 +43,8 @@ pub(super) struct Marker {
     name: String,
     /// The managers that have returned this marker.
     pub(super) holders: BTreeSet<HostName>,
+    /// The IDs of the nodes that had joined before this marker was written.
+    pub(super) nodes: Vec<String>,
 }
 
 impl Load {
@@ -85,7 +87,13 @@ impl Cluster {
         created
             .and_then(|it| it.expect(201))
             .context("quorum: a write fails")?;
+        let nodes = self
+            .members
+            .values()
+            .filter(|it| it.membership == Membership::Required);
+        let nodes = nodes.map(|it| it.id().to_owned()).collect();
         self.markers.push(Marker {
+            nodes,
             name,
             holders: BTreeSet::new(),
         });
@@ -159,6 +167,20 @@ impl Cluster {
 
     /// Like `end_load`, but first adds the final state, the tasks, and every manager's audit log.
     pub(super) fn finish_load(&mut self) -> Result<()> {
+        self.wait_until(|cluster| {
+            let (leader, load) = cluster
+                .leader()
+                .zip(cluster.load.as_ref())
+                .context("load: no leader")?;
+            let values = load.clients.read_all(&leader.node.engine).context("load")?;
+            // Otherwise, the checks below would have nothing to find.
+            load.burst();
+            ensure!(
+                values.values().any(|it| *it > 1),
+                "load: no secret was updated"
+            );
+            Ok(())
+        })?;
         self.load.as_mut().context("no clients")?.clients.stop()?;
         self.wait_until(|cluster| cluster.check_tasks().context("tasks"))?;
         self.wait_until(|cluster| cluster.record_audit_logs().context("audit"))?;

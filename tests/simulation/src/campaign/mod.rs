@@ -19,7 +19,7 @@ use std::{
     io::Write,
 };
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 
 use self::{
     cluster::Cluster,
@@ -34,6 +34,8 @@ pub(crate) const PLAYED_FILE: &str = "played";
 pub(crate) const ENDING_FILE: &str = "ending";
 /// Number of rounds in a generated schedule. Longer schedules take longer to reduce.
 const ROUNDS: usize = 12;
+/// A daemon that averages more than this is retrying without a pause.
+const MAX_ERRORS_PER_SECOND: u64 = 200;
 
 /// Plays a schedule, or generates one from the seed. Playing a generated schedule with the same seed
 /// repeats the run exactly.
@@ -71,14 +73,26 @@ pub(crate) fn play(seed: u64, schedule: Option<Schedule>) -> Result<()> {
             }
         }
         cluster.settle()?;
-        cluster.finish_load()
+        cluster.finish_load()?;
+        check_logs(&cluster)
     };
     run().or_else(|error| {
         fs::write(ENDING_FILE, ending(&cluster, authority, unlock))?;
-        // An inconsistent history is worse than any other failure, and a known one must not hide it.
+        // An inconsistent history is the most serious failure, so known failures must not hide it.
         let error = cluster.end_load().err().unwrap_or(error);
-        bail!("{error:#}\n{}", cluster.describe())
+        bail!("{error:#}\n  {first}\n{}", cluster.describe())
     })
+}
+
+fn check_logs(cluster: &Cluster) -> Result<()> {
+    let limit = MAX_ERRORS_PER_SECOND * (os::elapsed().as_secs() + 1);
+    for (name, member) in &cluster.members {
+        let errors = fs::read_to_string(member.node.log())?
+            .matches(" ERROR ")
+            .count();
+        ensure!(errors as u64 <= limit, "log: {name} logged {errors} errors");
+    }
+    Ok(())
 }
 
 /// Returns the recent steps, with the hosts renamed to fit a new cluster of the same shape.

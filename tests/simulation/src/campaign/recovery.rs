@@ -56,7 +56,7 @@ impl Cluster {
             let has_advice = !survivors.is_empty() || !has_state;
             ensure!(
                 has_advice || cluster.write_marker().is_ok(),
-                "advice: no manager says how to regain the quorum"
+                "advice: no status explains how to regain the quorum"
             );
             Ok(())
         })?;
@@ -82,9 +82,9 @@ impl Cluster {
             && member.is_manager()
         {
             self.end_commands();
-            self.force(name, &[name])?;
+            return self.force(name, &[name]);
         }
-        Ok(())
+        self.skip_step("the host isn't the only running manager")
     }
 
     fn force(&mut self, name: HostName, holders: &[HostName]) -> Result<()> {
@@ -119,9 +119,11 @@ impl Cluster {
 
     /// Makes one host the only manager, and tells the workers its address.
     fn start_over(&mut self, manager: HostName) -> Result<()> {
+        let recorded = self.markers.last().map_or(&[][..], |it| &it.nodes);
         for (name, member) in &mut self.members {
             (member.vote, member.membership) = match member.vote {
                 _ if *name == manager => (Vote::Certain, Membership::Required),
+                Vote::None if recorded.iter().any(|id| id == member.id()) => continue,
                 // The recovered state may be older than the node.
                 Vote::None => (Vote::None, Membership::Optional),
                 _ => (Vote::None, Membership::Ended),

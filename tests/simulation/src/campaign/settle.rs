@@ -11,6 +11,7 @@ use serde_json::Value;
 use super::{
     changes::report,
     cluster::{Cluster, Member, Membership, Vote},
+    say,
     step::{HostName, Role, Step},
 };
 
@@ -46,10 +47,12 @@ impl Cluster {
             }
             cluster.remove_lost_nodes()?;
             cluster.check_agreement()?;
+            cluster.check_effects()?;
             cluster.write_marker()
         })?;
         self.wait_until(|cluster| cluster.read_markers())?;
         for member in self.members.values_mut() {
+            member.certificate = member.read_certificate();
             (member.role, member.vote, member.membership) =
                 if !member.is_healthy() || member.is_inactive() {
                     (None, Vote::None, Membership::Optional)
@@ -63,6 +66,7 @@ impl Cluster {
         self.settled_leader = self.names(|it| it.is_healthy() && it.is_leader()).pop();
         self.recent_steps.clear();
         self.notes.clear();
+        self.acknowledged.clear();
         self.has_failed_command = false;
         Ok(())
     }
@@ -97,7 +101,7 @@ impl Cluster {
     ) -> Result<()> {
         let began = Instant::now();
         loop {
-            // Observations are outdated if a command finishes after them.
+            // A status is stale if a command finishes after the status was read.
             self.has_commands();
             let names = self.names(Member::is_healthy);
             let tended: Vec<_> = names.into_iter().map(|name| self.tend(name)).collect();
@@ -129,7 +133,10 @@ impl Cluster {
                 }
                 member.membership = Membership::Optional;
             }
-            "error" if std::mem::take(&mut member.had_full_disk) => member.node.restart()?,
+            "error" if std::mem::take(&mut member.had_full_disk) => {
+                say(format_args!("  restarting {name} after its disk was full"));
+                member.node.restart()?;
+            }
             _ => return Ok(()),
         }
         member.observe()
@@ -190,6 +197,7 @@ fn approve_returns(leader: &Member) -> Result<()> {
     for node in returns["nodes"].as_array().into_iter().flatten() {
         if node["waiting"]["approved"] == false {
             let id = node["node_id"].as_str().unwrap_or_default();
+            say(format_args!("  approving {}", node["hostname"]));
             report(leader.node.cli.ok(&["node", "approve", id]).map(drop));
         }
     }

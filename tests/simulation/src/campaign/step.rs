@@ -13,8 +13,8 @@ use serde_json::{Value, json};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Schedule(pub Vec<Step>);
 
-/// One thing that happens to a cluster. Changes run in the background, so they overlap with each
-/// other and with faults. A fault lasts until `heal` or `settle`.
+/// One thing that happens to a cluster. A fault lasts until `heal` or `settle`. Changes run in the
+/// background and can overlap, except for `rotate unlock`, `backup`, and `force`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Step {
@@ -41,7 +41,7 @@ pub enum Step {
     CertLifetime(u32),
     /// Saves a backup, which is restored if all managers are destroyed.
     Backup,
-    /// Runs `--force-new-cluster` on a manager. The other managers must leave when they return.
+    /// Runs `--force-new-cluster` on a manager, provided that no other manager is running.
     Force(HostName),
 
     /// Kills a daemon.
@@ -71,7 +71,7 @@ pub enum Step {
     /// Makes a host's clock wrong by this many seconds.
     Skew(HostName, i64),
     /// Moves the date forward by this many days.
-    SkipDays(u32),
+    SkipDays(u16),
 
     /// Undoes one `cut`.
     Mend(HostName, HostName),
@@ -154,7 +154,8 @@ impl Schedule {
     #[must_use]
     pub fn rounds(&self) -> usize {
         let is_check = |step: &&Step| matches!(step, Step::Settle | Step::Majority);
-        self.0.iter().filter(is_check).count()
+        // A schedule ends with an implicit `settle`.
+        self.0.iter().rev().skip(1).filter(is_check).count() + 1
     }
 }
 
@@ -166,9 +167,9 @@ impl FromStr for Schedule {
         for (number, line) in (1..).zip(text.trim_start_matches('\u{feff}').lines()) {
             let line = line.split('#').next().unwrap_or_default().trim();
             if !line.is_empty() {
-                let step = line
-                    .parse()
-                    .with_context(|| format!("line {number}, `{line}`"))?;
+                let step = line.parse().with_context(|| {
+                    format!("line {number}, `{line}`, isn't a step in {}", file!())
+                })?;
                 let is_cluster = matches!(step, Step::Cluster(..));
                 ensure!(
                     is_cluster == steps.is_empty(),
@@ -191,6 +192,13 @@ const FIRST_STEP: &str = "a schedule must start with its only `cluster` step, su
 impl fmt::Display for Schedule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.iter().try_for_each(|step| writeln!(f, "{step}"))
+    }
+}
+
+impl Step {
+    pub(super) fn changes_role_of(self, host: HostName) -> bool {
+        use Step::{Demote, Join, Leave, Promote, Remove};
+        matches!(self, Join(it, _) | Promote(it) | Demote(it) | Leave(it) | Remove(it) if it == host)
     }
 }
 

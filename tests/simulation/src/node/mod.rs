@@ -265,6 +265,7 @@ impl HostOverride for SimulatedHost {
 
     fn describe(&self, facts: &mut HostFacts) {
         facts.hostname.clone_from(&self.name);
+        "x86_64".clone_into(&mut facts.architecture);
         facts.is_root = true;
         // Delivering identities requires a real mount.
         facts.identities = false;

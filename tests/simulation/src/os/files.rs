@@ -4,7 +4,7 @@
 //! loss undoes some of them. Truncations and changes to whole directories are durable immediately.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fs::{self, File},
     io,
     os::{
@@ -258,12 +258,14 @@ impl Disk {
     /// state that it had since its last sync.
     pub(super) fn lose_power(&mut self, now: Duration, random: &mut Random) {
         self.write_back(now);
-        let mut lost_halves = BTreeMap::new();
+        let (mut lost_halves, mut kept) = (BTreeMap::new(), BTreeSet::new());
         for write in self.writes.drain(..).rev() {
             let halves = *lost_halves
                 .entry(write.inode)
                 .or_insert_with(|| random.below(3));
-            write.undo(halves, random).expect("a write can be undone");
+            write
+                .undo(halves, &mut kept, random)
+                .expect("a write can be undone");
         }
         let mut is_undoing = BTreeMap::new();
         for name in self.names.drain(..).rev() {
@@ -286,14 +288,22 @@ impl Disk {
 }
 
 impl UnsyncedWrite {
-    /// Restores each sector with a probability of `halves` in 2.
-    fn undo(&self, halves: usize, random: &mut Random) -> io::Result<()> {
+    /// Reverts each sector with probability `halves / 2`, unless a later write to it survived.
+    fn undo(
+        &self,
+        halves: usize,
+        kept: &mut BTreeSet<(Inode, u64)>,
+        random: &mut Random,
+    ) -> io::Result<()> {
         let length = self.file.metadata()?.size();
         let end = length.min(self.offset + self.old_bytes.len() as u64);
         let mut start = self.offset;
         while start < end {
             let next = end.min((start + 1).next_multiple_of(SECTOR_BYTES));
-            if random.below(2) < halves {
+            let position = (self.inode, start / SECTOR_BYTES);
+            if kept.contains(&position) || random.below(2) >= halves {
+                kept.insert(position);
+            } else {
                 let sector = (start - self.offset) as usize..(next - self.offset) as usize;
                 self.file.write_all_at(&self.old_bytes[sector], start)?;
             }

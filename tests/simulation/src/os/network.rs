@@ -228,7 +228,7 @@ impl Network {
         }
     }
 
-    /// Ends a connection at one end, which never sends anything again.
+    /// Closes one side of a connection. That side never sends again.
     fn fail(&mut self, id: SocketId, error: Errno) {
         let socket = &mut self.sockets[id.0];
         socket.error.get_or_insert(error);
@@ -413,8 +413,10 @@ impl Kernel {
         let socket = &mut self.network.sockets[id.0];
         match segment {
             Segment::Reset => self.network.fail(id, Errno::CONNRESET),
-            // The receiver's reset would arrive after the segments that it has already sent.
-            _ if socket.state == State::Closed && !socket.queue.is_empty() => {}
+            // The receiver's reset arrives after the segments that it has already sent.
+            _ if socket.state == State::Closed && !socket.queue.is_empty() => {
+                self.enqueue(id, Segment::Reset)
+            }
             _ if socket.state == State::Closed || socket.error.is_some() => {
                 self.network.fail(from, Errno::CONNRESET);
             }

@@ -1,4 +1,4 @@
-//! Replaces the C library functions through which timing and chance reach a program.
+//! Replaces the C library functions that expose a program to timing and randomness.
 //!
 //! This is the simulator's only unsafe code. A function that an executable defines takes precedence
 //! over the C library's, so the standard library, Tokio, and ring all call the functions below.
@@ -10,6 +10,7 @@
 //! Every function has the contract in its manual page, and uses its pointers only as that page
 //! describes. `syscall`, `fcntl`, and `open64` are variadic in C. On x86-64 and AArch64 Linux,
 //! variadic integers use the same registers as fixed ones, so fixed parameters can receive them.
+//! The callers are Rust libraries, so buffers are never null and addresses are never truncated.
 
 #![expect(unsafe_code, reason = "defines and calls C library functions")]
 
@@ -161,7 +162,9 @@ overrides! {
             None => real::accept4(fd, address, length, flags),
             Some(Err(error)) => status(Err(error)),
             Some(Ok(accepted)) => {
-                getpeername(accepted, address, length);
+                if !address.is_null() {
+                    getpeername(accepted, address, length);
+                }
                 accepted
             }
         };

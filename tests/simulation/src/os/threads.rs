@@ -21,7 +21,7 @@ use super::{Kernel, Process, enter, overrides};
 /// The time that a thread is assumed to compute before it blocks.
 const SLICE: Duration = Duration::from_micros(5);
 /// Number of consecutive switches without an idle moment that counts as a busy loop.
-const MAX_BUSY_SWITCHES: u32 = 300_000;
+const MAX_BUSY_SWITCHES: u32 = 20_000;
 /// `parking_lot` hands a lock to its waiter unless the last handover in the same hash bucket was
 /// more recent than this. Buckets depend on memory addresses, which the seed doesn't control, so
 /// this much time passes after every such wakeup.

@@ -6,6 +6,9 @@ use serde::Deserialize;
 
 const DIR: &str = env!("CARGO_MANIFEST_DIR");
 
+/// A pattern that starts with `*` never matches these checks.
+const SEVERE: [&str; 6] = ["history", "data", "panic", "crash", "hang", "setup"];
+
 /// An entry in the file `known-failures`.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -57,6 +60,9 @@ impl KnownFailure {
 /// The pattern's first part must match the report's first line, and each part after ` && ` must
 /// match some line.
 fn matches(pattern: &str, report: &str) -> bool {
+    if pattern.starts_with('*') && SEVERE.iter().any(|check| report.starts_with(check)) {
+        return false;
+    }
     pattern.split(" && ").enumerate().all(|(index, part)| {
         let mut lines = report.lines().take(if index == 0 { 1 } else { usize::MAX });
         lines.any(|line| starts_like(line.trim_start(), part))

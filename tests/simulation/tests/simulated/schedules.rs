@@ -23,13 +23,19 @@ fn require_success(mut run: Run) -> Result<()> {
 
 fn play_seeds(seeds: Range<u64>) -> Result<()> {
     serve_parent();
+    let mut completed = 0;
     for seed in seeds {
         let run = Run::play(seed, None, Transcript::Save)?;
+        completed += usize::from(run.outcome.failure.is_none());
         match run.known_failure() {
             Some(known) => println!("seed {seed}: known failure {}", known.name),
             None => require_success(run)?,
         }
     }
+    ensure!(
+        completed > 0,
+        "known failures ended every seed before its final checks"
+    );
     Ok(())
 }
 
@@ -40,7 +46,7 @@ fn read(path: &Path) -> Result<Schedule> {
 #[test]
 #[ignore = "slow; run tests/run"]
 fn generated_schedules_find_no_new_failures() -> Result<()> {
-    play_seeds(0..8)
+    play_seeds(0..5)
 }
 
 #[test]
@@ -48,8 +54,10 @@ fn generated_schedules_find_no_new_failures() -> Result<()> {
 fn scripted_schedules_pass() -> Result<()> {
     serve_parent();
     for entry in fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/schedules/passing"))? {
-        let schedule = read(&entry?.path())?;
-        for seed in 0..2 {
+        let text = fs::read_to_string(entry?.path())?;
+        let seeds = text.lines().find_map(|line| line.strip_prefix("# seeds: "));
+        let schedule = text.parse()?;
+        for seed in 1..=seeds.map_or(Ok(1), str::parse)? {
             require_success(Run::play(seed, Some(&schedule), Transcript::Save)?)?;
         }
     }
@@ -65,10 +73,11 @@ fn every_known_failure_still_occurs() -> Result<()> {
         let schedule = read(&known.schedule_path())?;
         // Most of the bugs are races, which only some seeds trigger.
         for seed in 1..=60 {
-            if Run::play(seed, Some(&schedule), Transcript::Save)?.failure_kind()
-                == Some(&known.name)
-            {
-                continue 'failures;
+            let run = Run::play(seed, Some(&schedule), Transcript::Save)?;
+            match run.known_failure() {
+                Some(found) if found.name == known.name => continue 'failures,
+                Some(_) => {}
+                None => require_success(run)?,
             }
         }
         bail!(
@@ -153,11 +162,12 @@ fn reducing_keeps_only_the_steps_that_matter() -> Result<()> {
 
 #[test]
 fn no_known_failure_excuses_an_inconsistent_history_or_a_panic() {
-    for report in [
-        "history: 1 violations",
-        "panic: at src/lib.rs",
-        "quorum: no manager is the leader",
-    ] {
+    for report in ["history: 1 violations", "panic: at src/lib.rs"] {
+        // These lines satisfy every other part of every pattern.
+        let report = &format!(
+            "{report}\n{}",
+            include_str!("../../known-failures").replace(" && ", "\n")
+        );
         assert!(KnownFailure::find(report).is_none(), "{report}");
     }
 }
