@@ -180,7 +180,9 @@ impl Network {
 
     pub(super) fn forget_all(&mut self, host: Host) {
         for id in self.on_host(host) {
-            self.fail(id, Errno::CONNRESET);
+            if !self.listeners.contains(&id) {
+                self.fail(id, Errno::CONNRESET);
+            }
         }
     }
 
