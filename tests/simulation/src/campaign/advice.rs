@@ -38,6 +38,7 @@ const ACTIONS: &[(&str, Action)] = &[
     ("run waxseal unlock", Action::Unlock),
     ("free up space", Action::FreeSpace),
     ("check this host's clock", Action::SetClock),
+    ("correct the managers' clocks", Action::SetClock),
     ("fix the problem above and restart", Action::Restart),
     ("restart the daemon", Action::Restart),
     (
