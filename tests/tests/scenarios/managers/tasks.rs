@@ -80,9 +80,10 @@ fn tasks_run_on_through_deaths_locks_and_new_leaders() -> Result<()> {
                 "db_pass",
                 "--replicas",
                 "2",
-                // This leaves enough time to catch the update halfway and kill a manager.
+                // Both updates must be half finished at the same time. Containers take about
+                // 3 seconds longer to stop than native tasks.
                 "--update-delay",
-                "5s",
+                "10s",
                 "--update-monitor",
                 "100ms",
                 image,

@@ -10,9 +10,9 @@ use crate::engines::worker::Pair;
 
 /// Timeout for a service to converge on a busy machine.
 const CONVERGE: Duration = Duration::from_secs(90);
-/// A task script that exits immediately when stopped, and fails immediately if its secret contains
-/// `bad`.
-const READ: &str = "cat /run/secrets/key; grep -q bad /run/secrets/key && exit 3; \
+/// A task script that exits immediately when stopped. If its secret contains `bad`, it fails after
+/// a second, so that the manager usually sees it running first.
+const READ: &str = "cat /run/secrets/key; grep -q bad /run/secrets/key && sleep 1 && exit 3; \
                     trap 'exit 0' TERM; sleep 1000 & wait";
 /// Number of replicas in each test service.
 const REPLICAS: usize = 3;
@@ -52,12 +52,12 @@ fn secrets_are_rotated_task_by_task_and_back() -> Result<()> {
 /// Rotates from v1 to v2, and then to v3, which makes tasks fail and is rolled back.
 fn rotates(manager: &Waxseal, name: &str) -> Result<()> {
     let docker = &manager.docker;
-    let replace = |old: &str, new: &str| {
+    let replace = |old: &str, new: &str, flags: &[&str]| {
         let add = format!("source={new},target=key");
         let words = ["service", "update", "-d", "--secret-rm", old];
-        docker.ok(&[&words[..], &["--secret-add", &add, name]].concat())
+        docker.ok(&[&words[..], flags, &["--secret-add", &add, name]].concat())
     };
-    replace("v1", "v2")?;
+    replace("v1", "v2", &[])?;
     let (mut both, mut fewest) = (false, REPLICAS);
     eventually(format!("{name} has v2"), CONVERGE, || {
         let tasks = running(manager, name)?;
@@ -83,7 +83,9 @@ fn rotates(manager: &Waxseal, name: &str) -> Result<()> {
         said.contains("is in use by the following service"),
         "{said}"
     );
-    replace("v2", "v3")?;
+    // An update continues after a new task has run for `--update-delay`, so the failure must
+    // be reported before then. The rollback doesn't wait for the delay or the monitoring period.
+    replace("v2", "v3", &["--update-delay=1h", "--update-monitor=1h"])?;
     eventually(format!("{name} is back"), CONVERGE, || {
         fewest = fewest.min(running(manager, name)?.len());
         updated(manager, name, "rollback_completed")
@@ -337,8 +339,9 @@ fn create(manager: &Waxseal, name: &str, image: &str, on_failure: &str) -> Resul
         &replicas,
         "--secret",
         "source=v1,target=key",
+        // This leaves enough time to catch an update halfway.
         "--update-delay",
-        "300ms",
+        "1500ms",
         "--update-monitor",
         "500ms",
         "--update-failure-action",
