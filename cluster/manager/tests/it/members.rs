@@ -18,7 +18,7 @@ use waxseal_wire::{
 
 use crate::{
     group::{Group, Site},
-    support::{CLUSTER, DEADLINE, World, add_node, create_secret, dek},
+    support::{CLUSTER, DEADLINE, World, add_node, create_secret, dek, wait_until},
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -457,14 +457,18 @@ async fn a_snapshot_disconnects_nodes_that_it_lacks() {
 async fn nothing_is_written_after_a_stop_that_had_too_little_time() {
     let group = Group::of(1).await;
     let site = &group.sites[0];
-    site.slowness.set(Duration::from_millis(1_500));
     let manager = site.manager();
-    let (_, ()) = tokio::join!(create_secret(manager, "late", 100), async {
-        tokio::time::sleep(Duration::from_millis(100)).await;
-        assert!(site.slowness.is_syncing());
-        manager.shutdown(Duration::from_millis(200)).await;
+    let stop = async {
+        let mut shutdown = Box::pin(manager.shutdown(Duration::from_millis(200)));
+        let attempt = site.slowness.hold_during(async {
+            wait_until(|| site.slowness.is_syncing()).await;
+            tokio::time::timeout(Duration::from_secs(1), &mut shutdown).await
+        });
+        assert!(attempt.await.is_err(), "the manager stopped during a sync");
+        shutdown.await;
         assert!(!site.slowness.is_syncing());
-    });
+    };
+    let ((), _) = tokio::join!(biased; stop, create_secret(manager, "late", 100));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

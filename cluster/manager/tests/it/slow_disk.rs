@@ -5,24 +5,39 @@ use std::{
     path::Path,
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
 
 use waxseal_raft_store::{Disk, DiskFile, FileIdentity, OpenMode};
 
-/// The delay of each sync, and the number of syncs in progress. Clones share both values.
+/// The delay of each sync, and the number of syncs in progress. Clones share these values.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Slowness {
     millis: Arc<AtomicU64>,
     syncing: Arc<AtomicU64>,
+    is_held: Arc<AtomicBool>,
 }
 
 impl Slowness {
     pub(crate) fn set(&self, delay: Duration) {
         self.millis
             .store(delay.as_millis() as u64, Ordering::Relaxed);
+    }
+
+    /// Blocks all syncs until `work` has finished.
+    pub(crate) async fn hold_during<T>(&self, work: impl Future<Output = T>) -> T {
+        // After a panic, a blocked sync would keep the test from exiting.
+        struct Release<'a>(&'a AtomicBool);
+        impl Drop for Release<'_> {
+            fn drop(&mut self) {
+                self.0.store(false, Ordering::SeqCst);
+            }
+        }
+        self.is_held.store(true, Ordering::SeqCst);
+        let _release = Release(&self.is_held);
+        work.await
     }
 
     pub(crate) fn is_syncing(&self) -> bool {
@@ -32,6 +47,9 @@ impl Slowness {
     fn sync(&self, file: &dyn DiskFile) -> io::Result<()> {
         self.syncing.fetch_add(1, Ordering::SeqCst);
         std::thread::sleep(Duration::from_millis(self.millis.load(Ordering::Relaxed)));
+        while self.is_held.load(Ordering::SeqCst) {
+            std::thread::sleep(Duration::from_millis(10));
+        }
         let synced = file.sync_data();
         self.syncing.fetch_sub(1, Ordering::SeqCst);
         synced

@@ -20,8 +20,6 @@ const SOON: Duration = Duration::from_secs(20);
 const STALL: Duration = Duration::from_secs(1);
 /// Duration of a sync that blocks until the fault is cleared.
 const FOREVER: Duration = Duration::from_secs(3600);
-/// Time limit for requests that don't wait for the disk, even on a busy machine.
-const AT_ONCE: Duration = Duration::from_millis(700);
 /// Number of concurrent clients.
 const CLIENTS: usize = 8;
 
@@ -58,7 +56,7 @@ fn a_slow_disk_delays_writes_and_nothing_else() -> Result<()> {
         let worker = scene.waxseal("worker")?;
         worker.join(&node.worker_token()?, &node.remote())?;
         made(&node.engine, "before")?;
-        // 1. Each sync takes a second. Waiting writes share one sync, and reads don't wait.
+        // 1. Each sync takes a second. Waiting writes share one sync.
         fault.delay("raft/log-", Op::Sync, STALL)?;
         let begin = Instant::now();
         let times = thread::scope(|scope| {
@@ -68,17 +66,6 @@ fn a_slow_disk_delays_writes_and_nothing_else() -> Result<()> {
                     scope.spawn(move || made(engine, &format!("slow{number}")))
                 })
                 .collect();
-            while begin.elapsed() < STALL {
-                let look = Instant::now();
-                node.engine.get("/secrets")?;
-                node.engine.get("/nodes")?;
-                ensure!(
-                    look.elapsed() < AT_ONCE,
-                    "reads waited {:?}",
-                    look.elapsed()
-                );
-                sleep(Duration::from_millis(50));
-            }
             creating
                 .into_iter()
                 .map(|thread| thread.join().map_err(|_| anyhow!("panicked"))?)
@@ -93,7 +80,7 @@ fn a_slow_disk_delays_writes_and_nothing_else() -> Result<()> {
             "{CLIENTS} creations took {:?}: they did not share syncs",
             begin.elapsed()
         );
-        // 2. While a sync hangs, no write is acknowledged and no node is lost.
+        // 2. While a sync hangs, no write is acknowledged, reads don't wait, and no node is lost.
         fault.clear()?;
         fault.delay("raft/log-", Op::Sync, FOREVER)?;
         thread::scope(|scope| {
@@ -103,10 +90,12 @@ fn a_slow_disk_delays_writes_and_nothing_else() -> Result<()> {
                 Ok(())
             })?;
             sleep(2 * STALL);
-            let answered = held.is_finished();
+            let secrets = node.engine.get("/secrets");
             let ready = standings(&node.engine);
+            let answered = held.is_finished();
             fault.clear()?;
             ensure!(!answered, "acknowledged before the sync");
+            ensure!(secrets?.as_array().map(Vec::len) == Some(CLIENTS + 1));
             let ready = ready?;
             ensure!(
                 ready.iter().filter(|node| node.state == "ready").count() == 2,
@@ -114,7 +103,8 @@ fn a_slow_disk_delays_writes_and_nothing_else() -> Result<()> {
             );
             held.join().map_err(|_| anyhow!("panicked"))?
         })?;
-        ensure!(made(&node.engine, "after")? < STALL);
+        // This would time out if syncs were still delayed.
+        made(&node.engine, "after")?;
         let names = node.secret_names()?;
         ensure!(
             names.len() == CLIENTS + 3 && names.contains(&"held".to_owned()),
