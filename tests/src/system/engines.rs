@@ -110,4 +110,12 @@ impl Docker {
     pub fn oldest_cli(&self) -> Result<PathBuf> {
         Ok(Docker::find(&self.target_dir, EngineVersion::V20_10)?.cli)
     }
+
+    /// Returns the newest Docker CLI that the scenarios can use.
+    ///
+    /// # Errors
+    /// Fails if that release isn't installed.
+    pub fn newest_cli(&self) -> Result<PathBuf> {
+        Ok(Docker::find(&self.target_dir, EngineVersion::V28)?.cli)
+    }
 }

@@ -294,7 +294,9 @@ fn the_root_rotates_to_an_external_ca_and_away_from_it() -> Result<()> {
         let path = other.join("root.pem").display().to_string();
         let both = format!("{external},cacert={}", brought.display());
         let option = another.option();
-        let refused = manager.docker.fails(&[
+        // The 20.10 and 26 CLIs overwrite `cacert` with the value of `--ca-cert`.
+        let newest = manager.docker.by(&scene.machine().docker()?.newest_cli()?);
+        let refused = newest.fails(&[
             "swarm",
             "ca",
             "--rotate",
