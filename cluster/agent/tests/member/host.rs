@@ -10,6 +10,7 @@ use waxseal_agent::{
     ManagerAddress, NodeSettings,
 };
 use waxseal_ca::{IssuerRules, LiveTls, NodeCredentials, Role, TrustBundle};
+use waxseal_engine::Gate;
 use waxseal_native::{Exit, LaunchError, LogOptions, LogRecord, LogStream, TaskLaunch, UserPolicy};
 
 use crate::manager::{Manager, credentials};
@@ -35,6 +36,7 @@ pub(crate) struct Kept {
     /// A task whose records can't be deleted.
     pub(crate) stuck: Option<String>,
     pub(crate) stops_orphans: bool,
+    pub(crate) gate: Option<Arc<Gate>>,
 }
 
 #[derive(Clone, Default)]
@@ -88,7 +90,7 @@ impl Host {
         let (_, declared) = watch::channel(NodeSettings::default());
         let facts = HostFacts::read("0.1.0", declared, UserPolicy::Any, false);
         Agent::start(AgentConfig {
-            gate: None,
+            gate: self.with(|kept| kept.gate.clone()),
             identities: waxseal_agent::TaskIdentities::open(
                 std::path::Path::new("/nonexistent"),
                 manager.clock.clone(),

@@ -34,7 +34,9 @@ use waxseal_wire::{
         node_ca_server::{NodeCa, NodeCaServer},
     },
     waxseal::{
-        HelloRequest, HelloResponse,
+        HelloRequest, HelloResponse, OfferGateRequest, OfferGateResponse, OtherEnginesRequest,
+        OtherEnginesResponse, TakeEngineRequest, TakeEngineResponse,
+        engines_server::{Engines, EnginesServer},
         hello_server::{Hello, HelloServer},
     },
 };
@@ -74,6 +76,8 @@ pub(crate) struct Behaviour {
     pub(crate) joiners_features: Option<Vec<String>>,
     pub(crate) sessions: Vec<(SessionRequest, NodeIdentity)>,
     pub(crate) beats: usize,
+    /// The names of the engine adoption calls, in the order they were received.
+    pub(crate) adoption_calls: Vec<&'static str>,
     pub(crate) statuses: Vec<(String, TaskStatus)>,
     pub(crate) logs: Vec<LogMessage>,
     pub(crate) logs_closed: bool,
@@ -146,7 +150,9 @@ impl Manager {
             .add_service(DispatcherServer::new(services.clone()))
             .add_service(LogBrokerServer::new(services.clone()));
         if ours {
-            routes = routes.add_service(HelloServer::new(services));
+            routes = routes
+                .add_service(EnginesServer::new(services.clone()))
+                .add_service(HelloServer::new(services));
         }
         let connections = Connections::new();
         let acceptor = Acceptor {
@@ -276,6 +282,7 @@ impl Behaviour {
             joiners_features: None,
             sessions: Vec::new(),
             beats: 0,
+            adoption_calls: Vec::new(),
             statuses: Vec::new(),
             logs: Vec::new(),
             logs_closed: false,
@@ -624,5 +631,31 @@ impl LogBroker for Services {
         }
         self.state.lock().logs_ended = true;
         Ok(Response::new(PublishLogsResponse {}))
+    }
+}
+
+#[async_trait]
+impl Engines for Services {
+    async fn others(
+        &self,
+        _: Request<OtherEnginesRequest>,
+    ) -> Result<Response<OtherEnginesResponse>, Status> {
+        Ok(Response::new(OtherEnginesResponse::default()))
+    }
+
+    async fn offer(
+        &self,
+        _: Request<OfferGateRequest>,
+    ) -> Result<Response<OfferGateResponse>, Status> {
+        self.state.lock().adoption_calls.push("offer");
+        Ok(Response::new(OfferGateResponse {}))
+    }
+
+    async fn take(
+        &self,
+        _: Request<TakeEngineRequest>,
+    ) -> Result<Response<TakeEngineResponse>, Status> {
+        self.state.lock().adoption_calls.push("take");
+        Ok(Response::new(TakeEngineResponse {}))
     }
 }

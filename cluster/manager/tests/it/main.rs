@@ -10,6 +10,7 @@ mod elections;
 mod external;
 mod external_refusals;
 mod full_disks;
+mod gossip;
 mod group;
 mod identities;
 mod lagging;
