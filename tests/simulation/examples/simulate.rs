@@ -1,8 +1,16 @@
 //! The command line of `tests/simulation/run`.
 
 use std::{
-    collections::BTreeMap, fs, num::NonZeroUsize, ops::Range, path::PathBuf, process::ExitCode,
-    sync::mpsc, thread, time::Duration,
+    collections::BTreeMap,
+    fs,
+    io::{self, Write},
+    num::NonZeroUsize,
+    ops::Range,
+    path::PathBuf,
+    process::ExitCode,
+    sync::mpsc,
+    thread,
+    time::Duration,
 };
 
 use anyhow::{Context, Result, ensure};
@@ -10,10 +18,17 @@ use clap::{ArgGroup, Parser};
 use parking_lot::Mutex;
 use waxseal_simulation::{
     Schedule,
-    search::{KnownFailure, Run, Transcript, serve_parent},
+    search::{Interrupted, KnownFailure, Run, Transcript, serve_parent, stop_on_ctrl_c},
 };
 
 const COMMAND: &str = "tests/simulation/run";
+
+/// Like `println!`, but returns an error instead of panicking.
+macro_rules! say {
+    ($($part:tt)*) => {
+        writeln!(io::stdout(), $($part)*)
+    };
+}
 
 /// Runs Waxseal clusters through changes and faults in simulated time
 #[derive(Parser)]
@@ -59,6 +74,9 @@ fn main() -> ExitCode {
     serve_parent();
     match run(&Args::parse()) {
         Ok(has_passed) => ExitCode::from(u8::from(!has_passed)),
+        // A shell reports these codes for SIGINT and SIGPIPE.
+        Err(error) if error.is::<Interrupted>() => ExitCode::from(130),
+        Err(error) if is_broken_pipe(&error) => ExitCode::from(141),
         Err(error) => {
             eprintln!("error: {error:#}");
             ExitCode::from(2)
@@ -66,7 +84,12 @@ fn main() -> ExitCode {
     }
 }
 
+fn is_broken_pipe(error: &anyhow::Error) -> bool {
+    error.downcast_ref().map(io::Error::kind) == Some(io::ErrorKind::BrokenPipe)
+}
+
 fn run(args: &Args) -> Result<bool> {
+    stop_on_ctrl_c()?;
     let schedule = args.schedule.as_ref().map(|path| {
         let read = || fs::read_to_string(path)?.parse::<Schedule>();
         read().with_context(|| format!("can't read {}", path.display()))
@@ -76,7 +99,7 @@ fn run(args: &Args) -> Result<bool> {
     if let Some(seed) = args.seed {
         let run = Run::play(seed, schedule.as_ref(), Transcript::Print)?;
         hash = Some(run.outcome.traffic_hash);
-        totals.add(args, run);
+        totals.add(args, run)?;
     }
     if let Some(seeds) = args.seeds.clone() {
         run_range(args, seeds, schedule.as_ref(), &mut totals)?;
@@ -89,9 +112,9 @@ fn run(args: &Args) -> Result<bool> {
             print_reduced(args, run)?;
         }
     }
-    totals.print();
+    totals.print()?;
     if let Some(hash) = hash {
-        println!("{hash:016x}");
+        say!("{hash:016x}")?;
     }
     Ok(totals.failed.is_empty())
 }
@@ -120,25 +143,25 @@ fn run_range(
         }
         finished
             .iter()
-            .try_for_each(|run| run.map(|run| totals.add(args, run)))
+            .try_for_each(|run| Ok(totals.add(args, run?)?))
     })
 }
 
 fn print_reduced(args: &Args, run: &mut Run) -> Result<()> {
-    println!(
+    say!(
         "\nReducing the {} steps of seed {}...",
         run.played.0.len(),
         run.seed
-    );
+    )?;
     let (schedule, seed) = run.reduce(args.reduce, |it| {
-        println!("  it still fails with {} steps", it.0.len())
+        say!("  it still fails with {} steps", it.0.len())
     })?;
     let path = run.keep().join("reduced");
     fs::write(&path, schedule.to_string())?;
-    println!(
+    say!(
         "\n{schedule}\nreplay: {}",
         replay_command(args, seed, Some(&path))
-    );
+    )?;
     Ok(())
 }
 
@@ -152,50 +175,51 @@ fn replay_command(args: &Args, seed: u64, schedule: Option<&PathBuf>) -> String 
 }
 
 impl Totals {
-    fn add(&mut self, args: &Args, mut run: Run) {
+    fn add(&mut self, args: &Args, mut run: Run) -> io::Result<()> {
         self.rounds += run.played.rounds();
         self.elapsed += run.outcome.elapsed;
         self.cpu_time += run.outcome.cpu_time;
         let seed = run.seed;
         let Some(failure) = &run.outcome.failure else {
             self.passed += 1;
-            return println!("seed {seed}: passed");
+            return say!("seed {seed}: passed");
         };
         if let Some(known) = run.known_failure() {
             *self.known.entry(&known.name).or_default() += 1;
-            println!("seed {seed}: known failure {}", known.name);
+            say!("seed {seed}: known failure {}", known.name)?;
             if !args.strict {
-                return args.seed.iter().for_each(|_| println!("{failure}"));
+                return args.seed.iter().try_for_each(|_| say!("{failure}"));
             }
         }
-        println!("seed {seed}: FAILED: {failure}");
-        println!("  files and logs: {}", run.keep().display());
+        say!("seed {seed}: FAILED: {failure}")?;
+        say!("  files and logs: {}", run.keep().display())?;
         let schedule = args.schedule.as_ref().map(|_| run.keep().join("schedule"));
-        println!(
+        say!(
             "  replay: {}",
             replay_command(args, seed, schedule.as_ref())
-        );
+        )?;
         self.failed.push(run);
+        Ok(())
     }
 
-    fn print(&self) {
-        println!("\nKnown failures, with the number of seeds that each one ended:");
+    fn print(&self) -> io::Result<()> {
+        say!("\nKnown failures, with the number of seeds that each one ended:")?;
         for known in KnownFailure::all() {
             let count = self.known.get(known.name.as_str()).unwrap_or(&0);
-            println!("{count:4} {}: {}", known.name, known.summary);
+            say!("{count:4} {}: {}", known.name, known.summary)?;
         }
         let (rounds, cpu) = (self.rounds, self.cpu_time.as_secs_f64());
-        println!(
+        say!(
             "\n{rounds} rounds and {} simulated seconds in {cpu:.1} CPU seconds: {:.0} rounds per CPU hour",
             self.elapsed.as_secs(),
             rounds as f64 * 3600.0 / cpu
-        );
+        )?;
         let known: usize = self.known.values().sum();
-        println!(
+        say!(
             "seeds: {} passed, {} failed, {known} with known failures",
             self.passed,
             self.failed.len()
-        );
+        )
     }
 }
 

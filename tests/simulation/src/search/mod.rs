@@ -1,17 +1,23 @@
 //! Runs schedules in child processes, recognizes known failures, and reduces new ones.
 
+mod interrupt;
 mod known;
 mod reduce;
 
 use std::{
     fs::{self, File},
+    io,
     path::PathBuf,
 };
 
 use anyhow::Result;
 use tempfile::TempDir;
 
-pub use self::{known::KnownFailure, reduce::reduce};
+pub use self::{
+    interrupt::{Interrupted, stop_on_ctrl_c},
+    known::KnownFailure,
+    reduce::reduce,
+};
 use crate::{Outcome, Schedule, campaign, child};
 
 const SCHEDULE_FILE: &str = "schedule";
@@ -51,7 +57,8 @@ impl Run {
     /// Plays a schedule, or else the schedule that the seed generates.
     ///
     /// # Errors
-    /// Fails if the simulation can't be started. A failed simulation is not an error.
+    /// Fails if the simulation can't be started or is [`Interrupted`]. A failed simulation is not an
+    /// error.
     pub fn play(seed: u64, schedule: Option<&Schedule>, transcript: Transcript) -> Result<Run> {
         let dir = child::scratch_dir()?;
         if let Some(schedule) = schedule {
@@ -61,7 +68,9 @@ impl Run {
         if transcript == Transcript::Save {
             command.stdout(File::create(dir.path().join(TRANSCRIPT_FILE))?);
         }
-        let outcome = child::outcome(dir.path(), command.status()?);
+        let status = command.status()?;
+        interrupt::check(status)?;
+        let outcome = child::outcome(dir.path(), status);
         let played = fs::read_to_string(dir.path().join(campaign::PLAYED_FILE));
         let played = played
             .ok()
@@ -92,17 +101,17 @@ impl Run {
     /// schedules, and passes each improvement to `progress`.
     ///
     /// # Errors
-    /// Fails if a simulation can't be started.
+    /// Fails if [`Run::play`] or `progress` does.
     pub fn reduce(
         &self,
         mut budget: usize,
-        progress: impl Fn(&Schedule),
+        progress: impl Fn(&Schedule) -> io::Result<()>,
     ) -> Result<(Schedule, u64)> {
         let fails = |schedule: &Schedule, seed: u64| {
             let run = Run::play(seed, Some(schedule), Transcript::Save)?;
             let is_same = run.failure_kind() == self.failure_kind();
             if is_same {
-                progress(schedule);
+                progress(schedule)?;
             }
             Ok(is_same)
         };
