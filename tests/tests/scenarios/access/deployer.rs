@@ -8,6 +8,7 @@ use waxseal_tests::{Cli, EngineSwarm, eventually, holds_for, local_scenario, sce
 const SOON: Duration = Duration::from_secs(90);
 
 const SHOP: &str = r#"
+version: '3.8'
 services:
   web:
     image: bb:1
@@ -33,6 +34,7 @@ configs:
 "#;
 
 const BANK: &str = r#"
+version: '3.8'
 services:
   web:
     image: bb:1

@@ -14,6 +14,7 @@ const INSTALL: &str = "tests/discovery/install";
 const MARKER: &str = "hunter22";
 
 const STACK: &str = r#"
+version: '3.8'
 services:
   web:
     image: bb:1

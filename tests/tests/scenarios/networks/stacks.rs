@@ -10,6 +10,7 @@ use waxseal_tests::{Cli, EngineSwarm, eventually, scenario};
 const SOON: Duration = Duration::from_secs(120);
 
 const STACK: &str = r#"
+version: '3.8'
 services:
   web:
     image: bb:1

@@ -6,6 +6,7 @@ use anyhow::{Result, ensure};
 use waxseal_tests::{Dockerd, Switch, Waxseal, eventually, require, run, scenario};
 
 const STACK: &str = r#"
+version: '3.8'
 services:
   web:
     image: host
@@ -130,6 +131,7 @@ fn the_examples_run_as_they_are() -> Result<()> {
 fn compose(version: &str, extra: &str) -> String {
     format!(
         r#"
+version: '3.8'
 services:
   web:
     image: bb:1
@@ -226,7 +228,9 @@ fn a_stack_on_two_engines_is_reached_rotated_rolled_back_and_removed() -> Result
         write("motd", "first")?;
         write("page", "a page")?;
         fs::write(&file, compose("1", EXTRA))?;
-        docker.ok(&["stack", "config", "-c", &file.display().to_string()])?;
+        // The 20.10 CLI doesn't have this command.
+        let newest = docker.by(&scene.machine().docker()?.newest_cli()?);
+        newest.ok(&["stack", "config", "-c", &file.display().to_string()])?;
         deploy()?;
         served("/run/secrets/motd", "first")?;
         served("/page", "a page")?;
