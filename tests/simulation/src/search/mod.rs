@@ -57,8 +57,8 @@ impl Run {
     /// Plays a schedule, or else the schedule that the seed generates.
     ///
     /// # Errors
-    /// Fails if the simulation can't be started or is [`Interrupted`]. A failed simulation is not an
-    /// error.
+    /// Fails if the simulation can't be started or is [`Interrupted`]. A failed simulation is not
+    /// an error.
     pub fn play(seed: u64, schedule: Option<&Schedule>, transcript: Transcript) -> Result<Run> {
         let dir = child::scratch_dir()?;
         if let Some(schedule) = schedule {
