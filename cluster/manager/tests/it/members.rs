@@ -461,7 +461,7 @@ async fn nothing_is_written_after_a_stop_that_had_too_little_time() {
     let stop = async {
         let mut shutdown = Box::pin(manager.shutdown(Duration::from_millis(200)));
         let attempt = site.slowness.hold_during(async {
-            wait_until(|| site.slowness.is_syncing()).await;
+            wait_until(|| site.slowness.has_blocked()).await;
             tokio::time::timeout(Duration::from_secs(1), &mut shutdown).await
         });
         assert!(attempt.await.is_err(), "the manager stopped during a sync");

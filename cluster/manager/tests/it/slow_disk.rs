@@ -18,6 +18,7 @@ pub(crate) struct Slowness {
     millis: Arc<AtomicU64>,
     syncing: Arc<AtomicU64>,
     is_held: Arc<AtomicBool>,
+    has_blocked: Arc<AtomicBool>,
 }
 
 impl Slowness {
@@ -40,6 +41,11 @@ impl Slowness {
         work.await
     }
 
+    /// Returns true if `hold_during` has ever blocked a sync.
+    pub(crate) fn has_blocked(&self) -> bool {
+        self.has_blocked.load(Ordering::SeqCst)
+    }
+
     pub(crate) fn is_syncing(&self) -> bool {
         self.syncing.load(Ordering::SeqCst) > 0
     }
@@ -48,6 +54,7 @@ impl Slowness {
         self.syncing.fetch_add(1, Ordering::SeqCst);
         std::thread::sleep(Duration::from_millis(self.millis.load(Ordering::Relaxed)));
         while self.is_held.load(Ordering::SeqCst) {
+            self.has_blocked.store(true, Ordering::SeqCst);
             std::thread::sleep(Duration::from_millis(10));
         }
         let synced = file.sync_data();
