@@ -1,9 +1,9 @@
 //! Tests a stock Docker Engine as a worker of a Waxseal manager.
 
-use std::{collections::BTreeSet, fs, time::Duration};
+use std::{collections::BTreeSet, time::Duration};
 
 use anyhow::{Context, Result, ensure};
-use waxseal_tests::{Dockerd, Scene, Waxseal, eventually, holds_for, scenario};
+use waxseal_tests::{Dockerd, Markers, Scene, Waxseal, eventually, holds_for, scenario};
 
 use crate::{services::container_spec::carried_to_the_container, texts};
 
@@ -542,28 +542,13 @@ fn containers_outlive_restarts_of_the_manager() -> Result<()> {
 
 /// Checks that the secret isn't in any swarm state file on either side.
 fn secret_on_no_disk(pair: &Pair) -> Result<()> {
+    let markers = Markers::exactly(vec![("the secret", SECRET.to_vec())]);
     for dir in [
         pair.manager.data_root().to_owned(),
         pair.engine.dir().join("data/swarm"),
     ] {
-        for file in files_below(&dir)? {
-            let bytes = fs::read(&file)?;
-            let found = bytes.windows(SECRET.len()).any(|window| window == SECRET);
-            ensure!(!found, "the secret is in {}", file.display());
-        }
+        let found = markers.below(&dir)?;
+        ensure!(found.is_empty(), "the secret is on disk: {found:?}");
     }
     Ok(())
-}
-
-fn files_below(dir: &std::path::Path) -> Result<Vec<std::path::PathBuf>> {
-    let mut files = Vec::new();
-    for entry in fs::read_dir(dir)? {
-        let entry = entry?;
-        if entry.file_type()?.is_dir() {
-            files.extend(files_below(&entry.path())?);
-        } else if entry.file_type()?.is_file() {
-            files.push(entry.path());
-        }
-    }
-    Ok(files)
 }

@@ -110,9 +110,13 @@ fn services_reach_each_other_whatever_happens_to_managers_and_engines() -> Resul
         let first = create(&swarm, "first", "8081")?;
         meet(&first, "first")?;
         answer_on_their_hosts(&swarm, &first, "8081")?;
-        let ports = ["service", "ps", "--format", "{{.Ports}}", "first"];
-        let ports = swarm.docker().ok(&ports)?;
-        ensure!(ports == "*:8081->80/tcp\n*:8081->80/tcp", "{ports}");
+        // A container can serve requests before its engine has reported its ports.
+        eventually("both tasks show their port", SOON, || {
+            let ports = ["service", "ps", "--format", "{{.Ports}}", "first"];
+            let ports = swarm.docker().ok(&ports)?;
+            ensure!(ports == "*:8081->80/tcp\n*:8081->80/tcp", "{ports}");
+            Ok(())
+        })?;
         // A standalone container can resolve the tasks.
         let run = [
             "run",

@@ -1,7 +1,8 @@
 //! Tests that native tasks outlive their daemon, exit with their shim, and leave nothing behind.
 
 use std::{
-    fs,
+    fs::{self, File},
+    os::fd::AsRawFd,
     path::{Path, PathBuf},
     process::Command,
     time::Duration,
@@ -216,13 +217,14 @@ fn a_task_that_ends_while_the_daemon_is_away_leaves_nothing() -> Result<()> {
     scenario("away", |scene| {
         let none = ["--restart-condition", "none"];
         let (mut node, task) = counting(scene, &[], &none)?;
-        let namespace = fs::read_link(format!("/proc/{}/ns/mnt", task.pid))?;
+        let namespace = File::open(format!("/proc/{}/ns/mnt", task.pid))?;
         node.kill()?;
         kill(task.pid)?;
         eventually("the task is gone", SOON, || {
             ensure!(!is_alive(task.pid));
             nobody_in(&namespace)
         })?;
+        drop(namespace);
         node.up()?;
         node.reaches("active")?;
         // The exit is reported with its code, and then the task is cleaned up.
@@ -248,7 +250,10 @@ fn a_task_that_ends_while_the_daemon_is_away_leaves_nothing() -> Result<()> {
 }
 
 /// Checks that no process is in this mount namespace, so that its mounts are unreachable.
-fn nobody_in(namespace: &Path) -> Result<()> {
+///
+/// The open file keeps the kernel from reusing the namespace's number for a new namespace.
+fn nobody_in(namespace: &File) -> Result<()> {
+    let namespace = fs::read_link(format!("/proc/self/fd/{}", namespace.as_raw_fd()))?;
     for entry in fs::read_dir("/proc")? {
         let path = entry?.path();
         let inside = fs::read_link(path.join("ns/mnt")).is_ok_and(|link| link == namespace);
@@ -262,12 +267,13 @@ fn nobody_in(namespace: &Path) -> Result<()> {
 fn a_killed_shim_takes_its_task_along() -> Result<()> {
     scenario("shim", |scene| {
         let (node, task) = counting(scene, &[], &["--restart-delay", "100ms"])?;
-        let namespace = fs::read_link(format!("/proc/{}/ns/mnt", task.pid))?;
+        let namespace = File::open(format!("/proc/{}/ns/mnt", task.pid))?;
         kill(shim(&node)?)?;
         eventually("the task went with its shim", SOON, || {
             ensure!(!is_alive(task.pid), "it runs");
             nobody_in(&namespace)
         })?;
+        drop(namespace);
         // The manager notices and starts a replacement.
         eventually("another task runs", SOON, || {
             let now = tasks(&node)?;

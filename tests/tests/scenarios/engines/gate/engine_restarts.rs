@@ -103,12 +103,12 @@ fn the_tasks_of_an_engine_come_back_or_move_and_finished_ones_stay_so() -> Resul
             Ok(())
         })?;
         tasks_are(&docker, "other", "{{.DesiredState}}", &["Running"; 4])?;
-        let said = docker.ok(&on_worker)?;
-        ensure!(
-            said.lines()
-                .any(|row| row.starts_with("other.") && row.contains(" Running Running ")),
-            "{said}"
-        );
+        eventually("a native task runs on the worker", SOON, || {
+            let said = docker.ok(&on_worker)?;
+            let runs = |row: &str| row.starts_with("other.") && row.contains(" Running Running ");
+            ensure!(said.lines().any(runs), "{said}");
+            Ok(())
+        })?;
         swarm.engines[1].signal(Signal::CONT)?;
         swarm.runs_containers(1)?;
         eventually("its former containers have ended", SOON, || {

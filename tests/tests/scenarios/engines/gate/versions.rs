@@ -30,8 +30,17 @@ fn containers_see_new_versions_of_a_secret() -> Result<()> {
         ensure!(container.pid()? == pid && running(docker, "web")? == tasks);
         // 2. A paused container gets the new content later.
         say(engine, &format!("pause {}", container.id))?;
-        let told = ["secret", "update", "--wait", "--timeout=3s", "key", "-"];
-        let said = node.cli.fails_with_input(&told, &lines("three", 10))?;
+        let data = lines("three", 10);
+        node.cli
+            .ok_with_input(&["secret", "update", "key", "-"], &data)?;
+        eventually("the node reports the paused container", SOON, || {
+            let listed = say(&node.cli, "secret ps key")?;
+            ensure!(listed.contains("paused"), "{listed}");
+            Ok(())
+        })?;
+        // The data is the same, so this command waits for the same version.
+        let told = ["secret", "update", "--wait", "--timeout=1s", "key", "-"];
+        let said = node.cli.fails_with_input(&told, &data)?;
         ensure!(said.contains("paused"), "{said}");
         say(engine, &format!("unpause {}", container.id))?;
         has_said(docker, "web", &["hup", "hup", "one", "three", "two"])?;
@@ -90,11 +99,15 @@ fn containers_in_user_namespaces_see_new_versions() -> Result<()> {
             outside.split_whitespace().eq(["0", "500000", "65536"]),
             "{outside}"
         );
-        for (word, count) in [("two", 9000), ("three", 10)] {
+        // The reader must see each version and signal before the next one arrives.
+        for (word, count, expected) in [
+            ("two", 9000, &["hup", "one", "two"][..]),
+            ("three", 10, &["hup", "hup", "one", "three", "two"][..]),
+        ] {
             let said = update(&node.cli, "key", &lines(word, count))?;
             ensure!(said.contains("(HUP sent)"), "{said}");
+            has_said(docker, "web", expected)?;
         }
-        has_said(docker, "web", &["hup", "hup", "one", "three", "two"])?;
         ensure!(container.pid()? == pid, "the container was replaced");
         docker.ok(&["swarm", "leave", "--force"])?;
         Ok(())

@@ -27,6 +27,7 @@ fn a_task_keeps_data_that_is_newer_than_the_backup() -> Result<()> {
         create(&manager.docker, "db", &flags, READ)?;
         has_said(&manager.docker, "db", &["one"])?;
         update(&manager.cli, "key", b"two")?;
+        has_said(&manager.docker, "db", &["one", "two"])?;
         let [pass, backup] =
             ["pass", "backup"].map(|name| scene.dir().join(name).display().to_string());
         fs::write(&pass, "correct horse battery staple")?;
