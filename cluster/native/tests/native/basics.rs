@@ -118,8 +118,20 @@ async fn exit_codes_and_signals(_: Setting) {
 
 async fn output_goes_to_the_log(_: Setting) {
     let host = Host::new();
-    let text = "echo out; sleep 0.05; echo err >&2; sleep 0.05; printf '%020000d\\nend' 0";
-    let (_, log) = host.output(script("t1", text)).await;
+    // The two pipes have no common order, so the task waits until each line is in the log.
+    let text = format!(
+        "logged() {{ until [ -e {}/$1 ]; do sleep 0.01; done; }}; \
+         echo out; logged out; echo err >&2; logged err; printf '%020000d\\nend' 0",
+        host.dir.path().display()
+    );
+    let running = host.launch(script("t1", &text)).await;
+    for line in ["out", "err"] {
+        host.log_has("t1", line).await;
+        std::fs::write(host.dir.path().join(line), "").unwrap();
+    }
+    end_of(&running).await;
+    let log = host.log("t1").await;
+    host.executor.remove("t1").await.unwrap();
     let expected = format!("out\nE:err\n{}\nend", "0".repeat(20_000));
     assert_eq!(log, expected);
     assert!(
@@ -255,7 +267,8 @@ async fn pid_one_and_init(_: Setting) {
     // The init process reaps orphans and doesn't exit before the main process.
     let orphan = script(
         "t3",
-        "(sleep 0.05 & ); sleep 0.2; ls /proc | grep -c ^[0-9]; exit 4",
+        "pid=$(sleep 0.05 > /dev/null & echo $!); while [ -e /proc/$pid ]; do sleep 0.01; done; \
+         ls /proc | grep -c ^[0-9]; exit 4",
     );
     let (exit, log) = host.output(orphan).await;
     assert_eq!(exit.code, 4);
@@ -280,7 +293,8 @@ async fn no_network(_: Setting) {
 async fn read_only_root(_: Setting) {
     let host = Host::new();
     let dir = host.dir.path().display().to_string();
-    let text = format!("touch {dir}/x; echo $?; echo y > /dev/null; echo $?; cat /run/secrets/a");
+    let text =
+        format!("touch {dir}/x 2>&1; echo $?; echo y > /dev/null; echo $?; cat /run/secrets/a");
     let mut task = changed("t1", &text, |spec| spec.read_only = true);
     task.files = vec![secret("a", 0o400, "seen")];
     let (_, log) = host.output(task).await;

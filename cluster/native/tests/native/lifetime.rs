@@ -261,8 +261,14 @@ async fn a_task_is_found_with_records_of_another_release(_: Setting) {
     std::fs::write(&path, newer).unwrap();
     let running = only_running(within(host.executor.adopt_all()).await.unwrap());
     let pid = running.pid();
-    let line = std::fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap();
-    assert!(line.starts_with("sleep"), "{line}");
+    // The PID belongs to the main process, which is a shell until it runs `exec`.
+    let command_line = || std::fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap();
+    within(async {
+        while !command_line().starts_with("sleep") {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    })
+    .await;
     within(host.executor.remove("t1")).await.unwrap();
     within(wait_for_end(pid)).await;
 }
