@@ -2,15 +2,19 @@
 
 use std::time::Duration;
 
+use futures::FutureExt;
 use tonic::Code;
 use waxseal_ca::Role;
-use waxseal_manager::{JoinCluster, Start};
+use waxseal_manager::{JoinCluster, Leader, Start};
 use waxseal_wire::{
     ManagerChannel,
     waxseal::{BeatRequest, RaftHeader, RaftLogId, RaftVote, VoteRequest},
 };
 
-use crate::{group::Group, support::CLUSTER};
+use crate::{
+    group::Group,
+    support::{CLUSTER, wait_until},
+};
 
 /// Returns a channel from manager `from` to manager `to`, and the header for its calls.
 async fn caller(group: &Group, from: usize, to: usize) -> (ManagerChannel, Option<RaftHeader>) {
@@ -91,12 +95,13 @@ async fn a_transfer_continues_if_its_caller_is_cancelled() {
     let handing = handing
         .raft
         .transfer_leadership(Some(group.sites[successor].raft_id));
-    assert!(
-        tokio::time::timeout(Duration::ZERO, handing).await.is_err(),
-        "handed over at once"
-    );
-    // This is shorter than the election timeout after a leader is lost.
-    tokio::time::sleep(Duration::from_millis(800)).await;
+    // The successor can't win before it syncs its vote, so the call is still pending when dropped.
+    let site = &group.sites[successor];
+    let canceled = site.slowness.hold_during(async { handing.now_or_never() });
+    assert!(canceled.await.is_none(), "handed over at once");
+    // If the transfer ended with its caller, the leader wouldn't pause and would keep its role.
+    let known = site.manager().raft.leader();
+    wait_until(|| matches!(*known.borrow(), Leader::Me { .. })).await;
     assert_eq!(group.leader().await, successor);
     group.end().await;
 }
