@@ -119,7 +119,8 @@ fn the_log_starts_with_an_upgrade_and_reports_disk_problems() -> Result<()> {
             })
         };
         fault.full("audit/", Op::Write)?;
-        next_write(&node.engine, "full", SOON)?;
+        node.cli
+            .ok_with_input(&["secret", "create", "full", "-"], b"x")?;
         warns(true)?;
         fault.clear()?;
         warns(false)?;

@@ -367,7 +367,7 @@ fn stranger(
         "basicConstraints=critical,CA:FALSE\nextendedKeyUsage=serverAuth,clientAuth\n\
          keyUsage=critical,digitalSignature\n",
     )?;
-    let call = |ca: &str| -> Result<String> {
+    let call = |ca: &str, client: &str| -> Result<String> {
         shell(
             directory,
             &format!(
@@ -375,7 +375,7 @@ fn stranger(
                     -keyout leaf.key -subj /O={cluster}/OU=swarm-manager/CN={node} -out leaf.csr
                  openssl x509 -req -in leaf.csr -CA {ca}.pem -CAkey {ca}.key -CAcreateserial \
                     -days 30 -extfile leaf.ext -out leaf.pem
-                 (sleep 1; echo) | openssl s_client -connect {remote} -CAfile root.pem -alpn h2 \
+                 {client} -connect {remote} -CAfile root.pem -alpn h2 \
                     -cert leaf.pem -key leaf.key -cert_chain {ca}.pem -servername swarm-manager \
                     2>&1 || true",
                 remote = manager.remote()
@@ -384,14 +384,17 @@ fn stranger(
     };
     // The same certificate from the cluster's own CA passes the handshake, so the issuer is what
     // matters.
-    let own = call(own)?;
+    let own = call(own, "(sleep 1; echo) | openssl s_client")?;
     ensure!(!own.contains("alert"), "{own}");
-    let foreign = call(other)?;
+    // In TLS 1.3, the alert follows the client's handshake, so read until the manager disconnects.
+    let foreign = call(other, "openssl s_client -ign_eof")?;
     ensure!(foreign.contains("alert"), "{foreign}");
-    let log = fs::read_to_string(manager.log())?;
-    let logged = scene.dir().display();
-    ensure!(log.contains("ForeignIssuer"), "{logged} does not say why");
-    Ok(())
+    eventually("the manager logs the reason", LIMIT, || {
+        let log = fs::read_to_string(manager.log())?;
+        let logged = scene.dir().display();
+        ensure!(log.contains("ForeignIssuer"), "{logged} does not say why");
+        Ok(())
+    })
 }
 
 #[test]

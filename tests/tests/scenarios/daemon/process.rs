@@ -15,9 +15,12 @@ fn send(daemon: &Waxseal, signal: Signal) -> Result<()> {
     Ok(kill_process(pid.expect("it runs"), signal)?)
 }
 
-fn logs(daemon: &Waxseal, text: &str) -> Result<()> {
+/// Sends a signal, and waits for a new log message that contains `text`.
+fn logs_after(daemon: &Waxseal, signal: Signal, text: &str) -> Result<()> {
+    let start = fs::read(daemon.log())?.len();
+    send(daemon, signal)?;
     eventually(format!("the log says {text:?}"), SOON, || {
-        let log = String::from_utf8_lossy(&fs::read(daemon.log())?).into_owned();
+        let log = String::from_utf8_lossy(&fs::read(daemon.log())?[start..]).into_owned();
         ensure!(log.contains(text), "{}", daemon.tail());
         Ok(())
     })
@@ -49,15 +52,14 @@ fn a_manager_survives_signals_and_reads_its_configuration_again() -> Result<()> 
             r#"{"data-root": "/x"}"#,
         ] {
             fs::write(&file, broken)?;
-            send(&node, Signal::HUP)?;
-            logs(&node, "failed to reload the configuration")?;
+            logs_after(&node, Signal::HUP, "failed to reload the configuration")?;
             ensure!(labels(&node)? == "[rack=1]");
         }
         // 2. Reloadable settings are applied, and the others are named in the log.
         fs::write(&file, r#"{"labels": ["rack=2"], "tls12": true}"#)?;
-        send(&node, Signal::HUP)?;
-        logs(
+        logs_after(
             &node,
+            Signal::HUP,
             "changes to tls12 take effect after the daemon restarts",
         )?;
         ensure!(labels(&node)? == "[rack=2]");
@@ -67,8 +69,7 @@ fn a_manager_survives_signals_and_reads_its_configuration_again() -> Result<()> 
             Ok(())
         })?;
         // 3. Other signals do no harm.
-        send(&node, Signal::USR1)?;
-        logs(&node, "agent status")?;
+        logs_after(&node, Signal::USR1, "agent status")?;
         for signal in [Signal::USR2, Signal::ALARM, Signal::PIPE, Signal::XFSZ] {
             send(&node, signal)?;
         }

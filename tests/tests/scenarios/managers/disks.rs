@@ -4,7 +4,6 @@ use std::{
     fs,
     path::{Path, PathBuf},
     process::Command,
-    thread::sleep,
     time::Duration,
 };
 
@@ -24,14 +23,14 @@ use super::{
 use crate::texts;
 
 /// How long to verify that there is no leader.
-const WATCH: Duration = Duration::from_secs(4);
+const WATCH: Duration = Duration::from_secs(6);
 /// The data that a restored disk is missing. It is large enough that catching up on a slow disk
 /// takes a while.
 const LARGE: usize = 20;
 const LARGE_BYTES: usize = 480 * 1024;
 const SLOW: Duration = Duration::from_millis(500);
-/// Time for the restored manager to ask the leader which entries it used to have.
-const ASKED: Duration = Duration::from_secs(1);
+/// A disk delay that lasts until the fault is cleared.
+const HELD: Duration = Duration::from_secs(600);
 /// Time limit for a request. If there were a leader, the response would be immediate.
 const AT_ONCE: Duration = Duration::from_millis(700);
 /// A search window that is longer than the IDs shared with other files, and shorter than a key.
@@ -143,14 +142,20 @@ fn a_restored_disk_does_not_vote_before_it_has_caught_up() -> Result<()> {
         copy(&copied, &data_root)?;
         group.nodes[restored].up()?;
         gives_nothing(&group.nodes[restored], &markers, &key)?;
-        // 3. The restored manager learns which entries it lost, and is slow to fetch them again.
+        // 3. The restored manager learns which entries it lost, but can't store them again.
         let fault = Fault::on(&group.nodes[restored]);
         fault.delay("raft/log-", Op::Write, SLOW)?;
         group.nodes[restored].unlock(&key)?;
-        sleep(ASKED);
+        fault.delay("raft/log-", Op::Write, HELD)?;
+        eventually("it knows which entries it lost", SOON, || {
+            let log = fs::read_to_string(group.nodes[restored].log())?;
+            ensure!(log.contains("this manager's disk was restored from an older copy"));
+            Ok(())
+        })?;
         // 4. It forms a majority with the manager that never had them, but they don't elect a
         //    leader.
         group.nodes[leader].kill()?;
+        fault.clear()?;
         group.nodes[stale].up()?;
         group.nodes[stale].unlock(&key)?;
         let none_leads = || {
@@ -161,8 +166,6 @@ fn a_restored_disk_does_not_vote_before_it_has_caught_up() -> Result<()> {
             Ok(())
         };
         holds_for("nobody is elected", WATCH, none_leads)?;
-        fault.clear()?;
-        holds_for("nobody is elected", WATCH / 2, none_leads)?;
         // 5. The manager that has all entries becomes the leader.
         group.nodes[leader].up()?;
         group.nodes[leader].unlock(&key)?;

@@ -267,12 +267,12 @@ fn a_manager_that_missed_many_entries_catches_up() -> Result<()> {
             let path = format!("/secrets/{}", id.as_str().context("no id")?);
             connection.call("DELETE", &path, None)?.expect(204)?;
         }
-        next_write(&engine, "last", FAILOVER)?;
+        one_call(&engine, "last")?;
         let wrote = begin.elapsed();
         let all = group.engines(0..3);
         let begin = Instant::now();
         group.nodes[away].up()?;
-        next_write(&engine, "meanwhile", FAILOVER)?;
+        one_call(&engine, "meanwhile")?;
         let secrets = eventually("it has caught up", CATCH_UP, || {
             group.nodes[away].engine.get("/secrets")
         })?;

@@ -75,6 +75,12 @@ fn a_worker_is_promoted_and_demoted() -> Result<()> {
                 ensure!(!has_log(&node)?, "there is a log");
                 Ok(())
             })?;
+            // The node stops its manager before it installs the worker certificate.
+            eventually("it has the worker role", SOON, || {
+                let status = node.engine.get("/waxseal/v1/status")?;
+                ensure!(status["role"] == "worker", "{status}");
+                Ok(())
+            })?;
             ensure!(
                 node.docker
                     .fails(&["node", "ls"])?

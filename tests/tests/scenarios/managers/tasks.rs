@@ -156,12 +156,15 @@ fn tasks_run_on_through_deaths_locks_and_new_leaders() -> Result<()> {
             Ok(())
         })?;
         for name in ["web", "native"] {
-            let logs = docker.ok(&["service", "logs", "--raw", name])?;
-            // Expect two lines from the replaced tasks and three from the current ones.
-            ensure!(
-                logs.lines().filter(|line| *line == "shared").count() == 5,
-                "{logs}"
-            );
+            eventually("every task has logged the secret", SOON, || {
+                let logs = docker.ok(&["service", "logs", "--raw", name])?;
+                // Expect two lines from the replaced tasks and three from the current ones.
+                ensure!(
+                    logs.lines().filter(|line| *line == "shared").count() == 5,
+                    "{logs}"
+                );
+                Ok(())
+            })?;
             docker.ok(&["service", "rm", name])?;
         }
         eventually("no task is left", SOON, || {

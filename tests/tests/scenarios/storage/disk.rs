@@ -2,13 +2,14 @@
 
 use std::{
     fs,
-    path::{Path, PathBuf},
+    path::PathBuf,
     thread::{self, sleep},
     time::{Duration, Instant},
 };
 
 use anyhow::{Context, Result, anyhow, ensure};
 use serde_json::json;
+use waxseal_autolock::{KeyFile, UnlockKey};
 use waxseal_tests::{
     DaemonOptions, Engine, Scene, SecretLoad, Waxseal, eventually,
     fault::{Effect, Fault, Op, Rule, SOCKET_VARIABLE},
@@ -58,7 +59,6 @@ fn a_slow_disk_delays_writes_and_nothing_else() -> Result<()> {
         made(&node.engine, "before")?;
         // 1. Each sync takes a second. Waiting writes share one sync.
         fault.delay("raft/log-", Op::Sync, STALL)?;
-        let begin = Instant::now();
         let times = thread::scope(|scope| {
             let creating: Vec<_> = (0..CLIENTS)
                 .map(|number| {
@@ -75,11 +75,9 @@ fn a_slow_disk_delays_writes_and_nothing_else() -> Result<()> {
             times.iter().all(|time| *time >= STALL),
             "acknowledged before the sync: {times:?}"
         );
-        ensure!(
-            begin.elapsed() < STALL * 5,
-            "{CLIENTS} creations took {:?}: they did not share syncs",
-            begin.elapsed()
-        );
+        // The count includes a sync that is still in progress.
+        let syncs = fault.hits()?;
+        ensure!(syncs <= 5, "{CLIENTS} creations took {syncs} syncs");
         // 2. While a sync hangs, no write is acknowledged, reads don't wait, and no node is lost.
         fault.clear()?;
         fault.delay("raft/log-", Op::Sync, FOREVER)?;
@@ -300,7 +298,6 @@ fn a_snapshot_waits_for_room_and_names_a_broken_disk() -> Result<()> {
                 .filter(|name| name.ends_with(".snap"))
                 .collect())
         };
-        let file = key_file(&node);
         eventually("the first snapshot", SOON, || {
             ensure!(snapshots(&node)?.len() == 1);
             Ok(())
@@ -308,16 +305,15 @@ fn a_snapshot_waits_for_room_and_names_a_broken_disk() -> Result<()> {
         let first = snapshots(&node)?;
         // 1. Without disk space, the rotation waits, but nothing else does.
         fault.full("raft/snapshot-", Op::Allocate)?;
-        node.cli.ok(&rotate)?;
+        let key = node.cli.ok(&rotate)?;
         eventually("it is tried", SOON, || {
             ensure!(fault.hits()? > 0, "not yet");
             Ok(())
         })?;
         made(&node.engine, "meanwhile")?;
         ensure!(snapshots(&node)? == first, "{:?}", snapshots(&node)?);
-        let held = fs::read(&file)?;
         fault.clear()?;
-        forgotten(&file, &held)?;
+        forgotten(&node, &key)?;
         ensure!(snapshots(&node)?.len() == 1, "{:?}", snapshots(&node)?);
         // 2. A disk failure during the rotation stops the manager, and the next start resumes the
         //    rotation. The delay, applied four times, lets the client fetch the new key.
@@ -363,9 +359,12 @@ fn key_file(node: &Waxseal) -> PathBuf {
 }
 
 /// Waits until the rotation finishes by rewriting the key file without the log's previous keys.
-fn forgotten(file: &Path, held: &[u8]) -> Result<()> {
+fn forgotten(node: &Waxseal, unlock_key: &str) -> Result<()> {
+    let unlock_key = UnlockKey::parse(unlock_key)?;
     eventually("former keys are forgotten", SOON, || {
-        ensure!(fs::read(file)? != held, "the key file is as it was");
+        let file = KeyFile::open(&fs::read_to_string(key_file(node))?, Some(&unlock_key))?;
+        let left = file.raft.as_ref().context("no Raft keys")?.retired.len();
+        ensure!(left == 0, "{left} previous keys are left");
         Ok(())
     })
 }
@@ -386,10 +385,8 @@ fn rotations_that_overtake_each_other_lose_no_key() -> Result<()> {
         })?;
         let key = node.cli.ok(&rotate)?;
         // 2. Once no file needs a previous key, the key file is rewritten without it.
-        let file = key_file(&node);
-        let held = fs::read(&file)?;
         fault.clear()?;
-        forgotten(&file, &held)?;
+        forgotten(&node, &key)?;
         made(&node.engine, "after")?;
         node.restart()?;
         node.reaches("locked")?;

@@ -21,6 +21,8 @@ fn a_swarm_that_comes_after_the_start_is_not_replaced() -> Result<()> {
         fs::rename(&swarm, &away)?;
         fs::remove_file(node.data_root().join("swarm.member"))?;
         node.up()?;
+        // The daemon responds to pings before it has looked for its state.
+        node.reaches("inactive")?;
         fs::remove_dir(&swarm)?;
         fs::rename(&away, &swarm)?;
         let said = node.cli.run(&["status"])?.out();

@@ -160,7 +160,11 @@ fn one_is_away_during_a_rotation(nodes: &mut [Waxseal; 3]) -> Result<()> {
         ensure!(three.unlock_key()? == new);
         Ok(())
     })?;
-    std::thread::sleep(Duration::from_secs(1));
+    eventually("the third has resealed its key file", SOON, || {
+        let warnings = three.engine.get("/waxseal/v1/unlock-key/warnings")?;
+        ensure!(warnings.as_array().is_some_and(Vec::is_empty), "{warnings}");
+        Ok(())
+    })?;
     three.restart()?;
     three.reaches("locked")?;
     let wrong = format!("{old}\n");

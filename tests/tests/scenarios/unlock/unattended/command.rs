@@ -17,10 +17,7 @@ fn a_manager_unlocks_itself_with_a_command() -> Result<()> {
         let fetched = format!("#!/bin/sh\nexec cat {}\n", vault.display());
         write(&fetch, &fetched, 0o700)?;
         // Store the key atomically, as a KMS does.
-        let stored = format!(
-            "#!/bin/sh\ncat >{0}.new && mv {0}.new {0}\n",
-            vault.display()
-        );
+        let stored = format!("#!/bin/sh\ncat >{0}.$$ && mv {0}.$$ {0}\n", vault.display());
         write(&store, &stored, 0o700)?;
         let words = [fetch.display().to_string(), store.display().to_string()];
         let words = [

@@ -44,10 +44,7 @@ fn a_rotation_that_is_killed_locks_nobody_out_with_a_command() -> Result<()> {
         let (vault, fetch, store) = (path("vault"), path("fetch"), path("store"));
         let text = format!("#!/bin/sh\nexec cat {}\n", vault.display());
         write(&fetch, &text, 0o700)?;
-        let text = format!(
-            "#!/bin/sh\ncat >{0}.new && mv {0}.new {0}\n",
-            vault.display()
-        );
+        let text = format!("#!/bin/sh\ncat >{0}.$$ && mv {0}.$$ {0}\n", vault.display());
         write(&store, &text, 0o700)?;
         let (fetch, store) = (fetch.display().to_string(), store.display().to_string());
         let words = [

@@ -90,8 +90,6 @@ fn a_manager_unlocks_itself_with_a_credential() -> Result<()> {
         let key = node.unlock_key()?;
         let empty = format!("invalid key file {}: it is empty", credential.display());
         warns(&node, &empty)?;
-        // Only root could overwrite the read-only file.
-        fs::remove_file(&credential)?;
         write(&credential, &key, 0o440)?;
         works(&node)?;
         node.restart()?;

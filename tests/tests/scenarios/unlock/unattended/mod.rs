@@ -32,9 +32,12 @@ fn traced(words: &[&str]) -> DaemonOptions {
     }
 }
 
+/// Replaces a file atomically, because a running daemon may read or run it at any time.
 fn write(path: &Path, text: &str, mode: u32) -> Result<()> {
-    fs::write(path, text)?;
-    fs::set_permissions(path, fs::Permissions::from_mode(mode))?;
+    let staged = path.with_extension("staged");
+    fs::write(&staged, text)?;
+    fs::set_permissions(&staged, fs::Permissions::from_mode(mode))?;
+    fs::rename(&staged, path)?;
     Ok(())
 }
 
