@@ -16,7 +16,7 @@ use crate::{
     error::MemberError,
     files::{
         data_root::{DataRoot, NODE_FILE},
-        node_file::{NodeFile, NodeFileError},
+        node_file::{NodeFile, NodeFileError, Phase},
     },
     unlock::{UnlockMethodStates, history::UnlockHistory},
 };
@@ -40,7 +40,8 @@ pub(crate) struct DaemonContext {
     pub(crate) unlock_ways: UnlockMethodStates,
     pub(crate) unlocks: UnlockHistory,
     /// Held while updating `node.pb`, because both the agent and state transitions write it.
-    node_file: Mutex<()>,
+    /// Contains the last known contents, which are used if the file is deleted.
+    node_file: Mutex<Option<NodeFile>>,
 }
 
 impl DaemonContext {
@@ -77,8 +78,34 @@ impl DaemonContext {
 
     /// Replaces `node.pb`.
     pub(crate) fn write_node_file(&self, file: &NodeFile) -> Result<(), NodeFileError> {
-        let _held = self.node_file.lock();
-        file.write(&*self.config.disk, &self.node_file_path())
+        let mut known = self.node_file.lock();
+        file.write(&*self.config.disk, &self.node_file_path())?;
+        *known = Some(file.clone());
+        Ok(())
+    }
+
+    /// Reads `node.pb`, which must exist, and keeps a copy for [`Self::restore_node_file`].
+    pub(crate) fn remember_node_file(&self) -> Result<NodeFile, NodeFileError> {
+        let mut known = self.node_file.lock();
+        Ok(known.insert(self.node_file()?).clone())
+    }
+
+    /// Returns true once an init or join has written all of its files, until the node leaves.
+    pub(crate) fn has_complete_files(&self) -> bool {
+        self.node_file.lock().as_ref().is_some_and(is_complete)
+    }
+
+    /// Writes `node.pb` again if it was deleted, and returns true in that case.
+    pub(crate) fn restore_node_file(&self) -> Result<bool, NodeFileError> {
+        let known = self.node_file.lock();
+        let path = self.node_file_path();
+        match (NodeFile::read(&path)?, &*known) {
+            // Restoring `Phase::Incomplete` would make the next start remove all files.
+            (None, Some(file)) if is_complete(file) => {
+                file.write(&*self.config.disk, &path).map(|()| true)
+            }
+            _ => Ok(false),
+        }
     }
 
     /// Reads `node.pb`, which must exist.
@@ -118,13 +145,15 @@ impl DaemonContext {
         &self,
         change: impl FnOnce(&mut NodeFile),
     ) -> Result<(), NodeFileError> {
-        let _held = self.node_file.lock();
+        let mut known = self.node_file.lock();
         let path = self.node_file_path();
         let Some(mut file) = NodeFile::read(&path)? else {
             return Ok(());
         };
         change(&mut file);
-        file.write(&*self.config.disk, &path)
+        file.write(&*self.config.disk, &path)?;
+        *known = Some(file);
+        Ok(())
     }
 
     /// Stores the data path address from an init or join request, which the engine receives when it
@@ -149,4 +178,8 @@ impl DaemonContext {
         }
         Ok(())
     }
+}
+
+fn is_complete(file: &NodeFile) -> bool {
+    file.phase() != Phase::Incomplete
 }

@@ -139,12 +139,6 @@ pub(crate) enum NodeFileError {
     TooNew { path: PathBuf, format: u32 },
 }
 
-impl NodeFileError {
-    pub(crate) fn is_missing(&self) -> bool {
-        matches!(self, NodeFileError::Io { source, .. } if source.kind() == std::io::ErrorKind::NotFound)
-    }
-}
-
 impl NodeFile {
     /// Creates the record for a new node, whose files are removed unless the init or join
     /// completes.

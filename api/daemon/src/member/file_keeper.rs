@@ -5,54 +5,32 @@ use std::{os::unix::fs::MetadataExt, path::Path, sync::Arc, time::Duration};
 
 use waxseal_cluster::chain_text;
 
-use crate::{
-    error::MemberError,
-    files::{
-        data_root::NODE_FILE,
-        node_file::{NodeFile, Phase},
-    },
-    member::local_manager::LocalManager,
-};
+use crate::{error::MemberError, files::data_root::NODE_FILE, member::local_manager::LocalManager};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// Check interval until `node.pb` shows that the init or join has finished.
-const FIRST_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Watches `node.pb` and the files in `certificates`.
 pub(super) async fn keep_files(local_manager: Arc<LocalManager>) {
     let swarm = local_manager.context.root.swarm();
     let home = device_and_inode(&swarm);
-    let mut node_file = None;
-    loop {
-        let interval = match node_file {
-            Some(_) => CHECK_INTERVAL,
-            None => FIRST_INTERVAL,
-        };
-        if !local_manager.pause(interval).await {
-            return;
-        }
+    while local_manager.pause(CHECK_INTERVAL).await {
         // If the disk was unmounted, don't write to the bare mount point.
         if home.is_none() || device_and_inode(&swarm) != home {
             continue;
         }
-        if let Err(error) = restore(&local_manager, &mut node_file).await {
+        if let Err(error) = restore(&local_manager).await {
             let error = chain_text(&error);
             tracing::warn!(%error, "failed to restore a deleted node file");
         }
     }
 }
 
-async fn restore(
-    local_manager: &LocalManager,
-    known: &mut Option<NodeFile>,
-) -> Result<(), MemberError> {
+async fn restore(local_manager: &LocalManager) -> Result<(), MemberError> {
     let LocalManager {
         context, tls, keys, ..
     } = local_manager;
     // 1. Wait until the init or join has written all of its files. It writes `node.pb` last.
-    if known.is_none() {
-        let file = context.node_file().ok();
-        *known = file.filter(|file| file.phase() != Phase::Incomplete);
+    if !context.has_complete_files() {
         return Ok(());
     }
     // 2. After that, any missing file must have been deleted.
@@ -65,15 +43,8 @@ async fn restore(
     for name in restored {
         report(name);
     }
-    match (context.node_file(), &*known) {
-        // Never cache `Phase::Incomplete`: restoring it would make the next start remove all files.
-        (Ok(file), _) if file.phase() == Phase::Incomplete => {}
-        (Ok(file), _) => *known = Some(file),
-        (Err(error), Some(file)) if error.is_missing() => {
-            context.write_node_file(file)?;
-            report(NODE_FILE);
-        }
-        (Err(error), _) => return Err(error.into()),
+    if context.restore_node_file()? {
+        report(NODE_FILE);
     }
     Ok(())
 }

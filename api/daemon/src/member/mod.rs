@@ -50,7 +50,7 @@ impl Member {
             local_manager.start().await?;
         }
         // Starting the manager may have changed `node.pb`.
-        let node_file = context.node_file()?;
+        let node_file = context.remember_node_file()?;
         let agent = start_agent(&node_file, &local_manager)?;
         let tasks = TaskTracker::new();
         let follower = UnlockKeyFollower {

@@ -1,4 +1,4 @@
-//! Tests managers that start with expired certificates or without a Raft log.
+//! Tests managers that start with expired certificates or missing files.
 
 use std::{fs, time::Duration};
 
@@ -24,6 +24,31 @@ fn managers_whose_certificates_all_expired_elect_a_leader() -> Result<()> {
         }
         next_write(&group.nodes[0].engine, "later", SOON * 2)?;
         group.settled()?;
+        Ok(())
+    })
+}
+
+#[test]
+fn files_that_are_deleted_right_after_startup_are_restored() -> Result<()> {
+    simulate(|| {
+        let mut node = Node::start("node")?;
+        let swarm = node.data_root().join("swarm");
+        let files = ["node.pb", "certificates/swarm-node.key"].map(|name| swarm.join(name));
+        node.init(&[])?;
+        for moment in ["init", "a restart"] {
+            files.iter().try_for_each(fs::remove_file)?;
+            eventually(
+                format!("the files are restored after {moment}"),
+                SOON,
+                || {
+                    ensure!(files.iter().all(|file| file.exists()));
+                    Ok(())
+                },
+            )?;
+            node.restart()?;
+            node.reaches("active")?;
+        }
+        next_write(&node.engine, "later", SOON)?;
         Ok(())
     })
 }
