@@ -12,7 +12,9 @@ use std::{
 use anyhow::{Context, Result, bail, ensure};
 use rustix::process::Signal;
 
-use crate::{Cli, Engine, Running, Scene, eventually, fault::SOCKET_VARIABLE, scene::LOG};
+use crate::{
+    Cli, Engine, Running, Scene, eventually, fault::SOCKET_VARIABLE, scene::LOG, system::leftovers,
+};
 
 /// Name of the socket for injecting faults.
 const FAULT_SOCKET: &str = "fault";
@@ -415,5 +417,22 @@ impl Waxseal {
 
     fn running_mut(&mut self) -> Result<&mut Running> {
         self.running.as_mut().context("the daemon does not run")
+    }
+}
+
+impl Drop for Waxseal {
+    /// Waits for the commands that the daemon was running, such as one that saves the unlock key.
+    /// They are meant to finish even if the daemon is killed. Tasks aren't waited for, because a
+    /// scenario must stop them. The scene reports any process that remains.
+    fn drop(&mut self) {
+        let Some(running) = &mut self.running else {
+            return;
+        };
+        let mut commands = running.kill_and_list_children().unwrap_or_default();
+        commands.retain(|(_, words)| !words.starts_with("waxseal shim "));
+        let _ = eventually("the daemon's commands finish", STOP, || {
+            ensure!(!commands.iter().any(|(pid, _)| leftovers::is_alive(*pid)));
+            Ok(())
+        });
     }
 }

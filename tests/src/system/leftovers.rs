@@ -29,36 +29,46 @@ pub fn mounts_below(dir: &Path) -> Result<Vec<String>> {
 /// Fails if /proc can't be read.
 pub fn processes_below(dir: &Path) -> Result<Vec<(u32, String)>> {
     let text = dir.to_string_lossy();
+    processes(|proc, words| {
+        let is_inside =
+            |link: &&str| fs::read_link(proc.join(link)).is_ok_and(|path| path.starts_with(dir));
+        words.contains(&*text) || ["cwd", "root"].iter().any(is_inside)
+    })
+}
+
+/// Returns the children of a process.
+pub(crate) fn children(parent: u32) -> Result<Vec<(u32, String)>> {
+    processes(|proc, _| parent_if_alive(proc) == Some(parent))
+}
+
+/// Returns true if the process exists and isn't a zombie.
+pub(crate) fn is_alive(pid: u32) -> bool {
+    parent_if_alive(Path::new(&format!("/proc/{pid}"))).is_some()
+}
+
+/// Returns the PID and command line of every other live process that `matches` accepts.
+fn processes(matches: impl Fn(&Path, &str) -> bool) -> Result<Vec<(u32, String)>> {
     let mut found = Vec::new();
     for entry in fs::read_dir("/proc")? {
         let entry = entry?;
-        let Some(pid) = entry
-            .file_name()
-            .to_str()
-            .and_then(|name| name.parse::<u32>().ok())
-        else {
+        let Ok(pid) = entry.file_name().to_string_lossy().parse::<u32>() else {
             continue;
         };
-        if pid == std::process::id() {
-            continue;
-        }
         let words = fs::read(entry.path().join("cmdline")).unwrap_or_default();
         let words = String::from_utf8_lossy(&words).replace('\0', " ");
-        let inside = ["cwd", "root"].iter().any(|link| {
-            fs::read_link(entry.path().join(link)).is_ok_and(|path| path.starts_with(dir))
-        });
-        if (words.contains(&*text) || inside) && !is_zombie(&entry.path()) {
+        if pid != std::process::id() && matches(&entry.path(), &words) && is_alive(pid) {
             found.push((pid, words));
         }
     }
     Ok(found)
 }
 
-fn is_zombie(proc: &Path) -> bool {
-    let stat = fs::read_to_string(proc.join("stat")).unwrap_or_default();
-    stat.rsplit(") ")
-        .next()
-        .is_none_or(|rest| rest.starts_with(['Z', 'X']))
+fn parent_if_alive(proc: &Path) -> Option<u32> {
+    let stat = fs::read(proc.join("stat")).ok()?;
+    let stat = String::from_utf8_lossy(&stat);
+    let mut fields = stat.rsplit_once(") ")?.1.split(' ');
+    let (state, parent) = (fields.next()?, fields.next()?);
+    parent.parse().ok().filter(|_| !matches!(state, "Z" | "X"))
 }
 
 /// Kills all processes still running under `dir`, and unmounts anything still mounted there.

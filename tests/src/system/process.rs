@@ -13,9 +13,11 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail};
-use rustix::process::{Pid, Signal, kill_process, set_parent_process_death_signal};
+use rustix::process::{
+    Pid, Signal, WaitId, WaitIdOptions, kill_process, set_parent_process_death_signal, waitid,
+};
 
-use crate::{Output, checks::wait::stretched};
+use crate::{Output, checks::wait::stretched, system::leftovers};
 
 /// Interval for polling a child process.
 const PAUSE: Duration = Duration::from_millis(5);
@@ -210,6 +212,20 @@ impl Running {
         let _ = self.child.kill();
         self.child.wait()?;
         Ok(())
+    }
+
+    /// Kills the process, and returns the children that it had at that moment.
+    pub(crate) fn kill_and_list_children(&mut self) -> Result<Vec<(u32, String)>> {
+        if self.ended()?.is_some() {
+            return Ok(Vec::new());
+        }
+        // Pause the process first, so that it can't start another child.
+        self.signal(Signal::STOP)?;
+        let events = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+        waitid(WaitId::Pid(Pid::from_child(&self.child)), events)?;
+        let children = leftovers::children(self.pid())?;
+        self.kill()?;
+        Ok(children)
     }
 
     /// Returns the tail of the process's log.

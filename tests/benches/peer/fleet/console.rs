@@ -60,7 +60,9 @@ pub(crate) fn console(scene: &Scene, rounds: usize) -> Result<()> {
     let mut pages = PAGES.map(str::to_owned).to_vec();
     pages.push(format!("node?id={}", first_id("/nodes")?));
     pages.push(format!("service?id={}", first_id("/services")?));
-    let cli = Waxseal::prepare(scene, "console-cli", &DaemonOptions::default())?.cli;
+    let cli = Waxseal::prepare(scene, "console-cli", &DaemonOptions::default())?
+        .cli
+        .clone();
     let socket = format!("unix://{}", server.engine.socket().display());
     let words = ["-H", &socket, "console", "--no-browser"];
     let console = Console::start(&cli, &words, &scene.dir().join("console.log"))?;

@@ -117,7 +117,9 @@ impl Test<'_> {
         let (node, docker) = (&self.node, &self.node.docker);
         let key = ok(&node.cli, "secret seal-key")?;
         // No daemon listens on this client's socket.
-        let offline = Waxseal::prepare(self.scene, "laptop", &Default::default())?.cli;
+        let offline = Waxseal::prepare(self.scene, "laptop", &Default::default())?
+            .cli
+            .clone();
         let file = self.seal(&offline, &format!("git_key --key {key}"), "one")?;
         // 1. A file that can't be opened is never stored as it is.
         rejects_input(docker, "secret create other -", &file, "git_key, not other")?;

@@ -1,8 +1,9 @@
 //! Tests getting the unlock key from a program, such as a KMS client.
 
-use std::fs;
+use std::{fs, thread};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
+use waxseal_autolock::UnlockKey;
 use waxseal_tests::{
     DaemonOptions, Managers, Switch, Waxseal, eventually, local_scenario, scenario,
 };
@@ -50,6 +51,35 @@ fn a_manager_unlocks_itself_with_a_command() -> Result<()> {
         let log = fs::read_to_string(node.log())?;
         ensure!(!log.contains(&key), "a key in the log");
         node.cli.ok(&["swarm", "leave", "--force"])?;
+        Ok(())
+    })
+}
+
+#[test]
+fn a_save_command_finishes_after_the_daemon_is_killed() -> Result<()> {
+    local_scenario("unlock-save-killed", |scene| {
+        let path = |name: &str| scene.dir().join(name);
+        let (vault, started, store) = (path("vault"), path("started"), path("store"));
+        // The command doesn't read the key until the daemon is gone.
+        let script = format!(
+            "#!/bin/sh\ntouch {}\nwhile [ -e /proc/$PPID ]; do sleep 0.1; done\n\
+             sleep 1\ncat >{}\n",
+            started.display(),
+            vault.display()
+        );
+        write(&store, &script, 0o700)?;
+        write(&vault, "", 0o600)?;
+        let fetch = format!("--unlock-key-command=/bin/cat {}", vault.display());
+        let save = format!("--unlock-key-save-command={}", store.display());
+        let node = Waxseal::start(scene, "node", &traced(&[&fetch, &save]))?;
+        node.init(&[])?;
+        // This request waits for the command, so it fails when the daemon is killed.
+        let cli = node.cli.clone();
+        let request = thread::spawn(move || cli.run(&["swarm", "update", "--autolock"]));
+        eventually("the command starts", SOON, || Ok(fs::metadata(&started)?))?;
+        drop(node);
+        UnlockKey::parse(fs::read_to_string(&vault)?.trim()).context("the key wasn't saved")?;
+        request.join().expect("the request doesn't panic")?;
         Ok(())
     })
 }
