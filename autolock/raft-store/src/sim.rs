@@ -301,7 +301,7 @@ impl Sim {
         let (offset, bytes) = match change {
             Change::Len(len) => {
                 if self.random() % 8 < keep_of_8 {
-                    durable.resize(len, 0);
+                    resize(durable, len);
                 }
                 return;
             }
@@ -324,10 +324,16 @@ impl Sim {
     }
 }
 
+/// Like `Vec::resize`, which writes one byte at a time in an unoptimized build.
+fn resize(content: &mut Vec<u8>, len: usize) {
+    content.truncate(len);
+    content.append(&mut vec![0; len - content.len()]);
+}
+
 fn put(content: &mut Vec<u8>, offset: usize, bytes: &[u8]) {
     let end = offset + bytes.len();
     if content.len() < end {
-        content.resize(end, 0);
+        resize(content, end);
     }
     content[offset..end].copy_from_slice(bytes);
 }
@@ -499,7 +505,7 @@ impl DiskFile for SimFile {
         sim.check_space(len.saturating_sub(has))?;
         if has < len {
             let inode = &mut sim.inodes[self.inode];
-            inode.content.resize(len, 0);
+            resize(&mut inode.content, len);
             inode.unsynced.push(Change::Len(len));
         }
         Ok(())
@@ -508,7 +514,7 @@ impl DiskFile for SimFile {
     fn set_len(&self, len: u64) -> io::Result<()> {
         let mut sim = self.lock()?;
         let inode = &mut sim.inodes[self.inode];
-        inode.content.resize(len as usize, 0);
+        resize(&mut inode.content, len as usize);
         inode.unsynced.push(Change::Len(len as usize));
         Ok(())
     }

@@ -2,17 +2,19 @@
 
 use std::{
     fs::{self, File},
-    io::Read,
+    io::{self, Read},
     path::{Path, PathBuf},
 };
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Result, anyhow, bail};
 use base64::{Engine as _, engine::general_purpose};
 
 /// Number of bytes to read at a time.
 const CHUNK_BYTES: usize = 4 << 20;
 /// Length of the marker that all secrets of a run share.
 const MARK_BYTES: usize = 24;
+/// Maximum number of times to search a directory whose files are changing.
+const MAX_PASSES: usize = 10;
 
 /// Recognizable secret data, and the encodings in which it could leak.
 #[derive(Debug)]
@@ -133,16 +135,32 @@ impl Markers {
     /// Fails if a file can't be read.
     pub fn below(&self, dir: &Path) -> Result<Vec<Finding>> {
         let mut found = Vec::new();
-        for entry in fs::read_dir(dir).with_context(|| dir.display().to_string())? {
-            let entry = entry?;
-            let kind = entry.file_type()?;
-            if kind.is_dir() {
-                found.extend(self.below(&entry.path())?);
-            } else if kind.is_file() {
-                found.extend(self.in_file(&entry.path())?);
+        for _ in 0..MAX_PASSES {
+            if self.search_entries(dir, &mut found)? || !found.is_empty() {
+                return Ok(found);
             }
         }
-        Ok(found)
+        bail!("the files in {} keep changing", dir.display())
+    }
+
+    /// Returns false if an entry disappeared during the search. A running daemon may have renamed
+    /// it, so the directory must be searched again.
+    fn search_entries(&self, dir: &Path, found: &mut Vec<Finding>) -> Result<bool> {
+        let is_gone = |error: &io::Error| error.kind() == io::ErrorKind::NotFound;
+        let mut is_complete = true;
+        for entry in fs::read_dir(dir).with_context(|| dir.display().to_string())? {
+            let entry = entry?;
+            let searched = match entry.file_type()? {
+                kind if kind.is_dir() => self.below(&entry.path()),
+                kind if kind.is_file() => self.in_file(&entry.path()),
+                _ => continue,
+            };
+            match searched {
+                Err(error) if error.downcast_ref().is_some_and(is_gone) => is_complete = false,
+                searched => found.extend(searched?),
+            }
+        }
+        Ok(is_complete)
     }
 
     /// Returns the encoding in which the marker appears in `bytes`, if it does.
@@ -156,22 +174,10 @@ impl Markers {
     }
 }
 
-/// Returns the first position of `needle`, using Horspool's algorithm.
+/// Returns the first position of `needle`. An empty needle is never found.
 #[must_use]
 pub fn find(bytes: &[u8], needle: &[u8]) -> Option<usize> {
-    let last = needle.len().checked_sub(1)?;
-    let mut skip = [needle.len(); 256];
-    for (place, byte) in needle[..last].iter().enumerate() {
-        skip[usize::from(*byte)] = last - place;
-    }
-    let mut end = last;
-    while let Some(byte) = bytes.get(end) {
-        if *byte == needle[last] && bytes[end - last..=end] == *needle {
-            return Some(end - last);
-        }
-        end += skip[usize::from(*byte)];
-    }
-    None
+    memchr::memmem::find(bytes, needle).filter(|_| !needle.is_empty())
 }
 
 #[cfg(test)]
