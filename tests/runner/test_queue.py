@@ -15,6 +15,7 @@ sleep 0.1
 echo "-$3" >>"$0.events"
 [ "$3" != exits_early ] || exit 0
 [ "$3" != hangs ] || sleep 600
+[ "$3" != starves ] || until grep -qx -e -last "$0.events"; do sleep 0.1; done
 echo "test result: ok. 1 passed; 0 failed"
 [ "$3" != crashes ]
 """
@@ -24,7 +25,7 @@ class QueueTest(unittest.TestCase):
     def setUp(self) -> None:
         self.dir = Path(self.enterContext(tempfile.TemporaryDirectory()))
 
-    def run_queue(self, names: list[str], *arguments: str) -> int:
+    def run_queue(self, names: list[str], *arguments: str, simulated: bool = False) -> int:
         binary, build = self.dir / "binary", self.dir / "build"
         binary.write_text(BINARY)
         binary.chmod(0o755)
@@ -34,7 +35,11 @@ class QueueTest(unittest.TestCase):
             "profile": {"test": True},
             "target": {"kind": ["test"], "name": "scenarios"},
         }
-        build.write_text(json.dumps(artifact))
+        artifacts = [artifact]
+        if simulated:
+            manifest = HERE.parent / "simulation/Cargo.toml"
+            artifacts.append(artifact | {"manifest_path": str(manifest)})
+        build.write_text("\n".join(map(json.dumps, artifacts)))
         return subprocess.call(
             [HERE / "queue", "--jobs=4", build, self.dir, *arguments],
             env=os.environ | {"NAMES": " ".join(names), "TMPDIR": str(self.dir)},
@@ -53,6 +58,14 @@ class QueueTest(unittest.TestCase):
     def test_a_test_that_hangs_fails(self) -> None:
         self.assertEqual(self.run_queue(["hangs"], "--timeout=1"), 1)
         self.assertEqual(self.lines("summary")[-1], "0 passed, 1 failed")
+
+    def test_the_background_timeout_starts_after_the_other_tests(self) -> None:
+        names = ["starves", "hangs", *(f"busy{index}" for index in range(40)), "last"]
+        background = [f"simulation:scenarios {name}" for name in ("starves", "hangs")]
+        filters = [*background, "tests:scenarios busy", "tests:scenarios last"]
+        self.run_queue(names, *filters, "--jobs=1", "--timeout=3", simulated=True)
+        self.assertEqual(self.lines("summary")[-1], "42 passed, 1 failed")
+        self.assertIn("hangs (timed out)", "".join(self.lines("summary")))
 
     def test_an_empty_selection_fails(self) -> None:
         self.assertEqual(self.run_queue(["passes"], "misspelled"), 1)
