@@ -15,7 +15,7 @@ use anyhow::{Context, Result, ensure};
 use tokio::{runtime::Runtime, time::timeout};
 use tonic::Code;
 use waxseal_ca::{Clock, LiveTls, NodeCredentials, NodeKey, SystemClock, TrustBundle};
-use waxseal_tests::{Engine, Managers, Waxseal, eventually, node_id, scenario};
+use waxseal_tests::{Engine, Managers, Waxseal, eventually, exclusive_scenario, node_id};
 use waxseal_wire::{
     Credentials, ManagerChannel,
     swarmkit::HeartbeatRequest,
@@ -24,7 +24,7 @@ use waxseal_wire::{
 
 use super::SOON;
 
-/// Removal must take effect immediately (issue 3).
+/// Removal must take effect immediately.
 const AT_ONCE: Duration = Duration::from_secs(1);
 /// Interval for checking whether the machine has stalled.
 const TICK: Duration = Duration::from_millis(5);
@@ -169,7 +169,7 @@ fn remove(engine: &Engine, id: &str) -> Result<()> {
 #[test]
 #[ignore = "needs root and Docker Engine; run tests/run"]
 fn removal_demotion_and_leave_act_at_once_on_every_manager() -> Result<()> {
-    scenario("cut-off", |scene| {
+    exclusive_scenario("cut-off", |scene| {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(2)
             .enable_all()

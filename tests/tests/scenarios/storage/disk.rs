@@ -312,6 +312,7 @@ fn a_snapshot_waits_for_room_and_names_a_broken_disk() -> Result<()> {
         })?;
         made(&node.engine, "meanwhile")?;
         ensure!(snapshots(&node)? == first, "{:?}", snapshots(&node)?);
+        ensure!(count_retired_keys(&node, &key)? > 0);
         fault.clear()?;
         forgotten(&node, &key)?;
         ensure!(snapshots(&node)?.len() == 1, "{:?}", snapshots(&node)?);
@@ -358,12 +359,16 @@ fn key_file(node: &Waxseal) -> PathBuf {
     node.data_root().join("swarm/certificates/swarm-node.key")
 }
 
+fn count_retired_keys(node: &Waxseal, unlock_key: &str) -> Result<usize> {
+    let unlock_key = UnlockKey::parse(unlock_key)?;
+    let file = KeyFile::open(&fs::read_to_string(key_file(node))?, Some(&unlock_key))?;
+    Ok(file.raft.as_ref().context("no Raft keys")?.retired.len())
+}
+
 /// Waits until the rotation finishes by rewriting the key file without the log's previous keys.
 fn forgotten(node: &Waxseal, unlock_key: &str) -> Result<()> {
-    let unlock_key = UnlockKey::parse(unlock_key)?;
     eventually("former keys are forgotten", SOON, || {
-        let file = KeyFile::open(&fs::read_to_string(key_file(node))?, Some(&unlock_key))?;
-        let left = file.raft.as_ref().context("no Raft keys")?.retired.len();
+        let left = count_retired_keys(node, unlock_key)?;
         ensure!(left == 0, "{left} previous keys are left");
         Ok(())
     })
@@ -385,6 +390,7 @@ fn rotations_that_overtake_each_other_lose_no_key() -> Result<()> {
         })?;
         let key = node.cli.ok(&rotate)?;
         // 2. Once no file needs a previous key, the key file is rewritten without it.
+        ensure!(count_retired_keys(&node, &key)? > 0);
         fault.clear()?;
         forgotten(&node, &key)?;
         made(&node.engine, "after")?;

@@ -1,6 +1,9 @@
 //! Tests a daemon that is stopped, paused, or locked while its engine keeps running.
 
-use std::{fs, thread::sleep, time::Duration};
+use std::{
+    thread::sleep,
+    time::{Duration, Instant},
+};
 
 use anyhow::{Context, Result, ensure};
 use rustix::process::{Pid, Signal, kill_process};
@@ -10,8 +13,8 @@ use super::{SOON, WAIT, create, pids, tasks_are};
 
 /// Time for an engine to reconnect to the gate.
 const RECONNECT: Duration = Duration::from_secs(8);
-/// An engine logs this before it serves its API if it waited 20 s for its gate without success.
-const GATE_TIMED_OUT: &str = "swarm component could not be started before timeout was reached";
+/// Time limit for an engine to start. An engine that can't reach its gate takes 20 s.
+const PROMPT: Duration = Duration::from_secs(12);
 /// Longer than an engine is allowed to be silent.
 const PAUSE: Duration = Duration::from_secs(17);
 /// A command that exits with code 7 once `/end` exists.
@@ -101,12 +104,11 @@ fn containers_outlive_restarts_and_locks_of_the_daemon() -> Result<()> {
         swarm.managers.nodes[0].restart()?;
         swarm.managers.nodes[0].reaches("locked")?;
         swarm.engines[0].stop()?;
+        let begin = Instant::now();
         swarm.engines[0].up()?;
-        let log = fs::read(swarm.engines[0].dir().join("log"))?;
-        ensure!(
-            !String::from_utf8_lossy(&log).contains(GATE_TIMED_OUT),
-            "the locked manager delayed the engine's start"
-        );
+        let took = begin.elapsed();
+        println!("an engine answers {took:?} after its start behind a locked manager");
+        ensure!(took < PROMPT, "the engine answered after {took:?}");
         swarm.managers.nodes[0].unlock(&key)?;
         swarm.containers("web", 3)?;
         let format = "{{.DesiredState}}";

@@ -39,7 +39,7 @@ fn containers_see_new_versions_of_a_secret() -> Result<()> {
             Ok(())
         })?;
         // The data is the same, so this command waits for the same version.
-        let told = ["secret", "update", "--wait", "--timeout=1s", "key", "-"];
+        let told = ["secret", "update", "--wait", "--timeout=3s", "key", "-"];
         let said = node.cli.fails_with_input(&told, &data)?;
         ensure!(said.contains("paused"), "{said}");
         say(engine, &format!("unpause {}", container.id))?;

@@ -10,7 +10,7 @@ use std::{
         atomic::{AtomicBool, Ordering},
     },
     thread,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use anyhow::{Context, Result, anyhow, ensure};
@@ -19,7 +19,7 @@ use rustls::{
     pki_types::{CertificateDer, ServerName},
 };
 use waxseal_ca::chain_from_pem;
-use waxseal_tests::{Scene, Waxseal, eventually, scenario};
+use waxseal_tests::{Scene, Waxseal, eventually, exclusive_scenario};
 
 use super::{SOON, create, running};
 use crate::{api::tcp::Authority, installed::installed};
@@ -27,6 +27,8 @@ use crate::{api::tcp::Authority, installed::installed};
 const PORT: u16 = 8443;
 const RENEWALS: usize = 20;
 const CLIENTS: usize = 4;
+/// Time limit from the command until the new certificate is served.
+const SERVED: Duration = Duration::from_secs(2);
 /// Timeout for one request.
 const EXCHANGE: Duration = Duration::from_secs(10);
 
@@ -95,7 +97,7 @@ impl Client {
 #[test]
 #[ignore = "needs root and Docker Engine; run tests/run"]
 fn nginx_serves_each_new_certificate_and_fails_no_handshake() -> Result<()> {
-    scenario("nginx", |scene| {
+    exclusive_scenario("nginx", |scene| {
         let nginx = installed("nginx/usr/sbin/nginx", "tests/nginx/install")?;
         let address = scene.address();
         let authority = Authority::new(scene, "authority")?;
@@ -120,8 +122,10 @@ fn nginx_serves_each_new_certificate_and_fails_no_handshake() -> Result<()> {
                 })
                 .collect();
             let renewed = (1..=RENEWALS).try_for_each(|number| {
-                renew(&node, &authority, &client, number)
-                    .with_context(|| format!("certificate {number}"))
+                let took = renew(&node, &authority, &client, number)?;
+                println!("certificate {number} was served after {took:?}");
+                ensure!(took < SERVED, "certificate {number} came after {took:?}");
+                Ok(())
             });
             is_over.store(true, Ordering::Relaxed);
             let mut count = 0;
@@ -172,14 +176,21 @@ fn start(
     create(&node.docker, "web", &words, &start)
 }
 
-/// Gives nginx a new certificate and key, and waits until it serves the certificate.
-fn renew(node: &Waxseal, authority: &Authority, client: &Client, number: usize) -> Result<()> {
+/// Gives nginx a new certificate and key, and returns the time until it is served.
+fn renew(
+    node: &Waxseal,
+    authority: &Authority,
+    client: &Client,
+    number: usize,
+) -> Result<Duration> {
     let [certificate, key] = issue(authority, client.address, number)?;
     let (_, file) = certificate.split_once('=').context("a pair")?;
     let new = chain_from_pem(&fs::read(file)?)?;
+    let begin = Instant::now();
     node.cli.ok(&["secret", "update", &certificate, &key])?;
     eventually("the new certificate is served", SOON, || {
         ensure!(new.first() == Some(&client.fetch()?), "another one");
         Ok(())
-    })
+    })?;
+    Ok(begin.elapsed())
 }
