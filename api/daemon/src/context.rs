@@ -40,7 +40,7 @@ pub(crate) struct DaemonContext {
     pub(crate) unlock_ways: UnlockMethodStates,
     pub(crate) unlocks: UnlockHistory,
     /// Held while updating `node.pb`, because both the agent and state transitions write it.
-    /// Contains the last known contents, which are used if the file is deleted.
+    /// Stores the last known contents, so that the file can be restored if it is deleted.
     node_file: Mutex<Option<NodeFile>>,
 }
 
@@ -90,21 +90,25 @@ impl DaemonContext {
         Ok(known.insert(self.node_file()?).clone())
     }
 
-    /// Returns true once an init or join has written all of its files, until the node leaves.
+    /// Returns true if an init or join has written all of its files and the node hasn't left.
     pub(crate) fn has_complete_files(&self) -> bool {
         self.node_file.lock().as_ref().is_some_and(is_complete)
     }
 
-    /// Writes `node.pb` again if it was deleted, and returns true in that case.
+    /// Restores `node.pb` if it was deleted. Returns true if the file was restored.
     pub(crate) fn restore_node_file(&self) -> Result<bool, NodeFileError> {
-        let known = self.node_file.lock();
+        let mut known = self.node_file.lock();
         let path = self.node_file_path();
         match (NodeFile::read(&path)?, &*known) {
             // Restoring `Phase::Incomplete` would make the next start remove all files.
             (None, Some(file)) if is_complete(file) => {
                 file.write(&*self.config.disk, &path).map(|()| true)
             }
-            _ => Ok(false),
+            (None, _) => Ok(false),
+            (found, _) => {
+                *known = found;
+                Ok(false)
+            }
         }
     }
 
@@ -140,7 +144,7 @@ impl DaemonContext {
         }
     }
 
-    /// Updates `node.pb` if it exists.
+    /// Updates `node.pb`. If the file is missing, updates only the copy that it is restored from.
     pub(crate) fn change_node_file(
         &self,
         change: impl FnOnce(&mut NodeFile),
@@ -148,6 +152,9 @@ impl DaemonContext {
         let mut known = self.node_file.lock();
         let path = self.node_file_path();
         let Some(mut file) = NodeFile::read(&path)? else {
+            if let Some(file) = &mut *known {
+                change(file);
+            }
             return Ok(());
         };
         change(&mut file);

@@ -54,6 +54,21 @@ fn files_that_are_deleted_right_after_startup_are_restored() -> Result<()> {
 }
 
 #[test]
+fn enabling_autolock_renews_the_certificate_even_if_the_node_file_is_missing() -> Result<()> {
+    simulate(|| {
+        let node = Node::start("node")?;
+        node.init(&[])?;
+        let before = certificate(&node)?;
+        fs::remove_file(node.data_root().join("swarm/node.pb"))?;
+        node.cli.ok(&["swarm", "update", "--autolock"])?;
+        eventually("the certificate is renewed", SOON * 3, || {
+            ensure!(certificate(&node)? != before, "it hasn't changed");
+            Ok(())
+        })
+    })
+}
+
+#[test]
 fn a_missing_log_is_damage_and_such_a_manager_does_not_vote() -> Result<()> {
     simulate(|| {
         let mut group = Managers::start(3, &[])?;
