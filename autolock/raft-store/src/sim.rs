@@ -324,7 +324,7 @@ impl Sim {
     }
 }
 
-/// Like `Vec::resize`, which writes one byte at a time in an unoptimized build.
+/// A faster replacement for `Vec::resize`, which writes one byte at a time in unoptimized builds.
 fn resize(content: &mut Vec<u8>, len: usize) {
     content.truncate(len);
     content.append(&mut vec![0; len - content.len()]);

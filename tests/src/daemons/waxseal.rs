@@ -422,17 +422,21 @@ impl Waxseal {
 
 impl Drop for Waxseal {
     /// Waits for the commands that the daemon was running, such as one that saves the unlock key.
-    /// They are meant to finish even if the daemon is killed. Tasks aren't waited for, because a
-    /// scenario must stop them. The scene reports any process that remains.
+    /// They are meant to finish even if the daemon is killed. This method doesn't wait for tasks,
+    /// because each scenario must stop its own tasks.
     fn drop(&mut self) {
         let Some(running) = &mut self.running else {
             return;
         };
         let mut commands = running.kill_and_list_children().unwrap_or_default();
         commands.retain(|(_, words)| !words.starts_with("waxseal shim "));
-        let _ = eventually("the daemon's commands finish", STOP, || {
+        let waited = eventually("the daemon's commands finish", STOP, || {
             ensure!(!commands.iter().any(|(pid, _)| leftovers::is_alive(*pid)));
             Ok(())
         });
+        assert!(
+            waited.is_ok() || std::thread::panicking(),
+            "commands were left behind: {commands:?}"
+        );
     }
 }

@@ -46,7 +46,7 @@ pub(crate) fn is_alive(pid: u32) -> bool {
     parent_if_alive(Path::new(&format!("/proc/{pid}"))).is_some()
 }
 
-/// Returns the PID and command line of every other live process that `matches` accepts.
+/// Returns the PID and command line of each live process that `matches` accepts, except this one.
 fn processes(matches: impl Fn(&Path, &str) -> bool) -> Result<Vec<(u32, String)>> {
     let mut found = Vec::new();
     for entry in fs::read_dir("/proc")? {

@@ -98,8 +98,11 @@ async fn a_transfer_continues_if_its_caller_is_cancelled() {
     // The successor can't win before it syncs its vote, so the call is still pending when dropped.
     let site = &group.sites[successor];
     let canceled = site.slowness.hold_during(async { handing.now_or_never() });
-    assert!(canceled.await.is_none(), "handed over at once");
-    // If the transfer ended with its caller, the leader wouldn't pause and would keep its role.
+    assert!(
+        canceled.await.is_none(),
+        "the transfer finished before the call was canceled"
+    );
+    // If canceling the call also canceled the transfer, the leader wouldn't change.
     let known = site.manager().raft.leader();
     wait_until(|| matches!(*known.borrow(), Leader::Me { .. })).await;
     assert_eq!(group.leader().await, successor);

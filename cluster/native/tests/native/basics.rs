@@ -118,7 +118,7 @@ async fn exit_codes_and_signals(_: Setting) {
 
 async fn output_goes_to_the_log(_: Setting) {
     let host = Host::new();
-    // The two pipes have no common order, so the task waits until each line is in the log.
+    // Stdout and stderr can arrive in either order, so the task waits until each line is logged.
     let text = format!(
         "logged() {{ until [ -e {}/$1 ]; do sleep 0.01; done; }}; \
          echo out; logged out; echo err >&2; logged err; printf '%020000d\\nend' 0",

@@ -142,12 +142,12 @@ fn a_restored_disk_does_not_vote_before_it_has_caught_up() -> Result<()> {
         copy(&copied, &data_root)?;
         group.nodes[restored].up()?;
         gives_nothing(&group.nodes[restored], &markers, &key)?;
-        // 3. The restored manager learns which entries it lost, but can't store them again.
+        // 3. The restored manager learns which entries it lost, but its disk is stalled.
         let fault = Fault::on(&group.nodes[restored]);
         fault.delay("raft/log-", Op::Write, SLOW)?;
         group.nodes[restored].unlock(&key)?;
         fault.delay("raft/log-", Op::Write, HELD)?;
-        eventually("it knows which entries it lost", SOON, || {
+        eventually("the manager detects its missing entries", SOON, || {
             let log = fs::read_to_string(group.nodes[restored].log())?;
             ensure!(log.contains("this manager's disk was restored from an older copy"));
             Ok(())

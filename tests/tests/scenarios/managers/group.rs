@@ -272,7 +272,9 @@ fn a_manager_that_missed_many_entries_catches_up() -> Result<()> {
         let all = group.engines(0..3);
         let begin = Instant::now();
         group.nodes[away].up()?;
+        let sent = Instant::now();
         one_call(&engine, "meanwhile")?;
+        ensure!(sent.elapsed() < FAILOVER, "catching up blocked a write");
         let secrets = eventually("it has caught up", CATCH_UP, || {
             group.nodes[away].engine.get("/secrets")
         })?;

@@ -76,7 +76,7 @@ fn a_worker_is_promoted_and_demoted() -> Result<()> {
                 Ok(())
             })?;
             // The node stops its manager before it installs the worker certificate.
-            eventually("it has the worker role", SOON, || {
+            eventually("the demoted node has the worker role", SOON, || {
                 let status = node.engine.get("/waxseal/v1/status")?;
                 ensure!(status["role"] == "worker", "{status}");
                 Ok(())

@@ -77,7 +77,7 @@ fn a_slow_disk_delays_writes_and_nothing_else() -> Result<()> {
         );
         // The count includes a sync that is still in progress.
         let syncs = fault.hits()?;
-        ensure!(syncs <= 5, "{CLIENTS} creations took {syncs} syncs");
+        ensure!(syncs <= 5, "{CLIENTS} requests caused {syncs} syncs");
         // 2. While a sync hangs, no write is acknowledged, reads don't wait, and no node is lost.
         fault.clear()?;
         fault.delay("raft/log-", Op::Sync, FOREVER)?;

@@ -5,6 +5,7 @@ use std::{fs, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
+use waxseal_autolock::{KeyFile, UnlockKey};
 use waxseal_tests::{Waxseal, eventually, scenario};
 
 use crate::texts;
@@ -160,9 +161,9 @@ fn one_is_away_during_a_rotation(nodes: &mut [Waxseal; 3]) -> Result<()> {
         ensure!(three.unlock_key()? == new);
         Ok(())
     })?;
-    eventually("the third has resealed its key file", SOON, || {
-        let warnings = three.engine.get("/waxseal/v1/unlock-key/warnings")?;
-        ensure!(warnings.as_array().is_some_and(Vec::is_empty), "{warnings}");
+    eventually("the third manager has resealed its key file", SOON, || {
+        let path = three.data_root().join("swarm/certificates/swarm-node.key");
+        KeyFile::open(&fs::read_to_string(path)?, Some(&UnlockKey::parse(&new)?))?;
         Ok(())
     })?;
     three.restart()?;

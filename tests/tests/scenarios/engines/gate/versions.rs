@@ -38,7 +38,7 @@ fn containers_see_new_versions_of_a_secret() -> Result<()> {
             ensure!(listed.contains("paused"), "{listed}");
             Ok(())
         })?;
-        // The data is the same, so this command waits for the same version.
+        // The data hasn't changed, so this command waits for the version that was just created.
         let told = ["secret", "update", "--wait", "--timeout=3s", "key", "-"];
         let said = node.cli.fails_with_input(&told, &data)?;
         ensure!(said.contains("paused"), "{said}");
@@ -99,7 +99,7 @@ fn containers_in_user_namespaces_see_new_versions() -> Result<()> {
             outside.split_whitespace().eq(["0", "500000", "65536"]),
             "{outside}"
         );
-        // The reader must see each version and signal before the next one arrives.
+        // The container must read each version and receive its signal before the next update.
         for (word, count, expected) in [
             ("two", 9000, &["hup", "one", "two"][..]),
             ("three", 10, &["hup", "hup", "one", "three", "two"][..]),
