@@ -104,7 +104,10 @@ async fn a_transfer_continues_if_its_caller_is_cancelled() {
     );
     // If canceling the call also canceled the transfer, the leader wouldn't change.
     let known = site.manager().raft.leader();
-    wait_until(|| matches!(*known.borrow(), Leader::Me { .. })).await;
+    let leads = wait_until(|| matches!(*known.borrow(), Leader::Me { .. }));
+    // This is shorter than the election timeout after a leader is lost.
+    let limit = Duration::from_millis(800);
+    tokio::time::timeout(limit, leads).await.unwrap();
     assert_eq!(group.leader().await, successor);
     group.end().await;
 }
