@@ -365,6 +365,7 @@ impl RaftNode {
     }
 
     async fn change(&self, change: Change, retain: bool) -> Result<(), MembershipError> {
+        let _entries = self.entries_lock.lock().await;
         let changing = async {
             loop {
                 let error = match self.raft.change_membership(change.clone(), retain).await {

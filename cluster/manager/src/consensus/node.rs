@@ -71,6 +71,9 @@ pub struct RaftNode {
     pub(crate) leader: watch::Sender<Leader>,
     /// Held while the membership changes.
     pub(crate) membership_lock: Arc<Mutex<()>>,
+    /// Held while membership entries are being committed, and during a leadership transfer. A
+    /// transfer can't use `membership_lock`, whose holder may be waiting for that transfer.
+    pub(crate) entries_lock: Arc<Mutex<()>>,
     /// Held during a leadership transfer.
     pub(crate) transfer_lock: Arc<Mutex<()>>,
     pub(crate) disk_space: DiskSpace,
@@ -144,6 +147,7 @@ impl RaftNode {
             conditions,
             leader,
             membership_lock: Arc::default(),
+            entries_lock: Arc::default(),
             transfer_lock: Arc::default(),
             disk_space: DiskSpace::default(),
         })

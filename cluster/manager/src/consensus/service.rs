@@ -40,7 +40,7 @@ use super::{RaftId, TypeConfig, codec};
 use crate::{
     consensus::{clones::AddressReport, node::RaftNode},
     context::Core,
-    election::{lease::VoteRejection, quorum::Quorum},
+    election::lease::VoteRejection,
     error::Failure,
     health::conditions::Condition,
 };
@@ -152,8 +152,7 @@ impl RaftService {
         // unless the other managers can't form a quorum without this one. That can happen after a
         // second manager joins a manager that had lost its log.
         let raft_node = &self.raft_node;
-        let can_do_without = |quorum: &Quorum<'_>| quorum.is_reached(|id| *id != quorum.me);
-        if raft_node.with_quorum(can_do_without) {
+        if !raft_node.with_quorum(|quorum| quorum.needs_me()) {
             raft_node.log.check_place().map_err(log_error_status)?;
         }
         Ok(codec::appended_out(answer))

@@ -41,8 +41,8 @@ use crate::{
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum random delay, so that managers that lose their leader don't all run at the same moment.
 const MAX_JITTER: Duration = Duration::from_millis(250);
-/// How long a manager with a full disk waits so that others can run first.
-const FULL_DISK_DELAY: Duration = Duration::from_secs(3);
+/// How long a manager with a full disk or a deleted log waits so that others can run first.
+const UNFIT_DELAY: Duration = Duration::from_secs(3);
 /// Delay after losing a poll (pre-vote). Up to the same amount of jitter is added.
 const POLL_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const POLL_TIMEOUT: Duration = Duration::from_millis(400);
@@ -96,13 +96,17 @@ impl RaftNode {
                 if self.hosts.refusal().is_some() {
                     continue;
                 }
-                // This manager's vote for itself would be lost on restart or would create a second
-                // swarm.
-                if self.has_lost_files() || self.is_left_behind() {
+                // Winning the election would create a second swarm.
+                if self.is_left_behind() {
                     continue;
                 }
-                // Managers with free disk space go first.
-                if now < due + FULL_DISK_DELAY && !self.has_room() {
+                // A deleted log shouldn't count toward the quorum. But if every quorum needs this
+                // manager and it has the longest log, no other manager can win.
+                if self.has_lost_files() && !self.with_quorum(|quorum| quorum.needs_me()) {
+                    continue;
+                }
+                // Managers that can store changes go first.
+                if now < due + UNFIT_DELAY && (self.has_lost_files() || !self.has_room()) {
                     continue;
                 }
                 let is_wanted = self.poll(&others).await && !self.is_left_behind();

@@ -22,6 +22,11 @@ impl Quorum<'_> {
                 agreed * 2 > voters.len()
             })
     }
+
+    /// Returns true if the other voters can't form a quorum, even if all of them are running.
+    pub(crate) fn needs_me(&self) -> bool {
+        !self.is_reached(|raft_id| *raft_id != self.me)
+    }
 }
 
 #[cfg(test)]

@@ -35,6 +35,9 @@ impl RaftNode {
     /// After a [`MembershipError`], this manager is still the leader, or there is briefly no
     /// leader.
     pub async fn transfer_leadership(&self, to: Option<RaftId>) -> Result<(), MembershipError> {
+        // A membership change would append entries after the successor has caught up, and this
+        // manager would then refuse to vote for the successor.
+        let entries = Arc::clone(&self.entries_lock).lock_owned().await;
         // Run one transfer at a time. Otherwise, finishing one transfer would restore the lease
         // that another has released.
         let one = Arc::clone(&self.transfer_lock).lock_owned().await;
@@ -44,7 +47,7 @@ impl RaftNode {
             let transferred = stopped
                 .run_until_cancelled(raft_node.try_transfer(to))
                 .await;
-            drop(one);
+            drop((one, entries));
             transferred.unwrap_or(Err(MembershipError::Stopped))
         });
         transfer.await.unwrap_or(Err(MembershipError::Stopped))

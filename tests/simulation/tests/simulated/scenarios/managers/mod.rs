@@ -2,6 +2,7 @@
 
 mod clocks;
 mod copies;
+mod deleted_log;
 mod faults;
 mod forced;
 mod group;
