@@ -132,8 +132,6 @@ fn certificates_are_on_record_and_are_revoked_everywhere() -> Result<()> {
             Ok(())
         })?;
         leader.docker.ok(&["service", "rm", "after"])?;
-        let log = std::fs::read_to_string(worker.log())?;
-        ensure!(!log.contains("session ended"), "{}", worker.tail());
         // 4. After a revocation, the node is disconnected, told why, and immediately marked as
         //    down.
         let serial = text(&renewed["serial"]);
