@@ -207,7 +207,10 @@ impl RaftNode {
                 None => member.addr.clone(),
             })
         };
-        let is_alone = members.len() < 2;
+        // A learner may not have received the data yet.
+        let is_stored = members
+            .iter()
+            .any(|member| member.voter && !all.contains(&(member.raft_id, Condition::LogRemoved)));
         let others: Vec<_> = members
             .iter()
             .filter(|member| member.raft_id != self.me.raft_id && !member.reachable)
@@ -233,7 +236,7 @@ impl RaftNode {
                         Some(describe_peer_condition(condition, &name(by)?))
                     }
                     _ if raft_id == self.me.raft_id => {
-                        Some(describe_own_condition(condition, is_alone, &others))
+                        Some(describe_own_condition(condition, is_stored, &others))
                     }
                     _ => Some(describe_peer_condition(condition, &name(raft_id)?)),
                 };
@@ -265,8 +268,9 @@ pub(crate) fn is_disk_condition(condition: &Condition) -> bool {
     matches!(condition, Condition::DiskFull | Condition::DiskFails)
 }
 
-/// Describes one of this manager's problems and how to fix it.
-fn describe_own_condition(condition: Condition, is_alone: bool, others: &[String]) -> String {
+/// Describes one of this manager's problems and how to fix it. `is_stored` means that a voter
+/// still has the cluster's data on disk.
+fn describe_own_condition(condition: Condition, is_stored: bool, others: &[String]) -> String {
     match condition {
         Condition::RolledBack(upto) => format!(
             "this manager's disk was restored from an older copy, so its Raft log is missing \
@@ -300,7 +304,7 @@ fn describe_own_condition(condition: Condition, is_alone: bool, others: &[String
              changes until you repair the disk"
                 .to_owned()
         }
-        Condition::LogRemoved if is_alone => format!(
+        Condition::LogRemoved if !is_stored => format!(
             "this manager's Raft log files were removed or replaced while it was running, so it \
              cannot acknowledge changes. {DO_NOT_RESTART}"
         ),
@@ -314,7 +318,7 @@ fn describe_own_condition(condition: Condition, is_alone: bool, others: &[String
     }
 }
 
-/// Warning suffix for a single manager, whose memory holds the only copy of the data.
+/// Warning suffix for when the data exists only in memory.
 const DO_NOT_RESTART: &str = "Do not restart this manager, because the only copy of the data is in its memory. First join \
      another manager with the command that `docker swarm join-token manager` prints, then demote \
      this one";

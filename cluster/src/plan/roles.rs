@@ -40,7 +40,7 @@ pub struct MemberView {
     pub leader: bool,
     /// True if the member has recently responded to the leader, or is the leader.
     pub reachable: bool,
-    /// False if the member can't store log entries because its disk is full or failing.
+    /// False if the member's disk is full or failing, or its log was deleted.
     pub writable: bool,
 }
 

@@ -72,9 +72,10 @@ pub struct RaftNode {
     /// Held while the membership changes.
     pub(crate) membership_lock: Arc<Mutex<()>>,
     /// Held while membership entries are being committed, and during a leadership transfer. A
-    /// transfer can't use `membership_lock`, whose holder may be waiting for that transfer.
+    /// transfer can't use `membership_lock`, because that lock is held during proposals, and a
+    /// proposal can wait for a transfer when the disk is full.
     pub(crate) entries_lock: Arc<Mutex<()>>,
-    /// Held during a leadership transfer.
+    /// Shows whether a leadership transfer is in progress.
     pub(crate) transfer_lock: Arc<Mutex<()>>,
     pub(crate) disk_space: DiskSpace,
 }

@@ -467,6 +467,11 @@ impl raft_server::Raft for RaftService {
                 "this manager's disk is also full",
             ));
         }
+        if raft_node.has_lost_files() {
+            return Err(Status::failed_precondition(
+                "this manager's Raft log was deleted",
+            ));
+        }
         if campaign.ask {
             return if raft_node.lease.has_former_log() {
                 Ok(Response::new(CampaignResponse {}))

@@ -100,12 +100,8 @@ impl RaftNode {
                 if self.is_left_behind() {
                     continue;
                 }
-                // A deleted log shouldn't count toward the quorum. But if every quorum needs this
-                // manager and it has the longest log, no other manager can win.
-                if self.has_lost_files() && !self.with_quorum(|quorum| quorum.needs_me()) {
-                    continue;
-                }
-                // Managers that can store changes go first.
+                // Managers with an intact log and free disk space go first. The others must run
+                // eventually, because they don't vote for a manager with a shorter log.
                 if now < due + UNFIT_DELAY && (self.has_lost_files() || !self.has_room()) {
                     continue;
                 }
@@ -150,9 +146,11 @@ impl RaftNode {
         // responses, because one of the others may have re-created the swarm without it.
         let hears_all = !self.lease.had_leader();
         let mut granted = Vec::new();
+        // A manager with a deleted log counts only if the others can't form a quorum without it.
+        let counts_self = !self.has_lost_files() || self.with_quorum(|quorum| quorum.needs_me());
         let has_quorum = |granted: &[RaftId]| {
             self.with_quorum(|quorum| {
-                quorum.is_reached(|id| *id == self.me.raft_id || granted.contains(id))
+                quorum.is_reached(|id| (counts_self && *id == quorum.me) || granted.contains(id))
             })
         };
         while hears_all || !has_quorum(&granted) {

@@ -25,7 +25,7 @@ use crate::{
         peers::Lane,
     },
     election::{Leader, clock::LeaderClock, lease::VoteRejection},
-    health::is_disk_condition,
+    health::{conditions::Condition, is_disk_condition},
 };
 
 /// Interval at which the leader checks that it is still the leader.
@@ -253,9 +253,10 @@ impl RaftNode {
             voter: voters.contains(raft_id),
             leader: leader == Some(*raft_id),
             reachable: *raft_id == self.me.raft_id || self.lease.is_reachable(*raft_id, now),
-            writable: !conditions
-                .iter()
-                .any(|(id, condition)| id == raft_id && is_disk_condition(condition)),
+            writable: !conditions.iter().any(|(id, condition)| {
+                id == raft_id
+                    && (is_disk_condition(condition) || *condition == Condition::LogRemoved)
+            }),
         };
         membership.nodes().map(view).collect()
     }

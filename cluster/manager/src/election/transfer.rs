@@ -35,11 +35,10 @@ impl RaftNode {
     /// After a [`MembershipError`], this manager is still the leader, or there is briefly no
     /// leader.
     pub async fn transfer_leadership(&self, to: Option<RaftId>) -> Result<(), MembershipError> {
-        // A membership change would append entries after the successor has caught up, and this
-        // manager would then refuse to vote for the successor.
-        let entries = Arc::clone(&self.entries_lock).lock_owned().await;
         // Run one transfer at a time. Otherwise, finishing one transfer would restore the lease
-        // that another has released.
+        // that another has released. Also block membership changes, which could append entries
+        // after the successor has caught up and make it lose the election.
+        let entries = Arc::clone(&self.entries_lock).lock_owned().await;
         let one = Arc::clone(&self.transfer_lock).lock_owned().await;
         let raft_node = self.clone();
         let transfer = tokio::spawn(async move {

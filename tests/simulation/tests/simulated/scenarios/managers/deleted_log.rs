@@ -1,14 +1,18 @@
-//! Tests managers whose Raft log is deleted while they're running.
+//! Tests what happens when a running manager's Raft log is deleted.
 
-use std::{fs, thread::sleep, time::Duration};
+use std::{
+    fs,
+    thread::{self, sleep},
+    time::Duration,
+};
 
 use anyhow::{Context, Result, ensure};
 use waxseal_simulation::{Node, simulate};
-use waxseal_tests::{eventually, next_write};
+use waxseal_tests::{eventually, holds_for, next_write, node_id, standings};
 
 use crate::scenarios::support::{FAILOVER, Managers, SOON};
 
-/// Deletes the log's files, and waits until the manager notices.
+/// Deletes the Raft log files and waits until the manager reports that the log is missing.
 fn delete_log(node: &Node) -> Result<()> {
     for entry in fs::read_dir(node.data_root().join("swarm/raft"))? {
         let path = entry?.path();
@@ -29,9 +33,10 @@ fn has_secret(node: &Node, prefix: &str) -> Result<()> {
     Ok(())
 }
 
-/// The old manager tries to hand over once per second, so the offsets cover every step of the join.
+/// The old manager tries to transfer leadership once per second. The test delays the join by 0 to
+/// 900 ms, so that those attempts occur at every step of the join.
 #[test]
-fn the_only_manager_hands_over_without_interrupting_the_join() -> Result<()> {
+fn a_single_manager_transfers_leadership_without_interrupting_a_join() -> Result<()> {
     simulate(|| {
         for offset in (0..1_000).step_by(100) {
             join_after(offset).with_context(|| format!("join after {offset} ms"))?;
@@ -77,14 +82,17 @@ fn two_managers_elect_a_leader_even_if_the_longer_log_was_deleted() -> Result<()
         group.nodes[behind].up()?;
         next_write(&group.nodes[behind].engine, "later", SOON)?;
         let log = fs::read_to_string(group.nodes[behind].log())?;
-        ensure!(log.contains("Me { term"), "the write preceded the handover");
+        ensure!(
+            log.contains("Me { term"),
+            "the write succeeded before leadership was transferred"
+        );
         has_secret(&group.nodes[behind], "precious")?;
         has_secret(&group.nodes[behind], "pending")
     })
 }
 
 #[test]
-fn a_deleted_log_does_not_count_toward_the_quorum_of_three_managers() -> Result<()> {
+fn a_three_manager_cluster_needs_two_intact_logs() -> Result<()> {
     simulate(|| {
         let mut group = Managers::start(3, &[])?;
         let (leader, followers) = (group.leader(0)?, group.followers()?);
@@ -95,14 +103,95 @@ fn a_deleted_log_does_not_count_toward_the_quorum_of_three_managers() -> Result<
         group.nodes[leader].kill();
         group.nodes[behind].up()?;
         let write = next_write(&group.nodes[behind].engine, "unsafe", FAILOVER);
-        ensure!(write.is_err(), "a write succeeded with one intact log");
+        ensure!(write.is_err(), "a write succeeded with only one intact log");
         let log = fs::read_to_string(group.nodes[damaged].log())?;
         ensure!(
             !log.contains("Me { term"),
-            "the damaged manager was elected"
+            "the manager with the deleted log was elected"
         );
         group.nodes[leader].up()?;
         next_write(&group.nodes[behind].engine, "later", SOON)?;
         has_secret(&group.nodes[behind], "precious")
+    })
+}
+
+#[test]
+fn the_warning_against_a_restart_stays_until_the_new_manager_has_the_data() -> Result<()> {
+    simulate(|| {
+        let (old, new) = (Node::start("old")?, Node::start("new")?);
+        old.init(&[])?;
+        delete_log(&old)?;
+        new.host.set_sync_delay(Duration::from_millis(400));
+        let (cli, token) = (new.cli.clone(), old.manager_token()?);
+        let join = format!("swarm join --token {token} {}", old.remote());
+        thread::spawn(move || cli.ok_line(&join));
+        eventually("the new manager is a learner", SOON, || {
+            ensure!(old.cli.run(&["status"])?.out().contains(&new.remote()));
+            Ok(())
+        })?;
+        new.pause();
+        holds_for("the warning stays", Duration::from_secs(2), || {
+            let status = old.cli.run(&["status"])?.out();
+            ensure!(
+                status.contains(&new.remote()) && !status.contains("2 of 2"),
+                "{status}"
+            );
+            ensure!(status.contains("Do not restart"), "{status}");
+            Ok(())
+        })?;
+        new.resume();
+        new.host.set_sync_delay(Duration::ZERO);
+        next_write(&new.engine, "later", SOON).map(drop)
+    })
+}
+
+#[test]
+fn the_manager_with_the_only_intact_log_is_not_demoted() -> Result<()> {
+    simulate(|| {
+        let group = Managers::start(2, &[])?;
+        let intact = &group.nodes[group.leader(0)?];
+        let damaged = &group.nodes[group.followers()?[0]];
+        delete_log(damaged)?;
+        sleep(Duration::from_secs(1));
+        let id = node_id(&intact.engine)?;
+        intact.cli.run(&["node", "demote", &id])?;
+        holds_for("the intact manager leads", FAILOVER, || {
+            let nodes = standings(&intact.engine)?;
+            ensure!(nodes.iter().any(|it| it.id == id && it.leader), "{nodes:?}");
+            Ok(())
+        })?;
+        // The advice from `status` still works.
+        intact.cli.ok(&["node", "promote", &id])?;
+        intact
+            .cli
+            .ok(&["node", "demote", &node_id(&damaged.engine)?])?;
+        eventually("the damaged manager is a worker", SOON, || {
+            ensure!(damaged.engine.get("/waxseal/v1/status")?["role"] == "worker");
+            Ok(())
+        })?;
+        intact
+            .cli
+            .ok(&["node", "promote", &node_id(&damaged.engine)?])?;
+        group.settled()?;
+        next_write(&damaged.engine, "later", SOON).map(drop)
+    })
+}
+
+#[test]
+fn leadership_is_not_transferred_to_a_manager_with_a_deleted_log() -> Result<()> {
+    simulate(|| {
+        let group = Managers::start(2, &[])?;
+        let leader = &group.nodes[group.leader(0)?];
+        let follower = &group.nodes[group.followers()?[0]];
+        delete_log(follower)?;
+        delete_log(leader)?;
+        sleep(FAILOVER);
+        let log = fs::read_to_string(follower.log())?;
+        ensure!(!log.contains("Me { term"), "leadership was transferred");
+        for node in [leader, follower] {
+            let status = node.cli.run(&["status"])?.out();
+            ensure!(status.contains("Do not restart"), "{status}");
+        }
+        Ok(())
     })
 }
