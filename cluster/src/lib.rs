@@ -55,8 +55,8 @@ pub use state::defaults::{NewCluster, default_cluster_spec, new_cluster};
 pub use state::feature_level::{
     ACCESS_LEVEL, FEATURE_LEVEL, GENERIC_LEVEL, IDENTITY_LEVEL, ISSUERS_LEVEL, NETWORKS_LEVEL,
     PARTED_LEVEL, RECORDS_LEVEL, ROOTS_LEVEL, ROTATION_LEVEL, SERVICES_LEVEL, SOURCES_LEVEL,
-    TEMPLATES_LEVEL, UNLOCK_LEVEL, feature_level_plugin, is_waxseal_node, reported_feature_level,
-    runs_containers,
+    TEMPLATES_LEVEL, TRUST_LEVEL, UNLOCK_LEVEL, feature_level_plugin, is_waxseal_node,
+    reported_feature_level, runs_containers,
 };
 pub use state::format::codec::{
     COMMAND_FORMAT, CodecError, MAX_BATCH_BYTES, MAX_COMMAND_BYTES, decode_batch, decode_command,

@@ -50,6 +50,9 @@ pub enum SessionStatus {
     Refused {
         /// A description of the problem and how to fix it.
         error: String,
+        /// True if a leader confirmed that the node must join again. A failed handshake doesn't
+        /// show that, because the other manager may be behind or have a wrong clock.
+        is_final: bool,
     },
 }
 
@@ -62,7 +65,9 @@ impl SessionStatus {
     /// Returns the error from the last attempt, if any.
     pub fn error(&self) -> Option<&str> {
         match self {
-            SessionStatus::Failing { error, .. } | SessionStatus::Refused { error } => Some(error),
+            SessionStatus::Failing { error, .. } | SessionStatus::Refused { error, .. } => {
+                Some(error)
+            }
             SessionStatus::Connecting | SessionStatus::Registered { .. } => None,
         }
     }
@@ -77,4 +82,6 @@ pub struct RenewalStatus {
     pub error: Option<String>,
     /// The reason that this node must rejoin with its old key, if any.
     pub reclaim_reason: Option<&'static str>,
+    /// True if the last attempt failed because the cluster has no record of this node.
+    pub is_unknown_node: bool,
 }

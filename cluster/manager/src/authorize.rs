@@ -7,7 +7,7 @@ use waxseal_cluster::{
     objects::{CertificateOrigin, Node, NodeRole},
     requires_certificate_record,
 };
-use waxseal_wire::{Peer, Retain, unknown_node_status};
+use waxseal_wire::{Peer, Reason, Retain, unknown_node_status};
 
 use crate::{context::Core, election::Leader};
 
@@ -74,12 +74,12 @@ pub(crate) fn check_member(
     // The record determines the role, so role changes take effect immediately.
     let recorded = role_of(node.role());
     if recorded != identity.role {
-        return Err(denied(format!(
+        return Err(Reason::RoleChanged.attach(denied(format!(
             "the certificate has the role {}, but the node's record has the role {}; renew the \
              certificate",
             identity.role.ou(),
             recorded.ou(),
-        )));
+        ))));
     }
     Ok(())
 }
@@ -132,7 +132,9 @@ pub(crate) fn check_identity<'a>(
     }
     // 2. Reject removed nodes even though their certificates are still valid.
     if state.is_banned(node_id) {
-        return Err(denied(format!("node {node_id} was removed from swarm")));
+        return Err(
+            Reason::Removed.attach(denied(format!("node {node_id} was removed from swarm")))
+        );
     }
     check_certificate(state, now, identity)?;
     check_not_moving_engine(state, identity)?;
@@ -167,7 +169,7 @@ pub(crate) fn check_certificate(
         return Ok(());
     };
     let over = || {
-        Err(denied(format!(
+        Err(retired(format!(
             "certificate {} for node {node_id} was signed by a previous issuer that is no longer \
              accepted; run `docker swarm leave --force` on that node, then join it with a token",
             identity.serial
@@ -188,12 +190,12 @@ pub(crate) fn check_certificate(
         _ if *record.node_id != **node_id => Err(denied(format!(
             "the certificate for node {node_id} has a serial number that belongs to another node"
         ))),
-        CertificateStatus::Revoked => Err(denied(format!(
+        CertificateStatus::Revoked => Err(retired(format!(
             "certificate {} for node {node_id} was revoked; run `docker swarm leave --force` on \
              that node, then use a token to join it as a new node",
             identity.serial
         ))),
-        CertificateStatus::Superseded => Err(denied(format!(
+        CertificateStatus::Superseded => Err(retired(format!(
             "certificate {} for node {node_id} was superseded by a newer one, so this host may be \
              a copy or may have been restored from a backup; run `docker swarm leave --force` on \
              it, then join it again",
@@ -261,6 +263,10 @@ fn has_retired_issuer(state: &State, record: &Record) -> bool {
         cluster.is_some_and(|cluster| is_closed_issuer(cluster, &key))
     };
     issuer.is_some_and(is_closed)
+}
+
+fn retired(message: String) -> Status {
+    Reason::CertificateRetired.attach(denied(message))
 }
 
 fn denied(reason: String) -> Status {

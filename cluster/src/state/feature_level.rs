@@ -34,7 +34,8 @@ use crate::{
 /// | 11 | Users, confined stacks, policies for secrets and configs, and the audit log |
 /// | 12 | Identities for services |
 /// | 13 | Generated secrets, sources, sealed files, and imports |
-pub const FEATURE_LEVEL: u32 = 13;
+/// | 14 | The signed trust history |
+pub const FEATURE_LEVEL: u32 = 14;
 
 /// Minimum level for certificate records and limited join tokens.
 pub const RECORDS_LEVEL: u32 = 3;
@@ -108,6 +109,9 @@ pub const IDENTITY_LEVEL: u32 = 12;
 
 /// Minimum level for generated secrets, sources, sealed files, and imports.
 pub const SOURCES_LEVEL: u32 = 13;
+
+/// Minimum level for the signed trust history.
+pub const TRUST_LEVEL: u32 = 14;
 
 /// The level assumed for Waxseal nodes that don't report one.
 const DEFAULT_LEVEL: u32 = 1;

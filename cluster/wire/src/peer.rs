@@ -6,7 +6,7 @@ use rustls::pki_types::CertificateDer;
 use tonic::{Request, Status};
 use waxseal_ca::{NodeIdentity, reclaim::ChannelBinding};
 
-use crate::tls::sealing::Sealing;
+use crate::{Reason, tls::sealing::Sealing};
 
 /// The caller of a request, stored in the request's extensions.
 ///
@@ -61,7 +61,9 @@ impl Peer {
     /// Returns `Unauthenticated` if the caller presented no certificate.
     pub fn member(&self) -> Result<&NodeIdentity, Status> {
         self.identity.as_ref().ok_or_else(|| {
-            Status::unauthenticated("this call needs a node certificate; join the cluster first")
+            Reason::NeedsCertificate.attach(Status::unauthenticated(
+                "this call needs a node certificate; join the cluster first",
+            ))
         })
     }
 }

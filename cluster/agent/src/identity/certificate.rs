@@ -12,7 +12,7 @@ use waxseal_ca::{
 };
 use waxseal_cluster::objects::{Availability, IssuanceState};
 use waxseal_wire::{
-    ManagerChannel, announce_features, engine_text, peer_text,
+    ManagerChannel, Reason, announce_features, engine_text, peer_text,
     swarmkit::{IssueNodeCertificateRequest, NodeCertificateStatusRequest},
 };
 
@@ -23,15 +23,6 @@ pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long to wait for a certificate before logging the delay.
 const SLOW_SIGNING: Duration = Duration::from_secs(5);
-
-/// Text in the error that Waxseal managers return when a node's recorded role differs from the role
-/// in its certificate.
-const ROLE_CHANGED: &str = "renew the certificate";
-
-/// Returns true if a call was rejected because the caller's certificate has an outdated role.
-pub(crate) fn is_role_change(status: &Status) -> bool {
-    status.code() == Code::PermissionDenied && status.message().contains(ROLE_CHANGED)
-}
 
 /// An error from requesting a certificate.
 #[derive(Debug, thiserror::Error)]
@@ -73,7 +64,10 @@ impl CertificateError {
             CertificateError::Unavailable(_) | CertificateError::Superseded => true,
             // Renewals are accepted for any role, so a role error must refer to the manager that
             // relayed the request, which may have just been demoted.
-            CertificateError::Refused(status) => is_role_change(status),
+            CertificateError::Refused(status) => matches!(
+                Reason::of(status),
+                Some(Reason::RoleChanged | Reason::TryAgain)
+            ),
             _ => false,
         }
     }

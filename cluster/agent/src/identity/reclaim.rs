@@ -20,7 +20,7 @@ use waxseal_ca::{
     root_path::{RootPathError, follow_root_path},
 };
 use waxseal_wire::{
-    Credentials, DialError, ManagerChannel, Unreachable, engine_text, peer_text,
+    Credentials, DialError, ManagerChannel, Reason, Unreachable, engine_text, peer_text,
     waxseal::{PathRequest, ReclaimRequest, reclaim_response::Outcome},
 };
 
@@ -80,6 +80,7 @@ impl ReclaimError {
     pub(crate) fn is_final(&self) -> bool {
         match self {
             ReclaimError::Waiting(_) | ReclaimError::Certificate(_) | ReclaimError::Key(_) => true,
+            ReclaimError::Call(status) if Reason::of(status) == Some(Reason::TryAgain) => false,
             ReclaimError::Call(status) => !matches!(
                 status.code(),
                 tonic::Code::Unavailable
@@ -337,9 +338,7 @@ fn from_status(status: tonic::Status) -> ReclaimError {
     match status.code() {
         tonic::Code::Unimplemented => ReclaimError::Unsupported,
         // Older Waxseal releases return this error to callers without a certificate.
-        tonic::Code::Unauthenticated if status.message().contains("needs a node certificate") => {
-            ReclaimError::Unsupported
-        }
+        _ if Reason::of(&status) == Some(Reason::NeedsCertificate) => ReclaimError::Unsupported,
         _ => ReclaimError::Call(status),
     }
 }

@@ -10,7 +10,9 @@ use waxseal_ca::{
     ChainError, NodeCredentials, Role, TrustBundle, TrustError, renewal_backoff, renewal_time,
 };
 use waxseal_cluster::objects::{Availability, IssuanceState, Node, NodeRole};
-use waxseal_wire::{DialError, ManagerChannel, peer_text, swarmkit::GetRootCaCertificateRequest};
+use waxseal_wire::{
+    DialError, ManagerChannel, Reason, peer_text, swarmkit::GetRootCaCertificateRequest,
+};
 
 use crate::{
     context::AgentContext,
@@ -70,6 +72,13 @@ enum RenewError {
 }
 
 impl RenewError {
+    fn is_unknown_node(&self) -> bool {
+        let RenewError::Reclaim(ReclaimError::Call(status)) = self else {
+            return false;
+        };
+        Reason::of(status) == Some(Reason::UnknownNode)
+    }
+
     /// Returns true if a certificate was rejected, in which case an ordinary renewal can't succeed.
     fn is_certificate_failure(&self) -> bool {
         matches!(self, RenewError::Unreachable(error) if error.is_certificate_failure())
@@ -104,9 +113,10 @@ pub(crate) async fn run_renewals(context: Arc<AgentContext>) {
             };
             failures = failures.saturating_add(1);
             warn!(%error, failures, "failed to renew this node's certificate");
-            context
-                .status
-                .send_modify(|status| status.renewal.error = Some(error.to_string()));
+            context.status.send_modify(|status| {
+                status.renewal.error = Some(error.to_string());
+                status.renewal.is_unknown_node = error.is_unknown_node();
+            });
             // No leader can be elected if every manager's certificate is expired or not yet valid.
             if error.is_isolated(failures)
                 && !context.tls.has_valid_certificate()

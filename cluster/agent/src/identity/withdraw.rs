@@ -6,12 +6,9 @@ use tokio::time as timer;
 use tonic::Code;
 use tracing::debug;
 use waxseal_ca::{Clock, LiveTls, NodeCredentials, TrustBundle};
-use waxseal_wire::{Credentials, ManagerChannel, waxseal::WithdrawRequest};
+use waxseal_wire::{Credentials, ManagerChannel, Reason, waxseal::WithdrawRequest};
 
-use crate::{
-    identity::{certificate::call_with_timeout, join::Joined},
-    session::REMOVED,
-};
+use crate::identity::{certificate::call_with_timeout, join::Joined};
 
 /// Overall timeout across all managers, since the user is waiting for the join's result.
 const TIMEOUT: Duration = Duration::from_secs(6);
@@ -98,7 +95,9 @@ async fn withdraw_from(remote: &str, tls: &Arc<LiveTls>) -> Result<(), String> {
     let mut reclaim = channel.reclaim();
     match call_with_timeout(WithdrawRequest {}, |request| reclaim.withdraw(request)).await {
         Ok(_) => Ok(()),
-        Err(status) if status.code() == Code::NotFound || status.message().contains(REMOVED) => {
+        Err(status)
+            if status.code() == Code::NotFound || Reason::of(&status) == Some(Reason::Removed) =>
+        {
             Ok(())
         }
         Err(status) => Err(status.to_string()),

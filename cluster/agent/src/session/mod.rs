@@ -19,7 +19,7 @@ use tracing::{debug, info, warn};
 use waxseal_ca::{IssuerRules, PublicKeyDigest, Role, TrustBundle};
 use waxseal_cluster::objects::{Node, NodeDescription, NodeRole, NodeSpec};
 use waxseal_wire::{
-    DialError, ManagerChannel, UNKNOWN_NODE, Unreachable, announce_time,
+    DialError, ManagerChannel, Reason, Unreachable, announce_time,
     assignments::{AssignedSet, AssignmentStream, SequenceError},
     engine_text,
     swarmkit::{AssignmentsRequest, HeartbeatRequest, SessionMessage, SessionRequest},
@@ -30,7 +30,7 @@ use crate::{
     backoff::SessionBackoff,
     context::AgentContext,
     identity::{
-        certificate::{call_with_timeout, is_role_change},
+        certificate::call_with_timeout,
         renew::{recorded_role, wants_renewal},
     },
     random::random,
@@ -59,9 +59,6 @@ const IGNORED_ROOT: &str = "a root certificate that this node's certificate does
 
 /// Maximum number of keys in an issuer list. This is more than a manager ever stores.
 const MAX_ISSUERS: usize = 256;
-
-/// Text in the error that both Waxseal and stock managers return to a removed node.
-pub(crate) const REMOVED: &str = "was removed from swarm";
 
 /// The reason that a session ended.
 #[derive(Debug, thiserror::Error)]
@@ -93,21 +90,26 @@ fn hint(status: &Status) -> &'static str {
 }
 
 impl SessionEnd {
+    fn reason(&self) -> Option<Reason> {
+        match self {
+            SessionEnd::Call { status, .. } => Reason::of(status),
+            _ => None,
+        }
+    }
+
     /// Returns true if the managers no longer accept this node as a member.
     fn is_refusal(&self) -> bool {
         match self {
             SessionEnd::Unreachable(error) => {
                 matches!(error.cause, Unreachable::CertificateRefused { .. })
             }
-            SessionEnd::Call { status, .. } if status.code() == Code::NotFound => {
-                status.message().contains(UNKNOWN_NODE)
-            }
-            SessionEnd::Call { status, .. } => {
-                matches!(
+            SessionEnd::Call { status, .. } => match self.reason() {
+                Some(reason) => reason.is_final(),
+                None => matches!(
                     status.code(),
                     Code::PermissionDenied | Code::Unauthenticated
-                ) && !self.is_role_change()
-            }
+                ),
+            },
             _ => false,
         }
     }
@@ -120,10 +122,7 @@ impl SessionEnd {
     /// Returns true if the managers have recorded a different role for this node. They still accept
     /// its current certificate for a renewal, which applies the new role.
     fn is_role_change(&self) -> bool {
-        matches!(
-            self,
-            SessionEnd::Call { status, .. } if is_role_change(status)
-        )
+        self.reason() == Some(Reason::RoleChanged)
     }
 
     /// Returns true if the manager's error message already suggests a fix.
@@ -138,11 +137,7 @@ impl SessionEnd {
 
     /// Returns true if a verified manager reported that this node was removed.
     fn is_removal(&self) -> bool {
-        matches!(
-            self,
-            SessionEnd::Call { status, .. } if status.code() == Code::PermissionDenied
-                && status.message().contains(REMOVED)
-        )
+        self.reason() == Some(Reason::Removed)
     }
 }
 
@@ -309,7 +304,10 @@ impl SessionLoop {
             };
             let error =
                 format!("the managers rejected this node ({end}); its tasks were {tasks}{advice}");
-            SessionStatus::Refused { error }
+            SessionStatus::Refused {
+                error,
+                is_final: end.reason().is_some_and(Reason::is_final),
+            }
         } else {
             SessionStatus::Failing {
                 failures,

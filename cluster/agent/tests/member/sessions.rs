@@ -63,7 +63,7 @@ async fn a_removed_node_keeps_its_tasks_and_reports_it() {
     manager.with(|behaviour| behaviour.refusal = Some(refusal));
     manager.connections.close_node("node");
     wait_for_status(&agent, |status| match &status.session {
-        SessionStatus::Refused { error } => error.contains("docker swarm leave"),
+        SessionStatus::Refused { error, .. } => error.contains("docker swarm leave"),
         _ => false,
     })
     .await;
@@ -119,7 +119,7 @@ async fn a_removed_node_that_stops_orphans_stops_its_tasks() {
         .await;
     assert_eq!(host.with(|kept| kept.stopped.clone()), ["t"]);
     wait_for_status(&agent, |status| match &status.session {
-        SessionStatus::Refused { error } => error.contains("its tasks were stopped"),
+        SessionStatus::Refused { error, .. } => error.contains("its tasks were stopped"),
         _ => false,
     })
     .await;
@@ -281,7 +281,7 @@ async fn a_manager_of_another_ca_below_the_root_is_not_trusted() {
     wait_for_status(&agent, |status| status.ignored.is_empty()).await;
     counts(&[&other]).await;
     wait_for_status(&agent, |status| match &status.session {
-        SessionStatus::Failing { error, .. } | SessionStatus::Refused { error } => {
+        SessionStatus::Failing { error, .. } | SessionStatus::Refused { error, .. } => {
             error.contains("not issued by this cluster's CA")
         }
         _ => false,

@@ -9,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 use waxseal_cluster::{connection_error_text, plan::MemberView};
 use waxseal_wire::{
-    ManagerChannel,
+    ManagerChannel, Reason,
     waxseal::{JoinRequest, Joined, MoveRequest, ProbeRequest, RaftMember, join_response::Answer},
 };
 
@@ -300,7 +300,7 @@ fn is_refusal(status: &Status) -> bool {
 
 /// Returns true if retrying won't help.
 fn is_final(status: &Status) -> bool {
-    is_refusal(status) && !status.message().contains("try again")
+    is_refusal(status) && Reason::of(status) != Some(Reason::TryAgain)
 }
 
 #[cfg(test)]

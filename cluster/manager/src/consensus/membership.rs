@@ -20,7 +20,7 @@ use waxseal_cluster::{
 };
 use waxseal_raft_store::Member;
 use waxseal_wire::{
-    peer_text,
+    Reason, peer_text,
     waxseal::{
         JoinResponse, Joined, ProbeRequest, ProbeResponse, RaftMember, join_response::Answer,
     },
@@ -72,9 +72,9 @@ impl RaftNode {
             // 1. The node's record must already have the manager role.
             let role = state.node(&member.node_id).map(|node| node.role());
             if role != Some(NodeRole::Manager) {
-                return Err(Status::failed_precondition(
+                return Err(Reason::TryAgain.attach(Status::failed_precondition(
                     "the node is not recorded as a manager yet; try again",
-                ));
+                )));
             }
             Ok(state.cluster().map_or(0, |cluster| cluster.feature_level))
         })?;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tonic::Status;
 use waxseal_ca::{ChainError, LiveTls, NodeIdentity, Purpose, verify_chain};
-use waxseal_wire::{CallerVerifier, RelayClaim};
+use waxseal_wire::{CallerVerifier, Reason, RelayClaim};
 
 use crate::{authorize, context::Core};
 
@@ -26,7 +26,9 @@ impl CallerVerifier for RelayedCallerVerifier {
         core.read(|state| {
             authorize::check_manager(state, &core.cluster_id, now, relayer)?;
             authorize::check_incarnation(state, claim.incarnation)
-        })?;
+        })
+        // The original caller receives this error, and must not conclude that it was rejected.
+        .map_err(|status| Reason::TryAgain.attach(status))?;
         // 2. Verify the caller's certificate as in a handshake. The server and the services check
         //    its role and any bans against the node table, as they do for any caller.
         if claim.chain.is_empty() {

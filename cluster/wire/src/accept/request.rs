@@ -30,6 +30,7 @@ use super::{
     relay::{self, CancellableBody, LeaderRoute, RELAY_PREFIX, Relay, Relayed},
 };
 use crate::{
+    Reason,
     limits::{MANAGER_STREAM_MESSAGE_LIMIT, RESET_WINDOW, RESETS_PER_WINDOW, STREAM_MESSAGE_LIMIT},
     peer::Peer,
 };
@@ -196,7 +197,7 @@ impl ConnectionService {
             return Ok(None);
         }
         let door = &self.context;
-        let relayer = self.manager()?;
+        let relayer = self.manager().map_err(|it| Reason::TryAgain.attach(it))?;
         let relayed = Relayed::open(&door.relay, relayer, path, envelope)?;
         let relayed_by = Some(relayer.node_id.clone());
         *request.uri_mut() = relayed
@@ -268,9 +269,9 @@ impl ConnectionService {
         // Let non-members with a certificate through, so that the service can report what is wrong
         // with the certificate.
         if !is_open && self.peer.identity.is_none() {
-            return Err(Status::unauthenticated(
+            return Err(Reason::NeedsCertificate.attach(Status::unauthenticated(
                 "this call needs a node certificate; join the cluster first",
-            ));
+            )));
         }
         let slot = match &self.quota {
             Quota::Anonymous(slot) => CallSlot::Anonymous(slot.call()),

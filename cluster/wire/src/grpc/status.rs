@@ -1,21 +1,96 @@
 //! Maps rejections to gRPC statuses, so that all status codes are chosen in one place.
 
-use tonic::{Code, Status};
+use tonic::{Code, Status, metadata::MetadataValue};
 use waxseal_ca::{IssuanceRefusal, reclaim::ReclaimRefusal};
 use waxseal_cluster::Refusal;
 
 use crate::text::peer_text;
 
-/// Identifies [`unknown_node_status`] in an error's text. The status code isn't enough, because a
-/// Docker manager also returns `NotFound` when only the session has ended.
-pub const UNKNOWN_NODE: &str = "this cluster has no record of node";
+const REASON_KEY: &str = "waxseal-reason";
+
+/// Why a call was rejected, for the errors that callers act on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reason {
+    /// The caller was removed from the cluster.
+    Removed,
+    /// The cluster has no record of the caller.
+    UnknownNode,
+    /// The caller's certificate was revoked or superseded, or its issuer was retired.
+    CertificateRetired,
+    /// The caller's record has a different role than its certificate.
+    RoleChanged,
+    /// The caller belongs to the cluster as it was before `--force-new-cluster`.
+    OldIncarnation,
+    /// The call requires a client certificate.
+    NeedsCertificate,
+    /// The same call may succeed later, or through another manager.
+    TryAgain,
+}
+
+/// The status codes and texts that identify a reason if the peer doesn't send one. Docker and older
+/// releases don't. Those releases also match these texts, so our messages must keep them.
+#[rustfmt::skip]
+const FALLBACKS: &[(Reason, Code, &str)] = &[
+    (Reason::Removed, Code::PermissionDenied, "was removed from swarm"),
+    (Reason::UnknownNode, Code::NotFound, "this cluster has no record of node"),
+    (Reason::CertificateRetired, Code::PermissionDenied, "run `docker swarm leave --force`"),
+    (Reason::RoleChanged, Code::PermissionDenied, "renew the certificate"),
+    (Reason::RoleChanged, Code::PermissionDenied, "the node's record says worker"),
+    (Reason::OldIncarnation, Code::FailedPrecondition, "is of the swarm as it was before"),
+    (Reason::NeedsCertificate, Code::Unauthenticated, "needs a node certificate"),
+    (Reason::TryAgain, Code::FailedPrecondition, "try again"),
+];
+
+impl Reason {
+    /// The names that are sent to peers, which must never change.
+    const NAMES: &[(Reason, &str)] = &[
+        (Reason::Removed, "removed"),
+        (Reason::UnknownNode, "unknown-node"),
+        (Reason::CertificateRetired, "certificate-retired"),
+        (Reason::RoleChanged, "role-changed"),
+        (Reason::OldIncarnation, "old-incarnation"),
+        (Reason::NeedsCertificate, "needs-certificate"),
+        (Reason::TryAgain, "try-again"),
+    ];
+
+    /// Adds this reason to a status, replacing any other.
+    pub fn attach(self, mut status: Status) -> Status {
+        if let Some((_, name)) = Reason::NAMES.iter().find(|(reason, _)| *reason == self) {
+            status
+                .metadata_mut()
+                .insert(REASON_KEY, MetadataValue::from_static(name));
+        }
+        status
+    }
+
+    /// Returns the reason for a status, or `None` if it has none that this release knows.
+    pub fn of(status: &Status) -> Option<Reason> {
+        if let Some(sent) = status.metadata().get(REASON_KEY) {
+            let known = Reason::NAMES.iter().find(|(_, name)| sent == *name);
+            return known.map(|(reason, _)| *reason);
+        }
+        let mut fallbacks = FALLBACKS.iter();
+        let found = fallbacks
+            .find(|(_, code, text)| status.code() == *code && status.message().contains(text));
+        found.map(|(reason, ..)| *reason)
+    }
+
+    /// Returns true if the caller can come back only by joining as a new node.
+    pub fn is_final(self) -> bool {
+        matches!(
+            self,
+            Reason::Removed | Reason::UnknownNode | Reason::CertificateRetired
+        )
+    }
+}
 
 /// Returns the status for a node that has a certificate from this cluster but no record in it.
 pub fn unknown_node_status(node_id: &str) -> Status {
-    Status::not_found(format!(
-        "node not registered: {UNKNOWN_NODE} {node_id}, possibly because it was restored from an \
-         older backup; run `docker swarm leave --force` on the node, then join it again"
-    ))
+    Reason::UnknownNode.attach(Status::not_found(format!(
+        "node not registered: this cluster has no record of node {node_id}, possibly because it \
+         was restored from an older backup; run `docker swarm leave --force` on the node, then \
+         join it again"
+    )))
 }
 
 /// Returns the status for a rejected command.
@@ -94,6 +169,27 @@ mod tests {
             "rpc error: code = InvalidArgument desc = A valid join token is necessary to join \
              this cluster"
         );
+    }
+
+    #[test]
+    fn a_reason_crosses_the_wire_and_overrides_the_text() {
+        for (reason, _) in Reason::NAMES {
+            let sent = reason.attach(Status::permission_denied("node a was removed from swarm"));
+            let received = Status::from_header_map(sent.into_http::<()>().headers()).unwrap();
+            assert_eq!(Reason::of(&received), Some(*reason));
+        }
+    }
+
+    #[test]
+    fn the_text_counts_only_with_its_code_and_without_a_reason() {
+        let text = "node a was removed from swarm";
+        let mut status = Status::permission_denied(text);
+        assert_eq!(Reason::of(&status), Some(Reason::Removed));
+        assert_eq!(Reason::of(&Status::unavailable(text)), None);
+        status
+            .metadata_mut()
+            .insert(REASON_KEY, MetadataValue::from_static("newer"));
+        assert_eq!(Reason::of(&status), None);
     }
 
     #[test]

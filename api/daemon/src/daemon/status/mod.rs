@@ -360,10 +360,14 @@ fn refusal(manager: Option<&Manager>, agent: Option<&AgentStatus>) -> Option<Str
         // A node whose certificate has merely expired can still rejoin.
         Some(agent) if agent.renewal.reclaim_reason.is_some() => {
             let error = agent.renewal.error.clone();
-            error.filter(|error| error.contains(waxseal_wire::UNKNOWN_NODE))
+            error.filter(|_| agent.renewal.is_unknown_node)
         }
         Some(AgentStatus {
-            session: SessionStatus::Refused { error },
+            session:
+                SessionStatus::Refused {
+                    error,
+                    is_final: true,
+                },
             ..
         }) => Some(error.clone()),
         _ => manager

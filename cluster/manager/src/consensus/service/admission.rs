@@ -4,7 +4,7 @@ use tonic::{Code, Request, Status};
 use waxseal_ca::{NodeIdentity, Role};
 use waxseal_cluster::objects::NodeRole;
 use waxseal_wire::{
-    Peer,
+    Peer, Reason,
     waxseal::{RaftHeader, RaftVote},
 };
 
@@ -20,14 +20,13 @@ const WORKER_REFUSAL: &str = "the certificate says manager, the node's record sa
 
 /// Returns true if a member rejected this manager for belonging to an earlier incarnation.
 pub(crate) fn is_old_incarnation_error(status: &Status) -> bool {
-    status.code() == Code::FailedPrecondition
-        && status.message().starts_with(OLD_INCARNATION_PREFIX)
+    Reason::of(status) == Some(Reason::OldIncarnation)
 }
 
 /// Returns true if a member rejected this manager permanently. Rejection of a demoted manager isn't
 /// permanent, because that manager learns its role from its next certificate.
 pub(crate) fn is_refusal(status: &Status) -> bool {
-    status.code() == Code::PermissionDenied && !status.message().contains(WORKER_REFUSAL)
+    status.code() == Code::PermissionDenied && Reason::of(status).is_none_or(Reason::is_final)
 }
 
 /// The kind of call, which determines how callers outside the membership are treated.
@@ -76,10 +75,12 @@ impl RaftService {
                     .conditions
                     .record_former_leader(&identity.node_id);
             }
-            return Err(Status::failed_precondition(format!(
-                "{OLD_INCARNATION_PREFIX} `docker swarm init --force-new-cluster`; run `docker \
+            return Err(
+                Reason::OldIncarnation.attach(Status::failed_precondition(format!(
+                    "{OLD_INCARNATION_PREFIX} `docker swarm init --force-new-cluster`; run `docker \
                  swarm leave --force` on it and join it again"
-            )));
+                ))),
+            );
         }
         // 3. The node's record must have the manager role, unless the node or its promotion may be
         //    newer than the state that this manager has applied.
@@ -118,7 +119,7 @@ impl RaftService {
         let leader = self.raft_node.leader.borrow().clone();
         core.read(|state| {
             if state.is_banned(&identity.node_id) {
-                return Err(denied("the node was removed from the swarm"));
+                return Err(Reason::Removed.attach(denied("the node was removed from the swarm")));
             }
             authorize::check_certificate(state, core.clock.now(), identity)?;
             // If this manager rejected its leader because of an outdated record, it would never get
@@ -128,7 +129,9 @@ impl RaftService {
             }
             authorize::check_not_moving_engine(state, identity)?;
             match state.node(&identity.node_id) {
-                Some(node) if node.role() != NodeRole::Manager => Err(denied(WORKER_REFUSAL)),
+                Some(node) if node.role() != NodeRole::Manager => {
+                    Err(Reason::RoleChanged.attach(denied(WORKER_REFUSAL)))
+                }
                 _ => Ok(()),
             }
         })
