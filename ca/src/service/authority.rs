@@ -16,8 +16,8 @@ use crate::import::{self, ImportError, SigningPairError};
 use crate::node::profile::{AltName, LeafProfile, Usage, backdated, check_only_common_name};
 use crate::skew::time_text;
 use crate::{
-    CA_SERVER_NAME, CrossSignError, Csr, IssueError, ProfileViolation, Role, RootAuthority,
-    RootAuthorityError, Serial, SigningKeyError, TrustError,
+    CA_SERVER_NAME, CrossSignError, Csr, IssueError, IssuerInfo, ProfileViolation, Role,
+    RootAuthority, RootAuthorityError, Serial, SigningKeyError, TrustError,
 };
 
 const ROOT_VALIDITY: time::Duration = time::Duration::days(3650);
@@ -203,6 +203,18 @@ impl ServiceCa {
     /// Returns the root's expiration time.
     pub fn not_after(&self) -> OffsetDateTime {
         self.0.not_after()
+    }
+
+    /// Returns true if this root expires later than the root in `pem`, and each verifies the
+    /// other's certificates. That requires the same subject, key, and key ID.
+    pub fn extends(&self, pem: &[u8]) -> bool {
+        let ders = import::certificates(pem).unwrap_or_default();
+        let old = ders.first().and_then(|der| certificate::parse(der));
+        old.is_some_and(|old| {
+            IssuerInfo::of(&old) == *self.0.issuer_info()
+                && subject_key_id(&old).as_deref() == Some(self.0.subject_key_id())
+                && old.validity().not_after.to_datetime() < self.not_after()
+        })
     }
 
     /// Returns the certificate of `new` as a PEM block, reissued by this root. A chain that ends

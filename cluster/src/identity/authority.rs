@@ -7,7 +7,8 @@ use std::{error::Error, ops::RangeInclusive};
 use time::OffsetDateTime;
 use waxseal_ca::PublicKeyDigest;
 use waxseal_ca::service::{
-    Bundle, CertificateInfo, JwtKey, JwtPublicKey, ServiceCa, TrustDomain, share_a_key,
+    Bundle, CertificateInfo, JwtKey, JwtPublicKey, ServiceCa, ServiceCaError, TrustDomain,
+    share_a_key,
 };
 
 use super::{labels::LIFETIME_SECS, names::dns_name};
@@ -82,7 +83,8 @@ impl State {
     }
 
     /// Checks that an imported root has a key of its own. With the key of a CA for nodes or users,
-    /// a task could pass as a manager or an administrator.
+    /// a task could pass as a manager or an administrator. A root that extends the current one may
+    /// keep its key.
     ///
     /// # Errors
     /// Returns [`Refusal::Invalid`].
@@ -94,6 +96,17 @@ impl State {
                 "this CA has the same key as a CA for this cluster's nodes or users; services need \
                  a separate root with its own key",
             ));
+        }
+        let current = self.identity_authority().and_then(|it| it.root.as_ref());
+        match current.map(|it| &it.cert) {
+            Some(current) if root.extends(current) => return Ok(()),
+            Some(current) if share_a_key(root.cert_pem().as_bytes(), current) => {
+                return Err(Refusal::invalid(
+                    "this cluster already uses this key for its root for services; use a new key, \
+                     or a certificate with the same subject and key ID and a later expiration",
+                ));
+            }
+            _ => {}
         }
         let key = PublicKeyDigest::of_certificate_pem(root.cert_pem().as_bytes());
         key.map_or(Ok(()), |key| self.check_unused_key(key))
@@ -275,6 +288,7 @@ impl IdentityAuthority {
 
     /// Starts a rotation to `imported`, or to a generated root. If the old keys are `compromised`,
     /// replaces the root and the token key immediately, and stops trusting all previous ones.
+    /// A root that has expired, or that `imported` extends, is also replaced immediately.
     ///
     /// # Errors
     /// Returns [`Refusal::Precondition`] during another rotation, or if the current root can't
@@ -294,6 +308,16 @@ impl IdentityAuthority {
                 ca.not_after().date(),
                 MIN_ROOT_VALIDITY.whole_days()
             )));
+        }
+        if let Some(root) = self.root.as_mut().filter(|it| ca.extends(&it.cert)) {
+            if compromised {
+                return Err(Refusal::invalid(
+                    "this root has the key that --compromised replaces; use a new key",
+                ));
+            }
+            root.cert.clone_from(&new.cert);
+            root.is_imported = true;
+            return Ok(());
         }
         if compromised {
             let leaked: Vec<_> = self
@@ -319,6 +343,18 @@ impl IdentityAuthority {
             self.longest_jwt_lifetime_secs = 0;
             return Ok(());
         }
+        // An expired root can't cross-sign, and all of its certificates have expired with it.
+        if self
+            .root
+            .as_ref()
+            .is_some_and(|it| has_expired(&it.cert, now))
+        {
+            (self.root, self.next_root) = (Some(new), None);
+            self.step_started_at = self.rotation_step().map(|_| timestamp(now));
+            return Ok(());
+        }
+        // A rotation to an expired root would never finish.
+        self.next_root.take_if(|it| has_expired(&it.cert, now));
         self.check_not_rotating()?;
         let old = self.signing_root(now)?;
         new.cross_signed = old.cross_sign(&ca, now).map_err(failed)?.into_bytes();
@@ -370,9 +406,12 @@ impl IdentityAuthority {
     pub(super) fn signing_root(&self, now: OffsetDateTime) -> Result<ServiceCa, Refusal> {
         let root = self.root.as_ref().ok_or(Refusal::missing("root"))?;
         ServiceCa::from_pem(&root.cert, &root.key, now).map_err(|error| {
+            let fix = match error {
+                ServiceCaError::Expired { .. } => "replace it with `waxseal identity rotate`",
+                _ => "correct the leader's clock, or run `waxseal identity rotate --compromised`",
+            };
             Refusal::precondition(format!(
-                "the root for services can't sign; correct the leader's clock, or run `waxseal \
-                 identity rotate --compromised` (cause: {})",
+                "the root for services can't sign; {fix} (cause: {})",
                 chain_text(&error)
             ))
         })
@@ -413,6 +452,10 @@ impl IdentityAuthority {
 
 pub(super) fn failed(error: impl Error + 'static) -> Refusal {
     Refusal::precondition(chain_text(&error))
+}
+
+pub(super) fn has_expired(pem: &[u8], now: OffsetDateTime) -> bool {
+    CertificateInfo::from_pem(pem).is_some_and(|it| it.not_after < now)
 }
 
 fn stored_root(ca: &ServiceCa, is_imported: bool) -> IdentityRoot {

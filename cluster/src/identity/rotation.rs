@@ -9,6 +9,7 @@ use std::{collections::HashMap, sync::Arc};
 use time::OffsetDateTime;
 use waxseal_ca::BundleDigest;
 
+use super::authority::has_expired;
 use crate::{
     State,
     objects::{
@@ -164,6 +165,14 @@ impl State {
         else {
             return Vec::new();
         };
+        let outgoing = match (step, &authority.root) {
+            (RotationStep::Publishing, Some(root)) => &root.cert,
+            _ => &authority.previous_root,
+        };
+        // Waiting protects certificates from the outgoing root, and those expire with it.
+        if has_expired(outgoing, now) {
+            return Vec::new();
+        }
         let current = authority.generations();
         let started = authority.step_started_at.map_or(0, |at| at.seconds);
         let elapsed = u64::try_from(now.unix_timestamp() - started).unwrap_or_default();

@@ -76,6 +76,8 @@ impl State {
 pub struct Signer {
     ca: ServiceCa,
     cross_signed: Option<CertificateInfo>,
+    /// The root that signed `cross_signed`.
+    cross_signer: Option<CertificateInfo>,
     jwt_key: JwtKey,
     issuer: String,
     jwt_lifetime: Duration,
@@ -93,6 +95,7 @@ impl Signer {
         Ok(Signer {
             ca: authority.signing_root(now)?,
             cross_signed: root.and_then(|root| CertificateInfo::from_pem(&root.cross_signed)),
+            cross_signer: root.and_then(|root| CertificateInfo::from_pem(&root.cross_signer)),
             jwt_key: JwtKey::import(&jwt_key.key).map_err(failed)?,
             issuer: authority.token_issuer(),
             // Google Cloud rejects a token that spans more than a day, including its backdating.
@@ -123,7 +126,8 @@ impl Signer {
         // Some clients reject a chain with an expired certificate even if they don't need it.
         // Include the cross-signed root only if it stays valid until this certificate is renewed.
         let needed_until = now + (leaf.not_after - now) / 2;
-        let cross_signed = self.cross_signed.as_ref();
+        let has_valid_signer = self.cross_signer.iter().all(|it| it.not_after >= now);
+        let cross_signed = self.cross_signed.as_ref().filter(|_| has_valid_signer);
         let cross_signed = cross_signed.filter(|it| it.not_after > needed_until);
         Ok((leaf, cross_signed.map(|it| &*it.der)))
     }

@@ -377,6 +377,49 @@ fn a_certificate_that_its_root_cuts_short_still_chains_to_the_previous_root() {
 }
 
 #[test]
+fn either_root_can_expire_at_each_step_of_a_rotation() {
+    let long_ago = NOW - Duration::days(3650 - 35);
+    let ending = || ServiceCa::generate(&TrustDomain::parse("a.test").unwrap(), long_ago).ok();
+    let later = NOW + Duration::days(35);
+    let csr = NodeKey::generate().unwrap().csr_pem().unwrap();
+    for steps in 0..=2 {
+        let rotating = |old, new| {
+            let mut state = with_task();
+            change(&mut state, |it| it.rotate_root(old, true, NOW)).unwrap();
+            change(&mut state, |it| {
+                it.rotate_root(new, false, NOW)?;
+                (0..steps).for_each(|_| *it = it.advanced(NOW));
+                // Keep the step from timing out.
+                it.step_started_at = Some(crate::timestamp(later));
+                Ok(())
+            })
+            .unwrap();
+            state
+        };
+        // If the old root expires, the rotation stops waiting, and chains stop leading to it.
+        let state = rotating(ending(), None);
+        let blockers = |now| state.identity_rotation_blockers(&Reports::new(), now).len();
+        assert_eq!(
+            (blockers(NOW), blockers(later)),
+            (usize::from(steps < 2), 0)
+        );
+        let signer = Signer::new(&state.identity_settings().advanced(later), later).unwrap();
+        let subject = state.identity_subject("w1", "t1").unwrap();
+        let (_, cross_signed) = signer.certificate(&subject, csr.as_bytes(), later).unwrap();
+        assert_eq!(cross_signed, None);
+
+        // If the new root expires, an ordinary rotation replaces it and keeps the token key.
+        let mut state = rotating(None, ending());
+        let before = state.identity_settings().generations();
+        change(&mut state, |it| it.rotate_root(None, false, later)).unwrap();
+        let authority = state.identity_settings();
+        assert!(Signer::new(&authority, later).is_ok());
+        assert!(Signer::new(&authority.advanced(later), later).is_ok());
+        assert_eq!(authority.generations().token, before.token);
+    }
+}
+
+#[test]
 fn a_token_key_stays_published_until_its_longest_token_expires() {
     let mut state = with_task();
     assert!(change(&mut state, |it| it.activate_jwt_key(NOW)).is_err());
