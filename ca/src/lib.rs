@@ -19,6 +19,7 @@
 //! | [`token`], [`limited`] | join tokens and the stored digests of limited tokens |
 //! | [`node::issuance`] | deciding whether a caller gets a certificate, and with which role |
 //! | [`renewal`] | scheduling certificate renewal |
+//! | [`x509::validity`] | when the CA certificates in a chain expire |
 //! | [`import`] | importing operator-provided keys and certificates |
 //! | [`x509::foreign_certificate`] | certificates from CAs other than the cluster's |
 //! | [`cross`], [`authority::rotation`] | cross-signing and root rotation |
@@ -60,7 +61,7 @@ pub use node::issuance::{
 pub use node::key::{KeyError, NodeKey};
 pub use node::limited::{SecretDigest, find_limited, generate_limited};
 pub use node::profile::{CertificateExpiry, ExpiryError, NodeProfile, ProfileViolation};
-pub use node::renewal::{renewal_backoff, renewal_time};
+pub use node::renewal::{next_renewal, renewal_backoff, renewal_time};
 pub use node::role::Role;
 pub use node::token::{JoinToken, JoinTokens, TOKEN_SECRET_BYTES, TokenError};
 pub use skew::{describe_root_skew, describe_set_back, describe_skew, describe_validity_skew};
@@ -73,6 +74,7 @@ pub use x509::digest::{BundleDigest, PublicKeyDigest};
 pub use x509::pem::PemError;
 pub use x509::root::{TrustBundle, TrustError};
 pub use x509::serial::{SERIAL_BYTES, Serial, SerialError};
+pub use x509::validity::{CaKind, CaValidity};
 
 /// How far `not_before` is backdated in leaves and roots, which is also how far a peer's clock may
 /// lag. Matches swarmkit's `CertBackdate`.

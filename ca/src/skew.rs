@@ -30,7 +30,8 @@ pub fn describe_skew(local_now: OffsetDateTime, remote_now: OffsetDateTime) -> O
 /// Returns `None` if it is valid.
 ///
 /// The manager's exact time is unknown. It is at least `not_before` plus `BACKDATE`, and it is
-/// before `not_after` unless the certificate really has expired.
+/// before `not_after` unless the certificate really has expired. Use this only for leaves, which
+/// renew automatically. An expired CA isn't a sign of skew; see [`crate::ChainError::CaExpired`].
 pub fn describe_validity_skew(
     local_now: OffsetDateTime,
     not_before: OffsetDateTime,

@@ -67,8 +67,7 @@ impl NodeControl for DaemonCluster {
     }
 
     fn certificate_expiry(&self) -> Option<OffsetDateTime> {
-        let view = self.0.view();
-        Some(view.local_manager.as_ref()?.tls.identity()?.not_after)
+        crate::daemon::status::expiry::node_expiration(&self.0.view())
     }
 
     fn certificate_renewal(&self) -> Option<OffsetDateTime> {

@@ -6,6 +6,7 @@
 
 use axum::{extract::State, response::Response};
 use http::StatusCode;
+use time::OffsetDateTime;
 use waxseal_api_types::certificates::NodeCertificate;
 use waxseal_cluster::{
     hostname, is_waxseal_node,
@@ -49,20 +50,28 @@ async fn list(State(api): State<ApiState>) -> Result<Response, Problem> {
     let listed: Vec<_> = api
         .read(move |state| {
             let standing = |node: &Node| reclaim::status_message(node, state.cluster()?, &now);
-            let nodes = state.nodes();
+            let (nodes, ca_end) = (state.nodes(), state.node_ca_expiration());
             nodes
-                .map(|node| newest(node, standing(node)))
+                .map(|node| newest(node, standing(node), ca_end))
                 .collect::<Vec<_>>()
         })
         .await?;
     Ok(respond::ok(&listed)?)
 }
 
-fn newest(node: &Node, standing: Option<String>) -> NodeCertificate {
+fn newest(
+    node: &Node,
+    standing: Option<String>,
+    ca_end: Option<OffsetDateTime>,
+) -> NodeCertificate {
     let none = Certificate::default();
     let certificate = node.certificate.as_ref().unwrap_or(&none);
     let status = certificate.status.as_ref();
     let node_state = node.status.as_ref().map(|status| status.state());
+    let not_after = certificate.not_after.map(|own| {
+        let earlier = ca_end.map(timestamp).filter(|it| it.seconds < own.seconds);
+        earlier.unwrap_or(own)
+    });
     NodeCertificate {
         node_id: node.id.clone(),
         hostname: hostname(node).to_owned(),
@@ -76,7 +85,7 @@ fn newest(node: &Node, standing: Option<String>) -> NodeCertificate {
         }
         .to_owned(),
         serial: hex(&certificate.serial),
-        not_after: timestamp_text(certificate.not_after.as_ref()),
+        not_after: timestamp_text(not_after.as_ref()),
         in_use: node
             .in_use
             .as_ref()

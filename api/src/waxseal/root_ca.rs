@@ -7,17 +7,19 @@ use axum::{extract::State, response::Response};
 use http::StatusCode;
 use time::{Duration, OffsetDateTime};
 use waxseal_api_types::ca::{
-    NodeProgress, OpenIssuer, PastRoot, RootStatus, RotateRequest, SignerError,
+    CaCertificate, NodeProgress, OpenIssuer, PastRoot, RootStatus, RotateRequest, SignerError,
 };
 use waxseal_ca::{
-    BundleDigest, Role, TrustBundle,
+    BundleDigest, CaKind, CaValidity, IssuerInfo, Role,
     rotation::{self, Contact, Kind, Member, Plan, Progress, Wait},
 };
 use waxseal_cluster::{
     Refusal, RotationOptions, abort_rotation, closing_time, counted, date_time,
     objects::{Actor, Cluster as ClusterObject, Laggards, PastIssuer, RootCa, RootRotation},
     plan::rotation_view,
-    signer_urls, signing_issuer, signing_root, timestamp, version_of,
+    signer_urls, signing_certificate, signing_root, timestamp,
+    trust::expiry::ClusterCa,
+    version_of,
 };
 
 use crate::{
@@ -75,7 +77,9 @@ async fn status(State(api): State<ApiState>) -> Result<Response, Problem> {
 fn status_of(state: &waxseal_cluster::State, now: OffsetDateTime) -> Option<RootStatus> {
     let cluster = state.cluster()?;
     let root = cluster.root_ca.as_ref()?;
-    let target = signing_issuer(cluster, now)?;
+    // The status must also be available after the signer has expired.
+    let issuers = IssuerInfo::all_from_pem(signing_certificate(cluster)).ok()?;
+    let target = issuers.into_iter().next()?;
     let view = rotation_view(state, cluster, &target, usize::MAX, now);
     let plan = rotation::plan(&view);
     let members = view.members.iter();
@@ -104,7 +108,7 @@ fn status_of(state: &waxseal_cluster::State, now: OffsetDateTime) -> Option<Root
         .iter()
         .filter(|progress| **progress == Progress::Done)
         .count();
-    Some(summary(cluster, root, &plan, done, nodes, now))
+    Some(summary(state, cluster, root, &plan, done, nodes, now))
 }
 
 /// Returns the condition that a root rotation is waiting for, if one is in progress.
@@ -118,6 +122,7 @@ pub(crate) fn rotation_wait_reason(
 }
 
 fn summary(
+    state: &waxseal_cluster::State,
     cluster: &ClusterObject,
     root: &RootCa,
     plan: &Plan,
@@ -139,15 +144,20 @@ fn summary(
         since: timestamp_text(trouble.since.as_ref()),
         error: trouble.error.clone(),
     });
+    let roots = CaValidity::all_from_pem(CaKind::Root, &root.ca_cert);
     RootStatus {
         rotating: rotation.is_some(),
         signer: signer(cluster, root).to_owned(),
         signer_trouble: trouble,
         root_digest: digest(&root.ca_cert),
         target_digest: rotation.map(|rotation| digest(&rotation.ca_cert)),
-        root_expires_at: TrustBundle::from_pem(&root.ca_cert, now)
-            .ok()
-            .map(|root| time_text(root.not_after())),
+        root_expires_at: roots.iter().map(|it| it.not_after).min().map(time_text),
+        expires_at: state.node_ca_expiration().map(time_text),
+        certificates: state
+            .cas()
+            .iter()
+            .map(|ca| ca_certificate(ca, now))
+            .collect(),
         started_at: started_at.map(time_text),
         deadline: time(rotation.and_then(|r| r.deadline.as_ref())).map(time_text),
         laggards: match rotation.map(RootRotation::laggards).unwrap_or_default() {
@@ -173,6 +183,16 @@ fn summary(
             .map(|past| open_issuer(past, &nodes))
             .collect(),
         nodes,
+    }
+}
+
+fn ca_certificate(ca: &ClusterCa, now: OffsetDateTime) -> CaCertificate {
+    CaCertificate {
+        signs_for: ca.holders.name().to_owned(),
+        kind: ca.validity.kind.name().to_owned(),
+        subject: ca.validity.subject.clone(),
+        expires_at: time_text(ca.validity.not_after),
+        warning: ca.warning(now),
     }
 }
 

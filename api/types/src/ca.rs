@@ -22,6 +22,11 @@ pub struct RootStatus {
     pub target_digest: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub root_expires_at: Option<DateTime>,
+    /// The earliest expiration among the CA certificates for nodes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub expires_at: Option<DateTime>,
+    /// The CA certificates for nodes, users, and services.
+    pub certificates: Vec<CaCertificate>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub started_at: Option<DateTime>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -43,6 +48,21 @@ pub struct RootStatus {
     /// Previous issuers under this root. Certificates that they signed are still accepted.
     pub open_issuers: Vec<OpenIssuer>,
     pub nodes: Vec<NodeProgress>,
+}
+
+/// A CA certificate that is in use, or that a rotation is about to use.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct CaCertificate {
+    /// `nodes`, `users`, or `services`.
+    pub signs_for: String,
+    /// `root`, `intermediate`, or `cross-signed`.
+    pub kind: String,
+    pub subject: String,
+    pub expires_at: DateTime,
+    /// Explains how to replace the certificate, if it has expired or expires soon.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
 }
 
 /// A previous issuer under the current root. Certificates that it signed are still accepted.

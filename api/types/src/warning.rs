@@ -90,6 +90,10 @@ pub enum WarningCode {
     NodeReplaced,
     /// The external CA isn't signing certificates.
     ExternalCaFailing,
+    /// A root or intermediate CA certificate for nodes has expired or expires soon.
+    NodeCaExpiring,
+    /// The CA certificate for users has expired or expires soon.
+    UserCaExpiring,
     /// Nodes are waiting for approval after a restore.
     NodesAwaitApproval,
     /// A task holds a newer secret or config than the managers do.
@@ -100,7 +104,7 @@ pub enum WarningCode {
     IdentitiesExpiring,
     /// A service certificate was signed while the leader's clock was ahead.
     IdentitiesNotYetValid,
-    /// The root for services isn't valid yet, has expired, or expires within 180 days.
+    /// The root for services isn't valid yet, has expired, or expires soon.
     IdentityRootValidity,
     /// Service certificates would expire during a weekend with locked managers.
     IdentitiesNeedUnlock,
@@ -179,6 +183,8 @@ mod tests {
         (WarningCode::NodeRevoked, "node_revoked"),
         (WarningCode::NodeReplaced, "node_replaced"),
         (WarningCode::ExternalCaFailing, "external_ca_failing"),
+        (WarningCode::NodeCaExpiring, "node_ca_expiring"),
+        (WarningCode::UserCaExpiring, "user_ca_expiring"),
         (WarningCode::NodesAwaitApproval, "nodes_await_approval"),
         (WarningCode::TaskHasNewerData, "task_has_newer_data"),
         (WarningCode::RootRotationWaiting, "root_rotation_waiting"),

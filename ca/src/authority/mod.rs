@@ -125,14 +125,14 @@ pub enum RootAuthorityError {
 pub enum IssueError {
     /// The signing certificate isn't currently valid.
     #[error(
-        "the root certificate is expired or not yet valid; correct this host's clock, or rotate \
-         the root with `docker swarm ca --rotate`"
+        "the signing CA's certificate is expired or not yet valid; run `waxseal ca status` to see \
+         when it expires and how to replace it"
     )]
     RootNotValid,
     /// The root for services isn't currently valid.
     #[error(
-        "the root certificate for services is expired or not yet valid; correct this host's \
-         clock, or replace the root with `waxseal identity rotate --compromised`"
+        "the root certificate for services is expired or not yet valid; run `waxseal identity \
+         status` to see the cause and the fix"
     )]
     ServiceRootNotValid,
     /// The leaf's validity dates are out of range.

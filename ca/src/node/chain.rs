@@ -19,6 +19,7 @@ use crate::x509::pem::{Limits, PemError, SurroundingText};
 pub use crate::x509::root::IssuerInfo;
 use crate::x509::root::{MAX_BUNDLE_BYTES, MAX_ROOTS, TrustBundle, may_sign_certificates};
 use crate::x509::signature::CHAIN_ALGORITHMS;
+use crate::x509::validity::{CaKind, CaValidity};
 use crate::x509::{pem, signature};
 
 /// Maximum chain length, allowing for a leaf, a cross-signed root, and external intermediates.
@@ -113,10 +114,10 @@ pub enum ChainError {
         /// The time of the check.
         now: OffsetDateTime,
     },
-    /// A certificate has expired.
+    /// The leaf has expired.
     #[error(
-        "a certificate is not valid after {}, and the time on this host is {}; renew it, or check \
-         the clocks on both hosts",
+        "the node certificate is not valid after {}, and the time on this host is {}; renew it, \
+         or check the clocks on both hosts",
         time_text(*not_after), time_text(*now)
     )]
     Expired {
@@ -125,7 +126,15 @@ pub enum ChainError {
         /// The time of the check.
         now: OffsetDateTime,
     },
-    /// Every root in the bundle is expired or not yet valid.
+    /// A CA certificate in the chain has expired, or the root has.
+    #[error("{ca} {}, and the time on this host is {}", ca.expiration_text(*now), time_text(*now))]
+    CaExpired {
+        /// The certificate that expired first. It hasn't been verified.
+        ca: Box<CaValidity>,
+        /// The time of the check.
+        now: OffsetDateTime,
+    },
+    /// No root in the bundle is valid yet.
     #[error(
         "none of the cluster's root certificates is valid at {}; check the clocks on your hosts, \
          or rotate the root with `docker swarm ca --rotate`",
@@ -261,10 +270,21 @@ pub fn verify_chain(
     // 1. Check the size limits before parsing anything or verifying signatures.
     check_limits(certs)?;
     let (leaf, intermediates) = certs.split_first().ok_or(ChainLimitError::Empty)?;
+    let name_expired_ca = |otherwise| {
+        let intermediates = read_intermediates(certs);
+        let path = ca_path(certs, &intermediates, trust);
+        match path.min_by_key(|ca| ca.not_after) {
+            Some(ca) if ca.has_expired(now) => ChainError::CaExpired {
+                ca: Box::new(ca.clone()),
+                now,
+            },
+            _ => otherwise,
+        }
+    };
     // 2. Use only currently valid roots as trust anchors.
     let anchors = trust.valid_anchors(now);
     if anchors.is_empty() {
-        return Err(ChainError::NoValidRoot { now });
+        return Err(name_expired_ca(ChainError::NoValidRoot { now }));
     }
     // 3. Verify the path, including its validity and purpose.
     let usage = match purpose {
@@ -282,7 +302,10 @@ pub fn verify_chain(
             None,
             None,
         )
-        .map_err(from_webpki)?;
+        .map_err(|error| match from_webpki(error) {
+            expired @ ChainError::Expired { .. } => name_expired_ca(expired),
+            other => other,
+        })?;
     // 4. Check what webpki doesn't: the intermediates' key usages and the root's path length.
     for intermediate in path.intermediate_certificates() {
         if !may_sign_certificates(&parse(&intermediate.der())?) {
@@ -305,6 +328,40 @@ pub fn verify_chain(
         identity: peer_identity(certs)?,
         issuer,
     })
+}
+
+/// Reads the certificates that follow the leaf, up to the first that can't be parsed.
+fn read_intermediates(chain: &[CertificateDer<'_>]) -> Vec<CaValidity> {
+    let parsed = chain.iter().skip(1).map_while(|der| parse(der).ok());
+    parsed.map(|it| read_ca(&it)).collect()
+}
+
+/// A cross-signed root looks like any other intermediate unless both roots have the same name.
+fn read_ca(certificate: &X509Certificate<'_>) -> CaValidity {
+    let kind = if certificate.subject().as_raw() != certificate.issuer().as_raw() {
+        CaKind::Intermediate
+    } else if signature::is_issued_by(certificate, certificate) {
+        CaKind::Root
+    } else {
+        CaKind::CrossSigned
+    };
+    CaValidity::new(kind, certificate)
+}
+
+/// Returns the CAs from a leaf's issuer to its trusted root. Cross-signed certificates that only
+/// lead on to earlier roots are left out, because verifiers don't need them.
+fn ca_path<'a>(
+    chain: &[CertificateDer<'_>],
+    intermediates: &'a [CaValidity],
+    trust: &'a TrustBundle,
+) -> impl Iterator<Item = &'a CaValidity> + use<'a> {
+    let is_trusted = |ca: &CaValidity| trust.validities().any(|root| root.key == ca.key);
+    let needed = intermediates
+        .iter()
+        .take_while(|ca| !is_trusted(ca))
+        .count();
+    let root = chain.get(needed).map(|top| trust.root_above(top));
+    intermediates.iter().take(needed).chain(root)
 }
 
 /// Returns the first certificate in a PEM chain as DER, or `None` if the chain can't be parsed.
@@ -390,6 +447,10 @@ fn check_validity(
     if now < not_before {
         return Err(ChainError::NotValidYet { not_before, now });
     }
+    if now > not_after && certificate.is_ca() {
+        let ca = Box::new(read_ca(certificate));
+        return Err(ChainError::CaExpired { ca, now });
+    }
     if now > not_after {
         return Err(ChainError::Expired { not_after, now });
     }
@@ -441,6 +502,7 @@ fn from_webpki(error: webpki::Error) -> ChainError {
 /// A node's chain and key, verified to match each other and to be trusted.
 pub struct NodeCredentials {
     verified: VerifiedChain,
+    intermediates: Vec<CaValidity>,
     chain_pem: String,
     key: NodeKey,
     certified: Arc<CertifiedKey>,
@@ -475,6 +537,7 @@ impl NodeCredentials {
         let certified = Arc::new(CertifiedKey::new(chain, signer));
         Ok(Arc::new(Self {
             verified,
+            intermediates: read_intermediates(&certified.cert),
             chain_pem,
             key,
             certified,
@@ -494,7 +557,11 @@ impl NodeCredentials {
         now: OffsetDateTime,
     ) -> Result<Arc<Self>, CredentialsError> {
         let (mut latest_start, mut earliest_end) = (now, now);
-        for der in &chain_from_pem(chain_pem)? {
+        let chain = chain_from_pem(chain_pem)?;
+        if let Some(root) = ca_path(&chain, &read_intermediates(&chain), trust).last() {
+            earliest_end = earliest_end.min(root.not_after);
+        }
+        for der in &chain {
             let certificate = parse(der)?;
             let validity = certificate.validity();
             latest_start = latest_start.max(validity.not_before.to_datetime());
@@ -511,6 +578,22 @@ impl NodeCredentials {
     /// Returns this node's cluster ID, role, and node ID.
     pub fn identity(&self) -> &NodeIdentity {
         &self.verified.identity
+    }
+
+    /// Returns the CA certificates that the leaf depends on, from its issuer to a root in `trust`.
+    pub fn cas<'a>(&'a self, trust: &'a TrustBundle) -> impl Iterator<Item = &'a CaValidity> {
+        ca_path(self.chain(), &self.intermediates, trust)
+    }
+
+    /// Returns the earliest expiration among the leaf and [`NodeCredentials::cas`].
+    pub fn not_after(&self, trust: &TrustBundle) -> OffsetDateTime {
+        let ends = self.cas(trust).map(|ca| ca.not_after);
+        ends.fold(self.identity().not_after, Ord::min)
+    }
+
+    /// Returns true if the leaf is valid at `now`, and none of its CAs has expired.
+    pub fn is_valid_at(&self, trust: &TrustBundle, now: OffsetDateTime) -> bool {
+        self.identity().not_before <= now && now <= self.not_after(trust)
     }
 
     /// Returns the leaf's issuer, for `TLSInfo`.

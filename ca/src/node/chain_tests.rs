@@ -90,7 +90,47 @@ fn refuses_an_expired_root_though_the_leaf_is_valid() {
     let now = NOW + time::Duration::days(2);
     assert!(now < issued.identity.not_after);
     let error = verify_chain(&[issued.der], root.trust(), now, Purpose::Client).unwrap_err();
-    assert_eq!(error, ChainError::NoValidRoot { now });
+    let ca = Box::new(root.trust().validities().next().unwrap().clone());
+    assert_eq!(error, ChainError::CaExpired { ca, now });
+}
+
+#[test]
+fn a_chain_ends_with_the_first_ca_that_it_needs() {
+    let (short, long) = (foreign_root(Duration::from_hours(24)), root());
+    let (end, now) = (short.not_after(), NOW + time::Duration::days(2));
+    for (old, new, kind) in [
+        (&short, &long, CaKind::Root),
+        (&long, &short, CaKind::Intermediate),
+    ] {
+        let (issued, key) = leaf(new, &profile("n", Role::Worker), NOW);
+        let pem = format!("{}{}", issued.pem, cross_sign(new, old));
+        let held = NodeCredentials::new_or_expired(pem.as_bytes(), key, old.trust(), now).unwrap();
+        assert_eq!(held.not_after(old.trust()), end);
+        assert!(held.is_valid_at(old.trust(), end) && !held.is_valid_at(old.trust(), now));
+        let error = verify_chain(held.chain(), old.trust(), now, Purpose::Server).unwrap_err();
+        assert!(
+            matches!(&error, ChainError::CaExpired { ca, .. } if ca.kind == kind),
+            "{error}"
+        );
+        assert!(
+            error
+                .to_string()
+                .contains("\"CN=rcgen self signed cert\" expired at 2026-11-21")
+        );
+        // After the rotation, neither the old root nor its signature matters.
+        assert!(held.cas(new.trust()).eq(new.trust().validities()));
+    }
+}
+
+#[test]
+fn an_unrelated_root_in_the_bundle_does_not_shorten_a_chain() {
+    let (short, long) = (foreign_root(Duration::from_hours(24)), root());
+    let both = [short.cert_pem(), long.cert_pem()].concat();
+    let both = TrustBundle::from_pem(both.as_bytes(), NOW).unwrap();
+    let held = credentials(&long, &profile("n", Role::Worker), NOW);
+    assert_eq!(held.not_after(&both), held.identity().not_after);
+    let held = credentials(&short, &profile("n", Role::Worker), NOW);
+    assert_eq!(held.not_after(&both), short.not_after());
 }
 
 #[test]

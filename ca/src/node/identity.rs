@@ -34,7 +34,8 @@ pub struct NodeIdentity {
     pub serial: Serial,
     /// Start of the validity period, inclusive.
     pub not_before: OffsetDateTime,
-    /// End of the validity period, inclusive.
+    /// End of the leaf's validity period, inclusive. Its chain can expire earlier; see
+    /// [`crate::NodeCredentials::not_after`].
     pub not_after: OffsetDateTime,
     /// Keys of the other certificates in the chain that the node sent. They include the issuer's
     /// key unless the issuer is a root. The node can add arbitrary other keys.
@@ -84,7 +85,7 @@ pub enum IdentityError {
 }
 
 impl NodeIdentity {
-    /// Returns whether the certificate is valid at `now`.
+    /// Returns whether the leaf is valid at `now`, regardless of its chain.
     pub fn is_valid_at(&self, now: OffsetDateTime) -> bool {
         self.not_before <= now && now <= self.not_after
     }

@@ -4,12 +4,45 @@ use std::time::Duration;
 
 use time::OffsetDateTime;
 
+use crate::{NodeCredentials, TrustBundle};
+
 /// Constant part of the maximum retry delay. Matches swarmkit.
 const BACKOFF_BASE: Duration = Duration::from_secs(5);
 /// Growing part of the maximum retry delay, which doubles with each consecutive failure.
 const BACKOFF_FACTOR: Duration = Duration::from_secs(5);
 /// Upper limit on the delay.
 const BACKOFF_MAX: Duration = Duration::from_secs(60 * 60);
+
+/// Minimum time between renewals of a short-lived certificate, capped at half of its remaining
+/// lifetime.
+const MIN_RENEWAL_AGE: time::Duration = time::Duration::minutes(10);
+/// Minimum time between renewals while a CA expires before the leaf. Such a renewal helps only if
+/// the CA was replaced in the meantime.
+const MIN_RENEWAL_AGE_UNDER_EXPIRING_CA: time::Duration = time::Duration::HOUR;
+
+/// Returns when to renew a node's certificate, based on the earliest expiration in its chain.
+/// `renewed_at` is the time of the last renewal, if this process made one.
+pub fn next_renewal(
+    credentials: &NodeCredentials,
+    trust: &TrustBundle,
+    renewed_at: Option<OffsetDateTime>,
+    random: u64,
+) -> OffsetDateTime {
+    let end = credentials.not_after(trust);
+    let due = renewal_time(credentials.identity().not_before, end, random);
+    let Some(renewed_at) = renewed_at else {
+        return due;
+    };
+    // Because of backdating, a certificate that lasts only minutes is already past its halfway
+    // point when issued. Don't renew it again immediately.
+    let age = if credentials.cas(trust).any(|ca| ca.not_after == end) {
+        MIN_RENEWAL_AGE_UNDER_EXPIRING_CA
+    } else {
+        let half: time::Duration = (end - renewed_at) / 2;
+        half.clamp(time::Duration::ZERO, MIN_RENEWAL_AGE)
+    };
+    due.max(renewed_at.saturating_add(age))
+}
 
 /// Returns when to renew a certificate. `random` picks a whole number of minutes after
 /// `not_before`, between 50% and 80% of the lifetime. swarmkit uses the same range.
@@ -51,6 +84,8 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::Role;
+    use crate::test_roots::{NOW, credentials, foreign_root, profile};
 
     const START: OffsetDateTime = OffsetDateTime::UNIX_EPOCH;
 
@@ -84,6 +119,19 @@ mod tests {
             time::Duration::minutes(2161 * 48 - 1)
         );
         assert_eq!(after(span, window), time::Duration::minutes(2161 * 30));
+    }
+
+    #[test]
+    fn an_expiring_ca_causes_early_renewals_but_no_storm() {
+        let root = foreign_root(Duration::from_hours(40 * 24));
+        let (mut now, mut renewals) = (NOW, 0);
+        while now <= root.not_after() {
+            let held = credentials(&root, &profile("n", Role::Worker), now);
+            let due = next_renewal(&held, root.trust(), Some(now), 0);
+            assert!(due >= now + time::Duration::HOUR);
+            (now, renewals) = (due, renewals + 1);
+        }
+        assert!((2..=12).contains(&renewals), "{renewals}");
     }
 
     #[test]

@@ -50,7 +50,9 @@ impl LiveTls {
         let (role, now) = (credentials.identity().role, self.clock.now());
         let former = self.credentials.swap(Some(credentials));
         match former.filter(|former| former.identity().role == role) {
-            Some(former) if former.identity().is_valid_at(now) => self.fallback.store(Some(former)),
+            Some(former) if former.is_valid_at(&self.trust(), now) => {
+                self.fallback.store(Some(former))
+            }
             Some(_) => {}
             // Credentials for a different role must not be presented.
             None => self.fallback.store(None),
@@ -67,7 +69,7 @@ impl LiveTls {
     pub fn has_valid_certificate(&self) -> bool {
         let now = self.clock.now();
         let presented = self.presented();
-        presented.is_some_and(|presented| presented.identity().is_valid_at(now))
+        presented.is_some_and(|presented| presented.is_valid_at(&self.trust(), now))
     }
 
     /// Verifies all future handshakes against this bundle.
@@ -119,11 +121,11 @@ impl LiveTls {
     fn presented(&self) -> Option<Arc<NodeCredentials>> {
         let own = self.credentials.load_full()?;
         let now = self.clock.now();
-        if own.identity().is_valid_at(now) {
+        if own.is_valid_at(&self.trust(), now) {
             return Some(own);
         }
         let fallback = self.fallback.load_full();
-        let fallback = fallback.filter(|fallback| fallback.identity().is_valid_at(now));
+        let fallback = fallback.filter(|fallback| fallback.is_valid_at(&self.trust(), now));
         Some(fallback.unwrap_or(own))
     }
 

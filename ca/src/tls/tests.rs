@@ -263,12 +263,19 @@ fn an_expired_root_is_refused_by_both_sides() {
     assert_eq!(world.call(&worker).client, Ok(()));
     world.clock.advance(time::Duration::days(2));
     let now = world.clock.now();
-    let refusal = refused_with(ChainError::NoValidRoot { now }).to_string();
+    assert!(!worker.has_valid_certificate());
+    let ca = Box::new(world.root.trust().validities().next().unwrap().clone());
+    let refusal = refused_with(ChainError::CaExpired { ca, now }).to_string();
     assert_eq!(text_of(&world.call(&worker).client), refusal);
     // If the client skips its check, the server rejects the handshake too.
     let client = unverifying_client(&worker);
     let outcome = handshake(&client, &world.server(), MANAGER_SERVER_NAME);
-    assert_eq!(text_of(&outcome.server), refusal);
+    assert!(matches!(
+        outcome.server,
+        Err(Error::InvalidCertificate(
+            CertificateError::ExpiredContext { .. }
+        ))
+    ));
 }
 
 /// Returns a client that presents the node's chain and doesn't verify the server.

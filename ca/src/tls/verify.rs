@@ -196,7 +196,14 @@ fn verify(
         .chain(intermediates)
         .map(|der| CertificateDer::from(der.as_ref()))
         .collect();
-    verify_chain(&chain, trust, wall_time(now), purpose).map_err(to_rustls)
+    verify_chain(&chain, trust, wall_time(now), purpose).map_err(|error| match error {
+        // A client learns the reason only from the alert.
+        ChainError::CaExpired { ca, now } if purpose == Purpose::Client => {
+            let not_after = ca.not_after;
+            to_rustls(ChainError::Expired { not_after, now })
+        }
+        other => to_rustls(other),
+    })
 }
 
 /// Converts to the matching rustls error so that the peer receives the right alert.
@@ -227,8 +234,9 @@ pub fn describe_handshake_failure(error: &Error) -> Option<String> {
         Error::InvalidCertificate(refusal) => refusal,
         Error::AlertReceived(Alert::CertificateExpired) => {
             return Some(
-                "the manager rejected this node's certificate as expired or not yet valid; check \
-                 the clocks on both hosts, or run `docker swarm leave` on this node and join again"
+                "the manager rejected this node's certificate as expired or not yet valid; run \
+                 `waxseal status` to see whether a certificate in its chain has expired, and if \
+                 none has, check the clocks on both hosts"
                     .to_owned(),
             );
         }

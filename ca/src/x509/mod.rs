@@ -9,3 +9,4 @@ pub(crate) mod pem;
 pub mod root;
 pub mod serial;
 pub(crate) mod signature;
+pub mod validity;

@@ -16,6 +16,7 @@ use crate::skew::time_text;
 use crate::x509::digest::BundleDigest;
 use crate::x509::pem::{Limits, PemError, SurroundingText};
 use crate::x509::signature::{is_unverifiable_root, named_curve_oid};
+use crate::x509::validity::{CaKind, CaValidity};
 use crate::x509::{pem, signature};
 
 /// Maximum PEM size of a bundle in bytes. A generated root takes about 550.
@@ -53,8 +54,7 @@ struct Root {
     der: Vec<u8>,
     anchor: TrustAnchor<'static>,
     issuer: IssuerInfo,
-    not_before: OffsetDateTime,
-    not_after: OffsetDateTime,
+    validity: CaValidity,
     /// Maximum number of certificates between this root and a leaf, if limited.
     path_len: Option<u32>,
 }
@@ -134,8 +134,7 @@ pub enum TrustError {
     /// The root has expired.
     #[error(
         "root certificate {position} is not valid after {}, and the time on this host is {}; \
-         check the clocks on your hosts, and rotate to a valid root with `docker swarm ca \
-         --rotate`",
+         if that time is correct, the root has expired and must be replaced",
         time_text(*not_after), time_text(*now)
     )]
     Expired {
@@ -217,15 +216,15 @@ impl TrustBundle {
     /// Returns the earliest expiration time among the roots.
     pub fn not_after(&self) -> OffsetDateTime {
         self.roots()
-            .map(|root| root.not_after)
+            .map(|root| root.validity.not_after)
             .min()
-            .unwrap_or(self.first.not_after)
+            .unwrap_or(self.first.validity.not_after)
     }
 
     /// Returns the roots that are valid at `now`. rustls doesn't check trust anchor validity.
     pub(crate) fn valid_anchors(&self, now: OffsetDateTime) -> Vec<TrustAnchor<'_>> {
         self.roots()
-            .filter(|root| root.not_before <= now && now <= root.not_after)
+            .filter(|root| root.is_valid_at(now))
             .map(|root| TrustAnchor {
                 subject: root.anchor.subject.as_ref().into(),
                 subject_public_key_info: root.anchor.subject_public_key_info.as_ref().into(),
@@ -241,8 +240,27 @@ impl TrustBundle {
     /// Returns the subject and key of each root that is valid at `now`.
     pub(crate) fn valid_issuers(&self, now: OffsetDateTime) -> impl Iterator<Item = &IssuerInfo> {
         self.roots()
-            .filter(move |root| root.not_before <= now && now <= root.not_after)
+            .filter(move |root| root.is_valid_at(now))
             .map(|root| &root.issuer)
+    }
+
+    /// Returns the name and validity period of each root.
+    pub fn validities(&self) -> impl Iterator<Item = &CaValidity> {
+        self.roots().map(|root| &root.validity)
+    }
+
+    /// Returns the root that a chain ending in `der` depends on. A bundle's only root is returned
+    /// without checking the signature.
+    pub(crate) fn root_above(&self, der: &[u8]) -> &CaValidity {
+        let is_issuer = |root: &&Root| match [der, &root.der].map(X509Certificate::from_der) {
+            [Ok((_, below)), Ok((_, root))] => signature::is_issued_by(&below, &root),
+            _ => false,
+        };
+        let issuers = self
+            .roots()
+            .filter(|root| self.others.is_empty() || is_issuer(root));
+        let root = issuers.max_by_key(|root| root.validity.not_after);
+        &root.unwrap_or(&self.first).validity
     }
 
     pub(crate) fn issuer_of_anchor(&self, anchor: &TrustAnchor<'_>) -> Option<&IssuerInfo> {
@@ -348,9 +366,12 @@ impl Root {
             path_len,
             anchor,
             issuer,
-            not_before,
-            not_after,
+            validity: CaValidity::new(CaKind::Root, &certificate),
         })
+    }
+
+    fn is_valid_at(&self, now: OffsetDateTime) -> bool {
+        self.validity.not_before <= now && now <= self.validity.not_after
     }
 }
 

@@ -74,7 +74,7 @@ fn chains_are_refused_for_the_expected_reason() {
         ),
         ("validity::before", "is not valid before"),
         ("validity::after", "is not valid after"),
-        ("validity::intermediate", "is not valid after"),
+        ("validity::intermediate", "the intermediate CA certificate"),
         ("validity::root", "root certificate 1 is not valid after"),
         (
             "validity::root-early",

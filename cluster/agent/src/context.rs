@@ -124,16 +124,16 @@ impl AgentContext {
         }
     }
 
-    /// Returns true if the current certificate has expired, or isn't valid yet because it was
-    /// issued while a clock was ahead.
+    /// Returns true if the current certificate or one of its CAs has expired, or if the certificate
+    /// isn't valid yet because it was issued while a clock was ahead.
     pub(crate) fn is_out_of_validity(&self) -> bool {
-        let identity = self.tls.identity();
-        identity.is_some_and(|identity| !identity.is_valid_at(self.now()))
+        let credentials = self.tls.credentials();
+        credentials.is_some_and(|it| !it.is_valid_at(&self.tls.trust(), self.now()))
     }
 
     /// Returns true if this node's certificate is currently valid under these roots.
     pub(crate) fn is_valid_under(&self, trust: &TrustBundle) -> bool {
-        !self.is_out_of_validity() && self.check_own_certificate(trust).is_ok()
+        self.check_own_certificate(trust).is_ok()
     }
 
     /// Checks that this node's certificate chains to these roots.

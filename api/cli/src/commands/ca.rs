@@ -210,10 +210,25 @@ async fn status(client: &Client, args: &StatusArgs) -> Result<(), Failure> {
 
 fn show(status: &RootStatus) -> Result<(), Failure> {
     output::line(format!("Root: {}", shown(&status.root_digest)))?;
-    if let Some(end) = &status.root_expires_at {
+    if let Some(end) = status
+        .expires_at
+        .as_ref()
+        .or(status.root_expires_at.as_ref())
+    {
         output::line(format!("Expires: {}", shown(end)))?;
     }
     output::line(format!("Signer: {}", shown(&status.signer)))?;
+    for ca in &status.certificates {
+        let (holders, kind, end) = (&ca.signs_for, &ca.kind, &*ca.expires_at);
+        let line = format!(
+            "CA for {holders}: {} ({kind}), valid until {end}",
+            ca.subject
+        );
+        output::line(shown(&line))?;
+    }
+    for warning in status.certificates.iter().flat_map(|ca| &ca.warning) {
+        output::line(format!("Warning: {}", shown(warning)))?;
+    }
     if let Some(trouble) = &status.signer_trouble {
         output::line(format!(
             "Problem: no certificates have been signed since {}: {}; nodes keep their current \

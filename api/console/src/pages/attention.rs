@@ -76,6 +76,8 @@ fn describe(code: Code) -> (Tone, &'static str, &'static str) {
         Code::ClockSkew => (Bad, "This manager's clock is wrong", "node ls"),
         Code::RootRotationWaiting => (Busy, "A root rotation is in progress", "ca status"),
         Code::ExternalCaFailing => (Bad, "The external CA is failing", "ca status"),
+        Code::NodeCaExpiring => (Bad, "A CA for nodes must be replaced", "ca status"),
+        Code::UserCaExpiring => (Warn, "The CA for users must be replaced", "user rotate-ca"),
         Code::RenewalFailed => (
             Bad,
             "This node can't renew its certificate",

@@ -224,7 +224,10 @@ fn backup_age(cx: &Context, group: &GroupStatus) -> Option<Duration> {
 /// Returns all problems, the most severe first.
 fn concerns(cx: &Context, cluster: &Cluster) -> Vec<Concern> {
     let status = &cluster.status;
-    let warnings = status.warning_details.iter().chain(&status.concerns);
+    // An expiring root for services is both a warning and a concern.
+    let warnings = status.warning_details.iter();
+    let warnings = warnings.filter(|it| status.concerns.iter().all(|other| other.code != it.code));
+    let warnings = warnings.chain(&status.concerns);
     let mut concerns: Vec<_> = warnings
         .map(|it| from_warning(cx, it, &cluster.nodes))
         .collect();
@@ -447,6 +450,14 @@ fn expirations(cx: &Context, cluster: &Cluster) -> Markup {
     all.extend(roots.map(|root| (&*root.not_after, text("Root for services"), "CA")));
     let root = cluster.root.root_expires_at.as_deref();
     all.extend(root.map(|end| (end, text("Root for nodes"), "CA")));
+    all.extend(cluster.root.certificates.iter().filter_map(|ca| {
+        let name = match (&*ca.signs_for, &*ca.kind) {
+            ("nodes", "intermediate") => "Intermediate for nodes",
+            ("users", _) => "Root for users",
+            _ => return None,
+        };
+        Some((&*ca.expires_at, text(name), "CA"))
+    }));
     all.retain(|(end, ..)| dates::parse(end).is_some());
     all.sort_by_cached_key(|(end, ..)| dates::parse(end));
     html! {

@@ -143,7 +143,9 @@ impl KeysError {
             KeysError::Root { source, .. } => !is_of_time(source),
             KeysError::Certificate { source, .. } => !matches!(
                 source,
-                CredentialsError::Chain(ChainError::NoValidRoot { .. })
+                CredentialsError::Chain(
+                    ChainError::NoValidRoot { .. } | ChainError::CaExpired { .. }
+                )
             ),
             KeysError::Io { path, source } => {
                 let is_public = path.extension().is_some_and(|extension| extension == "crt");

@@ -23,7 +23,10 @@ pub use address::{InvalidMetricsAddress, MetricsAddress};
 pub(crate) use serve::serve;
 use text_format::Page;
 
-use crate::daemon::{Daemon, status::view::View};
+use crate::daemon::{
+    Daemon,
+    status::{expiry, view::View},
+};
 
 fn page(daemon: &Daemon) -> String {
     let mut page = Page::default();
@@ -93,13 +96,9 @@ fn node(page: &mut Page, daemon: &Daemon, view: &View, manager: Option<&Manager>
     page.gauges("waxseal_node_state", help, "state", states);
     let help = "Number of warnings shown by waxseal status";
     page.gauge("waxseal_warnings", help, daemon.local_node().warnings.len());
-    let ends = identity.map(|identity| ("node", seconds(identity.not_after)));
-    let root = tls.map(|tls| tls.trust().not_after());
-    let ends = ends
-        .into_iter()
-        .chain(root.map(|end| ("root", seconds(end))));
-    let help =
-        "Expiration time of the node's certificate and of the trusted root that expires first";
+    let ends = expiry::expirations(view).into_iter();
+    let ends = ends.map(|(label, end)| (label, seconds(end)));
+    let help = "Earliest expiration time in the node's chain, and for each kind of CA certificate";
     let name = "waxseal_certificate_expiry_timestamp_seconds";
     page.gauges(name, help, "certificate", ends);
     let Some(agent) = view.agent.as_ref().map(|agent| agent.borrow().clone()) else {

@@ -150,6 +150,9 @@ fn sign(
     hosts: &[String],
     now: OffsetDateTime,
 ) -> Result<ApiCredentials, AnyError> {
+    if let Some(ca) = authority.ca().filter(|ca| ca.validity.has_expired(now)) {
+        return Err(ca.describe(now).into());
+    }
     let ca = AccessCa::from_pem(&authority.cert, &authority.key, now)?;
     Ok(ca.issue_api(hosts, now)?)
 }

@@ -1,11 +1,14 @@
 //! Describes service identities, from the cluster's state and the nodes' reports.
 
-use time::{Duration, OffsetDateTime};
+use time::OffsetDateTime;
 use waxseal_api_types::{
     Warning, WarningCode,
     identity::{IdentityRoot, IdentityStatus, JwtKey, TaskIdentity},
 };
-use waxseal_ca::service::{BACKDATE, CertificateInfo};
+use waxseal_ca::{
+    CaKind, CaValidity,
+    service::{BACKDATE, CertificateInfo},
+};
 use waxseal_cluster::{
     State, counted, date_time,
     identity::{Generations, Progress, Reports, RotationStep, uses_identity},
@@ -22,9 +25,6 @@ use crate::json::common::{hex, time_text};
 const MAX_LISTED: usize = 20;
 /// With this lifetime, certificates outlast an outage from Friday evening to Monday morning.
 const WEEKEND_LIFETIME_SECS: u64 = 96 * 60 * 60;
-/// The warning starts this long before the root expires. It's twice the maximum certificate
-/// lifetime.
-const ROOT_WARNING: Duration = Duration::days(180);
 
 pub(super) struct Report<'a> {
     state: &'a State,
@@ -182,14 +182,14 @@ impl<'a> Report<'a> {
             .next_root
             .as_ref()
             .or(self.authority.root.as_ref());
-        let root = CertificateInfo::from_pem(&newest?.cert)?;
+        let root = CaValidity::all_from_pem(CaKind::Root, &newest?.cert).pop()?;
         let (start, end) = (time_text(root.not_before).0, time_text(root.not_after).0);
         let replace = "correct the managers' clocks, or run waxseal identity rotate --compromised";
         let message = if root.not_before > self.now {
             format!("{replace}, because the newest root for services isn't valid until {start}")
-        } else if root.not_after < self.now {
-            format!("{replace}, because the root for services expired at {end}")
-        } else if root.not_after < self.now + ROOT_WARNING {
+        } else if root.has_expired(self.now) {
+            format!("run waxseal identity rotate, because the root for services expired at {end}")
+        } else if root.needs_replacement(self.now) {
             format!("run waxseal identity rotate before the root for services expires at {end}")
         } else {
             return None;

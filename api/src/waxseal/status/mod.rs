@@ -154,6 +154,11 @@ fn steps_for_warnings(local: &LocalNode) -> Vec<&'static str> {
              daemon",
         );
     }
+    if has_warning(local, WarningCode::NodeCaExpiring)
+        || has_warning(local, WarningCode::UserCaExpiring)
+    {
+        steps.push("replace the CA certificate named in the warning above");
+    }
     steps
 }
 

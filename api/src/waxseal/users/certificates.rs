@@ -47,7 +47,13 @@ pub(super) async fn issue(
     // 2. Record the serial, so that every signed certificate can be revoked.
     ensure_authority(&api, &actor).await?;
     let now = api.node.now();
-    let not_after = now.saturating_add(ttl).truncate_to_second();
+    let mut not_after = now.saturating_add(ttl).truncate_to_second();
+    if let Some(ca) = api.read(|state| state.access_authority()?.ca()).await? {
+        if ca.validity.has_expired(now) {
+            return Err(ApiError::new(StatusCode::CONFLICT, ca.describe(now)).into());
+        }
+        not_after = not_after.min(ca.validity.not_after);
+    }
     let serial = Serial::from_random(random_bytes()?).map_err(internal)?;
     let record = UserCertificate {
         serial: serial.as_bytes().to_vec(),

@@ -143,7 +143,10 @@ impl JoinError {
     /// Returns true if another address or a later attempt may succeed.
     fn is_temporary(&self) -> bool {
         match self {
-            JoinError::Unreachable(error) => !matches!(error.cause, Unreachable::Clock { .. }),
+            JoinError::Unreachable(error) => !matches!(
+                error.cause,
+                Unreachable::Clock { .. } | Unreachable::CaExpired(_)
+            ),
             JoinError::Call(_) => true,
             JoinError::Certificate(error) => error.is_temporary(),
             _ => false,

@@ -7,7 +7,7 @@ use time::OffsetDateTime;
 use tokio::time as timer;
 use tracing::{debug, info, warn};
 use waxseal_ca::{
-    ChainError, NodeCredentials, Role, TrustBundle, TrustError, renewal_backoff, renewal_time,
+    ChainError, NodeCredentials, Role, TrustBundle, TrustError, next_renewal, renewal_backoff,
 };
 use waxseal_cluster::objects::{Availability, IssuanceState, Node, NodeRole};
 use waxseal_wire::{
@@ -36,9 +36,6 @@ const MIN_RETRY_DELAY: Duration = Duration::from_secs(5);
 const MAX_RECLAIM_INTERVAL: Duration = Duration::from_secs(60);
 /// How often a node retries while it is waiting for approval.
 const APPROVAL_POLL_INTERVAL: Duration = Duration::from_secs(10);
-/// Minimum time between renewals of a short-lived certificate, capped at half of its remaining
-/// lifetime.
-const MIN_RENEWAL_AGE: time::Duration = time::Duration::minutes(10);
 /// Number of failures after which a manager assumes that it can't reach any other manager.
 const ISOLATED_AFTER_FAILURES: u32 = 3;
 /// Timeout for one renewal, including polling.
@@ -193,22 +190,17 @@ async fn wait_until_due(
     context: &AgentContext,
     renewed_at: Option<OffsetDateTime>,
 ) -> RenewalMethod {
-    let Some(identity) = context.tls.identity() else {
+    let Some(credentials) = context.tls.credentials() else {
         // Unreachable: the agent starts only with an identity.
         return pending().await;
     };
-    let mut due = renewal_time(identity.not_before, identity.not_after, random());
-    // Because of backdating, a certificate that lasts only minutes is already past its halfway
-    // point when issued. Don't renew it again immediately.
-    if let Some(renewed_at) = renewed_at {
-        let left: time::Duration = identity.not_after - renewed_at;
-        let rest: time::Duration = left / 2;
-        due = due.max(renewed_at + rest.clamp(time::Duration::ZERO, MIN_RENEWAL_AGE));
-    }
-    context
-        .status
-        .send_modify(|status| status.renewal.due = Some(due));
+    let random = random();
     loop {
+        // A new root can change the chain's expiration.
+        let due = next_renewal(&credentials, &context.tls.trust(), renewed_at, random);
+        context
+            .status
+            .send_if_modified(|status| status.renewal.due.replace(due) != Some(due));
         let left = Duration::try_from(due - context.now()).unwrap_or(Duration::ZERO);
         if left.is_zero() || context.is_out_of_validity() {
             return RenewalMethod::Renewal;
@@ -367,7 +359,11 @@ async fn reclaim(
     context: &AgentContext,
     prepared: &mut Option<PreparedRequest>,
 ) -> Result<Outcome, RenewError> {
-    let reason = if context.is_out_of_validity() {
+    let (trust, now) = (context.tls.trust(), context.now());
+    let has_expired_ca = |own: Arc<NodeCredentials>| own.cas(&trust).any(|ca| ca.has_expired(now));
+    let reason = if context.tls.credentials().is_some_and(has_expired_ca) {
+        "a CA certificate in its chain has expired"
+    } else if context.is_out_of_validity() {
         "its certificate is not valid according to this host's clock"
     } else if context.has_session() {
         // The session has recovered, so there is no need to rejoin.

@@ -36,6 +36,9 @@ pub enum Unreachable {
         /// Describes the direction and size of the clock skew.
         skew: String,
     },
+    /// A CA certificate that the manager's certificate depends on has expired.
+    #[error("{0}; run `waxseal status` on that manager to see how to replace the certificate")]
+    CaExpired(ChainError),
     /// The manager's certificate doesn't chain to a trusted root, or its issuer is not accepted.
     #[error(
         "its certificate was not issued by this cluster's CA; check that the address belongs to \
@@ -50,9 +53,9 @@ pub enum Unreachable {
     NotAManager,
     /// The manager rejected this node's certificate.
     #[error(
-        "it rejected this node's certificate ({alert}); the node was removed, its certificate has \
-         expired, or the clocks are out of sync; check `docker node ls` on a manager and compare \
-         the clocks; if the node was removed, leave the swarm and join again"
+        "it rejected this node's certificate ({alert}); the node was removed, its certificate or \
+         CA has expired, or the clocks are out of sync; check `docker node ls` on a manager and \
+         compare the clocks; if the node was removed, leave the swarm and join again"
     )]
     CertificateRefused {
         /// The TLS alert.
@@ -93,6 +96,7 @@ impl DialError {
         matches!(
             self.cause,
             Unreachable::Clock { .. }
+                | Unreachable::CaExpired(_)
                 | Unreachable::UnknownIssuer
                 | Unreachable::NotAManager
                 | Unreachable::CertificateRefused { .. }
@@ -106,6 +110,7 @@ impl Unreachable {
         match self {
             Unreachable::Refused => REFUSED_HINT,
             Unreachable::Timeout => TIMEOUT_HINT,
+            Unreachable::CaExpired(_) => "run `waxseal status` on the manager",
             _ => "check the address and the network between the hosts",
         }
     }
@@ -155,6 +160,9 @@ impl Unreachable {
                         ),
                         _,
                     ) => Unreachable::UnknownIssuer,
+                    (Some(expired @ ChainError::CaExpired { .. }), _) => {
+                        Unreachable::CaExpired(expired.clone())
+                    }
                     (Some(ChainError::NoValidRoot { .. }), Some(skew)) => {
                         Unreachable::Clock { skew }
                     }

@@ -58,6 +58,7 @@ const ACTIONS: &[(&str, Action)] = &[
     ),
     ("run waxseal node", Action::RunCommands),
     ("run waxseal ca status", Action::RunCommands),
+    ("run waxseal identity rotate", Action::RunCommands),
     ("start ", Action::RunCommandsIfGone),
     // `Cluster::recover` follows this advice.
     (

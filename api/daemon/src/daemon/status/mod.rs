@@ -1,6 +1,7 @@
 //! Builds the local node's status from the daemon's own state.
 
 mod disk_space;
+pub(crate) mod expiry;
 pub(crate) mod host;
 mod log;
 pub(crate) mod next_steps;
@@ -75,6 +76,7 @@ impl Daemon {
                 && self.context.root.has_swarm().unwrap_or(false),
         };
         let mut warnings = self.host_warnings(&unlock_ways, engine.as_ref());
+        warnings.extend(expiry::warnings(&view, self.now()));
         warnings.extend(self.manager_warnings(&view, manager.as_deref(), &problems));
         warnings.extend(
             agent

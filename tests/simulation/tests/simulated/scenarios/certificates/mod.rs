@@ -1,5 +1,6 @@
 //! Tests the expiration, revocation, and rotation of certificates and tokens.
 
+mod expiry;
 mod returns;
 mod revocation;
 mod rotation;

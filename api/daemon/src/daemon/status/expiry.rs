@@ -1,0 +1,67 @@
+//! Reports when CA certificates expire. This doesn't need a leader, because a cluster whose CA has
+//! expired may not have one.
+
+use time::OffsetDateTime;
+use waxseal_api::{Warning, WarningCode};
+use waxseal_ca::{CaKind, CaValidity};
+use waxseal_cluster::{
+    State,
+    trust::expiry::{ClusterCa, Holders},
+};
+
+use super::view::View;
+
+pub(super) fn warnings(view: &View, now: OffsetDateTime) -> Vec<Warning> {
+    let warning = |ca: &ClusterCa| {
+        let code = match ca.holders {
+            Holders::Nodes => WarningCode::NodeCaExpiring,
+            Holders::Users => WarningCode::UserCaExpiring,
+            Holders::Services => WarningCode::IdentityRootValidity,
+        };
+        Some(code.warning(ca.warning(now)?))
+    };
+    known_cas(view).iter().filter_map(warning).collect()
+}
+
+/// Returns the earliest expiration for each kind of certificate, with its metric label.
+pub(crate) fn expirations(view: &View) -> Vec<(&'static str, OffsetDateTime)> {
+    let cas = known_cas(view).into_iter().map(|ca| {
+        let label = match (ca.holders, ca.validity.kind) {
+            (Holders::Nodes, CaKind::Root) => "root",
+            (Holders::Nodes, CaKind::Intermediate | CaKind::CrossSigned) => "intermediate",
+            (Holders::Users, _) => "user_ca",
+            (Holders::Services, _) => "service_ca",
+        };
+        (label, ca.validity.not_after)
+    });
+    let own = node_expiration(view).map(|end| ("node", end));
+    let mut all: Vec<_> = cas.chain(own).collect();
+    all.sort_unstable();
+    all.dedup_by_key(|(label, _)| *label);
+    all
+}
+
+/// Returns the earliest expiration in this node's chain.
+pub(crate) fn node_expiration(view: &View) -> Option<OffsetDateTime> {
+    let tls = &view.local_manager.as_ref()?.tls;
+    Some(tls.credentials()?.not_after(&tls.trust()))
+}
+
+/// Returns the CAs in a manager's copy of the state, and any others that this node depends on.
+fn known_cas(view: &View) -> Vec<ClusterCa> {
+    let mut cas = view
+        .manager()
+        .map_or_else(Vec::new, |it| it.read(State::cas));
+    let Some(local) = &view.local_manager else {
+        return cas;
+    };
+    let (credentials, trust) = (local.tls.credentials(), local.tls.trust());
+    let chain = credentials.iter().flat_map(|it| it.cas(&trust));
+    for own in chain.chain(trust.validities()) {
+        let is_same = |it: &CaValidity| it.key == own.key && it.not_after == own.not_after;
+        if !cas.iter().any(|ca| is_same(&ca.validity)) {
+            cas.push(ClusterCa::from_node_chain(own.clone()));
+        }
+    }
+    cas
+}
