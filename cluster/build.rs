@@ -56,6 +56,8 @@ fn main() -> Result<(), Box<dyn Error>> {
         "JoinTokens",
         "RootRotation",
         "RootCa",
+        "TrustHistory",
+        "ExtendTrustHistory",
         "AccessAuthority",
         "IdentityRoot",
         "JwtSigningKey",

@@ -24,6 +24,7 @@
 //! | [`x509::foreign_certificate`] | certificates from CAs other than the cluster's |
 //! | [`cross`], [`authority::rotation`] | cross-signing and root rotation |
 //! | [`root_path`], [`node::reclaim`] | rejoining with an outdated root or certificate |
+//! | [`node::history`] | signatures in the trust history |
 //! | [`machine`] | proving a locked manager's machine identity to other managers |
 //! | [`tls`] | rustls configurations with replaceable certificates and trust roots |
 
@@ -53,6 +54,7 @@ pub use node::chain::{
     ChainError, ChainLimitError, CredentialsError, IssuerInfo, IssuerRules, NodeCredentials,
     Purpose, VerifiedChain, chain_from_pem, chain_to_pem, verify_chain,
 };
+pub use node::history::{Checkpoint, HistoryStatement};
 pub use node::identity::{IdentityError, NodeIdentity, peer_identity};
 pub use node::issuance::{
     IssuanceDecision, IssuanceRefusal, IssuanceView, IssuedNode, JOIN_RETRY_WINDOW, JoinRequest,
@@ -66,8 +68,8 @@ pub use node::role::Role;
 pub use node::token::{JoinToken, JoinTokens, TOKEN_SECRET_BYTES, TokenError};
 pub use skew::{describe_root_skew, describe_set_back, describe_skew, describe_validity_skew};
 pub use tls::{
-    ClientCertificates, LiveTls, TlsError, TlsOptions, client_tls, describe_handshake_failure,
-    fetch_root_tls, join_tls, server_tls, signer_tls,
+    ClientCertificates, LiveTls, ManagerKeys, TlsError, TlsOptions, client_tls,
+    describe_handshake_failure, fetch_root_tls, join_tls, server_tls, signer_tls,
 };
 pub use x509::csr::{Csr, CsrError};
 pub use x509::digest::{BundleDigest, PublicKeyDigest};

@@ -75,8 +75,8 @@ pub use trust::join_tokens::{
 };
 pub use trust::root::{
     COMPROMISED_TIMEOUT, MAX_PAST_ROOTS, Renewed, RotationOptions, TokenSecrets, abort_rotation,
-    change_issuer, close_issuers, closing_time, finish_rotation, is_closed_issuer, issuer_rules,
-    keeps_cross_signed, local_authority, prune_cross_signed, requires_certificate_record,
+    change_issuer, close_issuers, closing_time, extends_root, finish_rotation, is_closed_issuer,
+    issuer_rules, local_authority, replace_root, requires_certificate_record, root_validity,
     signing_certificate, signing_issuer, signing_root, start_rotation,
 };
 pub use validate::{

@@ -28,7 +28,7 @@ use waxseal_cluster::{
     timestamp,
     trust::unlock_key,
 };
-use waxseal_manager::{LogsError, ProposeError, ReadError};
+use waxseal_manager::{LogsError, MembershipError, ProposeError, ReadError};
 use waxseal_native::check_spec;
 use waxseal_wire::swarmkit::{LogMessage, LogSelector, LogStream, LogSubscriptionOptions};
 use zeroize::Zeroizing;
@@ -95,8 +95,13 @@ impl NodeControl for DaemonCluster {
     async fn contact_manager(&self, addr: String) -> Result<(), ClusterError> {
         match self.0.manager() {
             Ok(manager) => {
-                let found = manager.raft.add_peer(&addr).await;
-                found.map_err(|error| ClusterError::Unavailable(chain_text(&error)))?;
+                // A manager that was demoted or needs approval can only come back as a worker does.
+                if let Err(error) = manager.raft.add_peer(&addr).await
+                    && (!matches!(error, MembershipError::Unreachable { .. })
+                        || self.0.check_manager(&addr).await.is_err())
+                {
+                    return Err(ClusterError::Unavailable(chain_text(&error)));
+                }
             }
             Err(ClusterError::NotManager | ClusterError::Preparing) => {
                 self.0.check_manager(&addr).await?;

@@ -556,7 +556,7 @@ impl NodeCredentials {
         trust: &TrustBundle,
         now: OffsetDateTime,
     ) -> Result<Arc<Self>, CredentialsError> {
-        let (mut latest_start, mut earliest_end) = (now, now);
+        let (mut latest_start, mut earliest_end) = (now, now.min(trust.not_after()));
         let chain = chain_from_pem(chain_pem)?;
         if let Some(root) = ca_path(&chain, &read_intermediates(&chain), trust).last() {
             earliest_end = earliest_end.min(root.not_after);

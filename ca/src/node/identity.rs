@@ -90,6 +90,17 @@ impl NodeIdentity {
         self.not_before <= now && now <= self.not_after
     }
 
+    /// Returns the identity to use on a connection that was accepted at `time`. A manager whose
+    /// certificate had already expired was [recognized by its key](crate::ManagerKeys), and it may
+    /// keep the connection for a day.
+    #[must_use]
+    pub fn accepted_at(mut self, time: OffsetDateTime) -> Self {
+        if self.role == Role::Manager && self.not_after < time {
+            self.not_after = time.saturating_add(time::Duration::DAY);
+        }
+        self
+    }
+
     pub(crate) fn from_tbs(tbs: &TbsCertificate<'_>) -> Result<Self, IdentityError> {
         if tbs.version != X509Version::V3 {
             return Err(IdentityError::Malformed);

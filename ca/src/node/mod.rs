@@ -1,6 +1,7 @@
 //! A node's key and certificate, and how the node obtains them, renews them, and rejoins.
 
 pub mod chain;
+pub mod history;
 pub mod identity;
 pub mod issuance;
 pub mod key;

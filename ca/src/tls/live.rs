@@ -1,11 +1,11 @@
 //! A node's current certificate and trust bundle. Every TLS handshake reads them from here so that
 //! they can be replaced at run time.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use rustls::SignatureScheme;
-use rustls::pki_types::UnixTime;
+use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use rustls::time_provider::TimeProvider;
@@ -13,7 +13,21 @@ use rustls::time_provider::TimeProvider;
 use crate::clock::Clock;
 use crate::node::chain::{ChainError, IssuerRules, NodeCredentials, VerifiedChain, unix_time};
 use crate::node::identity::NodeIdentity;
+use crate::node::{
+    chain::{Purpose, issuer_info, verify_chain},
+    history::Checkpoint,
+    identity::peer_identity,
+};
 use crate::x509::root::TrustBundle;
+use crate::{PublicKeyDigest, Role};
+
+/// Recognizes managers by their recorded keys, so that they can elect a leader even if their
+/// certificates have expired or come from different CAs.
+pub trait ManagerKeys: Send + Sync {
+    /// Returns true if the cluster issued this serial number for this key to a node that is still a
+    /// manager. Nothing in `claimed` has been verified.
+    fn recognizes(&self, claimed: &NodeIdentity, key: &PublicKeyDigest) -> bool;
+}
 
 /// A node's credentials and trust bundle. They can be replaced while connections are open, and
 /// every configuration reads them on each handshake.
@@ -24,6 +38,8 @@ pub struct LiveTls {
     fallback: ArcSwapOption<NodeCredentials>,
     trust: ArcSwap<TrustBundle>,
     issuers: ArcSwap<IssuerRules>,
+    checkpoint: ArcSwapOption<Checkpoint>,
+    manager_keys: ArcSwapOption<Weak<dyn ManagerKeys>>,
     clock: Arc<dyn Clock>,
 }
 
@@ -39,6 +55,8 @@ impl LiveTls {
             fallback: ArcSwapOption::empty(),
             trust: ArcSwap::new(trust),
             issuers: ArcSwap::default(),
+            checkpoint: ArcSwapOption::empty(),
+            manager_keys: ArcSwapOption::empty(),
             clock,
         })
     }
@@ -93,6 +111,43 @@ impl LiveTls {
     /// Returns [`ChainError::ForeignIssuer`] or [`ChainError::FormerIssuer`].
     pub fn check_issuer(&self, verified: &VerifiedChain) -> Result<(), ChainError> {
         self.issuers.load().check(&verified.issuer)
+    }
+
+    /// Returns the latest point in the trust history that this node has seen.
+    pub fn checkpoint(&self) -> Option<Arc<Checkpoint>> {
+        self.checkpoint.load_full()
+    }
+
+    /// Replaces this node's position in the trust history.
+    pub fn set_checkpoint(&self, checkpoint: Checkpoint) {
+        self.checkpoint.store(Some(Arc::new(checkpoint)));
+    }
+
+    /// Also accepts the managers that `keys` recognizes, for as long as `keys` exists.
+    pub fn set_manager_keys(&self, keys: Weak<dyn ManagerKeys>) {
+        self.manager_keys.store(Some(Arc::new(keys)));
+    }
+
+    /// Verifies a peer's chain against the trust bundle and the issuer rules, or else recognizes
+    /// the peer as a manager by its key. The handshake must prove that the peer holds that key.
+    ///
+    /// # Errors
+    /// Returns the reason that the chain was rejected.
+    pub fn verify_peer(
+        &self,
+        chain: &[CertificateDer<'_>],
+        purpose: Purpose,
+    ) -> Result<NodeIdentity, ChainError> {
+        verify_chain(chain, &self.trust(), self.clock.now(), purpose)
+            .and_then(|verified| self.check_issuer(&verified).map(|()| verified.identity))
+            .or_else(|error| self.recognize_manager(chain).ok_or(error))
+    }
+
+    fn recognize_manager(&self, chain: &[CertificateDer<'_>]) -> Option<NodeIdentity> {
+        let keys = self.manager_keys.load().as_ref()?.upgrade()?;
+        let claimed = peer_identity(chain).ok()?;
+        let key = PublicKeyDigest::of_spki(&issuer_info(chain.first()?).ok()?.public_key_der);
+        (claimed.role == Role::Manager && keys.recognizes(&claimed, &key)).then_some(claimed)
     }
 
     /// Returns this node's identity, if it has credentials.

@@ -13,8 +13,8 @@ use webpki::EndEntityCert;
 
 use super::config::ClientCertificates;
 use super::live::LiveTls;
-use crate::node::chain::{ChainError, Purpose, VerifiedChain, unix_time, verify_chain, wall_time};
-use crate::node::identity::IdentityError;
+use crate::node::chain::{ChainError, Purpose, unix_time, verify_chain, wall_time};
+use crate::node::identity::{IdentityError, NodeIdentity};
 use crate::node::role::Role;
 use crate::skew::describe_validity_skew;
 use crate::x509::root::TrustBundle;
@@ -79,11 +79,18 @@ impl ClientCertVerifier for ClientVerifier {
         &self,
         end_entity: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
-        now: UnixTime,
+        _now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let trust = self.live.trust();
-        let verified = verify(end_entity, intermediates, &trust, now, Purpose::Client)?;
-        self.live.check_issuer(&verified).map_err(to_rustls)?;
+        let chain = whole_chain(end_entity, intermediates);
+        let verified = self.live.verify_peer(&chain, Purpose::Client);
+        verified.map_err(|error| match error {
+            // A client learns the reason only from the alert.
+            ChainError::CaExpired { ca, now } => {
+                let not_after = ca.not_after;
+                to_rustls(ChainError::Expired { not_after, now })
+            }
+            other => to_rustls(other),
+        })?;
         Ok(ClientCertVerified::assertion())
     }
 
@@ -109,29 +116,32 @@ impl ServerVerifier {
         Self { trust }
     }
 
-    fn bundle(&self) -> Arc<TrustBundle> {
+    fn verify(
+        &self,
+        chain: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<NodeIdentity, ChainError> {
         match &self.trust {
-            Trust::Live(live) => live.trust(),
-            Trust::Fixed(trust) => Arc::clone(trust),
+            Trust::Live(live) => live.verify_peer(chain, Purpose::Server),
+            Trust::Fixed(trust) => {
+                Ok(verify_chain(chain, trust, wall_time(now), Purpose::Server)?.identity)
+            }
         }
     }
 
     /// Checks that the server is a manager in this node's cluster, which TLS alone doesn't verify.
-    fn check_identity(&self, verified: &VerifiedChain) -> Result<(), ChainError> {
-        if verified.identity.role != Role::Manager {
-            return Err(ChainError::NotAManager(verified.identity.role));
+    fn check_identity(&self, server: &NodeIdentity) -> Result<(), ChainError> {
+        if server.role != Role::Manager {
+            return Err(ChainError::NotAManager(server.role));
         }
         let own = match &self.trust {
-            Trust::Live(live) => {
-                live.check_issuer(verified)?;
-                live.credentials()
-            }
+            Trust::Live(live) => live.credentials(),
             Trust::Fixed(_) => None,
         };
         match own {
-            Some(own) if own.identity().cluster_id != verified.identity.cluster_id => {
+            Some(own) if own.identity().cluster_id != server.cluster_id => {
                 Err(ChainError::OtherCluster {
-                    found: verified.identity.cluster_id.clone(),
+                    found: server.cluster_id.clone(),
                 })
             }
             _ => Ok(()),
@@ -148,17 +158,12 @@ impl ServerCertVerifier for ServerVerifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let verified = verify(
-            end_entity,
-            intermediates,
-            &self.bundle(),
-            now,
-            Purpose::Server,
-        )?;
+        let chain = whole_chain(end_entity, intermediates);
+        let server = self.verify(&chain, now).map_err(to_rustls)?;
         EndEntityCert::try_from(end_entity)
             .and_then(|leaf| leaf.verify_is_valid_for_subject_name(server_name))
             .map_err(|_| CertificateError::NotValidForName)?;
-        self.check_identity(&verified).map_err(to_rustls)?;
+        self.check_identity(&server).map_err(to_rustls)?;
         Ok(ServerCertVerified::assertion())
     }
 
@@ -185,25 +190,12 @@ impl ServerCertVerifier for DangerAcceptAnyServer {
     handshake_signatures!();
 }
 
-fn verify(
-    end_entity: &CertificateDer<'_>,
-    intermediates: &[CertificateDer<'_>],
-    trust: &TrustBundle,
-    now: UnixTime,
-    purpose: Purpose,
-) -> Result<VerifiedChain, Error> {
-    let chain: Vec<_> = std::iter::once(end_entity)
-        .chain(intermediates)
-        .map(|der| CertificateDer::from(der.as_ref()))
-        .collect();
-    verify_chain(&chain, trust, wall_time(now), purpose).map_err(|error| match error {
-        // A client learns the reason only from the alert.
-        ChainError::CaExpired { ca, now } if purpose == Purpose::Client => {
-            let not_after = ca.not_after;
-            to_rustls(ChainError::Expired { not_after, now })
-        }
-        other => to_rustls(other),
-    })
+fn whole_chain<'a>(
+    end_entity: &'a CertificateDer<'_>,
+    intermediates: &'a [CertificateDer<'_>],
+) -> Vec<CertificateDer<'a>> {
+    let ders = std::iter::once(end_entity.as_ref()).chain(intermediates.iter().map(AsRef::as_ref));
+    ders.map(CertificateDer::from).collect()
 }
 
 /// Converts to the matching rustls error so that the peer receives the right alert.

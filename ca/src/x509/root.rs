@@ -197,6 +197,16 @@ impl TrustBundle {
         })
     }
 
+    /// Like [`TrustBundle::from_pem`], but also loads expired roots. Such a root verifies nothing,
+    /// but a node must be able to start with it to get its replacement.
+    ///
+    /// # Errors
+    /// See [`TrustError`].
+    pub fn from_pem_or_expired(pem: &[u8], now: OffsetDateTime) -> Result<Self, TrustError> {
+        let roots = CaValidity::all_from_pem(CaKind::Root, pem);
+        Self::from_pem(pem, roots.iter().map(|it| it.not_after).fold(now, Ord::min))
+    }
+
     /// Returns the bytes exactly as they were read. `GetRootCACertificate` serves these bytes, and
     /// join tokens contain their digest.
     pub fn pem(&self) -> &[u8] {

@@ -10,7 +10,7 @@ use waxseal_cluster::objects::TaskStatus;
 
 use crate::{
     context::{AgentConfig, AgentContext},
-    identity::{reclaim::check_manager, renew::run_renewals},
+    identity::{history::refresh_managers, reclaim::check_manager, renew::run_renewals},
     session::{hold_sessions, managers::ManagerAddress},
     status::AgentStatus,
     task_identity::{release_containers, tend_identities},
@@ -37,6 +37,7 @@ pub struct Agent {
     context: Arc<AgentContext>,
     leaving: CancellationToken,
     sessions: AbortOnDropHandle<()>,
+    managers: AbortOnDropHandle<()>,
     renewals: AbortOnDropHandle<()>,
     worker: AbortOnDropHandle<Vec<NotRemoved>>,
     versions: AbortOnDropHandle<()>,
@@ -64,7 +65,11 @@ impl Agent {
         let leaving = CancellationToken::new();
         let versions = deliver_versions(Arc::clone(&context), context.assigned.subscribe());
         let worker = Worker::new(Arc::clone(&context), assignments, leaving.clone());
+        let refreshing = Arc::clone(&context);
         Ok(Agent {
+            managers: AbortOnDropHandle::new(tokio::spawn(async move {
+                match refresh_managers(&refreshing).await {}
+            })),
             sessions: AbortOnDropHandle::new(tokio::spawn(hold_sessions(
                 Arc::clone(&context),
                 assigned,
@@ -117,6 +122,7 @@ impl Agent {
     /// Stops the agent. Tasks keep running and are adopted at the next start.
     pub async fn shutdown(self) {
         abort_and_wait(self.sessions).await;
+        abort_and_wait(self.managers).await;
         abort_and_wait(self.renewals).await;
         abort_and_wait(self.versions).await;
         abort_and_wait(self.identities).await;
@@ -140,6 +146,7 @@ impl Agent {
             warn!("{task}");
         }
         abort_and_wait(self.sessions).await;
+        abort_and_wait(self.managers).await;
         abort_and_wait(self.renewals).await;
         abort_and_wait(self.identities).await;
         self.context.identities.clear();

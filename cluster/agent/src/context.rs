@@ -22,6 +22,7 @@ use waxseal_wire::{Credentials, DialError, ManagerChannel, Unreachable, assignme
 use crate::{
     random::random,
     session::{
+        managers::MANAGER_LIMIT,
         managers::{ManagerAddress, RecentFailures},
         node_description::HostFacts,
         reports::Reports,
@@ -77,7 +78,7 @@ pub(crate) struct AgentContext {
     pub(crate) renew: Notify,
     /// Notified when this node must rejoin because certificate checks fail with every manager.
     pub(crate) reclaim_needed: Notify,
-    /// Notified when an operator adds managers.
+    /// Notified when managers are added to the list.
     pub(crate) new_managers: Notify,
     /// Renewal requests that originate on this node.
     pub(crate) renewal_requests: RenewalRequests,
@@ -144,6 +145,39 @@ impl AgentContext {
         let chain = chain_from_pem(credentials.chain_pem().as_bytes())?;
         verify_chain(&chain, trust, self.now(), Purpose::Client)?;
         Ok(())
+    }
+
+    /// Returns true if this node trusts a newer root than the one that its certificate chains to.
+    pub(crate) fn has_missed_root(&self) -> bool {
+        matches!(
+            self.check_own_certificate(&self.tls.trust()),
+            Err(ChainError::UnknownIssuer | ChainError::BadSignature)
+        )
+    }
+
+    /// Replaces the list of managers. The list is used even if it can't be saved.
+    pub(crate) async fn set_managers(&self, managers: Vec<ManagerAddress>) {
+        self.recent_failures().retain(&managers);
+        if let Err(error) = self.store.save_managers(&managers).await {
+            tracing::warn!(%error, "failed to save the list of managers");
+        }
+        self.status.send_modify(|status| status.managers = managers);
+    }
+
+    /// Adds managers to the list. Their source may be outdated, so only a session removes any.
+    pub(crate) async fn add_managers(&self, mut added: Vec<ManagerAddress>) {
+        let known = self.status.borrow().managers.clone();
+        // This node's own manager may be listed with a local address.
+        let knows_self = known.iter().any(|it| it.node_id == self.node_id);
+        added.retain(|new| {
+            !(knows_self && new.node_id == self.node_id)
+                && known.iter().all(|it| it.address != new.address)
+        });
+        if !added.is_empty() {
+            self.set_managers(added.into_iter().chain(known).take(MANAGER_LIMIT).collect())
+                .await;
+            self.new_managers.notify_one();
+        }
     }
 
     pub(crate) fn has_session(&self) -> bool {

@@ -3,12 +3,15 @@
 use std::{io, sync::Arc};
 
 use futures::future::BoxFuture;
-use waxseal_ca::{IssuerRules, NodeCredentials, TrustBundle};
+use waxseal_ca::{Checkpoint, IssuerRules, NodeCredentials, TrustBundle};
 
 use crate::session::managers::ManagerAddress;
 
 /// This node's own CA, if it is a manager.
 pub trait LocalCa: Send + Sync {
+    /// Returns the managers that this node's own manager knows, including itself.
+    fn managers(&self) -> Vec<ManagerAddress>;
+
     /// Issues and records a certificate for this node. Returns `None` if it isn't the leader.
     ///
     /// # Errors
@@ -18,8 +21,8 @@ pub trait LocalCa: Send + Sync {
         csr_pem: &'a str,
     ) -> BoxFuture<'a, Option<Result<SelfIssuedChain, tonic::Status>>>;
 
-    /// Issues a short-lived certificate without recording it, since managers need valid
-    /// certificates before they can elect a leader. Returns `None` if the root key isn't available.
+    /// Issues a short-lived certificate without recording it. Returns `None` if this node doesn't
+    /// need one or can't sign one.
     ///
     /// # Errors
     /// Returns the reason that this node can't get a certificate.
@@ -56,6 +59,9 @@ pub trait IdentityStore: Send + Sync {
         rules: &'a IssuerRules,
         trust: &'a TrustBundle,
     ) -> BoxFuture<'a, io::Result<()>>;
+
+    /// Stores this node's position in the trust history. Skips the write if it hasn't changed.
+    fn save_checkpoint<'a>(&'a self, checkpoint: &'a Checkpoint) -> BoxFuture<'a, io::Result<()>>;
 
     /// Stores the list of managers.
     fn save_managers<'a>(&'a self, managers: &'a [ManagerAddress])

@@ -225,6 +225,8 @@ pub(crate) fn check_not_moving_engine(
 
 /// Returns true if the caller's certificate may have been issued in a log entry that this manager
 /// hasn't applied and can't get from another leader. The caller's node record may then be outdated.
+///
+/// This is a guess, for managers that have no trust history to verify the caller with.
 pub(crate) fn may_have_missed_certificate(
     state: &State,
     leader: &Leader,

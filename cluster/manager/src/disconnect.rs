@@ -9,10 +9,8 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 use tokio_util::sync::CancellationToken;
-use waxseal_ca::{LiveTls, Serial};
-use waxseal_cluster::{
-    Change, ChangeRecord, SUPERSEDED_GRACE_SECS, issuer_rules, objects::Cluster,
-};
+use waxseal_ca::Serial;
+use waxseal_cluster::{Change, ChangeRecord, SUPERSEDED_GRACE_SECS, objects::Cluster};
 use waxseal_wire::Connections;
 
 use crate::{authorize, consensus::node::RaftNode, context::Core, election::Leader};
@@ -29,7 +27,7 @@ const SUPERSEDED_DELAY: Duration = Duration::from_secs(SUPERSEDED_GRACE_SECS.uns
 pub(crate) struct Disconnector {
     pub(crate) core: Arc<Core>,
     pub(crate) raft_node: RaftNode,
-    pub(crate) tls: Arc<LiveTls>,
+
     pub(crate) connections: Connections,
     pub(crate) stopped: CancellationToken,
 }
@@ -43,10 +41,7 @@ impl Disconnector {
         self.raft_node
             .me
             .learn_incarnation(incarnation.unwrap_or(0));
-        let rules = self
-            .core
-            .read(|state| state.cluster().map(|cluster| issuer_rules(cluster)));
-        self.tls.set_issuer_rules(rules.unwrap_or_default());
+        self.raft_node.trust.load();
     }
 
     pub(crate) async fn follow(self, mut changes: broadcast::Receiver<ChangeRecord>) {

@@ -29,6 +29,7 @@ mod server;
 mod sources;
 #[cfg(test)]
 mod testing;
+mod trust;
 mod unknown_nodes;
 mod warning;
 

@@ -16,6 +16,7 @@ use waxseal_cluster::{
     Applied, State,
     objects::{Actor, HeldIdentity, RefreshReport, command::Op},
     sources::Fetch,
+    trust::history,
 };
 use waxseal_sources::FetchError;
 use waxseal_wire::{
@@ -119,8 +120,9 @@ impl Manager {
         })
     }
 
-    /// Issues a short-lived, unrecorded certificate for this manager's own node. Works without a
-    /// leader. Returns `None` if the root key isn't in the cluster state.
+    /// Issues a short-lived, unrecorded certificate for this manager's own node. A leader needs
+    /// one while its clock blocks signing. Other managers need one only without a trust history.
+    /// Returns `None` if none is needed, or if the signing key isn't in the cluster state.
     ///
     /// # Errors
     /// Returns `PermissionDenied` if the node isn't a manager or its certificate was revoked.
@@ -128,6 +130,9 @@ impl Manager {
         &self,
         csr_pem: &[u8],
     ) -> Option<Result<OwnCertificate, tonic::Status>> {
+        if self.slot.leading().is_none() && self.core.read(history::exists) {
+            return None;
+        }
         let own = OwnNode {
             cluster_id: &self.core.cluster_id,
             node_id: &self.core.node_id,

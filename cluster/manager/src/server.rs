@@ -33,6 +33,7 @@ use crate::{
     forward::{ControlService, RelayedCallerVerifier},
     hello::HelloService,
     leader::LeaderTasks,
+    trust::Trust,
 };
 
 /// Starts the server with all services, each restricted to its authorized callers.
@@ -60,7 +61,7 @@ pub(crate) fn serve(
         .max_decoding_message_size(limits::JOIN_MESSAGE_LIMIT);
     let hello = HelloServer::new(HelloService(Arc::clone(core)))
         .max_decoding_message_size(limits::JOIN_MESSAGE_LIMIT);
-    let root_path = RootPathServer::new(RootPathService(Arc::clone(core)))
+    let root_path = RootPathServer::new(RootPathService(Arc::clone(core), raft_node.clone()))
         .max_decoding_message_size(limits::JOIN_MESSAGE_LIMIT);
     let routes = Routes::new(ca)
         .add_service(hello)
@@ -125,7 +126,7 @@ pub(crate) fn serve(
 
 /// Creates the connection tracker. It rejects removed nodes even if their certificates are still
 /// valid, and it reserves capacity for known node addresses when other callers flood the port.
-pub(crate) fn member_connections(core: &Arc<Core>) -> Connections {
+pub(crate) fn member_connections(core: &Arc<Core>, trust: Arc<Trust>) -> Connections {
     let known = core.read(|state| {
         let address = |node: &Node| node.status.as_ref()?.addr.parse::<IpAddr>().ok();
         let known = state.nodes().map(|node| (node.id.clone(), address(node)));
@@ -138,9 +139,9 @@ pub(crate) fn member_connections(core: &Arc<Core>) -> Connections {
         // the node's requests, and removing the node later closes its connections.
         let may_be_new = !asked.leader_client.leads();
         let is_known = |state: &State| may_be_new || state.node(node_id).is_some();
-        let now = asked.clock.now();
+
         asked.read(|state| {
-            let counts = authorize::check_certificate(state, now, identity).is_ok()
+            let counts = trust.check_certificate(state, identity).is_ok()
                 || authorize::is_moving_engine(state, identity);
             !state.is_banned(node_id) && is_known(state) && counts
         })

@@ -9,7 +9,7 @@ use crate::{
         feature_level::{ENGINES_LEVEL, SPEC_CHANGES_LEVEL},
         meta::{Stamp, check_version_if_given},
     },
-    trust::unlock_key,
+    trust::{history, unlock_key},
 };
 
 impl State {
@@ -56,6 +56,7 @@ impl State {
         new.last_backup_at = old.last_backup_at;
         new.history_gap = old.history_gap;
         new.takeover.clone_from(&old.takeover);
+        new.trust_history = history::after_change(old, &new);
         // If there are other managers, the manager that forces a new cluster may have been behind.
         let managers = self
             .nodes()

@@ -131,6 +131,7 @@ impl State {
             Op::CreateJoinToken(op) => self.create_join_token(op, actor, stamp),
             Op::RevokeJoinToken(op) => self.revoke_join_token(&op, stamp),
             Op::ReturnReservations(_) => Ok(self.return_reservations(stamp)),
+            Op::ExtendTrustHistory(op) => self.extend_trust_history(op),
             Op::NoteSigner(op) => self.record_signer(op),
             Op::GrantReturn(op) => self.grant_return(op, stamp),
             Op::NoteReturn(op) => self.record_return(op, stamp),

@@ -235,6 +235,7 @@ fn replace_root(cluster: &mut Cluster, root: RootCa) {
     cluster.root_ca = Some(root);
     cluster.root_since = cluster.restoration.as_ref().and_then(|now| now.at);
     cluster.past_roots.clear();
+    cluster.trust_history = None;
     cluster.past_issuers.clear();
     cluster.signing_way.clear();
     cluster.signer_trouble = None;

@@ -34,13 +34,14 @@ pub fn rotation_view<'a>(
         .as_ref()
         .and_then(|root| root.root_rotation.as_ref());
     let key = PublicKeyDigest::of_spki(&target.public_key_der);
+    let chain = str::from_utf8(&cluster.signing_way).unwrap_or_default();
     View {
         target,
         rotation: rotation.map(options),
         members: state
             .nodes()
             .filter(|node| !is_uncertified(node))
-            .map(|node| member(node, &key))
+            .map(|node| member(node, &key, chain))
             .collect(),
         window: rotation.and_then(pace).map_or(window, NonZeroUsize::get),
         now,
@@ -64,12 +65,18 @@ fn pace(rotation: &RootRotation) -> Option<NonZeroUsize> {
     NonZeroUsize::new(usize::try_from(rotation.pace).ok()?)
 }
 
-fn member<'a>(node: &'a Node, target: &PublicKeyDigest) -> Member<'a> {
+fn member<'a>(node: &'a Node, target: &PublicKeyDigest, chain: &str) -> Member<'a> {
     let certificate = node.certificate.as_ref();
     let description = node.description.as_ref();
     let holds = description.and_then(|description| description.tls_info.as_ref());
     let time = |at: &Option<_>| at.as_ref().and_then(date_time);
     let issuer = certificate.map(|certificate| certificate.issuer.as_slice());
+    // An intermediate that was renewed with the same key differs only in its certificate.
+    let has_chain = || {
+        chain.is_empty()
+            || certificate
+                .is_some_and(|it| String::from_utf8_lossy(&it.certificate).contains(chain))
+    };
     Member {
         node_id: &node.id,
         role: match node.role() {
@@ -92,7 +99,7 @@ fn member<'a>(node: &'a Node, target: &PublicKeyDigest) -> Member<'a> {
         on_record: recorded_cert_state(node),
         issued_by_target: issuer
             .filter(|issuer| !issuer.is_empty())
-            .map(|issuer| issuer == target.as_bytes()),
+            .map(|issuer| issuer == target.as_bytes() && has_chain()),
         asked_at: time(&node.renewal_asked_at),
         quarantined_at: time(&node.quarantined_at),
         clock_ahead: node
@@ -139,7 +146,7 @@ mod tests {
     }
 
     fn seen(node: &Node) -> Member<'_> {
-        member(node, &PublicKeyDigest::of_spki(b"new"))
+        member(node, &PublicKeyDigest::of_spki(b"new"), "")
     }
 
     #[test]

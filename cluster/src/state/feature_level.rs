@@ -190,6 +190,7 @@ impl Op {
             }
             Op::SetSource(_) | Op::RemoveSource(_) => (SOURCES_LEVEL, "a source"),
             Op::SetSecretKeys(_) => (SOURCES_LEVEL, "a sealing or login key"),
+            Op::ExtendTrustHistory(_) => (TRUST_LEVEL, "the trust history"),
             Op::PurgeSecret(_) => (SOURCES_LEVEL, "purging a secret"),
             Op::ImportSecrets(_) => (SOURCES_LEVEL, "importing secrets"),
             _ => return None,

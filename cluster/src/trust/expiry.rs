@@ -132,7 +132,8 @@ impl AccessAuthority {
     }
 }
 
-fn node_cas(cluster: &Cluster) -> Vec<ClusterCa> {
+/// Returns the CA certificates for nodes.
+pub fn node_cas(cluster: &Cluster) -> Vec<ClusterCa> {
     let Some(root) = &cluster.root_ca else {
         return Vec::new();
     };

@@ -2,6 +2,7 @@
 
 pub mod expiry;
 pub(crate) mod external_ca;
+pub mod history;
 pub(crate) mod join_tokens;
 pub mod peer_unlock;
 pub mod reclaim;

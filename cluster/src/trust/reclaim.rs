@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use prost_types::Timestamp;
 use time::OffsetDateTime;
+use waxseal_ca::{IssuerInfo, reclaim::KnownIssuer};
 
 use crate::{
     CertificateStatus, Record,
@@ -182,6 +183,59 @@ pub fn is_revoked(state: &State, node: &Node, now: OffsetDateTime) -> bool {
         && !state
             .certificates_of(&node.id)
             .any(|record| standing(record) == CertificateStatus::Valid)
+}
+
+/// Returns the cluster's issuers: the current root, the next root during a rotation, and all
+/// previous issuers.
+pub fn known_issuers(cluster: &Cluster) -> Vec<KnownIssuer> {
+    let root = cluster.root_ca.as_ref();
+    let rotation = root.and_then(|root| root.root_rotation.as_ref());
+    let present = |issuer| KnownIssuer {
+        issuer,
+        retired_at: None,
+        compromised: false,
+    };
+    // If the operator supplied the root, accept only the intermediate that this cluster signs with.
+    let now = match (&cluster.signing_way, root) {
+        (chain, _) if !chain.is_empty() => parse_known_issuers(chain, present)
+            .into_iter()
+            .take(1)
+            .collect(),
+        (_, Some(root)) => parse_known_issuers(&root.ca_cert, present),
+        (_, None) => Vec::new(),
+    };
+    let next = rotation.map_or_else(Vec::new, |rotation| {
+        parse_known_issuers(&rotation.ca_cert, present)
+    });
+    let past = cluster.past_roots.iter().flat_map(|past| {
+        let retired_at = past.retired_at.as_ref().and_then(date_time);
+        parse_known_issuers(&past.ca_cert, move |issuer| KnownIssuer {
+            issuer,
+            retired_at,
+            compromised: past.compromised,
+        })
+    });
+    let earlier = cluster.past_roots.iter().flat_map(|past| &past.issuers);
+    let below = cluster.past_issuers.iter().chain(earlier).flat_map(|past| {
+        let retired_at = past.retired_at.as_ref().and_then(date_time);
+        let issuers = parse_known_issuers(&past.cert, move |issuer| KnownIssuer {
+            issuer,
+            retired_at,
+            compromised: past.compromised,
+        });
+        issuers.into_iter().take(1)
+    });
+    let all = now.into_iter().chain(next).chain(below).chain(past);
+    all.collect()
+}
+
+/// Returns one issuer per certificate, or none if the PEM can't be parsed.
+fn parse_known_issuers(
+    pem: &[u8],
+    as_known: impl Fn(IssuerInfo) -> KnownIssuer,
+) -> Vec<KnownIssuer> {
+    let issuers = IssuerInfo::all_from_pem(pem).unwrap_or_default();
+    issuers.into_iter().map(as_known).collect()
 }
 
 #[cfg(test)]

@@ -3,17 +3,17 @@
 use prost_types::Timestamp;
 use time::OffsetDateTime;
 use waxseal_ca::{
-    BundleDigest, IssuerInfo, IssuerRules, JoinTokens, PublicKeyDigest, Role, RootAuthority,
-    RootAuthorityError, TOKEN_SECRET_BYTES, TrustBundle, rotation::NewRoot,
+    BundleDigest, CaKind, CaValidity, IssuerInfo, IssuerRules, JoinTokens, PublicKeyDigest, Role,
+    RootAuthority, RootAuthorityError, TOKEN_SECRET_BYTES, TrustBundle, rotation::NewRoot,
 };
 
 use crate::{
+    TRUST_LEVEL,
     objects::{
         Cluster, JoinTokens as TokenTexts, Laggards, PastIssuer, PastRoot, RootCa, RootRotation,
         timestamps::date_time,
     },
     state::feature_level::ISSUERS_LEVEL,
-    trust::reclaim::{DEFAULT_RETURN_WINDOW, return_window},
 };
 
 /// Maximum number of recorded past roots, which also limits the length of a chain from a past root
@@ -349,28 +349,40 @@ pub fn start_rotation(
     });
 }
 
-/// Returns true if the cross-signed certificate that links a previous root to its successor should
-/// still be kept. It is kept for the rejoin window, but at least for the default window, because a
-/// shorter window only means that operator approval is needed sooner.
-pub fn keeps_cross_signed(past: &PastRoot, cluster: &Cluster, now: OffsetDateTime) -> bool {
-    let window = return_window(cluster).max(DEFAULT_RETURN_WINDOW);
-    let retired_at = past.retired_at.as_ref().and_then(date_time);
-    retired_at.is_none_or(|at| (now - at).max(time::Duration::ZERO).unsigned_abs() <= window)
+/// Replaces the root at once, without cross-signing. Waxseal nodes follow through the trust
+/// history. Other nodes can follow only if the new root [extends](extends_root) the old one.
+pub fn replace_root(
+    cluster: &mut Cluster,
+    authority: &RootAuthority,
+    secrets: &TokenSecrets,
+    options: RotationOptions,
+    now: Timestamp,
+) {
+    let keeps_key = extends_root(cluster, authority);
+    let (key, chain) = (authority.key_pem(), authority.issuer_chain_pem());
+    change_issuer(cluster, &key, chain, options, now);
+    let old_cert = install_root(cluster, authority.cert_pem().as_bytes().to_vec(), secrets);
+    if !keeps_key {
+        retire_root(cluster, old_cert, Vec::new(), options.compromised, now);
+    }
+    if let Some(settings) = cluster.spec.as_mut().and_then(|it| it.ca_config.as_mut()) {
+        settings.external_cas.clear();
+    }
 }
 
-/// Drops the cross-signed certificates that [`keeps_cross_signed`] no longer keeps. Returns `None`
-/// if there are none to drop.
-pub fn prune_cross_signed(cluster: &Cluster, now: OffsetDateTime) -> Option<Cluster> {
-    let is_over =
-        |past: &PastRoot| !past.cross_signed.is_empty() && !keeps_cross_signed(past, cluster, now);
-    if !cluster.past_roots.iter().any(is_over) {
-        return None;
-    }
-    let mut new = cluster.clone();
-    for past in new.past_roots.iter_mut().filter(|past| is_over(past)) {
-        past.cross_signed.clear();
-    }
-    Some(new)
+/// Returns true if a CA's root has the same subject and key as the cluster's root.
+pub fn extends_root(cluster: &Cluster, authority: &RootAuthority) -> bool {
+    let roots = cluster
+        .root_ca
+        .as_ref()
+        .and_then(|it| IssuerInfo::all_from_pem(&it.ca_cert).ok());
+    roots.is_some_and(|roots| roots.contains(authority.trust().issuer_info()))
+}
+
+/// Returns the validity of the trusted root.
+pub fn root_validity(cluster: &Cluster) -> Option<CaValidity> {
+    let roots = CaValidity::all_from_pem(CaKind::Root, &cluster.root_ca.as_ref()?.ca_cert);
+    roots.into_iter().min_by_key(|root| root.not_after)
 }
 
 /// Finishes a rotation by switching the trusted root and the join tokens. Returns `None` if no
@@ -383,41 +395,74 @@ pub fn finish_rotation(
     let mut new = cluster.clone();
     let root = new.root_ca.as_mut()?;
     let rotation = root.root_rotation.take()?;
-    let digest = BundleDigest::of(&rotation.ca_cert);
+    root.ca_key = rotation.ca_key;
+    let old_cert = install_root(&mut new, rotation.ca_cert, secrets);
+    retire_root(
+        &mut new,
+        old_cert,
+        rotation.cross_signed_ca_cert,
+        rotation.compromised,
+        now,
+    );
+    Some(new)
+}
+
+/// Switches the trusted root and the join tokens, and returns the previous root.
+fn install_root(cluster: &mut Cluster, cert: Vec<u8>, secrets: &TokenSecrets) -> Vec<u8> {
+    let digest = BundleDigest::of(&cert);
     let tokens = JoinTokens::generate(digest, &secrets[0], &secrets[1]);
     let text = |role| tokens.token(role).expose_text().to_owned();
-    let old_cert = std::mem::replace(&mut root.ca_cert, rotation.ca_cert);
-    root.ca_key = rotation.ca_key;
+    cluster.signer_trouble = None;
+    let root = cluster.root_ca.get_or_insert_default();
     root.ca_cert_hash = digest.to_string();
     root.join_tokens = Some(TokenTexts {
         worker: text(Role::Worker),
         manager: text(Role::Manager),
     });
-    new.past_roots.push(PastRoot {
-        ca_cert: old_cert,
-        cross_signed: rotation.cross_signed_ca_cert,
-        since: new.root_since,
+    std::mem::replace(&mut root.ca_cert, cert)
+}
+
+/// Records a replaced root and its issuers, so that nodes with their certificates can rejoin.
+fn retire_root(
+    cluster: &mut Cluster,
+    ca_cert: Vec<u8>,
+    cross_signed: Vec<u8>,
+    compromised: bool,
+    now: Timestamp,
+) {
+    // Keep rejecting the roots of aborted rotations, because the root that cross-signed them may
+    // become the cluster's root again.
+    let mut issuers: Vec<_> = cluster
+        .past_issuers
+        .extract_if(.., |it| !it.target)
+        .collect();
+    for past in &mut cluster.past_issuers {
+        past.closed = true;
+    }
+    for issuer in &mut issuers {
+        issuer.compromised |= compromised;
+    }
+    if cluster.feature_level < TRUST_LEVEL {
+        issuers.clear();
+    }
+    cluster.past_roots.push(PastRoot {
+        ca_cert,
+        cross_signed,
+        since: cluster.root_since,
         retired_at: Some(now),
-        compromised: rotation.compromised,
+        compromised,
+        issuers,
     });
-    if rotation.compromised {
+    if compromised {
         // Anyone with the compromised key could also have signed other chains that lead to that
         // root.
-        for past in &mut new.past_roots {
+        for past in &mut cluster.past_roots {
             past.cross_signed.clear();
         }
     }
-    new.signer_trouble = None;
-    // Issuers under the replaced root are no longer accepted anyway. Keep the records of aborted
-    // rotations, because the root that cross-signed them may become the cluster's root again.
-    new.past_issuers.retain(|past| past.target);
-    for past in &mut new.past_issuers {
-        past.closed = true;
-    }
-    let over = new.past_roots.len().saturating_sub(MAX_PAST_ROOTS);
-    new.past_roots.drain(..over);
-    new.root_since = Some(now);
-    Some(new)
+    let over = cluster.past_roots.len().saturating_sub(MAX_PAST_ROOTS);
+    cluster.past_roots.drain(..over);
+    cluster.root_since = Some(now);
 }
 
 #[cfg(test)]

@@ -423,42 +423,6 @@ fn a_compromised_root_leaves_no_cross_signed_certificate() {
 }
 
 #[test]
-fn cross_signed_certificates_are_dropped_after_the_return_window() {
-    let day = |days: i64| OffsetDateTime::UNIX_EPOCH + time::Duration::days(days);
-    let past = |days: i64| PastRoot {
-        cross_signed: b"cross".to_vec(),
-        retired_at: Some(at(days * 86_400)),
-        ..PastRoot::default()
-    };
-    let mut cluster = Cluster::clone(bootstrapped().cluster().unwrap());
-    cluster.past_roots = vec![past(1), past(9)];
-    let kept = |cluster: &Cluster| -> Vec<bool> {
-        let ways = cluster.past_roots.iter();
-        ways.map(|past| !past.cross_signed.is_empty()).collect()
-    };
-    // The default of 30 days applies even if an operator has set a shorter window.
-    cluster.return_window = Some(prost_types::Duration::default());
-    assert_eq!(prune_cross_signed(&cluster, day(31)), None);
-    let after = prune_cross_signed(&cluster, day(32)).unwrap();
-    assert_eq!(kept(&after), [false, true]);
-    assert_eq!(
-        after.past_roots[0].retired_at,
-        cluster.past_roots[0].retired_at
-    );
-    assert_eq!(prune_cross_signed(&after, day(32)), None);
-    let days = |days: i64| prost_types::Duration {
-        seconds: days * 86_400,
-        nanos: 0,
-    };
-    cluster.return_window = Some(days(60));
-    assert_eq!(prune_cross_signed(&cluster, day(61)), None);
-    assert_eq!(
-        kept(&prune_cross_signed(&cluster, day(99)).unwrap()),
-        [false, false]
-    );
-}
-
-#[test]
 fn the_record_of_past_roots_is_bounded() {
     let mut cluster = rotating(false);
     cluster.past_roots = vec![PastRoot::default(); MAX_PAST_ROOTS];

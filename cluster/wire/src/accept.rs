@@ -295,6 +295,7 @@ impl Server {
         stream.set_nodelay(true)?;
         // Until it sends something, a caller costs only a file descriptor.
         time::timeout(limits::FIRST_BYTE_TIMEOUT, stream.peek(&mut [0])).await??;
+        let began = self.context.clock.now();
         let stream = self.tls.accept(stream).await?;
         let chain: Arc<[CertificateDer<'static>]> = stream
             .get_ref()
@@ -314,7 +315,7 @@ impl Server {
         } else {
             let identity = waxseal_ca::peer_identity(&chain)
                 .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
-            Some(identity)
+            Some(identity.accepted_at(began))
         };
         let is_manager = identity
             .as_ref()
@@ -381,6 +382,7 @@ impl Server {
         let caller = Caller::from_peer(&peer, &quota);
         let resets = Resets::new();
         let service = ConnectionService {
+            calls_end: calls_end.cloned(),
             context: Arc::clone(&self.context),
             peer,
             resets: Arc::clone(&resets),

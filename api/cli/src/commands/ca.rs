@@ -1,6 +1,9 @@
 //! `waxseal ca`.
 
-use std::{path::PathBuf, time::Duration};
+use std::{
+    path::PathBuf,
+    time::{Duration, Instant},
+};
 
 use clap::{Subcommand, ValueEnum};
 use serde_json::Value;
@@ -19,6 +22,8 @@ use crate::{
 
 const ROUTE: &str = "/waxseal/v1/ca";
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Longer than a node's longest delay between attempts to rejoin.
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(90);
 const BAR_WIDTH: usize = 32;
 
 /// Rotate the cluster's root certificate
@@ -157,7 +162,35 @@ async fn rotate(client: &Client, args: RotateArgs) -> Result<(), Failure> {
             "the rotation has started; run `waxseal ca status --watch` to follow its progress",
         );
     }
-    watch(client).await
+    watch(client).await?;
+    await_renewals(client).await
+}
+
+/// Waits for the online nodes to renew after a change that needs no rotation, such as a new
+/// intermediate. Fails if they stop making progress.
+async fn await_renewals(client: &Client) -> Result<(), Failure> {
+    let (mut done, mut progressed_at) = (None, Instant::now());
+    while progressed_at.elapsed() < RENEWAL_TIMEOUT {
+        // The managers may briefly reject each other while they switch.
+        if let Ok(status) = client.get::<RootStatus>(ROUTE).await {
+            if status.rotating
+                || status.nodes.iter().all(|it| {
+                    it.progress == "done" || it.progress == "quarantined" || it.contact != "here"
+                })
+            {
+                return Ok(());
+            }
+            if Some(status.nodes_done) > done {
+                (done, progressed_at) = (Some(status.nodes_done), Instant::now());
+                output::line(bar(&status))?;
+            }
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    Err(Failure::refused(
+        "the new CA is installed, but some online nodes haven't renewed; run `waxseal ca status` \
+         to see why",
+    ))
 }
 
 /// Rotates the root with the default settings, unless a rotation is already in progress, and waits

@@ -4,10 +4,13 @@
 //! The file is line-based, with digests in hex. It starts with `format 1`, then `below` with the
 //! SHA-256 of the roots that the rules apply to. Each `only` or `refused` line has a key's SHA-256.
 //! The last line is `end`, so that truncation is detected.
+//!
+//! `swarm-trust` has the same first and last lines. The line between them has the trust history's
+//! number and its public key in hex.
 
 use std::fmt::Write;
 
-use waxseal_ca::{BundleDigest, IssuerRules, PublicKeyDigest};
+use waxseal_ca::{BundleDigest, Checkpoint, IssuerRules, PublicKeyDigest};
 
 /// The only supported format.
 const FORMAT: &str = "format 1";
@@ -48,16 +51,23 @@ pub(crate) fn decode(text: &str, present: &BundleDigest) -> Option<IssuerRules> 
     Some(rules)
 }
 
-fn digest(hex: &str) -> Option<PublicKeyDigest> {
-    let mut bytes = [0; 32];
-    if hex.len() != 2 * bytes.len() {
+pub(crate) fn encode_checkpoint(Checkpoint { number, key }: &Checkpoint) -> String {
+    format!("{FORMAT}\n{number} {}\n{END}\n", hex::encode(key))
+}
+
+pub(crate) fn decode_checkpoint(text: &str) -> Option<Checkpoint> {
+    let [FORMAT, line, END] = text.lines().collect::<Vec<_>>()[..] else {
         return None;
-    }
-    for (byte, pair) in bytes.iter_mut().zip(hex.as_bytes().chunks_exact(2)) {
-        let digit = |byte: u8| char::from(byte).to_digit(16);
-        let value = digit(pair[0])? * 16 + digit(pair[1])?;
-        *byte = u8::try_from(value).ok()?;
-    }
+    };
+    let (number, key) = line.split_once(' ')?;
+    Some(Checkpoint {
+        number: number.parse().ok()?,
+        key: hex::decode(key).ok()?,
+    })
+}
+
+fn digest(text: &str) -> Option<PublicKeyDigest> {
+    let bytes = hex::decode(text).ok()?.try_into().ok()?;
     Some(PublicKeyDigest::from_bytes(bytes))
 }
 

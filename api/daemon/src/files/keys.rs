@@ -14,8 +14,8 @@ use waxseal_autolock::{
     TooManyRetiredDeks, UnlockKey, UnlockState, plan_key_change,
 };
 use waxseal_ca::{
-    CredentialsError, IssuerRules, NodeCredentials, NodeKey, TrustBundle, TrustError,
-    chain::ChainError,
+    CaKind, CaValidity, Checkpoint, CredentialsError, IssuerRules, NodeCredentials, NodeKey,
+    TrustBundle, TrustError, chain::ChainError,
 };
 use waxseal_raft_store::{Disk, write_atomically};
 use zeroize::Zeroizing;
@@ -31,6 +31,9 @@ const CERTIFICATE: &str = "swarm-node.crt";
 const NEXT_CERTIFICATE: &str = ".swarm-node.crt";
 const ROOT: &str = "swarm-root-ca.crt";
 const ISSUERS: &str = "swarm-issuers";
+/// The root of this node's certificate, while the node trusts a newer root and has yet to rejoin.
+const PREVIOUS_ROOT: &str = ".swarm-root-ca.crt";
+const CHECKPOINT: &str = "swarm-trust";
 
 /// Maximum certificate file size, enough for four certificates and a root bundle.
 const MAX_PEM_BYTES: u64 = 1 << 20;
@@ -291,11 +294,12 @@ impl Keys {
         now: OffsetDateTime,
     ) -> Result<Arc<NodeCredentials>, KeysError> {
         let load = |name: &str| {
-            let path = self.dir.join(name);
-            let pem = read_certificates(&path, "restore it from a backup")?;
-            let key = NodeKey::from_pkcs8_pem(self.file.node_key_pkcs8_pem().as_bytes())?;
-            NodeCredentials::new_or_expired(pem.as_bytes(), key, trust, now)
-                .map_err(|source| KeysError::Certificate { path, source })
+            self.load_certificate(name, trust, now).or_else(|error| {
+                let previous = self.stored_root(PREVIOUS_ROOT);
+                previous
+                    .and_then(|root| self.load_certificate(name, &root, now).ok())
+                    .ok_or(error)
+            })
         };
         let present = load(CERTIFICATE);
         if present.is_ok() {
@@ -308,6 +312,23 @@ impl Keys {
             }
             Err(_) => present,
         }
+    }
+
+    fn load_certificate(
+        &self,
+        name: &str,
+        trust: &TrustBundle,
+        now: OffsetDateTime,
+    ) -> Result<Arc<NodeCredentials>, KeysError> {
+        let path = self.dir.join(name);
+        let pem = read_certificates(&path, "restore it from a backup")?;
+        let key = NodeKey::from_pkcs8_pem(self.file.node_key_pkcs8_pem().as_bytes())?;
+        NodeCredentials::new_or_expired(pem.as_bytes(), key, trust, now)
+            .map_err(|source| KeysError::Certificate { path, source })
+    }
+
+    fn stored_root(&self, name: &str) -> Option<TrustBundle> {
+        parse_root(read_text(&self.dir.join(name)).ok()??.as_bytes())
     }
 
     /// Saves a renewed key and certificate for the current role.
@@ -367,7 +388,10 @@ impl Keys {
             return Err(error);
         }
         // 3. Rename the certificate.
-        self.rename_next()
+        self.rename_next()?;
+        // A leftover file is harmless, because it never verifies a peer.
+        let _ = std::fs::remove_file(self.dir.join(PREVIOUS_ROOT));
+        Ok(())
     }
 
     /// Replaces the Raft keys after this node has left a Raft group.
@@ -450,7 +474,38 @@ impl Keys {
         renamed.map_err(io_error(&next))
     }
 
+    /// Reads this node's position in the trust history. If the file is missing or damaged, the
+    /// next session replaces it.
+    pub(crate) fn checkpoint(swarm: &Path) -> Option<Checkpoint> {
+        issuer_rules::decode_checkpoint(
+            &read_text(&swarm.join("certificates").join(CHECKPOINT)).ok()??,
+        )
+    }
+
+    pub(crate) fn save_checkpoint(&self, checkpoint: &Checkpoint) -> Result<(), KeysError> {
+        let (path, text) = (
+            self.dir.join(CHECKPOINT),
+            issuer_rules::encode_checkpoint(checkpoint),
+        );
+        if read_bounded(&path).is_ok_and(|known| known == text) {
+            return Ok(());
+        }
+        self.write_public(&path, text.as_bytes())
+    }
+
+    /// Replaces the trusted root. Keeps the previous root if the certificate needs it to load.
     pub(crate) fn save_trust(&self, pem: &[u8]) -> Result<(), KeysError> {
+        let fits = |root: &TrustBundle| {
+            self.load_certificate(CERTIFICATE, root, root.not_after())
+                .is_ok()
+        };
+        if let Some(old) = self.stored_root(ROOT)
+            && old.pem() != pem
+            && fits(&old)
+            && !parse_root(pem).is_some_and(|new| fits(&new))
+        {
+            self.write_public(&self.dir.join(PREVIOUS_ROOT), old.pem())?;
+        }
         self.write_public(&self.dir.join(ROOT), pem)
     }
 
@@ -548,7 +603,14 @@ pub(crate) fn new_raft_keys() -> Result<RaftKeys, KeysError> {
 fn read_trust(dir: &Path, now: OffsetDateTime) -> Result<TrustBundle, KeysError> {
     let path = dir.join(ROOT);
     let pem = read_certificates(&path, "copy it from another node in the swarm")?;
-    TrustBundle::from_pem(pem.as_bytes(), now).map_err(|source| KeysError::Root { path, source })
+    TrustBundle::from_pem_or_expired(pem.as_bytes(), now)
+        .map_err(|source| KeysError::Root { path, source })
+}
+
+/// Parses a trust bundle regardless of the current time.
+fn parse_root(pem: &[u8]) -> Option<TrustBundle> {
+    let roots = CaValidity::all_from_pem(CaKind::Root, pem);
+    TrustBundle::from_pem(pem, roots.iter().map(|it| it.not_before).max()?).ok()
 }
 
 fn read_issuers(dir: &Path, trust: &TrustBundle) -> Result<IssuerRules, KeysError> {

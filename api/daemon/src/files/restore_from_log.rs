@@ -40,7 +40,7 @@ pub(crate) async fn restore_certificates(
     let now = context.clock.now();
     let trust = content
         .root_pem()
-        .and_then(|pem| TrustBundle::from_pem(&pem, now).ok());
+        .and_then(|pem| TrustBundle::from_pem_or_expired(&pem, now).ok());
     let Some(trust) = trust else {
         return Err(lost.into());
     };

@@ -79,6 +79,9 @@ impl LocalManager {
         let tls = LiveTls::new(Arc::new(trust), Some(credentials), clock);
         // A manager switches to the rules in its state once that is loaded.
         tls.set_issuer_rules(issuers);
+        if let Some(checkpoint) = Keys::checkpoint(&context.root.swarm()) {
+            tls.set_checkpoint(checkpoint);
+        }
         Ok(Arc::new(LocalManager {
             context: Arc::clone(context),
             tls,
@@ -126,11 +129,12 @@ impl LocalManager {
 
     /// Returns the address that this node's agent uses to reach the local manager.
     pub(crate) fn own_address(&self) -> Option<ManagerAddress> {
-        let mut own = self.manager()?.address()?;
+        let manager = self.manager()?;
+        let mut own = manager.address()?;
         if own.ip().is_unspecified() {
             own.set_ip(std::net::Ipv4Addr::LOCALHOST.into());
         }
-        Some(ManagerAddress::from_address(own.to_string()))
+        Some(ManagerAddress::new(manager.node_id(), &own.to_string()))
     }
 
     /// Starts the manager as described by `node.pb`, unless it is already running.
@@ -333,6 +337,16 @@ impl LocalManager {
 }
 
 impl LocalCa for LocalManager {
+    fn managers(&self) -> Vec<ManagerAddress> {
+        let known = self
+            .manager()
+            .into_iter()
+            .flat_map(|it| it.raft.known_managers());
+        known
+            .map(|(id, addr)| ManagerAddress::new(&id, &addr))
+            .collect()
+    }
+
     fn issue<'a>(
         &'a self,
         csr_pem: &'a str,

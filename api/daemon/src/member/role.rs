@@ -5,7 +5,7 @@ use std::{io, sync::Arc};
 
 use futures::future::BoxFuture;
 use waxseal_agent::{IdentityStore, ManagerAddress};
-use waxseal_ca::{IssuerRules, NodeCredentials, Role, TrustBundle};
+use waxseal_ca::{Checkpoint, IssuerRules, NodeCredentials, Role, TrustBundle};
 use waxseal_cluster::chain_text;
 
 use crate::{
@@ -140,6 +140,13 @@ impl IdentityStore for LocalManager {
         Box::pin(async move {
             let keys = self.keys.lock().await;
             keys.save_issuers(rules, trust).map_err(io::Error::other)
+        })
+    }
+
+    fn save_checkpoint<'a>(&'a self, checkpoint: &'a Checkpoint) -> BoxFuture<'a, io::Result<()>> {
+        Box::pin(async move {
+            let keys = self.keys.lock().await;
+            keys.save_checkpoint(checkpoint).map_err(io::Error::other)
         })
     }
 

@@ -96,6 +96,9 @@ impl DaemonContext {
         let (trust, rules) = Keys::public_trust(&self.root.swarm(), now)?;
         let tls = LiveTls::new(Arc::new(trust), None, Arc::clone(&self.clock));
         tls.set_issuer_rules(rules);
+        if let Some(checkpoint) = Keys::checkpoint(&self.root.swarm()) {
+            tls.set_checkpoint(checkpoint);
+        }
         let mut failed = PeersError::NoManager;
         for manager in node.other_managers() {
             match self.ask(&tls, &node, &manager, &key).await {

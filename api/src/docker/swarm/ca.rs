@@ -5,9 +5,10 @@ use waxseal_ca::{
     rotation::{Change, ChangeRefusal, CurrentCa, RequestedCa, decide_change},
 };
 use waxseal_cluster::{
-    ISSUERS_LEVEL, ROOTS_LEVEL, ROTATION_LEVEL, RotationOptions, change_issuer, node_name,
+    ISSUERS_LEVEL, ROOTS_LEVEL, ROTATION_LEVEL, RotationOptions, TRUST_LEVEL, TokenSecrets,
+    change_issuer, extends_root, hostname, node_name,
     objects::{Cluster as ClusterObject, NodeRole, RootCa},
-    reported_feature_level, start_rotation, timestamp,
+    replace_root, reported_feature_level, root_validity, start_rotation, timestamp,
 };
 
 use super::signer::{Signers, external_cas_of};
@@ -54,7 +55,9 @@ pub(crate) async fn change_root(
     };
     // 1. If the cluster doesn't have the current root's key, its external CA must be reachable,
     //    because that CA signs until a new root takes over.
-    if root.ca_key.is_empty() && !has_current_root_key(wanted, root) {
+    let validity = root_validity(cluster);
+    let has_expired = validity.as_ref().is_some_and(|it| it.has_expired(now));
+    if root.ca_key.is_empty() && !has_expired && !has_current_root_key(wanted, root) {
         signers.check_reachable(&root.ca_cert, "current").await?;
     }
     let identities = api
@@ -75,8 +78,21 @@ pub(crate) async fn change_root(
         target_pem: target.map(|target| target.ca_cert.as_slice()),
         forced: root.last_forced_rotation,
     };
-    let change =
-        decide_change(&present, wanted, now).map_err(|refusal| ca_change_error(&refusal))?;
+    let change = match decide_change(&present, wanted, now) {
+        Err(
+            ChangeRefusal::OtherRoot
+            | ChangeRefusal::RootIsOffline
+            | ChangeRefusal::PathLength
+            | ChangeRefusal::SameKey
+            | ChangeRefusal::NotARoot(_),
+        ) if validity
+            .as_ref()
+            .is_some_and(|it| it.needs_replacement(now)) =>
+        {
+            return replace_expiring_root(api, cluster, wanted, options).await;
+        }
+        change => change.map_err(|refusal| ca_change_error(&refusal))?,
+    };
     if matches!(change, Change::Nothing) {
         return match target {
             Some(target) if target.ca_key.is_empty() => {
@@ -102,6 +118,49 @@ pub(crate) async fn change_root(
     if let Some(root) = &mut cluster.root_ca {
         root.last_forced_rotation = wanted.forced();
     }
+    Ok(())
+}
+
+/// Replaces a root that is expired or about to expire, and that can't cross-sign its successor.
+async fn replace_expiring_root(
+    api: &ApiState,
+    cluster: &mut ClusterObject,
+    wanted: &RequestedCa,
+    options: RotationOptions,
+) -> Result<(), ApiError> {
+    let now = api.node.now();
+    let authority = wanted.authority(now).map_err(|it| ca_change_error(&it))?;
+    let keeps_key = extends_root(cluster, &authority);
+    if keeps_key && options.compromised && cluster.signing_way.is_empty() {
+        return Err(ca_change_error(&ChangeRefusal::SameKey));
+    }
+    api.read(move |state| {
+        state.require_level(TRUST_LEVEL, "replacing the root without cross-signing")?;
+        let stranded = state
+            .nodes()
+            .filter(|it| reported_feature_level(it) < Some(TRUST_LEVEL));
+        let stranded: Vec<_> = stranded
+            .map(|it| format!("{} ({})", it.id, hostname(it)))
+            .collect();
+        let has_expired = state.node_ca_expiration().is_some_and(|end| now > end);
+        if keeps_key || has_expired || stranded.is_empty() {
+            return Ok(());
+        }
+        Err(ApiError::rpc(
+            Code::FailedPrecondition,
+            format_args!(
+                "the current root can't sign the new one, so these nodes would lose their \
+                 connection: {}; upgrade or remove them first, or renew the root with the same key",
+                stranded.join(", ")
+            ),
+        ))
+    })
+    .await??;
+    let mut secrets = TokenSecrets::default();
+    getrandom::fill(secrets.as_flattened_mut())
+        .map_err(|_| ApiError::internal("failed to get random bytes from the system"))?;
+    replace_root(cluster, &authority, &secrets, options, timestamp(now));
+    cluster.root_ca.get_or_insert_default().last_forced_rotation = wanted.forced();
     Ok(())
 }
 

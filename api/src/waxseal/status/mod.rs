@@ -206,6 +206,12 @@ fn next_steps<'a>(local: &'a LocalNode, group: Option<&GroupStatus>) -> Vec<&'a 
             "if the other managers are permanently lost, run waxseal swarm init \
              --force-new-cluster on one manager only",
         ],
+        LocalNodeState::Active if group.is_none() && has_warning(local, WarningCode::NoSession) => {
+            vec![
+                "if all of the managers above were replaced or moved, run waxseal manager peer \
+                 HOST:PORT with the address of a current manager",
+            ]
+        }
         LocalNodeState::Active => Vec::new(),
     }
 }

@@ -94,6 +94,37 @@ impl RequestedCa {
         !matches!(&self.key_pem, Ok(key) if key.is_empty())
     }
 
+    /// Loads the requested root or intermediate, or generates a root if none was given. This is for
+    /// replacing a root that can't cross-sign its successor.
+    ///
+    /// # Errors
+    /// Returns a [`ChangeRefusal`] if the CA can't sign node certificates for at least a year.
+    pub fn authority(&self, now: OffsetDateTime) -> Result<RootAuthority, ChangeRefusal> {
+        let cert = self.cert_pem.as_bytes();
+        let key = self
+            .key_pem
+            .as_ref()
+            .map_err(ChangeRefusal::from_key_error)?;
+        let authority = match IssuerInfo::all_from_pem(cert) {
+            _ if cert.is_empty() => RootAuthority::generate(now),
+            Ok(all) if all.len() > 1 => {
+                RootAuthority::intermediate_from_pem(cert, key.as_bytes(), now)
+            }
+            _ => RootAuthority::from_pem(cert, key.as_bytes(), now),
+        };
+        let authority = authority.map_err(ChangeRefusal::Unsuitable)?;
+        if authority.not_after().min(authority.trust().not_after()) < now + MIN_ROOT_LIFETIME {
+            return Err(ChangeRefusal::ExpiresTooSoon);
+        }
+        check_trial_leaf(
+            &authority,
+            authority.issuer_chain_pem(),
+            authority.trust(),
+            now,
+        )?;
+        Ok(authority)
+    }
+
     /// Returns the forced rotation counter.
     pub fn forced(&self) -> u64 {
         self.forced
@@ -194,19 +225,19 @@ pub enum ChangeRefusal {
     #[error(
         "cannot cross-sign a new root because the cluster signs with an intermediate and does not \
          have the root's key; provide a new intermediate under the same root with `waxseal ca \
-         rotate --cert CHAIN --key KEY`, or create a new cluster for the new root"
+         rotate --cert CHAIN --key KEY`, or replace the root when status warns that it will expire"
     )]
     RootIsOffline,
     /// The intermediate belongs to a different root.
     #[error(
         "the intermediate does not chain to the root that the cluster trusts; provide an \
-         intermediate under that root, or create a new cluster for the other root"
+         intermediate under that root, or replace the root when status warns that it will expire"
     )]
     OtherRoot,
     /// The current root may sign only node certificates.
     #[error(
         "the current root cannot cross-sign a new root because its path length is 0, which \
-         forbids subordinate CAs; create a new cluster for the new root"
+         forbids subordinate CAs; replace the root when status warns that it will expire"
     )]
     PathLength,
     /// The certificate can't be parsed, and a key was given.
@@ -332,6 +363,11 @@ fn change_to_intermediate(
     let authority = match authority {
         Ok(authority) => authority,
         Err(RootAuthorityError::KeyMismatch) => return Err(ChangeRefusal::KeyMismatch),
+        Err(
+            error @ RootAuthorityError::IssuerChain {
+                problem: ChainError::Expired { .. } | ChainError::CaExpired { .. },
+            },
+        ) => return Err(ChangeRefusal::Unsuitable(error)),
         // This isn't a chain. Fall through to the root checks, which report swarmkit's errors.
         Err(_) => return Ok(None),
     };

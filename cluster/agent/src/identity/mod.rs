@@ -1,6 +1,7 @@
 //! The node's certificate: joining a cluster, renewing the certificate, and rejoining.
 
 pub(crate) mod certificate;
+pub(crate) mod history;
 pub(crate) mod join;
 pub(crate) mod reclaim;
 pub(crate) mod renew;

@@ -1,9 +1,9 @@
 //! Rejoins the cluster when this node's certificate is no longer accepted, or updates an outdated
 //! trust bundle.
 //!
-//! 1. If the managers don't verify against the trusted root, the node fetches the path from that
-//!    root to the current root over an unverified connection. Each root in the path is signed by
-//!    the previous root (see [`follow_root_path`]).
+//! 1. The node learns the current root and issuers from the [trust history](super::history). If it
+//!    has no history in common with the managers, as after an upgrade or a restore, it follows
+//!    cross-signed roots instead (see [`follow_root_path`]).
 //! 2. If the node's certificate verifies against the current root, nothing else is needed.
 //! 3. Otherwise, the node verifies a manager against that root, proves that it holds its old key
 //!    (see [`waxseal_ca::reclaim`]), and gets a certificate for a new key.
@@ -27,6 +27,7 @@ use waxseal_wire::{
 use crate::{
     context::AgentContext,
     identity::certificate::{CertificateError, IssuedChain, PreparedRequest, call_with_timeout},
+    identity::history::{Comparison, compare},
     session::managers::ManagerAddress,
 };
 
@@ -56,6 +57,13 @@ pub(crate) enum ReclaimError {
          join again"
     )]
     Path(#[from] RootPathError),
+    #[error(
+        "the manager at {0} has older trust records than this node; wait for it to catch up, or \
+         start the other managers. If it was restored from a backup, this node must join again"
+    )]
+    Behind(String),
+    #[error("cannot save the cluster's trust records: {0}; free up disk space or repair the disk")]
+    Store(#[source] std::io::Error),
     /// An operator must approve the node.
     #[error("{0}")]
     Waiting(String),
@@ -124,7 +132,11 @@ pub(crate) async fn reclaim_from_any(
             return Err(error);
         }
         // Prefer an error from a manager over an error about an unreachable manager.
-        let tells_more = |known: &ReclaimError| matches!(known, ReclaimError::Unreachable(_));
+        let tells_more = |known: &ReclaimError| {
+            matches!(known, ReclaimError::Unreachable(_))
+                || (matches!(known, ReclaimError::Behind(_))
+                    && !matches!(error, ReclaimError::Unreachable(_)))
+        };
         if best_error.as_ref().is_none_or(tells_more) {
             best_error = Some(error);
         }
@@ -164,6 +176,10 @@ pub fn connect_without_certificate<'a>(
     manager: &'a str,
 ) -> BoxFuture<'a, Result<ManagerChannel, ConnectError>> {
     Box::pin(async move {
+        let compared = compare(tls, cluster_id, manager).await;
+        if let Comparison::Current(update) = compared.map_err(|it| ConnectError(it.into()))? {
+            update.apply(tls);
+        }
         let manager = ManagerAddress::from_address(manager.to_owned());
         let connected = connect_verified(Verifier { tls, clock }, &manager).await;
         let (channel, _) = connected.map_err(ConnectError)?;
@@ -197,6 +213,10 @@ pub(crate) async fn check_manager(
     context: &AgentContext,
     manager: &ManagerAddress,
 ) -> Result<(), ReclaimError> {
+    let cluster_id = context.cluster_id().unwrap_or_default();
+    if let Comparison::Current(_) = compare(&context.tls, &cluster_id, &manager.address).await? {
+        return Ok(());
+    }
     let (channel, _) = connect_verified(Verifier::from_context(context), manager)
         .await
         .map_err(|error| match error {
@@ -222,8 +242,24 @@ async fn reclaim_from(
     manager: &ManagerAddress,
     prepared: &mut Option<PreparedRequest>,
 ) -> Result<Reclaimed, ReclaimError> {
-    // 1. Connect to a manager in this cluster.
-    let (channel, trust) = connect_verified(Verifier::from_context(context), manager).await?;
+    // 1. Catch up with the cluster's history, and connect to the manager.
+    let cluster_id = context.cluster_id().unwrap_or_default();
+    let compared = compare(&context.tls, &cluster_id, &manager.address).await?;
+    let verifier = Verifier::from_context(context);
+    let (channel, trust) = match compared {
+        Comparison::Current(update) => {
+            let has_changed = update.adopt(context).await.map_err(ReclaimError::Store)?;
+            let trust = context.tls.trust();
+            if has_changed && context.is_valid_under(&trust) {
+                return Ok(Reclaimed::Trust(trust));
+            }
+            (dial(verifier, manager, &trust).await?, trust)
+        }
+        Comparison::Behind => connect_verified(verifier, manager)
+            .await
+            .map_err(|_| ReclaimError::Behind(peer_text(&manager.address)))?,
+        Comparison::Unrelated => connect_verified(verifier, manager).await?,
+    };
     // 2. A newer trust bundle may be enough on its own.
     let is_newer = trust.digest() != context.tls.trust().digest();
     if is_newer && context.is_valid_under(&trust) {

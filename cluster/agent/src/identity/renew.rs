@@ -194,6 +194,9 @@ async fn wait_until_due(
         // Unreachable: the agent starts only with an identity.
         return pending().await;
     };
+    if context.has_missed_root() {
+        return RenewalMethod::Reclaim;
+    }
     let random = random();
     loop {
         // A new root can change the chain's expiration.
@@ -266,7 +269,9 @@ async fn renew_with_timeout(
         // 1. The leader renews its own certificate, even if it has expired. Keep a valid
         //    certificate if the session is restored soon, since managers briefly reject callers
         //    during a role change.
-        let may_resolve_itself = wanted == RenewalMethod::Reclaim && !context.is_out_of_validity();
+        let may_resolve_itself = wanted == RenewalMethod::Reclaim
+            && !context.is_out_of_validity()
+            && !context.has_missed_root();
         if may_resolve_itself && context.local_ca.is_some() && session_returns_soon(context).await {
             return Ok(Outcome::StillAccepted);
         }
@@ -365,6 +370,8 @@ async fn reclaim(
         "a CA certificate in its chain has expired"
     } else if context.is_out_of_validity() {
         "its certificate is not valid according to this host's clock"
+    } else if context.has_missed_root() {
+        "the cluster's root was replaced"
     } else if context.has_session() {
         // The session has recovered, so there is no need to rejoin.
         return Ok(Outcome::StillAccepted);

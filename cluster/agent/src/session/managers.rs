@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use waxseal_wire::swarmkit::WeightedPeer;
 
 /// Maximum number of managers to keep from a list.
-const MANAGER_LIMIT: usize = 64;
+pub(crate) const MANAGER_LIMIT: usize = 64;
 /// Maximum length of a `host:port` address in bytes.
 const ADDRESS_LIMIT: usize = 512;
 /// Maximum weight, matching swarmkit's limit.
@@ -23,6 +23,14 @@ pub struct ManagerAddress {
 }
 
 impl ManagerAddress {
+    /// Creates an entry with the lowest weight that is still chosen.
+    pub fn new(node_id: &str, address: &str) -> ManagerAddress {
+        ManagerAddress {
+            node_id: node_id.to_owned(),
+            ..ManagerAddress::from_address(address)
+        }
+    }
+
     /// Creates an entry for a manager whose node ID isn't known.
     pub fn from_address(address: impl Into<String>) -> ManagerAddress {
         ManagerAddress {

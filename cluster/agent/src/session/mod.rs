@@ -16,7 +16,7 @@ use std::{convert::Infallible, sync::Arc, time::Duration};
 use tokio::{sync::watch, time};
 use tonic::{Code, Request, Status, Streaming};
 use tracing::{debug, info, warn};
-use waxseal_ca::{IssuerRules, PublicKeyDigest, Role, TrustBundle};
+use waxseal_ca::{Checkpoint, IssuerRules, PublicKeyDigest, Role, TrustBundle};
 use waxseal_cluster::objects::{Node, NodeDescription, NodeRole, NodeSpec};
 use waxseal_wire::{
     DialError, ManagerChannel, Reason, Unreachable, announce_time,
@@ -31,6 +31,7 @@ use crate::{
     context::AgentContext,
     identity::{
         certificate::call_with_timeout,
+        history::{Comparison, compare_over},
         renew::{recorded_role, wants_renewal},
     },
     random::random,
@@ -75,6 +76,8 @@ enum SessionEnd {
     Ended(&'static str),
     #[error(transparent)]
     Chain(#[from] SequenceError),
+    #[error("this node needs a certificate from the cluster's new root")]
+    MissedRoot,
     /// The session must restart because the certificate, root, or node description changed.
     #[error("{0}")]
     Renewed(&'static str),
@@ -163,6 +166,9 @@ pub(crate) async fn hold_sessions(
         };
         session_loop.handle_session_end(&end);
         if !matches!(end, SessionEnd::Renewed(_)) {
+            if let Some(local) = &session_loop.context.local_ca {
+                session_loop.context.add_managers(local.managers()).await;
+            }
             tokio::select! {
                 () = time::sleep(session_loop.pause()) => {}
                 () = session_loop.context.new_managers.notified() => {}
@@ -297,7 +303,7 @@ impl SessionLoop {
         }
         let session = if end.is_refusal() {
             let tasks = if tasks_end { "stopped" } else { "kept" };
-            let advice = if end.has_advice() {
+            let advice = if end.has_advice() || end.is_certificate_failure() {
                 ""
             } else {
                 ": if the node was removed, run `docker swarm leave` and join the cluster again"
@@ -401,20 +407,48 @@ async fn follow_message(
     let managers = managers_from_peers(&message.managers);
     // Ignore an empty list, which would leave this node unable to reconnect.
     if !managers.is_empty() && context.status.borrow().managers != managers {
-        context.recent_failures().retain(&managers);
-        // Use the list even if it can't be saved.
-        if let Err(error) = context.store.save_managers(&managers).await {
-            warn!(%error, "failed to save the list of managers");
-        }
-        context
-            .status
-            .send_modify(|status| status.managers = managers);
+        context.set_managers(managers).await;
     }
-    if message.root_ca.is_empty() || message.root_ca == context.tls.trust().pem() {
+    let is_trusted = || message.root_ca == context.tls.trust().pem();
+    let followed = if message.root_ca.is_empty() || is_trusted() {
         set_ignored(context, IGNORED_ROOT, false);
+        Ok(())
+    } else {
+        follow_root(context, &message.root_ca).await
+    };
+    match message.checkpoint.filter(|_| !message.root_ca.is_empty()) {
+        // The leader's checkpoint can be older than this node's, such as after a restore.
+        Some(link) if is_trusted() => {
+            let checkpoint = Checkpoint {
+                number: link.number,
+                key: link.public_key,
+            };
+            if let Err(error) = context.store.save_checkpoint(&checkpoint).await {
+                warn!(%error, "failed to save this node's position in the trust history");
+            }
+            context.tls.set_checkpoint(checkpoint);
+        }
+        Some(_) => follow_history(context, channel).await?,
+        None => {}
+    }
+    followed
+}
+
+/// Switches to a root that this node's certificate doesn't chain to, if the trust history confirms
+/// it. The node then rejoins to get a certificate from that root.
+async fn follow_history(
+    context: &AgentContext,
+    channel: &ManagerChannel,
+) -> Result<(), SessionEnd> {
+    let cluster_id = context.cluster_id().unwrap_or_default();
+    if let Comparison::Current(update) = compare_over(&context.tls, &cluster_id, channel).await
+        && let Err(error) = update.adopt(context).await
+    {
+        warn!(%error, "failed to save the cluster's new root certificate, keeping the old root");
         return Ok(());
     }
-    follow_root(context, &message.root_ca).await
+    context.reclaim_needed.notify_one();
+    Err(SessionEnd::MissedRoot)
 }
 
 /// Applies the issuer rules from the manager. They stay in effect until a manager sends new rules,

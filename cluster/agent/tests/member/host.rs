@@ -167,6 +167,13 @@ impl IdentityStore for Host {
         Box::pin(async { Ok(()) })
     }
 
+    fn save_checkpoint<'a>(
+        &'a self,
+        _: &'a waxseal_ca::Checkpoint,
+    ) -> BoxFuture<'a, io::Result<()>> {
+        unreachable!("the mock manager has no trust history")
+    }
+
     fn save_managers<'a>(
         &'a self,
         managers: &'a [ManagerAddress],

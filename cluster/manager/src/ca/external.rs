@@ -126,11 +126,6 @@ impl ExternalSigner {
         &self.urls
     }
 
-    /// Returns the signing CA's subject and key.
-    pub(crate) fn issuer_info(&self) -> &IssuerInfo {
-        self.issuer.issuer_info()
-    }
-
     /// Requests a node certificate and accepts it if it matches the profile.
     ///
     /// # Errors

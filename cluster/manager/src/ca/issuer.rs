@@ -4,13 +4,15 @@ use std::{sync::Arc, time::Duration};
 
 use time::OffsetDateTime;
 use waxseal_ca::{
-    CertificateExpiry, IssuedCertificate, IssuerInfo, JoinTokens, LiveTls, NodeIdentity,
-    PublicKeyDigest, RootAuthority, chain::MAX_CHAIN_CERTIFICATES,
+    CertificateExpiry, IssuedCertificate, JoinTokens, LiveTls, NodeIdentity, PublicKeyDigest,
+    RootAuthority, chain::MAX_CHAIN_CERTIFICATES,
 };
 use waxseal_cluster::{
     ROTATION_LEVEL, date_time, local_authority,
     objects::{Cluster, JoinTokens as TokenTexts, PastRoot, RootCa, RootRotation},
-    signer_urls, version_of,
+    signer_urls, signing_certificate,
+    trust::expiry::node_cas,
+    version_of,
 };
 
 use super::external::{ExternalConfigError, ExternalSigner};
@@ -32,6 +34,8 @@ pub(crate) struct Issuer {
     /// Version of the cluster object.
     pub(crate) version: u64,
     pub(crate) signer: Signer,
+    /// The earliest expiration in the signer's chain.
+    pub(crate) not_after: OffsetDateTime,
     /// Digest of the signing key.
     pub(crate) key: PublicKeyDigest,
     /// True if all managers support the issuer key in certificate records.
@@ -47,21 +51,16 @@ pub(crate) enum Signer {
     Local(Box<RootAuthority>),
     /// An external CA signs. This takes precedence over a key in the cluster state.
     External(Box<ExternalSigner>),
+    /// Nothing can be signed, for this reason. The manager still leads, so that it can accept a
+    /// new CA.
+    Unusable(String),
 }
 
 impl Signer {
     pub(super) fn urls(&self) -> &[String] {
         match self {
-            Signer::Local(_) => &[],
+            Signer::Local(_) | Signer::Unusable(_) => &[],
             Signer::External(signer) => signer.urls(),
-        }
-    }
-
-    /// Returns the signer's subject and key.
-    pub(crate) fn issuer_info(&self) -> &IssuerInfo {
-        match self {
-            Signer::Local(authority) => authority.issuer_info(),
-            Signer::External(signer) => signer.issuer_info(),
         }
     }
 }
@@ -91,10 +90,10 @@ pub enum IssuerError {
     #[error("the cluster has no root CA yet")]
     NoRoot,
     /// The root cannot sign.
-    #[error("the root CA cannot sign certificates")]
+    #[error("the root CA cannot sign certificates: {0}")]
     Authority(#[from] waxseal_ca::RootAuthorityError),
     /// The external CA cannot be used.
-    #[error("the external CA cannot be used")]
+    #[error("the external CA cannot be used: {0}")]
     External(#[from] ExternalConfigError),
     /// The tokens cannot be parsed.
     #[error("cannot parse the join tokens in the cluster state")]
@@ -124,11 +123,22 @@ impl Issuer {
             (None, Some(configured)) => clamp_lifetime(configured),
             (None, None) => CertificateExpiry::DEFAULT,
         };
-        let signer = signer(cluster, root, tls, now)?;
+        let first_to_expire = node_cas(cluster)
+            .into_iter()
+            .min_by_key(|ca| ca.validity.not_after)
+            .ok_or(IssuerError::NoRoot)?;
+        let signer = if first_to_expire.validity.has_expired(now) {
+            Signer::Unusable(first_to_expire.describe(now))
+        } else {
+            signer(cluster, root, tls, now)
+                .unwrap_or_else(|error| Signer::Unusable(error.to_string()))
+        };
         Ok(Issuer {
             cluster_id: cluster.id.clone(),
             version: version_of(cluster.meta.as_ref()),
-            key: PublicKeyDigest::of_spki(&signer.issuer_info().public_key_der),
+            key: PublicKeyDigest::of_certificate_pem(signing_certificate(cluster))
+                .ok_or(IssuerError::NoRoot)?,
+            not_after: first_to_expire.validity.not_after,
             signer,
             names_issuer: cluster.feature_level >= ROTATION_LEVEL,
             tokens: JoinTokens::parse(worker, manager)?,

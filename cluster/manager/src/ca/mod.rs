@@ -18,7 +18,7 @@ pub use external::{ExternalConfigError, ExternalError, ExternalSigner};
 pub use issuer::IssuerError;
 pub(crate) use reclaim::{ReclaimService, RootPathService};
 pub(crate) use refusals::RejectionLimiter;
-pub(crate) use rotation::Rotation;
+pub(crate) use rotation::{Rotation, extend_history};
 pub use self_issue::OwnCertificate;
 pub(crate) use self_issue::{OwnNode, certify_temporarily};
 pub(crate) use service::{Ca, CaService, NodeCaService};

@@ -12,18 +12,18 @@ use time::OffsetDateTime;
 use tonic::{Code, Request, Response, Status};
 use waxseal_async_impl::async_impl;
 use waxseal_ca::{
-    IssuerInfo, PublicKeyDigest, Serial,
+    PublicKeyDigest, Serial,
     reclaim::{
-        KnownCertificate, KnownIssuer, LastReclaim, ReclaimDecision, ReclaimRecord, ReclaimRefusal,
+        KnownCertificate, LastReclaim, ReclaimDecision, ReclaimRecord, ReclaimRefusal,
         ReclaimRequest as Asked, ReclaimTable, ReclaimView, ReclaimWait, decide_reclaim,
     },
     root_path::{FormerRoot, root_path},
 };
 use waxseal_cluster::{
-    Refusal, State, date_time, keeps_cross_signed,
+    Refusal, State, date_time,
     objects::{
-        Cluster, GrantReturn, IssuanceState, Membership, Node, NoteReturn, PendingReturn,
-        RequestSource, command::Op,
+        GrantReturn, IssuanceState, Membership, Node, NoteReturn, PendingReturn, RequestSource,
+        command::Op,
     },
     timestamp,
     trust::reclaim,
@@ -31,8 +31,9 @@ use waxseal_cluster::{
 use waxseal_wire::{
     Peer, reclaim_status,
     waxseal::{
-        PathRequest, PathResponse, ReclaimRequest, ReclaimResponse, Waiting, WithdrawRequest,
-        WithdrawResponse, reclaim_response, reclaim_server, root_path_server,
+        HistoryRequest, HistoryResponse, PathRequest, PathResponse, ReclaimRequest,
+        ReclaimResponse, Waiting, WithdrawRequest, WithdrawResponse, reclaim_response,
+        reclaim_server, root_path_server,
     },
 };
 
@@ -41,6 +42,7 @@ use super::{
     withdraw,
 };
 use crate::{
+    RaftNode,
     authorize::role_of,
     ca::clones::{self, Sighting},
     context::Core,
@@ -53,13 +55,20 @@ const TRIES: u32 = 3;
 const PENDING_REFRESH_SECS: i64 = 60 * 60;
 
 /// Serves `RootPath` on every manager.
-pub(crate) struct RootPathService(pub(crate) Arc<Core>);
+pub(crate) struct RootPathService(pub(crate) Arc<Core>, pub(crate) RaftNode);
 
 #[async_impl]
 impl root_path_server::RootPath for RootPathService {
+    async fn history(
+        &self,
+        request: Request<HistoryRequest>,
+    ) -> Result<Response<HistoryResponse>, Status> {
+        self.1.serve_history(request.get_ref()).map(Response::new)
+    }
+
     async fn path(&self, request: Request<PathRequest>) -> Result<Response<PathResponse>, Status> {
         let held = request.into_inner().held;
-        let now = self.0.clock.now();
+
         self.0.read(|state| {
             let cluster = state.cluster();
             let root = cluster.and_then(|cluster| cluster.root_ca.as_ref());
@@ -73,11 +82,7 @@ impl root_path_server::RootPath for RootPathService {
                 .iter()
                 .map(|past| FormerRoot {
                     root_pem: &past.ca_cert,
-                    next_cross_signed_pem: if keeps_cross_signed(past, cluster, now) {
-                        &past.cross_signed
-                    } else {
-                        &[]
-                    },
+                    next_cross_signed_pem: &past.cross_signed,
                 })
                 .collect();
             let steps = root_path(&held, &former, &root.ca_cert)
@@ -143,6 +148,7 @@ impl Ca {
                  managers",
             ));
         }
+        self.usable_issuer()?;
         // 2. Decide and record the result, retrying if the record changed in between.
         let addr = address.to_canonical().to_string();
         for _ in 0..TRIES {
@@ -171,7 +177,7 @@ impl Ca {
             };
             let view = ReclaimView {
                 cluster_id: &self.core.cluster_id,
-                issuers: &known_issuers(cluster),
+                issuers: &reclaim::known_issuers(cluster),
                 nodes: &RejoinNodeTable { state, now },
                 window: reclaim::return_window(cluster),
                 binding: peer.binding.as_ref(),
@@ -353,58 +359,6 @@ impl From<Status> for Halt {
     fn from(status: Status) -> Halt {
         Halt::Status(status)
     }
-}
-
-/// Returns the cluster's issuers: the current root, the next root during a rotation, and all
-/// previous issuers.
-fn known_issuers(cluster: &Cluster) -> Vec<KnownIssuer> {
-    let root = cluster.root_ca.as_ref();
-    let rotation = root.and_then(|root| root.root_rotation.as_ref());
-    let present = |issuer| KnownIssuer {
-        issuer,
-        retired_at: None,
-        compromised: false,
-    };
-    // If the operator supplied the root, accept only the intermediate that this cluster signs with.
-    let now = match (&cluster.signing_way, root) {
-        (chain, _) if !chain.is_empty() => parse_known_issuers(chain, present)
-            .into_iter()
-            .take(1)
-            .collect(),
-        (_, Some(root)) => parse_known_issuers(&root.ca_cert, present),
-        (_, None) => Vec::new(),
-    };
-    let next = rotation.map_or_else(Vec::new, |rotation| {
-        parse_known_issuers(&rotation.ca_cert, present)
-    });
-    let past = cluster.past_roots.iter().flat_map(|past| {
-        let retired_at = past.retired_at.as_ref().and_then(date_time);
-        parse_known_issuers(&past.ca_cert, move |issuer| KnownIssuer {
-            issuer,
-            retired_at,
-            compromised: past.compromised,
-        })
-    });
-    let below = cluster.past_issuers.iter().flat_map(|past| {
-        let retired_at = past.retired_at.as_ref().and_then(date_time);
-        let issuers = parse_known_issuers(&past.cert, move |issuer| KnownIssuer {
-            issuer,
-            retired_at,
-            compromised: past.compromised,
-        });
-        issuers.into_iter().take(1)
-    });
-    let all = now.into_iter().chain(next).chain(below).chain(past);
-    all.collect()
-}
-
-/// Returns one issuer per certificate, or none if the PEM can't be parsed.
-fn parse_known_issuers(
-    pem: &[u8],
-    as_known: impl Fn(IssuerInfo) -> KnownIssuer,
-) -> Vec<KnownIssuer> {
-    let issuers = IssuerInfo::all_from_pem(pem).unwrap_or_default();
-    issuers.into_iter().map(as_known).collect()
 }
 
 struct RejoinNodeTable<'a> {

@@ -20,10 +20,12 @@ use waxseal_cluster::{
         UpdateCluster, command::Op,
     },
     plan::{is_uncertified, rotation_view},
-    prune_cross_signed, signing_issuer, timestamp, version_of,
+    root_validity, signing_issuer, timestamp,
+    trust::history,
+    version_of,
 };
 
-use crate::{context::Core, error::ProposeError};
+use crate::{context::Core, dispatcher::Sessions, error::ProposeError};
 
 /// Renewal reason shown in the node records.
 const REASON: &str = "root rotation";
@@ -40,6 +42,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(crate) struct Rotation {
     pub(crate) core: Arc<Core>,
+    pub(crate) sessions: Arc<Sessions>,
     /// Notified when a node or the cluster object changes.
     pub(crate) due: Arc<Notify>,
     /// Canceled when this manager loses leadership.
@@ -88,12 +91,26 @@ impl Rotation {
     async fn step(
         &self,
         pace: &mut Pace,
-        known: &mut Option<(u64, IssuerInfo)>,
+        known: &mut Option<(u64, IssuerInfo, OffsetDateTime)>,
     ) -> Result<Duration, ProposeError> {
+        if extend_history(&self.core).await? {
+            for session in self.sessions.all() {
+                session.node_changed.notify_one();
+            }
+        }
         let now = self.core.clock.now();
         let Some(Planned { plan, cluster }) = self.plan_actions(pace, known, now) else {
             return Ok(MAX_INTERVAL);
         };
+        let is_rotating = cluster
+            .root_ca
+            .as_ref()
+            .is_some_and(|it| it.root_rotation.is_some());
+        if is_rotating && root_validity(&cluster).is_some_and(|root| root.has_expired(now)) {
+            // No node can renew under the old root anymore, so there is nothing to wait for.
+            self.finish(&cluster, now).await?;
+            return Ok(RETRY_INTERVAL);
+        }
         let count = |wanted: &[Progress]| {
             let among = plan.progress.iter().filter(|is| wanted.contains(is));
             among.count()
@@ -106,13 +123,7 @@ impl Rotation {
         // Stop accepting a compromised issuer only after a majority of managers have certificates
         // from another issuer, so that the cluster keeps its quorum.
         let end = plan.has_quorum.then_some(now);
-        if let Some(new) = prune_cross_signed(&cluster, now) {
-            self.update(&cluster, new).await?;
-            tracing::info!(
-                "removed the cross-signed certificates of previous roots whose rejoin window has \
-                 ended"
-            );
-        } else if let Some(new) = close_issuers(&cluster, self.renewed(&plan.progress), end) {
+        if let Some(new) = close_issuers(&cluster, self.renewed(&plan.progress), end) {
             self.update(&cluster, new).await?;
             tracing::info!(
                 "certificates from previous intermediate issuers are no longer accepted"
@@ -127,7 +138,7 @@ impl Rotation {
     fn plan_actions(
         &self,
         pace: &Pace,
-        known: &mut Option<(u64, IssuerInfo)>,
+        known: &mut Option<(u64, IssuerInfo, OffsetDateTime)>,
         now: OffsetDateTime,
     ) -> Option<Planned> {
         self.core.read(|state| {
@@ -135,12 +146,19 @@ impl Rotation {
             if cluster.feature_level < ROTATION_LEVEL {
                 return None;
             }
-            // Parse the issuer only once per version of the cluster object.
+            // Parse the issuer only once per version of the cluster object, until a CA expires.
             let version = version_of(cluster.meta.as_ref());
-            if known.as_ref().is_none_or(|(at, _)| *at != version) {
-                *known = Some((version, signing_issuer(cluster, now)?));
+            if known
+                .as_ref()
+                .is_none_or(|(at, _, end)| *at != version || now > *end)
+            {
+                *known = Some((
+                    version,
+                    signing_issuer(cluster, now)?,
+                    state.node_ca_expiration()?,
+                ));
             }
-            let (_, target) = known.as_ref()?;
+            let (_, target, _) = known.as_ref()?;
             let view = rotation_view(state, cluster, target, pace.window(), now);
             Some(Planned {
                 plan: rotation::plan(&view),
@@ -258,6 +276,19 @@ impl Rotation {
             Err(error) => Err(error),
         }
     }
+}
+
+/// Replaces the trust history's key if that is due. Returns true if it did.
+pub(crate) async fn extend_history(core: &Core) -> Result<bool, ProposeError> {
+    let next = core
+        .read(history::next_link)
+        .inspect_err(|error| tracing::error!(%error, "cannot extend the trust history"));
+    let Ok(Some(op)) = next else {
+        return Ok(false);
+    };
+    core.propose_as("rotation", Op::ExtendTrustHistory(op))
+        .await?;
+    Ok(true)
 }
 
 fn renewed(progress: &[Progress]) -> Renewed {

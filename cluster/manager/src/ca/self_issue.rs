@@ -46,6 +46,7 @@ impl Ca {
         if let Some(trouble) = self.core.leader_client.time().signing_blocked() {
             return Err(Status::failed_precondition(trouble));
         }
+        self.usable_issuer()?;
         let node_id = self.core.node_id.clone();
         let csr =
             Csr::parse(csr_pem).map_err(|error| Status::invalid_argument(error.to_string()))?;

@@ -101,7 +101,7 @@ impl Ca {
     /// Creates the CA from the cluster state.
     ///
     /// # Errors
-    /// Fails if the root or the join tokens in the state are unusable.
+    /// Fails if the root or the join tokens in the state can't be parsed.
     pub(crate) fn new(
         core: Arc<Core>,
         tls: Arc<LiveTls>,
@@ -167,11 +167,23 @@ impl Ca {
             let cluster = state.cluster();
             cluster.map(|cluster| version_of(cluster.meta.as_ref()))
         });
-        if version.is_none_or(|version| version <= issuer.version) {
+        let is_usable = !matches!(issuer.signer, Signer::Unusable(_))
+            && self.core.clock.now() <= issuer.not_after;
+        if is_usable && version.is_none_or(|version| version <= issuer.version) {
             return issuer;
         }
         self.cluster_changed();
         self.issuer.load_full()
+    }
+
+    /// Returns the current issuer, or the reason that it can't sign. Call this before recording a
+    /// request, which replaces the certificate in the node's record.
+    pub(super) fn usable_issuer(&self) -> Result<Arc<Issuer>, Status> {
+        let issuer = self.current_issuer();
+        match &issuer.signer {
+            Signer::Unusable(reason) => Err(Status::unavailable(reason.clone())),
+            _ => Ok(issuer),
+        }
     }
 
     async fn issue(
@@ -182,7 +194,7 @@ impl Ca {
     ) -> Result<IssueNodeCertificateResponse, Status> {
         let _place = self.issuing_permit().await?;
         let now = self.core.clock.now();
-        let issuer = self.current_issuer();
+        let issuer = self.usable_issuer()?;
         // 1. Check the certificate again, because a connection can outlive it. A certificate with a
         //    different role is accepted, since this call replaces it.
         if let Some(identity) = &peer.identity {
@@ -465,6 +477,7 @@ impl Ca {
         };
         let now = self.core.clock.now();
         let issued = match &issuer.signer {
+            Signer::Unusable(_) => return Err(NotSigned::Later),
             Signer::Local(authority) => {
                 let issued = authority.issue(&profile, csr, serial, now);
                 (issued.map_err(|error| failed(&error))?, Vec::new())

@@ -229,24 +229,34 @@ impl RaftNode {
                 from: self.me.addr.clone(),
                 reason,
             };
+            self.exchange_history(addr).await;
             let channel = self.peers.dial(addr).await;
             let channel = channel.map_err(|error| unreachable(connection_error_text(&error)))?;
             let node_id = channel.server().map(|server| server.node_id.clone());
-            let member = self.members().into_iter().find(|member| {
-                Some(&member.node_id) == node_id.as_ref() && member.raft_id != self.me.raft_id
-            });
-            let Some(member) = member else {
+            let members = self
+                .members()
+                .into_iter()
+                .map(|it| (it.raft_id, it.node_id));
+            let newer = self
+                .trust
+                .newer_managers()
+                .into_iter()
+                .map(|it| (it.voter_id, it.node_id));
+            let member = newer
+                .chain(members)
+                .find(|(_, id)| Some(id) == node_id.as_ref() && *id != self.me.node_id);
+            let Some((raft_id, _)) = member else {
                 return Err(MembershipError::Refused {
                     reason: format!("the node at {addr} is not another manager in this swarm"),
                 });
             };
             let request = ProbeRequest {
-                header: Some(self.me.header(member.raft_id)),
+                header: Some(self.me.header(raft_id)),
                 addr: self.me.addr.clone(),
             };
             let answer = channel.raft().probe(request).await;
             answer.map_err(|status| unreachable(status.message().to_owned()))?;
-            self.peers.override_address(member.raft_id, addr);
+            self.peers.override_address(raft_id, addr);
             Ok(())
         })
     }

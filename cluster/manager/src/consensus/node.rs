@@ -33,6 +33,7 @@ use crate::{
     },
     error::{RotateError, StartError},
     health::conditions::{Condition, Conditions},
+    trust::Trust,
 };
 
 pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(175);
@@ -64,6 +65,7 @@ pub struct RaftNode {
     pub(crate) monitor: Monitor,
     pub(crate) me: Arc<Identity>,
     pub(crate) peers: Peers,
+    pub(crate) trust: Arc<Trust>,
     pub(crate) hosts: Hosts,
     pub(crate) lease: LeaderLease,
     pub(crate) commits: Commits,
@@ -86,7 +88,7 @@ impl RaftNode {
     pub(crate) async fn start(
         me: Identity,
         forced: bool,
-        (peers, leader): (Peers, watch::Sender<Leader>),
+        (peers, trust, leader): (Peers, Arc<Trust>, watch::Sender<Leader>),
         mut log: LogStore<TypeConfig>,
         snapshots: SnapshotStore,
         (mut machine, audit): (StateMachine, Arc<AuditStore>),
@@ -142,6 +144,7 @@ impl RaftNode {
             monitor,
             me,
             peers,
+            trust,
             hosts: Hosts::default(),
             lease,
             commits,

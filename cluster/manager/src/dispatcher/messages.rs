@@ -20,7 +20,12 @@ use tokio::{
 };
 use tonic::Status;
 use waxseal_ca::PublicKeyDigest;
-use waxseal_cluster::{issuer_rules, objects::Node, runs_containers};
+use waxseal_cluster::{
+    issuer_rules,
+    objects::{Node, TrustLink},
+    runs_containers,
+    trust::history,
+};
 use waxseal_wire::swarmkit::{Peer, SessionMessage, WeightedPeer};
 
 use super::{
@@ -58,6 +63,7 @@ struct Hashes {
     /// Hash of the message without its root.
     content: u64,
     root: u64,
+    checkpoint: Option<TrustLink>,
     issuers: Vec<Vec<u8>>,
 }
 
@@ -94,6 +100,7 @@ impl LastMessage {
         let is_kept = |last: &Hashes| last.root != root && !has_turn;
         if let Some(last) = self.last.as_mut().filter(|last| is_kept(last)) {
             message.issuers.clone_from(&last.issuers);
+            message.checkpoint.clone_from(&last.checkpoint);
             let content = self.hasher.hash_one(message.encode_to_vec());
             let before = std::mem::replace(&mut last.content, content);
             return Verdict::Later((before != content).then(|| Box::new(message)));
@@ -102,6 +109,7 @@ impl LastMessage {
             content: self.hasher.hash_one(message.encode_to_vec()),
             root,
             issuers: message.issuers.clone(),
+            checkpoint: message.checkpoint.clone(),
         };
         if self.last.as_ref() == Some(&now) {
             return Verdict::Same;
@@ -260,6 +268,11 @@ fn session_message(
             issuers: bytes(rules.only.unwrap_or_default()),
             refused_issuers: bytes(rules.refused),
             issuer_rules: true,
+            checkpoint: history::checkpoint(cluster).map(|it| TrustLink {
+                number: it.number,
+                public_key: it.key,
+                signature: Vec::new(),
+            }),
         };
         networks.complete(state, stored, &mut message);
         Some(message)

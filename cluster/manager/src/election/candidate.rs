@@ -13,10 +13,11 @@ use futures::{
     future::join_all,
     stream::{FuturesUnordered, StreamExt},
 };
-use openraft::{LogId, ServerState, Vote};
+use openraft::{LogId, Membership, ServerState, Vote};
 use tokio::time;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
+use waxseal_raft_store::Member;
 use waxseal_wire::{
     ManagerChannel,
     waxseal::{HelloRequest, ProbeRequest, ProbeResponse, VoteRequest},
@@ -34,6 +35,7 @@ use crate::{
     election::{
         Leader,
         lease::{PROMISE_DURATION, PreviousLog},
+        quorum::Quorum,
     },
     health::conditions::Condition,
 };
@@ -219,7 +221,10 @@ impl RaftNode {
             // from an old copy usually starts before its network does.
             while !self.has_enough_answers(&answers) {
                 let is_unverified = self.is_unverified();
-                let voters = self.with_quorum(|quorum| {
+                let voters = self.with_newest_quorum(|quorum| {
+                    for (raft_id, member) in quorum.membership.nodes() {
+                        self.peers.record(*raft_id, member);
+                    }
                     let voters = quorum.membership.voter_ids();
                     let is_due = |id: &RaftId| {
                         *id != quorum.me
@@ -285,7 +290,7 @@ impl RaftNode {
     /// trusted, so all members must respond, or one member that has a leader.
     fn has_enough_answers(&self, answers: &BTreeMap<RaftId, ProbeResponse>) -> bool {
         let is_unverified = self.is_unverified();
-        self.with_quorum(|quorum| {
+        self.with_newest_quorum(|quorum| {
             if is_unverified {
                 let mut others = quorum.membership.voter_ids().filter(|id| *id != quorum.me);
                 answers.values().any(|answer| answer.led)
@@ -294,6 +299,33 @@ impl RaftNode {
                 quorum.is_reached(|id| *id == quorum.me || answers.contains_key(id))
             }
         })
+    }
+
+    /// Calls `decide` with the newest known voters, who may have replaced those in this manager's
+    /// log. This selects whom to ask about the log, never whose votes count.
+    fn with_newest_quorum<R>(&self, decide: impl FnOnce(&Quorum<'_>) -> R) -> R {
+        let newer = self
+            .trust
+            .newer_managers()
+            .into_iter()
+            .filter(|it| it.voter_id != 0);
+        let voters: BTreeMap<_, _> = newer
+            .map(|it| {
+                (
+                    it.voter_id,
+                    Member {
+                        node_id: it.node_id,
+                        addr: it.addr,
+                    },
+                )
+            })
+            .collect();
+        let me = self.me.raft_id;
+        if !voters.contains_key(&me) {
+            return self.with_quorum(decide);
+        }
+        let membership = &Membership::new(vec![voters.keys().copied().collect()], voters);
+        decide(&Quorum { membership, me })
     }
 
     async fn ask_one(&self, voter: RaftId) -> Option<ProbeResponse> {

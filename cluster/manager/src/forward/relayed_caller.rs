@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use tonic::Status;
-use waxseal_ca::{ChainError, LiveTls, NodeIdentity, Purpose, verify_chain};
+use waxseal_ca::{ChainError, LiveTls, NodeIdentity, Purpose};
 use waxseal_wire::{CallerVerifier, Reason, RelayClaim};
 
 use crate::{authorize, context::Core};
@@ -34,12 +34,10 @@ impl CallerVerifier for RelayedCallerVerifier {
         if claim.chain.is_empty() {
             return Ok(None);
         }
-        let verified = verify_chain(claim.chain, &tls.trust(), now, Purpose::Client);
-        let verified = verified.and_then(|verified| {
-            tls.check_issuer(&verified)?;
-            Ok(verified)
-        });
-        let identity = verified.map_err(|error| chain_status(&error))?.identity;
+        let verified = tls.verify_peer(claim.chain, Purpose::Client);
+        let identity = verified
+            .map_err(|error| chain_status(&error))?
+            .accepted_at(now);
         if identity.cluster_id != core.cluster_id {
             return Err(Status::permission_denied(format!(
                 "Permission denied: remote certificate not part of organization: {}",

@@ -225,6 +225,7 @@ impl LeaderTasks {
         tasks.spawn(roles.run());
         let rotation = Rotation {
             core: Arc::clone(core),
+            sessions: Arc::clone(&loops.sessions),
             due: Arc::clone(&loops.rotation_due),
             stopped: stopped.clone(),
         };

@@ -12,6 +12,7 @@ use waxseal_cluster::{
     objects::{
         Bootstrap, Cluster, Node, NodeObservation, ObserveNodes, UpdateCluster, command::Op,
     },
+    trust::history,
 };
 use waxseal_raft_store::{Disk, StoreError, StoreOptions};
 use waxseal_wire::{LeaderRoute, listen};
@@ -19,6 +20,7 @@ use waxseal_wire::{LeaderRoute, listen};
 use crate::{
     audit::{self, AUDIT_DIR},
     authorize,
+    ca::extend_history,
     config::{ManagerConfig, NewCluster, Start},
     consensus::{
         Identity,
@@ -39,6 +41,7 @@ use crate::{
     memory_vault::PageVault,
     server::{member_connections, serve},
     sources,
+    trust::Trust,
 };
 
 /// Interval at which a starting leader polls for its services to come up. There is no notification
@@ -138,7 +141,7 @@ impl Manager {
         let leader_tasks = LeaderTasks {
             core: Arc::clone(&core),
             raft_node: raft_node.clone(),
-            connections: member_connections(&core),
+            connections: member_connections(&core, Arc::clone(&raft_node.trust)),
             changes: config.changes.clone(),
             tls: Arc::clone(&config.tls),
             certificate_expiry: config.danger_certificate_expiry,
@@ -223,6 +226,8 @@ impl Manager {
         // Start the audit log before any client can make a change.
         audit::start_if_due(&self.core).await;
         sources::create_keys_if_due(&self.core).await;
+        // After a failure, the leader tries again.
+        let _ = extend_history(&self.core).await;
         let mut trouble = leader_tasks.trouble.subscribe();
         let mut leader = raft_node.leader();
         self.tasks.spawn(leader_tasks.run());
@@ -314,20 +319,26 @@ async fn open_raft_node(
     }
     let log = opened.log.clone();
     let peers = Peers::new(Arc::clone(&config.tls));
-    let (known, clock) = (Arc::clone(&state), Arc::clone(&config.clock));
     let leader = watch::Sender::<Leader>::default();
-    let current_leader = leader.subscribe();
+    let trust = Trust::new(
+        Arc::clone(&state),
+        Arc::clone(&config.tls),
+        leader.subscribe(),
+    );
+    let (known, judge) = (Arc::clone(&state), Arc::clone(&trust));
     peers.set_certificate_check(move |manager| {
-        let leader = current_leader.borrow().clone();
+        let leader = judge.leader();
         let state = known.read();
-        authorize::check_certificate(&state, clock.now(), manager).is_ok()
+        judge.check_certificate(&state, manager).is_ok()
             && (authorize::check_not_moving_engine(&state, manager).is_ok()
-                || authorize::may_have_missed_certificate(&state, &leader, manager))
+                || judge.is_newer_certificate(&state, manager)
+                || (!history::exists(&state)
+                    && authorize::may_have_missed_certificate(&state, &leader, manager)))
     });
     match RaftNode::start(
         me,
         forced,
-        (peers, leader),
+        (peers, trust, leader),
         opened.log,
         opened.snapshots,
         (machine, audit),
@@ -418,7 +429,6 @@ fn spawn_common_tasks(
     } = leader_tasks;
     let disconnector = Disconnector {
         core: Arc::clone(core),
-        tls: Arc::clone(&config.tls),
         raft_node: raft_node.clone(),
         connections: connections.clone(),
         stopped: stopped.clone(),
@@ -445,6 +455,7 @@ fn spawn_common_tasks(
         .keep_audit_log(Arc::clone(core), stopped.clone());
     tasks.spawn(audit);
     tasks.spawn(raft_node.clone().keep_address(stopped.clone()));
+    tasks.spawn(raft_node.clone().keep_trust(stopped.clone()));
     let dropping = sources::drop_outdated_clients(Arc::clone(core), stopped.clone());
     tasks.spawn(dropping);
     tasks.spawn(introduce_engines(

@@ -1,6 +1,7 @@
 //! Commands for certificates, join tokens, and unlocking managers.
 
 pub(crate) mod certificate;
+mod history;
 mod identity;
 pub(crate) mod join_token;
 pub(crate) mod records;

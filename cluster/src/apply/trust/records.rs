@@ -6,7 +6,7 @@ use std::sync::Arc;
 use prost_types::Timestamp;
 
 use crate::{
-    Refusal,
+    Refusal, TRUST_LEVEL,
     apply::effect::Effect,
     objects::{
         Actor, Certificate, CertificateOrigin, IssuanceState, Node, NodeObservation,
@@ -240,14 +240,19 @@ impl State {
         }
     }
 
-    /// Drops the records of certificates that expired long ago, except each node's current one.
-    /// That record keeps any revocation in effect if the node comes back online.
+    /// Drops the records of certificates that expired long ago, except those that a node can still
+    /// rejoin with. Such a record keeps any revocation in effect if the node comes back online.
     pub(crate) fn prune_certificate_records(&mut self, now: &Timestamp) {
+        let keeps_in_use = self.feature_level() >= TRUST_LEVEL;
         let nodes = &self.nodes;
         self.certificates.prune_expired(now.seconds, |record| {
             let node = nodes.get(&*record.node_id);
             let certificate = node.and_then(|node| node.certificate.as_ref());
+            let in_use = node
+                .and_then(|node| node.in_use.as_ref())
+                .filter(|_| keeps_in_use);
             certificate.is_some_and(|held| serial_of(&held.serial) == Some(record.serial))
+                || in_use.is_some_and(|held| serial_of(&held.serial) == Some(record.serial))
         });
     }
 

@@ -24,6 +24,8 @@ redacted!(
     objects::JoinTokens,
     objects::RootRotation,
     objects::RootCa,
+    objects::TrustHistory,
+    objects::ExtendTrustHistory,
     objects::AccessAuthority,
     objects::IdentityRoot,
     objects::JwtSigningKey,

@@ -79,6 +79,8 @@ pub(super) struct ConnectionService {
     pub(super) peer: Arc<Peer>,
     pub(super) resets: Arc<Resets>,
     pub(super) quota: Quota,
+    /// Drains the connection. Set only if the peer is a manager.
+    pub(super) calls_end: Option<CancellationToken>,
 }
 
 /// The quota that a connection's calls are charged to.
@@ -118,6 +120,10 @@ impl ConnectionService {
         mut request: Request<Incoming>,
     ) -> Result<Response<Watched>, std::convert::Infallible> {
         let mut watch = self.resets.watch();
+        if let Some(calls_end) = self.calls_end.as_ref().filter(|_| self.is_expired()) {
+            // Managers reconnect only after their connection closes.
+            calls_end.cancel();
+        }
         // 1. Identify the caller by its own certificate, or by the envelope of a relayed call.
         let envelope = envelope::take_envelope(request.headers_mut());
         let registration = match self.open_envelope(&mut request, envelope.as_ref()) {

@@ -53,9 +53,9 @@ pub enum Unreachable {
     NotAManager,
     /// The manager rejected this node's certificate.
     #[error(
-        "it rejected this node's certificate ({alert}); the node was removed, its certificate or \
-         CA has expired, or the clocks are out of sync; check `docker node ls` on a manager and \
-         compare the clocks; if the node was removed, leave the swarm and join again"
+        "it rejected this node's certificate ({alert}); the certificate has expired, one of the \
+         hosts missed a CA change, or the clocks are out of sync; check `docker node ls` on a \
+         manager and compare the clocks"
     )]
     CertificateRefused {
         /// The TLS alert.

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 
 use super::{
     changes::report,
-    cluster::{Cluster, Condition, Membership, Vote},
+    cluster::{Cluster, Condition, Member, Membership, Vote},
     say,
     step::{HostName, Role},
 };
@@ -56,6 +56,7 @@ const ACTIONS: &[(&str, Action)] = &[
         "if the manager that this node joined through",
         Action::NamePeer,
     ),
+    ("if all of the managers above", Action::NamePeer),
     ("run waxseal node", Action::RunCommands),
     ("run waxseal ca status", Action::RunCommands),
     ("run waxseal identity rotate", Action::RunCommands),
@@ -105,6 +106,40 @@ impl Cluster {
             }
         }
         Ok(())
+    }
+
+    /// Gives a node the leader's address if it knows no available manager and its status asks for
+    /// one. No node can find a manager that it has never heard of.
+    pub(super) fn name_peer_if_advised(&self, name: HostName) {
+        let member = &self.members[&name];
+        let is_known = |other: &Member| {
+            let addresses = [other.node.remote(), format!("{}:2377", other.node.name)];
+            other.id() != member.id()
+                && member
+                    .status
+                    .managers
+                    .iter()
+                    .any(|it| addresses.contains(&it.addr))
+        };
+        if member
+            .status
+            .next
+            .iter()
+            .any(|it| it.contains("manager peer"))
+            && !self
+                .healthy()
+                .any(|it| it.is_manager() && it.vote != Vote::None && is_known(it))
+            && let Some(leader) = self.leader()
+        {
+            say(format_args!("  {name} is given the leader's address"));
+            report(
+                member
+                    .node
+                    .cli
+                    .ok(&["manager", "peer", &leader.node.remote()])
+                    .map(drop),
+            );
+        }
     }
 
     fn act(&mut self, name: HostName, action: Action, advice: &str) -> Result<()> {

@@ -120,6 +120,7 @@ impl Cluster {
 
     /// Reads a host's status, and does what only an operator can do.
     fn tend(&mut self, name: HostName) -> Result<()> {
+        self.name_peer_if_advised(name);
         let has_leader = self.leader().is_some() && self.must_have_quorum();
         let member = self.members.get_mut(&name).context("the host is missing")?;
         member.observe()?;

@@ -2,7 +2,7 @@
 
 use tonic::{Code, Request, Status};
 use waxseal_ca::{NodeIdentity, Role};
-use waxseal_cluster::objects::NodeRole;
+use waxseal_cluster::{objects::NodeRole, trust::history};
 use waxseal_wire::{
     Peer, Reason,
     waxseal::{RaftHeader, RaftVote},
@@ -116,23 +116,36 @@ impl RaftService {
                 "the node certificate has expired; the node must renew it or leave and join again",
             ));
         }
-        let leader = self.raft_node.leader.borrow().clone();
+        let trust = &self.raft_node.trust;
+        let leader = trust.leader();
+        let is_joining = self
+            .raft_node
+            .with_quorum(|it| it.membership.voter_ids().all(|id| id != it.me));
         core.read(|state| {
             if state.is_banned(&identity.node_id) {
                 return Err(Reason::Removed.attach(denied("the node was removed from the swarm")));
             }
-            authorize::check_certificate(state, core.clock.now(), identity)?;
-            // If this manager rejected its leader because of an outdated record, it would never get
-            // the entries that update the record.
-            if authorize::may_have_missed_certificate(state, &leader, identity) {
+            trust.check_certificate(state, identity)?;
+            // A joining manager replays old records, and an older cluster has no history.
+            let must_guess = is_joining || !history::exists(state);
+            if trust.is_newer_certificate(state, identity)
+                || (must_guess && authorize::may_have_missed_certificate(state, &leader, identity))
+            {
                 return Ok(());
             }
-            authorize::check_not_moving_engine(state, identity)?;
-            match state.node(&identity.node_id) {
-                Some(node) if node.role() != NodeRole::Manager => {
-                    Err(Reason::RoleChanged.attach(denied(WORKER_REFUSAL)))
-                }
-                _ => Ok(()),
+            // This state may be outdated, so the caller must not give up.
+            authorize::check_not_moving_engine(state, identity)
+                .map_err(|it| Reason::TryAgain.attach(it))?;
+            let recorded = state
+                .node(&identity.node_id)
+                .is_none_or(|it| it.role() == NodeRole::Manager);
+            if trust
+                .is_newer_manager(state, &identity.node_id)
+                .unwrap_or(recorded)
+            {
+                Ok(())
+            } else {
+                Err(Reason::RoleChanged.attach(denied(WORKER_REFUSAL)))
             }
         })
     }

@@ -4,5 +4,7 @@
 mod certificates;
 mod erasure;
 mod managers;
+mod own_ca;
 mod support;
+mod trust;
 mod unlock;

@@ -1,0 +1,141 @@
+//! Learns the cluster's current root, issuers, and managers from its signed trust history. This
+//! needs no session, leader, or valid certificate.
+
+use std::{convert::Infallible, io, sync::Arc, time::Duration};
+
+use tracing::{debug, info};
+use waxseal_ca::{LiveTls, TrustBundle};
+use waxseal_cluster::trust::history::{self, VerifiedTrust};
+use waxseal_wire::{Credentials, DialError, ManagerChannel, waxseal::HistoryRequest};
+
+use super::certificate::call_with_timeout;
+use crate::{ManagerAddress, context::AgentContext};
+
+/// How often a node without a session asks one manager about the others.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
+
+/// How a manager's history compares with this node's checkpoint.
+pub(crate) enum Comparison {
+    /// The manager has proved that its history is at least as new.
+    Current(Box<Update>),
+    /// The manager claims to have an older history.
+    Behind,
+    /// One side has no history, or nothing links the two.
+    Unrelated,
+}
+
+pub(crate) struct Update {
+    verified: VerifiedTrust,
+    trust: Arc<TrustBundle>,
+}
+
+/// Fetches the history from the server at `address`, without verifying its certificate.
+pub(crate) async fn compare(
+    tls: &LiveTls,
+    cluster_id: &str,
+    address: &str,
+) -> Result<Comparison, DialError> {
+    if tls.checkpoint().is_none() {
+        return Ok(Comparison::Unrelated);
+    }
+    let channel = ManagerChannel::dial(address, Credentials::FetchRoot).await?;
+    Ok(compare_over(tls, cluster_id, &channel).await)
+}
+
+/// Fetches the history over an open connection.
+pub(crate) async fn compare_over(
+    tls: &LiveTls,
+    cluster_id: &str,
+    channel: &ManagerChannel,
+) -> Comparison {
+    let request = HistoryRequest {
+        cluster_id: cluster_id.to_owned(),
+        key: tls
+            .checkpoint()
+            .map(|it| it.key.clone())
+            .unwrap_or_default(),
+        ..HistoryRequest::default()
+    };
+    let mut manager = channel.root_path();
+    let response = call_with_timeout(request, |request| manager.history(request)).await;
+    let response = response.inspect_err(|error| debug!(%error, "the manager sent no history"));
+    // Read the checkpoint again, because it may have advanced during the call.
+    let (Ok(response), Some(held)) = (response, tls.checkpoint()) else {
+        return Comparison::Unrelated;
+    };
+    if let Some(verified) = response.trust.and_then(|it| history::verify(&held, &it))
+        && let Ok(trust) =
+            TrustBundle::from_pem_or_expired(&verified.summary.root, tls.clock().now())
+    {
+        let trust = Arc::new(trust);
+        Comparison::Current(Box::new(Update { verified, trust }))
+    } else if response.number < held.number {
+        Comparison::Behind
+    } else {
+        Comparison::Unrelated
+    }
+}
+
+/// Adds to the list of managers whenever there is no session to keep it current.
+pub(crate) async fn refresh_managers(context: &AgentContext) -> Infallible {
+    let mut status = context.status.subscribe();
+    let mut tried = Vec::new();
+    loop {
+        // This can't fail because `context` holds the sender.
+        let _ = status.wait_for(|it| !it.session.is_registered()).await;
+        tokio::time::sleep(REFRESH_INTERVAL).await;
+        let chosen = context
+            .choose_manager(&tried)
+            .filter(|_| !context.has_session());
+        let Some(((manager, is_another), cluster_id)) = chosen.zip(context.cluster_id()) else {
+            continue;
+        };
+        let compared = compare(&context.tls, &cluster_id, &manager.address).await;
+        if let Ok(Comparison::Current(update)) = compared
+            && !context.has_session()
+        {
+            context.add_managers(update.managers()).await;
+        }
+        tried.push(manager.address);
+        if !is_another {
+            tried.clear();
+        }
+    }
+}
+
+impl Update {
+    /// Saves and applies the update. Returns true if the root or the issuer rules changed.
+    pub(crate) async fn adopt(self, context: &AgentContext) -> io::Result<bool> {
+        let (AgentContext { store, tls, .. }, verified) = (context, &self.verified);
+        let has_new_root = self.trust.digest() != tls.trust().digest();
+        let has_new_rules = verified.rules != *tls.issuer_rules();
+        if has_new_root {
+            store.save_trust(&self.trust).await?;
+            info!(digest = %self.trust.digest(), "the cluster's root certificate changed");
+        }
+        store.save_issuers(&verified.rules, &self.trust).await?;
+        store.save_checkpoint(&verified.checkpoint).await?;
+        context.add_managers(self.managers()).await;
+        self.apply(tls);
+        Ok(has_new_root || has_new_rules)
+    }
+
+    /// Applies the update without saving it.
+    pub(crate) fn apply(self, tls: &LiveTls) {
+        tls.swap_trust(self.trust);
+        tls.set_issuer_rules(self.verified.rules);
+        tls.set_checkpoint(self.verified.checkpoint);
+    }
+
+    fn managers(&self) -> Vec<ManagerAddress> {
+        let members = self
+            .verified
+            .summary
+            .managers
+            .iter()
+            .filter(|it| !it.addr.is_empty());
+        members
+            .map(|it| ManagerAddress::new(&it.node_id, &it.addr))
+            .collect()
+    }
+}

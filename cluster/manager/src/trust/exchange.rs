@@ -1,0 +1,151 @@
+//! Exchanges the trust history with managers that Raft can't reach. The history is signed, so the
+//! connection needs no certificate on either side.
+
+use std::{
+    collections::BTreeSet,
+    error::Error,
+    mem,
+    time::{Duration, Instant},
+};
+
+use futures::future::join_all;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+use waxseal_cluster::{objects::SignedTrust, trust::history};
+use waxseal_wire::{
+    Credentials, ManagerChannel,
+    waxseal::{ClockReading, HistoryRequest, HistoryResponse},
+};
+
+use super::position;
+use crate::{Leader, RaftNode};
+
+const INTERVAL: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+impl RaftNode {
+    /// Returns the node ID and address of every manager that this manager has heard of.
+    pub fn known_managers(&self) -> BTreeSet<(String, String)> {
+        let members = self
+            .peers
+            .members()
+            .into_iter()
+            .map(|(_, it)| (it.node_id, it.addr));
+        let newer = self
+            .trust
+            .newer_managers()
+            .into_iter()
+            .map(|it| (it.node_id, it.addr));
+        members
+            .chain(newer)
+            .filter(|(_, addr)| !addr.is_empty())
+            .collect()
+    }
+
+    /// Runs until `stopped` is canceled. A healthy cluster causes no traffic.
+    pub(crate) async fn keep_trust(self, stopped: CancellationToken) {
+        let exchanging = async {
+            loop {
+                sleep(INTERVAL).await;
+                let addresses = self.due_for_exchange();
+                join_all(addresses.iter().map(|addr| self.exchange_history(addr))).await;
+            }
+        };
+        stopped.run_until_cancelled(exchanging).await;
+    }
+
+    /// Updates whichever manager is behind: this one or the one at `addr`.
+    pub(crate) async fn exchange_history(&self, addr: &str) {
+        if let Ok(Err(error)) = timeout(TIMEOUT, self.try_exchange(addr)).await {
+            tracing::trace!(%addr, %error, "could not exchange the trust history");
+        }
+    }
+
+    /// Responds to a node or another manager. Only callers that know one of the history's public
+    /// keys get the summary, because it lists the managers' addresses.
+    pub(crate) fn serve_history(
+        &self,
+        request: &HistoryRequest,
+    ) -> Result<HistoryResponse, Status> {
+        if request.cluster_id != self.me.cluster_id {
+            return Err(Status::not_found(
+                "this manager belongs to a different cluster",
+            ));
+        }
+        self.receive(request.offer.as_ref(), request.clock.as_ref());
+        let held = history::find_link(&self.trust.state.read(), &request.key);
+        let (number, version) = position(&self.trust.state.read());
+        Ok(HistoryResponse {
+            trust: held.and_then(|held| self.sign_history(held)),
+            number,
+            version,
+            clock: Some(self.clock_reading()),
+        })
+    }
+
+    fn due_for_exchange(&self) -> Vec<String> {
+        let leader = self.leader.borrow().clone();
+        let asks_all = {
+            let mut learned = self.trust.learned.lock();
+            let since = learned.leaderless_since.unwrap_or_else(Instant::now);
+            learned.leaderless_since = (leader == Leader::None).then_some(since);
+            mem::take(&mut learned.needs_clocks) || leader == Leader::None
+        };
+        if asks_all {
+            let others = self
+                .known_managers()
+                .into_iter()
+                .filter(|(id, _)| *id != self.me.node_id);
+            others.map(|(_, addr)| addr).collect()
+        } else if matches!(leader, Leader::Me { .. }) {
+            // Such a member may not know the address of any current manager.
+            let unreachable = self.members().into_iter().filter(|it| !it.reachable);
+            unreachable.map(|it| it.addr).collect()
+        } else {
+            Vec::new()
+        }
+    }
+
+    async fn try_exchange(&self, addr: &str) -> Result<(), Box<dyn Error + Send + Sync>> {
+        let mut peer = ManagerChannel::dial(addr, Credentials::FetchRoot)
+            .await?
+            .root_path();
+        let held = self.trust.tls.checkpoint();
+        let mut request = HistoryRequest {
+            cluster_id: self.me.cluster_id.clone(),
+            key: held.map(|it| it.key.clone()).unwrap_or_default(),
+            clock: Some(self.clock_reading()),
+            offer: None,
+        };
+        let response = peer.history(request.clone()).await?.into_inner();
+        self.receive(response.trust.as_ref(), response.clock.as_ref());
+        if (response.number, response.version) < position(&self.trust.state.read()) {
+            request.key.clear();
+            request.offer = self.sign_history(response.number);
+            peer.history(request).await?;
+        }
+        Ok(())
+    }
+
+    fn receive(&self, signed: Option<&SignedTrust>, clock: Option<&ClockReading>) {
+        if let Some(signed) = signed {
+            self.trust.learn(signed);
+        }
+        if let Some(clock) = clock {
+            self.trust.record_clock(clock);
+        }
+    }
+
+    fn sign_history(&self, after: u64) -> Option<SignedTrust> {
+        let (members, now) = (self.members(), self.trust.tls.clock().now());
+        history::sign(&self.trust.state.read(), &members, after, now)
+    }
+
+    fn clock_reading(&self) -> ClockReading {
+        ClockReading {
+            node_id: self.me.node_id.clone(),
+            unix_seconds: self.trust.tls.clock().now().unix_timestamp(),
+        }
+    }
+}

@@ -1,0 +1,266 @@
+//! Decides which managers this manager trusts, even if its state or their certificates are
+//! outdated.
+//!
+//! It relies on its own state, unless another manager has proved through the trust history that it
+//! has a newer one. That proof never overrides a revocation or removal in this manager's state, and
+//! Raft's membership still decides whose votes count.
+
+mod exchange;
+
+use std::{
+    collections::BTreeMap,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use parking_lot::{Mutex, RwLock};
+use tokio::sync::watch;
+use tonic::Status;
+use waxseal_ca::{BACKDATE, LiveTls, ManagerKeys, NodeIdentity, PublicKeyDigest, Serial};
+use waxseal_cluster::{
+    State, issuer_rules,
+    objects::{ManagerKey, SignedTrust, TrustSummary, TrustedManager},
+    serial_of,
+    trust::{history, reclaim::return_window},
+};
+use waxseal_wire::waxseal::ClockReading;
+
+use crate::{Leader, authorize};
+
+/// How long there must be no leader before a manager that needs approval to rejoin is accepted
+/// without it. An approval requires a leader. Ordinary elections are much faster than this.
+const APPROVAL_WAIVER_DELAY: Duration = Duration::from_secs(10);
+
+pub(crate) struct Trust {
+    state: Arc<RwLock<State>>,
+    tls: Arc<LiveTls>,
+    leader: watch::Receiver<Leader>,
+    /// Acquire `state` first.
+    learned: Mutex<Learned>,
+}
+
+#[derive(Default)]
+struct Learned {
+    /// The newest verified summary from another manager.
+    summary: Option<Arc<TrustSummary>>,
+    /// Each manager's Unix time, and when it was received.
+    clocks: BTreeMap<String, (i64, Instant)>,
+    /// True if a manager was rejected because its clock reading was missing or outdated.
+    needs_clocks: bool,
+    leaderless_since: Option<Instant>,
+    /// The certificates that were accepted without approval.
+    waived: Vec<Serial>,
+}
+
+impl Trust {
+    pub(crate) fn new(
+        state: Arc<RwLock<State>>,
+        tls: Arc<LiveTls>,
+        leader: watch::Receiver<Leader>,
+    ) -> Arc<Trust> {
+        let trust = Arc::new(Trust {
+            state,
+            tls,
+            leader,
+            learned: Mutex::default(),
+        });
+        trust.tls.set_manager_keys(Arc::<Trust>::downgrade(&trust));
+        trust
+    }
+
+    /// Applies the state's issuer rules and checkpoint, unless this node has seen newer ones. A
+    /// leader always applies them, because `--force-new-cluster` can discard newer changes.
+    pub(crate) fn load(&self) {
+        let leads = matches!(*self.leader.borrow(), Leader::Me { .. });
+        let Some(cluster) = self.state.read().cluster().cloned() else {
+            return;
+        };
+        let own = history::checkpoint(&cluster);
+        if leads || own.as_ref().map(|it| it.number) >= self.tls.checkpoint().map(|it| it.number) {
+            self.tls.set_issuer_rules(issuer_rules(&cluster));
+            if let Some(own) = own {
+                self.tls.set_checkpoint(own);
+            }
+        }
+    }
+
+    /// Returns the managers of a newer state than this manager's, or none if it isn't behind.
+    pub(crate) fn newer_managers(&self) -> Vec<TrustedManager> {
+        let newer = self.newer(&self.state.read());
+        newer.map(|it| it.managers.clone()).unwrap_or_default()
+    }
+
+    /// Returns whether a newer state lists this node as a manager, or `None` if there is none.
+    pub(crate) fn is_newer_manager(&self, state: &State, node_id: &str) -> Option<bool> {
+        Some(
+            self.newer(state)?
+                .managers
+                .iter()
+                .any(|it| it.node_id == node_id),
+        )
+    }
+
+    /// Returns true if a newer state lists this certificate, and this state has no record of it.
+    pub(crate) fn is_newer_certificate(&self, state: &State, peer: &NodeIdentity) -> bool {
+        state.certificate(peer.serial.as_bytes()).is_none()
+            && self
+                .newer(state)
+                .is_some_and(|it| listed_key(&it, peer).is_some())
+    }
+
+    /// Like [`authorize::check_certificate`], but also accepts a newer certificate.
+    pub(crate) fn check_certificate(
+        &self,
+        state: &State,
+        peer: &NodeIdentity,
+    ) -> Result<(), Status> {
+        if self.is_newer_certificate(state, peer) {
+            return Ok(());
+        }
+        authorize::check_certificate(state, self.tls.clock().now(), peer)
+    }
+
+    fn newer(&self, state: &State) -> Option<Arc<TrustSummary>> {
+        let summary = self.learned.lock().summary.clone();
+        summary.filter(|it| (it.number, it.version) > position(state))
+    }
+
+    pub(crate) fn leader(&self) -> Leader {
+        self.leader.borrow().clone()
+    }
+
+    fn has_leader(&self) -> bool {
+        *self.leader.borrow() != Leader::None
+    }
+
+    /// Verifies another manager's summary, and keeps it if it's the newest so far. A manager that
+    /// has a leader learns everything from the log instead.
+    fn learn(&self, signed: &SignedTrust) {
+        if self.has_leader() {
+            return;
+        }
+        self.load();
+        let held = self.tls.checkpoint();
+        let Some(verified) = held.and_then(|held| history::verify(&held, signed)) else {
+            return;
+        };
+        let (state, summary) = (self.state.read(), verified.summary);
+        let mut learned = self.learned.lock();
+        let known = learned.summary.as_ref().map(|it| (it.number, it.version));
+        if state
+            .cluster()
+            .is_some_and(|it| it.incarnation == summary.incarnation)
+            && (summary.number, summary.version) > position(&state).max(known.unwrap_or_default())
+        {
+            tracing::debug!(summary.number, "another manager has a newer state");
+            self.tls.set_checkpoint(verified.checkpoint);
+            learned.summary = Some(Arc::new(summary));
+        }
+    }
+
+    /// Records a manager's time if it agrees with ours. Readings aren't authenticated, because they
+    /// only guard against accidents.
+    fn record_clock(&self, reading: &ClockReading) {
+        let (state, id) = (self.state.read(), &reading.node_id);
+        let is_known = state.node(id).is_some() || self.is_newer_manager(&state, id) == Some(true);
+        let reading = (reading.unix_seconds, Instant::now());
+        if is_known && self.agrees_with(reading) {
+            self.learned.lock().clocks.insert(id.clone(), reading);
+        }
+    }
+
+    fn agrees_with(&self, (theirs, at): (i64, Instant)) -> bool {
+        let ours = (self.tls.clock().now() - at.elapsed()).unix_timestamp();
+        ours.abs_diff(theirs) <= BACKDATE.as_secs()
+    }
+
+    /// Returns true if the return window has ended for a certificate that became invalid at this
+    /// Unix time. The window doesn't apply while the CA is expired, because no node can renew then.
+    fn needs_approval(&self, state: &State, invalid_since: i64) -> bool {
+        let now = self.tls.clock().now();
+        let since = state
+            .managed_since(now.unix_timestamp())
+            .unwrap_or(0)
+            .max(invalid_since);
+        let window = state
+            .cluster()
+            .map(|it| return_window(it))
+            .unwrap_or_default();
+        u64::try_from(now.unix_timestamp() - since).is_ok_and(|away| away >= window.as_secs())
+            && state.node_ca_expiration().is_none_or(|end| now <= end)
+    }
+}
+
+impl ManagerKeys for Trust {
+    fn recognizes(&self, peer: &NodeIdentity, key: &PublicKeyDigest) -> bool {
+        let (has_leader, now) = (self.has_leader(), self.tls.clock().now());
+        let Some(own) = self
+            .tls
+            .identity()
+            .filter(|it| it.cluster_id == peer.cluster_id)
+        else {
+            return false;
+        };
+        let state = self.state.read();
+        // 1. The newest known state must list the key, and this state must not reject it.
+        let listed = match self.newer(&state) {
+            Some(summary) => listed_key(&summary, peer).map(|it| (it.clone(), i64::MAX)),
+            None => history::manager_keys(&state, &peer.node_id, now)
+                .into_iter()
+                .find(|(it, _)| has_serial(it, peer)),
+        };
+        let Some((_, invalid_since)) = listed.filter(|(it, _)| it.digest == key.as_bytes()) else {
+            return false;
+        };
+        if state.is_banned(&peer.node_id) || self.check_certificate(&state, peer).is_err() {
+            return false;
+        }
+        if peer.node_id == own.node_id {
+            return has_leader;
+        }
+        // 2. A manager whose clock is far off must stay out of elections.
+        let needs_approval = self.needs_approval(&state, invalid_since);
+        let mut learned = self.learned.lock();
+        if !learned
+            .clocks
+            .get(&peer.node_id)
+            .is_some_and(|it| self.agrees_with(*it))
+        {
+            learned.needs_clocks = true;
+            return false;
+        }
+        // 3. After the return window, it needs approval, unless there's no leader to give that.
+        if !needs_approval || learned.waived.contains(&peer.serial) {
+            return true;
+        }
+        let is_needed = learned
+            .leaderless_since
+            .is_some_and(|it| it.elapsed() >= APPROVAL_WAIVER_DELAY);
+        if is_needed {
+            tracing::warn!(
+                node = %peer.node_id,
+                "accepting a manager after the return window, because there is no leader without it"
+            );
+            learned.waived.push(peer.serial);
+        }
+        is_needed
+    }
+}
+
+/// Returns the state's history number and version, which show which of two managers is behind.
+fn position(state: &State) -> (u64, u64) {
+    let history = state.cluster().and_then(|it| it.trust_history.as_ref());
+    (history.map_or(0, |it| it.number), state.version())
+}
+
+fn listed_key<'a>(summary: &'a TrustSummary, peer: &NodeIdentity) -> Option<&'a ManagerKey> {
+    let manager = summary
+        .managers
+        .iter()
+        .find(|it| it.node_id == peer.node_id)?;
+    manager.keys.iter().find(|it| has_serial(it, peer))
+}
+
+fn has_serial(key: &ManagerKey, peer: &NodeIdentity) -> bool {
+    serial_of(peer.serial.as_bytes()).is_some_and(|serial| key.serial == serial)
+}

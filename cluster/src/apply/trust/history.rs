@@ -1,0 +1,33 @@
+//! Adds links to the trust history.
+
+use crate::{
+    Refusal, apply::effect::Effect, objects::ExtendTrustHistory, state::State, trust::history,
+};
+
+/// Limits the history to about 350 KB, which is decades of weekly changes.
+const MAX_LINKS: usize = 2048;
+
+impl State {
+    /// Replaces the history's key. Clients can't see the history, so this neither changes the
+    /// cluster object's version nor reports a change.
+    pub(crate) fn extend_trust_history(
+        &mut self,
+        op: ExtendTrustHistory,
+    ) -> Result<Effect, Refusal> {
+        let link = op.link.ok_or(Refusal::missing("link"))?;
+        let mut cluster = self.cluster.as_deref().ok_or(Refusal::Stale)?.clone();
+        let history = cluster.trust_history.get_or_insert_default();
+        if link.number != history.number + 1 {
+            return Err(Refusal::Stale);
+        }
+        history.number = link.number;
+        history.key = op.key;
+        history.holders = history::managers(self).map(|it| it.id.clone()).collect();
+        history.links.push(link);
+        history
+            .links
+            .drain(..history.links.len().saturating_sub(MAX_LINKS));
+        self.set_cluster(cluster);
+        Ok(Effect::default())
+    }
+}

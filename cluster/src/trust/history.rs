@@ -1,0 +1,242 @@
+//! The trust history, from which a node that was offline learns the cluster's current root,
+//! issuers, and managers without needing a leader or a valid certificate.
+//!
+//! The leader replaces the history's key after every change to any of them. A former manager never
+//! receives the new key, so it can't sign anything for a node that has seen the change.
+
+use prost::Message;
+use time::OffsetDateTime;
+use waxseal_ca::{Checkpoint, HistoryStatement, IssuerRules, KeyError, NodeKey, PublicKeyDigest};
+
+use super::{reclaim::known_issuers, root::issuer_rules};
+use crate::{
+    Record, State, TRUST_LEVEL,
+    objects::{
+        Cluster, ExtendTrustHistory, ManagerKey, Node, NodeRole, PastIssuer, SignedTrust,
+        TrustHistory, TrustLink, TrustSummary, TrustedManager,
+    },
+    plan::MemberView,
+};
+
+/// A summary whose signatures lead back to a node's checkpoint.
+#[derive(Clone, Debug, PartialEq)]
+pub struct VerifiedTrust {
+    /// The node's new checkpoint.
+    pub checkpoint: Checkpoint,
+    /// The issuer rules in the summary.
+    pub rules: IssuerRules,
+    /// The summary.
+    pub summary: TrustSummary,
+}
+
+/// Returns true if the cluster has a history, which starts once all managers support it.
+pub fn exists(state: &State) -> bool {
+    history(state).is_some()
+}
+
+/// Returns the newest point in the cluster's history, if it has one.
+pub fn checkpoint(cluster: &Cluster) -> Option<Checkpoint> {
+    let history = cluster.trust_history.as_ref()?;
+    let key = history.links.last().map(|link| link.public_key.clone());
+    Some(Checkpoint {
+        number: history.number,
+        key: key.unwrap_or_default(),
+    })
+}
+
+/// Returns the command that replaces the history's key, or `None` if the key is current.
+///
+/// # Errors
+/// Fails if a key can't be generated or used.
+pub fn next_link(state: &State) -> Result<Option<ExtendTrustHistory>, KeyError> {
+    let empty = TrustHistory::default();
+    let history = history(state).unwrap_or(&empty);
+    let last = history.links.last();
+    let is_current = last.is_some_and(|link| link.number == history.number)
+        && managers(state).map(|node| &node.id).eq(&history.holders);
+    if is_current || state.feature_level() < TRUST_LEVEL {
+        return Ok(None);
+    }
+    let key = NodeKey::generate()?;
+    let next = Checkpoint {
+        number: history.number + 1,
+        key: key.spki_der().to_vec(),
+    };
+    let signature = match last {
+        Some(_) => {
+            HistoryStatement::Successor(&next).sign(&NodeKey::from_pkcs8_pem(&history.key)?)?
+        }
+        None => Vec::new(),
+    };
+    Ok(Some(ExtendTrustHistory {
+        link: Some(TrustLink {
+            number: next.number,
+            public_key: next.key,
+            signature,
+        }),
+        key: key.pkcs8_pem().as_bytes().to_vec(),
+    }))
+}
+
+/// Returns the number of the link with this public key.
+pub fn find_link(state: &State, key: &[u8]) -> Option<u64> {
+    let mut links = history(state)?.links.iter();
+    Some(links.rfind(|link| link.public_key == key)?.number)
+}
+
+/// Signs a summary of the state for a node that has seen the history up to the number `after`.
+/// Returns `None` if the history has no usable key.
+pub fn sign(
+    state: &State,
+    members: &[MemberView],
+    after: u64,
+    now: OffsetDateTime,
+) -> Option<SignedTrust> {
+    let (cluster, history) = (state.cluster()?, history(state)?);
+    let describe = |node: &Node| {
+        let member = members.iter().find(|it| it.node_id == node.id);
+        let keys = manager_keys(state, &node.id, now).into_iter();
+        TrustedManager {
+            node_id: node.id.clone(),
+            addr: member.map(|it| it.addr.clone()).unwrap_or_default(),
+            voter_id: member.filter(|it| it.voter).map_or(0, |it| it.raft_id),
+            keys: keys.map(|(key, _)| key).collect(),
+        }
+    };
+    let rules = issuer_rules(cluster);
+    let bytes = |key: &PublicKeyDigest| key.as_bytes().to_vec();
+    let summary = TrustSummary {
+        number: history.number,
+        version: state.version(),
+        incarnation: cluster.incarnation,
+        root: cluster.root_ca.as_ref()?.ca_cert.clone(),
+        issuers: rules.only.iter().flatten().map(bytes).collect(),
+        refused_issuers: rules.refused.iter().map(bytes).collect(),
+        managers: managers(state).map(describe).collect(),
+    }
+    .encode_to_vec();
+    let key = NodeKey::from_pkcs8_pem(&history.key).ok()?;
+    let links = history.links.iter().filter(|link| link.number > after);
+    Some(SignedTrust {
+        links: links.cloned().collect(),
+        signature: HistoryStatement::Summary(&summary).sign(&key).ok()?,
+        summary,
+    })
+}
+
+/// Follows the links from a node's checkpoint to the summary. Returns `None` if a signature is
+/// invalid, or if the summary is older than the checkpoint.
+pub fn verify(held: &Checkpoint, signed: &SignedTrust) -> Option<VerifiedTrust> {
+    let mut checkpoint = held.clone();
+    for link in signed.links.iter().filter(|link| link.number > held.number) {
+        let next = Checkpoint {
+            number: link.number,
+            key: link.public_key.clone(),
+        };
+        let follows = next.number > checkpoint.number
+            && HistoryStatement::Successor(&next).is_signed_by(&checkpoint, &link.signature);
+        checkpoint = follows.then_some(next)?;
+    }
+    if !HistoryStatement::Summary(&signed.summary).is_signed_by(&checkpoint, &signed.signature) {
+        return None;
+    }
+    let summary = TrustSummary::decode(signed.summary.as_slice()).ok()?;
+    if summary.number < checkpoint.number {
+        return None;
+    }
+    checkpoint.number = summary.number;
+    let digests = |keys: &[Vec<u8>]| -> Option<Vec<_>> {
+        let keys = keys.iter().map(|key| key.as_slice().try_into().ok());
+        keys.map(|key| key.map(PublicKeyDigest::from_bytes))
+            .collect()
+    };
+    let rules = IssuerRules {
+        only: Some(digests(&summary.issuers)?).filter(|keys| !keys.is_empty()),
+        refused: digests(&summary.refused_issuers)?,
+    };
+    Some(VerifiedTrust {
+        checkpoint,
+        rules,
+        summary,
+    })
+}
+
+/// Returns the keys that identify a manager, each with the Unix time at which its certificate
+/// expires or its issuer was replaced. A key doesn't count if its certificate was revoked or
+/// superseded, or if its issuer was compromised.
+pub fn manager_keys(state: &State, node_id: &str, now: OffsetDateTime) -> Vec<(ManagerKey, i64)> {
+    let is_manager = state.node(node_id).is_some_and(|node| is_manager(node));
+    let Some(cluster) = state.cluster().filter(|_| is_manager) else {
+        return Vec::new();
+    };
+    let issuers = known_issuers(cluster);
+    let key = |record: &Record| {
+        // A root that was used twice is listed twice.
+        let mut issuers = issuers.iter().filter(|it| {
+            let key = PublicKeyDigest::of_spki(&it.issuer.public_key_der);
+            record.issuer.as_deref() == Some(key.as_bytes().as_slice())
+        });
+        if record.role != NodeRole::Manager
+            || record.revoked.is_some()
+            || record
+                .superseded_from()
+                .is_some_and(|at| at <= now.unix_timestamp())
+            || issuers.clone().any(|it| it.compromised)
+        {
+            return None;
+        }
+        let retired = issuers
+            .next()?
+            .retired_at
+            .map_or(i64::MAX, OffsetDateTime::unix_timestamp);
+        let key = ManagerKey {
+            serial: record.serial.to_vec(),
+            digest: record.public_key.to_vec(),
+        };
+        Some((key, record.not_after.min(retired)))
+    };
+    state
+        .certificates_of(node_id)
+        .filter_map(|it| key(it))
+        .collect()
+}
+
+/// Returns the history that goes with a changed cluster object.
+pub(crate) fn after_change(old: &Cluster, new: &Cluster) -> Option<TrustHistory> {
+    let mut history = old.trust_history.clone()?;
+    let [old_root, new_root] = [old, new].map(|it| it.root_ca.as_ref().map(|root| &root.ca_cert));
+    let has_new_root = old_root != new_root;
+    let is_newly_cut_off =
+        |it: &PastIssuer| it.compromised && it.closed && !old.past_issuers.contains(it);
+    let ends_compromise = (has_new_root && new.past_roots.last().is_some_and(|it| it.compromised))
+        || new.past_issuers.iter().any(is_newly_cut_off);
+    if ends_compromise {
+        // The history's key was stored next to the leaked key, so its signature proves nothing.
+        history.links.clear();
+        history.key.clear();
+    }
+    if ends_compromise || has_new_root || issuer_rules(old) != issuer_rules(new) {
+        history.number += 1;
+    }
+    Some(history)
+}
+
+/// Returns the nodes that can receive the cluster's keys, sorted by ID.
+pub(crate) fn managers(state: &State) -> impl Iterator<Item = &Node> {
+    state
+        .nodes()
+        .map(|node| &**node)
+        .filter(|node| is_manager(node))
+}
+
+fn is_manager(node: &Node) -> bool {
+    node.role() == NodeRole::Manager && node.parted_at.is_none()
+}
+
+fn history(state: &State) -> Option<&TrustHistory> {
+    state.cluster()?.trust_history.as_ref()
+}
+
+#[cfg(test)]
+#[path = "history_tests.rs"]
+mod tests;
