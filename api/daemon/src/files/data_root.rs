@@ -130,9 +130,10 @@ impl DataRoot {
     /// # Errors
     /// Fails if the directory can't be read.
     pub(crate) fn has_swarm(&self) -> io::Result<bool> {
-        // `lost+found` exists whenever the directory is a separate file system.
-        let is_ours =
-            |entry: io::Result<DirEntry>| entry.map(|entry| entry.file_name() != "lost+found");
+        // `lost+found` exists whenever the directory is a separate file system. The temporary file
+        // is left behind if an init or join was interrupted during its first write.
+        let is_state = |name: OsString| name != "lost+found" && name != "node.pb.tmp";
+        let is_ours = |entry: io::Result<DirEntry>| entry.map(|entry| is_state(entry.file_name()));
         let mut entries = std::fs::read_dir(self.swarm())?.map(is_ours);
         entries.try_fold(false, |found, is_ours| Ok(found || is_ours?))
     }
@@ -150,7 +151,7 @@ impl DataRoot {
     pub(crate) fn record_role(&self, is_manager: Option<bool>) -> io::Result<()> {
         let path = self.path.join(MEMBER);
         match is_manager {
-            None => remove_file_if_exists(&path),
+            None => remove_durably(&self.path, MEMBER),
             known if known == self.read_role_marker() => Ok(()),
             Some(is_manager) => {
                 std::fs::write(&path, if is_manager { MANAGER } else { b"" })?;
@@ -165,6 +166,8 @@ impl DataRoot {
     /// # Errors
     /// Fails if a file can't be removed.
     pub fn clear_swarm(&self) -> io::Result<()> {
+        // With the marker, the next start would report the files as lost.
+        self.record_role(None)?;
         let swarm = self.swarm();
         let certificates = swarm.join("certificates");
         for name in ["swarm-node.key", "swarm-node.crt", ".swarm-node.crt"] {
@@ -245,6 +248,15 @@ pub(crate) fn make_dir(path: &Path) -> io::Result<()> {
     match DirBuilder::new().mode(0o700).create(path) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists && path.is_dir() => Ok(()),
         made => made,
+    }
+}
+
+/// Removes a file if it exists, so that it doesn't come back after a power failure.
+pub(crate) fn remove_durably(dir: &Path, name: &str) -> io::Result<()> {
+    match std::fs::remove_file(dir.join(name)) {
+        Ok(()) => File::open(dir)?.sync_all(),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        Err(error) => Err(error),
     }
 }
 
