@@ -34,7 +34,11 @@ use waxseal_wire::swarmkit::{LogMessage, LogSelector, LogStream, LogSubscription
 use zeroize::Zeroizing;
 
 use crate::{
-    daemon::{Daemon, status::host::with_live_config},
+    daemon::{
+        Daemon,
+        demotion::{check_demotions, demoted_by},
+        status::host::with_live_config,
+    },
     error::internal,
 };
 
@@ -238,7 +242,13 @@ impl Store for DaemonCluster {
         {
             manager.node_id().clone_into(&mut client.node_id);
         }
-        manager.propose(actor, op).await.map_err(cluster_error)
+        check_demotions(&manager, &op).await?;
+        let demoted = manager.read(|state| demoted_by(state, &op));
+        let applied = manager.propose(actor, op).await.map_err(cluster_error)?;
+        if let Some(node_id) = demoted {
+            self.0.wait_for_demotion(&manager, &node_id).await?;
+        }
+        Ok(applied)
     }
 
     async fn update_cluster(

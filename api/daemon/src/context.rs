@@ -18,6 +18,7 @@ use crate::{
         data_root::{DataRoot, NODE_FILE},
         node_file::{NodeFile, NodeFileError, Phase},
     },
+    member::raft_join::RaftJoin,
     unlock::{UnlockMethodStates, history::UnlockHistory},
 };
 
@@ -39,6 +40,7 @@ pub(crate) struct DaemonContext {
     /// Status of each automatic unlock method.
     pub(crate) unlock_ways: UnlockMethodStates,
     pub(crate) unlocks: UnlockHistory,
+    pub(crate) raft_join: RaftJoin,
     /// Held while updating `node.pb`, because both the agent and state transitions write it.
     /// Stores the last known contents, so that the file can be restored if it is deleted.
     node_file: Mutex<Option<NodeFile>>,
@@ -68,6 +70,7 @@ impl DaemonContext {
             info,
             unlock_ways: UnlockMethodStates::default(),
             unlocks,
+            raft_join: RaftJoin::default(),
             node_file: Mutex::default(),
         })
     }

@@ -70,6 +70,8 @@ pub enum WarningCode {
     IngressNetworkFull,
     /// This manager lacks audit records, and no other manager could supply them.
     AuditLogIncomplete,
+    /// A demoted node is still a manager, because the remaining managers aren't ready.
+    DemotionWaiting,
     /// A configured method for unattended unlock isn't working.
     UnlockMethodFailing,
     /// The unlock key changed, so its shares are no longer valid.
@@ -167,6 +169,7 @@ mod tests {
         (WarningCode::OverlayPortsClosed, "overlay_ports_closed"),
         (WarningCode::IngressNetworkFull, "ingress_network_full"),
         (WarningCode::AuditLogIncomplete, "audit_log_incomplete"),
+        (WarningCode::DemotionWaiting, "demotion_waiting"),
         (WarningCode::UnlockMethodFailing, "unlock_method_failing"),
         (WarningCode::UnlockSharesInvalid, "unlock_shares_invalid"),
         (WarningCode::UnlockKeyOutdated, "unlock_key_outdated"),

@@ -1,6 +1,6 @@
 //! Manager configuration and startup modes.
 
-use std::{net::SocketAddr, path::PathBuf, sync::Arc};
+use std::{io, net::SocketAddr, path::PathBuf, sync::Arc};
 
 use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
@@ -59,12 +59,15 @@ pub struct NewCluster {
 }
 
 /// The cluster that a manager joins.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct JoinCluster {
     /// Manager addresses, as `host:port`. Only one has to be reachable.
     pub remotes: Vec<String>,
     /// Stops further attempts. A request that was already sent can still succeed.
     pub canceled: CancellationToken,
+    /// Durably records that the cluster may count on this manager's vote. The manager asks to
+    /// become a voter only after this succeeds.
+    pub record_vote_request: Arc<dyn Fn() -> io::Result<()> + Send + Sync>,
 }
 
 impl JoinCluster {
@@ -73,6 +76,7 @@ impl JoinCluster {
         JoinCluster {
             remotes,
             canceled: CancellationToken::new(),
+            record_vote_request: Arc::new(|| Ok(())),
         }
     }
 }

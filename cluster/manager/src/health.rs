@@ -186,6 +186,7 @@ impl RaftNode {
         let mut warnings = self.warnings_of_managers(core);
         warnings.extend(ports::warnings(core));
         warnings.extend(self.audit.warnings());
+        warnings.extend(self.demotion_warnings(core));
         warnings
     }
 
@@ -207,10 +208,12 @@ impl RaftNode {
                 None => member.addr.clone(),
             })
         };
-        // A learner may not have received the data yet.
-        let is_stored = members
-            .iter()
-            .any(|member| member.voter && !all.contains(&(member.raft_id, Condition::LogRemoved)));
+        // A joining manager may not have all the data until the membership change is complete.
+        let is_stored = self.with_quorum(|quorum| {
+            let established = quorum.membership.get_joint_config().first();
+            let mut voters = established.into_iter().flatten();
+            voters.any(|raft_id| !all.contains(&(*raft_id, Condition::LogRemoved)))
+        });
         let others: Vec<_> = members
             .iter()
             .filter(|member| member.raft_id != self.me.raft_id && !member.reachable)

@@ -232,6 +232,11 @@ impl Manager {
         self.raft.warnings(&self.core)
     }
 
+    /// Explains what a node's demotion is waiting for, and what the operator can do.
+    pub fn describe_demotion(&self, node_id: &str) -> String {
+        self.raft.describe_demotion(&self.core, node_id)
+    }
+
     /// Returns true if a host with a copy of this manager's disk is waiting to take over its
     /// membership, which would happen soon after this manager stops.
     pub fn has_waiting_copy(&self) -> BoxFuture<'_, bool> {

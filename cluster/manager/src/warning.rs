@@ -15,4 +15,6 @@ pub enum WarningKind {
     IngressFull,
     /// This manager lacks some audit records.
     AuditLog,
+    /// A demoted node is still a manager.
+    DemotionWaiting,
 }

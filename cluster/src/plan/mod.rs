@@ -49,7 +49,10 @@ pub use nodes::{
 };
 pub use orchestrator::{MAX_REPLICAS, Planned, orchestrate};
 pub use outgoing::{OutgoingFault, check_outgoing_networks, check_outgoing_task};
-pub use roles::{MemberView, RoleStep, RolesPlan, joins, keeps_quorum, plan_roles};
+pub use roles::{
+    MemberView, RoleStep, RolesPlan, is_being_demoted, joins, keeps_quorum, plan_roles,
+    request_role,
+};
 pub use rotation::rotation_view;
 pub use scheduler::constraint::{Constraint, ConstraintError, Operator, parse_constraints};
 pub use scheduler::{schedule, unplaceable};

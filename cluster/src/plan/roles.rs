@@ -20,7 +20,7 @@ use crate::{
         Cluster, ManagerStatus, Node, NodeObservation, NodeRole, ObserveNodes, Reachability,
         UpdateCluster, UpdateNode,
         command::Op,
-        nodes::{desired_role, has_quorum},
+        nodes::{desired_role, has_quorum, is_manager},
     },
     state::feature_level::reported_feature_level,
 };
@@ -40,7 +40,8 @@ pub struct MemberView {
     pub leader: bool,
     /// True if the member has recently responded to the leader, or is the leader.
     pub reachable: bool,
-    /// False if the member's disk is full or failing, or its log was deleted.
+    /// False if the member's disk is full or failing, its log was deleted, or it didn't confirm
+    /// that it has the latest entries.
     pub writable: bool,
 }
 
@@ -97,6 +98,22 @@ pub fn joins(state: &State, node_id: &str) -> bool {
     state.node(node_id).is_some_and(|node| {
         node.role() == NodeRole::Manager && desired_role(node) == NodeRole::Manager
     })
+}
+
+/// Returns true if a node was asked to become a worker, but still has a manager's access.
+pub fn is_being_demoted(node: &Node) -> bool {
+    is_manager(node) && desired_role(node) == NodeRole::Worker
+}
+
+/// Returns the command that changes a node's desired role, or `None` if it already has that role.
+pub fn request_role(node: &Node, role: NodeRole) -> Option<Op> {
+    let mut spec = node.spec.clone().filter(|it| it.desired_role() != role)?;
+    spec.set_desired_role(role);
+    Some(Op::UpdateNode(UpdateNode {
+        node_id: node.id.clone(),
+        spec: Some(spec),
+        ..UpdateNode::default()
+    }))
 }
 
 /// Returns true if the leader could still commit entries after removing this member.

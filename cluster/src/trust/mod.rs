@@ -4,6 +4,7 @@ pub mod expiry;
 pub(crate) mod external_ca;
 pub mod history;
 pub(crate) mod join_tokens;
+pub mod new_keys;
 pub mod peer_unlock;
 pub mod reclaim;
 pub(crate) mod root;

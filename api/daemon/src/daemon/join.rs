@@ -17,7 +17,7 @@ use crate::{
         resolve_advertise, resolve_listen, source_address, with_default_port,
     },
     context::DaemonContext,
-    daemon::{Control, Daemon, leave::undo_raft_join, status::view::View},
+    daemon::{Control, Daemon, leave::undo_join, status::view::View},
     error::{MemberError, internal},
     files::{
         keys::{Keys, new_raft_keys},
@@ -116,7 +116,7 @@ impl Daemon {
             (None, Ok(member)) => {
                 // After a shutdown, the next start resumes the join.
                 if !self.stopped.is_cancelled() {
-                    undo_raft_join(&member).await;
+                    undo_join(&member).await;
                 }
                 member.stop(false).await;
                 Err(join_cancelled())
@@ -141,7 +141,7 @@ pub(crate) async fn cancel_join(cancel: CancellationToken, task: JoinHandle<()>)
 /// remove the record after a day without a session. If a manager is waiting for a leader or may
 /// already be in the Raft group, it keeps retrying instead; see [`Phase::JoiningRaft`].
 ///
-/// `cancelled` aborts the join. A manager that is starting first finishes its current request,
+/// `cancelled` aborts the join. A manager that is starting stops itself instead of being dropped,
 /// because a partially started manager would keep writing.
 async fn join(
     context: &Arc<DaemonContext>,

@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
+use tokio::time::Instant;
 use waxseal_api::ClusterError;
-use waxseal_autolock::LocalNodeEvent;
+use waxseal_autolock::{LocalNodeEvent, LocalNodeState};
 use waxseal_cluster::{
     State,
     objects::{Actor, NodeRole, Reachability, UpdateNode, actor::Who, command::Op},
+    plan::is_being_demoted,
 };
 use waxseal_manager::{Leader, Manager, ProposeError};
 
@@ -38,14 +40,23 @@ const LOSE_CONSENSUS: &str = "Doing so may lose the consensus of your cluster. "
 /// Docker Engine's message for leaving while locked.
 const LEAVE_LOCKED: &str = "Swarm is encrypted and locked. Please unlock it first or use `--force` to ignore this message.";
 
+/// How long a warning about an unfinished join lets the operator leave anyway.
+const REPEAT_WINDOW: Duration = Duration::from_secs(60);
+const MAY_BE_VOTER: &str = "this node did not leave, because it may already count toward the \
+     quorum and the other managers have not confirmed its removal; restore the connection to them \
+     and check `waxseal status`, or repeat this command within a minute to leave anyway, which can \
+     cost the swarm its quorum";
+
 impl Daemon {
     /// Leaves the cluster and removes all its files.
     pub(crate) async fn leave_cluster(&self, force: bool) -> Result<(), ClusterError> {
         if !force {
             self.wait_for_role_change().await;
         }
+        let mut rejected_at = self.context.raft_join.leaving.lock().await;
+        let is_withdrawn = force && self.withdraw_vote(&mut rejected_at).await?;
         let mut control = self.control.lock().await;
-        let mut had_manager = false;
+        let mut is_joining = false;
         match &*control {
             Control::Inactive => return Err(ClusterError::NotInSwarm),
             _ if self.is_moving() => {
@@ -63,9 +74,10 @@ impl Daemon {
                 let refused = failed_manager_leave_error(&self.view().error);
                 return Err(refused);
             }
-            Control::Member(member) => {
+            Control::Member(member) if !is_withdrawn => {
+                let file = self.context.node_file();
+                is_joining = file.is_ok_and(|file| file.phase() == Phase::JoiningRaft);
                 if let Some(manager) = member.local_manager.manager() {
-                    had_manager = true;
                     demote_before_leaving(&manager, &member.node_file.node_id).await;
                 }
             }
@@ -81,13 +93,7 @@ impl Daemon {
         if is_only_copy {
             return self.keep_files_and_leave(&mut control).await;
         }
-        // If the daemon is interrupted after this point, the next start completes the removal.
-        let undone = self
-            .context
-            .change_node_file(|file| file.phase = Phase::Incomplete.into());
-        if let Err(error) = undone {
-            tracing::warn!(%error, "failed to update node.pb; removing the directory anyway");
-        }
+        self.mark_files_for_removal();
         let left = std::mem::replace(&mut *control, Control::Inactive);
         // Requests hold the manager only during a call, so clearing the view releases it soon.
         self.set_view(View::bare(self.after(LocalNodeEvent::Leave)));
@@ -98,8 +104,8 @@ impl Daemon {
                 self.remove_tasks().await;
             }
             Control::Member(member) => {
-                if !had_manager {
-                    undo_raft_join(&member).await;
+                if is_joining {
+                    undo_join(&member).await;
                 }
                 member.stop(true).await;
             }
@@ -107,16 +113,66 @@ impl Daemon {
                 self.remove_tasks().await;
             }
         }
+        // A join or a role change may have rewritten `node.pb` before it stopped.
+        if self.context.has_complete_files() {
+            self.mark_files_for_removal();
+        }
         self.context.root.clear_swarm().map_err(|error| {
             ClusterError::Internal(format!("failed to remove the cluster's files: {error}"))
         })
     }
 
-    /// A demoted node stops its manager before it installs the worker certificate. In between,
-    /// `docker info` already shows a worker, so the node must be allowed to leave as one.
+    /// If the daemon is interrupted after this, the next start completes the removal.
+    fn mark_files_for_removal(&self) {
+        let marked = self
+            .context
+            .change_node_file(|file| file.phase = Phase::Incomplete.into());
+        if let Err(error) = marked {
+            tracing::warn!(%error, "failed to update node.pb; removing the directory anyway");
+        }
+    }
+
+    /// Returns true if this node's join is unfinished, but the quorum may already depend on it.
+    pub(super) fn is_joining_voter(&self, view: &View) -> bool {
+        // A new manager's state is pending until its first session.
+        let is_pending = view.state == LocalNodeState::Pending && !view.remotes.is_empty();
+        let has_joined = || {
+            let file = self.context.node_file();
+            file.is_ok_and(|file| file.manager && file.phase() == Phase::Member)
+        };
+        !view.is_moving && (self.context.has_vote_request() || (is_pending && has_joined()))
+    }
+
+    /// Takes a joining manager out of the quorum. The join keeps running, because that change may
+    /// need its vote. Returns true if the managers removed this node.
+    async fn withdraw_vote(&self, rejected_at: &mut Option<Instant>) -> Result<bool, ClusterError> {
+        let is_repeated = rejected_at
+            .take()
+            .is_some_and(|at| at.elapsed() < REPEAT_WINDOW);
+        let view = self.view();
+        if !self.is_joining_voter(&view) {
+            return Ok(false);
+        }
+        let tls = view.local_manager.as_ref().map(|it| it.tls.clone());
+        let tls = tls.or_else(|| self.context.raft_join.tls.lock().upgrade());
+        if let Some(tls) = tls
+            && self.context.withdraw_join(&tls).await
+        {
+            return Ok(true);
+        }
+        if is_repeated {
+            tracing::warn!("leaving even though this node may count toward the quorum");
+            return Ok(false);
+        }
+        *rejected_at = Some(Instant::now());
+        Err(ClusterError::LeaveRefused(MAY_BE_VOTER.to_owned()))
+    }
+
+    /// Waits for a demoted node to install its worker certificate, so that it can leave as a worker.
     async fn wait_for_role_change(&self) {
         let waiting = async {
-            while self.view().is_manager() && self.view().manager().is_none() {
+            while self.view().is_manager() && self.view().manager().is_none_or(|it| is_demoted(&it))
+            {
                 tokio::time::sleep(DEMOTION_POLL_INTERVAL).await;
             }
         };
@@ -171,10 +227,23 @@ struct ReachabilityCounts {
     unreachable: usize,
 }
 
-/// Returns Docker Engine's error for a manager that tries to leave without `--force`.
+fn is_demoted(manager: &Manager) -> bool {
+    let is_requested = |state: &State| {
+        state
+            .node(manager.node_id())
+            .is_some_and(|node| is_being_demoted(node))
+    };
+    manager.raft.is_leaving() || manager.read(is_requested)
+}
+
+/// Returns the error for a manager that tries to leave without `--force`.
 fn manager_leave_error(manager: Option<&Manager>) -> ClusterError {
     let text = match manager {
         None => format!("{MANAGER}{LOSE_CONSENSUS}{RESTORE}"),
+        Some(manager) if is_demoted(manager) => format!(
+            "this node can't leave yet: {}",
+            manager.describe_demotion(manager.node_id())
+        ),
         Some(manager) => {
             let counts = match *manager.raft.leader().borrow() {
                 Leader::None => None,
@@ -232,12 +301,15 @@ fn refusal_text(counts: Option<ReachabilityCounts>) -> String {
     format!("{MANAGER}{RESTORE}")
 }
 
-/// Demotes a manager whose join succeeds while the node is leaving. Otherwise, the swarm would
-/// count on a voter that no longer exists.
-pub(super) async fn undo_raft_join(member: &Member) {
+/// Has the managers remove the record and the learner of a node whose join was canceled.
+pub(super) async fn undo_join(member: &Member) {
     member.stop_background_work().await;
-    if let Some(manager) = member.local_manager.manager() {
-        demote_before_leaving(&manager, &member.node_file.node_id).await;
+    let local = &member.local_manager;
+    if !local.context.withdraw_join(&local.tls).await {
+        tracing::warn!(
+            node = %member.node_file.node_id,
+            "the managers may still list this node; if so, demote it and remove it"
+        );
     }
 }
 

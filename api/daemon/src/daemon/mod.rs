@@ -1,5 +1,6 @@
 //! The daemon: the local node's state and its transitions.
 
+pub(crate) mod demotion;
 mod engine;
 pub(crate) mod init;
 mod join;

@@ -203,6 +203,7 @@ impl LocalManager {
         let mut start = file.manager_start();
         if let Start::Join(join) = &mut start {
             join.canceled = canceled.clone();
+            self.track_join(join);
         }
         self.launch(start).await
     }

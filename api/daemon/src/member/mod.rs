@@ -4,6 +4,7 @@ mod address_change;
 pub(crate) mod engine;
 mod file_keeper;
 pub(crate) mod local_manager;
+pub(crate) mod raft_join;
 mod role;
 mod supervisor;
 mod unlock_key;
@@ -132,7 +133,7 @@ impl Member {
         Ok(self.node_file.node_id.clone())
     }
 
-    /// Stops the background work. This waits for a Raft join request that was already sent.
+    /// Stops the background work.
     pub(crate) async fn stop_background_work(&self) {
         self.local_manager.stopped.cancel();
         self.tasks.close();

@@ -70,8 +70,9 @@ impl Supervisor {
         let local_manager = &self.local_manager;
         match (local_manager.is_manager(), local_manager.manager()) {
             (true, None) => local_manager.start().await?,
-            // A demotion stops the manager before it installs the worker certificate.
-            (false, Some(_)) => local_manager.stop().await,
+            // A demotion stops the manager before it installs the worker certificate. This also
+            // clears the error from an attempt to start the manager in between.
+            (false, _) => local_manager.stop().await,
             (true, Some(manager)) => {
                 if *manager.raft.leader().borrow() == Leader::None {
                     *leaderless = leaderless.saturating_add(1);
@@ -84,8 +85,8 @@ impl Supervisor {
                     self.check_raft_membership(&manager).await?;
                 }
             }
-            (false, None) => {}
         }
+        local_manager.confirm_join().await;
         Ok(())
     }
 

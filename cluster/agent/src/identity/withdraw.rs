@@ -40,6 +40,16 @@ impl Withdrawal {
         }))
     }
 
+    /// Creates a guard for a node that already uses its certificate.
+    pub fn for_node(tls: &LiveTls, remotes: Vec<String>, clock: &Arc<dyn Clock>) -> Withdrawal {
+        Withdrawal(tls.credentials().map(|credentials| IssuedIdentity {
+            trust: tls.trust(),
+            credentials,
+            remotes,
+            clock: Arc::clone(clock),
+        }))
+    }
+
     /// Keeps the join instead of withdrawing it.
     pub fn keep(mut self) {
         self.0 = None;

@@ -101,6 +101,13 @@ impl RaftNode {
         reading.await.map_err(|_| StoreError::Stopped)?
     }
 
+    /// Returns the sequence number after the newest record that this manager lacks, or 0 if it has
+    /// all of them. The number falls as missing segments are fetched.
+    pub(crate) fn audit_gap_end(&self, core: &Core) -> u64 {
+        let gap = core.read(|state| self.audit.last_gap(state.audit_log()?));
+        gap.map_or(0, |gap| gap.end)
+    }
+
     /// Writes, fetches, and deletes segments until the manager stops.
     pub(crate) async fn keep_audit_log(self, core: Arc<Core>, stopped: CancellationToken) {
         let flushing = async {

@@ -6,8 +6,8 @@ use prost_types::Timestamp;
 use tonic::Status;
 use waxseal_ca::NodeIdentity;
 use waxseal_cluster::{
-    objects::{Node, NodeRole, NodeSpec, RemoveNode, UpdateNode, command::Op},
-    plan::is_rejected_join,
+    objects::{Node, NodeRole, RemoveNode, UpdateNode, command::Op},
+    plan::{is_rejected_join, request_role},
     timestamp,
 };
 
@@ -20,23 +20,48 @@ use crate::{
 /// How long to spend removing the record of a rejected join before responding. If this times out,
 /// the leader removes the record later.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for the role loop to take a manager out of the Raft group.
+const DEMOTION_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Removes a node at its own request, provided that it has never had a session.
+/// Removes a node at its own request. A manager can have a session before its join is complete, but
+/// a worker can't.
 ///
 /// # Errors
-/// Returns `FailedPrecondition` if the node has had a session, or the usual authorization errors.
+/// Returns `FailedPrecondition` if a worker has had a session, or the usual authorization errors.
 pub(super) async fn withdraw(core: Arc<Core>, identity: NodeIdentity) -> Result<(), Status> {
     let now = core.clock.now();
-    let node = core.read(|state| {
+    let mut node = core.read(|state| {
         authorize::check_identity(state, &core.cluster_id, now, &identity).cloned()
     })?;
-    if node.first_session_at.is_some() || node.manager_status.is_some() {
+    if node.role() == NodeRole::Manager {
+        node = demote(&core, &node).await?;
+    } else if node.first_session_at.is_some() {
         return Err(Status::failed_precondition(
             "this node has already joined; run `docker swarm leave` on it",
         ));
     }
     let removed = remove(&core, &node).await;
     removed.map_err(|error| propose_status(&error))
+}
+
+/// Demotes a manager, and returns its record once it is out of the Raft group.
+async fn demote(core: &Core, node: &Node) -> Result<Node, Status> {
+    if let Some(op) = request_role(node, NodeRole::Worker) {
+        let requested = core.propose_as("ca", op).await;
+        requested.map_err(|error| propose_status(&error))?;
+    }
+    let waiting = async {
+        loop {
+            match core.read(|state| state.node(&node.id).cloned()) {
+                None => return Err(Status::not_found("the node was already removed")),
+                Some(node) if node.role() == NodeRole::Worker => return Ok(Node::clone(&node)),
+                Some(_) => tokio::time::sleep(POLL_INTERVAL).await,
+            }
+        }
+    };
+    let demoted = tokio::time::timeout(DEMOTION_TIMEOUT, waiting).await;
+    demoted.map_err(|_| Status::unavailable("the node is still in the Raft group"))?
 }
 
 /// Removes the record, if any, of a joining node whose certificate request was rejected.
@@ -62,25 +87,10 @@ async fn remove(core: &Core, node: &Node) -> Result<(), ProposeError> {
 /// Returns the commands that remove a node. A manager is demoted first, in its spec and then in its
 /// record.
 fn removal_commands(node: &Node, now: Timestamp) -> Vec<Op> {
-    let update = |update: UpdateNode| {
-        Op::UpdateNode(UpdateNode {
-            node_id: node.id.clone(),
-            ..update
-        })
-    };
-    let mut steps = Vec::new();
-    let spec = node.spec.clone().unwrap_or_default();
-    if spec.desired_role() == NodeRole::Manager {
-        steps.push(update(UpdateNode {
-            spec: Some(NodeSpec {
-                desired_role: NodeRole::Worker.into(),
-                ..spec
-            }),
-            ..UpdateNode::default()
-        }));
-    }
+    let mut steps = Vec::from_iter(request_role(node, NodeRole::Worker));
     if node.role() == NodeRole::Manager {
-        steps.push(update(UpdateNode {
+        steps.push(Op::UpdateNode(UpdateNode {
+            node_id: node.id.clone(),
             role: Some(NodeRole::Worker.into()),
             ..UpdateNode::default()
         }));

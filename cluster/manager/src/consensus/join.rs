@@ -1,6 +1,12 @@
 //! Joins the Raft group and reports address changes.
+//!
+//! A manager joins as a learner, records that it did, and only then asks to become a voter. So the
+//! quorum never depends on a manager that isn't aware of it.
 
-use std::time::{Duration, Instant};
+use std::{
+    collections::VecDeque,
+    time::{Duration, Instant},
+};
 
 use futures::future::BoxFuture;
 use openraft::ServerState;
@@ -15,7 +21,7 @@ use waxseal_wire::{
 
 use crate::{
     config::JoinCluster,
-    consensus::{clones::REFUSED_RETRY_INTERVAL, node::RaftNode},
+    consensus::{clones::REFUSED_RETRY_INTERVAL, membership::JoinStep, node::RaftNode},
     election::Leader,
     error::{MembershipError, StartError},
 };
@@ -26,6 +32,8 @@ const FIND_LEADER_TIMEOUT: Duration = Duration::from_secs(20);
 const JOIN_TIMEOUT: Duration = Duration::from_secs(300);
 /// Timeout for a new member to apply all previously acknowledged commands.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a manager waits for the leader's response once its own log shows that it has joined.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Interval between attempts to report this manager's new address to the leader.
@@ -43,13 +51,32 @@ impl RaftNode {
         cluster: &JoinCluster,
         feature_level: u32,
     ) -> Result<(), StartError> {
-        let joined = self.ask_to_join(cluster, feature_level).await?;
-        self.me.learn_incarnation(joined.incarnation);
-        time::timeout(CATCH_UP_TIMEOUT, self.await_membership())
-            .await
-            .map_err(|_| StartError::NotCaughtUp {
-                within: CATCH_UP_TIMEOUT,
-            })
+        let asking = async {
+            let joined = self.ask_to_join(cluster, feature_level).await?;
+            self.me.learn_incarnation(joined.incarnation);
+            time::timeout(CATCH_UP_TIMEOUT, self.await_membership())
+                .await
+                .map_err(|_| StartError::NotCaughtUp {
+                    within: CATCH_UP_TIMEOUT,
+                })
+        };
+        // A voter must keep running, even if the leader's response never arrives.
+        let watching = async {
+            self.await_membership().await;
+            while self.with_quorum(|quorum| quorum.membership.get_joint_config().len() > 1) {
+                time::sleep(RETRY_INTERVAL).await;
+            }
+            time::sleep(RESPONSE_TIMEOUT).await;
+        };
+        tokio::select! {
+            biased;
+            () = cluster.canceled.cancelled() => Err(StartError::Join {
+                reason: "the join was canceled".to_owned(),
+                should_retry: true,
+            }),
+            joined = asking => joined,
+            () = watching => Ok(()),
+        }
     }
 
     async fn ask_to_join(
@@ -59,18 +86,23 @@ impl RaftNode {
     ) -> Result<Joined, StartError> {
         let begun = Instant::now();
         let mut problems = JoinProblems::default();
-        let mut queue: Vec<String> = Vec::new();
-        let mut rest = cluster.remotes.iter().cycle();
-        while begun.elapsed() < FIND_LEADER_TIMEOUT && !cluster.canceled.is_cancelled() {
-            let remote = match queue.pop() {
-                Some(leader) => leader,
-                None => match rest.next() {
-                    Some(remote) => remote.clone(),
-                    None => break,
-                },
+        let mut queue = VecDeque::new();
+        while begun.elapsed() < FIND_LEADER_TIMEOUT {
+            if queue.is_empty() {
+                // The log may list managers that the join command didn't.
+                let others = self
+                    .members()
+                    .into_iter()
+                    .filter(|it| it.node_id != self.me.node_id);
+                let learned = others
+                    .map(|it| it.addr)
+                    .filter(|it| !cluster.remotes.contains(it));
+                queue.extend(cluster.remotes.iter().cloned().chain(learned));
+            }
+            let Some(remote) = queue.pop_front() else {
+                break;
             };
             let channel = match self.peers.dial(&remote).await {
-                Ok(_) if cluster.canceled.is_cancelled() => break,
                 Ok(channel) => channel,
                 Err(error) => {
                     problems.reason = format!("{remote}: {}", connection_error_text(&error));
@@ -78,9 +110,9 @@ impl RaftNode {
                     continue;
                 }
             };
-            match self.ask_one_to_join(&channel, feature_level).await {
+            match self.ask_one_to_join(&channel, cluster, feature_level).await {
                 Ok(Answer::Joined(joined)) => return Ok(joined),
-                Ok(Answer::Ask(leader)) => queue.push(leader.addr),
+                Ok(Answer::Ask(leader)) => queue.push_front(leader.addr),
                 Err(status) if is_final(&status) => return Err(problems.refused(&status)),
                 Err(status) => problems.record_failure(&remote, &status),
             }
@@ -92,7 +124,30 @@ impl RaftNode {
     async fn ask_one_to_join(
         &self,
         channel: &ManagerChannel,
+        cluster: &JoinCluster,
         feature_level: u32,
+    ) -> Result<Answer, Status> {
+        match self
+            .request_step(channel, feature_level, JoinStep::Learner)
+            .await
+        {
+            Ok(Answer::Joined(_)) => {}
+            // An older manager takes both steps in the next call.
+            Err(status) if status.code() == Code::Unimplemented => {}
+            other => return other,
+        }
+        (cluster.record_vote_request)().map_err(|error| {
+            Status::aborted(format!("cannot record the join on this node: {error}"))
+        })?;
+        self.request_step(channel, feature_level, JoinStep::Voter)
+            .await
+    }
+
+    async fn request_step(
+        &self,
+        channel: &ManagerChannel,
+        feature_level: u32,
+        step: JoinStep,
     ) -> Result<Answer, Status> {
         let request = JoinRequest {
             header: Some(self.me.header(0)),
@@ -100,7 +155,10 @@ impl RaftNode {
             feature_level,
         };
         let mut client = channel.raft();
-        let answer = time::timeout(JOIN_TIMEOUT, client.join(request)).await;
+        let answer = match step {
+            JoinStep::Learner => time::timeout(JOIN_TIMEOUT, client.learn(request)).await,
+            JoinStep::Voter => time::timeout(JOIN_TIMEOUT, client.join(request)).await,
+        };
         let answer =
             answer.map_err(|_| Status::deadline_exceeded("the manager did not respond"))??;
         answer

@@ -51,6 +51,14 @@ const MAX_VOTERS: usize = 15;
 
 type Change = ChangeMembers<RaftId, Member>;
 
+/// The membership that a joining manager asks for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum JoinStep {
+    /// Receives the log, but doesn't count toward the quorum.
+    Learner,
+    Voter,
+}
+
 impl RaftNode {
     /// Adds a manager to the group once it is reachable and has caught up. A follower returns the
     /// leader's address instead.
@@ -64,6 +72,7 @@ impl RaftNode {
         raft_id: RaftId,
         member: Member,
         feature_level: u32,
+        step: JoinStep,
     ) -> Result<JoinResponse, Status> {
         if let Some(other) = self.redirect_to_leader()? {
             return Ok(other);
@@ -85,14 +94,14 @@ impl RaftNode {
                  {needed}; install a newer version and join again",
             )));
         }
-        let joined = self.join_member(core, raft_id, &member).await;
+        let joined = self.join_member(core, raft_id, &member, step).await;
         joined.map_err(|error| match error {
             MembershipError::NotLeader
             | MembershipError::NotCommitted { .. }
             | MembershipError::Stopped => Status::unavailable(error.to_string()),
             error => Status::failed_precondition(error.to_string()),
         })?;
-        tracing::info!(node = %member.node_id, addr = %member.addr, "a manager joined");
+        tracing::info!(node = %member.node_id, addr = %member.addr, ?step, "a manager joined");
         let members = self.members().into_iter().map(|member| RaftMember {
             raft_id: member.raft_id,
             node_id: member.node_id,
@@ -175,11 +184,13 @@ impl RaftNode {
         core: &Core,
         raft_id: RaftId,
         member: &Member,
+        step: JoinStep,
     ) -> Result<(), MembershipError> {
         // 1. Check that the manager is reachable. An unreachable voter puts the quorum at risk.
         self.back_dial(raft_id, member).await?;
         let known = self.members();
-        if known.iter().filter(|known| known.voter).count() >= MAX_VOTERS {
+        let others = known.iter().filter(|known| known.raft_id != raft_id);
+        if others.filter(|known| known.voter).count() >= MAX_VOTERS {
             return Err(MembershipError::Refused {
                 reason: format!(
                     "a swarm can have at most {MAX_VOTERS} managers; add workers instead"
@@ -209,6 +220,9 @@ impl RaftNode {
             return Err(MembershipError::Refused {
                 reason: "the node was demoted".to_owned(),
             });
+        }
+        if step == JoinStep::Learner {
+            return Ok(());
         }
         let known = self.members();
         let is_former =
@@ -278,6 +292,8 @@ impl RaftNode {
     }
 
     async fn await_learner(&self, raft_id: RaftId) -> Result<(), MembershipError> {
+        // This leader may have the only copy of the entries so far, so they don't count as lag.
+        let existing = self.last_log().map_or(0, |id| id.index);
         let mut progress = (None, Instant::now());
         loop {
             let (last, matched, leads) = {
@@ -292,6 +308,7 @@ impl RaftNode {
                 return Err(MembershipError::NotLeader);
             }
             if let (Some(last), Some(matched)) = (last, matched)
+                && matched >= existing
                 && matched + MAX_LAG_ENTRIES >= last
             {
                 return Ok(());
@@ -350,7 +367,7 @@ impl RaftNode {
         self.change(change, true).await
     }
 
-    /// Completes a membership change that a previous leader left unfinished.
+    /// Completes a membership change that a previous leader or a canceled call left unfinished.
     pub(crate) async fn settle_membership(&self) {
         let _held = self.hold_membership().await;
         let last = self.with_quorum(|quorum| {

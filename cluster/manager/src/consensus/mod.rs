@@ -3,6 +3,7 @@
 pub(crate) mod clones;
 pub(crate) mod codec;
 pub(crate) mod commits;
+pub(crate) mod demotion;
 pub(crate) mod failure;
 mod hosts;
 pub(crate) mod join;

@@ -38,7 +38,7 @@ pub(crate) use admission::{is_old_incarnation_error, is_refusal};
 
 use super::{RaftId, TypeConfig, codec};
 use crate::{
-    consensus::{clones::AddressReport, node::RaftNode},
+    consensus::{clones::AddressReport, membership::JoinStep, node::RaftNode},
     context::Core,
     election::lease::VoteRejection,
     error::Failure,
@@ -85,6 +85,23 @@ impl RaftService {
         header.as_ref().map_or(Ok(()), |header| {
             self.raft_node.check_candidate(header.from, header.process)
         })
+    }
+
+    async fn add(
+        &self,
+        request: Request<JoinRequest>,
+        step: JoinStep,
+    ) -> Result<JoinResponse, Status> {
+        let identity = self.admit(&request, request.get_ref().header.as_ref(), Call::Newcomer)?;
+        let join = request.into_inner();
+        let raft_id = join.header.map_or(0, |header| header.from);
+        let member = Member {
+            node_id: identity.node_id,
+            addr: validate_addr(&join.addr)?,
+        };
+        self.raft_node
+            .add_member(&self.core, raft_id, member, join.feature_level, step)
+            .await
     }
 
     fn own_vote(&self) -> Vote<RaftId> {
@@ -531,20 +548,18 @@ impl raft_server::Raft for RaftService {
             members: members.collect(),
             led: leads || raft_node.lease.leader(Instant::now()).is_some(),
             process: raft_node.me.process,
+            audit_gap_end: raft_node.audit_gap_end(&self.core),
         }))
     }
 
+    async fn learn(&self, request: Request<JoinRequest>) -> Result<Response<JoinResponse>, Status> {
+        self.add(request, JoinStep::Learner)
+            .await
+            .map(Response::new)
+    }
+
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinResponse>, Status> {
-        let identity = self.admit(&request, request.get_ref().header.as_ref(), Call::Newcomer)?;
-        let join = request.into_inner();
-        let raft_id = join.header.map_or(0, |header| header.from);
-        let member = Member {
-            node_id: identity.node_id,
-            addr: validate_addr(&join.addr)?,
-        };
-        let raft_node = &self.raft_node;
-        let answer = raft_node.add_member(&self.core, raft_id, member, join.feature_level);
-        answer.await.map(Response::new)
+        self.add(request, JoinStep::Voter).await.map(Response::new)
     }
 
     async fn r#move(

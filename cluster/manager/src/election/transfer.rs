@@ -108,7 +108,7 @@ impl RaftNode {
         Ok(others)
     }
 
-    fn matched(&self, member: RaftId) -> Option<LogId<RaftId>> {
+    pub(crate) fn matched(&self, member: RaftId) -> Option<LogId<RaftId>> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
         metrics

@@ -151,15 +151,6 @@ impl LeaderTasks {
         self.trouble.send_replace(None);
         let leading = Arc::new(leading);
         self.slot.0.store(Some(Arc::clone(&leading)));
-        let settling = self.raft_node.clone();
-        leading.tasks.spawn({
-            let stopped = leading.stopped.clone();
-            async move {
-                stopped
-                    .run_until_cancelled(settling.settle_membership())
-                    .await;
-            }
-        });
         tokio::select! {
             _ = leader.wait_for(|leader| leader != term) => {}
             () = self.stopped.cancelled() => {}

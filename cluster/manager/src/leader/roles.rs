@@ -31,6 +31,9 @@ const MAX_ROUNDS: usize = 16;
 /// A learner is dropped after being silent this long. Either its join failed, or the leader that
 /// added it is gone. If the node comes back online, it asks to join again.
 const ABANDONED_AFTER: Duration = Duration::from_secs(20);
+/// A demotion stops waiting for the audit log if no segment is copied for this long. Otherwise, a
+/// manager could keep its role by withholding records. Longer than the timeout for one segment.
+const AUDIT_STALL_TIMEOUT: Duration = Duration::from_secs(90);
 
 pub(crate) struct Roles {
     pub(crate) core: Arc<Core>,
@@ -54,13 +57,14 @@ impl Roles {
     /// Runs until this manager loses leadership. Steps are independent, so a new leader can resume
     /// after any of them.
     pub(crate) async fn run(self) {
-        let mut waiting = BTreeSet::new();
+        let mut handover = AuditHandover::default();
         let mut silent = BTreeMap::new();
         let stopped = self.stopped.clone();
         let keep = async {
             loop {
                 let begin = Instant::now();
-                if let Err(error) = self.settle(&mut waiting).await {
+                self.raft_node.settle_membership().await;
+                if let Err(error) = self.settle(&mut handover).await {
                     tracing::debug!(%error, "failed to apply a role change; retrying");
                 }
                 // The steps may have raised the feature level.
@@ -82,20 +86,16 @@ impl Roles {
     }
 
     /// Plans and executes steps until none are left.
-    async fn settle(&self, waiting: &mut BTreeSet<String>) -> Result<(), StepError> {
+    async fn settle(&self, handover: &mut AuditHandover) -> Result<(), StepError> {
         for _ in 0..MAX_ROUNDS {
             // Lock the membership so that no node becomes a voter before its record is updated.
             let still = self.raft_node.hold_membership().await;
-            let members = self.raft_node.members();
-            let plan = self
-                .core
-                .read(|state| plan_roles(state, &members, self.core.feature_level));
-            log_waiting_demotions(waiting, plan.waiting);
-            if plan.steps.is_empty() {
+            let steps = self.plan(handover).await;
+            if steps.is_empty() {
                 return Ok(());
             }
             let mut change = None;
-            for step in plan.steps {
+            for step in steps {
                 match step {
                     RoleStep::Propose(op) => self.propose(*op).await?,
                     // A membership change is always the last step.
@@ -117,6 +117,37 @@ impl Roles {
             }
         }
         Ok(())
+    }
+
+    /// Plans the next steps. Before a voter leaves, the others must confirm that they're ready,
+    /// because a member still counts as reachable for a few seconds after it fails.
+    async fn plan(&self, handover: &mut AuditHandover) -> Vec<RoleStep> {
+        let level = self.core.feature_level;
+        let plan = |members: &[MemberView]| {
+            self.core
+                .read(|state| plan_roles(state, members, level).steps)
+        };
+        let mut members = self.raft_node.members();
+        let steps = plan(&members);
+        if matches!(steps.last(), None | Some(RoleStep::Propose(_))) {
+            *handover = AuditHandover::default();
+            return steps;
+        }
+        let confirmed = self.raft_node.confirm_voters(&self.core, &members).await;
+        for member in &mut members {
+            member.writable &= confirmed.contains_key(&member.raft_id);
+        }
+        let steps = plan(&members);
+        match steps.last() {
+            Some(RoleStep::RemoveMember { raft_id })
+                if handover.must_wait(*raft_id, &confirmed, Instant::now()) =>
+            {
+                // No member can take over yet, but the other steps are still due.
+                members.iter_mut().for_each(|it| it.writable = false);
+                plan(&members)
+            }
+            _ => steps,
+        }
     }
 
     /// Removes learners whose join was abandoned.
@@ -166,17 +197,28 @@ fn abandoned(
     learners.into_iter().filter(is_given_up).collect()
 }
 
-/// Logs once per node that its demotion has to wait.
-fn log_waiting_demotions(known: &mut BTreeSet<String>, waiting: Vec<String>) {
-    let waiting: BTreeSet<String> = waiting.into_iter().collect();
-    for node in waiting.difference(known) {
-        tracing::warn!(
-            %node,
-            "a demotion is on hold because the remaining managers would not form a quorum; check \
-             that they are reachable and can write to disk"
-        );
+/// The smallest audit gap among the remaining managers, and the time when it last shrank.
+#[derive(Default)]
+struct AuditHandover(Option<(u64, Instant)>);
+
+impl AuditHandover {
+    /// Returns true if only `leaving` has some audit records, and the others may still get them.
+    /// `gap_ends` covers the voters that responded.
+    fn must_wait(
+        &mut self,
+        leaving: RaftId,
+        gap_ends: &BTreeMap<RaftId, u64>,
+        now: Instant,
+    ) -> bool {
+        let remaining = gap_ends.iter().filter(|(id, _)| **id != leaving);
+        let best = remaining.map(|(_, end)| *end).min().unwrap_or(0);
+        if gap_ends.get(&leaving).is_none_or(|own| *own >= best) {
+            return false;
+        }
+        self.0.take_if(|(known, _)| best < *known);
+        let (_, since) = *self.0.get_or_insert((best, now));
+        now.saturating_duration_since(since) < AUDIT_STALL_TIMEOUT
     }
-    *known = waiting;
 }
 
 #[cfg(test)]
@@ -193,6 +235,22 @@ mod tests {
             reachable,
             writable: true,
         }
+    }
+
+    #[test]
+    fn a_demotion_waits_for_the_audit_log_only_while_it_is_being_copied() {
+        let (mut handover, begun) = (AuditHandover::default(), Instant::now());
+        let mut waits = |ends: &[(RaftId, u64)], seconds| {
+            let now = begun + Duration::from_secs(seconds);
+            handover.must_wait(1, &ends.iter().copied().collect(), now)
+        };
+        assert!(!waits(&[(2, 9)], 0), "the manager is offline");
+        assert!(!waits(&[(1, 9), (2, 9)], 0), "nobody has the records");
+        assert!(!waits(&[(1, 0), (2, 9), (3, 0)], 0));
+        assert!(waits(&[(1, 0), (2, 9)], 0));
+        assert!(waits(&[(1, 0), (2, 5)], 80));
+        assert!(waits(&[(1, 0), (2, 5)], 169));
+        assert!(!waits(&[(1, 0), (2, 5)], 170));
     }
 
     #[test]

@@ -24,6 +24,7 @@ use crate::{
     config::{ManagerConfig, NewCluster, Start},
     consensus::{
         Identity,
+        demotion::cancel_own_demotion,
         failure::Monitor,
         node::{RaftNode, refused},
         peers::Peers,
@@ -157,6 +158,7 @@ impl Manager {
             raft_node.catch_up().await?;
             raft_node.monitor.go_live();
             mark_former_managers(&core).await?;
+            cancel_own_demotion(&core).await?;
             raise_incarnation(&core, &raft_node).await?;
         }
         // 3. Load the members that split off from the cluster, before contacting the others.

@@ -113,6 +113,11 @@ impl Cluster {
     }
 
     pub(super) fn cancel_join(&mut self, name: HostName) -> Result<()> {
+        // Repeating the command would override the warning that the quorum needs the node.
+        let note = format!("the operator canceled the join of {name}");
+        if self.notes.iter().any(|it| it.starts_with(&note)) {
+            return self.skip_step("the join was already canceled");
+        }
         let member = self.member(name)?;
         if member.role.is_none() && member.observe().is_ok() && member.status.state == "pending" {
             let cli = member.node.cli.clone();
@@ -121,7 +126,7 @@ impl Cluster {
                 .values()
                 .all(|it| it.is_healthy() || it.role.is_none() && it.vote == Vote::None);
             let when = if is_calm { "" } else { " during a fault" };
-            self.note(format!("the operator canceled the join of {name}{when}"));
+            self.note(format!("{note}{when}"));
             self.spawn(move |_| cli.ok_line("swarm leave --force").map(drop));
             return Ok(());
         }

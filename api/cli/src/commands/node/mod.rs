@@ -324,12 +324,22 @@ async fn update(client: &Client, args: UpdateArgs) -> Result<(), Failure> {
     output::line(shown(&node.id))
 }
 
-/// Requests a role change, which takes effect shortly afterward.
+/// Requests a role change. The daemon responds to a demotion once the node is out of the Raft
+/// group, or else explains what the demotion is waiting for.
 async fn change_roles(client: &Client, nodes: &[String], role: &str) -> Result<(), Failure> {
     let mut demoted = false;
+    let mut nodes: Vec<_> = nodes.iter().collect();
+    if role == "worker" && nodes.len() > 1 {
+        // This node goes last, because a worker can't demote the others.
+        let own: Node = read(client, "self").await?;
+        nodes.sort_by_key(|it| {
+            *it == "self" || **it == own.description.hostname || own.id.starts_with(*it)
+        });
+    }
     for wanted in nodes {
         let (node, mut spec) = read_spec(client, wanted).await?;
-        if node.spec.role == role {
+        let is_waiting = role == "worker" && node.manager_status.is_some();
+        if node.spec.role == role && !is_waiting {
             output::line(format!("{} is already a {role}", shown(wanted)))?;
             continue;
         }

@@ -38,6 +38,8 @@ struct Problems {
     refusal: Option<String>,
     /// True if a cluster's files appeared after the daemon had started.
     came_late: bool,
+    /// True if the join is unfinished, but the quorum may already depend on this node.
+    is_joining_voter: bool,
 }
 
 impl Daemon {
@@ -71,6 +73,7 @@ impl Daemon {
                 .and_then(|manager| manager.raft.held_elsewhere()),
             clock_trouble: manager.as_ref().and_then(|manager| manager.clock_warning()),
             refusal: refusal(manager.as_deref(), agent.as_ref()),
+            is_joining_voter: manager.is_none() && self.is_joining_voter(&view),
             came_late: view.state == LocalNodeState::Inactive
                 && self.is_settled()
                 && self.context.root.has_swarm().unwrap_or(false),
@@ -285,6 +288,7 @@ fn raft_warnings(manager: &Manager) -> Vec<Warning> {
             WarningKind::SplitCluster => WarningCode::SplitCluster,
             WarningKind::PortsClosed => WarningCode::OverlayPortsClosed,
             WarningKind::IngressFull => WarningCode::IngressNetworkFull,
+            WarningKind::DemotionWaiting => WarningCode::DemotionWaiting,
             WarningKind::AuditLog => WarningCode::AuditLogIncomplete,
         };
         code.warning(message)
@@ -347,6 +351,13 @@ fn next_steps(view: &View, problems: &Problems) -> Vec<String> {
             "run waxseal swarm leave --force on this node, then the waxseal swarm join command \
              that waxseal swarm join-token prints on a manager; the managers reject this node \
              (see the warning above)"
+                .to_owned(),
+        ],
+        LocalNodeState::Pending | LocalNodeState::Active if problems.is_joining_voter => vec![
+            "keep this node running, because it may already count toward the quorum; the join \
+             finishes once this node and the other managers can reach each other"
+                .to_owned(),
+            "to make this node a worker instead, run waxseal node demote NODE on another manager"
                 .to_owned(),
         ],
         _ => Vec::new(),

@@ -154,7 +154,8 @@ fn the_manager_with_the_only_intact_log_is_not_demoted() -> Result<()> {
         delete_log(damaged)?;
         sleep(Duration::from_secs(1));
         let id = node_id(&intact.engine)?;
-        intact.cli.run(&["node", "demote", &id])?;
+        let said = intact.cli.fails(&["node", "demote", &id])?;
+        ensure!(said.contains("was deleted"), "{said}");
         holds_for("the intact manager leads", FAILOVER, || {
             let nodes = standings(&intact.engine)?;
             ensure!(nodes.iter().any(|it| it.id == id && it.leader), "{nodes:?}");
@@ -167,6 +168,8 @@ fn the_manager_with_the_only_intact_log_is_not_demoted() -> Result<()> {
             .ok(&["node", "demote", &node_id(&damaged.engine)?])?;
         eventually("the damaged manager is a worker", SOON, || {
             ensure!(damaged.engine.get("/waxseal/v1/status")?["role"] == "worker");
+            let status = damaged.cli.run(&["status"])?.out();
+            ensure!(!status.contains("Raft log"), "{status}");
             Ok(())
         })?;
         intact

@@ -3,9 +3,11 @@
 mod clocks;
 mod copies;
 mod deleted_log;
+mod demotions;
 mod faults;
 mod forced;
 mod group;
+mod joins;
 mod levels;
 mod moves;
 mod pauses;

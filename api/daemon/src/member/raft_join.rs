@@ -1,0 +1,96 @@
+//! Tracks whether the cluster may depend on a manager whose join is unfinished.
+//!
+//! After a manager asks to become a voter, a lost response leaves it unable to tell whether it is
+//! one. It must not discard its log until it finds out, so it records the request first.
+
+use std::{
+    fs::OpenOptions,
+    io,
+    os::unix::fs::OpenOptionsExt,
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use parking_lot::Mutex as SyncMutex;
+use tokio::{sync::Mutex, time::Instant};
+use waxseal_agent::Withdrawal;
+use waxseal_ca::LiveTls;
+use waxseal_manager::JoinCluster;
+use waxseal_raft_store::PRIVATE_FILE_MODE;
+
+use crate::{
+    context::DaemonContext, files::data_root::remove_durably, member::local_manager::LocalManager,
+};
+
+/// An empty file in the state directory. It exists from just before the request to become a voter
+/// until the running manager has had a response from the leader, or is demoted.
+const VOTE_REQUESTED: &str = "vote-requested";
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The state that a manager's join shares with `swarm leave`.
+#[derive(Default)]
+pub(crate) struct RaftJoin {
+    /// Held while the node leaves, which blocks its first request to become a voter. Stores the time
+    /// when leaving was last rejected because of the join.
+    pub(crate) leaving: Mutex<Option<Instant>>,
+    /// The identity of the joining manager.
+    pub(crate) tls: SyncMutex<Weak<LiveTls>>,
+}
+
+impl DaemonContext {
+    pub(crate) fn has_vote_request(&self) -> bool {
+        self.root.swarm().join(VOTE_REQUESTED).exists()
+    }
+
+    fn record_vote_request(&self) -> io::Result<()> {
+        let leaving = self.raft_join.leaving.try_lock();
+        if leaving.is_err() && !self.has_vote_request() {
+            return Err(io::Error::other("the node is leaving the swarm"));
+        }
+        let swarm = self.root.swarm();
+        let mut options = OpenOptions::new();
+        options
+            .create(true)
+            .truncate(true)
+            .write(true)
+            .mode(PRIVATE_FILE_MODE);
+        options.open(swarm.join(VOTE_REQUESTED))?;
+        self.config.disk.sync_dir(&swarm)
+    }
+
+    /// Asks the managers to undo this node's join. Returns true once they have removed the node.
+    pub(crate) async fn withdraw_join(&self, tls: &LiveTls) -> bool {
+        let Ok(file) = self.node_file() else {
+            return false;
+        };
+        Withdrawal::for_node(tls, file.other_managers(), &self.clock)
+            .withdraw()
+            .await
+    }
+}
+
+impl LocalManager {
+    pub(super) fn track_join(&self, join: &mut JoinCluster) {
+        let context = Arc::clone(&self.context);
+        *context.raft_join.tls.lock() = Arc::downgrade(&self.tls);
+        join.record_vote_request = Arc::new(move || context.record_vote_request());
+    }
+
+    /// Removes the record of the request to become a voter once its outcome is certain.
+    pub(super) async fn confirm_join(&self) {
+        if !self.context.has_vote_request() {
+            return;
+        }
+        let is_certain = match self.manager() {
+            Some(manager) => {
+                let read = tokio::time::timeout(CONFIRM_TIMEOUT, manager.linearize()).await;
+                matches!(read, Ok(Ok(())))
+            }
+            None => !self.is_manager(),
+        };
+        if is_certain && let Err(error) = remove_durably(&self.context.root.swarm(), VOTE_REQUESTED)
+        {
+            tracing::debug!(%error, "failed to record that the join is complete; retrying");
+        }
+    }
+}
