@@ -2,7 +2,8 @@
 
 use std::io;
 
-use waxseal_client::{AddressError, Error, Socket};
+use waxseal_api_types::ErrorReason;
+use waxseal_client::{AddressError, Error, Socket, without_rpc_prefix};
 pub(crate) use waxseal_cluster::chain_text as chain;
 
 /// Exit codes, as listed in `waxseal --help`.
@@ -79,7 +80,11 @@ impl From<Error> for Failure {
     fn from(error: Error) -> Failure {
         let message = chain(&error);
         let (exit, hint) = match error {
-            Error::Rejected { status, message } => return failure_from_response(status, &message),
+            Error::Rejected {
+                status,
+                message,
+                reason,
+            } => return with_reason(failure_from_response(status, &message), reason),
             Error::Connect(socket, error) => return unreachable(&socket, &error),
             Error::InvalidRequest(message) => return Failure::usage(message),
             Error::AfterChange(error) => {
@@ -170,14 +175,40 @@ pub(crate) fn runtime_failure(error: &io::Error) -> Failure {
         .hint("check the limits on open files and processes with `ulimit -a`")
 }
 
+/// Rewords an error, or adds a missing hint, based on the reason that the daemon gave.
+fn with_reason(failure: Failure, reason: Option<ErrorReason>) -> Failure {
+    let Some(reason) = reason else {
+        return failure;
+    };
+    match reason {
+        ErrorReason::Locked => Failure::new(Exit::Locked, "this manager is locked and cannot read its Raft log").hint(
+            "run `waxseal unlock` and enter the unlock key; to print the key, run `waxseal swarm \
+             unlock-key` on an unlocked manager",
+        ),
+        ErrorReason::NoLeader => Failure::refused("the cluster has no leader because too few managers are online")
+            .hint("run `waxseal manager ls` to see which managers are down, and start them"),
+        ErrorReason::ManagerLeftBehind => Failure::refused(
+            "this manager is no longer part of the swarm, which can happen after `waxseal swarm \
+             init --force-new-cluster`",
+        )
+        .hint("run `waxseal swarm leave --force` on this node, then join it again"),
+        _ if failure.hint.is_some() => failure,
+        ErrorReason::JoinTokenInvalid => failure.hint("run `waxseal swarm join-token worker` on a manager to get the current token"),
+        ErrorReason::JoinRootMismatch => failure.hint(
+            "the token belongs to another cluster, or someone is intercepting the connection; get \
+             the token again from a manager of the intended cluster",
+        ),
+        ErrorReason::JoinUnreachable => failure.hint(
+            "check that the address is correct, the manager is running, and its port (2377) is open",
+        ),
+    }
+}
+
 /// Converts the daemon's error response to a clearer message with a hint.
 ///
 /// The recognized messages are the ones that Docker Engine uses.
 fn failure_from_response(status: http::StatusCode, text: &str) -> Failure {
-    let text = match text.split_once(" desc = ") {
-        Some((wrapper, text)) if wrapper.starts_with("rpc error: code = ") => text,
-        _ => text.trim(),
-    };
+    let text = without_rpc_prefix(text);
     for (start, exit, message, hint) in KNOWN_ERRORS {
         if text.starts_with(start) {
             let message = if message.is_empty() { text } else { message };
@@ -231,19 +262,12 @@ const HINTS: [(&str, &str); 8] = [
 ];
 
 /// Known responses: prefix, exit code, replacement message (empty keeps the original), and hint.
-const KNOWN_ERRORS: [(&str, Exit, &str, &str); 15] = [
+const KNOWN_ERRORS: [(&str, Exit, &str, &str); 13] = [
     (
         "page not found",
         Exit::Refused,
         "",
         "the daemon is probably older than this command; upgrade the daemon and restart it",
-    ),
-    (
-        "Swarm is encrypted and needs to be unlocked",
-        Exit::Locked,
-        "this manager is locked and cannot read its Raft log",
-        "run `waxseal unlock` and enter the unlock key; to print the key, run `waxseal swarm \
-         unlock-key` on an unlocked manager",
     ),
     (
         "Swarm is encrypted and locked",
@@ -296,12 +320,6 @@ const KNOWN_ERRORS: [(&str, Exit, &str, &str); 15] = [
          --force`",
     ),
     (
-        "The swarm does not have a leader",
-        Exit::Refused,
-        "the cluster has no leader because too few managers are online",
-        "run `waxseal manager ls` to see which managers are down, and start them",
-    ),
-    (
         "swarm could not be unlocked: invalid key provided",
         Exit::Refused,
         "this is not the unlock key for this manager",
@@ -338,8 +356,7 @@ mod tests {
 
     #[test]
     fn a_locked_manager_has_its_own_exit_code() {
-        let text = "Swarm is encrypted and needs to be unlocked before it can be used. Please use \"docker swarm unlock\" to unlock it.";
-        let failure = failure_from_response(StatusCode::SERVICE_UNAVAILABLE, text);
+        let failure = with_reason(Failure::refused("any text"), Some(ErrorReason::Locked));
         assert_eq!(failure.exit, Exit::Locked);
         assert!(
             failure

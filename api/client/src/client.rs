@@ -11,7 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use http::{HeaderValue, Method, Request, StatusCode, header};
+use http::{HeaderValue, Method, Request, StatusCode, header, response::Parts};
 use http_body_util::{BodyExt, Full, Limited, combinators::BoxBody};
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
@@ -22,7 +22,7 @@ use tokio::{
     time::timeout,
 };
 
-use crate::{error::Error, socket::Socket, tls};
+use crate::{error::Error, reason, socket::Socket, tls};
 use waxseal_api_types::ProblemDetails;
 
 /// Connection timeout. A socket accepts immediately unless its daemon is hung.
@@ -170,13 +170,13 @@ impl Client {
     }
 
     async fn checked_body(&self, response: http::Response<Incoming>) -> Result<Incoming, Error> {
-        let status = response.status();
-        if status.is_success() {
-            Ok(response.into_body())
+        let (head, body) = response.into_parts();
+        if head.status.is_success() {
+            Ok(body)
         } else {
             Err(decode_error_response(
-                status,
-                &self.collect_body(response.into_body()).await?,
+                &head,
+                &self.collect_body(body).await?,
             ))
         }
     }
@@ -189,12 +189,12 @@ impl Client {
     ) -> Result<T, Error> {
         let request = Request::post(path);
         let response = self.send_request(request, path, body).await?;
-        let status = response.status();
-        let answer = self.collect_body(response.into_body()).await?;
-        if status.is_success() {
+        let (head, body) = response.into_parts();
+        let answer = self.collect_body(body).await?;
+        if head.status.is_success() {
             parse(path, &answer)
         } else {
-            Err(self.rejection(path, status, &answer))
+            Err(self.rejection(path, &head, &answer))
         }
     }
 
@@ -208,18 +208,18 @@ impl Client {
         let is_read = method.is_safe();
         let answered = timeout(RESPONSE_TIMEOUT, async {
             let response = self.send(method, path, body, credentials).await?;
-            let status = response.status();
-            Ok((status, self.collect_body(response.into_body()).await?))
+            let (head, body) = response.into_parts();
+            Ok((head, self.collect_body(body).await?))
         });
         let error = match answered.await {
-            Ok(Ok((status, answer))) if status.is_success() => {
+            Ok(Ok((head, answer))) if head.status.is_success() => {
                 self.has_changed.fetch_or(!is_read, Ordering::Relaxed);
                 return Ok(answer);
             }
-            Ok(Ok((status, answer))) if status.is_client_error() => {
-                return Err(self.rejection(path, status, &answer));
+            Ok(Ok((head, answer))) if head.status.is_client_error() => {
+                return Err(self.rejection(path, &head, &answer));
             }
-            Ok(Ok((status, answer))) => self.rejection(path, status, &answer),
+            Ok(Ok((head, answer))) => self.rejection(path, &head, &answer),
             Ok(Err(error)) => error,
             Err(_) => Error::Timeout(self.socket.clone(), RESPONSE_TIMEOUT),
         };
@@ -231,9 +231,9 @@ impl Client {
         Err(error)
     }
 
-    fn rejection(&self, path: &str, status: StatusCode, answer: &[u8]) -> Error {
-        if !is_from_plain_engine(path, status, answer) {
-            return decode_error_response(status, answer);
+    fn rejection(&self, path: &str, head: &Parts, answer: &[u8]) -> Error {
+        if !is_from_plain_engine(path, head.status, answer) {
+            return decode_error_response(head, answer);
         }
         Error::PlainEngine(self.socket.clone())
     }
@@ -345,14 +345,18 @@ fn is_from_plain_engine(path: &str, status: StatusCode, answer: &[u8]) -> bool {
         && body.problem.detail.is_empty()
 }
 
-fn decode_error_response(status: StatusCode, answer: &[u8]) -> Error {
+fn decode_error_response(head: &Parts, answer: &[u8]) -> Error {
     let body: ErrorBody = serde_json::from_slice(answer).unwrap_or_default();
     let message = if body.message.is_empty() {
         body.problem.detail
     } else {
         body.message
     };
-    Error::Rejected { status, message }
+    Error::Rejected {
+        status: head.status,
+        reason: reason::from_response(&head.headers, &message),
+        message,
+    }
 }
 
 /// Percent-encodes a name or ID as a single path segment.
@@ -384,6 +388,11 @@ pub fn filters(filters: &[(&str, &[&str])]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn head(status: StatusCode) -> Parts {
+        let response = http::Response::builder().status(status).body(());
+        response.unwrap().into_parts().0
+    }
 
     #[tokio::test]
     async fn a_failed_read_says_that_an_earlier_change_took_effect() {
@@ -436,16 +445,18 @@ mod tests {
 
     #[test]
     fn problem_documents_and_engine_errors_look_the_same() {
-        let engine =
-            decode_error_response(StatusCode::NOT_FOUND, br#"{"message":"node x not found"}"#);
+        let engine = decode_error_response(
+            &head(StatusCode::NOT_FOUND),
+            br#"{"message":"node x not found"}"#,
+        );
         let problem = decode_error_response(
-            StatusCode::NOT_FOUND,
+            &head(StatusCode::NOT_FOUND),
             br#"{"title":"t","detail":"node x not found"}"#,
         );
         assert!(engine.to_string().ends_with("node x not found"));
         assert_eq!(engine.to_string(), problem.to_string());
         assert!(
-            decode_error_response(StatusCode::NOT_FOUND, b"<html>")
+            decode_error_response(&head(StatusCode::NOT_FOUND), b"<html>")
                 .to_string()
                 .contains("404")
         );

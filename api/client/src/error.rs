@@ -3,6 +3,7 @@
 use std::{io, time::Duration};
 
 use http::StatusCode;
+use waxseal_api_types::ErrorReason;
 
 use crate::socket::{Socket, TcpAddress};
 
@@ -16,6 +17,8 @@ pub enum Error {
         status: StatusCode,
         /// The daemon's explanation. Empty if the response has none.
         message: String,
+        /// The cause, for errors that clients act on.
+        reason: Option<ErrorReason>,
     },
     /// A request for one of Waxseal's own routes went to a Docker Engine.
     #[error("{0} is a Docker Engine socket, not a Waxseal daemon socket")]

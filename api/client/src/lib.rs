@@ -7,9 +7,11 @@
 
 mod client;
 mod error;
+mod reason;
 mod socket;
 mod tls;
 
 pub use client::{Client, StreamingBody, filters, next_body_chunk, segment};
 pub use error::Error;
+pub use reason::without_rpc_prefix;
 pub use socket::{AddressError, DEFAULT_SOCKET, Socket, TcpAddress};

@@ -1,5 +1,6 @@
 //! Errors from requests to the cluster state and the local node.
 
+use waxseal_api_types::ErrorReason;
 use waxseal_cluster::Refusal;
 
 /// Error from a cluster request.
@@ -60,4 +61,15 @@ pub enum ClusterError {
     /// Any other error, reported as HTTP 500.
     #[error("{0}")]
     Internal(String),
+    /// An error with a reason that clients can act on.
+    #[error("{1}")]
+    WithReason(ErrorReason, Box<ClusterError>),
+}
+
+impl ClusterError {
+    /// Adds a reason without changing the error's status or message.
+    #[must_use]
+    pub fn because(self, reason: ErrorReason) -> ClusterError {
+        ClusterError::WithReason(reason, Box::new(self))
+    }
 }

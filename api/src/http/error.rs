@@ -11,7 +11,7 @@ use axum::{
 use http::{HeaderValue, StatusCode, header::CONTENT_TYPE};
 use serde::Serialize;
 use serde_json::{Value, json};
-use waxseal_api_types::ProblemDetails;
+use waxseal_api_types::{ErrorReason, ProblemDetails};
 use waxseal_cluster::{Lookup, Refusal};
 
 use crate::{
@@ -94,6 +94,7 @@ pub(crate) struct ApiError {
     pub(crate) message: String,
     /// True if the audit log should record this error.
     is_denial: bool,
+    reason: Option<ErrorReason>,
 }
 
 impl ApiError {
@@ -102,6 +103,7 @@ impl ApiError {
             status,
             message: message.into(),
             is_denial: false,
+            reason: None,
         }
     }
     /// Returns a 400 error without the RPC wrapper, for errors in the HTTP layer.
@@ -116,7 +118,15 @@ impl ApiError {
         self.is_denial = true;
         self
     }
+    fn because(mut self, reason: ErrorReason) -> ApiError {
+        self.reason = Some(reason);
+        self
+    }
     fn mark(self, mut response: Response) -> Response {
+        if let Some(reason) = self.reason {
+            let value = HeaderValue::from_static(reason.as_str());
+            response.headers_mut().insert(ErrorReason::HEADER, value);
+        }
         if self.is_denial {
             response.extensions_mut().insert(Denial(self.message));
         }
@@ -220,7 +230,7 @@ impl From<ClusterError> for ApiError {
             ClusterError::NotInSwarm => ApiError::unavailable(NOT_A_MANAGER),
             ClusterError::NotManager => ApiError::unavailable(WORKER),
             ClusterError::Preparing => ApiError::unavailable(PREPARING),
-            ClusterError::Locked => ApiError::unavailable(LOCKED),
+            ClusterError::Locked => ApiError::unavailable(LOCKED).because(ErrorReason::Locked),
             ClusterError::CertificatesExpired => ApiError::unavailable(EXPIRED),
             ClusterError::AlreadyInSwarm => ApiError::unavailable(ALREADY_PART),
             ClusterError::NotLocked => ApiError::new(StatusCode::CONFLICT, "swarm is not locked"),
@@ -232,13 +242,16 @@ impl From<ClusterError> for ApiError {
             ClusterError::MalformedUnlockKey => ApiError::bad_request("invalid key string"),
             ClusterError::LeaveRefused(text) => ApiError::unavailable(text),
             ClusterError::JoinTimeout => ApiError::unavailable(JOIN_TIMEOUT),
-            ClusterError::NoLeader => ApiError::rpc(Code::Unknown, NO_LEADER),
+            ClusterError::NoLeader => {
+                ApiError::rpc(Code::Unknown, NO_LEADER).because(ErrorReason::NoLeader)
+            }
             ClusterError::Storage(text) => ApiError::internal(text),
             ClusterError::Refused(refusal) => refusal.into(),
             ClusterError::InvalidArgument(text) => ApiError::bad_request(text),
             ClusterError::NotImplemented(text) => ApiError::not_implemented(text),
             ClusterError::Unavailable(text) => ApiError::unavailable(text),
             ClusterError::Internal(text) => ApiError::internal(text),
+            ClusterError::WithReason(reason, error) => ApiError::from(*error).because(reason),
         }
     }
 }

@@ -23,6 +23,7 @@ pub mod join_tokens;
 pub mod managers;
 pub mod networks;
 pub mod nodes;
+mod reason;
 pub mod sources;
 pub mod status;
 pub mod takeover;
@@ -32,6 +33,7 @@ pub mod versions;
 mod warning;
 
 pub use access::{audit, identity, stacks, users};
+pub use reason::ErrorReason;
 pub use values::{Base64, Concealed, DateTime, LINE_ENDS};
 pub use warning::{Warning, WarningCode};
 

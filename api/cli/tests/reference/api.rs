@@ -19,6 +19,10 @@ curl --unix-socket /run/waxseal/waxseal.sock http://localhost/waxseal/v1/status
 `GET /waxseal/v1/openapi.json` returns an OpenAPI 3.1 document for all of these routes. Errors from
 `/waxseal/v1` are problem documents (RFC 9457), with the message in `detail`. The other routes
 return Docker's `{\"message\": \"...\"}`.
+
+Some errors also have a `Waxseal-Reason` header, which programs should use instead of the message.
+Its value is `locked`, `no_leader`, `manager_left_behind`, `join_token_invalid`,
+`join_root_mismatch`, or `join_unreachable`. Ignore values that you don't recognize.
 ";
 
 pub(crate) fn page(document: &Value) -> String {

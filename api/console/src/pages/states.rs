@@ -2,7 +2,7 @@
 
 use http::StatusCode;
 use maud::{Markup, html};
-use waxseal_api_types::{managers::Managers, status::NodeStatus};
+use waxseal_api_types::{ErrorReason, managers::Managers, status::NodeStatus};
 use waxseal_client::Error;
 
 use crate::{
@@ -78,9 +78,14 @@ fn status_command(cx: &Context) -> Markup {
     html! { p { "Run this on the manager's host." } (shell("waxseal status")) }
 }
 
-/// Explains a failed request. Docker's routes have no error codes, but their messages are fixed.
+/// Explains a failed request.
 pub(super) fn failed(cx: &Context, error: &Error) -> Response {
-    let Error::Rejected { status, message } = error else {
+    let Error::Rejected {
+        status,
+        message,
+        reason,
+    } = error
+    else {
         let cause = std::error::Error::source(error).map(ToString::to_string);
         let body = html! {
             (sentence(&error.to_string()))
@@ -93,14 +98,14 @@ pub(super) fn failed(cx: &Context, error: &Error) -> Response {
     match *status {
         StatusCode::NOT_FOUND => not_found(message),
         StatusCode::FORBIDDEN => state(*status, "lock", "Access denied", sentence(message)),
-        _ if message.contains("needs to be unlocked") => {
+        _ if *reason == Some(ErrorReason::Locked) => {
             let body = html! {
                 p { "Tasks keep running. An administrator must unlock the manager on its host:" }
                 (shell("waxseal unlock"))
             };
             outage("lock", LOCKED, body)
         }
-        _ if message.contains("does not have a leader") => {
+        _ if *reason == Some(ErrorReason::NoLeader) => {
             let body = html! { p { (NO_QUORUM_EFFECT) } (status_command(cx)) };
             outage("bad", NO_QUORUM, body)
         }

@@ -6,6 +6,7 @@ use tokio::{sync::oneshot, task::JoinHandle};
 use tokio_util::sync::CancellationToken;
 use waxseal_agent::{JoinError, Joined, Withdrawal};
 use waxseal_api::{ClusterError, JoinRequest};
+use waxseal_api_types::ErrorReason;
 use waxseal_autolock::{KeyFile, KeyFileHeader, LocalNodeEvent, UnlockState};
 use waxseal_ca::{NodeCredentials, Role, TrustBundle};
 use waxseal_cluster::chain_text;
@@ -180,7 +181,8 @@ async fn begin(
     // Validate the request before contacting any manager.
     Addresses::from_join_request(context, &request)?;
     if request.join_token.is_empty() {
-        return Err(ClusterError::InvalidArgument(NO_TOKEN.to_owned()));
+        return Err(ClusterError::InvalidArgument(NO_TOKEN.to_owned())
+            .because(ErrorReason::JoinTokenInvalid));
     }
     context.take_data_path(&request.data_path_addr)?;
     let remotes: Vec<String> = request
@@ -360,7 +362,16 @@ fn join_error(error: &JoinError) -> ClusterError {
     let text = error.to_string();
     match error {
         JoinError::NoRemotes => ClusterError::InvalidArgument(text),
-        JoinError::Unreachable(_) => ClusterError::Unavailable(text),
+        JoinError::Token(waxseal_ca::TokenError::BundleMismatch { .. }) => {
+            ClusterError::Internal(text).because(ErrorReason::JoinRootMismatch)
+        }
+        JoinError::Token(_) => ClusterError::Internal(text).because(ErrorReason::JoinTokenInvalid),
+        JoinError::Unreachable(error) if error.is_certificate_failure() => {
+            ClusterError::Unavailable(text)
+        }
+        JoinError::Unreachable(_) => {
+            ClusterError::Unavailable(text).because(ErrorReason::JoinUnreachable)
+        }
         JoinError::Certificate(_) | JoinError::ManagerToken { .. } => {
             ClusterError::InvalidArgument(text)
         }

@@ -20,6 +20,7 @@ use tokio::{sync::Mutex, task::JoinHandle};
 use tokio_util::sync::CancellationToken;
 use waxseal_agent::Found;
 use waxseal_api::{ClusterError, RestoreRequest, Restored};
+use waxseal_api_types::ErrorReason;
 use waxseal_autolock::{CollectedShares, LocalNodeEvent, LocalNodeState};
 use waxseal_cluster::{chain_text, objects::TaskStatus};
 use waxseal_manager::Manager;
@@ -332,7 +333,8 @@ impl Daemon {
             (Some(_), LocalNodeState::Active) if view.is_left_behind() => {
                 Err(ClusterError::Unavailable(format!(
                     "The swarm does not have a leader for this manager: {LEFT_BEHIND}"
-                )))
+                ))
+                .because(ErrorReason::ManagerLeftBehind))
             }
             (Some(manager), LocalNodeState::Active) => match manager.raft.held_elsewhere() {
                 None => Ok(manager),

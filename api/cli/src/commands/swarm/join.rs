@@ -67,7 +67,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         join_token: &token,
         availability: &args.availability,
     };
-    enter(client, &join).await.map_err(with_join_hint)?;
+    enter(client, &join).await?;
     let local = SwarmInfo::read(client).await?;
     let role = if local.control_available {
         "manager"
@@ -78,23 +78,4 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         "this node ({}) has joined as a {role}",
         shown(&local.node_id)
     ))
-}
-
-/// Adds a hint to a join error by matching Docker Engine's messages.
-fn with_join_hint(failure: Failure) -> Failure {
-    if failure.hint.is_some() {
-        return failure;
-    }
-    let message = failure.message.as_str();
-    let hint = if message.contains("join token") {
-        "run `waxseal swarm join-token worker` on a manager to get the current token"
-    } else if message.contains("does not match fingerprint") {
-        "the token belongs to another cluster, or someone is intercepting the connection; get the \
-         token again from a manager of the intended cluster"
-    } else if message.contains("connection refused") || message.contains("onnection error") {
-        "check that the address is correct, the manager is running, and its port (2377) is open"
-    } else {
-        return failure;
-    };
-    failure.hint(hint)
 }

@@ -57,6 +57,8 @@ fn former_managers_begin_no_second_swarm() -> Result<()> {
                     refused.contains("this manager is no longer part of the swarm"),
                     "{refused}"
                 );
+                let shown = group.nodes[index].cli.fails(&["secret", "ls"])?;
+                ensure!(shown.contains("no longer part of the swarm"), "{shown}");
                 group.nodes[index].kill();
             }
             for id in ids.iter().filter(|_| round == 0) {
