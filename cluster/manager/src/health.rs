@@ -219,6 +219,9 @@ impl RaftNode {
             .filter(|member| member.raft_id != self.me.raft_id && !member.reachable)
             .filter_map(|member| name(member.raft_id))
             .collect();
+        let is_writable = |id: &RaftId| members.iter().any(|it| it.raft_id == *id && it.writable);
+        let others_can_write = *self.leader.borrow() != Leader::None
+            && self.with_quorum(|quorum| quorum.is_reached(is_writable));
         let former_leader = former_leader.map(|node_id| {
             let name = core.read(|state| Some(hostname(state.node(&node_id)?).to_owned()));
             let name = name.filter(|name| !name.is_empty()).unwrap_or(node_id);
@@ -238,9 +241,12 @@ impl RaftNode {
                     Condition::Recreated(by) => {
                         Some(describe_peer_condition(condition, &name(by)?))
                     }
-                    _ if raft_id == self.me.raft_id => {
-                        Some(describe_own_condition(condition, is_stored, &others))
-                    }
+                    _ if raft_id == self.me.raft_id => Some(describe_own_condition(
+                        condition,
+                        is_stored,
+                        others_can_write,
+                        &others,
+                    )),
                     _ => Some(describe_peer_condition(condition, &name(raft_id)?)),
                 };
                 let kind = match condition {
@@ -273,7 +279,17 @@ pub(crate) fn is_disk_condition(condition: &Condition) -> bool {
 
 /// Describes one of this manager's problems and how to fix it. `is_stored` means that a voter
 /// still has the cluster's data on disk.
-fn describe_own_condition(condition: Condition, is_stored: bool, others: &[String]) -> String {
+fn describe_own_condition(
+    condition: Condition,
+    is_stored: bool,
+    others_can_write: bool,
+    others: &[String],
+) -> String {
+    let effect = if others_can_write {
+        "this manager cannot store changes, so use another manager"
+    } else {
+        "you cannot make changes"
+    };
     match condition {
         Condition::RolledBack(upto) => format!(
             "this manager's disk was restored from an older copy, so its Raft log is missing \
@@ -297,16 +313,14 @@ fn describe_own_condition(condition: Condition, is_stored: bool, others: &[Strin
              join the others again; to discard its data, run `docker swarm leave --force` here \
              and join it again"
         ),
-        Condition::DiskFull => {
-            "the disk of this manager's Raft log is full: you cannot make changes until you free \
-             up space under the data root"
-                .to_owned()
-        }
-        Condition::DiskFails => {
-            "cannot create files on the disk that holds this manager's Raft log: you cannot make \
-             changes until you repair the disk"
-                .to_owned()
-        }
+        Condition::DiskFull => format!(
+            "the disk of this manager's Raft log is full: {effect} until you free up space under \
+             the data root"
+        ),
+        Condition::DiskFails => format!(
+            "cannot create files on the disk that holds this manager's Raft log: {effect} until \
+             you repair the disk"
+        ),
         Condition::LogRemoved if !is_stored => format!(
             "this manager's Raft log files were removed or replaced while it was running, so it \
              cannot acknowledge changes. {DO_NOT_RESTART}"

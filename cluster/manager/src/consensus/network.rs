@@ -55,6 +55,10 @@ const PIECES_AHEAD: usize = 4;
 const PIECE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for a member to sync, read, and decode a complete snapshot.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(120);
+/// Pause after a member has no space for a snapshot. It doubles after each rejection, because every
+/// attempt sends the snapshot from the start and fills the member's disk again.
+const FIRST_SNAPSHOT_PAUSE: Duration = Duration::from_secs(1);
+const MAX_SNAPSHOT_PAUSE: Duration = Duration::from_secs(15);
 
 type RpcError = RPCError<RaftId, Member, RaftError<RaftId>>;
 type AppendResult = Result<AppendEntriesResponse<RaftId>, RpcError>;
@@ -90,6 +94,8 @@ pub(crate) struct Client {
     /// Cancels a pending commit notification when dropped.
     note: Option<DropGuard>,
     large: Option<LargeAppend>,
+    /// How long to wait if the member has no space for the next snapshot.
+    snapshot_pause: Duration,
 }
 
 /// An append with one large entry. It continues after openraft's timeout, because the entry can't
@@ -194,6 +200,7 @@ impl Client {
             taken: None,
             note: None,
             large: None,
+            snapshot_pause: FIRST_SNAPSHOT_PAUSE,
         }
     }
 
@@ -325,7 +332,7 @@ impl Client {
     }
 
     async fn send_snapshot(
-        &self,
+        &mut self,
         vote: Vote<RaftId>,
         snapshot: Snapshot<TypeConfig>,
     ) -> Result<SnapshotResponse<RaftId>, StreamingError<TypeConfig, Fatal<RaftId>>> {
@@ -359,7 +366,16 @@ impl Client {
                 Err(status) => Err(status),
             },
         };
+        // openraft's own backoff can't do this, because each successful heartbeat resets it.
+        if answer
+            .as_ref()
+            .is_err_and(|status| status.code() == Code::ResourceExhausted)
+        {
+            tokio::time::sleep(self.snapshot_pause).await;
+            self.snapshot_pause = (self.snapshot_pause * 2).min(MAX_SNAPSHOT_PAUSE);
+        }
         let answer = answer.map_err(lost)?.into_inner();
+        self.snapshot_pause = FIRST_SNAPSHOT_PAUSE;
         let vote = codec::vote_in(answer.vote).map_err(lost)?;
         Ok(SnapshotResponse::new(vote))
     }

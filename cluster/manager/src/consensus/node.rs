@@ -273,6 +273,11 @@ impl RaftNode {
         self.leader.subscribe()
     }
 
+    /// Returns true if a leader or a quorum has been in contact since this manager started.
+    pub fn has_met_quorum(&self) -> bool {
+        self.lease.had_leader() || self.lease.has_former_log()
+    }
+
     /// Returns the number of log entries that haven't been applied yet.
     pub fn lag(&self) -> u64 {
         let metrics = self.raft.metrics();

@@ -28,8 +28,8 @@ use waxseal_wire::{
     waxseal::{
         AppendRequest, AppendResponse, BeatRequest, BeatResponse, CampaignRequest,
         CampaignResponse, JoinRequest, JoinResponse, MoveRequest, ProbeRequest, ProbeResponse,
-        RaftHeader, SnapshotRequest, VoteRequest as VoteMessage, VoteResponse, raft_server,
-        snapshot_request::Part,
+        RaftHeader, ReachRequest, ReachResponse, SnapshotRequest, VoteRequest as VoteMessage,
+        VoteResponse, raft_server, snapshot_request::Part,
     },
 };
 
@@ -502,6 +502,15 @@ impl raft_server::Raft for RaftService {
             Status::failed_precondition(format!("this manager cannot run for election ({why:?})"))
         })?;
         Ok(Response::new(CampaignResponse {}))
+    }
+
+    async fn reach(
+        &self,
+        request: Request<ReachRequest>,
+    ) -> Result<Response<ReachResponse>, Status> {
+        self.admit(&request, request.get_ref().header.as_ref(), Call::Leader)?;
+        let voters = self.raft_node.callable_voters().await;
+        Ok(Response::new(ReachResponse { voters }))
     }
 
     async fn probe(

@@ -71,6 +71,7 @@ impl RaftNode {
                 self.lease.lead(leads.then_some(view.vote));
                 let mut voters = membership.membership().voter_ids();
                 let is_alone = voters.all(|id| id == self.me.raft_id);
+                self.lease.set_only_voter(is_alone);
                 (leads, is_alone, view.vote.leader_id.term)
             };
             // Discard results from other terms.
@@ -194,8 +195,8 @@ impl RaftNode {
         self.with_quorum(|quorum| self.lease.has_right_time(quorum))
     }
 
-    /// Transfers leadership whenever this leader's disk is too slow or full, or its clock is wrong.
-    /// Runs until `stopped` is canceled.
+    /// Transfers leadership whenever this leader's disk is too slow or full, its clock is wrong, or
+    /// another voter is better connected. Runs until `stopped` is canceled.
     pub(crate) async fn transfer_if_unfit(self, stopped: CancellationToken) {
         let keeping = async {
             loop {
@@ -234,7 +235,8 @@ impl RaftNode {
                 }
             }
         };
-        stopped.run_until_cancelled(keeping).await;
+        let both = futures::future::join(keeping, self.transfer_if_poorly_connected());
+        stopped.run_until_cancelled(both).await;
     }
 
     /// Returns the Raft members, including learners. Reachability is only accurate on the leader.

@@ -57,6 +57,9 @@ struct State {
     /// Last committed entry, as reported by leaders.
     committed: Option<LogId<RaftId>>,
     former_log: Option<PreviousLog>,
+    /// The current members, once they are known.
+    members: Option<Vec<RaftId>>,
+    is_only_voter: bool,
 }
 
 #[derive(Debug)]
@@ -142,6 +145,8 @@ impl LeaderLease {
             matched: BTreeMap::new(),
             committed: None,
             former_log: None,
+            members: None,
+            is_only_voter: false,
         })))
     }
 
@@ -318,13 +323,33 @@ impl LeaderLease {
         own: OffsetDateTime,
         at: Instant,
     ) {
-        if let Some(leading) = &mut self.0.lock().leading {
+        let state = &mut *self.0.lock();
+        // A response can arrive after its sender was removed.
+        let is_member = state
+            .members
+            .as_ref()
+            .is_none_or(|all| all.contains(&member));
+        if is_member && let Some(leading) = &mut state.leading {
             leading.ahead.insert(member, theirs - own);
+            if state.is_only_voter {
+                return;
+            }
             if leading.has_jumped(own, at) {
                 leading.jumped = true
             } else {
                 leading.compared = Some((own, at))
             }
+        }
+    }
+
+    /// Records whether this manager is the only voter. The only voter keeps leading after a clock
+    /// jump, because no other manager can take over.
+    pub(crate) fn set_only_voter(&self, is_only_voter: bool) {
+        let mut state = self.0.lock();
+        state.is_only_voter = is_only_voter;
+        if is_only_voter && let Some(leading) = &mut state.leading {
+            leading.compared = None;
+            leading.jumped = false;
         }
     }
 
@@ -357,7 +382,7 @@ impl LeaderLease {
             return None;
         }
         let mut ahead: Vec<_> = leading.ahead.values().copied().collect();
-        if ahead.len() < WITNESSES {
+        if state.is_only_voter || ahead.len() < WITNESSES {
             return Some(true);
         }
         ahead.sort_unstable();
@@ -438,6 +463,7 @@ impl LeaderLease {
 
     pub(crate) fn retain(&self, members: &[RaftId]) {
         let mut state = self.0.lock();
+        state.members = Some(members.to_vec());
         state.matched.retain(|id, _| members.contains(id));
         state.answered.retain(|id, _| members.contains(id));
         if let Some(leading) = &mut state.leading {

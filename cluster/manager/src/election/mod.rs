@@ -2,6 +2,7 @@
 
 pub(crate) mod candidate;
 pub(crate) mod clock;
+mod connectivity;
 pub(crate) mod disk_space;
 pub(crate) mod leader;
 pub(crate) mod lease;

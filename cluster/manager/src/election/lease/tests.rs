@@ -278,4 +278,23 @@ fn the_clocks_of_removed_managers_do_not_count() {
     assert_eq!(lease.has_right_time(&quorum), Some(false));
     lease.retain(&[1, 2, 3]);
     assert_eq!(lease.has_right_time(&quorum), Some(true));
+
+    for late in [4, 5, 6] {
+        lease.clock(late, own + time::Duration::HOUR, own, now);
+    }
+    assert_eq!(lease.has_right_time(&quorum), Some(true));
+}
+
+#[test]
+fn the_only_voter_ignores_clock_jumps_even_if_it_has_a_learner() {
+    let (lease, now) = lease();
+    let before = OffsetDateTime::UNIX_EPOCH;
+    let after = before + time::Duration::DAY;
+    lease.lead(Some(led(4, 1)));
+    for is_only_voter in [false, true] {
+        lease.set_only_voter(is_only_voter);
+        lease.clock(2, before, before, now);
+        lease.clock(2, before, after, now);
+        assert_eq!(lease.clock_jumped(after, now), !is_only_voter);
+    }
 }

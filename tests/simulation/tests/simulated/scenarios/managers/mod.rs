@@ -1,11 +1,13 @@
 //! Tests manager failures and membership changes.
 
 mod clocks;
+mod connectivity;
 mod copies;
 mod deleted_log;
 mod demotions;
 mod faults;
 mod forced;
+mod full_follower;
 mod group;
 mod joins;
 mod levels;
