@@ -20,6 +20,7 @@ mod error;
 mod forward;
 mod health;
 mod hello;
+mod late_requests;
 mod leader;
 mod log_broker;
 mod log_content;

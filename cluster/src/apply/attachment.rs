@@ -17,7 +17,7 @@ use crate::{
         State,
         address_book::subnet::{subnets, without_prefix},
         change::Change,
-        feature_level::ATTACHMENTS_LEVEL,
+        feature_level::{ATTACHMENTS_LEVEL, TRUST_LEVEL},
         meta::Stamp,
     },
 };
@@ -36,15 +36,15 @@ impl State {
         stamp: &Stamp,
     ) -> Result<Effect, Refusal> {
         let (network, node) = self.check_attachment(&op)?;
-        let asked = op.network.unwrap_or_default();
         let has_level = self.feature_level() >= ATTACHMENTS_LEVEL;
-        let is_replaced = |task: &&Arc<Task>| {
-            has_level
-                && attached_container(task) == Some(op.container_id.as_str())
-                && references::network_ids(task).any(|id| id == network.id)
-        };
-        let replaced = self.tasks_of_node(&node.id).filter(is_replaced);
-        let replaced: Vec<Arc<Task>> = replaced.cloned().collect();
+        let replaced = self.replaced_attachments(&op);
+        if let (Some(expected), Some(current)) = (&op.replaces, replaced.first())
+            && self.feature_level() >= TRUST_LEVEL
+            && *expected != current.id
+        {
+            return Err(Refusal::Stale);
+        }
+        let asked = op.network.unwrap_or_default();
         let mut addresses = Vec::new();
         // A fixed address must not move the allocation cursor. If it did, the next dynamic address
         // would be its neighbor, which the user probably wants for the next container.
@@ -97,6 +97,18 @@ impl State {
         }
         changes.push(attached);
         Ok(changes.into())
+    }
+
+    /// Returns the attachments that `op` would replace.
+    pub fn replaced_attachments(&self, op: &AttachContainer) -> Vec<Arc<Task>> {
+        let target = op.network.as_ref().map(|asked| asked.target.as_str());
+        let is_replaced = |task: &&Arc<Task>| {
+            self.feature_level() >= ATTACHMENTS_LEVEL
+                && attached_container(task) == Some(op.container_id.as_str())
+                && references::network_ids(task).any(|id| Some(id) == target)
+        };
+        let replaced = self.tasks_of_node(&op.node_id).filter(is_replaced);
+        replaced.cloned().collect()
     }
 
     pub(super) fn detach_container(&mut self, op: &DetachContainer) -> Result<Effect, Refusal> {

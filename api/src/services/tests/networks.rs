@@ -195,6 +195,7 @@ async fn an_attached_container_holds_its_network_and_is_no_task() {
     let id = create(&client, &back).await["Id"].clone();
     let node_id = cluster.add_worker("engine", false);
     let op = Op::AttachContainer(AttachContainer {
+        replaces: None,
         task_id: "attached".to_owned(),
         node_id: node_id.clone(),
         container_id: "c0ffee".to_owned(),

@@ -6,6 +6,7 @@ mod external;
 pub mod fuzz;
 mod health;
 mod issuer;
+pub(crate) mod lost_renewals;
 mod reclaim;
 mod records;
 mod refusals;

@@ -55,6 +55,7 @@ use crate::{
     context::Core,
     dispatcher::{RATE_LIMIT, try_record_call},
     error::{ProposeError, propose_status},
+    late_requests,
 };
 
 /// Maximum number of long-polling status calls from callers without a certificate. There is one for
@@ -200,7 +201,8 @@ impl Ca {
         if let Some(identity) = &peer.identity {
             let cluster_id = &self.core.cluster_id;
             self.core.read(|state| {
-                authorize::check_identity(state, cluster_id, now, identity).map(drop)
+                authorize::check_identity(state, cluster_id, now, identity)?;
+                late_requests::check_renewal(state, identity)
             })?;
             self.check_renewal_rate(&identity.node_id)?;
         }

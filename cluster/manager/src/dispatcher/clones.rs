@@ -17,7 +17,10 @@ use super::{
     service::Dispatcher,
     session::{Holder, SessionRequester},
 };
-use crate::ca::clones::{self, Sighting, held_elsewhere};
+use crate::{
+    ca::clones::{self, Sighting, held_elsewhere},
+    late_requests::CANCELLATION_WAIT,
+};
 
 /// Timeout for detecting that the session holder is gone. Nodes wait 5 s for a response.
 const HOLDER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -40,7 +43,13 @@ impl Dispatcher {
                 Ok(())
             };
         };
-        let until = Instant::now() + HOLDER_TIMEOUT;
+        let begun = Instant::now();
+        while holder.is_alive() && begun.elapsed() < CANCELLATION_WAIT {
+            sleep(POLL_INTERVAL).await;
+        }
+        // A single request could be the holder's own, delayed by the network. A copy keeps asking.
+        let is_repeated = holder.contest(&asker) == Holder::Alive;
+        let until = begun + HOLDER_TIMEOUT;
         let found = loop {
             match holder.contest(&asker) {
                 Holder::Unconfirmed if Instant::now() < until => sleep(POLL_INTERVAL).await,
@@ -49,7 +58,7 @@ impl Dispatcher {
         };
         match found {
             Holder::Gone if !self.is_known_clone(asker) => return Ok(()),
-            Holder::Alive => {
+            Holder::Alive if is_repeated => {
                 let sighting = Sighting {
                     node_id: identity.node_id.clone(),
                     serial: identity.serial.as_bytes().to_vec(),
@@ -58,7 +67,7 @@ impl Dispatcher {
                 };
                 clones::note(&self.core, sighting).await;
             }
-            Holder::Gone | Holder::Unconfirmed => {}
+            Holder::Gone | Holder::Unconfirmed | Holder::Alive => {}
         }
         Err(held_elsewhere(
             asker.node_id,
@@ -83,7 +92,7 @@ impl Dispatcher {
 
     /// Records a host that requests a session with a superseded certificate. A node always uses its
     /// latest certificate, so this host may be running on a disk copied before the renewal.
-    pub(super) fn record_superseded_use<T>(&self, request: &Request<T>) {
+    pub(super) async fn record_superseded_use<T: Sync>(&self, request: &Request<T>) {
         let Ok(peer) = Peer::from_request(request) else {
             return;
         };
@@ -107,6 +116,7 @@ impl Dispatcher {
             addr: peer.address.ip().to_canonical().to_string(),
             what: "it presented a certificate that has been replaced",
         };
+        sleep(CANCELLATION_WAIT).await;
         let core = self.core.clone();
         self.tasks
             .spawn(async move { clones::note(&core, sighting).await });

@@ -12,4 +12,4 @@ mod service;
 mod session;
 
 pub(crate) use service::{Dispatcher, notify, notify_all};
-pub(crate) use session::{RATE_LIMIT, Sessions, invalid_session, try_record_call};
+pub(crate) use session::{RATE_LIMIT, Session, Sessions, invalid_session, try_record_call};

@@ -1,7 +1,7 @@
 //! Batches a node's task status reports into as few Raft commands as possible.
 
 use std::{
-    collections::{BTreeMap, HashSet},
+    collections::{BTreeMap, BTreeSet, HashSet},
     future::Future,
     sync::Arc,
     time::Duration,
@@ -31,9 +31,12 @@ type Latest = BTreeMap<String, TaskReport>;
 /// Returns the reports that change the status of the node's own tasks, with text truncated and
 /// control characters escaped. Other reports are dropped silently, because an error would end the
 /// session and no-op reports don't belong in the log.
+///
+/// The status of an `unsettled` task is about to change, so a report that matches the state is kept.
 pub(super) fn changed_reports(
     state: &State,
     node_id: &str,
+    unsettled: &BTreeSet<String>,
     reports: impl Iterator<Item = TaskReport>,
 ) -> Vec<TaskReport> {
     let is_news = |mut report: TaskReport| {
@@ -45,7 +48,8 @@ pub(super) fn changed_reports(
         bound_task_status(status);
         let task = state.task(&report.task_id)?;
         restore_running_status(task, status);
-        (task.node_id == node_id && !has_same_status(task, status)).then_some(report)
+        let is_change = unsettled.contains(&report.task_id) || !has_same_status(task, status);
+        (task.node_id == node_id && is_change).then_some(report)
     };
     reports.filter_map(is_news).collect()
 }
@@ -112,6 +116,9 @@ pub(crate) struct Reports(Arc<Mutex<Queue>>);
 #[derive(Debug, Default)]
 struct Queue {
     waiting: Latest,
+    /// The tasks that were taken for writing since the last successful write. A write that fails
+    /// can still take effect later.
+    proposed: BTreeSet<String>,
     callers: Vec<Caller>,
     /// True while the writer is running. It checks the queue once more before it exits.
     writing: bool,
@@ -119,6 +126,17 @@ struct Queue {
 }
 
 impl Reports {
+    /// Returns the tasks that have a report that may not be applied yet.
+    pub(super) fn unsettled_tasks(&self) -> BTreeSet<String> {
+        let queue = self.0.lock();
+        queue
+            .waiting
+            .keys()
+            .chain(&queue.proposed)
+            .cloned()
+            .collect()
+    }
+
     /// Queues reports and waits until they are written, which happens at least `pause` after the
     /// node's previous command.
     pub(crate) async fn add<F>(
@@ -165,6 +183,9 @@ impl Reports {
                     break;
                 }
             }
+            if written.is_ok() {
+                self.0.lock().proposed.clear();
+            }
             for caller in callers {
                 // The reports are written even if the caller is gone.
                 let _ = caller.send(written.clone());
@@ -187,8 +208,12 @@ impl Reports {
             return None;
         }
         let Queue {
-            waiting, callers, ..
+            waiting,
+            proposed,
+            callers,
+            ..
         } = &mut *queue;
+        proposed.extend(waiting.keys().cloned());
         Some((std::mem::take(waiting), std::mem::take(callers)))
     }
 }
@@ -365,21 +390,28 @@ mod tests {
         let mut world = World::new();
         world.create_task("svc1", "t1", "w1", TaskState::Running);
         world.create_task("svc1", "t2", "w2", TaskState::Running);
+        let none = BTreeSet::new();
         let news_of = |id: &str, state| {
-            changed_reports(&world.state, "w1", [with_state(id, state)].into_iter()).len()
+            changed_reports(
+                &world.state,
+                "w1",
+                &none,
+                [with_state(id, state)].into_iter(),
+            )
+            .len()
         };
         assert_eq!(news_of("t1", TaskState::Complete), 1);
         assert_eq!(news_of("t1", TaskState::Running), 0, "known");
         assert_eq!(news_of("t2", TaskState::Complete), 0, "another's");
         assert_eq!(news_of("t3", TaskState::Complete), 0, "nobody's");
-        assert!(changed_reports(&world.state, "w1", [report("t1")].into_iter()).is_empty());
+        assert!(changed_reports(&world.state, "w1", &none, [report("t1")].into_iter()).is_empty());
         let mut long = with_state("t1", TaskState::Failed);
         long.status.as_mut().unwrap().err = "e".repeat(100_000);
-        let cut = changed_reports(&world.state, "w1", [long].into_iter());
+        let cut = changed_reports(&world.state, "w1", &none, [long].into_iter());
         assert!(cut[0].encoded_len() < 2_000);
         let mut evil = with_state("t1", TaskState::Failed);
         evil.status.as_mut().unwrap().err = "one\n\x1b[2Jtwo".into();
-        let shown = changed_reports(&world.state, "w1", [evil].into_iter());
+        let shown = changed_reports(&world.state, "w1", &none, [evil].into_iter());
         let shown = shown[0].status.as_ref().unwrap();
         assert_eq!(shown.err, "one\n\\u{1b}[2Jtwo");
     }
@@ -407,5 +439,26 @@ mod tests {
         let (written, count) = tokio::join!(futures::future::join_all(calls), answer_all);
         assert!(written.into_iter().all(|written| written.is_ok()));
         assert_eq!((count, start.elapsed()), (10, PAUSE), "together");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_status_that_changes_back_is_kept_until_the_previous_report_is_applied() {
+        let mut world = World::new();
+        world.create_task("svc1", "t1", "w1", TaskState::Running);
+        let reports = Reports::default();
+        let is_kept = || {
+            let back = [with_state("t1", TaskState::Running)].into_iter();
+            !changed_reports(&world.state, "w1", &reports.unsettled_tasks(), back).is_empty()
+        };
+        let (writer, mut commands) = Writer::new();
+        for outcome in [Err(ProposeError::Unknown), Ok(())] {
+            let mut adding = Box::pin(writer.add(&reports, vec![report("t1")]));
+            assert!(futures::poll!(&mut adding).is_pending());
+            assert!(is_kept(), "queued");
+            let (_, answer) = commands.recv().await.unwrap();
+            assert!(is_kept(), "being written");
+            answer.send(outcome).unwrap();
+            assert_eq!(adding.await.is_err(), is_kept());
+        }
     }
 }

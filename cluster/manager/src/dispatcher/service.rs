@@ -41,7 +41,7 @@ use super::{
     reports,
     session::{Session, SessionRequester, Sessions, StreamSignals, ToNode, invalid_session},
 };
-use crate::{authorize, context::Core, error::propose_status};
+use crate::{authorize, ca::lost_renewals::newest_unused, context::Core, error::propose_status};
 
 /// Maximum number of messages queued on a stream whose node isn't reading.
 const STREAM_BACKLOG: usize = 2;
@@ -175,9 +175,14 @@ impl dispatcher_server::Dispatcher for Dispatcher {
             return Ok(Response::new(Box::pin(engine_move::linger(message))));
         }
         // 1. Check that the caller is a member.
-        let identity = authorize::member(&self.core, &request)
-            .inspect_err(|status| self.log_unknown(&request, status))
-            .inspect_err(|_| self.record_superseded_use(&request))?;
+        let identity = match authorize::member(&self.core, &request) {
+            Ok(identity) => identity,
+            Err(status) => {
+                self.log_unknown(&request, &status);
+                self.record_superseded_use(&request).await;
+                return Err(status);
+            }
+        };
         let caller = Caller::from_request(&request)?.address;
         let address = self.shown_address(&identity.node_id, caller);
         let description = description::sanitize(request.get_mut().description.take())?;
@@ -196,6 +201,12 @@ impl dispatcher_server::Dispatcher for Dispatcher {
             .sessions
             .open(asker, fresh, self.period())
             .map_err(|error| Status::unavailable(error.to_string()))?;
+        if let Some(newest) = self
+            .core
+            .read(|state| newest_unused(state, &identity.node_id))
+        {
+            session.expected_certificate.get_or_init(|| newest.serial);
+        }
         let clock = self.reported_clock(&session, &request);
         let opening = PendingSession {
             session: Some(session),
@@ -258,9 +269,11 @@ impl dispatcher_server::Dispatcher for Dispatcher {
             status: update.status,
         });
         let node_id = session.node_id.clone();
+        // Read this before the state, so that a report that is applied in between isn't missed.
+        let unsettled = session.reports.unsettled_tasks();
         let reports = self
             .core
-            .read(|state| reports::changed_reports(state, &node_id, updates));
+            .read(|state| reports::changed_reports(state, &node_id, &unsettled, updates));
         if reports.is_empty() {
             return Ok(Response::new(UpdateTaskStatusResponse {}));
         }

@@ -4,7 +4,7 @@ use std::{
     collections::{BTreeMap, VecDeque},
     net::{IpAddr, SocketAddr},
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
     },
     time::{Duration, Instant},
@@ -36,6 +36,8 @@ const OVERDUE_TENTHS: u32 = 15;
 /// Maximum time that a process with a new address waits for a heartbeat from the session holder.
 /// This is two heartbeats at the usual period.
 const MOVED_TIMEOUT: Duration = Duration::from_secs(10);
+/// A process that wants a session retries much sooner than this, so a later request is unrelated.
+const CONTEST_LIFETIME: Duration = Duration::from_secs(60);
 
 /// Returns the error that makes a node register again. The message matches swarmkit's.
 pub(crate) fn invalid_session() -> Status {
@@ -53,7 +55,9 @@ pub(crate) struct Session {
     /// Remote address of the connection that opened the session.
     caller: SocketAddr,
     /// The certificate that opened the session.
-    certificate: Option<SerialKey>,
+    pub(crate) certificate: Option<SerialKey>,
+    /// The node's newest certificate when the session opened, if no session had used it yet.
+    pub(crate) expected_certificate: OnceLock<SerialKey>,
     /// Notified when the content of the session stream may have changed.
     pub(crate) node_changed: Notify,
     /// Signals that the node's tasks may have changed. Each stream has its own receiver, so no
@@ -81,8 +85,8 @@ pub(crate) struct Session {
 struct Beat {
     last: Duration,
     period: Duration,
-    /// Time when another process first requested a session for this node.
-    contested: Option<Duration>,
+    /// Times of another process's first and latest requests for this node's session.
+    contested: Option<(Duration, Duration)>,
 }
 
 /// State of the process that holds a node's session when another process requests it.
@@ -161,7 +165,11 @@ impl Session {
     pub(super) fn contest(&self, asker: &SessionRequester<'_>) -> Holder {
         let now = self.attendance.now();
         let mut beat = self.beat.lock();
-        let contested = *beat.contested.get_or_insert(now);
+        let contested = match beat.contested {
+            Some((first, latest)) if now.saturating_sub(latest) < CONTEST_LIFETIME => first,
+            _ => now,
+        };
+        beat.contested = Some((contested, now));
         let overdue = beat.period * OVERDUE_TENTHS / 10;
         // A caller that has the session ID is usually the same process after a lost connection.
         let has_moved = self.id == asker.shown_id && now.saturating_sub(contested) > MOVED_TIMEOUT;
@@ -286,6 +294,7 @@ impl Sessions {
             address,
             caller,
             certificate,
+            expected_certificate: OnceLock::new(),
             node_changed: Notify::new(),
             tasks_changed: watch::channel(()).0,
             assignments: Mutex::default(),

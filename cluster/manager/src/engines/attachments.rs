@@ -9,7 +9,7 @@ use tokio::time::{sleep, timeout};
 use tonic::{Request, Response, Status};
 use waxseal_async_impl::async_impl;
 use waxseal_cluster::{
-    Lookup, Refusal, network_name,
+    Lookup, Refusal, TRUST_LEVEL, network_name,
     objects::{Actor, AttachContainer, DetachContainer, actor, command::Op},
     random_id,
 };
@@ -25,12 +25,15 @@ use crate::{
     authorize,
     context::Core,
     error::{ProposeError, propose_status},
+    late_requests::CANCELLATION_WAIT,
 };
 
 /// How long a request for a fixed address waits for another container on the node to release it. An
 /// engine releases the address in the background, so `docker rm` can return before that.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 const RELEASE_INTERVAL: Duration = Duration::from_millis(50);
+/// Maximum number of attempts while other requests keep replacing the same attachment.
+const MAX_ATTEMPTS: usize = 3;
 
 /// swarmkit's `ResourceAllocator` gRPC service, which runs on every manager.
 pub(crate) struct ResourceAllocator(pub(crate) Arc<Core>);
@@ -65,6 +68,7 @@ impl resource_allocator_server::ResourceAllocator for ResourceAllocator {
             node_id: identity.node_id.clone(),
             container_id: request.container_id,
             network: Some(asked),
+            replaces: None,
         };
         let released = async {
             while self.0.read(|state| state.is_address_held_on_node(&op)) {
@@ -73,8 +77,7 @@ impl resource_allocator_server::ResourceAllocator for ResourceAllocator {
         };
         // If the address is still in use, the command is rejected with that reason.
         let _ = timeout(RELEASE_TIMEOUT, released).await;
-        self.propose(identity.node_id, Op::AttachContainer(op))
-            .await?;
+        self.attach(op).await.map_err(|error| rejection(&error))?;
         Ok(Response::new(AttachNetworkResponse {
             attachment_id: task_id,
         }))
@@ -93,24 +96,61 @@ impl resource_allocator_server::ResourceAllocator for ResourceAllocator {
             task_id: task_id.clone(),
             node_id: identity.node_id.clone(),
         });
-        self.propose(identity.node_id, op).await?;
+        let detached = self.propose(identity.node_id, op).await;
+        detached.map_err(|error| rejection(&error))?;
         Ok(Response::new(DetachNetworkResponse {}))
     }
 }
 
 impl ResourceAllocator {
-    async fn propose(&self, node_id: String, op: Op) -> Result<(), Status> {
+    /// Attaches a container without letting a late request replace a newer attachment. A command
+    /// that is overtaken on its way to the leader is repeated only if its caller is still waiting.
+    async fn attach(&self, mut op: AttachContainer) -> Result<(), ProposeError> {
+        for _ in 0..MAX_ATTEMPTS {
+            let (current, has_level) = self.0.read(|state| {
+                let current = state
+                    .replaced_attachments(&op)
+                    .first()
+                    .map(|it| it.id.clone());
+                (
+                    current,
+                    state
+                        .cluster()
+                        .is_some_and(|it| it.feature_level >= TRUST_LEVEL),
+                )
+            });
+            if current.is_some() {
+                sleep(CANCELLATION_WAIT).await;
+            }
+            op.replaces = has_level.then(|| current.unwrap_or_default());
+            match self
+                .propose(op.node_id.clone(), Op::AttachContainer(op.clone()))
+                .await
+            {
+                Err(ProposeError::Refused(Refusal::Stale)) => {}
+                outcome => return outcome,
+            }
+            let caught_up = self.0.leader_client.linearize().await;
+            caught_up.map_err(|_| ProposeError::NoLeader)?;
+        }
+        Err(Refusal::Stale.into())
+    }
+
+    async fn propose(&self, node_id: String, op: Op) -> Result<(), ProposeError> {
         let actor = Actor {
             who: Some(actor::Who::NodeId(node_id)),
             client: None,
         };
-        let proposed = self.0.propose(actor, op).await;
-        proposed.map(drop).map_err(|error| match &error {
-            ProposeError::Refused(Refusal::NotFound { kind, id }) => {
-                Status::not_found(format!("{kind} {} not found", peer_text(id)))
-            }
-            ProposeError::Refused(refusal) => Status::permission_denied(refusal.to_string()),
-            _ => propose_status(&error),
-        })
+        self.0.propose(actor, op).await.map(drop)
+    }
+}
+
+fn rejection(error: &ProposeError) -> Status {
+    match error {
+        ProposeError::Refused(Refusal::NotFound { kind, id }) => {
+            Status::not_found(format!("{kind} {} not found", peer_text(id)))
+        }
+        ProposeError::Refused(refusal) => Status::permission_denied(refusal.to_string()),
+        _ => propose_status(error),
     }
 }

@@ -20,7 +20,7 @@ use waxseal_wire::Connections;
 
 use crate::{
     authorize,
-    ca::Ca,
+    ca::{Ca, lost_renewals::LostRenewals},
     context::Core,
     dispatcher::{self, Sessions},
     error::ProposeError,
@@ -183,6 +183,7 @@ impl Loops {
     pub(crate) async fn run_plans(self: Arc<Self>) {
         let serving_since = self.attendance.now();
         let mut last_moving = Instant::now();
+        let mut lost_renewals = LostRenewals::default();
         loop {
             let NextRun { wake, rest } = match self.plan_until_settled(serving_since).await {
                 Ok(settled) => settled,
@@ -206,6 +207,7 @@ impl Loops {
             }
             if last_moving.elapsed() >= MAX_INTERVAL {
                 self.ca.move_to_new_certificates(&self.connections);
+                lost_renewals.repeat(&self.core, &self.sessions).await;
                 last_moving = Instant::now();
             }
         }

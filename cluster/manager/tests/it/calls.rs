@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tokio_stream::StreamExt;
 use tonic::{Code, Status};
-use waxseal_ca::{CertificateExpiry, JoinTokens, NodeKey, Role};
+use waxseal_ca::{CertificateExpiry, Clock, JoinTokens, NodeCredentials, NodeKey, Role};
 use waxseal_cluster::objects::{NetworkAttachmentConfig, RemoveNode, command::Op};
 use waxseal_manager::{Manager, component};
 use waxseal_wire::{
@@ -224,6 +224,36 @@ async fn a_join_is_signed_once_and_only_the_joiner_sees_its_status() {
     wrong.csr = csr();
     let refused = issue(wrong).await.unwrap_err();
     assert_eq!(refused.code(), Code::InvalidArgument, "{refused}");
+    manager.shutdown(DEADLINE).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_late_renewal_does_not_replace_the_certificate_in_use() {
+    let world = World::new();
+    let manager = world.found().await;
+    let renew = async |channel: &ManagerChannel| {
+        world.clock.advance(time::Duration::seconds(11));
+        let key = NodeKey::generate().unwrap();
+        let request = IssueNodeCertificateRequest {
+            csr: key.csr_pem().unwrap().into_bytes(),
+            ..Default::default()
+        };
+        let mut ca = channel.node_ca();
+        let node_id = ca
+            .issue_node_certificate(request)
+            .await?
+            .into_inner()
+            .node_id;
+        let status = ca.node_certificate_status(NodeCertificateStatusRequest { node_id });
+        let pem = status.await?.into_inner().certificate.unwrap().certificate;
+        let credentials = NodeCredentials::new(&pem, key, world.root.trust(), world.clock.now());
+        Ok::<_, Status>(world.dial(&manager, credentials.unwrap()).await)
+    };
+    let earlier = renew(&world.worker(&manager, "w1").await).await.unwrap();
+    let current = renew(&earlier).await.unwrap();
+    let _session = open_session(&current).await.unwrap();
+    assert_eq!(renew(&earlier).await.err().unwrap().code(), Code::Aborted);
+    renew(&current).await.unwrap();
     manager.shutdown(DEADLINE).await;
 }
 

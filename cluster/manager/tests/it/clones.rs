@@ -63,6 +63,28 @@ async fn a_second_host_gets_no_session_while_the_first_runs_and_is_reported() {
     manager.shutdown(DEADLINE).await;
 }
 
+#[tokio::test]
+async fn a_late_session_request_does_not_mark_the_node_as_a_clone() {
+    let world = World::new();
+    let manager = world.found().await;
+    let credentials = world.credentials("w1", Role::Worker);
+    let earlier = world.dial(&manager, credentials.clone()).await;
+    let current = world.dial(&manager, credentials).await;
+    let (_messages, told) = open_session(&current).await.unwrap();
+    let beating = async {
+        loop {
+            beat(&current, &told.session_id).await.unwrap();
+            sleep(Duration::from_millis(20)).await;
+        }
+    };
+    tokio::select! {
+        late = open_session(&earlier) => assert_eq!(late.unwrap_err().code(), Code::AlreadyExists),
+        () = beating => {}
+    }
+    assert_eq!(seen(&manager), None);
+    manager.shutdown(DEADLINE).await;
+}
+
 /// Returns true if a session stays open.
 async fn is_quiet(messages: &mut Streaming<SessionMessage>) -> bool {
     loop {

@@ -20,6 +20,7 @@ fn request(task: &str, container: &str, address: &str) -> AttachContainer {
         task_id: task.into(),
         node_id: "w1".into(),
         container_id: container.into(),
+        replaces: None,
         network: Some(NetworkAttachmentConfig {
             target: "id-open".into(),
             addresses: addresses.filter(|address| !address.is_empty()).collect(),
@@ -103,6 +104,23 @@ fn a_restarted_container_replaces_its_attachment_and_keeps_its_address() {
         assert_eq!(state.node("w1").cloned(), node);
         check_book(&state);
     }
+}
+
+#[test]
+fn a_late_command_does_not_replace_a_newer_attachment() {
+    let mut state = with_open("10.8.0.0/24", "");
+    attach(&mut state, "first", "c1", "").unwrap();
+    let mut replace = |task, expected: &str| {
+        let op = AttachContainer {
+            replaces: Some(expected.into()),
+            ..request(task, "c1", "")
+        };
+        run(&mut state, Op::AttachContainer(op)).map(drop)
+    };
+    assert_eq!(replace("late", ""), Err(crate::Refusal::Stale));
+    assert_eq!(replace("second", "first"), Ok(()));
+    assert_eq!(replace("late", "first"), Err(crate::Refusal::Stale));
+    assert!(state.task("second").is_some());
 }
 
 #[test]

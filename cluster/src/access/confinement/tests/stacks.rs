@@ -247,6 +247,7 @@ fn constraints_and_limits_are_added_once() {
 #[test]
 fn outsiders_join_only_shared_networks() {
     let standalone = Op::AttachContainer(AttachContainer {
+        replaces: None,
         task_id: "t1".into(),
         node_id: "w1".into(),
         container_id: "shop_container".into(),

@@ -1,6 +1,7 @@
 //! Tests the expiration, revocation, and rotation of certificates and tokens.
 
 mod expiry;
+mod interrupted;
 mod returns;
 mod revocation;
 mod rotation;

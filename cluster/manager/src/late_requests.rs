@@ -1,0 +1,24 @@
+//! Guards against requests that a network partition delayed until their sender had given up.
+
+use std::time::Duration;
+
+use tonic::Status;
+use waxseal_ca::NodeIdentity;
+use waxseal_cluster::State;
+
+/// How long to hold a request that would do harm if it were late.
+///
+/// Docker's requests have no sequence numbers. However, a caller that gives up cancels its request,
+/// and TCP delivers the cancellation right after the request. The server then drops the handler.
+pub(crate) const CANCELLATION_WAIT: Duration = Duration::from_millis(200);
+
+/// Rejects a renewal request if the node has since opened a session with a newer certificate.
+pub(crate) fn check_renewal(state: &State, caller: &NodeIdentity) -> Result<(), Status> {
+    let record = state.certificate(caller.serial.as_bytes());
+    if record.is_some_and(|it| *it.node_id == *caller.node_id && it.superseded_at != 0) {
+        return Err(Status::aborted(
+            "this node is already using a newer certificate; renew with that certificate",
+        ));
+    }
+    Ok(())
+}
