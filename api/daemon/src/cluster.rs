@@ -177,7 +177,12 @@ impl NodeControl for DaemonCluster {
     }
 
     async fn unlock(&self, key: Zeroizing<String>) -> Result<(), ClusterError> {
-        detached(&self.0, async move |daemon| daemon.unlock_with(key).await).await
+        detached(&self.0, async move |daemon| {
+            daemon.unlock_with(key).await?;
+            daemon.apply_missed_key_change().await;
+            Ok(())
+        })
+        .await
     }
 
     async fn unlock_with_share(
@@ -185,7 +190,11 @@ impl NodeControl for DaemonCluster {
         share: Zeroizing<String>,
     ) -> Result<ShareProgress, ClusterError> {
         detached(&self.0, async move |daemon| {
-            daemon.unlock_with_share(share).await
+            let progress = daemon.unlock_with_share(share).await?;
+            if progress.unlocked {
+                daemon.apply_missed_key_change().await;
+            }
+            Ok(progress)
         })
         .await
     }

@@ -152,7 +152,8 @@ async fn peers(State(api): State<ApiState>) -> Result<Response, Problem> {
             .max_absence
             .and_then(|time| Duration::try_from(time).ok());
         let machine = |node: &std::sync::Arc<Node>| {
-            let machine = peer_unlock::enrollment(node)?;
+            let machine =
+                peer_unlock::enrollment(node).filter(|_| peer_unlock::is_current_manager(node))?;
             let unlocks = recent_unlocks(machine, &now).map(|unlock| PeerUnlocked {
                 at: timestamp_text(unlock.at.as_ref()),
                 addr: unlock.addr.clone(),

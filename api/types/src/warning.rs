@@ -78,6 +78,8 @@ pub enum WarningCode {
     UnlockSharesInvalid,
     /// A manager still needs the previous unlock key.
     UnlockKeyOutdated,
+    /// A manager couldn't write the unlock key to its key file or through its save command.
+    UnlockKeyNotSaved,
     /// Peer unlock is enabled, but it won't work for at least one manager.
     PeerUnlockUnavailable,
     /// Until all managers are upgraded, peer unlock can't detect an old copy of a manager's disk.
@@ -173,6 +175,7 @@ mod tests {
         (WarningCode::UnlockMethodFailing, "unlock_method_failing"),
         (WarningCode::UnlockSharesInvalid, "unlock_shares_invalid"),
         (WarningCode::UnlockKeyOutdated, "unlock_key_outdated"),
+        (WarningCode::UnlockKeyNotSaved, "unlock_key_not_saved"),
         (
             WarningCode::PeerUnlockUnavailable,
             "peer_unlock_unavailable",

@@ -269,6 +269,7 @@ fn set_role(node: &mut Node, role: NodeRole) -> Result<(), Refusal> {
             node.parted_at = None;
             node.machine = None;
             node.unlock_key_epoch = 0;
+            node.unlock_key_unsaved = false;
         }
     }
     node.role = role.into();

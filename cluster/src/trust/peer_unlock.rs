@@ -48,6 +48,12 @@ pub enum PeerUnlockRefusal {
          --enable`"
     )]
     Off,
+    /// Autolock was turned off, which suspends the policy.
+    #[error(
+        "autolock was turned off while this manager was offline; run `waxseal unlock` here with \
+         the previous unlock key, or leave the cluster and join again"
+    )]
+    AutolockOff,
     /// The node is not a manager, was removed, or never ran while the policy was in effect.
     #[error("this machine is not enrolled as a manager")]
     Unknown,
@@ -172,16 +178,15 @@ pub fn check(
     addr: IpAddr,
     now: &Timestamp,
 ) -> Result<(), PeerUnlockRefusal> {
+    if state.cluster().is_some_and(|it| !unlock_key::is_on(it)) {
+        return Err(PeerUnlockRefusal::AutolockOff);
+    }
     let policy = policy(state).ok_or(PeerUnlockRefusal::Off)?;
     let node = state.node(node_id).ok_or(PeerUnlockRefusal::Unknown)?;
     let machine = node.machine.as_ref();
     let machine = machine.filter(|machine| machine.public_key == public_key);
     let machine = machine.ok_or(PeerUnlockRefusal::Unknown)?;
-    let spec = node.spec.as_ref();
-    let stays = spec.is_some_and(|spec| {
-        spec.desired_role() == NodeRole::Manager && spec.membership() == Membership::Accepted
-    });
-    if node.role() != NodeRole::Manager || !stays || node.parted_at.is_some() {
+    if !is_current_manager(node) {
         return Err(PeerUnlockRefusal::Demoted);
     }
     if date_time(now).is_none_or(|now| is_revoked(state, node, now)) {
@@ -203,6 +208,15 @@ pub fn check(
     } else {
         Err(PeerUnlockRefusal::Address(addr))
     }
+}
+
+/// Returns true if the node is a manager that isn't being demoted and wasn't left behind by
+/// `--force-new-cluster`.
+pub fn is_current_manager(node: &Node) -> bool {
+    let stays = node.spec.as_ref().is_some_and(|spec| {
+        spec.desired_role() == NodeRole::Manager && spec.membership() == Membership::Accepted
+    });
+    node.role() == NodeRole::Manager && stays && node.parted_at.is_none()
 }
 
 /// Returns the machine's unlocks in the last 24 hours.

@@ -100,6 +100,8 @@ pub enum WarningKind {
     InvalidShares,
     /// A manager still needs the previous unlock key.
     PreviousKey,
+    /// A manager failed to save the current unlock key.
+    NotSaved,
     /// Peer unlock won't work for at least one manager.
     NoPeerUnlock,
     /// Peer unlock is weaker until all managers are upgraded.
@@ -130,6 +132,7 @@ pub fn warnings_with_kinds(state: &State) -> Vec<(WarningKind, String)> {
         warnings.push((WarningKind::InvalidShares, message));
     }
     warnings.extend(managers(state).filter_map(|node| manager_warning(state, node)));
+    warnings.extend(managers(state).filter_map(|node| unsaved_warning(cluster, node)));
     if peer_unlock::is_on(cluster) {
         if managers(state).count() < MIN_MANAGERS_FOR_PEER_UNLOCK {
             let message = "peer unlock can't work with fewer than three managers, because a majority must \
@@ -153,6 +156,17 @@ pub fn name_or_id(node: &Node) -> &str {
     }
 }
 
+fn unsaved_warning(cluster: &Cluster, node: &Node) -> Option<(WarningKind, String)> {
+    (node.unlock_key_unsaved && node.unlock_key_epoch == epoch(cluster)).then(|| {
+        let message = format!(
+            "manager {} could not save the unlock key, so it may stay locked after a restart; run \
+             `waxseal status` on that manager to see the cause",
+            name_or_id(node)
+        );
+        (WarningKind::NotSaved, message)
+    })
+}
+
 fn manager_warning(state: &State, node: &Node) -> Option<(WarningKind, String)> {
     let name = name_or_id(node);
     let policy = peer_unlock::policy(state);
@@ -162,6 +176,10 @@ fn manager_warning(state: &State, node: &Node) -> Option<(WarningKind, String)> 
         _ => WarningKind::NoPeerUnlock,
     };
     let message = match pending {
+        Some(Pending::PreviousKey) if !is_on(state.cluster()?) => Some(format!(
+            "autolock was turned off, but manager {name} has not applied that change yet; keep the \
+             previous key until it does, because you may need that key to unlock it"
+        )),
         Some(Pending::PreviousKey) => Some(format!(
             "manager {name} has not received the new unlock key yet{}; keep the previous key \
              until it does, because you may need that key to unlock it",

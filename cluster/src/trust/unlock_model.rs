@@ -241,8 +241,12 @@ impl World {
             let epoch = unlock_key::epoch(self.cluster());
             let is_tracked = unlock_key::is_tracked(self.cluster());
             if is_tracked && self.node(index).unlock_key_epoch != epoch {
-                self.apply(Op::ConfirmUnlockKey(ConfirmUnlockKey { node_id, epoch }))
-                    .unwrap();
+                self.apply(Op::ConfirmUnlockKey(ConfirmUnlockKey {
+                    node_id,
+                    epoch,
+                    save_failed: false,
+                }))
+                .unwrap();
             }
             let step = self.step(index);
             assert!(

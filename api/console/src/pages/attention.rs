@@ -86,6 +86,7 @@ fn describe(code: Code) -> (Tone, &'static str, &'static str) {
         Code::EngineUnavailable => (Bad, "Docker Engine is unavailable", "engine status"),
         Code::TaskHasNewerData => (Bad, "A task has newer data", "status"),
         Code::UnlockMethodFailing => (Bad, "An unlock method is failing", "status"),
+        Code::UnlockKeyNotSaved => (Warn, "A manager couldn't save the unlock key", "status"),
         Code::UnlockKeyOutdated => (Warn, "A manager has an old unlock key", "manager ls"),
         Code::UnlockSharesInvalid => (Warn, "The key shares are invalid", "status"),
         Code::PeerUnlockUnavailable | Code::PeerUnlockNeedsUpgrade => {

@@ -10,6 +10,8 @@ use waxseal_sources::{CommandLine, Run};
 use waxseal_wire::peer_text;
 use zeroize::Zeroizing;
 
+use super::running_save::RunningSave;
+
 /// Command timeout. Even a KMS on another continent responds within seconds.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -46,7 +48,7 @@ pub(crate) enum CommandError {
 /// # Errors
 /// Returns a [`CommandError`] that includes the program's standard error.
 pub(super) async fn fetch(command: &CommandLine) -> Result<SavedKeys, CommandError> {
-    let output = run(command, b"", TIMEOUT).await?;
+    let output = run(command, b"", TIMEOUT, |_| ()).await?;
     SavedKeys::parse(&output).map_err(|source| CommandError::Output {
         program: command.to_string(),
         source,
@@ -57,16 +59,21 @@ pub(super) async fn fetch(command: &CommandLine) -> Result<SavedKeys, CommandErr
 ///
 /// # Errors
 /// Returns a [`CommandError`] that includes the program's standard error.
-pub(super) async fn save(command: &CommandLine, keys: &str) -> Result<(), CommandError> {
-    run(command, keys.as_bytes(), TIMEOUT)
-        .await
-        .map(|_output| ())
+pub(super) async fn save(
+    command: &CommandLine,
+    keys: &str,
+    running: &RunningSave,
+) -> Result<(), CommandError> {
+    let saved = run(command, keys.as_bytes(), TIMEOUT, |pid| running.record(pid)).await;
+    running.clear();
+    saved.map(|_output| ())
 }
 
 async fn run(
     command: &CommandLine,
     input: &[u8],
     timeout: Duration,
+    started: impl FnOnce(u32),
 ) -> Result<Zeroizing<Vec<u8>>, CommandError> {
     let program = command.to_string();
     let run = Run {
@@ -74,7 +81,7 @@ async fn run(
         max_output_bytes: MAX_SAVED_KEYS_BYTES + 1,
         timeout,
     };
-    let outcome = match command.run(run).await {
+    let outcome = match command.run_tracked(run, started).await {
         Ok(outcome) => outcome,
         Err(source) => return Err(CommandError::Start { program, source }),
     };
@@ -176,7 +183,7 @@ mod tests {
         let begun = Instant::now();
         let line = script(dir.path(), &hangs);
         // A busy machine may take a moment to start the shell.
-        let killed = run(&line, b"", Duration::from_secs(3)).await;
+        let killed = run(&line, b"", Duration::from_secs(3), |_| ()).await;
         assert!(matches!(killed, Err(CommandError::TimedOut { .. })));
         assert!(begun.elapsed() < Duration::from_secs(60));
         let pid = fs::read_to_string(pid).unwrap();
@@ -196,7 +203,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let kept = dir.path().join("kept");
         let store = script(dir.path(), &format!("cat >{}", kept.display()));
-        save(&store, &SavedKeys::encode(&[&key()])).await.unwrap();
+        let running = RunningSave::in_dir(dir.path());
+        save(&store, &SavedKeys::encode(&[&key()]), &running)
+            .await
+            .unwrap();
         let load = script(dir.path(), &format!("cat {}", kept.display()));
         assert_eq!(fetch(&load).await.unwrap().keys(), [key()]);
     }

@@ -10,6 +10,7 @@ use std::{
 use tokio::time::timeout;
 use waxseal_autolock::{UnlockKey, UnlockState};
 use waxseal_cluster::{
+    TRUST_LEVEL,
     objects::{ConfirmUnlockKey, command::Op},
     trust::unlock_key::{self, Pending},
 };
@@ -177,6 +178,8 @@ impl SavedKeyKeeper {
         if updated == Ok(true) {
             found = local_manager.read_store(settings, way).await;
         }
+        let has_key = found.as_ref().is_ok_and(|found| found.contains(held));
+        local_manager.record_write(way, has_key, &updated);
         let is_behind = matches!(updated, Err(NotStored::Unconfirmed | NotStored::Superseded));
         let problem = match (found, updated) {
             (_, Err(NotStored::Failed(problem))) | (Err(problem), _) => Some(problem),
@@ -237,20 +240,32 @@ impl SavedKeyKeeper {
         })
     }
 
-    /// Records in the cluster state that this manager uses the current key, if not yet recorded.
+    /// Records in the cluster state that this manager uses the current key, and whether it failed
+    /// to save that key, unless both are already recorded.
     async fn confirm(&self, held: &UnlockState) -> Result<(), Behind> {
         let Some((manager, node_id)) = self.local_manager.manager_and_id() else {
             return Ok(());
         };
+        let mut ways = self.local_manager.unlock_settings().ways();
+        let is_unsaved = held.key.is_some()
+            && ways.any(|way| self.local_manager.stores.unsaved.lock().contains(&way));
         let due = manager.read(|state| {
+            let node = state.node(&node_id)?;
+            let save_failed = is_unsaved && state.cluster()?.feature_level >= TRUST_LEVEL;
             let cluster = cluster_unlock_state(state)?;
             let is_due = unlock_key::is_tracked(state.cluster()?)
                 && cluster.key == held.key
-                && state.node(&node_id)?.unlock_key_epoch != cluster.epoch;
-            is_due.then_some(cluster.epoch)
+                && (node.unlock_key_epoch, node.unlock_key_unsaved) != (cluster.epoch, save_failed);
+            is_due.then_some((cluster.epoch, save_failed))
         });
-        let Some(epoch) = due else { return Ok(()) };
-        let op = Op::ConfirmUnlockKey(ConfirmUnlockKey { node_id, epoch });
+        let Some((epoch, save_failed)) = due else {
+            return Ok(());
+        };
+        let op = Op::ConfirmUnlockKey(ConfirmUnlockKey {
+            node_id,
+            epoch,
+            save_failed,
+        });
         propose_unlock_op(&manager, op).await.map_err(|_| Behind)
     }
 }

@@ -11,6 +11,7 @@ pub(crate) mod history;
 pub(crate) mod keeper;
 mod key_file;
 mod peers;
+mod running_save;
 mod settings;
 pub(crate) mod state;
 pub(crate) mod stores;

@@ -80,7 +80,8 @@ impl UnlockSettings {
         if is_locked {
             format!(
                 "{from} does not unlock this manager, possibly because the unlock key was \
-                 rotated; run `waxseal unlock` on this node with the current key; {remedy}"
+                 rotated; run `waxseal unlock` on this node with the key that was current when it \
+                 stopped; {remedy}"
             )
         } else {
             format!(

@@ -1,12 +1,16 @@
 //! What a running manager keeps in memory about its stored unlock keys and its enrollment.
 
 use std::{
+    collections::BTreeSet,
     sync::atomic::{AtomicBool, Ordering},
     time::Instant,
 };
 
 use parking_lot::Mutex;
+use tokio::sync::OnceCell;
 use waxseal_autolock::UnlockKey;
+
+use super::UnlockMethod;
 
 /// Maximum number of keys in a store; `SavedKeys::parse` rejects more.
 pub(super) const MAX_STORED_KEYS: usize = 8;
@@ -27,6 +31,10 @@ pub(crate) struct StoreHistory {
     /// Keys that previously sealed this manager's key file, with the time each was replaced.
     pub(super) retired: Mutex<Vec<(UnlockKey, Instant)>>,
     pub(super) is_saving: AtomicBool,
+    /// The methods whose stores lack the current key because a write failed.
+    pub(super) unsaved: Mutex<BTreeSet<UnlockMethod>>,
+    /// Set once no save command from an earlier daemon is running.
+    pub(super) orphan_ended: OnceCell<()>,
 }
 
 impl StoreHistory {

@@ -21,7 +21,8 @@ use waxseal_cluster::{
 use waxseal_manager::Manager;
 
 use super::{
-    CommandLine, KeyLocation, UnlockMethod, UnlockSettings, command, state::MAX_STORED_KEYS,
+    CommandLine, KeyLocation, UnlockMethod, UnlockSettings, command, running_save::RunningSave,
+    state::MAX_STORED_KEYS,
 };
 use crate::{member::local_manager::LocalManager, unlock::cluster_key::cluster_unlock_state};
 
@@ -111,7 +112,10 @@ impl LocalManager {
                 None => Some(newest_first(next, held.key.iter().chain(&last_saved))),
             };
             let Some(keys) = keys else { continue };
-            match self.write_store(store, next, &keys).await {
+            let written = self.write_store(store, next, &keys).await;
+            let had_key = found.as_ref().is_some_and(|found| found.contains(next));
+            self.record_write(way, had_key, &written);
+            match written {
                 Ok(_) => self.report_unlock_problem(way, None),
                 Err(NotStored::Failed(problem)) => self.report_unlock_problem(way, Some(problem)),
                 Err(behind) => return Err(behind),
@@ -120,12 +124,33 @@ impl LocalManager {
         Ok(())
     }
 
+    /// Records whether a failed write left a method's store without the current key.
+    pub(super) fn record_write(
+        &self,
+        way: UnlockMethod,
+        has_key: bool,
+        written: &Result<bool, NotStored>,
+    ) {
+        let mut unsaved = self.stores.unsaved.lock();
+        if has_key || *written == Ok(true) {
+            unsaved.remove(&way);
+        } else if matches!(written, Err(NotStored::Failed(_))) {
+            unsaved.insert(way);
+        }
+    }
+
     /// Returns the keys that a method would provide at the next start.
     pub(super) async fn read_store(
         &self,
         settings: &UnlockSettings,
         way: UnlockMethod,
     ) -> Result<Vec<UnlockKey>, String> {
+        // Every write is based on a read, so this also orders the writes after the orphan's.
+        let running = RunningSave::in_dir(self.context.root.path());
+        self.stores
+            .orphan_ended
+            .get_or_init(|| running.end_orphan())
+            .await;
         // A replaced systemd credential isn't visible until a restart, so use the keys last saved.
         if way == UnlockMethod::KeyFile && matches!(settings.store(way), Some(Store::Command(_))) {
             let saved = self.stores.last_saved();
@@ -159,7 +184,8 @@ impl LocalManager {
             }
             Store::Command(command) => {
                 self.stores.is_saving.store(true, Ordering::Relaxed);
-                let saved = command::save(command, &SavedKeys::encode(keys)).await;
+                let running = RunningSave::in_dir(self.context.root.path());
+                let saved = command::save(command, &SavedKeys::encode(keys), &running).await;
                 self.stores.is_saving.store(false, Ordering::Relaxed);
                 saved.map_err(|error| {
                     NotStored::Failed(format!(

@@ -7,6 +7,7 @@ use waxseal_cluster::{
         Actor, Availability, Cluster as ClusterObject, ClusterSpec, ExternalCa, UpdateNode,
         command::Op,
     },
+    trust::unlock_key,
     validate_cluster_spec, version_of,
 };
 
@@ -48,6 +49,13 @@ impl ForcedSettings {
             availability: (!body.availability.is_empty()).then_some(request.availability),
         };
         settings.merged(cluster)?;
+        if unlock_key::is_on(cluster) && !request.auto_lock_managers {
+            // The response has no field for a warning that the Docker CLI would print.
+            tracing::warn!(
+                "autolock stays on, because --force-new-cluster never turns it off; to turn it \
+                 off, run `docker swarm update --autolock=false`"
+            );
+        }
         Ok(settings)
     }
 

@@ -182,7 +182,8 @@ fn next_steps<'a>(local: &'a LocalNode, group: Option<&GroupStatus>) -> Vec<&'a 
         ],
         LocalNodeState::Locked => vec![
             "run waxseal unlock and enter the unlock key; to get the key, run waxseal swarm \
-             unlock-key on an unlocked manager",
+             unlock-key on an unlocked manager; if the key was rotated or autolock was turned off \
+             while this manager was offline, use the previous key",
         ],
         LocalNodeState::Error => vec![
             "fix the problem above and restart the daemon",

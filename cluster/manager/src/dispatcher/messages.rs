@@ -253,6 +253,7 @@ fn session_message(
             network_keys_seen: 0,
             machine: None,
             unlock_key_epoch: 0,
+            unlock_key_unsaved: false,
             ..Node::clone(stored)
         };
         let rules = issuer_rules(cluster);

@@ -14,7 +14,7 @@ use crate::{
     state::{
         State,
         change::Change,
-        feature_level::{UNLOCK_LEVEL, UNLOCK_ROTATION_LEVEL},
+        feature_level::{TRUST_LEVEL, UNLOCK_LEVEL, UNLOCK_ROTATION_LEVEL},
         meta::Stamp,
     },
     trust::{
@@ -108,6 +108,7 @@ impl State {
         }
         let mut new = Node::clone(&node);
         new.unlock_key_epoch = op.epoch;
+        new.unlock_key_unsaved = op.save_failed && self.feature_level() >= TRUST_LEVEL;
         Ok(self.set_node(&op.node_id, Some(new)).into())
     }
 

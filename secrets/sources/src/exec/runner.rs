@@ -54,6 +54,18 @@ impl CommandLine {
     /// # Errors
     /// Fails if the program can't be started.
     pub async fn run(&self, run: Run<'_>) -> io::Result<Outcome> {
+        self.run_tracked(run, |_| ()).await
+    }
+
+    /// Like [`CommandLine::run`], and passes the program's process ID to `started`.
+    ///
+    /// # Errors
+    /// Fails if the program can't be started.
+    pub async fn run_tracked(
+        &self,
+        run: Run<'_>,
+        started: impl FnOnce(u32),
+    ) -> io::Result<Outcome> {
         let mut command = self.command();
         command
             // These variables are meant only for the daemon.
@@ -62,7 +74,7 @@ impl CommandLine {
             .env_remove("LISTEN_PID")
             // Use a new process group so that the program's children can be killed too.
             .process_group(0);
-        supervise(command, run, false).await
+        supervise(command, run, false, started).await
     }
 
     /// Runs the program as `user`, with a clean environment. Its process group is always killed
@@ -70,7 +82,7 @@ impl CommandLine {
     pub(super) async fn run_confined(&self, user: &User, run: Run<'_>) -> io::Result<Outcome> {
         let mut command = self.command();
         user.confine(&mut command);
-        supervise(command, run, true).await
+        supervise(command, run, true, |_| ()).await
     }
 
     fn command(&self) -> Command {
@@ -100,9 +112,17 @@ fn start(mut command: Command, input: &[u8]) -> io::Result<(Child, &[u8])> {
 }
 
 /// Runs a command that leads its own process group, and collects its output.
-async fn supervise(command: Command, run: Run<'_>, is_confined: bool) -> io::Result<Outcome> {
+async fn supervise(
+    command: Command,
+    run: Run<'_>,
+    is_confined: bool,
+    started: impl FnOnce(u32),
+) -> io::Result<Outcome> {
     let (mut child, rest) = start(command, run.input)?;
     let mut group = ProcessGroup::from_child(&child);
+    if let Some(pid) = child.id() {
+        started(pid);
+    }
     let mut output = Buffer::new(run.max_output_bytes, is_confined);
     let mut errors = Buffer::new(MAX_STDERR_BYTES, false);
     let (stdin, stdout, stderr) = (child.stdin.take(), child.stdout.take(), child.stderr.take());

@@ -21,8 +21,8 @@ pub(crate) struct Args {
     #[command(flatten)]
     addresses: AddressFlags,
     /// Encrypt manager data with an unlock key, which is then required each time a manager restarts
-    #[arg(long)]
-    autolock: bool,
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
+    autolock: Option<bool>,
     /// Whether this node runs tasks; tasks that run as root on a manager can read its secrets
     /// [default: active; unchanged with --force-new-cluster]
     #[arg(long, value_parser = ["active", "pause", "drain"])]
@@ -73,7 +73,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         advertise_addr: args.addresses.advertise_addr,
         force_new_cluster: args.force_new_cluster,
         spec,
-        auto_lock_managers: args.autolock,
+        auto_lock_managers: args.autolock == Some(true),
         availability: args.availability.unwrap_or_default(),
     };
     let node_id = create(client, &init).await.map_err(|failure| {
@@ -100,12 +100,18 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     let address = manager_address(client, &node_id).await?;
     output::line("\nto add a worker, run this command on it:\n")?;
     output::line(keys::join_commands(&swarm.join_tokens.worker, &address))?;
-    if args.autolock {
+    if init.auto_lock_managers {
         output::line(
             "\nstore this unlock key somewhere other than this host's disk; you need it for \
              `waxseal unlock` after each restart:\n",
         )?;
         output::line(format!("    {}", &*keys::read_unlock_key(client).await?))?;
+    } else if swarm.is_auto_locked() {
+        output::line(
+            "\nautolock stays on, because --force-new-cluster never turns it off; to turn it off, \
+             run:\n",
+        )?;
+        output::line("    waxseal swarm update --autolock=false")?;
     }
     if !swarm.is_auto_locked() {
         output::line(

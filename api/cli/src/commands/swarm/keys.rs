@@ -2,6 +2,7 @@
 
 use clap::ValueEnum;
 use serde::Deserialize;
+use waxseal_api_types::{WarningCode, status::NodeStatus};
 use waxseal_client::Client;
 use zeroize::Zeroizing;
 
@@ -134,6 +135,22 @@ pub(crate) async fn unlock_key(client: &Client, args: UnlockKeyArgs) -> Result<(
     }
     if args.rotate {
         warn_about_unlock(client).await;
+        check_saved(client).await?;
+    }
+    Ok(())
+}
+
+/// Fails if a manager reported that it couldn't save the new key.
+async fn check_saved(client: &Client) -> Result<(), Failure> {
+    // `warn_about_unlock` reports a daemon that can't be checked, such as a Docker Engine.
+    let status = client.get::<NodeStatus>("/waxseal/v1/status").await;
+    let mut warnings = status.iter().flat_map(|status| &status.warning_details);
+    if warnings.any(|warning| warning.code == WarningCode::UnlockKeyNotSaved) {
+        let message = "the unlock key was rotated, but not every manager could save it";
+        return Err(Failure::refused(message).hint(
+            "keep the new key, and fix the key file or save command on those managers; you don't \
+             need to rotate the key again",
+        ));
     }
     Ok(())
 }

@@ -187,6 +187,7 @@ impl Daemon {
             let code = match kind {
                 unlock_key::WarningKind::InvalidShares => WarningCode::UnlockSharesInvalid,
                 unlock_key::WarningKind::PreviousKey => WarningCode::UnlockKeyOutdated,
+                unlock_key::WarningKind::NotSaved => WarningCode::UnlockKeyNotSaved,
                 unlock_key::WarningKind::NoPeerUnlock => WarningCode::PeerUnlockUnavailable,
                 unlock_key::WarningKind::OldManagers => WarningCode::PeerUnlockNeedsUpgrade,
             };

@@ -14,6 +14,8 @@ use crate::{daemon::Daemon, unlock::stores::catch_up};
 /// Long enough to commit a few log entries, and for older managers, which poll every 10 s.
 const TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// How long an unlocked manager looks for a quorum. After an outage, the others may still be locked.
+const CONTACT_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 impl Daemon {
     /// Waits until `new_manager` (or, if `None`, every reachable manager) has stored the current
@@ -50,6 +52,26 @@ impl Daemon {
             }
             drop(manager);
             tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Applies any unlock key change that this manager missed while it was locked. Without a
+    /// quorum, that happens later in the background.
+    pub(crate) async fn apply_missed_key_change(&self) {
+        let contact = async {
+            loop {
+                match self.view().manager() {
+                    Some(manager) if manager.raft.has_met_quorum() => return manager,
+                    _ => tokio::time::sleep(POLL_INTERVAL).await,
+                }
+            }
+        };
+        let is_current = match tokio::time::timeout(CONTACT_TIMEOUT, contact).await {
+            Ok(manager) => catch_up(&manager).await,
+            Err(_) => false,
+        };
+        if is_current && let Err(error) = self.sync_unlock_key().await {
+            tracing::warn!("{error}");
         }
     }
 

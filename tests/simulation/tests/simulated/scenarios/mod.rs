@@ -8,3 +8,4 @@ mod own_ca;
 mod support;
 mod trust;
 mod unlock;
+mod unlock_changes;

@@ -85,6 +85,46 @@ fn a_save_command_finishes_after_the_daemon_is_killed() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
+fn an_orphaned_save_command_does_not_overwrite_a_newer_key() -> Result<()> {
+    local_scenario("unlock-save-orphan", |scene| {
+        let path = |name: &str| scene.dir().join(name);
+        let (vault, store) = (path("vault"), path("store"));
+        // The first run is slow, and the others are fast.
+        let script = format!(
+            "#!/bin/sh\ncd {}\nif mkdir started; then sleep 6; cat >vault; mkdir finished\n\
+             else cat >vault; fi\n",
+            scene.dir().display()
+        );
+        write(&store, &script, 0o700)?;
+        write(&vault, "", 0o600)?;
+        let fetch = format!("--unlock-key-command=/bin/cat {}", vault.display());
+        let save = format!("--unlock-key-save-command={}", store.display());
+        let mut node = Waxseal::start(scene, "node", &traced(&[&fetch, &save]))?;
+        node.init(&[])?;
+        let cli = node.cli.clone();
+        let request = thread::spawn(move || cli.run(&["swarm", "update", "--autolock"]));
+        eventually("the command starts", SOON, || {
+            ensure!(fs::metadata(node.data_root().join("unlock-save.pid"))?.len() > 0);
+            Ok(fs::metadata(path("started"))?)
+        })?;
+        node.kill()?;
+        request.join().expect("the request doesn't panic")?;
+        node.up()?;
+        node.reaches("active")?;
+        let key = node.cli.ok(&["swarm", "unlock-key", "--rotate", "-q"])?;
+        eventually("the orphan exits", SOON, || {
+            Ok(fs::metadata(path("finished"))?)
+        })?;
+        ensure!(
+            fs::read_to_string(&vault)?.starts_with(&key),
+            "the key was lost"
+        );
+        Ok(())
+    })
+}
+
+#[test]
 #[ignore = "needs root and Docker Engine; run tests/run"]
 fn a_shared_store_holds_exactly_the_keys_that_managers_need() -> Result<()> {
     scenario("unlock-shared-store", |scene| {
