@@ -1,10 +1,12 @@
 //! Encrypts and decrypts buffers in place with AES-256-GCM.
 //!
-//! ring doesn't wipe an expanded key, so each call expands the key on the stack and then wipes the
+//! Key files use `aes-gcm`, which wipes its expanded keys. Bulk data uses ring, which is faster but
+//! doesn't. Both produce the same bytes. Each call expands the key on the stack and then wipes the
 //! stack.
 
 use std::fmt;
 
+use aes_gcm::{Aes256Gcm, KeyInit, aead::AeadInOut};
 use ring::aead::{self, AES_256_GCM, LessSafeKey, Nonce, UnboundKey};
 use zeroize::Zeroizing;
 
@@ -79,6 +81,39 @@ impl Sealer {
     }
 }
 
+/// Like [`Sealer`], for the files that hold keys.
+pub(crate) struct KeySealer<'a>(pub(crate) &'a [u8; 32]);
+
+impl KeySealer<'_> {
+    pub(crate) fn seal(&self, nonce: [u8; NONCE_LEN], aad: &[u8], buffer: &mut [u8]) -> Tag {
+        let tag = self
+            .with_expanded_key(|key| key.encrypt_inout_detached(&nonce.into(), aad, buffer.into()));
+        scrub_stack();
+        tag.expect("key files are far smaller than the 64 GiB limit per nonce")
+            .into()
+    }
+
+    pub(crate) fn open(
+        &self,
+        nonce: [u8; NONCE_LEN],
+        aad: &[u8],
+        buffer: &mut [u8],
+        tag: &Tag,
+    ) -> Result<(), Unauthentic> {
+        let opened = self.with_expanded_key(|key| {
+            key.decrypt_inout_detached(&nonce.into(), aad, buffer.into(), tag.into())
+        });
+        scrub_stack();
+        opened.map_err(|_| Unauthentic)
+    }
+
+    /// Never inlined, so that [`scrub_stack`] reaches the blocks that the cipher copies.
+    #[inline(never)]
+    fn with_expanded_key<T>(&self, work: impl FnOnce(&Aes256Gcm) -> T) -> T {
+        work(&Aes256Gcm::new(self.0.into()))
+    }
+}
+
 /// Builds a nonce from 4 zero bytes followed by the big-endian counter.
 pub(crate) fn counter_nonce(counter: u64) -> [u8; NONCE_LEN] {
     let mut nonce = [0; NONCE_LEN];
@@ -118,5 +153,32 @@ impl Aad {
 
     pub(crate) fn as_slice(&self) -> &[u8] {
         &self.bytes[..self.len]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::{collection::vec, prelude::*};
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn both_ciphers_produce_the_same_bytes(
+            key in any::<[u8; 32]>(),
+            nonce in any::<[u8; NONCE_LEN]>(),
+            aad in vec(any::<u8>(), 0..300),
+            plain in vec(any::<u8>(), 0..3000),
+        ) {
+            let (mut stored, mut sealed) = (plain.clone(), plain.clone());
+            let tag = Sealer::new(&key).seal(nonce, &aad, &mut stored);
+            let sealer = KeySealer(&key);
+            prop_assert_eq!(sealer.seal(nonce, &aad, &mut sealed), tag);
+            prop_assert_eq!(&sealed, &stored);
+            let wrong = tag.map(|byte| !byte);
+            prop_assert_eq!(sealer.open(nonce, &aad, &mut sealed, &wrong), Err(Unauthentic));
+            prop_assert_eq!(sealer.open(nonce, &aad, &mut stored, &tag), Ok(()));
+            prop_assert_eq!(stored, plain);
+        }
     }
 }

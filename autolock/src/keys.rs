@@ -8,7 +8,7 @@ use secrecy::{ExposeSecret, SecretBox};
 use sha2::Sha256;
 use subtle::ConstantTimeEq;
 
-use crate::aead::Sealer;
+use crate::aead::{KeySealer, Sealer};
 use crate::{Owner, UnlockKey};
 
 /// Length in bytes of the salt in a key file or vote slot.
@@ -50,8 +50,8 @@ impl Kek {
         self.check
     }
 
-    pub(crate) fn sealer(&self) -> Sealer {
-        Sealer::new(self.key.expose_secret())
+    pub(crate) fn sealer(&self) -> KeySealer<'_> {
+        KeySealer(self.key.expose_secret())
     }
 }
 
