@@ -5,8 +5,8 @@
 //! doesn't affect open connections. To cut off a peer immediately, the code that owns its
 //! connections must close them.
 //!
-//! - The crypto provider is ring. It is passed explicitly rather than set as a process-wide
-//!   default.
+//! - The crypto provider is ring, with X25519MLKEM768 as the preferred key exchange. It is passed
+//!   explicitly rather than set as a process-wide default.
 //! - TLS 1.3 is the default, and TLS 1.2 is opt-in.
 //! - Resumption is disabled on both sides because a resumed session skips the certificate check.
 //! - Certificate validity, including for roots, is checked against the [`crate::Clock`].

@@ -69,7 +69,7 @@ fn from_dir(dir: &Path) -> Result<Arc<ClientConfig>, String> {
     let key = read(&dir.join("key.pem")).map_err(|error| in_file("key.pem", &error))?;
     let (key, chain) =
         import::tls_identity(&key, &given).map_err(|error| in_file("key.pem", &error))?;
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(waxseal_key_exchange::provider());
     let config = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])
         .map_err(|error| error.to_string())?

@@ -60,10 +60,10 @@ impl TlsOptions {
     }
 }
 
-/// Returns the ring provider, preferring AES-128 to AES-256 as Go does. The certificates and key
-/// exchange also have 128-bit strength, and this suite uses SHA-256, which CPUs accelerate.
+/// Returns the provider, preferring AES-128 to AES-256 as Go does. The certificates also have
+/// 128-bit strength, and this suite uses SHA-256, which CPUs accelerate.
 pub(super) fn provider() -> Arc<CryptoProvider> {
-    let mut provider = rustls::crypto::ring::default_provider();
+    let mut provider = waxseal_key_exchange::provider();
     let is_aes128 =
         |suite: &SupportedCipherSuite| suite.suite() == CipherSuite::TLS13_AES_128_GCM_SHA256;
     provider

@@ -462,3 +462,27 @@ fn the_root_is_fetched_without_verifying_the_server() {
     assert_eq!((outcome.client, outcome.server), (Ok(()), Ok(())));
     assert_eq!(outcome.peer, None);
 }
+
+#[test]
+fn nodes_prefer_the_hybrid_group_without_slowing_down_older_peers() {
+    let world = World::new();
+    let worker = world.node("w", Role::Worker);
+    for (client, group) in [
+        (
+            client_tls(&worker, TlsOptions::default()).unwrap(),
+            rustls::NamedGroup::X25519MLKEM768,
+        ),
+        (unverifying_client(&worker), rustls::NamedGroup::X25519),
+    ] {
+        let (mut client, mut server) = connect(&client, &world.server(), MANAGER_SERVER_NAME);
+        let outcome = exchange(&mut client, &mut server);
+        assert_eq!(
+            (outcome.server, outcome.kind),
+            (Ok(()), Some(HandshakeKind::Full))
+        );
+        assert_eq!(
+            server.negotiated_key_exchange_group().unwrap().name(),
+            group
+        );
+    }
+}

@@ -1,4 +1,4 @@
-//! Fuzzes certificate requests, tokens, bundles, chains, and keys.
+//! Fuzzes certificate requests, tokens, bundles, chains, keys, and TLS key shares.
 
 use std::sync::LazyLock;
 
@@ -42,6 +42,10 @@ pub(crate) fn targets() -> Vec<Target> {
         target("bundle", no_seeds, bundle),
         target("chain", chains, chain),
         target("node-key", no_seeds, node_key),
+        Target {
+            words: &[],
+            ..target("key-share", key_shares, key_share)
+        },
         Target {
             words: &["SWMTKN-1-", "SWMTKN-2-", "-", "0", "zzz"],
             ..target("token", tokens, token)
@@ -201,4 +205,24 @@ fn token(input: &[u8]) -> String {
     let foreign = JoinTokens::generate(digest, &[4; 16], &[5; 16]);
     assert!(foreign.role_of(text).is_err(), "a foreign token counts");
     "accepted".to_owned()
+}
+
+fn key_shares() -> Vec<Vec<u8>> {
+    vec![vec![9; 1216], vec![9; 1120]]
+}
+
+/// Passes the input to both sides of the post-quantum key exchange.
+fn key_share(input: &[u8]) -> String {
+    let group = waxseal_key_exchange::provider().kx_groups[0];
+    let server = group.start_and_complete(input).is_ok();
+    let client = group.start().expect("a key").complete(input).is_ok();
+    assert!(
+        !server || input.len() == 1216,
+        "a client's share has the wrong length"
+    );
+    assert!(
+        !client || input.len() == 1120,
+        "a server's share has the wrong length"
+    );
+    format!("accepted by the server: {server}, by the client: {client}")
 }

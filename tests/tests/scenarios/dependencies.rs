@@ -344,7 +344,8 @@ fn the_product_does_not_depend_on_its_tests() -> Result<()> {
 #[ignore = "needs the crates of all platforms (cargo fetch); run tests/run"]
 fn pure_crates_do_not_depend_on_io_crates() -> Result<()> {
     const IO: [&str; 5] = ["tokio", "tonic", "axum", "hyper", "openraft"];
-    const PURE: [&str; 4] = [
+    const PURE: [&str; 5] = [
+        "waxseal-key-exchange",
         "waxseal-ca",
         "waxseal-autolock",
         "waxseal-secrets",
@@ -353,8 +354,10 @@ fn pure_crates_do_not_depend_on_io_crates() -> Result<()> {
     for pure in PURE {
         for line in compiled(&["--package", pure])? {
             let name = line.split(' ').next().unwrap_or_default();
-            // Only `waxseal-cluster` may depend on other crates in the workspace.
-            let is_allowed = name == pure || (pure == "waxseal-cluster" && PURE.contains(&name));
+            // Only `waxseal-cluster` may depend on crates outside its own directory.
+            let is_allowed = name == pure
+                || (pure, name) == ("waxseal-ca", "waxseal-key-exchange")
+                || (pure == "waxseal-cluster" && PURE.contains(&name));
             let is_forbidden = IO.contains(&name) || (name.starts_with("waxseal") && !is_allowed);
             ensure!(!is_forbidden, "{pure} depends on {line}");
         }

@@ -105,7 +105,7 @@ impl TlsFiles {
         allow_tls12: bool,
     ) -> Result<Arc<ServerConfig>, TlsError> {
         let config = |error: Box<dyn std::error::Error + Send + Sync>| TlsError::Config(error);
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(waxseal_key_exchange::provider());
         let anchors = self.anchors(clock.now(), &provider)?;
         let (chain, key) = self.identity()?;
         let versions = if allow_tls12 {

@@ -22,7 +22,6 @@ use reqwest::{
 };
 use rustls::{
     CertificateError, ClientConfig, RootCertStore,
-    crypto::ring,
     pki_types::{CertificateDer, pem::PemObject},
 };
 use tokio::sync::OnceCell;
@@ -211,7 +210,7 @@ impl Servers {
             let loading = tokio::task::spawn_blocking(rustls_native_certs::load_native_certs);
             roots.add_parsable_certificates(loading.await.map_err(|error| failed(&error))?.certs);
         }
-        let tls = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
+        let tls = ClientConfig::builder_with_provider(Arc::new(waxseal_key_exchange::provider()))
             .with_safe_default_protocol_versions()
             .map_err(|error| failed(&error))?
             .with_root_certificates(roots)

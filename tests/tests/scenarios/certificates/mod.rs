@@ -4,6 +4,7 @@ mod chains;
 mod external_ca;
 mod hsm;
 pub(crate) mod join;
+mod key_exchange;
 mod lint;
 mod own_roots;
 mod profile;

@@ -1,10 +1,10 @@
 //! Tests identities from a service's creation to its removal, and across a restore.
 
-use std::fs;
+use std::{fs, process::Command};
 
 use anyhow::{Result, ensure};
 use serde_json::Value;
-use waxseal_tests::{Markers, Waxseal, eventually, scenario};
+use waxseal_tests::{Markers, Waxseal, eventually, run, scenario};
 
 use super::{
     CONTAINER, NATIVE, SOON, bundle, create,
@@ -149,5 +149,40 @@ fn a_restored_cluster_signs_with_the_same_root() -> Result<()> {
         verify(&files.chain, &root)?;
         ensure!(files.has_name(&id));
         leave(&new)
+    })
+}
+
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
+fn a_root_that_is_extended_with_the_same_key_reaches_tasks() -> Result<()> {
+    scenario("identity-extended", |scene| {
+        let node = scene.waxseal("node")?;
+        node.init(&[])?;
+        let [cert, key] = ["ca.pem", "ca.key"].map(|it| scene.dir().join(it).display().to_string());
+        fs::write(&key, waxseal_ca::NodeKey::generate()?.pkcs8_pem())?;
+        let import = |days: u32| {
+            let line = format!(
+                "req -x509 -days {days} -subj /CN=services -key {key} -out {cert} \
+                 -addext keyUsage=critical,keyCertSign,cRLSign"
+            );
+            let output = run(Command::new("openssl").args(line.split(' ')), SOON)?;
+            ensure!(output.code == 0, "{}", output.err());
+            run_line(
+                &node.cli,
+                &format!("identity rotate --cert {cert} --key {key}"),
+            )
+        };
+        import(40)?;
+        create(&node, "web", "", &NATIVE)?;
+        let task = running_task(&node, "web")?;
+        let old = Files::read(task.pid)?;
+        import(400)?;
+        eventually("the task has new files", SOON, || {
+            let new = Files::read(task.pid)?;
+            ensure!(new.chain != old.chain && new.bundle == fs::read_to_string(&cert)?);
+            verify(&new.chain, &old.bundle)?;
+            verify(&old.chain, &new.bundle)
+        })?;
+        leave(&node)
     })
 }
