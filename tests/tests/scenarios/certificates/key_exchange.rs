@@ -42,17 +42,18 @@ fn a_manager_chooses_the_hybrid_group_and_accepts_older_clients() -> Result<()> 
             ("-groups P-384", "Temp Key: ECDH, secp384r1", 1),
         ] {
             let line = format!(
-                "s_client -brief -state -alpn h2 -connect {} {flags}",
+                "s_client -brief -msg -alpn h2 -connect {} {flags}",
                 node.remote()
             );
             let mut command = Command::new(openssl()?);
-            let log = run_with_input(command.args(line.split_whitespace()), b"", LIMIT)?.err();
+            let output = run_with_input(command.args(line.split_whitespace()), b"", LIMIT)?;
+            let log = output.out() + &output.err();
             ensure!(
                 log.contains("CONNECTION ESTABLISHED") && log.contains(expected),
                 "{flags}: {log}"
             );
             ensure!(
-                log.matches("write client hello").count() == hellos,
+                log.matches(", ClientHello").count() == hellos,
                 "{flags}: {log}"
             );
         }
