@@ -4,7 +4,6 @@ use std::{io, path::PathBuf};
 
 use waxseal_api::ClusterError;
 use waxseal_autolock::OpenError;
-use waxseal_ca::TrustError;
 use waxseal_cluster::chain_text;
 use waxseal_manager::StartError;
 use waxseal_raft_store::StoreError;
@@ -110,17 +109,6 @@ impl MemberError {
     /// Returns true if the root certificate is intact but not valid according to the host's clock.
     pub(crate) fn is_clock_error(&self) -> bool {
         matches!(self, MemberError::Keys(error @ KeysError::Root { .. }) if !error.is_lost_public_file())
-    }
-
-    /// Returns true if the root certificate has expired according to the host's clock.
-    pub(crate) fn is_expired(&self) -> bool {
-        matches!(
-            self,
-            MemberError::Keys(KeysError::Root {
-                source: TrustError::Expired { .. },
-                ..
-            })
-        )
     }
 }
 

@@ -19,9 +19,6 @@ pub enum ClusterError {
     /// The manager needs the unlock key.
     #[error("swarm is locked")]
     Locked,
-    /// The node's certificates have expired.
-    #[error("swarm certificates have expired")]
-    CertificatesExpired,
     /// Init or join was requested on a node that is already in a swarm.
     #[error("this node is already part of a swarm")]
     AlreadyInSwarm,

@@ -27,9 +27,7 @@ const WORKER: &str = "This node is not a swarm manager. Worker nodes can't be us
 const PREPARING: &str = "This node is not a swarm manager. Manager is being prepared or has trouble connecting to the cluster.";
 /// Any call on a locked node.
 pub(crate) const LOCKED: &str = "Swarm is encrypted and needs to be unlocked before it can be used. Please use \"docker swarm unlock\" to unlock it.";
-/// The certificates expired while the node was offline.
-const EXPIRED: &str =
-    "Swarm certificates have expired. To replace them, leave the swarm and join again.";
+
 /// Init or join on a node that is already in a swarm.
 const ALREADY_PART: &str = "This node is already part of a swarm. Use \"docker swarm leave\" to leave this swarm and join another one.";
 /// Leave on a node that is not in a swarm.
@@ -231,7 +229,7 @@ impl From<ClusterError> for ApiError {
             ClusterError::NotManager => ApiError::unavailable(WORKER),
             ClusterError::Preparing => ApiError::unavailable(PREPARING),
             ClusterError::Locked => ApiError::unavailable(LOCKED).because(ErrorReason::Locked),
-            ClusterError::CertificatesExpired => ApiError::unavailable(EXPIRED),
+
             ClusterError::AlreadyInSwarm => ApiError::unavailable(ALREADY_PART),
             ClusterError::NotLocked => ApiError::new(StatusCode::CONFLICT, "swarm is not locked"),
             ClusterError::WrongUnlockKey => ApiError::new(

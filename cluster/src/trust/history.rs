@@ -29,6 +29,17 @@ pub struct VerifiedTrust {
     pub summary: TrustSummary,
 }
 
+/// A key that identifies a manager.
+#[derive(Clone, Debug)]
+pub struct RecordedKey {
+    /// The key and its certificate's serial number.
+    pub key: ManagerKey,
+    /// The Unix time at which the certificate expires, or at which its issuer was replaced.
+    pub valid_until: i64,
+    /// True if the certificate's issuer was replaced.
+    pub is_from_past_issuer: bool,
+}
+
 /// Returns true if the cluster has a history, which starts once all managers support it.
 pub fn exists(state: &State) -> bool {
     history(state).is_some()
@@ -53,7 +64,7 @@ pub fn next_link(state: &State) -> Result<Option<ExtendTrustHistory>, KeyError> 
     let history = history(state).unwrap_or(&empty);
     let last = history.links.last();
     let is_current = last.is_some_and(|link| link.number == history.number)
-        && managers(state).map(|node| &node.id).eq(&history.holders);
+        && holders(state).eq(&history.holders);
     if is_current || state.feature_level() < TRUST_LEVEL {
         return Ok(None);
     }
@@ -100,7 +111,7 @@ pub fn sign(
             node_id: node.id.clone(),
             addr: member.map(|it| it.addr.clone()).unwrap_or_default(),
             voter_id: member.filter(|it| it.voter).map_or(0, |it| it.raft_id),
-            keys: keys.map(|(key, _)| key).collect(),
+            keys: keys.map(|it| it.key).collect(),
         }
     };
     let rules = issuer_rules(cluster);
@@ -161,10 +172,9 @@ pub fn verify(held: &Checkpoint, signed: &SignedTrust) -> Option<VerifiedTrust> 
     })
 }
 
-/// Returns the keys that identify a manager, each with the Unix time at which its certificate
-/// expires or its issuer was replaced. A key doesn't count if its certificate was revoked or
+/// Returns the keys that identify a manager. A key doesn't count if its certificate was revoked or
 /// superseded, or if its issuer was compromised.
-pub fn manager_keys(state: &State, node_id: &str, now: OffsetDateTime) -> Vec<(ManagerKey, i64)> {
+pub fn manager_keys(state: &State, node_id: &str, now: OffsetDateTime) -> Vec<RecordedKey> {
     let is_manager = state.node(node_id).is_some_and(|node| is_manager(node));
     let Some(cluster) = state.cluster().filter(|_| is_manager) else {
         return Vec::new();
@@ -188,12 +198,16 @@ pub fn manager_keys(state: &State, node_id: &str, now: OffsetDateTime) -> Vec<(M
         let retired = issuers
             .next()?
             .retired_at
-            .map_or(i64::MAX, OffsetDateTime::unix_timestamp);
+            .map(OffsetDateTime::unix_timestamp);
         let key = ManagerKey {
             serial: record.serial.to_vec(),
             digest: record.public_key.to_vec(),
         };
-        Some((key, record.not_after.min(retired)))
+        Some(RecordedKey {
+            key,
+            valid_until: record.not_after.min(retired.unwrap_or(i64::MAX)),
+            is_from_past_issuer: retired.is_some(),
+        })
     };
     state
         .certificates_of(node_id)
@@ -221,8 +235,21 @@ pub(crate) fn after_change(old: &Cluster, new: &Cluster) -> Option<TrustHistory>
     Some(history)
 }
 
-/// Returns the nodes that can receive the cluster's keys, sorted by ID.
-pub(crate) fn managers(state: &State) -> impl Iterator<Item = &Node> {
+/// Returns the sorted IDs of the nodes that can still receive the cluster's keys.
+pub(crate) fn holders(state: &State) -> impl Iterator<Item = &String> {
+    let is_revoked = |node: &Node| {
+        let newest = node
+            .certificate
+            .as_ref()
+            .and_then(|it| state.certificate(&it.serial));
+        newest.is_some_and(|record| record.revoked.is_some())
+    };
+    managers(state)
+        .filter(move |node| !is_revoked(node))
+        .map(|node| &node.id)
+}
+
+fn managers(state: &State) -> impl Iterator<Item = &Node> {
     state
         .nodes()
         .map(|node| &**node)

@@ -109,10 +109,28 @@ pub fn change_issuer(
     options: RotationOptions,
     now: Timestamp,
 ) {
-    // 1. Remember the outgoing issuer. Abort any rotation first, which records that rotation's new
-    //    root.
+    let old = past_issuer(trusted_issuer(cluster), now);
+    replace_issuer(cluster, old, key_pem, chain_pem, options, now);
+}
+
+/// Returns PEM that starts with the CA that signs unless a rotation is in progress.
+fn trusted_issuer(cluster: &Cluster) -> &[u8] {
+    match (cluster.signing_way.as_slice(), &cluster.root_ca) {
+        ([], Some(root)) => &root.ca_cert,
+        (chain, _) => chain,
+    }
+}
+
+fn replace_issuer(
+    cluster: &mut Cluster,
+    old: PastIssuer,
+    key_pem: &str,
+    chain_pem: &str,
+    options: RotationOptions,
+    now: Timestamp,
+) {
+    // 1. Abort any rotation, which records that rotation's new root, and install the new issuer.
     abort_rotation(cluster, now);
-    let old = past_issuer(signing_certificate(cluster), now);
     chain_pem.as_bytes().clone_into(&mut cluster.signing_way);
     // Errors from the previous external CA no longer matter.
     cluster.signer_trouble = None;
@@ -271,12 +289,9 @@ fn pinned_issuers(cluster: &Cluster) -> Option<Vec<PublicKeyDigest>> {
     if cluster.signing_way.is_empty() && !has_others {
         return None;
     }
-    let below: &[u8] = match (cluster.signing_way.as_slice(), &cluster.root_ca) {
-        ([], Some(root)) => &root.ca_cert,
-        (chain, _) => chain,
-    };
+
     let past = cluster.past_issuers.iter().filter(|past| !past.closed);
-    let own = [below, signing_certificate(cluster)].into_iter();
+    let own = [trusted_issuer(cluster), signing_certificate(cluster)].into_iter();
     let own = own.filter_map(PublicKeyDigest::of_certificate_pem);
     let mut keys: Vec<PublicKeyDigest> = own.chain(past.filter_map(key_of)).collect();
     keys.dedup();
@@ -360,8 +375,9 @@ pub fn replace_root(
 ) {
     let keeps_key = extends_root(cluster, authority);
     let (key, chain) = (authority.key_pem(), authority.issuer_chain_pem());
-    change_issuer(cluster, &key, chain, options, now);
+    let old_issuer = past_issuer(trusted_issuer(cluster), now);
     let old_cert = install_root(cluster, authority.cert_pem().as_bytes().to_vec(), secrets);
+    replace_issuer(cluster, old_issuer, &key, chain, options, now);
     if !keeps_key {
         retire_root(cluster, old_cert, Vec::new(), options.compromised, now);
     }

@@ -1,6 +1,7 @@
 //! Targets for certificates, keys, and tokens.
 
 mod cfssl;
+mod history;
 mod import;
 mod pki;
 mod service;
@@ -9,6 +10,7 @@ mod unlock;
 pub(crate) fn targets() -> Vec<crate::Target> {
     let groups = [
         cfssl::targets,
+        history::targets,
         import::targets,
         pki::targets,
         service::targets,

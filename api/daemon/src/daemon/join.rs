@@ -106,7 +106,7 @@ impl Daemon {
                 // The caller timed out and was told to check the node's status for the result.
                 let addr = self.view().node_addr.clone();
                 self.clear_files();
-                self.enter_error_state(&mut control, chain_text(&error), false, &addr);
+                self.enter_error_state(&mut control, chain_text(&error), &addr);
                 Err(error)
             }
             (Some(mut control), Err(error)) => {

@@ -140,20 +140,14 @@ impl Daemon {
             }
             let addr = daemon.view().node_addr.clone();
             let failed = std::mem::replace(&mut *control, Control::Error);
-            daemon.enter_error_state(&mut control, cause, false, &addr);
+            daemon.enter_error_state(&mut control, cause, &addr);
             if let Control::Member(member) = failed {
                 member.stop(false).await;
             }
         });
     }
 
-    pub(crate) fn enter_error_state(
-        &self,
-        control: &mut Control,
-        cause: String,
-        expired: bool,
-        addr: &str,
-    ) {
+    pub(crate) fn enter_error_state(&self, control: &mut Control, cause: String, addr: &str) {
         tracing::error!(error = %cause, "the node is not running");
         *control = Control::Error;
         // If `node.pb` is unreadable, the node goes directly from inactive to error.
@@ -164,7 +158,6 @@ impl Daemon {
             .unwrap_or(LocalNodeState::Error);
         self.set_view(View {
             error: cause,
-            expired,
             node_addr: addr.to_owned(),
             state_copy: StateCopy::from_disk(&self.context),
             ..View::bare(state)
@@ -349,7 +342,7 @@ impl Daemon {
             (_, LocalNodeState::Locked) => Err(ClusterError::Locked),
             (_, LocalNodeState::Inactive) => Err(ClusterError::NotInSwarm),
             (_, LocalNodeState::Error) if let Some(error) = view.not_running() => Err(error),
-            (_, LocalNodeState::Error) if view.expired => Err(ClusterError::CertificatesExpired),
+
             (_, LocalNodeState::Error) => Err(ClusterError::NotInSwarm),
             (_, LocalNodeState::Active | LocalNodeState::Pending) => Err(ClusterError::NotManager),
         }

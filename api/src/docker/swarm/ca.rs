@@ -9,6 +9,7 @@ use waxseal_cluster::{
     change_issuer, extends_root, hostname, node_name,
     objects::{Cluster as ClusterObject, NodeRole, RootCa},
     replace_root, reported_feature_level, root_validity, start_rotation, timestamp,
+    trust::expiry::node_cas,
 };
 
 use super::signer::{Signers, external_cas_of};
@@ -19,6 +20,10 @@ use crate::{
     },
     json::swarm::Concealed,
 };
+
+const REPLACE_FIRST: &str = "nodes need their current certificates to follow this change, so \
+    --compromised would disconnect all of them; replace the CA without that flag, and then rotate \
+    again with it";
 
 /// Parses an operator's certificate and key, along with the counter that forces a rotation.
 ///
@@ -57,7 +62,10 @@ pub(crate) async fn change_root(
     //    because that CA signs until a new root takes over.
     let validity = root_validity(cluster);
     let has_expired = validity.as_ref().is_some_and(|it| it.has_expired(now));
-    if root.ca_key.is_empty() && !has_expired && !has_current_root_key(wanted, root) {
+    let is_external = root.ca_key.is_empty() && !has_current_root_key(wanted, root);
+    // An external CA doesn't accept a manager whose certificate has expired.
+    let is_locked_out = is_external && api.node.certificate_expiry().is_some_and(|end| now > end);
+    if is_external && !is_locked_out {
         signers.check_reachable(&root.ca_cert, "current").await?;
     }
     let identities = api
@@ -69,6 +77,13 @@ pub(crate) async fn change_root(
              nodes need a separate root with its own key",
         ));
     }
+    if options.compromised
+        && node_cas(cluster)
+            .iter()
+            .any(|ca| ca.validity.has_expired(now))
+    {
+        return Err(ApiError::rpc(Code::FailedPrecondition, REPLACE_FIRST));
+    }
     // 2. Decide what the request changes.
     let target = root.root_rotation.as_ref();
     let present = CurrentCa {
@@ -78,17 +93,20 @@ pub(crate) async fn change_root(
         target_pem: target.map(|target| target.ca_cert.as_slice()),
         forced: root.last_forced_rotation,
     };
+    // A routine rotation must not discard an operator's root that still works.
+    let may_replace =
+        has_expired || (wanted.has_key() && validity.is_some_and(|it| it.needs_replacement(now)));
     let change = match decide_change(&present, wanted, now) {
+        Ok(Change::RotateOnceSigned(_)) if is_locked_out => {
+            return replace_expiring_root(api, cluster, wanted, options).await;
+        }
         Err(
             ChangeRefusal::OtherRoot
             | ChangeRefusal::RootIsOffline
             | ChangeRefusal::PathLength
             | ChangeRefusal::SameKey
             | ChangeRefusal::NotARoot(_),
-        ) if validity
-            .as_ref()
-            .is_some_and(|it| it.needs_replacement(now)) =>
-        {
+        ) if may_replace => {
             return replace_expiring_root(api, cluster, wanted, options).await;
         }
         change => change.map_err(|refusal| ca_change_error(&refusal))?,
@@ -121,7 +139,7 @@ pub(crate) async fn change_root(
     Ok(())
 }
 
-/// Replaces a root that is expired or about to expire, and that can't cross-sign its successor.
+/// Replaces a root that can't cross-sign its successor, once an expiration leaves no other choice.
 async fn replace_expiring_root(
     api: &ApiState,
     cluster: &mut ClusterObject,
@@ -131,9 +149,10 @@ async fn replace_expiring_root(
     let now = api.node.now();
     let authority = wanted.authority(now).map_err(|it| ca_change_error(&it))?;
     let keeps_key = extends_root(cluster, &authority);
-    if keeps_key && options.compromised && cluster.signing_way.is_empty() {
-        return Err(ca_change_error(&ChangeRefusal::SameKey));
+    if options.compromised {
+        return Err(ApiError::rpc(Code::FailedPrecondition, REPLACE_FIRST));
     }
+    let has_expired = api.node.certificate_expiry().is_some_and(|end| now > end);
     api.read(move |state| {
         state.require_level(TRUST_LEVEL, "replacing the root without cross-signing")?;
         let stranded = state
@@ -142,7 +161,7 @@ async fn replace_expiring_root(
         let stranded: Vec<_> = stranded
             .map(|it| format!("{} ({})", it.id, hostname(it)))
             .collect();
-        let has_expired = state.node_ca_expiration().is_some_and(|end| now > end);
+
         if keeps_key || has_expired || stranded.is_empty() {
             return Ok(());
         }

@@ -165,7 +165,7 @@ async fn manager_calls_report_the_state_of_the_node() {
     let cluster = FakeCluster::manager().await;
     let client = Client::of(&cluster);
     type Case = (fn() -> ClusterError, u16, &'static str);
-    let cases: [Case; 7] = [
+    let cases: [Case; 6] = [
         (
             || ClusterError::NotInSwarm,
             503,
@@ -185,11 +185,6 @@ async fn manager_calls_report_the_state_of_the_node() {
             || ClusterError::Locked,
             503,
             "Swarm is encrypted and needs to be unlocked before it can be used. Please use \"docker swarm unlock\" to unlock it.",
-        ),
-        (
-            || ClusterError::CertificatesExpired,
-            503,
-            "Swarm certificates have expired. To replace them, leave the swarm and join again.",
         ),
         (
             || ClusterError::NoLeader,

@@ -441,9 +441,10 @@ async fn follow_history(
     channel: &ManagerChannel,
 ) -> Result<(), SessionEnd> {
     let cluster_id = context.cluster_id().unwrap_or_default();
-    if let Comparison::Current(update) = compare_over(&context.tls, &cluster_id, channel).await
-        && let Err(error) = update.adopt(context).await
-    {
+    let Comparison::Current(update) = compare_over(&context.tls, &cluster_id, channel).await else {
+        return Ok(());
+    };
+    if let Err(error) = update.adopt(context).await {
         warn!(%error, "failed to save the cluster's new root certificate, keeping the old root");
         return Ok(());
     }

@@ -102,11 +102,15 @@ impl Rotation {
         let Some(Planned { plan, cluster }) = self.plan_actions(pace, known, now) else {
             return Ok(MAX_INTERVAL);
         };
-        let is_rotating = cluster
+        let rotation = cluster
             .root_ca
             .as_ref()
-            .is_some_and(|it| it.root_rotation.is_some());
-        if is_rotating && root_validity(&cluster).is_some_and(|root| root.has_expired(now)) {
+            .and_then(|it| it.root_rotation.as_ref());
+        if rotation.is_some_and(|it| plan.has_quorum || !it.compromised)
+            && cluster.trust_history.is_some()
+            && root_validity(&cluster).is_some_and(|root| root.has_expired(now))
+            && self.core.leader_client.time().is_confirmed()
+        {
             // No node can renew under the old root anymore, so there is nothing to wait for.
             self.finish(&cluster, now).await?;
             return Ok(RETRY_INTERVAL);

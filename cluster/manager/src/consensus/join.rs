@@ -287,6 +287,7 @@ impl RaftNode {
                 from: self.me.addr.clone(),
                 reason,
             };
+            self.admit_overdue(addr);
             self.exchange_history(addr).await;
             let channel = self.peers.dial(addr).await;
             let channel = channel.map_err(|error| unreachable(connection_error_text(&error)))?;

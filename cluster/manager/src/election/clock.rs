@@ -126,6 +126,11 @@ impl LeaderClock {
         }
     }
 
+    /// Returns true if other managers have confirmed the time, or the clock has run long enough.
+    pub(crate) fn is_confirmed(&self) -> bool {
+        self.lease.is_clock_checked() || self.is_trusted(Instant::now())
+    }
+
     /// Returns true if the clock has run long enough without being set.
     fn is_trusted(&self, at: Instant) -> bool {
         let now = self.clock.now();

@@ -18,7 +18,7 @@ use waxseal_wire::{
     waxseal::{ClockReading, HistoryRequest, HistoryResponse},
 };
 
-use super::position;
+use super::{OUTAGE, position};
 use crate::{Leader, RaftNode};
 
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -43,11 +43,42 @@ impl RaftNode {
             .collect()
     }
 
+    /// Returns the node ID and address of each manager that could help to elect a leader, but came
+    /// back after the return window.
+    pub fn overdue_managers(&self) -> BTreeSet<(String, String)> {
+        let mut known = self.known_managers();
+        let learned = self.trust.learned.lock();
+        let is_needed = learned
+            .leaderless_since
+            .is_some_and(|it| it.elapsed() >= OUTAGE);
+        known.retain(|(id, _)| is_needed && learned.overdue.contains_key(id));
+        known
+    }
+
+    /// Accepts the overdue manager at an address that an operator has named.
+    pub(crate) fn admit_overdue(&self, addr: &str) {
+        for (node, _) in self.overdue_managers().iter().filter(|it| it.1 == addr) {
+            tracing::warn!(%node, "an operator admitted a manager after the return window");
+            let mut learned = self.trust.learned.lock();
+            let serial = learned.overdue.remove(node);
+            learned.admitted.extend(serial);
+        }
+    }
+
     /// Runs until `stopped` is canceled. A healthy cluster causes no traffic.
     pub(crate) async fn keep_trust(self, stopped: CancellationToken) {
         let exchanging = async {
             loop {
                 sleep(INTERVAL).await;
+                let has_summary = self.trust.learned.lock().summary.is_some();
+                let is_current = || match self.trust.leader() {
+                    Leader::Me { .. } => true,
+                    Leader::Other { .. } => self.has_caught_up(),
+                    Leader::None => false,
+                };
+                if has_summary && is_current() {
+                    self.trust.load_state(true);
+                }
                 let addresses = self.due_for_exchange();
                 join_all(addresses.iter().map(|addr| self.exchange_history(addr))).await;
             }
@@ -90,6 +121,9 @@ impl RaftNode {
             let mut learned = self.trust.learned.lock();
             let since = learned.leaderless_since.unwrap_or_else(Instant::now);
             learned.leaderless_since = (leader == Leader::None).then_some(since);
+            if leader != Leader::None {
+                learned.overdue.clear();
+            }
             mem::take(&mut learned.needs_clocks) || leader == Leader::None
         };
         if asks_all {

@@ -21,15 +21,18 @@ use waxseal_cluster::{
     State, issuer_rules,
     objects::{ManagerKey, SignedTrust, TrustSummary, TrustedManager},
     serial_of,
-    trust::{history, reclaim::return_window},
+    trust::{
+        history::{self, RecordedKey},
+        reclaim::return_window,
+    },
 };
 use waxseal_wire::waxseal::ClockReading;
 
 use crate::{Leader, authorize};
 
-/// How long there must be no leader before a manager that needs approval to rejoin is accepted
-/// without it. An approval requires a leader. Ordinary elections are much faster than this.
-const APPROVAL_WAIVER_DELAY: Duration = Duration::from_secs(10);
+/// How long there must be no leader before an absent manager counts as needed. Ordinary elections
+/// are much faster than this.
+const OUTAGE: Duration = Duration::from_secs(10);
 
 pub(crate) struct Trust {
     state: Arc<RwLock<State>>,
@@ -48,8 +51,10 @@ struct Learned {
     /// True if a manager was rejected because its clock reading was missing or outdated.
     needs_clocks: bool,
     leaderless_since: Option<Instant>,
-    /// The certificates that were accepted without approval.
-    waived: Vec<Serial>,
+    /// The managers that came back after the return window, with their certificates.
+    overdue: BTreeMap<String, Serial>,
+    /// The overdue certificates that are accepted anyway, in order to elect a leader.
+    admitted: Vec<Serial>,
 }
 
 impl Trust {
@@ -68,15 +73,24 @@ impl Trust {
         trust
     }
 
-    /// Applies the state's issuer rules and checkpoint, unless this node has seen newer ones. A
-    /// leader always applies them, because `--force-new-cluster` can discard newer changes.
+    /// Applies the state's issuer rules and checkpoint, unless this node has seen newer ones.
     pub(crate) fn load(&self) {
-        let leads = matches!(*self.leader.borrow(), Leader::Me { .. });
+        self.load_state(matches!(self.leader(), Leader::Me { .. }));
+    }
+
+    /// If the state `is_current`, it overrides everything that this node has learned elsewhere.
+    /// That could be forged, or `--force-new-cluster` could have discarded it.
+    fn load_state(&self, is_current: bool) {
+        if is_current {
+            self.learned.lock().summary = None;
+        }
         let Some(cluster) = self.state.read().cluster().cloned() else {
             return;
         };
         let own = history::checkpoint(&cluster);
-        if leads || own.as_ref().map(|it| it.number) >= self.tls.checkpoint().map(|it| it.number) {
+        if is_current
+            || own.as_ref().map(|it| it.number) >= self.tls.checkpoint().map(|it| it.number)
+        {
             self.tls.set_issuer_rules(issuer_rules(&cluster));
             if let Some(own) = own {
                 self.tls.set_checkpoint(own);
@@ -204,12 +218,16 @@ impl ManagerKeys for Trust {
         let state = self.state.read();
         // 1. The newest known state must list the key, and this state must not reject it.
         let listed = match self.newer(&state) {
-            Some(summary) => listed_key(&summary, peer).map(|it| (it.clone(), i64::MAX)),
+            Some(summary) => listed_key(&summary, peer).map(|it| RecordedKey {
+                key: it.clone(),
+                valid_until: i64::MAX,
+                is_from_past_issuer: false,
+            }),
             None => history::manager_keys(&state, &peer.node_id, now)
                 .into_iter()
-                .find(|(it, _)| has_serial(it, peer)),
+                .find(|it| has_serial(&it.key, peer)),
         };
-        let Some((_, invalid_since)) = listed.filter(|(it, _)| it.digest == key.as_bytes()) else {
+        let Some(listed) = listed.filter(|it| it.key.digest == key.as_bytes()) else {
             return false;
         };
         if state.is_banned(&peer.node_id) || self.check_certificate(&state, peer).is_err() {
@@ -219,7 +237,7 @@ impl ManagerKeys for Trust {
             return has_leader;
         }
         // 2. A manager whose clock is far off must stay out of elections.
-        let needs_approval = self.needs_approval(&state, invalid_since);
+        let needs_approval = self.needs_approval(&state, listed.valid_until);
         let mut learned = self.learned.lock();
         if !learned
             .clocks
@@ -229,20 +247,22 @@ impl ManagerKeys for Trust {
             learned.needs_clocks = true;
             return false;
         }
-        // 3. After the return window, it needs approval, unless there's no leader to give that.
-        if !needs_approval || learned.waived.contains(&peer.serial) {
+        if !needs_approval || learned.admitted.contains(&peer.serial) {
             return true;
+        }
+        // 3. After the return window, it needs approval, which requires a leader. Without one,
+        //    accept it if it could sign its own certificate anyway, or if we were away too.
+        let root = state.cluster().and_then(|it| it.root_ca.as_ref());
+        let has_signing_key =
+            !listed.is_from_past_issuer && root.is_some_and(|it| !it.ca_key.is_empty());
+        if !has_signing_key && now <= own.not_after {
+            learned.overdue.insert(peer.node_id.clone(), peer.serial);
+            return false;
         }
         let is_needed = learned
             .leaderless_since
-            .is_some_and(|it| it.elapsed() >= APPROVAL_WAIVER_DELAY);
-        if is_needed {
-            tracing::warn!(
-                node = %peer.node_id,
-                "accepting a manager after the return window, because there is no leader without it"
-            );
-            learned.waived.push(peer.serial);
-        }
+            .is_some_and(|it| it.elapsed() >= OUTAGE);
+        learned.admitted.extend(is_needed.then_some(peer.serial));
         is_needed
     }
 }

@@ -22,7 +22,7 @@ impl State {
         }
         history.number = link.number;
         history.key = op.key;
-        history.holders = history::managers(self).map(|it| it.id.clone()).collect();
+        history.holders = history::holders(self).cloned().collect();
         history.links.push(link);
         history
             .links

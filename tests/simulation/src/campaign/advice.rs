@@ -14,6 +14,7 @@ use super::{
 use crate::Space;
 
 const NODE_ID_LENGTH: usize = 25;
+const OVERDUE: &str = "a manager came back after the return window";
 
 #[derive(Clone, Copy)]
 enum Action {
@@ -57,6 +58,8 @@ const ACTIONS: &[(&str, Action)] = &[
         Action::NamePeer,
     ),
     ("if all of the managers above", Action::NamePeer),
+    // `Cluster::name_peer_if_advised` follows this advice.
+    (OVERDUE, Action::Nothing),
     ("run waxseal node", Action::RunCommands),
     ("run waxseal ca status", Action::RunCommands),
     ("run waxseal identity rotate", Action::RunCommands),
@@ -109,10 +112,19 @@ impl Cluster {
         Ok(())
     }
 
-    /// Gives a node the leader's address if it knows no available manager and its status asks for
-    /// one. No node can find a manager that it has never heard of.
+    /// Runs `manager peer` where only an operator can help: to admit an overdue manager, or to give
+    /// the leader's address to a node that knows no available manager.
     pub(super) fn name_peer_if_advised(&self, name: HostName) {
         let member = &self.members[&name];
+        for advice in member
+            .status
+            .next
+            .iter()
+            .filter(|it| it.starts_with(OVERDUE))
+        {
+            let address = advice.rsplit(' ').next().unwrap_or_default();
+            report(member.node.cli.ok(&["manager", "peer", address]).map(drop));
+        }
         let is_known = |other: &Member| {
             let addresses = [other.node.remote(), format!("{}:2377", other.node.name)];
             other.id() != member.id()

@@ -1,4 +1,4 @@
-//! Tests a rolling upgrade from the previous release, under load. It follows the upgrade steps in
+//! Tests a rolling upgrade from earlier releases, under load. It follows the upgrade steps in
 //! `docs/how-to/install.md`, and needs the binary that `tests/releases/install` builds.
 
 use std::{
@@ -10,7 +10,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use waxseal_cluster::{FEATURE_LEVEL, feature_level_plugin};
+use waxseal_cluster::{ACCESS_LEVEL, FEATURE_LEVEL, IDENTITY_LEVEL, feature_level_plugin};
 use waxseal_tests::{
     Engine, EngineSwarm, GatedLayout, Scene, Waxseal, Workload, Writer, eventually, leader,
     node_id, scenario, settled,
@@ -18,9 +18,6 @@ use waxseal_tests::{
 
 use super::features::{self, SOON};
 
-/// The previous release, and its feature level.
-const RELEASE: &str = "62ec03a";
-const OLD_LEVEL: u32 = 9;
 const MANAGERS: usize = 3;
 /// The worker's index, and the number of nodes.
 const WORKER: usize = MANAGERS;
@@ -34,9 +31,19 @@ const READER: &str = "while read -r key </run/secrets/key && test -n \"$key\"; d
 
 #[test]
 #[ignore = "needs root, Docker Engine, and tests/releases/install; run tests/run --long"]
-fn managers_are_upgraded_one_at_a_time_under_load() -> Result<()> {
+fn managers_of_62ec03a_are_upgraded_under_load() -> Result<()> {
+    upgrade("62ec03a", 9)
+}
+
+#[test]
+#[ignore = "needs root, Docker Engine, and tests/releases/install; run tests/run --long"]
+fn managers_of_4d508e7_are_upgraded_under_load() -> Result<()> {
+    upgrade("4d508e7", 13)
+}
+
+fn upgrade(release: &str, old_level: u32) -> Result<()> {
     scenario("upgrade", |scene| {
-        let mut cluster = Cluster::start(scene)?;
+        let mut cluster = Cluster::start(scene, release, old_level)?;
         let writer = Writer::start(cluster.managers(), "upgrade")?;
         // 1. One follower is upgraded, and an old manager leads.
         let first = (cluster.leader()? + 1) % MANAGERS;
@@ -62,6 +69,7 @@ fn managers_are_upgraded_one_at_a_time_under_load() -> Result<()> {
         cluster.the_old_binary_stops(first)?;
         cluster.install(WORKER, Version::New)?;
         cluster.secrets_reach_the_tasks()?;
+        ensure!((0..NODES).all(|index| has_trust_history(cluster.node(index))));
         // 5. Every manager has every acknowledged write.
         let written = writer.finish()?;
         for index in 0..MANAGERS {
@@ -89,6 +97,7 @@ struct Cluster<'a> {
     scene: &'a Scene,
     swarm: EngineSwarm,
     old_binary: PathBuf,
+    old_level: u32,
     versions: [Version; NODES],
     unlock_key: String,
     /// The PID of each task, by task ID. These must never change.
@@ -98,8 +107,8 @@ struct Cluster<'a> {
 }
 
 impl<'a> Cluster<'a> {
-    fn start(scene: &'a Scene) -> Result<Cluster<'a>> {
-        let old_binary = scene.machine().release(RELEASE)?;
+    fn start(scene: &'a Scene, release: &str, old_level: u32) -> Result<Cluster<'a>> {
+        let old_binary = scene.machine().release(release)?;
         for index in 0..NODES {
             symlink(&old_binary, program(scene, index))?;
         }
@@ -129,6 +138,7 @@ impl<'a> Cluster<'a> {
             unlock_key: manager.unlock_key()?,
             swarm,
             old_binary,
+            old_level,
             versions: [Version::Old; NODES],
             tasks,
             secret_version: 1,
@@ -193,7 +203,7 @@ impl<'a> Cluster<'a> {
         }
         settled(&self.managers())?;
         let level = feature_level_plugin(match self.versions[index] {
-            Version::Old => OLD_LEVEL,
+            Version::Old => self.old_level,
             Version::New => FEATURE_LEVEL,
         });
         let path = format!("/nodes/{}", node_id(&self.node(index).engine)?);
@@ -222,9 +232,12 @@ impl<'a> Cluster<'a> {
     fn is_mixed(&mut self) -> Result<()> {
         for index in (0..MANAGERS).filter(|index| self.versions[*index] == Version::New) {
             let node = self.node(index);
-            features::wait_for_the_level(node, UNUSED, OLD_LEVEL)
-                .context(format!("manager {index}"))?;
-            level_10_waits(node)?;
+            if self.old_level < ACCESS_LEVEL {
+                features::wait_for_the_level(node, UNUSED, self.old_level)
+                    .context(format!("manager {index}"))?;
+                level_10_waits(node)?;
+            }
+            ensure!(!has_trust_history(node), "the history started too early");
             let name = format!("mixed{}-{index}", self.secret_version);
             create_reader(node, &name, "--network front --endpoint-mode dnsrr bb:1")?;
             running(node, &name, NODES)?;
@@ -254,7 +267,7 @@ impl<'a> Cluster<'a> {
         Ok(())
     }
 
-    /// The worker gets new tasks and follows a root rotation, but it can't deliver identities.
+    /// The worker gets new tasks and follows a root rotation. It may be too old for identities.
     fn the_old_worker_keeps_working(&mut self) -> Result<()> {
         let manager = self.node(0);
         manager.cli.ok_line("ca rotate")?;
@@ -262,6 +275,9 @@ impl<'a> Cluster<'a> {
         for pid in running(manager, "later", NODES)?.into_values() {
             let generated = fs::read(format!("/proc/{pid}/root/run/secrets/generated"))?;
             ensure!(generated.len() == 32, "{} bytes", generated.len());
+        }
+        if self.old_level >= IDENTITY_LEVEL {
+            return self.secrets_reach_the_tasks();
         }
         let flags =
             "--label waxseal.identity=true --constraint node.role==worker --network host host";
@@ -313,6 +329,12 @@ impl<'a> Cluster<'a> {
 /// Returns the path that a node runs its binary from.
 fn program(scene: &Scene, index: usize) -> PathBuf {
     scene.dir().join(format!("waxseal-{index}"))
+}
+
+fn has_trust_history(node: &Waxseal) -> bool {
+    node.data_root()
+        .join("swarm/certificates/swarm-trust")
+        .exists()
 }
 
 fn secret_data(version: u32) -> String {

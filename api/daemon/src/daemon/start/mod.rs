@@ -54,7 +54,7 @@ impl Daemon {
             Ok(true) => return,
             Err(error) => {
                 let cause = format!("cannot resume the takeover: {}", chain_text(&*error));
-                self.enter_error_state(control, cause, false, "");
+                self.enter_error_state(control, cause, "");
                 return self.resume_when_repaired(false);
             }
         }
@@ -111,7 +111,7 @@ impl Daemon {
             ),
             Err(error) => format!("cannot read {swarm}: {error}"),
         };
-        self.enter_error_state(control, cause, false, "");
+        self.enter_error_state(control, cause, "");
         self.resume_when_repaired(false);
     }
 
@@ -173,7 +173,6 @@ impl Daemon {
         error: &MemberError,
         addr: &str,
     ) {
-        let expired = error.is_expired();
         let mut cause = chain_text(error);
         if error.is_loss() {
             cause = format!(
@@ -181,7 +180,7 @@ impl Daemon {
                 StateCopy::from_disk(&self.context).recovery_hint()
             );
         }
-        self.enter_error_state(control, cause, expired, addr);
+        self.enter_error_state(control, cause, addr);
         if error.is_clock_error() {
             self.set_view(View {
                 clock_is_off: true,

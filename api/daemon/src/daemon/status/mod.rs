@@ -361,7 +361,18 @@ fn next_steps(view: &View, problems: &Problems) -> Vec<String> {
             "to make this node a worker instead, run waxseal node demote NODE on another manager"
                 .to_owned(),
         ],
-        _ => Vec::new(),
+        _ => view
+            .manager()
+            .iter()
+            .flat_map(|it| it.raft.overdue_managers())
+            .map(|(id, addr)| {
+                format!(
+                    "a manager came back after the return window, and there is no leader to \
+                     approve it; start the other managers, or if you trust node {id}, run waxseal \
+                     manager peer {addr}"
+                )
+            })
+            .collect(),
     }
 }
 

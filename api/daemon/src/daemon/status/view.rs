@@ -17,7 +17,7 @@ pub(crate) const LEFT_BEHIND: &str = "this manager is no longer part of the swar
 pub(crate) struct View {
     pub(crate) state: LocalNodeState,
     pub(crate) error: String,
-    pub(crate) expired: bool,
+
     pub(crate) node_id: String,
     pub(crate) node_addr: String,
     pub(crate) local_manager: Option<Arc<LocalManager>>,
@@ -55,7 +55,7 @@ impl View {
         View {
             state,
             error: String::new(),
-            expired: false,
+
             node_id: String::new(),
             node_addr: String::new(),
             local_manager: None,

@@ -151,6 +151,11 @@ impl RaftService {
     }
 
     fn check_membership(&self, from: RaftId, node_id: &str, call: Call) -> Result<(), Status> {
+        // A manager that was demoted and promoted again has a new Raft ID.
+        let newer = self.raft_node.trust.newer_managers();
+        let is_newer_voter = newer
+            .iter()
+            .any(|it| it.voter_id == from && it.node_id == node_id);
         let metrics = self.raft_node.raft.server_metrics();
         let metrics = metrics.borrow();
         let membership = metrics.membership_config.membership();
@@ -158,7 +163,7 @@ impl RaftService {
         match membership.get_node(&from) {
             Some(member) if member.node_id == node_id => Ok(()),
             Some(_) => Err(other()),
-            None if call == Call::Candidate => {
+            None if call == Call::Candidate && !is_newer_voter => {
                 match membership
                     .nodes()
                     .find(|(_, member)| member.node_id == node_id)

@@ -1,9 +1,8 @@
 //! Tests that an expiring CA certificate is announced, and that the advertised command replaces it.
 
-use std::{fs, net::Ipv4Addr, sync::mpsc, thread::sleep};
+use std::{net::Ipv4Addr, sync::mpsc, thread::sleep};
 
 use anyhow::{Context, Result, ensure};
-use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose};
 use time::{Duration, OffsetDateTime};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -14,53 +13,11 @@ use waxseal_ca::{Clock, SystemClock};
 use waxseal_simulation::{Node, ROOT, simulate, skip};
 use waxseal_tests::eventually;
 
-use crate::scenarios::support::certificate;
+use crate::scenarios::{own_ca::Ca, support::certificate};
 
 /// Long enough for a manager to trust its clock again after a jump.
 const SOON: std::time::Duration = std::time::Duration::from_secs(300);
 const METRICS_PORT: u16 = 9323;
-
-/// An operator's CA, whose chain and key are in files.
-struct Ca {
-    issuer: Issuer<'static, KeyPair>,
-    chain: String,
-    path: String,
-    end: OffsetDateTime,
-}
-
-impl Ca {
-    fn new(name: &str, days: i64, parent: Option<&Ca>) -> Result<Ca> {
-        Ca::with_key(name, days, parent, KeyPair::generate()?)
-    }
-
-    fn with_key(name: &str, days: i64, parent: Option<&Ca>, key: KeyPair) -> Result<Ca> {
-        let now = SystemClock.now().truncate_to_second();
-        let end = now + Duration::days(days);
-        let mut params = CertificateParams::default();
-        params.distinguished_name.push(DnType::CommonName, name);
-        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        (params.not_before, params.not_after) = (now - Duration::HOUR, end);
-        let chain = match parent {
-            Some(parent) => params.signed_by(&key, &parent.issuer)?.pem() + &parent.chain,
-            None => params.self_signed(&key)?.pem(),
-        };
-        let path = format!("{ROOT}/{name}-{days}");
-        fs::write(format!("{path}.pem"), &chain)?;
-        fs::write(format!("{path}.key"), key.serialize_pem())?;
-        let issuer = Issuer::new(params, key);
-        Ok(Ca {
-            issuer,
-            chain,
-            path,
-            end,
-        })
-    }
-
-    fn flags(&self, prefix: &str) -> String {
-        format!("{prefix}cert {0}.pem {prefix}key {0}.key", self.path)
-    }
-}
 
 fn start(name: &str) -> Result<Node> {
     let mut node = Node::prepare(name);
@@ -267,7 +224,7 @@ fn the_root_for_services_is_announced_and_can_be_extended_or_replaced() -> Resul
             )?;
         }
 
-        let key = || KeyPair::from_pem(&root.issuer.key().serialize_pem());
+        let key = || root.key();
         let renamed = Ca::with_key("renamed", 90, None, key()?)?;
         let extended = Ca::with_key("services", 90, None, key()?)?;
         for flags in [renamed.flags("--"), extended.flags("--") + " --compromised"] {

@@ -127,7 +127,7 @@ fn a_manager_elects_one_that_was_demoted_and_promoted_again() -> Result<()> {
 }
 
 #[test]
-fn a_manager_restores_the_quorum_after_the_return_window() -> Result<()> {
+fn only_an_operator_admits_a_manager_after_the_return_window() -> Result<()> {
     simulate(|| {
         let [a, mut b, mut c] = cluster(3, "")?;
         c.stop()?;
@@ -140,6 +140,13 @@ fn a_manager_restores_the_quorum_after_the_return_window() -> Result<()> {
             Ok(())
         })?;
         b.kill();
+        holds_for("an outage doesn't admit it", SOON, || {
+            ensure!(c.secret_names().is_err());
+            Ok(())
+        })?;
+        let command = format!("manager peer {}", c.remote());
+        ensure!(status(&a)?.to_string().contains(&command));
+        a.cli.ok_line(&command)?;
         eventually("it can be approved", SOON * 2, || {
             a.cli.ok(&["node", "approve", &c.name])
         })?;

@@ -15,8 +15,8 @@ use waxseal_tests::{eventually, next_write, node_id, standings};
 
 use super::support::{Managers, SOON};
 
-/// Long enough for a rejoin after the longest backoff.
-const RECOVERY: Duration = Duration::from_secs(150);
+/// Long enough for a leader to trust its clock, and then for the longest backoff.
+const RECOVERY: Duration = Duration::from_secs(300);
 
 /// Starts `managers` managers, and workers for the remaining nodes. Stores one secret.
 fn cluster<const N: usize>(managers: usize, flags: &str) -> Result<[Node; N]> {
