@@ -37,7 +37,7 @@ pub(crate) async fn check_demotions(manager: &Manager, op: &Op) -> Result<(), Cl
         Op::RemoveNode(op) => (Some(&op.node_id), "the node was not removed"),
         _ if manager.read(|state| rotates_key(state, op)) => (
             None,
-            "nothing was changed, because a demoted node would receive the new key",
+            "nothing was changed, because a node that is being demoted would receive the new key",
         ),
         _ => return Ok(()),
     };
@@ -73,7 +73,7 @@ impl Daemon {
             // A manager never receives the entry that completes its own demotion.
             let view = self.view();
             let is_worker = view.state == LocalNodeState::Active && !view.is_manager();
-            if node_id == manager.node_id() && (is_worker || manager.raft.is_leaving()) {
+            if node_id == manager.node_id() && (is_worker || manager.raft.is_removed().await) {
                 return Ok(());
             }
             let node = manager.read(|state| state.node(node_id).cloned());

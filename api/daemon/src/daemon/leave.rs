@@ -40,12 +40,16 @@ const LOSE_CONSENSUS: &str = "Doing so may lose the consensus of your cluster. "
 /// Docker Engine's message for leaving while locked.
 const LEAVE_LOCKED: &str = "Swarm is encrypted and locked. Please unlock it first or use `--force` to ignore this message.";
 
-/// How long a warning about an unfinished join lets the operator leave anyway.
+/// How long a warning about the quorum lets the operator leave anyway.
 const REPEAT_WINDOW: Duration = Duration::from_secs(60);
 const MAY_BE_VOTER: &str = "this node did not leave, because it may already count toward the \
      quorum and the other managers have not confirmed its removal; restore the connection to them \
      and check `waxseal status`, or repeat this command within a minute to leave anyway, which can \
      cost the swarm its quorum";
+
+const HANDING_OVER: &str = "this node did not leave, because the other managers are still copying \
+    its data; wait until `waxseal status` shows that it is a worker, or repeat this command within \
+    a minute to leave anyway, which can lose audit records and cost the swarm its quorum";
 
 impl Daemon {
     /// Leaves the cluster and removes all its files.
@@ -54,7 +58,11 @@ impl Daemon {
             self.wait_for_role_change().await;
         }
         let mut rejected_at = self.context.raft_join.leaving.lock().await;
-        let is_withdrawn = force && self.withdraw_vote(&mut rejected_at).await?;
+        let is_repeated = force
+            && rejected_at
+                .take()
+                .is_some_and(|at| at.elapsed() < REPEAT_WINDOW);
+        let is_withdrawn = force && self.withdraw_vote(is_repeated, &mut rejected_at).await?;
         let mut control = self.control.lock().await;
         let mut is_joining = false;
         match &*control {
@@ -79,6 +87,10 @@ impl Daemon {
                 is_joining = file.is_ok_and(|file| file.phase() == Phase::JoiningRaft);
                 if let Some(manager) = member.local_manager.manager() {
                     demote_before_leaving(&manager, &member.node_file.node_id).await;
+                    if !is_repeated && is_handing_over(&manager) {
+                        *rejected_at = Some(Instant::now());
+                        return Err(ClusterError::LeaveRefused(HANDING_OVER.to_owned()));
+                    }
                 }
             }
             _ => {}
@@ -145,10 +157,11 @@ impl Daemon {
 
     /// Takes a joining manager out of the quorum. The join keeps running, because that change may
     /// need its vote. Returns true if the managers removed this node.
-    async fn withdraw_vote(&self, rejected_at: &mut Option<Instant>) -> Result<bool, ClusterError> {
-        let is_repeated = rejected_at
-            .take()
-            .is_some_and(|at| at.elapsed() < REPEAT_WINDOW);
+    async fn withdraw_vote(
+        &self,
+        is_repeated: bool,
+        rejected_at: &mut Option<Instant>,
+    ) -> Result<bool, ClusterError> {
         let view = self.view();
         if !self.is_joining_voter(&view) {
             return Ok(false);
@@ -225,6 +238,15 @@ impl Daemon {
 struct ReachabilityCounts {
     reachable: usize,
     unreachable: usize,
+}
+
+/// Returns true if this manager's demotion is waiting even though all managers are online.
+fn is_handing_over(manager: &Manager) -> bool {
+    let has_leader = *manager.raft.leader().borrow() != Leader::None;
+    has_leader
+        && is_demoted(manager)
+        && !manager.raft.is_leaving()
+        && manager.read(counts).unreachable == 0
 }
 
 fn is_demoted(manager: &Manager) -> bool {
@@ -340,7 +362,7 @@ async fn demote_before_leaving(manager: &Manager, node_id: &str) {
         );
     }
     if tokio::time::timeout(DEMOTION_TIMEOUT, goes).await.is_err() {
-        tracing::warn!("timed out waiting for this manager to be demoted; leaving anyway");
+        tracing::warn!("timed out waiting for this manager to be demoted");
     }
 }
 

@@ -40,6 +40,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Timeout for fetching one segment, which allows for 1 Mbit/s.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(70);
+/// How long a join waits for missing segments. A large or damaged log must not block the join.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for starting the log, which takes one write to the Raft log.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -128,6 +130,14 @@ impl RaftNode {
         stopped.run_until_cancelled(both).await;
     }
 
+    /// Fetches the records that a joining manager's snapshot didn't include, so that they survive
+    /// if the other managers are lost right after the join.
+    pub(crate) async fn fetch_audit_log(&self, core: &Core) {
+        let fetching = async { while self.complete_audit_log(core).await.is_zero() {} };
+        // After a timeout, `keep_audit_log` fetches the rest.
+        let _ = timeout(JOIN_TIMEOUT, fetching).await;
+    }
+
     /// Changes the files. As with the Raft log, a full disk causes a warning and is retried, and
     /// any other error stops the manager.
     async fn on_audit_disk<T: Send + 'static>(
@@ -154,6 +164,7 @@ impl RaftNode {
 
     /// Deletes expired segments, and fetches one missing segment. Returns the time to wait.
     async fn complete_audit_log(&self, core: &Core) -> Duration {
+        let _turn = self.audit.fetcher.acquire().await;
         let found = core.read(|state| {
             let log = state.audit_log()?;
             Some((log.retained().start, self.audit.last_gap(log)))

@@ -29,6 +29,8 @@ pub(crate) struct AuditStore {
     files: Mutex<Files>,
     /// Lets one reader at a time use a blocking thread.
     pub(super) reader: Semaphore,
+    /// Lets one task at a time fetch missing segments.
+    pub(super) fetcher: Semaphore,
     /// Canceled when a write fails for a reason other than a full disk. Nothing is written after
     /// that.
     pub(super) broken: CancellationToken,
@@ -126,6 +128,7 @@ impl AuditStore {
             index: Mutex::new(index),
             files: Mutex::new(files),
             reader: Semaphore::new(1),
+            fetcher: Semaphore::new(1),
             broken: CancellationToken::new(),
             warnings: Mutex::default(),
         })

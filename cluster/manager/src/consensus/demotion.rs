@@ -10,7 +10,7 @@ use waxseal_cluster::{
     plan::{MemberView, is_being_demoted, request_role},
     trust::unlock_key::{is_reachable, name_or_id},
 };
-use waxseal_wire::waxseal::ProbeRequest;
+use waxseal_wire::{Reason, waxseal::ProbeRequest};
 
 use crate::{
     consensus::{RaftId, node::RaftNode, peers::Lane},
@@ -68,6 +68,30 @@ impl RaftNode {
             let next = quorum.membership.get_joint_config().last();
             next.is_some_and(|voters| !voters.contains(&quorum.me))
         })
+    }
+
+    /// Returns true if another manager confirms that this manager's demotion is complete.
+    pub async fn is_removed(&self) -> bool {
+        let rejection_by = |raft_id: RaftId| async move {
+            let channel = self.peers.channel(raft_id, Lane::Control).await.ok()?;
+            let request = ProbeRequest {
+                header: Some(self.me.header(raft_id)),
+                addr: String::new(),
+            };
+            Reason::of(&channel.raft().probe(request).await.err()?)
+        };
+        let others = self
+            .peers
+            .members()
+            .into_iter()
+            .filter(|(id, _)| *id != self.me.raft_id);
+        let calls: Vec<_> = others
+            .map(|(id, _)| timeout(CONFIRM_TIMEOUT, rejection_by(id)))
+            .collect();
+        self.is_leaving()
+            && join_all(calls)
+                .await
+                .contains(&Ok(Some(Reason::RoleChanged)))
     }
 
     pub(crate) fn demotion_warnings(&self, core: &Core) -> Vec<(String, WarningKind)> {

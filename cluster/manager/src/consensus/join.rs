@@ -22,6 +22,7 @@ use waxseal_wire::{
 use crate::{
     config::JoinCluster,
     consensus::{clones::REFUSED_RETRY_INTERVAL, membership::JoinStep, node::RaftNode},
+    context::Core,
     election::Leader,
     error::{MembershipError, StartError},
 };
@@ -46,13 +47,9 @@ impl RaftNode {
     /// # Errors
     /// Returns [`StartError::Join`] with the message from the manager that rejected the join, or
     /// [`StartError::NotCaughtUp`] if this manager is a voter but has no leader.
-    pub(crate) async fn join(
-        &self,
-        cluster: &JoinCluster,
-        feature_level: u32,
-    ) -> Result<(), StartError> {
+    pub(crate) async fn join(&self, cluster: &JoinCluster, core: &Core) -> Result<(), StartError> {
         let asking = async {
-            let joined = self.ask_to_join(cluster, feature_level).await?;
+            let joined = self.ask_to_join(cluster, core).await?;
             self.me.learn_incarnation(joined.incarnation);
             time::timeout(CATCH_UP_TIMEOUT, self.await_membership())
                 .await
@@ -79,11 +76,7 @@ impl RaftNode {
         }
     }
 
-    async fn ask_to_join(
-        &self,
-        cluster: &JoinCluster,
-        feature_level: u32,
-    ) -> Result<Joined, StartError> {
+    async fn ask_to_join(&self, cluster: &JoinCluster, core: &Core) -> Result<Joined, StartError> {
         let begun = Instant::now();
         let mut problems = JoinProblems::default();
         let mut queue = VecDeque::new();
@@ -110,7 +103,7 @@ impl RaftNode {
                     continue;
                 }
             };
-            match self.ask_one_to_join(&channel, cluster, feature_level).await {
+            match self.ask_one_to_join(&channel, cluster, core).await {
                 Ok(Answer::Joined(joined)) => return Ok(joined),
                 Ok(Answer::Ask(leader)) => queue.push_front(leader.addr),
                 Err(status) if is_final(&status) => return Err(problems.refused(&status)),
@@ -125,13 +118,16 @@ impl RaftNode {
         &self,
         channel: &ManagerChannel,
         cluster: &JoinCluster,
-        feature_level: u32,
+        core: &Core,
     ) -> Result<Answer, Status> {
         match self
-            .request_step(channel, feature_level, JoinStep::Learner)
+            .request_step(channel, core.feature_level, JoinStep::Learner)
             .await
         {
-            Ok(Answer::Joined(_)) => {}
+            Ok(Answer::Joined(joined)) => {
+                self.me.learn_incarnation(joined.incarnation);
+                self.fetch_audit_log(core).await;
+            }
             // An older manager takes both steps in the next call.
             Err(status) if status.code() == Code::Unimplemented => {}
             other => return other,
@@ -139,7 +135,7 @@ impl RaftNode {
         (cluster.record_vote_request)().map_err(|error| {
             Status::aborted(format!("cannot record the join on this node: {error}"))
         })?;
-        self.request_step(channel, feature_level, JoinStep::Voter)
+        self.request_step(channel, core.feature_level, JoinStep::Voter)
             .await
     }
 

@@ -101,7 +101,7 @@ impl RaftNode {
             | MembershipError::Stopped => Status::unavailable(error.to_string()),
             error => Status::failed_precondition(error.to_string()),
         })?;
-        tracing::info!(node = %member.node_id, addr = %member.addr, ?step, "a manager joined");
+        tracing::info!(node = %member.node_id, addr = %member.addr, role = ?step, "a manager joined");
         let members = self.members().into_iter().map(|member| RaftMember {
             raft_id: member.raft_id,
             node_id: member.node_id,

@@ -365,7 +365,7 @@ impl LeaderLease {
     pub(crate) fn is_clock_checked(&self) -> bool {
         let state = self.0.lock();
         let leading = state.leading.as_ref();
-        leading.is_some_and(|leading| leading.ahead.len() >= WITNESSES)
+        !state.is_only_voter && leading.is_some_and(|leading| leading.ahead.len() >= WITNESSES)
     }
 
     /// Returns whether this leader's clock agrees with the others, or `None` until a quorum has

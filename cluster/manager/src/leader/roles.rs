@@ -133,11 +133,19 @@ impl Roles {
             *handover = AuditHandover::default();
             return steps;
         }
-        let confirmed = self.raft_node.confirm_voters(&self.core, &members).await;
+        let mut confirmed = self.raft_node.confirm_voters(&self.core, &members).await;
         for member in &mut members {
             member.writable &= confirmed.contains_key(&member.raft_id);
         }
         let steps = plan(&members);
+        // A leaving manager that was merely slow to respond may have every record.
+        if let Some(RoleStep::RemoveMember { raft_id }) = steps.last()
+            && members
+                .iter()
+                .any(|it| it.raft_id == *raft_id && it.voter && it.reachable)
+        {
+            confirmed.entry(*raft_id).or_insert(0);
+        }
         match steps.last() {
             Some(RoleStep::RemoveMember { raft_id })
                 if handover.must_wait(*raft_id, &confirmed, Instant::now()) =>

@@ -177,7 +177,7 @@ impl Manager {
             _stop: stop,
         };
         // 5. Enter the cluster and start the leader's tasks.
-        manager.enter_cluster(config, start, leader_tasks).await?;
+        manager.enter_cluster(start, leader_tasks).await?;
         tracing::info!(node = %manager.core.node_id, address = %config.listen, "manager is serving");
         Ok(manager)
     }
@@ -186,7 +186,6 @@ impl Manager {
     /// command is applied, because an empty assignment set would stop every task on every node.
     async fn enter_cluster(
         &self,
-        config: &ManagerConfig,
         start: Start,
         leader_tasks: LeaderTasks,
     ) -> Result<(), StartError> {
@@ -204,7 +203,7 @@ impl Manager {
         }
         if let Start::Join(cluster) = &start {
             self.tasks.spawn(leader_tasks.run());
-            return raft_node.join(cluster, config.feature_level()).await;
+            return raft_node.join(cluster, &self.core).await;
         }
         if !is_bootstrap && !raft_node.is_alone() {
             self.tasks.spawn(leader_tasks.run());

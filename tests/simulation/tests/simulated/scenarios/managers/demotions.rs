@@ -156,10 +156,15 @@ fn a_demotion_waits_until_another_manager_has_the_audit_log() -> Result<()> {
         // A rotation compacts the Raft log, so the new manager must fetch the earlier records.
         old.cli.ok_line(ROTATIONS[0])?;
         sleep(Duration::from_secs(2));
-        new.faults
-            .add(Rule::new(Effect::Delay(SOON), Op::Write, "audit/"));
+        new.faults.add(Rule::new(
+            Effect::Delay(SOON + SOON / 2),
+            Op::Write,
+            "audit/",
+        ));
         new.join(&old.manager_token()?, &old.remote())?;
         is_held(&new, "node demote old", "audit log")?;
+        let said = old.cli.fails(&["swarm", "leave", "--force"])?;
+        ensure!(said.contains("still copying"), "{said}");
         new.faults.clear();
         becomes_worker(&old)?;
         new.cli.ok_line("audit export").map(drop)
