@@ -312,11 +312,21 @@ impl IdentityAuthority {
         if let Some(root) = self.root.as_mut().filter(|it| ca.extends(&it.cert)) {
             if compromised {
                 return Err(Refusal::invalid(
-                    "this root has the key that --compromised replaces; use a new key",
+                    "the new root has the same key as the compromised root; use a new key",
                 ));
+            }
+            if self
+                .next_root
+                .as_ref()
+                .is_some_and(|it| !has_expired(&it.cert, now))
+            {
+                return self.check_not_rotating();
             }
             root.cert.clone_from(&new.cert);
             root.is_imported = true;
+            if self.next_root.take().is_some() {
+                self.step_started_at = self.rotation_step().map(|_| timestamp(now));
+            }
             return Ok(());
         }
         if compromised {

@@ -453,7 +453,7 @@ fn expirations(cx: &Context, cluster: &Cluster) -> Markup {
     all.extend(cluster.root.certificates.iter().filter_map(|ca| {
         let name = match (&*ca.signs_for, &*ca.kind) {
             ("nodes", "intermediate") => "Intermediate for nodes",
-            ("users", _) => "Root for users",
+            ("users", _) => "CA for users",
             _ => return None,
         };
         Some((&*ca.expires_at, text(name), "CA"))
