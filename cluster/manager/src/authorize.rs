@@ -6,6 +6,7 @@ use waxseal_cluster::{
     CertificateStatus, Record, State, awaits_approval, awaits_own_engine, is_closed_issuer,
     objects::{CertificateOrigin, Node, NodeRole},
     requires_certificate_record,
+    trust::history,
 };
 use waxseal_wire::{Peer, Reason, Retain, unknown_node_status};
 
@@ -183,7 +184,13 @@ pub(crate) fn check_certificate(
             Ok(())
         };
     };
-    if has_retired_issuer(state, record) {
+    // The quorum may need a manager that hasn't renewed yet. Its key counts unless it's compromised.
+    let is_manager_key = || {
+        history::manager_keys(state, node_id, now)
+            .iter()
+            .any(|it| it.key.serial == record.serial)
+    };
+    if has_retired_issuer(state, record) && !is_manager_key() {
         return over();
     }
     match record.status_at(now.unix_timestamp()) {

@@ -41,11 +41,15 @@ pub fn inspect(state: &State, now: OffsetDateTime) -> Contents {
     };
     let cluster = state.cluster();
     let root = cluster.and_then(|cluster| cluster.root_ca.as_ref());
-    let trust = root.and_then(|root| TrustBundle::from_pem(&root.ca_cert, now).ok());
+    let trust = root.and_then(|root| TrustBundle::from_pem_or_expired(&root.ca_cert, now).ok());
     let mut problems = dangling_references(state);
     match cluster {
         None => problems.push("the backup does not contain a cluster".to_owned()),
-        Some(cluster) => problems.extend(key_problems(cluster, now)),
+        // An expired CA doesn't prevent a restore, which replaces it.
+        Some(cluster) => {
+            let valid_at = state.node_ca_expiration().map_or(now, |end| end.min(now));
+            problems.extend(key_problems(cluster, valid_at));
+        }
     }
     let more = problems.len().saturating_sub(MAX_PROBLEMS);
     problems.truncate(MAX_PROBLEMS);

@@ -152,11 +152,16 @@ async fn replace_expiring_root(
     if options.compromised {
         return Err(ApiError::rpc(Code::FailedPrecondition, REPLACE_FIRST));
     }
-    let has_expired = api.node.certificate_expiry().is_some_and(|end| now > end);
+
     api.read(move |state| {
         state.require_level(TRUST_LEVEL, "replacing the root without cross-signing")?;
+        let has_expired = state.node_ca_expiration().is_some_and(|end| now > end);
         let stranded = state
             .nodes()
+            .filter(|it| {
+                it.certified_until
+                    .is_none_or(|end| now.unix_timestamp() <= end.seconds)
+            })
             .filter(|it| reported_feature_level(it) < Some(TRUST_LEVEL));
         let stranded: Vec<_> = stranded
             .map(|it| format!("{} ({})", it.id, hostname(it)))
@@ -169,7 +174,8 @@ async fn replace_expiring_root(
             Code::FailedPrecondition,
             format_args!(
                 "the current root can't sign the new one, so these nodes would lose their \
-                 connection: {}; upgrade or remove them first, or renew the root with the same key",
+                 connection: {}; upgrade Waxseal on them or remove them, or renew the root with \
+                 the same subject and key",
                 stranded.join(", ")
             ),
         ))

@@ -4,7 +4,7 @@
 use std::{convert::Infallible, io, sync::Arc, time::Duration};
 
 use tracing::{debug, info};
-use waxseal_ca::{LiveTls, TrustBundle};
+use waxseal_ca::{Clock, LiveTls, ManagerKeys, NodeIdentity, PublicKeyDigest, TrustBundle};
 use waxseal_cluster::trust::history::{self, VerifiedTrust};
 use waxseal_wire::{Credentials, DialError, ManagerChannel, waxseal::HistoryRequest};
 
@@ -116,15 +116,22 @@ impl Update {
         store.save_issuers(&verified.rules, &self.trust).await?;
         store.save_checkpoint(&verified.checkpoint).await?;
         context.add_managers(self.managers()).await;
-        self.apply(tls);
-        Ok(has_new_root || has_new_rules)
-    }
-
-    /// Applies the update without saving it.
-    pub(crate) fn apply(self, tls: &LiveTls) {
         tls.swap_trust(self.trust);
         tls.set_issuer_rules(self.verified.rules);
         tls.set_checkpoint(self.verified.checkpoint);
+        Ok(has_new_root || has_new_rules)
+    }
+
+    /// Connects to a manager without a client certificate, even if the cluster's CA has expired.
+    pub(crate) async fn dial(
+        self: Arc<Self>,
+        address: &str,
+        clock: &Arc<dyn Clock>,
+    ) -> Result<ManagerChannel, DialError> {
+        let tls = LiveTls::new(Arc::clone(&self.trust), None, Arc::clone(clock));
+        tls.set_issuer_rules(self.verified.rules.clone());
+        tls.set_manager_keys(Arc::<Self>::downgrade(&self));
+        ManagerChannel::dial(address, Credentials::Member(&tls)).await
     }
 
     fn managers(&self) -> Vec<ManagerAddress> {
@@ -137,5 +144,19 @@ impl Update {
         members
             .map(|it| ManagerAddress::new(&it.node_id, &it.addr))
             .collect()
+    }
+}
+
+impl ManagerKeys for Update {
+    fn recognizes(&self, claimed: &NodeIdentity, key: &PublicKeyDigest) -> bool {
+        let managers = self
+            .verified
+            .summary
+            .managers
+            .iter()
+            .filter(|it| it.node_id == claimed.node_id);
+        managers
+            .flat_map(|it| &it.keys)
+            .any(|it| it.digest == key.as_bytes())
     }
 }

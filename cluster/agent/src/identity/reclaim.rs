@@ -177,12 +177,17 @@ pub fn connect_without_certificate<'a>(
 ) -> BoxFuture<'a, Result<ManagerChannel, ConnectError>> {
     Box::pin(async move {
         let compared = compare(tls, cluster_id, manager).await;
-        if let Comparison::Current(update) = compared.map_err(|it| ConnectError(it.into()))? {
-            update.apply(tls);
-        }
-        let manager = ManagerAddress::from_address(manager.to_owned());
-        let connected = connect_verified(Verifier { tls, clock }, &manager).await;
-        let (channel, _) = connected.map_err(ConnectError)?;
+        let unreachable = |error: DialError| ConnectError(error.into());
+        let channel = if let Comparison::Current(update) = compared.map_err(unreachable)? {
+            Arc::new(*update)
+                .dial(manager, clock)
+                .await
+                .map_err(unreachable)?
+        } else {
+            let manager = ManagerAddress::from_address(manager);
+            let connected = connect_verified(Verifier { tls, clock }, &manager).await;
+            connected.map_err(ConnectError)?.0
+        };
         check_cluster(Some(cluster_id), &channel).map_err(ConnectError)?;
         Ok(channel)
     })

@@ -72,7 +72,8 @@ fn openssl_accepts_our_chain_and_reads_its_fields() -> Result<()> {
             let names = names
                 .map(|entry| Ok(entry?.file_name()))
                 .collect::<Result<Vec<_>>>()?;
-            ensure!(names.len() == 3, "{names:?}");
+            let pem_files = names.iter().filter(|it| *it != "swarm-trust");
+            ensure!(pem_files.count() == 3, "{names:?}");
         }
         listener(&manager)?;
         renewed(&manager, &worker)?;

@@ -70,7 +70,7 @@ const KEPT_ON_REQUEST: &str = "the root certificate was kept, so the previous ma
      it with `waxseal ca rotate` if they may be compromised";
 const KEPT_INTERMEDIATE: &str = "your root certificate and intermediate CA were kept, because the root's key isn't in the \
      backup. The previous managers still have the intermediate's key; replace it with `waxseal ca \
-     rotate --cert CHAIN --key KEY`";
+     rotate --cert CHAIN --key KEY` after the workers have reconnected";
 const KEPT_PATH_LENGTH: &str = "your root certificate was kept, because its path length constraint doesn't allow it to sign \
      a new root. The previous managers still have its signing key";
 

@@ -1,0 +1,124 @@
+//! Tests CA changes and expiration together with peer unlock and backups.
+
+use std::fs;
+
+use anyhow::{Result, ensure};
+use waxseal_simulation::{Node, ROOT, simulate};
+use waxseal_tests::{eventually, next_write};
+
+use super::{RECOVERY, cluster, recovers, set_role, skip_days, status};
+use crate::scenarios::own_ca::Ca;
+
+/// The campaign's age key pair, which protects only simulated backups.
+const RECIPIENT: &str = "age1d3a9a40rqxv4r258v7gat2zqrhh7ps3yqs2rmn2t8wfcan8g3a7qrds80l";
+const IDENTITY: &str = "AGE-SECRET-KEY-1F93QVHQLCGMT33WEL6KVV4D7K8S3788TWCJKZ7EZVLFL3SRSR34S0ZSSC7";
+
+/// Creates a backup, and returns the arguments that open it.
+fn back_up(manager: &Node) -> Result<String> {
+    let (path, key) = (format!("{ROOT}/a.backup"), format!("{ROOT}/backup.key"));
+    fs::write(&key, IDENTITY)?;
+    manager
+        .cli
+        .ok(&["backup", "create", "--recipient", RECIPIENT, &path])?;
+    Ok(format!("--identity {key} {path}"))
+}
+
+fn restore(backup: &str) -> Result<Node> {
+    let node = Node::start("restored")?;
+    let address = node.remote();
+    node.cli.ok_line(&format!(
+        "backup restore --advertise-addr {address} {backup}"
+    ))?;
+    recovers(&[&node])?;
+    Ok(node)
+}
+
+fn with_peer_unlock(ca: &Ca) -> Result<[Node; 3]> {
+    let nodes: [Node; 3] = cluster(3, &format!("--autolock {}", ca.flags("--ca-")))?;
+    nodes[0]
+        .cli
+        .ok_line("unlock-key peers --enable --max-absence 1000h --per-day 10")?;
+    Ok(nodes)
+}
+
+fn is_unlocked(node: &Node) -> Result<()> {
+    eventually("the others unlock it", RECOVERY, || {
+        ensure!(node.secret_names().is_ok(), "{}", status(node)?);
+        Ok(())
+    })
+}
+
+#[test]
+fn peers_unlock_a_manager_while_the_ca_is_expired() -> Result<()> {
+    simulate(|| {
+        let root = Ca::new("root", 3650, None)?;
+        let [a, b, mut c] = with_peer_unlock(&Ca::new("first", 12, Some(&root))?)?;
+        skip_days(13);
+        next_write(&a.engine, "expired", RECOVERY)?;
+        c.restart()?;
+        is_unlocked(&c)?;
+        let next = Ca::new("next", 700, Some(&root))?;
+        a.cli.ok_line(&format!("ca rotate {}", next.flags("--")))?;
+        recovers(&[&a, &b, &c])
+    })
+}
+
+#[test]
+fn peers_unlock_a_manager_that_missed_the_replacement_of_an_expired_root() -> Result<()> {
+    simulate(|| {
+        let [a, b, mut c] = with_peer_unlock(&Ca::new("root", 12, None)?)?;
+        c.stop()?;
+        skip_days(13);
+        next_write(&a.engine, "expired", RECOVERY)?;
+        a.cli.ok_line("ca rotate --detach")?;
+        recovers(&[&a, &b])?;
+        c.up()?;
+        is_unlocked(&c)?;
+        recovers(&[&a, &b, &c])
+    })
+}
+
+#[test]
+fn a_backup_with_an_expired_ca_is_restored_and_verified() -> Result<()> {
+    simulate(|| {
+        let first = Ca::new("first", 12, Some(&Ca::new("root", 3650, None)?))?;
+        let [mut old, worker] = cluster(1, &first.flags("--ca-"))?;
+        skip_days(13);
+        next_write(&old.engine, "expired", RECOVERY)?;
+        let backup = back_up(&old)?;
+        old.kill();
+        let new = restore(&backup)?;
+        worker.cli.ok_line("swarm leave --force")?;
+        worker.join(&new.worker_token()?, &new.remote())?;
+        recovers(&[&new, &worker])?;
+        new.cli
+            .ok_line(&format!("backup verify {backup}"))
+            .map(drop)
+    })
+}
+
+#[test]
+fn a_worker_that_is_ahead_of_the_backup_switches_to_the_restored_history() -> Result<()> {
+    simulate(|| {
+        let root = Ca::new("root", 3650, None)?;
+        let first = Ca::new("first", 500, Some(&root))?;
+        let [mut old, mut spare, mut worker] = cluster(1, &first.flags("--ca-"))?;
+        let backup = back_up(&old)?;
+        // The worker learns a history key that the backup doesn't have.
+        set_role(&old, &spare, true)?;
+        recovers(&[&old, &spare, &worker])?;
+        old.kill();
+        spare.kill();
+        let new = restore(&backup)?;
+        worker.cli.ok(&["manager", "peer", &new.remote()])?;
+        new.cli.ok_line("node approve --restored")?;
+        recovers(&[&new, &worker])?;
+        worker.stop()?;
+        let next = Ca::new("next", 700, Some(&root))?;
+        new.cli
+            .ok_line(&format!("ca rotate --detach {}", next.flags("--")))?;
+        recovers(&[&new])?;
+        worker.up()?;
+        recovers(&[&new, &worker])
+    })
+}
