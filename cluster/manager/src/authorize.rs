@@ -184,7 +184,7 @@ pub(crate) fn check_certificate(
             Ok(())
         };
     };
-    // The quorum may need a manager that hasn't renewed yet. Its key counts unless it's compromised.
+    // The quorum may need a manager that hasn't renewed yet, unless its issuer is compromised.
     let is_manager_key = || {
         history::manager_keys(state, node_id, now)
             .iter()

@@ -1,7 +1,7 @@
 //! Makes API requests wait for demotions, which the leader completes in the background.
 //!
-//! Only key rotations and the node's removal depend on a demotion. Everything that repairs the other
-//! managers stays available, and so does canceling the demotion.
+//! Only key rotations and the node's removal depend on a demotion. Everything that repairs the
+//! other managers stays available, and so does canceling the demotion.
 
 use std::time::Duration;
 

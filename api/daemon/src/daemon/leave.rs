@@ -181,7 +181,7 @@ impl Daemon {
         Err(ClusterError::LeaveRefused(MAY_BE_VOTER.to_owned()))
     }
 
-    /// Waits for a demoted node to install its worker certificate, so that it can leave as a worker.
+    /// Waits for a demoted node to install its worker certificate, so that it can leave.
     async fn wait_for_role_change(&self) {
         let waiting = async {
             while self.view().is_manager() && self.view().manager().is_none_or(|it| is_demoted(&it))

@@ -30,8 +30,8 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 /// The state that a manager's join shares with `swarm leave`.
 #[derive(Default)]
 pub(crate) struct RaftJoin {
-    /// Held while the node leaves, which blocks its first request to become a voter. Stores the time
-    /// when leaving was last rejected because of the join.
+    /// Held while the node leaves, which blocks its first request to become a voter. Stores the
+    /// time when leaving was last rejected to protect the quorum.
     pub(crate) leaving: Mutex<Option<Instant>>,
     /// The identity of the joining manager.
     pub(crate) tls: SyncMutex<Weak<LiveTls>>,

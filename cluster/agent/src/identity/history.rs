@@ -20,6 +20,8 @@ pub(crate) enum Comparison {
     Current(Box<Update>),
     /// The manager claims to have an older history.
     Behind,
+    /// The manager claims to have a newer history, but can't prove it.
+    Unproven,
     /// One side has no history, or nothing links the two.
     Unrelated,
 }
@@ -71,6 +73,8 @@ pub(crate) async fn compare_over(
         Comparison::Current(Box::new(Update { verified, trust }))
     } else if response.number < held.number {
         Comparison::Behind
+    } else if response.number > held.number {
+        Comparison::Unproven
     } else {
         Comparison::Unrelated
     }

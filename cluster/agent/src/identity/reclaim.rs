@@ -62,6 +62,12 @@ pub(crate) enum ReclaimError {
          start the other managers. If it was restored from a backup, this node must join again"
     )]
     Behind(String),
+    #[error(
+        "this node can't verify the CA of the manager at {0}; if the node missed `waxseal ca \
+         rotate --compromised`, or the cluster was restored from a backup, run `docker swarm leave \
+         --force` on the node and join again"
+    )]
+    Unproven(String),
     #[error("cannot save the cluster's trust records: {0}; free up disk space or repair the disk")]
     Store(#[source] std::io::Error),
     /// An operator must approve the node.
@@ -219,16 +225,31 @@ pub(crate) async fn check_manager(
     manager: &ManagerAddress,
 ) -> Result<(), ReclaimError> {
     let cluster_id = context.cluster_id().unwrap_or_default();
-    if let Comparison::Current(_) = compare(&context.tls, &cluster_id, &manager.address).await? {
+    let compared = compare(&context.tls, &cluster_id, &manager.address).await?;
+    if let Comparison::Current(_) = compared {
         return Ok(());
     }
     let (channel, _) = connect_verified(Verifier::from_context(context), manager)
         .await
         .map_err(|error| match error {
             ReclaimError::Unsupported => ReclaimError::OtherServer,
-            error => error,
+            error => explain(error, &compared, manager),
         })?;
     check_cluster(context.cluster_id().as_deref(), &channel)
+}
+
+/// Replaces a failure to verify a manager with its likely cause.
+fn explain(error: ReclaimError, compared: &Comparison, manager: &ManagerAddress) -> ReclaimError {
+    let address = peer_text(&manager.address);
+    match (compared, &error) {
+        (Comparison::Behind, _) => ReclaimError::Behind(address),
+        (Comparison::Unproven, ReclaimError::Unreachable(it))
+            if matches!(it.cause, Unreachable::UnknownIssuer) =>
+        {
+            ReclaimError::Unproven(address)
+        }
+        _ => error,
+    }
 }
 
 /// Checks the manager's cluster ID, since clusters can share an operator-provided root.
@@ -260,10 +281,9 @@ async fn reclaim_from(
             }
             (dial(verifier, manager, &trust).await?, trust)
         }
-        Comparison::Behind => connect_verified(verifier, manager)
+        other => connect_verified(verifier, manager)
             .await
-            .map_err(|_| ReclaimError::Behind(peer_text(&manager.address)))?,
-        Comparison::Unrelated => connect_verified(verifier, manager).await?,
+            .map_err(|error| explain(error, &other, manager))?,
     };
     // 2. A newer trust bundle may be enough on its own.
     let is_newer = trust.digest() != context.tls.trust().digest();

@@ -159,7 +159,9 @@ pub(crate) async fn hold_sessions(
         refused_by: None,
         tried: Vec::new(),
     };
+    let mut renewals = session_loop.context.renewals.subscribe();
     loop {
+        renewals.mark_unchanged();
         let end = match session_loop.session().await {
             Ok(never) => match never {},
             Err(end) => end,
@@ -172,6 +174,8 @@ pub(crate) async fn hold_sessions(
             tokio::select! {
                 () = time::sleep(session_loop.pause()) => {}
                 () = session_loop.context.new_managers.notified() => {}
+                // The earlier failures say nothing about a new certificate or root.
+                Ok(()) = renewals.changed() => session_loop.backoff.reset(),
             }
         }
     }

@@ -2,6 +2,8 @@
 //!
 //! That happens if the node stops before it saves the certificate, or if the certificate was issued
 //! for a late request that the node had abandoned. In both cases, the private key no longer exists.
+//! After a restore or a forced new cluster, a node can also have a newer certificate than its
+//! record, and it couldn't rejoin with that one.
 
 use std::{
     collections::BTreeMap,
@@ -74,7 +76,15 @@ fn unused_certificate(
     now: &prost_types::Timestamp,
 ) -> Option<Arc<Record>> {
     let node = state.node(&session.node_id)?;
-    let newest = newest_unused(state, &node.id)?;
+    let is_unrecorded = state.cluster()?.history_gap.is_some()
+        && session
+            .certificate
+            .is_some_and(|it| state.certificate(&it).is_none());
+    let newest = if is_unrecorded && issuance_state(node) == IssuanceState::Issued {
+        Arc::clone(state.certificate(&node.certificate.as_ref()?.serial)?)
+    } else {
+        newest_unused(state, &node.id)?
+    };
     // A Docker Engine keeps its session after a renewal, so only a later session is evidence.
     let should_use =
         is_waxseal_node(node) || session.expected_certificate.get() == Some(&newest.serial);
