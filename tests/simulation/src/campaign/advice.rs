@@ -113,8 +113,8 @@ impl Cluster {
     }
 
     /// Runs `manager peer` where only an operator can help: to admit an overdue manager, or to give
-    /// the leader's address to a node that knows no available manager.
-    pub(super) fn name_peer_if_advised(&self, name: HostName) {
+    /// the leader's address to a node that knows no available manager. Returns the latter's error.
+    pub(super) fn name_peer_if_advised(&self, name: HostName) -> Option<String> {
         let member = &self.members[&name];
         for advice in member
             .status
@@ -145,14 +145,13 @@ impl Cluster {
             && let Some(leader) = self.leader()
         {
             say(format_args!("  {name} is given the leader's address"));
-            report(
-                member
-                    .node
-                    .cli
-                    .ok(&["manager", "peer", &leader.node.remote()])
-                    .map(drop),
-            );
+            let named = member
+                .node
+                .cli
+                .ok(&["manager", "peer", &leader.node.remote()]);
+            return named.err().map(|error| format!("{error:#}"));
         }
+        None
     }
 
     fn act(&mut self, name: HostName, action: Action, advice: &str) -> Result<()> {

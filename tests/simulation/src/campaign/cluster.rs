@@ -15,7 +15,7 @@ use super::{
     authority::Issuer,
     load::{Load, Marker},
     say,
-    step::{Authority, HostName, Role, Step, Unlock},
+    step::{Authority, HostName, Key, Role, Step, Unlock},
     unlock::Keyring,
 };
 use crate::Node;
@@ -34,6 +34,13 @@ pub(super) struct Cluster {
     pub(super) markers: Vec<Marker>,
     /// The path of the latest backup, and the markers in it.
     pub(super) backup: Option<(String, Vec<Marker>)>,
+    /// True if the node CA may have changed since the latest backup.
+    pub(super) has_newer_ca_than_backup: bool,
+    /// The hosts that may have to join again, because they were down during a rotation after a
+    /// compromise, or because a backup with an older CA was restored.
+    pub(super) cut_off: Vec<HostName>,
+    /// The time of the last step that set a clock.
+    pub(super) clock_set_at: Option<Instant>,
     /// The commands that are running in the background. Each returns its step if it succeeded.
     pub(super) commands: Vec<JoinHandle<Option<Step>>>,
     /// The recent steps whose commands succeeded.
@@ -102,6 +109,9 @@ impl Cluster {
             load: None,
             markers: Vec::new(),
             backup: None,
+            has_newer_ca_than_backup: false,
+            cut_off: Vec::new(),
+            clock_set_at: None,
             commands: Vec::new(),
             acknowledged: Vec::new(),
             has_failed_command: false,
@@ -153,6 +163,13 @@ impl Cluster {
 
     pub(super) fn perform(&mut self, step: Step) -> Result<()> {
         self.recent_steps.push(step);
+        self.has_newer_ca_than_backup |= step.changes_node_ca();
+        if step == Step::Rotate(Key::CompromisedNodeCa) {
+            self.cut_off.extend(self.names(|it| !it.is_healthy()));
+        }
+        if matches!(step, Step::Skew(..)) {
+            self.clock_set_at = Some(Instant::now());
+        }
         match step {
             Step::Cluster(..) => unreachable!("a schedule creates only one cluster"),
             Step::Join(name, role) => self.join(name, role)?,

@@ -28,7 +28,11 @@ impl Cluster {
                 .ok(&["backup", "create", "--recipient", RECIPIENT, &path])
         });
         match created {
-            Ok(_) => self.backup = Some((path, self.markers.clone())),
+            Ok(_) => {
+                self.backup = Some((path, self.markers.clone()));
+                self.has_newer_ca_than_backup =
+                    self.recent_steps.iter().any(|it| it.changes_node_ca());
+            }
             Err(error) if self.backup.is_none() => return Err(error),
             Err(error) => report(Err(error)),
         }
@@ -104,6 +108,10 @@ impl Cluster {
         self.note(format!("the operator restored a backup on {name}"));
         let (path, markers) = self.backup.clone().context("there is no backup")?;
         self.markers = markers;
+        // The restore itself rotates the root.
+        if std::mem::replace(&mut self.has_newer_ca_than_backup, true) {
+            self.cut_off = self.names(|_| true);
+        }
         let identity = format!("{ROOT}/backup.key");
         fs::write(&identity, IDENTITY)?;
         let node = &self.member(name)?.node;

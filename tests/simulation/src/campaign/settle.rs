@@ -65,6 +65,7 @@ impl Cluster {
         self.direct_load()?;
         self.settled_leader = self.names(|it| it.is_healthy() && it.is_leader()).pop();
         self.recent_steps.clear();
+        self.cut_off.clear();
         self.notes.clear();
         self.acknowledged.clear();
         self.has_failed_command = false;
@@ -90,7 +91,10 @@ impl Cluster {
         check: impl FnMut(&mut Cluster) -> Result<()>,
     ) -> Result<()> {
         let is_jump = |step: &Step| matches!(step, Step::Skew(..) | Step::SkipDays(_));
-        let has_jumped = self.recent_steps.iter().any(is_jump);
+        let has_jumped = self.recent_steps.iter().any(is_jump)
+            || self
+                .clock_set_at
+                .is_some_and(|it| it.elapsed() < CLOCK_TIMEOUT);
         self.poll(TIMEOUT + CLOCK_TIMEOUT * has_jumped.into(), check)
     }
 
@@ -120,10 +124,20 @@ impl Cluster {
 
     /// Reads a host's status, and does what only an operator can do.
     fn tend(&mut self, name: HostName) -> Result<()> {
-        self.name_peer_if_advised(name);
+        let peer_error = self.name_peer_if_advised(name);
         let has_leader = self.leader().is_some() && self.must_have_quorum();
         let member = self.members.get_mut(&name).context("the host is missing")?;
         member.observe()?;
+        let mut messages = member.status.warnings.iter().chain(&peer_error);
+        if self.cut_off.contains(&name)
+            && member.vote == Vote::None
+            && messages.any(|it| it.contains("join again") || it.contains("then join"))
+        {
+            say(format_args!(
+                "  {name} was cut off, and is told to join again"
+            ));
+            member.membership = Membership::Ended;
+        }
         match member.status.state.as_str() {
             "locked" if member.membership != Membership::Ended => {
                 self.keyring.unlock(member, has_leader)?

@@ -196,6 +196,10 @@ impl fmt::Display for Schedule {
 }
 
 impl Step {
+    pub(super) fn changes_node_ca(self) -> bool {
+        matches!(self, Step::Rotate(Key::NodeCa | Key::CompromisedNodeCa))
+    }
+
     pub(super) fn changes_role_of(self, host: HostName) -> bool {
         use Step::{Demote, Join, Leave, Promote, Remove};
         matches!(self, Join(it, _) | Promote(it) | Demote(it) | Leave(it) | Remove(it) if it == host)

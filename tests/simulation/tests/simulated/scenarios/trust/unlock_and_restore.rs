@@ -122,3 +122,21 @@ fn a_worker_that_is_ahead_of_the_backup_switches_to_the_restored_history() -> Re
         recovers(&[&new, &worker])
     })
 }
+
+#[test]
+fn a_worker_that_renewed_after_the_backup_can_still_rejoin_later() -> Result<()> {
+    simulate(|| {
+        let [mut old, mut worker] = cluster(1, "")?;
+        let backup = back_up(&old)?;
+        old.cli.ok(&["node", "renew", &worker.name])?;
+        old.kill();
+        let new = restore(&format!("--keep-root --approve-nodes {backup}"))?;
+        worker.cli.ok(&["manager", "peer", &new.remote()])?;
+        recovers(&[&new, &worker])?;
+        std::thread::sleep(std::time::Duration::from_secs(60));
+        worker.stop()?;
+        skip_days(95);
+        worker.up()?;
+        recovers(&[&new, &worker])
+    })
+}
