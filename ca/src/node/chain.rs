@@ -183,6 +183,12 @@ pub enum ChainError {
          run `docker swarm leave --force` on that node and join again"
     )]
     FormerIssuer,
+    /// The cluster issued the leaf's serial number for a different key.
+    #[error(
+        "the certificate has the serial number of another certificate, so the CA's key may have \
+         leaked; see `waxseal ca rotate --help`"
+    )]
+    CopiedSerial,
     /// The peer was expected to be a manager but is a worker.
     #[error("the peer is a {role}, not a manager; use a manager's address", role = .0)]
     NotAManager(crate::Role),

@@ -27,6 +27,12 @@ pub trait ManagerKeys: Send + Sync {
     /// Returns true if the cluster issued this serial number for this key to a node that is still a
     /// manager. Nothing in `claimed` has been verified.
     fn recognizes(&self, claimed: &NodeIdentity, key: &PublicKeyDigest) -> bool;
+
+    /// Returns true if the cluster issued this serial number for a different key, to a node of
+    /// either role. Someone with a leaked CA key could copy a valid certificate's serial number.
+    fn is_forged(&self, _claimed: &NodeIdentity, _key: &PublicKeyDigest) -> bool {
+        false
+    }
 }
 
 /// A node's credentials and trust bundle. They can be replaced while connections are open, and
@@ -138,16 +144,28 @@ impl LiveTls {
         chain: &[CertificateDer<'_>],
         purpose: Purpose,
     ) -> Result<NodeIdentity, ChainError> {
-        verify_chain(chain, &self.trust(), self.clock.now(), purpose)
-            .and_then(|verified| self.check_issuer(&verified).map(|()| verified.identity))
-            .or_else(|error| self.recognize_manager(chain).ok_or(error))
-    }
-
-    fn recognize_manager(&self, chain: &[CertificateDer<'_>]) -> Option<NodeIdentity> {
-        let keys = self.manager_keys.load().as_ref()?.upgrade()?;
-        let claimed = peer_identity(chain).ok()?;
-        let key = PublicKeyDigest::of_spki(&issuer_info(chain.first()?).ok()?.public_key_der);
-        (claimed.role == Role::Manager && keys.recognizes(&claimed, &key)).then_some(claimed)
+        let verified = verify_chain(chain, &self.trust(), self.clock.now(), purpose)
+            .and_then(|verified| self.check_issuer(&verified).map(|()| verified.identity));
+        let Some(keys) = self
+            .manager_keys
+            .load()
+            .as_ref()
+            .and_then(|it| it.upgrade())
+        else {
+            return verified;
+        };
+        let Some(leaf) = chain.first() else {
+            return verified;
+        };
+        let key = PublicKeyDigest::of_spki(&issuer_info(leaf)?.public_key_der);
+        match verified {
+            Ok(identity) if keys.is_forged(&identity, &key) => Err(ChainError::CopiedSerial),
+            Ok(identity) => Ok(identity),
+            Err(error) => peer_identity(chain)
+                .ok()
+                .filter(|claimed| claimed.role == Role::Manager && keys.recognizes(claimed, &key))
+                .ok_or(error),
+        }
     }
 
     /// Returns this node's identity, if it has credentials.

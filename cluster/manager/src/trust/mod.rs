@@ -206,6 +206,17 @@ impl Trust {
 }
 
 impl ManagerKeys for Trust {
+    fn is_forged(&self, peer: &NodeIdentity, key: &PublicKeyDigest) -> bool {
+        let state = self.state.read();
+        match state.certificate(peer.serial.as_bytes()) {
+            // A record has all zeros if its key is unknown.
+            Some(record) => ![*key.as_bytes(), [0; _]].contains(&record.public_key),
+            None => self.newer(&state).is_some_and(|summary| {
+                listed_key(&summary, peer).is_some_and(|it| it.digest != key.as_bytes())
+            }),
+        }
+    }
+
     fn recognizes(&self, peer: &NodeIdentity, key: &PublicKeyDigest) -> bool {
         let (has_leader, now) = (self.has_leader(), self.tls.clock().now());
         let Some(own) = self

@@ -9,7 +9,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use waxseal_tests::{Running, Scene, Waxseal, eventually, require, run, scenario};
+use waxseal_tests::{DaemonClock, Running, Scene, Waxseal, eventually, require, run, scenario};
 
 const LIMIT: Duration = Duration::from_secs(20);
 const SOON: Duration = Duration::from_secs(40);
@@ -233,6 +233,45 @@ fn cfssl_signs_with_the_operators_root_and_the_key_leaves_the_cluster() -> Resul
     })
 }
 
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
+fn nodes_recover_after_an_external_ca_was_down_until_they_expired() -> Result<()> {
+    scenario("external-expired", |scene| {
+        let directory = scene.dir().join("ca");
+        root(&directory, "/CN=operator")?;
+        let cert = directory.join("root.pem");
+        let clock = DaemonClock::new(scene, "all", time::Duration::ZERO)?;
+        let mut manager = Waxseal::start(scene, "manager", &clock.options())?;
+        init(&manager, &cert, &directory.join("root.key"))?;
+        let mut cfssl = Cfssl::new(&directory)?;
+        cfssl.start()?;
+        manager.docker.ok_line(&format!(
+            "swarm ca --rotate --detach --ca-cert {} --external-ca {}",
+            cert.display(),
+            cfssl.option()
+        ))?;
+        let mut worker = Waxseal::start(scene, "worker", &clock.options())?;
+        worker.join(&manager.worker_token()?, &manager.remote())?;
+        are_ready(&manager, 2)?;
+        cfssl.stop()?;
+        worker.stop()?;
+        manager.stop()?;
+        // By then, the root is about to expire too.
+        clock.set(time::Duration::days(3600))?;
+        manager.up()?;
+        eventually("the manager leads and warns about the root", SOON, || {
+            manager.docker.ok_line("secret ls")?;
+            let warnings = manager.engine.get("/info")?["Warnings"].to_string();
+            ensure!(warnings.contains("external CA's new root"), "{warnings}");
+            Ok(())
+        })?;
+        manager.cli.ok_line("ca rotate --detach")?;
+        are_ready(&manager, 1)?;
+        worker.up()?;
+        are_ready(&manager, 2)
+    })
+}
+
 /// Strictly verifies a node's chain against a root file with `openssl`.
 pub(super) fn verifies(root: &Path, chain: &Path) -> Result<()> {
     let (root, chain) = (root.display(), chain.display());
@@ -367,13 +406,13 @@ fn stranger(
         "basicConstraints=critical,CA:FALSE\nextendedKeyUsage=serverAuth,clientAuth\n\
          keyUsage=critical,digitalSignature\n",
     )?;
-    let call = |ca: &str, client: &str| -> Result<String> {
+    let call = |ca: &str, serial: &str, client: &str| -> Result<String> {
         shell(
             directory,
             &format!(
                 "openssl req -new -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes \
                     -keyout leaf.key -subj /O={cluster}/OU=swarm-manager/CN={node} -out leaf.csr
-                 openssl x509 -req -in leaf.csr -CA {ca}.pem -CAkey {ca}.key -CAcreateserial \
+                 openssl x509 -req -in leaf.csr -CA {ca}.pem -CAkey {ca}.key -set_serial 0x{serial} \
                     -days 30 -extfile leaf.ext -out leaf.pem
                  {client} -connect {remote} -CAfile root.pem -alpn h2 \
                     -cert leaf.pem -key leaf.key -cert_chain {ca}.pem -servername swarm-manager \
@@ -384,17 +423,26 @@ fn stranger(
     };
     // The same certificate from the cluster's own CA passes the handshake, so the issuer is what
     // matters.
-    let own = call(own, "(sleep 1; echo) | openssl s_client")?;
-    ensure!(!own.contains("alert"), "{own}");
+    let accepted = call(own, "1234", "(sleep 1; echo) | openssl s_client")?;
+    ensure!(!accepted.contains("alert"), "{accepted}");
+
     // In TLS 1.3, the alert follows the client's handshake, so read until the manager disconnects.
-    let foreign = call(other, "openssl s_client -ign_eof")?;
+    let foreign = call(other, "1234", "openssl s_client -ign_eof")?;
     ensure!(foreign.contains("alert"), "{foreign}");
     eventually("the manager logs the reason", LIMIT, || {
         let log = fs::read_to_string(manager.log())?;
         let logged = scene.dir().display();
         ensure!(log.contains("ForeignIssuer"), "{logged} does not say why");
         Ok(())
-    })
+    })?;
+    // Not even that CA can reuse a recorded serial number for another key.
+    let serial = format!(
+        "$(openssl x509 -noout -serial -in '{}' | cut -d= -f2)",
+        certificate(manager).display()
+    );
+    let copied = call(own, &serial, "openssl s_client -ign_eof")?;
+    ensure!(copied.contains("alert"), "{copied}");
+    Ok(())
 }
 
 #[test]
