@@ -510,7 +510,8 @@ impl raft_server::Raft for RaftService {
     ) -> Result<Response<ReachResponse>, Status> {
         self.admit(&request, request.get_ref().header.as_ref(), Call::Leader)?;
         let voters = self.raft_node.callable_voters().await;
-        Ok(Response::new(ReachResponse { voters }))
+        let slow_disk = self.raft_node.has_slow_disk();
+        Ok(Response::new(ReachResponse { voters, slow_disk }))
     }
 
     async fn probe(

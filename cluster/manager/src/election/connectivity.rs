@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use futures::future::{join, join_all};
 use tokio::time::{Instant, sleep, timeout};
-use waxseal_wire::waxseal::{HelloRequest, ReachRequest};
+use waxseal_wire::waxseal::{HelloRequest, ReachRequest, ReachResponse};
 
 use crate::{
     consensus::{RaftId, node::RaftNode, peers::Lane},
@@ -95,8 +95,14 @@ impl RaftNode {
         }
         let reports = join_all(others.into_iter().map(|voter| self.request_reach(voter)));
         let (reports, own) = join(reports, self.callable_voters()).await;
-        let survey = Survey(reports.into_iter().flatten().chain([(me, own)]).collect());
-        let members = self.members().into_iter();
+        let reports: BTreeMap<_, _> = reports.into_iter().flatten().collect();
+        let reached = reports.iter().map(|(id, it)| (*id, it.voters.clone()));
+        let survey = Survey(reached.chain([(me, own)]).collect());
+        // A voter with a slow disk or a wrong clock would hand the leadership straight back.
+        let is_fit = |id| {
+            reports.get(&id).is_some_and(|it| !it.slow_disk) && self.lease.shares_time_with(id)
+        };
+        let members = self.members().into_iter().filter(|it| is_fit(it.raft_id));
         let can_win = |candidate: RaftId| {
             let called = survey.0.get(&candidate).map_or(&[][..], Vec::as_slice);
             self.with_quorum(|quorum| {
@@ -107,14 +113,14 @@ impl RaftNode {
         survey.better_than(me, candidates.map(|member| member.raft_id))
     }
 
-    async fn request_reach(&self, voter: RaftId) -> Option<(RaftId, Vec<RaftId>)> {
+    async fn request_reach(&self, voter: RaftId) -> Option<(RaftId, ReachResponse)> {
         let requesting = async {
             let channel = self.peers.channel(voter, Lane::Control).await.ok()?;
             let header = Some(self.me.header(voter));
             channel.raft().reach(ReachRequest { header }).await.ok()
         };
         let response = timeout(REPORT_TIMEOUT, requesting).await.ok()??;
-        Some((voter, response.into_inner().voters))
+        Some((voter, response.into_inner()))
     }
 
     fn surveyed_voters(&self) -> Vec<RaftId> {

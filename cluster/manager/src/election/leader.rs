@@ -239,6 +239,11 @@ impl RaftNode {
         stopped.run_until_cancelled(both).await;
     }
 
+    /// Returns true if this manager's disk is so slow that it wouldn't keep the leadership.
+    pub(crate) fn has_slow_disk(&self) -> bool {
+        self.log.median_sync_latency() > Some(SLOW_DISK_THRESHOLD)
+    }
+
     /// Returns the Raft members, including learners. Reachability is only accurate on the leader.
     pub fn members(&self) -> Vec<MemberView> {
         let leader = self.leading_member().map(|(raft_id, _)| raft_id);

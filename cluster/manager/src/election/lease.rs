@@ -395,6 +395,13 @@ impl LeaderLease {
         )
     }
 
+    /// Returns true unless a member's clock is known to differ from this leader's.
+    pub(crate) fn shares_time_with(&self, member: RaftId) -> bool {
+        let state = self.0.lock();
+        let ahead = state.leading.as_ref().and_then(|it| it.ahead.get(&member));
+        ahead.is_none_or(|it| it.abs() <= MAX_CLOCK_DEVIATION)
+    }
+
     /// Records that a member responded, regardless of the response.
     pub(crate) fn answered(&self, member: RaftId) {
         self.0.lock().answered.insert(member, Instant::now());

@@ -64,3 +64,15 @@ fn a_leader_that_nobody_can_call_steps_down_once() -> Result<()> {
         Ok(())
     })
 }
+
+#[test]
+#[ignore = "slow; run tests/run"]
+fn leadership_does_not_move_to_a_manager_with_a_wrong_clock() -> Result<()> {
+    simulate(|| {
+        let group = Managers::start(3, &[])?;
+        group.nodes[2].host.set_clock(time::Duration::minutes(20));
+        sleep(Duration::from_secs(5));
+        group.nodes[1].host.cut_to(group.nodes[0].host);
+        expect_transfers(&group, 0)
+    })
+}
