@@ -4,8 +4,8 @@ use std::{sync::Arc, time::Duration};
 
 use time::OffsetDateTime;
 use waxseal_ca::{
-    CertificateExpiry, IssuedCertificate, JoinTokens, LiveTls, NodeIdentity, PublicKeyDigest,
-    RootAuthority, chain::MAX_CHAIN_CERTIFICATES,
+    CaKind, CaValidity, CertificateExpiry, IssuedCertificate, JoinTokens, LiveTls, NodeIdentity,
+    PublicKeyDigest, RootAuthority, chain::MAX_CHAIN_CERTIFICATES,
 };
 use waxseal_cluster::{
     ROTATION_LEVEL, date_time, local_authority,
@@ -168,7 +168,7 @@ impl Issuer {
             pem.push_str(authority.issuer_chain_pem());
         }
         let wanted = |intermediate: &&Intermediate| intermediate.until.is_none_or(|at| now < at);
-        for intermediate in self.intermediates.iter().filter(wanted) {
+        for intermediate in self.intermediates.iter().take_while(wanted) {
             pem.push_str(&intermediate.pem);
         }
         IssuedChain {
@@ -227,9 +227,10 @@ fn intermediates(root: &RootCa, past: &[PastRoot]) -> Vec<Intermediate> {
     let of_past = |past: &PastRoot| {
         let retired_at = past.retired_at.as_ref().and_then(date_time)?;
         let is_usable = !past.cross_signed.is_empty() && !past.compromised;
+        let validity = CaValidity::all_from_pem(CaKind::Root, &past.cross_signed).pop()?;
         is_usable.then(|| Intermediate {
             pem: text(&past.cross_signed),
-            until: Some(retired_at + CROSS_SIGNED_PERIOD),
+            until: Some(validity.not_after.min(retired_at + CROSS_SIGNED_PERIOD)),
         })
     };
     let rotation = root.root_rotation.as_ref().map(of_rotation);

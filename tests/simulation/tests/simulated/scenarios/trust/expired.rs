@@ -220,3 +220,16 @@ cases! {
     the_new_intermediate_expires_as_a_rotation_starts: true, NewCa, Started;
     the_new_intermediate_expires_while_a_rotation_waits: true, NewCa, Waiting;
 }
+
+#[test]
+fn nodes_renew_when_the_old_root_expires_hours_after_a_rotation() -> Result<()> {
+    simulate(|| {
+        let [manager, worker] = cluster(1, &Ca::new("root", 30, None)?.flags("--ca-"))?;
+        waxseal_simulation::skip(std::time::Duration::from_hours(30 * 24 - 6));
+        recovers(&[&manager, &worker])?;
+        manager.cli.ok_line("ca rotate")?;
+        waxseal_simulation::skip(std::time::Duration::from_hours(12));
+        recovers(&[&manager, &worker])?;
+        manager.cli.ok(&["node", "renew", &worker.name]).map(drop)
+    })
+}
