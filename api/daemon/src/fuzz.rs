@@ -20,7 +20,7 @@ pub fn node_file(bytes: &[u8]) -> Option<Vec<u8>> {
 
 /// Returns the rules in an issuer file, and their encoding.
 pub fn issuer_rules(text: &str, roots: &BundleDigest) -> Option<(IssuerRules, String)> {
-    let rules = issuer_rules::decode(text, roots)?;
+    let rules = issuer_rules::decode(text, Some(roots))?;
     let encoded = issuer_rules::encode(roots, &rules);
     Some((rules, encoded))
 }

@@ -21,6 +21,7 @@ mod tasks;
 pub use agent::{Agent, KnownManagers, Renewals, StartError};
 pub use context::AgentConfig;
 pub use identity::certificate::CertificateError;
+pub use identity::history::fetch_managers;
 pub use identity::join::{JoinError, JoinRequest, Joined, join};
 pub use identity::reclaim::{ConnectError, connect_without_certificate};
 pub use identity::withdraw::Withdrawal;

@@ -29,9 +29,9 @@ pub(crate) fn encode(below: &BundleDigest, rules: &IssuerRules) -> String {
     text + END + "\n"
 }
 
-/// Decodes the rules for the given roots. If they were saved for other roots, only the `refused`
-/// entries apply. Returns `None` if the text is malformed.
-pub(crate) fn decode(text: &str, present: &BundleDigest) -> Option<IssuerRules> {
+/// Decodes the rules, or returns `None` if the text is malformed. If `present` is given and the
+/// rules were saved for other roots, only the `refused` entries apply.
+pub(crate) fn decode(text: &str, present: Option<&BundleDigest>) -> Option<IssuerRules> {
     let mut lines = text.strip_suffix('\n')?.split('\n');
     if lines.next() != Some(FORMAT) || lines.next_back() != Some(END) {
         return None;
@@ -47,7 +47,7 @@ pub(crate) fn decode(text: &str, present: &BundleDigest) -> Option<IssuerRules> 
     }
     rules.only = rules
         .only
-        .filter(|_| below.as_bytes() == present.as_bytes());
+        .filter(|_| present.is_none_or(|it| below.as_bytes() == it.as_bytes()));
     Some(rules)
 }
 
@@ -92,7 +92,7 @@ mod tests {
         let here = root("here");
         let text = encode(&here, &rules);
         for end in 0..text.len() {
-            assert_eq!(decode(&text[..end], &here), None, "{end}");
+            assert_eq!(decode(&text[..end], Some(&here)), None, "{end}");
         }
         for (word, other) in [
             ("format 1", "format 2"),
@@ -103,15 +103,15 @@ mod tests {
             ("end\n", "end\nend\n"),
         ] {
             let changed = text.replacen(word, other, 1);
-            assert_eq!(decode(&changed, &here), None, "{other}");
+            assert_eq!(decode(&changed, Some(&here)), None, "{other}");
         }
-        assert_eq!(decode(&text, &here), Some(rules.clone()));
+        assert_eq!(decode(&text, Some(&here)), Some(rules.clone()));
         // Pins apply only under one root, but a rejected key stays rejected under any root.
         let elsewhere = IssuerRules {
             only: None,
             ..rules
         };
-        assert_eq!(decode(&text, &root("elsewhere")), Some(elsewhere));
+        assert_eq!(decode(&text, Some(&root("elsewhere"))), Some(elsewhere));
     }
 
     #[test]
@@ -119,7 +119,7 @@ mod tests {
         let here = root("");
         let below = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
         let nothing = format!("format 1\nbelow {below}\nend\n");
-        assert_eq!(decode(&nothing, &here), Some(IssuerRules::default()));
+        assert_eq!(decode(&nothing, Some(&here)), Some(IssuerRules::default()));
         assert_eq!(encode(&here, &IssuerRules::default()), nothing);
         let rules = IssuerRules {
             only: Some(vec![key(0x10)]),
@@ -128,6 +128,6 @@ mod tests {
         let (only, refused) = ("10".repeat(32), "ab".repeat(32));
         let text = format!("format 1\nbelow {below}\nonly {only}\nrefused {refused}\nend\n");
         assert_eq!(encode(&here, &rules), text);
-        assert_eq!(decode(&text, &here), Some(rules));
+        assert_eq!(decode(&text, Some(&here)), Some(rules));
     }
 }

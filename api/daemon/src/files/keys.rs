@@ -617,7 +617,10 @@ fn read_issuers(dir: &Path, trust: &TrustBundle) -> Result<IssuerRules, KeysErro
     let path = dir.join(ISSUERS);
     match read_text(&path)? {
         Some(text) => {
-            issuer_rules::decode(&text, &trust.digest()).ok_or(KeysError::Issuers { path })
+            // A node with a trust history keeps its allowlist when the root changes, because it can
+            // always fetch a newer one. Without a history, an outdated list would lock it out.
+            let present = (!dir.join(CHECKPOINT).exists()).then(|| trust.digest());
+            issuer_rules::decode(&text, present.as_ref()).ok_or(KeysError::Issuers { path })
         }
         None => Ok(IssuerRules::default()),
     }

@@ -80,6 +80,14 @@ pub(crate) async fn compare_over(
     }
 }
 
+/// Returns the managers in the trust history that `address` serves, if it verifies.
+pub async fn fetch_managers(tls: &LiveTls, cluster_id: &str, address: &str) -> Vec<ManagerAddress> {
+    match compare(tls, cluster_id, address).await {
+        Ok(Comparison::Current(update)) => update.managers(),
+        _ => Vec::new(),
+    }
+}
+
 /// Adds to the list of managers whenever there is no session to keep it current.
 pub(crate) async fn refresh_managers(context: &AgentContext) -> Infallible {
     let mut status = context.status.subscribe();
@@ -94,11 +102,9 @@ pub(crate) async fn refresh_managers(context: &AgentContext) -> Infallible {
         let Some(((manager, is_another), cluster_id)) = chosen.zip(context.cluster_id()) else {
             continue;
         };
-        let compared = compare(&context.tls, &cluster_id, &manager.address).await;
-        if let Ok(Comparison::Current(update)) = compared
-            && !context.has_session()
-        {
-            context.add_managers(update.managers()).await;
+        let managers = fetch_managers(&context.tls, &cluster_id, &manager.address).await;
+        if !context.has_session() {
+            context.add_managers(managers).await;
         }
         tried.push(manager.address);
         if !is_another {
@@ -114,6 +120,10 @@ impl Update {
         let has_new_root = self.trust.digest() != tls.trust().digest();
         let has_new_rules = verified.rules != *tls.issuer_rules();
         if has_new_root {
+            // A crash must not leave a shared root without its allowlist.
+            if verified.rules.only.is_some() {
+                store.save_issuers(&verified.rules, &self.trust).await?;
+            }
             store.save_trust(&self.trust).await?;
             info!(digest = %self.trust.digest(), "the cluster's root certificate changed");
         }

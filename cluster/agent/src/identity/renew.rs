@@ -73,7 +73,10 @@ impl RenewError {
         let RenewError::Reclaim(ReclaimError::Call(status)) = self else {
             return false;
         };
-        Reason::of(status) == Some(Reason::UnknownNode)
+        matches!(
+            Reason::of(status),
+            Some(Reason::UnknownNode | Reason::Removed)
+        )
     }
 
     /// Returns true if a certificate was rejected, in which case an ordinary renewal can't succeed.
@@ -384,6 +387,8 @@ async fn reclaim(
     let returned = reclaim_from_any(context, prepared).await?;
     let (Reclaimed::Trust(trust) | Reclaimed::Identity { trust, .. }) = &returned;
     let rules = issuer_rules_for(&context.tls, trust);
+    let has_new_rules = rules != *context.tls.issuer_rules();
+
     match returned {
         Reclaimed::Identity { credentials, trust } => {
             info!(reason, "the managers accepted this node again");
@@ -397,7 +402,15 @@ async fn reclaim(
             context.renewals.send_modify(|count| *count += 1);
         }
     }
-    context.tls.set_issuer_rules(rules);
+    context.tls.set_issuer_rules(rules.clone());
+    if has_new_rules
+        && let Err(error) = context
+            .store
+            .save_issuers(&rules, &context.tls.trust())
+            .await
+    {
+        warn!(%error, "failed to save the certificate issuer rules");
+    }
     Ok(Outcome::Changed)
 }
 

@@ -404,7 +404,7 @@ async fn follow_message(
     let is_used = context.containers.follow(&mut message);
     set_ignored(context, IGNORED_KEYS, !is_used);
     follow_issuers(context, &message).await;
-    if let Some(node) = message.node {
+    if let Some(node) = message.node.take() {
         follow_role(context, channel, &node).await;
         follow_node(context, node);
     }
@@ -418,7 +418,9 @@ async fn follow_message(
         set_ignored(context, IGNORED_ROOT, false);
         Ok(())
     } else {
-        follow_root(context, &message.root_ca).await
+        let followed = follow_root(context, &message.root_ca).await;
+        follow_issuers(context, &message).await;
+        followed
     };
     match message.checkpoint.filter(|_| !message.root_ca.is_empty()) {
         // The leader's checkpoint can be older than this node's, such as after a restore.
@@ -467,11 +469,15 @@ async fn follow_issuers(context: &AgentContext, message: &SessionMessage) {
         warn!("the manager sent invalid certificate issuer rules");
     }
     set_ignored(context, IGNORED_ISSUERS, rules.is_err());
-    let Ok(Some(rules)) = rules else {
+    let Ok(Some(mut rules)) = rules else {
         return;
     };
-    // Use the rules even if they can't be saved.
     let trust = context.tls.trust();
+    if rules.only.is_none() && !message.root_ca.is_empty() && message.root_ca != trust.pem() {
+        // The old root needs its allowlist for as long as this node trusts that root.
+        rules.only.clone_from(&context.tls.issuer_rules().only);
+    }
+    // Use the rules even if they can't be saved.
     if let Err(error) = context.store.save_issuers(&rules, &trust).await {
         warn!(%error, "failed to save the certificate issuer rules");
     }

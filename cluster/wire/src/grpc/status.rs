@@ -139,6 +139,9 @@ pub fn reclaim_status(refusal: &ReclaimRefusal) -> Status {
         ReclaimRefusal::Certificate(_) | ReclaimRefusal::Csr(_) => Code::InvalidArgument,
         ReclaimRefusal::BadProof => Code::Unauthenticated,
         ReclaimRefusal::KeyInUse => Code::AlreadyExists,
+        ReclaimRefusal::Removed { .. } => {
+            return Reason::Removed.attach(Status::permission_denied(refusal.to_string()));
+        }
         _ => Code::PermissionDenied,
     };
     Status::new(code, refusal.to_string())

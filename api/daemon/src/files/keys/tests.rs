@@ -262,6 +262,25 @@ fn issuer_rules_survive_a_restart_and_damage_is_an_error() {
 }
 
 #[test]
+fn a_node_with_a_history_keeps_its_allowlist_if_it_crashes_during_a_root_change() {
+    let dir = tempfile::tempdir().unwrap();
+    let (old, new) = (World::new(), World::new());
+    let keys = old.files(dir.path(), Role::Worker, None, 0);
+    let rules = IssuerRules {
+        only: Some(vec![PublicKeyDigest::from_bytes([1; 32])]),
+        refused: Vec::new(),
+    };
+    keys.save_issuers(&rules, &old.trust()).unwrap();
+    assert_eq!(keys.issuers(&new.trust()).unwrap().only, None);
+    keys.save_checkpoint(&Checkpoint {
+        number: 1,
+        key: vec![1],
+    })
+    .unwrap();
+    assert_eq!(keys.issuers(&new.trust()).unwrap(), rules);
+}
+
+#[test]
 fn byte_order_marks_and_carriage_returns_are_ignored() {
     let dir = tempfile::tempdir().unwrap();
     let world = World::new();

@@ -238,3 +238,23 @@ fn a_node_restarts_between_learning_a_root_and_rejoining() -> Result<()> {
         recovers(&[&manager, &worker])
     })
 }
+
+#[test]
+fn a_removed_manager_that_missed_a_rotation_is_not_told_to_force_a_cluster() -> Result<()> {
+    simulate(|| {
+        let [a, _b, mut c] = cluster(3, "")?;
+        c.stop()?;
+        a.cli.ok(&["node", "demote", &c.name])?;
+        a.cli.ok(&["node", "rm", "--force", &c.name])?;
+        a.cli.ok_line("ca rotate")?;
+        c.up()?;
+        eventually("it is told to leave", SOON * 2, || {
+            let next = status(&c)?["next"].to_string();
+            ensure!(
+                next.contains("swarm leave") && !next.contains("force-new-cluster"),
+                "{next}"
+            );
+            Ok(())
+        })
+    })
+}
