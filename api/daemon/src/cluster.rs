@@ -110,6 +110,10 @@ impl NodeControl for DaemonCluster {
             Err(ClusterError::NotManager | ClusterError::Preparing) => {
                 self.0.check_manager(&addr).await?;
             }
+            Err(ClusterError::Locked) if self.0.context.has_machine_file() => {
+                let added = self.0.context.add_locked_peer(&addr).await;
+                return added.map_err(|error| ClusterError::Unavailable(chain_text(&error)));
+            }
             Err(error) => return Err(error),
         }
         self.0.remember_manager(&addr).await

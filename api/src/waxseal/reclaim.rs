@@ -134,10 +134,13 @@ async fn approve(
     let node = api
         .find("node", &id, |state, id| state.find_node(id))
         .await?;
-    if awaits_approval(&node) {
-        let node_ids = vec![node.id.clone()];
-        let op = Op::ApproveRestored(ApproveRestored { node_ids });
-        api.propose(actor, op).await?;
+    let now = api.node.now();
+    let pending = reclaim::pending_return(&node, &timestamp(now));
+    let readmit = Op::ApproveRestored(ApproveRestored {
+        node_ids: vec![node.id.clone()],
+    });
+    if awaits_approval(&node) && pending.is_none() {
+        api.propose(actor, readmit).await?;
         let status = node.status.as_ref();
         let approved = Approval {
             node_id: node.id.clone(),
@@ -146,9 +149,8 @@ async fn approve(
         };
         return Ok(respond::ok(&approved)?);
     }
-    let now = api.node.now();
     let refuse = |text: String| ApiError::rpc(Code::FailedPrecondition, text);
-    let Some(pending) = reclaim::pending_return(&node, &timestamp(now)) else {
+    let Some(pending) = pending else {
         return Err(refuse(format!(
             "node {} is not waiting to rejoin; run `waxseal node returns` to list the nodes that \
              are",
@@ -165,6 +167,9 @@ async fn approve(
             node.id
         ))
         .into());
+    }
+    if awaits_approval(&node) {
+        api.propose(actor.clone(), readmit).await?;
     }
     let op = Op::ApproveReturn(ApproveReturn {
         node_id: node.id.clone(),

@@ -212,6 +212,10 @@ pub trait ReclaimTable {
     fn is_revoked(&self, serial: &Serial) -> bool;
     /// Returns when the cluster last recovered from a long period with all managers offline.
     fn managed_since(&self) -> Option<OffsetDateTime>;
+    /// Returns whether a recovery from older state may have lost this certificate's record.
+    fn may_have_lost(&self, _certificate: &NodeIdentity) -> bool {
+        false
+    }
 }
 
 /// The state that the decision depends on.
@@ -251,6 +255,9 @@ pub enum ReclaimWait {
         /// When that host rejoined.
         at: OffsetDateTime,
     },
+    /// The certificate is newer than the cluster's records.
+    #[error("its certificate is newer than the state that the cluster was recovered from")]
+    Unrecorded,
 }
 
 /// The decision on a request.
@@ -435,7 +442,8 @@ fn decide(
     let Some(newest) = record.newest else {
         return Err(possible_clone(&identity));
     };
-    if newest != presented && record.in_use != Some(presented) {
+    let is_unrecorded = newest != presented && record.in_use != Some(presented);
+    if is_unrecorded && !view.nodes.may_have_lost(&identity) {
         return Err(possible_clone(&identity));
     }
     // 5. Check the new key.
@@ -456,6 +464,7 @@ fn decide(
     }
     // 6. No approval is needed within the rejoin window.
     let reason = match former {
+        _ if is_unrecorded => Some(ReclaimWait::Unrecorded),
         Some(former) if is_retry(&former, request.addr, now) => None,
         Some(LastReclaim { addr, at, .. }) => Some(ReclaimWait::TakenBefore { addr, at }),
         None => outside_window(&identity, issuer, view, now),

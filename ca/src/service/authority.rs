@@ -48,7 +48,8 @@ pub struct ServiceProfile<'a> {
 pub struct ServiceCertificate {
     /// The certificate in DER format.
     pub der: Vec<u8>,
-    /// A random serial number. It never starts with a zero byte, so all tools print the same digits.
+    /// A random serial number. It never starts with a zero byte, so all tools print the same
+    /// digits.
     pub serial: Serial,
     /// End of the validity period.
     pub not_after: OffsetDateTime,

@@ -12,15 +12,17 @@ use waxseal_ca::rotation::NewRoot;
 
 use super::effect::Effect;
 use crate::{
-    Refusal,
+    Refusal, TRUST_LEVEL,
     objects::{
         ApproveRestored, Availability, Cluster, JoinTokens, Node, NodeRole, NodeState, NodeStatus,
         Restoration, RestoredNode, RootCa, UnlockKeyRecord,
         names::hostname,
         nodes::{is_manager, is_uncertified},
     },
+    reported_feature_level,
     state::{State, meta::Stamp},
     trust::root::{RotationOptions, start_rotation},
+    trust::{history, root::replace_unusable_root},
 };
 
 /// How far object versions skip ahead after a restore, so that no version is reused.
@@ -34,7 +36,8 @@ pub enum RestoredRoot {
     Kept,
     /// A new root, to which nodes migrate through a root rotation.
     Rotated(Box<NewRoot>),
-    /// A new root that existing nodes don't trust, because the backup has no key to cross-sign it.
+    /// A new root that the backup has no usable key to cross-sign. Nodes can follow only through
+    /// the trust history.
     Replaced(Box<RootCa>),
 }
 
@@ -77,8 +80,10 @@ impl State {
         let mut node = self.prepare_node(first.node, &stamp)?;
         self.inherit(&mut node);
         // 1. Keep only the workers, and only if they can trust the new root.
-        let follows = !matches!(first.root, RestoredRoot::Replaced(_));
+        let is_replaced = matches!(first.root, RestoredRoot::Replaced(_));
         for known in self.nodes.values().cloned().collect::<Vec<_>>() {
+            let follows = !is_replaced
+                || (has_safe_history(&old) && reported_feature_level(&known) >= Some(TRUST_LEVEL));
             if is_manager(&known) || !follows || is_uncertified(&known) {
                 self.delete_node(&known, Some(stamp.time));
                 self.orphan_tasks(&known.id, &stamp);
@@ -226,18 +231,38 @@ fn restore_root(cluster: &mut Cluster, root: RestoredRoot, now: Timestamp) {
     match root {
         RestoredRoot::Kept => {}
         RestoredRoot::Rotated(new) => start_rotation(cluster, &new, options, now),
-        RestoredRoot::Replaced(root) => replace_root(cluster, *root),
+        RestoredRoot::Replaced(root) => replace_root(cluster, *root, now),
     }
 }
 
+/// Returns true if the cluster has a trust history whose key isn't known to have leaked.
+fn has_safe_history(cluster: &Cluster) -> bool {
+    let rotation = cluster
+        .root_ca
+        .as_ref()
+        .and_then(|it| it.root_rotation.as_ref());
+    cluster
+        .trust_history
+        .as_ref()
+        .is_some_and(|it| !it.key.is_empty())
+        && rotation.is_none_or(|it| !it.compromised)
+        && cluster
+            .past_issuers
+            .iter()
+            .all(|it| it.closed || !it.compromised)
+}
+
 /// Installs a root that is unrelated to the previous one.
-fn replace_root(cluster: &mut Cluster, root: RootCa) {
-    cluster.root_ca = Some(root);
-    cluster.root_since = cluster.restoration.as_ref().and_then(|now| now.at);
-    cluster.past_roots.clear();
-    cluster.trust_history = None;
-    cluster.past_issuers.clear();
-    cluster.signing_way.clear();
+fn replace_root(cluster: &mut Cluster, root: RootCa, now: Timestamp) {
+    let old = cluster.clone();
+    replace_unusable_root(cluster, root, now);
+    if has_safe_history(&old) {
+        cluster.trust_history = history::after_change(&old, cluster);
+    } else {
+        cluster.trust_history = None;
+        cluster.past_roots.clear();
+        cluster.past_issuers.clear();
+    }
     cluster.signer_trouble = None;
     let ca = cluster
         .spec

@@ -9,7 +9,7 @@ use time::OffsetDateTime;
 use waxseal_ca::{IssuerInfo, reclaim::KnownIssuer};
 
 use crate::{
-    CertificateStatus, Record,
+    CertificateStatus, Record, TRUST_LEVEL,
     objects::{
         Cluster, Node, NodeState, PendingReturn, PossibleClone,
         nodes::node_state,
@@ -106,6 +106,14 @@ pub fn may_rejoin_with(node: &Node, serial: &[u8]) -> bool {
             .into_iter()
             .flatten()
             .any(|known| known == serial)
+}
+
+/// Returns true if a certificate has no record, and a restore or a forced new cluster could be the
+/// reason. A node can rejoin with such a certificate only if an operator approves its key.
+pub fn may_have_lost_record(state: &State, serial: &[u8]) -> bool {
+    state.feature_level() >= TRUST_LEVEL
+        && state.cluster().is_some_and(|it| it.history_gap.is_some())
+        && state.certificate(serial).is_none()
 }
 
 /// Returns a message for the operator, including the command to run, if a node's certificate is no

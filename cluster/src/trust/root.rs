@@ -386,6 +386,18 @@ pub fn replace_root(
     }
 }
 
+/// Replaces the CA of a restored cluster that can't sign, and records it so that nodes can rejoin.
+pub(crate) fn replace_unusable_root(cluster: &mut Cluster, root: RootCa, now: Timestamp) {
+    abort_rotation(cluster, now);
+    let intermediate = std::mem::take(&mut cluster.signing_way);
+    if !intermediate.is_empty() {
+        record_issuer(cluster, past_issuer(&intermediate, now));
+    }
+    if let Some(old) = cluster.root_ca.replace(root) {
+        retire_root(cluster, old.ca_cert.clone(), Vec::new(), false, now);
+    }
+}
+
 /// Returns true if a CA's root has the same subject and key as the cluster's root.
 pub fn extends_root(cluster: &Cluster, authority: &RootAuthority) -> bool {
     let roots = cluster

@@ -13,7 +13,7 @@ use std::{
 };
 
 use sha2::{Digest, Sha256};
-use waxseal_agent::{ConnectError, connect_without_certificate};
+use waxseal_agent::{ConnectError, ManagerAddress, connect_without_certificate, fetch_managers};
 use waxseal_autolock::{FormatError, MAX_MACHINE_FILE_BYTES, MachineFile, MachineOwner, UnlockKey};
 use waxseal_ca::{KeyError, LiveTls, NodeKey, machine::MachineStatement};
 use waxseal_manager::ProposeError;
@@ -92,13 +92,7 @@ impl DaemonContext {
         let file = read(&self.machine_file())?;
         let key = NodeKey::from_pkcs8_pem(file.key())?;
         let node = self.node_file()?;
-        let now = self.clock.now();
-        let (trust, rules) = Keys::public_trust(&self.root.swarm(), now)?;
-        let tls = LiveTls::new(Arc::new(trust), None, Arc::clone(&self.clock));
-        tls.set_issuer_rules(rules);
-        if let Some(checkpoint) = Keys::checkpoint(&self.root.swarm()) {
-            tls.set_checkpoint(checkpoint);
-        }
+        let tls = self.locked_tls()?;
         let mut failed = PeersError::NoManager;
         for manager in node.other_managers() {
             match self.ask(&tls, &node, &manager, &key).await {
@@ -108,10 +102,53 @@ impl DaemonContext {
                 }
                 // A rejection is more informative than a connection error, so keep it.
                 Err(PeersError::Unreachable(_)) if matches!(failed, PeersError::Refused(_)) => {}
+                Err(error @ PeersError::Refused(_)) => {
+                    // That manager may be cut off from a leader that this one doesn't know yet.
+                    let listed = fetch_managers(&tls, &node.cluster_id, &manager).await;
+                    if let Err(error) = self.add_managers(listed) {
+                        tracing::warn!(%error, "failed to save the other managers' addresses");
+                    }
+                    failed = error;
+                }
                 Err(error) => failed = error,
             }
         }
         Err(failed)
+    }
+
+    /// Verifies and saves a manager's address while this manager is locked.
+    pub(crate) async fn add_locked_peer(&self, addr: &str) -> Result<(), PeersError> {
+        let (tls, node) = (self.locked_tls()?, self.node_file()?);
+        let channel =
+            connect_without_certificate(&tls, &self.clock, &node.cluster_id, addr).await?;
+        let manager = channel
+            .server()
+            .map(|it| ManagerAddress::new(&it.node_id, addr));
+        self.add_managers(manager.into_iter().collect())
+    }
+
+    fn add_managers(&self, mut added: Vec<ManagerAddress>) -> Result<(), PeersError> {
+        let node = self.node_file()?;
+        added.retain(|it| {
+            it.node_id != node.node_id && !node.other_managers().contains(&it.address)
+        });
+        if !added.is_empty() {
+            self.change_node_file(|file| {
+                file.managers.splice(..0, added.iter().map(Into::into));
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Loads the files that verify other managers, which aren't encrypted.
+    fn locked_tls(&self) -> Result<Arc<LiveTls>, KeysError> {
+        let (trust, rules) = Keys::public_trust(&self.root.swarm(), self.clock.now())?;
+        let tls = LiveTls::new(Arc::new(trust), None, Arc::clone(&self.clock));
+        tls.set_issuer_rules(rules);
+        if let Some(checkpoint) = Keys::checkpoint(&self.root.swarm()) {
+            tls.set_checkpoint(checkpoint);
+        }
+        Ok(tls)
     }
 
     async fn ask(

@@ -12,7 +12,7 @@ use time::OffsetDateTime;
 use tonic::{Code, Request, Response, Status};
 use waxseal_async_impl::async_impl;
 use waxseal_ca::{
-    PublicKeyDigest, Serial,
+    NodeIdentity, PublicKeyDigest, Serial,
     reclaim::{
         KnownCertificate, LastReclaim, ReclaimDecision, ReclaimRecord, ReclaimRefusal,
         ReclaimRequest as Asked, ReclaimTable, ReclaimView, ReclaimWait, decide_reclaim,
@@ -22,8 +22,8 @@ use waxseal_ca::{
 use waxseal_cluster::{
     Refusal, State, date_time,
     objects::{
-        GrantReturn, IssuanceState, Membership, Node, NoteReturn, PendingReturn, RequestSource,
-        command::Op,
+        GrantReturn, IssuanceState, Membership, Node, NodeState, NoteReturn, PendingReturn,
+        RequestSource, command::Op,
     },
     timestamp,
     trust::reclaim,
@@ -385,6 +385,24 @@ impl ReclaimTable for RejoinNodeTable<'_> {
     fn is_revoked(&self, serial: &Serial) -> bool {
         let record = self.state.certificate(serial.as_bytes());
         record.is_some_and(|record| record.revoked.is_some())
+    }
+
+    fn may_have_lost(&self, certificate: &NodeIdentity) -> bool {
+        let start = certificate.not_before.unix_timestamp();
+        let is_offline = |node: &Arc<Node>| {
+            node.status
+                .as_ref()
+                .is_none_or(|it| it.state() != NodeState::Ready)
+        };
+        reclaim::may_have_lost_record(self.state, certificate.serial.as_bytes())
+            && self
+                .state
+                .node(&certificate.node_id)
+                .is_some_and(is_offline)
+            && self
+                .state
+                .certificates_of(&certificate.node_id)
+                .all(|it| it.revoked.is_none() && (it.used_at == 0 || it.not_before <= start))
     }
 
     fn managed_since(&self) -> Option<OffsetDateTime> {

@@ -32,7 +32,8 @@ type Latest = BTreeMap<String, TaskReport>;
 /// control characters escaped. Other reports are dropped silently, because an error would end the
 /// session and no-op reports don't belong in the log.
 ///
-/// The status of an `unsettled` task is about to change, so a report that matches the state is kept.
+/// The status of an `unsettled` task is about to change, so a report that matches the state is
+/// kept.
 pub(super) fn changed_reports(
     state: &State,
     node_id: &str,

@@ -59,7 +59,8 @@ use crate::{
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for the leader's tasks to stop.
 const END_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum size of a request for identities, or of a report. A report takes about 90 bytes per task.
+/// Maximum size of a request for identities, or of a report. A report takes about 90 bytes per
+/// task.
 const IDENTITIES_MESSAGE_LIMIT: usize = 1024 * 1024;
 
 /// The services and tasks that run while this manager is the leader.

@@ -8,7 +8,10 @@ use crate::{
         IssuanceStatus, LastReturn, Node, NoteReturn, ReturnApproval, SetReturnWindow,
     },
     state::{State, meta::Stamp},
-    trust::reclaim::{MAX_PENDING_REJOINS, MAX_RETURN_WINDOW, may_rejoin_with, pending_return},
+    trust::reclaim::{
+        MAX_PENDING_REJOINS, MAX_RETURN_WINDOW, may_have_lost_record, may_rejoin_with,
+        pending_return,
+    },
 };
 
 impl State {
@@ -25,7 +28,9 @@ impl State {
         let asked = op.certificate.ok_or(Refusal::missing("certificate"))?;
         let node = self.existing_node(&op.node_id)?;
         let known = node.certificate.as_ref().ok_or(Refusal::Stale)?;
-        if known.serial != op.expected_serial || !may_rejoin_with(&node, &op.presented_serial) {
+        let may_rejoin = may_rejoin_with(&node, &op.presented_serial)
+            || (node.return_approval.is_some() && may_have_lost_record(self, &op.presented_serial));
+        if known.serial != op.expected_serial || !may_rejoin {
             return Err(Refusal::Stale);
         }
         if asked.status.as_ref().map(IssuanceStatus::state) != Some(IssuanceState::Renew) {

@@ -157,8 +157,8 @@ impl Cluster {
         member.observe()
     }
 
-    /// Removes the records of nodes that are gone, and makes removed nodes leave. Fails unless there
-    /// was nothing to do.
+    /// Removes the records of nodes that are gone, and makes removed nodes leave. Fails unless
+    /// there was nothing to do.
     fn remove_lost_nodes(&mut self) -> Result<()> {
         let leader = self.leader().context("quorum: no manager is the leader")?;
         let records: Vec<Value> = leader.read("/nodes")?;

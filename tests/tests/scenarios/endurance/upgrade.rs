@@ -115,7 +115,8 @@ impl<'a> Cluster<'a> {
         let layout = GatedLayout {
             managers: u8::try_from(MANAGERS)?,
             workers: 1,
-            // With frequent snapshots, each binary reads the other one's snapshots as well as its log.
+            // With frequent snapshots, each binary reads the other one's snapshots as well as its
+            // log.
             init: &["--autolock", "--snapshot-interval", "100"],
             ..GatedLayout::default()
         };

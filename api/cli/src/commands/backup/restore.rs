@@ -178,7 +178,8 @@ async fn print_restore_summary(client: &Client, restored: &Restored) -> Result<(
     match restored.root.as_str() {
         "replaced" => output::line(
             "\nthe backup's root CA can't sign certificates here, so a new root was generated. \
-             Existing nodes don't trust it, so each node must leave the cluster and join again",
+             If the CA or the managers changed after the backup, workers can't verify the new \
+             root, so they must leave the cluster and join again",
         )?,
         "rotating" => output::line(
             "\nthe root certificate is being rotated. The rotation finishes when all nodes have \

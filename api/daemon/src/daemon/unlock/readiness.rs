@@ -14,7 +14,8 @@ use crate::{daemon::Daemon, unlock::stores::catch_up};
 /// Long enough to commit a few log entries, and for older managers, which poll every 10 s.
 const TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// How long an unlocked manager looks for a quorum. After an outage, the others may still be locked.
+/// How long an unlocked manager looks for a quorum. After an outage, the others may still be
+/// locked.
 const CONTACT_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 impl Daemon {

@@ -4,9 +4,10 @@ use std::fs;
 
 use anyhow::{Result, ensure};
 use waxseal_simulation::{Node, ROOT, simulate};
+use waxseal_tests::holds_for;
 use waxseal_tests::{eventually, next_write};
 
-use super::{RECOVERY, cluster, recovers, set_role, skip_days, status};
+use super::{RECOVERY, are_healthy, cluster, recovers, set_role, skip_days, status};
 use crate::scenarios::own_ca::Ca;
 
 /// The campaign's age key pair, which protects only simulated backups.
@@ -39,6 +40,19 @@ fn with_peer_unlock(ca: &Ca) -> Result<[Node; 3]> {
         .cli
         .ok_line("unlock-key peers --enable --max-absence 1000h --per-day 10")?;
     Ok(nodes)
+}
+
+/// Returns five managers. The second is offline, and knows only the first.
+fn with_unknown_managers() -> Result<[Node; 5]> {
+    let [old, mut absent, mut spare, b, c, d] = cluster(3, "--autolock")?;
+    old.cli.ok_line("unlock-key peers --enable")?;
+    absent.stop()?;
+    for new in [&b, &c, &d] {
+        set_role(&old, new, true)?;
+    }
+    set_role(&old, &spare, false)?;
+    spare.stop()?;
+    Ok([old, absent, b, c, d])
 }
 
 fn is_unlocked(node: &Node) -> Result<()> {
@@ -88,8 +102,12 @@ fn a_backup_with_an_expired_ca_is_restored_and_verified() -> Result<()> {
         let backup = back_up(&old)?;
         old.kill();
         let new = restore(&backup)?;
-        worker.cli.ok_line("swarm leave --force")?;
-        worker.join(&new.worker_token()?, &new.remote())?;
+        worker.cli.ok(&["manager", "peer", &new.remote()])?;
+        holds_for("the worker needs approval", RECOVERY / 3, || {
+            ensure!(are_healthy(&[&new, &worker]).is_err());
+            Ok(())
+        })?;
+        new.cli.ok_line("node approve --restored")?;
         recovers(&[&new, &worker])?;
         new.cli
             .ok_line(&format!("backup verify {backup}"))
@@ -137,6 +155,83 @@ fn a_worker_that_renewed_after_the_backup_can_still_rejoin_later() -> Result<()>
         worker.stop()?;
         skip_days(95);
         worker.up()?;
+        recovers(&[&new, &worker])
+    })
+}
+
+#[test]
+fn a_restore_does_not_use_a_history_whose_key_leaked() -> Result<()> {
+    simulate(|| {
+        let [mut old, mut worker] = cluster(1, &Ca::new("root", 12, None)?.flags("--ca-"))?;
+        worker.kill();
+        old.cli.ok_line("ca rotate --compromised --detach")?;
+        let backup = back_up(&old)?;
+        old.kill();
+        skip_days(13);
+        let new = restore(&backup)?;
+        ensure!(
+            !new.cli
+                .ok_line("node ls")?
+                .contains(&format!(" {} ", worker.name))
+        );
+        worker.up()?;
+        worker.reaches("active")?;
+        worker
+            .cli
+            .fails(&["manager", "peer", &new.remote()])
+            .map(drop)
+    })
+}
+
+#[test]
+fn a_locked_manager_finds_the_managers_that_were_added_in_its_absence() -> Result<()> {
+    simulate(|| {
+        let [mut old, mut absent, b, c, d] = with_unknown_managers()?;
+        old.stop()?;
+        recovers(&[&b, &c, &d])?;
+        absent.up()?;
+        absent.reaches("locked")?;
+        let stranger = Node::start("stranger")?;
+        stranger.init(&[])?;
+        absent.cli.fails(&["manager", "peer", &stranger.remote()])?;
+        absent.cli.ok(&["manager", "peer", &b.remote()])?;
+        is_unlocked(&absent)
+    })
+}
+
+#[test]
+fn a_locked_manager_learns_of_the_leader_from_a_manager_that_is_cut_off() -> Result<()> {
+    simulate(|| {
+        let [old, mut absent, b, c, d] = with_unknown_managers()?;
+        for new in [&b, &c, &d] {
+            old.host.cut_to(new.host);
+            new.host.cut_to(old.host);
+        }
+        recovers(&[&b, &c, &d])?;
+        absent.up()?;
+        is_unlocked(&absent)
+    })
+}
+
+#[test]
+fn an_operator_admits_a_worker_whose_expired_certificate_is_newer_than_the_backup() -> Result<()> {
+    simulate(|| {
+        let [mut old, worker] = cluster(1, &Ca::new("root", 12, None)?.flags("--ca-"))?;
+        let backup = back_up(&old)?;
+        old.cli.ok(&["node", "renew", &worker.name])?;
+        old.kill();
+        skip_days(13);
+        let new = restore(&backup)?;
+        worker.cli.ok(&["manager", "peer", &new.remote()])?;
+        eventually("the worker waits", RECOVERY, || {
+            let returns = new.cli.ok_line("node returns")?;
+            ensure!(returns.contains("is newer than the state"), "{returns}");
+            Ok(())
+        })?;
+        new.cli
+            .fails(&["node", "approve", "--key", "0123456789ab", &worker.name])?;
+        ensure!(are_healthy(&[&new, &worker]).is_err());
+        new.cli.ok(&["node", "approve", &worker.name])?;
         recovers(&[&new, &worker])
     })
 }
