@@ -317,6 +317,10 @@ impl Client {
     }
 
     async fn append(&self, rpc: AppendEntriesRequest<TypeConfig>) -> AppendResult {
+        if self.network.lease.is_silent() {
+            let error = io::Error::other("this leader has no quorum");
+            return Err(RPCError::Unreachable(Unreachable::new(&error)));
+        }
         let channel = self.channel(Lane::Log).await?;
         let sent = codec::SentAppend::from_request(&rpc);
         let request =

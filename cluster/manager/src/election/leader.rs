@@ -289,7 +289,11 @@ impl RaftNode {
             let Some((request, members)) = self.next_heartbeat(&mut metrics) else {
                 continue;
             };
-            if worked.elapsed() > HANGING_AFTER || self.lease.is_transferring() {
+            self.with_quorum(|quorum| self.lease.check_quorum(quorum, Instant::now()));
+            if worked.elapsed() > HANGING_AFTER
+                || self.lease.is_transferring()
+                || self.lease.is_silent()
+            {
                 continue;
             }
             for member in members {

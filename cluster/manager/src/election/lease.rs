@@ -29,6 +29,10 @@ pub(crate) const REACHABLE_WINDOW: Duration = Duration::from_secs(3);
 /// A leader whose clock is further than this from the median of its peers stops proposing and
 /// transfers leadership.
 pub(crate) const MAX_CLOCK_DEVIATION: time::Duration = time::Duration::minutes(5);
+/// A leader that only a minority has followed for this long goes silent for [`SILENCE`].
+const MINORITY_TIMEOUT: Duration = Duration::from_secs(4);
+/// Long enough for the followers' promises to expire, and for a delayed candidate to win.
+const SILENCE: Duration = Duration::from_secs(6);
 /// Number of other clocks needed to determine which clock is wrong.
 const WITNESSES: usize = 2;
 
@@ -81,6 +85,9 @@ struct ActiveLeader {
     /// Responses to heartbeats sent before this time are ignored.
     revoked: Option<Instant>,
     transferring: bool,
+    /// Since when some voters have followed this leader, but not a quorum.
+    minority_since: Option<Instant>,
+    silent_until: Option<Instant>,
 }
 
 /// The log position and term that this manager must have had, according to the other members. A
@@ -300,6 +307,8 @@ impl LeaderLease {
             jumped: false,
             revoked: None,
             transferring: false,
+            minority_since: None,
+            silent_until: None,
         });
     }
 
@@ -420,6 +429,34 @@ impl LeaderLease {
     /// Returns true if this manager is the leader and a quorum has acknowledged it recently.
     pub(crate) fn has_lease(&self, quorum: &Quorum<'_>, now: Instant) -> bool {
         self.0.lock().has_lease(quorum, now)
+    }
+
+    /// Silences a leader that reaches only a minority. Otherwise, its followers would keep their
+    /// promises forever, although the other managers may need their votes.
+    pub(crate) fn check_quorum(&self, quorum: &Quorum<'_>, now: Instant) {
+        let mut state = self.0.lock();
+        let has_lease = state.has_lease(quorum, now);
+        let Some(leading) = &mut state.leading else {
+            return;
+        };
+        leading.silent_until.take_if(|_| has_lease);
+        let follows = |id| {
+            leading
+                .acked
+                .get(&id)
+                .is_some_and(|at| now < *at + PROMISE_DURATION)
+        };
+        if has_lease || !quorum.membership.voter_ids().any(follows) {
+            leading.minority_since = None;
+        } else if now >= *leading.minority_since.get_or_insert(now) + MINORITY_TIMEOUT {
+            (leading.minority_since, leading.silent_until) = (None, Some(now + SILENCE));
+        }
+    }
+
+    /// Returns true if this leader must not send heartbeats or entries; see [`Self::check_quorum`].
+    pub(crate) fn is_silent(&self) -> bool {
+        let state = self.0.lock();
+        state.leading.as_ref().and_then(|it| it.silent_until) > Some(Instant::now())
     }
 
     /// Suspends the lease for a leadership transfer, or resumes it.

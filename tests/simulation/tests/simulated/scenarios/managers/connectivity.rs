@@ -76,3 +76,16 @@ fn leadership_does_not_move_to_a_manager_with_a_wrong_clock() -> Result<()> {
         expect_transfers(&group, 0)
     })
 }
+
+#[test]
+#[ignore = "slow; run tests/run"]
+fn a_leader_without_a_quorum_releases_its_last_follower() -> Result<()> {
+    simulate(|| {
+        let group = Managers::start(4, &[])?;
+        for node in &group.nodes[2..] {
+            group.nodes[0].host.cut_to(node.host);
+            node.host.cut_to(group.nodes[0].host);
+        }
+        next_write(&group.nodes[2].engine, "after", Duration::from_secs(20)).map(drop)
+    })
+}
