@@ -9,9 +9,12 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 use tokio_util::sync::CancellationToken;
-use waxseal_ca::Serial;
-use waxseal_cluster::{Change, ChangeRecord, SUPERSEDED_GRACE_SECS, objects::Cluster};
-use waxseal_wire::Connections;
+use waxseal_ca::{NodeIdentity, PublicKeyDigest, Serial};
+use waxseal_cluster::{
+    Change, ChangeRecord, SUPERSEDED_GRACE_SECS, State, objects::Cluster, signing_certificate,
+    trust::history::manager_keys,
+};
+use waxseal_wire::{Connections, Retain};
 
 use crate::{authorize, consensus::node::RaftNode, context::Core, election::Leader};
 
@@ -21,6 +24,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Delay before connections with superseded certificates are closed in one batch. This is their
 /// grace period plus a margin for clock skew between managers.
 const SUPERSEDED_DELAY: Duration = Duration::from_secs(SUPERSEDED_GRACE_SECS.unsigned_abs() + 2);
+
+/// How often to check whether this node's agent has switched to a new root.
+const ROOT_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Watches state changes and closes connections that are no longer authorized.
 #[derive(Clone)]
@@ -79,7 +85,15 @@ impl Disconnector {
         match change {
             // Installing a snapshot is also reported as a cluster change. Nodes that aren't in the
             // snapshot are disconnected.
-            Change::Cluster { .. } => self.recheck_all(),
+            Change::Cluster { old, new } => {
+                self.recheck_all();
+                let [old, new] =
+                    [old, new].map(|it| it.as_ref().and_then(|it| it.past_roots.last()));
+                if old != new && new.is_some_and(|it| it.cross_signed.is_empty()) {
+                    let closing = self.clone().close_old_root_connections();
+                    tokio::spawn(self.stopped.clone().run_until_cancelled_owned(closing));
+                }
+            }
             Change::Node {
                 old: Some(old),
                 new,
@@ -95,6 +109,39 @@ impl Disconnector {
             }
             _ => {}
         }
+    }
+
+    /// Requires a new handshake on the connections that may depend on a compromised or replaced
+    /// root. Managers that are recognized by their keys stay connected.
+    async fn close_old_root_connections(self) {
+        let is_trusted = |state: &State| {
+            let root = state.cluster().and_then(|it| it.root_ca.as_ref());
+            root.is_some_and(|it| self.raft_node.trust.uses_root(&it.ca_cert))
+        };
+        while !self.core.read(is_trusted) {
+            tokio::time::sleep(ROOT_POLL_INTERVAL).await;
+        }
+        let issuer = self.core.read(|state| {
+            PublicKeyDigest::of_certificate_pem(signing_certificate(state.cluster()?))
+        });
+        let issuer = issuer.as_ref().map(|it| it.as_bytes().as_slice());
+        let now = self.core.clock.now();
+        let stays = |state: &State, identity: &NodeIdentity| {
+            state
+                .certificate(identity.serial.as_bytes())
+                .is_some_and(|record| {
+                    let mut keys = manager_keys(state, &identity.node_id, now).into_iter();
+                    record.issuer.as_deref() == issuer
+                        || keys.any(|it| it.key.serial == record.serial)
+                })
+        };
+        self.connections.retain(|identity| {
+            if self.core.read(|state| stays(state, identity)) {
+                Retain::Keep
+            } else {
+                Retain::Close
+            }
+        });
     }
 
     /// Rechecks every connection after changes were missed or the entire state was replaced.

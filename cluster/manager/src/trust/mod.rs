@@ -139,6 +139,11 @@ impl Trust {
         summary.filter(|it| (it.number, it.version) > position(state))
     }
 
+    /// Returns true if new connections are verified against this root.
+    pub(crate) fn uses_root(&self, pem: &[u8]) -> bool {
+        self.tls.trust().pem() == pem
+    }
+
     pub(crate) fn leader(&self) -> Leader {
         self.leader.borrow().clone()
     }

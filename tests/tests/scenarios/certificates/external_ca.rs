@@ -272,6 +272,36 @@ fn nodes_recover_after_an_external_ca_was_down_until_they_expired() -> Result<()
     })
 }
 
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
+fn an_engine_that_cannot_follow_a_replaced_root_does_not_stay_ready() -> Result<()> {
+    scenario("replaced-root", |scene| {
+        let directory = scene.dir().join("ca");
+        root(&directory, "/CN=operator")?;
+        shell(
+            &directory,
+            "openssl x509 -in root.pem -key root.key -days 2 -out short.pem",
+        )?;
+        let clock = DaemonClock::new(scene, "manager", time::Duration::ZERO)?;
+        let manager = Waxseal::start(scene, "manager", &clock.options())?;
+        init(
+            &manager,
+            &directory.join("short.pem"),
+            &directory.join("root.key"),
+        )?;
+        let engine = scene.dockerd("engine")?;
+        engine.join(&manager.worker_token()?, &manager.remote())?;
+        are_ready(&manager, 2)?;
+        clock.set(time::Duration::days(3))?;
+        manager.cli.ok_line("ca rotate --detach")?;
+        eventually("the engine is told to join again", SOON * 2, || {
+            let nodes = manager.cli.ok_line("node ls")?;
+            ensure!(nodes.contains("docker swarm leave"), "{nodes}");
+            Ok(())
+        })
+    })
+}
+
 /// Strictly verifies a node's chain against a root file with `openssl`.
 pub(super) fn verifies(root: &Path, chain: &Path) -> Result<()> {
     let (root, chain) = (root.display(), chain.display());
