@@ -10,7 +10,7 @@ use waxseal_cluster::objects::TaskStatus;
 
 use crate::{
     context::{AgentConfig, AgentContext},
-    identity::{history::refresh_managers, reclaim::check_manager, renew::run_renewals},
+    identity::{history::keep_records, reclaim::check_manager, renew::run_renewals},
     session::{hold_sessions, managers::ManagerAddress},
     status::AgentStatus,
     task_identity::{release_containers, tend_identities},
@@ -68,7 +68,7 @@ impl Agent {
         let refreshing = Arc::clone(&context);
         Ok(Agent {
             managers: AbortOnDropHandle::new(tokio::spawn(async move {
-                match refresh_managers(&refreshing).await {}
+                match keep_records(&refreshing).await {}
             })),
             sessions: AbortOnDropHandle::new(tokio::spawn(hold_sessions(
                 Arc::clone(&context),

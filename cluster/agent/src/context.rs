@@ -80,6 +80,8 @@ pub(crate) struct AgentContext {
     pub(crate) reclaim_needed: Notify,
     /// Notified when managers are added to the list.
     pub(crate) new_managers: Notify,
+    /// Notified when the managers, the issuer rules, or the checkpoint couldn't be saved.
+    pub(crate) unsaved: Notify,
     /// Renewal requests that originate on this node.
     pub(crate) renewal_requests: RenewalRequests,
     /// The number of renewals so far. When it changes, the session restarts.
@@ -118,6 +120,7 @@ impl AgentContext {
             renew: Notify::new(),
             reclaim_needed: Notify::new(),
             new_managers: Notify::new(),
+            unsaved: Notify::new(),
             renewal_requests: RenewalRequests::default(),
             renewals: watch::Sender::new(0),
             newest_csr: Mutex::default(),
@@ -160,6 +163,7 @@ impl AgentContext {
         self.recent_failures().retain(&managers);
         if let Err(error) = self.store.save_managers(&managers).await {
             tracing::warn!(%error, "failed to save the list of managers");
+            self.unsaved.notify_one();
         }
         self.status.send_modify(|status| status.managers = managers);
     }

@@ -23,7 +23,7 @@ pub use context::AgentConfig;
 pub use identity::certificate::CertificateError;
 pub use identity::history::fetch_managers;
 pub use identity::join::{JoinError, JoinRequest, Joined, join};
-pub use identity::reclaim::{ConnectError, connect_without_certificate};
+pub use identity::reclaim::{ConnectError, connect_without_certificate, issuer_rules_for};
 pub use identity::withdraw::Withdrawal;
 pub use session::managers::ManagerAddress;
 pub use session::node_description::{HostFacts, NodeSettings};

@@ -249,9 +249,15 @@ impl WrittenJoin {
             addresses.record(&mut node_file);
             node_file.advertise_local = is_local(&addresses.advertise);
             let remotes: Vec<_> = managers.into_iter().map(|known| known.address).collect();
-            unlock = fetch_unlock_key(&remotes, &trust, &credentials, &context.clock)
-                .await
-                .map_err(internal)?;
+            unlock = fetch_unlock_key(
+                &remotes,
+                &trust,
+                Default::default(),
+                &credentials,
+                &context.clock,
+            )
+            .await
+            .map_err(internal)?;
             raft = Some(new_raft_keys().map_err(internal)?);
         }
         let header = KeyFileHeader {

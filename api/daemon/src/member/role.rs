@@ -4,7 +4,7 @@
 use std::{io, sync::Arc};
 
 use futures::future::BoxFuture;
-use waxseal_agent::{IdentityStore, ManagerAddress};
+use waxseal_agent::{IdentityStore, ManagerAddress, issuer_rules_for};
 use waxseal_ca::{Checkpoint, IssuerRules, NodeCredentials, Role, TrustBundle};
 use waxseal_cluster::chain_text;
 
@@ -32,7 +32,9 @@ impl LocalManager {
         };
         let addresses =
             manager_addresses(&self.context, listen_asked, &file.advertise_asked, &remotes)?;
-        let unlock = fetch_unlock_key(&remotes, trust, credentials, &self.context.clock).await?;
+        let rules = issuer_rules_for(&self.tls, trust);
+        let unlock =
+            fetch_unlock_key(&remotes, trust, rules, credentials, &self.context.clock).await?;
         let raft = new_raft_keys()?;
         // 2. Remove the files of an earlier membership.
         self.context.clear_raft_dir()?;

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use waxseal_autolock::{ParseUnlockKeyError, UnlockKey, UnlockState};
-use waxseal_ca::{Clock, LiveTls, NodeCredentials, TrustBundle};
+use waxseal_ca::{Clock, IssuerRules, LiveTls, NodeCredentials, TrustBundle};
 use waxseal_cluster::{State, Wiped};
 use waxseal_wire::{Credentials, ManagerChannel, engine_text, waxseal::UnlockKeyRequest};
 
@@ -35,6 +35,7 @@ pub(crate) enum FetchKeyError {
 pub(crate) async fn fetch_unlock_key(
     managers: &[String],
     trust: &Arc<TrustBundle>,
+    rules: IssuerRules,
     credentials: &Arc<NodeCredentials>,
     clock: &Arc<dyn Clock>,
 ) -> Result<UnlockState, FetchKeyError> {
@@ -45,6 +46,7 @@ pub(crate) async fn fetch_unlock_key(
         Some(Arc::clone(credentials)),
         Arc::clone(clock),
     );
+    tls.set_issuer_rules(rules);
     let mut last = "no managers are known".to_owned();
     for round in 0..MAX_ROUNDS {
         if round > 0 {

@@ -13,6 +13,7 @@ use crate::{ManagerAddress, context::AgentContext};
 
 /// How often a node without a session asks one manager about the others.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
+const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How a manager's history compares with this node's checkpoint.
 pub(crate) enum Comparison {
@@ -88,8 +89,49 @@ pub async fn fetch_managers(tls: &LiveTls, cluster_id: &str, address: &str) -> V
     }
 }
 
+/// Keeps this node's records of the cluster current, both in memory and on disk.
+pub(crate) async fn keep_records(context: &AgentContext) -> Infallible {
+    tokio::select! {
+        never = refresh_managers(context) => never,
+        never = retry_saves(context) => never,
+    }
+}
+
+/// Saves what this node learned while its disk was full. Managers send it only when it changes.
+async fn retry_saves(context: &AgentContext) -> Infallible {
+    let AgentContext { store, tls, .. } = context;
+    let current = || {
+        (
+            context.status.borrow().managers.clone(),
+            tls.issuer_rules(),
+            tls.checkpoint(),
+        )
+    };
+    loop {
+        context.unsaved.notified().await;
+        let mut saved = None;
+        // The session may save newer records at the same time, so check again after saving.
+        while saved != Some(current()) {
+            let (managers, rules, checkpoint) = current();
+            let saving = async {
+                store.save_managers(&managers).await?;
+                store.save_issuers(&rules, &tls.trust()).await?;
+                match &checkpoint {
+                    Some(checkpoint) => store.save_checkpoint(checkpoint).await,
+                    None => Ok(()),
+                }
+            };
+            saved = saving
+                .await
+                .is_ok()
+                .then_some((managers, rules, checkpoint));
+            tokio::time::sleep(SAVE_INTERVAL).await;
+        }
+    }
+}
+
 /// Adds to the list of managers whenever there is no session to keep it current.
-pub(crate) async fn refresh_managers(context: &AgentContext) -> Infallible {
+async fn refresh_managers(context: &AgentContext) -> Infallible {
     let mut status = context.status.subscribe();
     let mut tried = Vec::new();
     loop {

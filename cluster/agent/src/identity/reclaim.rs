@@ -321,7 +321,7 @@ async fn dial(
 
 /// Returns the issuer rules to use with `trust`. If `trust` is a new root, drops the list of
 /// accepted issuers, which applied only to the previous root.
-pub(crate) fn issuer_rules_for(tls: &LiveTls, trust: &TrustBundle) -> IssuerRules {
+pub fn issuer_rules_for(tls: &LiveTls, trust: &TrustBundle) -> IssuerRules {
     let rules = tls.issuer_rules();
     let is_held = trust.digest() == tls.trust().digest();
     IssuerRules {

@@ -169,7 +169,19 @@ async fn pause(context: &AgentContext, error: &RenewError, failures: u32) -> boo
             APPROVAL_POLL_INTERVAL + Duration::from_millis(random() % 1_000)
         }
         RenewError::Reclaim(_) => renewal_backoff(failures, random()).min(MAX_RECLAIM_INTERVAL),
+        // No node can connect to a leader without a valid certificate, so it must notice a new CA.
+        RenewError::Call(_) if context.is_out_of_validity() => MIN_RETRY_DELAY,
+        _ if context.is_out_of_validity() => {
+            renewal_backoff(failures, random()).min(MAX_RECLAIM_INTERVAL)
+        }
         _ => renewal_backoff(failures, random()),
+    };
+    let asked_again = async {
+        let mut status = context.status.subscribe();
+        // These can't fail because `context` holds the sender.
+        let _ = status.wait_for(|it| !is_marked(it)).await;
+        let _ = status.wait_for(is_marked).await;
+        timer::sleep(MIN_RETRY_DELAY).await;
     };
     let refused_again = async {
         timer::sleep(wait.min(MIN_RETRY_DELAY)).await;
@@ -186,7 +198,17 @@ async fn pause(context: &AgentContext, error: &RenewError, failures: u32) -> boo
         () = timer::sleep(wait) => false,
         () = refused_again => true,
         () = accepted_again => false,
+        () = asked_again => false,
     }
+}
+
+/// Returns true if the managers have marked this node's certificate for renewal.
+fn is_marked(status: &AgentStatus) -> bool {
+    let recorded = status
+        .node
+        .as_ref()
+        .and_then(|it| it.certificate.as_ref()?.status.as_ref());
+    recorded.is_some_and(|it| it.state() == IssuanceState::Rotate)
 }
 
 async fn wait_until_due(
@@ -410,6 +432,7 @@ async fn reclaim(
             .await
     {
         warn!(%error, "failed to save the certificate issuer rules");
+        context.unsaved.notify_one();
     }
     Ok(Outcome::Changed)
 }

@@ -431,6 +431,7 @@ async fn follow_message(
             };
             if let Err(error) = context.store.save_checkpoint(&checkpoint).await {
                 warn!(%error, "failed to save this node's position in the trust history");
+                context.unsaved.notify_one();
             }
             context.tls.set_checkpoint(checkpoint);
         }
@@ -459,8 +460,9 @@ async fn follow_history(
 }
 
 /// Applies the issuer rules from the manager. They stay in effect until a manager sends new rules,
-/// so missing or invalid rules change nothing. Stock managers send none. If this node is a manager,
-/// it uses the rules from its cluster state, but saves these in case it is demoted.
+/// so missing or invalid rules change nothing. Stock managers send none. A manager also gets rules
+/// from its cluster state, so it applies these only if the trust history shows that they're
+/// current.
 async fn follow_issuers(context: &AgentContext, message: &SessionMessage) {
     let rules = parse_issuer_rules(message);
     if let Err(InvalidRules) = rules
@@ -480,9 +482,15 @@ async fn follow_issuers(context: &AgentContext, message: &SessionMessage) {
     // Use the rules even if they can't be saved.
     if let Err(error) = context.store.save_issuers(&rules, &trust).await {
         warn!(%error, "failed to save the certificate issuer rules");
+        context.unsaved.notify_one();
     }
     let role = context.tls.identity().map(|identity| identity.role);
-    if role == Some(Role::Worker) && *context.tls.issuer_rules() != rules {
+    let held = context.tls.checkpoint().map_or(0, |it| it.number);
+    let is_current = message
+        .checkpoint
+        .as_ref()
+        .is_some_and(|it| it.number >= held);
+    if (role == Some(Role::Worker) || is_current) && *context.tls.issuer_rules() != rules {
         context.tls.set_issuer_rules(rules);
     }
 }

@@ -1,7 +1,7 @@
 //! Tests nodes that were offline while the CA or the managers changed.
 
 use anyhow::{Result, ensure};
-use waxseal_simulation::{Node, simulate};
+use waxseal_simulation::{Node, Space, simulate};
 use waxseal_tests::{eventually, holds_for};
 
 use super::{cluster, recovers, set_role, skip_days, status};
@@ -256,5 +256,21 @@ fn a_removed_manager_that_missed_a_rotation_is_not_told_to_force_a_cluster() -> 
             );
             Ok(())
         })
+    })
+}
+
+#[test]
+fn a_worker_saves_the_managers_that_it_learned_of_while_its_disk_was_full() -> Result<()> {
+    simulate(|| {
+        let [mut old, new, mut worker] = cluster(1, "")?;
+        worker.host.set_space(Space::Exhausted);
+        set_role(&old, &new, true)?;
+        set_role(&new, &old, false)?;
+        old.stop()?;
+        recovers(&[&new, &worker])?;
+        worker.host.set_space(Space::Free);
+        std::thread::sleep(SOON);
+        worker.restart()?;
+        set_role(&new, &worker, true)
     })
 }
