@@ -39,11 +39,27 @@ impl Cluster {
         }
         let ca: Value = leader.read("/waxseal/v1/ca")?;
         let mut old_issuers = ca["open_issuers"].as_array().into_iter().flatten();
-        let are_unused = old_issuers.all(|it| it["kept_open_by"][0].is_null());
+        let are_unused =
+            old_issuers.all(|it| it["kept_open_by"][0].is_null() && it["compromised"] != true);
         ensure!(
             ca["rotating"] == false && are_unused,
             "rotation: the CA rotation didn't finish: {ca}"
         );
+        let checkpoint = |it: &Member| {
+            std::fs::read(it.node.data_root().join("swarm/certificates/swarm-trust")).ok()
+        };
+        // A rotation after a compromise isn't over until the history has a new key.
+        ensure!(
+            checkpoint(leader).is_some_and(|it| !it.ends_with(b" \nend\n")),
+            "history: the leader's checkpoint has no key"
+        );
+        for member in &nodes {
+            ensure!(
+                checkpoint(member) == checkpoint(leader),
+                "history: {} has saved a different checkpoint than the leader",
+                member.node.name
+            );
+        }
         Ok(())
     }
 

@@ -228,9 +228,9 @@ impl Cluster {
         self.has_failed_command |= rotated.is_err();
         report(rotated.map(drop));
         self.wait_until(|cluster| {
-            let manager = cluster.healthy().find(|it| it.is_manager());
+            let manager = cluster.leader();
             let cli = manager
-                .context("quorum: no manager is running")?
+                .context("quorum: no manager is the leader")?
                 .node
                 .cli
                 .clone();

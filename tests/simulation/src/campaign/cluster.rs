@@ -36,6 +36,8 @@ pub(super) struct Cluster {
     pub(super) backup: Option<(String, Vec<Marker>)>,
     /// True if the node CA may have changed since the latest backup.
     pub(super) has_newer_ca_than_backup: bool,
+    /// The hosts that may be managers in the latest backup, which a restore removes.
+    pub(super) backup_managers: Vec<HostName>,
     /// The hosts that may have to join again, because they were down during a rotation after a
     /// compromise, or because a backup with an older CA was restored.
     pub(super) cut_off: Vec<HostName>,
@@ -110,6 +112,7 @@ impl Cluster {
             markers: Vec::new(),
             backup: None,
             has_newer_ca_than_backup: false,
+            backup_managers: Vec::new(),
             cut_off: Vec::new(),
             clock_set_at: None,
             commands: Vec::new(),

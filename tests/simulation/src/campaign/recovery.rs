@@ -30,6 +30,7 @@ impl Cluster {
         match created {
             Ok(_) => {
                 self.backup = Some((path, self.markers.clone()));
+                self.backup_managers = self.names(|it| it.vote != Vote::None);
                 self.has_newer_ca_than_backup =
                     self.recent_steps.iter().any(|it| it.changes_node_ca());
             }
@@ -108,6 +109,9 @@ impl Cluster {
         self.note(format!("the operator restored a backup on {name}"));
         let (path, markers) = self.backup.clone().context("there is no backup")?;
         self.markers = markers;
+        for name in self.backup_managers.clone() {
+            self.member(name)?.membership = Membership::Optional;
+        }
         // The restore itself rotates the root.
         if std::mem::replace(&mut self.has_newer_ca_than_backup, true) {
             self.cut_off = self.names(|_| true);
