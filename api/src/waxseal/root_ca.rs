@@ -353,6 +353,14 @@ fn reason(member: &Member<'_>, progress: Progress, error: &str, now: OffsetDateT
             )
         }
         Progress::Failed => format!("its certificate was not signed: {error}"),
+        Progress::Away if member.role == Role::Manager => format!(
+            "no session; start the node, or remove it with `docker node demote {id}` and `docker \
+             node rm --force {id}`"
+        ),
+        Progress::Away if member.kind == Kind::Engine => format!(
+            "no session; start the node, or remove it with `docker node rm --force {id}`; if it \
+             is running, `waxseal node ls` shows whether it must join again"
+        ),
         Progress::Away => {
             format!("no session; start the node, or remove it with `docker node rm --force {id}`")
         }

@@ -33,7 +33,8 @@ pub(super) fn blocks(file: &[u8]) -> Result<Vec<Block>, ImportError> {
     let mut blocks = Vec::new();
     let mut open: Option<PendingBlock<'_>> = None;
     for line in text.split(|byte| matches!(byte, b'\n' | b'\r')) {
-        let line = line.trim_ascii();
+        // Each of several concatenated files may start with a byte order mark.
+        let line = line.strip_prefix(UTF8_MARK).unwrap_or(line).trim_ascii();
         match (open.take(), boundary(line)?) {
             (None, None) => {}
             (None, Some((Edge::Begin, label))) => open = Some(PendingBlock::new(label, text.len())),

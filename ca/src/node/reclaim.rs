@@ -212,6 +212,10 @@ pub trait ReclaimTable {
     fn is_revoked(&self, serial: &Serial) -> bool;
     /// Returns when the cluster last recovered from a long period with all managers offline.
     fn managed_since(&self) -> Option<OffsetDateTime>;
+    /// Returns whether this certificate was issued to the node after its latest session.
+    fn is_unused(&self, _node_id: &str, _certificate: &KnownCertificate) -> bool {
+        false
+    }
     /// Returns whether a recovery from older state may have lost this certificate's record.
     fn may_have_lost(&self, _certificate: &NodeIdentity) -> bool {
         false
@@ -442,7 +446,9 @@ fn decide(
     let Some(newest) = record.newest else {
         return Err(possible_clone(&identity));
     };
-    let is_unrecorded = newest != presented && record.in_use != Some(presented);
+    let is_unrecorded = newest != presented
+        && record.in_use != Some(presented)
+        && !view.nodes.is_unused(&identity.node_id, &presented);
     if is_unrecorded && !view.nodes.may_have_lost(&identity) {
         return Err(possible_clone(&identity));
     }

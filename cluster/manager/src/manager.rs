@@ -249,8 +249,11 @@ impl Manager {
             Some(false) => Some(CLOCK_WARNING.to_owned()),
             _ => {
                 let time = self.core.leader_client.time();
+                // A long absence is only a hint, so it must not replace the advice about a lost
+                // quorum.
+                let has_leader = *self.raft.leader().borrow() != Leader::None;
                 time.behind_log_warning()
-                    .or_else(|| time.far_ahead_warning())
+                    .or_else(|| time.far_ahead_warning().filter(|_| has_leader))
             }
         }
     }

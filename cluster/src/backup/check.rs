@@ -27,7 +27,7 @@ pub struct Contents {
     pub autolock: bool,
     /// True if the backup contains the key that the cluster signs certificates with.
     pub has_root_key: bool,
-    /// When the root certificate expires.
+    /// The earliest expiration in the CA's chain, unless it has passed.
     pub root_expires_at: Option<OffsetDateTime>,
     /// The inconsistencies that were found.
     pub problems: Vec<String>,
@@ -68,7 +68,9 @@ pub fn inspect(state: &State, now: OffsetDateTime) -> Contents {
         ],
         autolock: cluster.is_some_and(|cluster| has_autolock(cluster)),
         has_root_key: root.is_some_and(|root| !root.ca_key.is_empty()),
-        root_expires_at: trust.map(|trust| trust.not_after()),
+        root_expires_at: trust
+            .and(state.node_ca_expiration())
+            .filter(|end| now <= *end),
         problems,
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use prost_types::Timestamp;
 use time::OffsetDateTime;
-use waxseal_ca::{IssuerInfo, reclaim::KnownIssuer};
+use waxseal_ca::{CaKind, CaValidity, IssuerInfo, reclaim::KnownIssuer};
 
 use crate::{
     CertificateStatus, Record, TRUST_LEVEL,
@@ -108,6 +108,16 @@ pub fn may_rejoin_with(node: &Node, serial: &[u8]) -> bool {
             .any(|known| known == serial)
 }
 
+/// Returns the key digest of a certificate that was issued after the node's latest session. The
+/// node still has that certificate if it renewed again right away and the response was lost.
+pub fn unused_key(state: &State, node_id: &str, serial: &[u8]) -> Option<[u8; 32]> {
+    let record = state
+        .certificate(serial)
+        .filter(|_| state.feature_level() >= TRUST_LEVEL)?;
+    (*record.node_id == *node_id && record.used_at == 0 && record.superseded_at == 0)
+        .then_some(record.public_key)
+}
+
 /// Returns true if a certificate has no record, and a restore or a forced new cluster could be the
 /// reason. A node can rejoin with such a certificate only if an operator approves its key.
 pub fn may_have_lost_record(state: &State, serial: &[u8]) -> bool {
@@ -174,12 +184,24 @@ fn invalidity_reason(node: &Node, cluster: &Cluster, now: &Timestamp) -> Option<
         let day = date_time(ended).map_or_else(String::new, |at| format!(" on {}", at.date()));
         return Some(format!("its certificate expired{day}"));
     }
+    let chain =
+        certificate.map(|it| CaValidity::all_from_pem(CaKind::Intermediate, &it.certificate));
+    if let Some(ca) = chain
+        .iter()
+        .flatten()
+        .find(|it| it.not_after.unix_timestamp() < now.seconds)
+    {
+        return Some(format!(
+            "a CA certificate in its chain expired on {}",
+            ca.not_after.date()
+        ));
+    }
     let root = cluster.root_ca.as_ref()?;
     let held = node.description.as_ref()?.tls_info.as_ref()?;
     let missed = !held.trust_root.is_empty()
         && held.trust_root != root.ca_cert
         && root.root_rotation.is_none();
-    missed.then(|| "it was offline when the root was rotated".to_owned())
+    missed.then(|| "it was offline when the root was rotated, or couldn't switch".to_owned())
 }
 
 /// Returns true if a node has no valid certificate because an operator revoked it.

@@ -178,6 +178,12 @@ async fn await_renewals(client: &Client) -> Result<(), Failure> {
                     it.progress == "done" || it.progress == "quarantined" || it.contact != "here"
                 })
             {
+                if done.is_some() {
+                    output::line(bar(&status))?;
+                    if status.nodes_done < status.nodes_total {
+                        print_pending_nodes(&status)?;
+                    }
+                }
                 return Ok(());
             }
             if Some(status.nodes_done) > done {

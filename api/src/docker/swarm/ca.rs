@@ -25,6 +25,9 @@ const REPLACE_FIRST: &str = "nodes need their current certificates to follow thi
     --compromised would disconnect all of them; replace the CA without that flag, and then rotate \
     again with it";
 
+const COMPROMISE_RUNNING: &str = "a rotation is replacing a compromised root; wait for it to \
+    finish, or cancel it with `waxseal ca rotate --abort` and repeat it after this change";
+
 /// Parses an operator's certificate and key, along with the counter that forces a rotation.
 ///
 /// # Errors
@@ -93,9 +96,16 @@ pub(crate) async fn change_root(
         target_pem: target.map(|target| target.ca_cert.as_slice()),
         forced: root.last_forced_rotation,
     };
-    // A routine rotation must not discard an operator's root that still works.
-    let may_replace =
-        has_expired || (wanted.has_key() && validity.is_some_and(|it| it.needs_replacement(now)));
+    // A routine rotation must not discard an operator's root that still works. A root that a
+    // restore had to generate only stands in for theirs.
+    let is_stand_in = target.is_none()
+        && cluster
+            .restoration
+            .as_ref()
+            .is_some_and(|it| it.at == cluster.root_since);
+    let may_replace = has_expired
+        || (wanted.has_key()
+            && (is_stand_in || validity.is_some_and(|it| it.needs_replacement(now))));
     let change = match decide_change(&present, wanted, now) {
         Ok(Change::RotateOnceSigned(_)) if is_locked_out => {
             return replace_expiring_root(api, cluster, wanted, options).await;
@@ -149,6 +159,13 @@ async fn replace_expiring_root(
     let now = api.node.now();
     let authority = wanted.authority(now).map_err(|it| ca_change_error(&it))?;
     let keeps_key = extends_root(cluster, &authority);
+    let running = cluster
+        .root_ca
+        .as_ref()
+        .and_then(|it| it.root_rotation.as_ref());
+    if running.is_some_and(|it| it.compromised) {
+        return Err(ApiError::rpc(Code::FailedPrecondition, COMPROMISE_RUNNING));
+    }
     if options.compromised {
         return Err(ApiError::rpc(Code::FailedPrecondition, REPLACE_FIRST));
     }

@@ -21,6 +21,9 @@ use crate::x509::csr::Csr;
 use crate::x509::root::{MIN_ROOT_LIFETIME, TrustBundle, TrustError};
 use crate::x509::serial::Serial;
 
+/// Intermediates are often issued for a year or less, and they are easier to replace than roots.
+const MIN_INTERMEDIATE_LIFETIME: time::Duration = time::Duration::days(30);
+
 /// The cluster's CA before a change, as stored in the cluster object.
 #[derive(Clone, Copy)]
 pub struct CurrentCa<'a> {
@@ -98,7 +101,7 @@ impl RequestedCa {
     /// replacing a root that can't cross-sign its successor.
     ///
     /// # Errors
-    /// Returns a [`ChangeRefusal`] if the CA can't sign node certificates for at least a year.
+    /// Returns a [`ChangeRefusal`] if the CA can't sign node certificates or expires too soon.
     pub fn authority(&self, now: OffsetDateTime) -> Result<RootAuthority, ChangeRefusal> {
         let cert = self.cert_pem.as_bytes();
         let key = self
@@ -113,7 +116,9 @@ impl RequestedCa {
             _ => RootAuthority::from_pem(cert, key.as_bytes(), now),
         };
         let authority = authority.map_err(ChangeRefusal::Unsuitable)?;
-        if authority.not_after().min(authority.trust().not_after()) < now + MIN_ROOT_LIFETIME {
+        if authority.not_after() < now + MIN_INTERMEDIATE_LIFETIME
+            || authority.trust().not_after() < now + MIN_ROOT_LIFETIME
+        {
             return Err(ChangeRefusal::ExpiresTooSoon);
         }
         check_trial_leaf(
@@ -255,7 +260,7 @@ pub enum ChangeRefusal {
     /// The certificate isn't a root that nodes would accept.
     #[error("error while validating Root CA Certificate: {0}")]
     NotARoot(TrustError),
-    /// The certificate expires within a year.
+    /// The root expires within a year, or the intermediate within 30 days.
     #[error("CA certificate expires too soon")]
     ExpiresTooSoon,
     /// The key is encrypted.
@@ -374,7 +379,7 @@ fn change_to_intermediate(
     if first_certificate(present.cert_pem).as_deref() != authority.trust().only_root() {
         return Err(ChangeRefusal::OtherRoot);
     }
-    if authority.not_after() < now + MIN_ROOT_LIFETIME {
+    if authority.not_after() < now + MIN_INTERMEDIATE_LIFETIME {
         return Err(ChangeRefusal::ExpiresTooSoon);
     }
     Ok(Some(Change::KeepRoot {

@@ -387,6 +387,11 @@ impl ReclaimTable for RejoinNodeTable<'_> {
         record.is_some_and(|record| record.revoked.is_some())
     }
 
+    fn is_unused(&self, node_id: &str, certificate: &KnownCertificate) -> bool {
+        reclaim::unused_key(self.state, node_id, certificate.serial.as_bytes())
+            == Some(*certificate.public_key.as_bytes())
+    }
+
     fn may_have_lost(&self, certificate: &NodeIdentity) -> bool {
         let start = certificate.not_before.unix_timestamp();
         let is_offline = |node: &Arc<Node>| {

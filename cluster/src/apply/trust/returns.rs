@@ -10,7 +10,7 @@ use crate::{
     state::{State, meta::Stamp},
     trust::reclaim::{
         MAX_PENDING_REJOINS, MAX_RETURN_WINDOW, may_have_lost_record, may_rejoin_with,
-        pending_return,
+        pending_return, unused_key,
     },
 };
 
@@ -29,6 +29,7 @@ impl State {
         let node = self.existing_node(&op.node_id)?;
         let known = node.certificate.as_ref().ok_or(Refusal::Stale)?;
         let may_rejoin = may_rejoin_with(&node, &op.presented_serial)
+            || unused_key(self, &node.id, &op.presented_serial).is_some()
             || (node.return_approval.is_some() && may_have_lost_record(self, &op.presented_serial));
         if known.serial != op.expected_serial || !may_rejoin {
             return Err(Refusal::Stale);

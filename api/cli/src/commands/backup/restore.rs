@@ -177,9 +177,10 @@ async fn print_restore_summary(client: &Client, restored: &Restored) -> Result<(
     }
     match restored.root.as_str() {
         "replaced" => output::line(
-            "\nthe backup's root CA can't sign certificates here, so a new root was generated. \
-             If the CA or the managers changed after the backup, workers can't verify the new \
-             root, so they must leave the cluster and join again",
+            "\nthe backup's CA has expired or its key is external, so a new root was generated. \
+             To go back to your own CA, run `waxseal ca rotate --cert CHAIN --key KEY` before you \
+             add any stock Docker Engines. If the CA or the managers changed after the backup, \
+             workers can't verify the new root, so they must leave the cluster and join again",
         )?,
         "rotating" => output::line(
             "\nthe root certificate is being rotated. The rotation finishes when all nodes have \

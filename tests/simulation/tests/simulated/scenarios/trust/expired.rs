@@ -233,3 +233,23 @@ fn nodes_renew_when_the_old_root_expires_hours_after_a_rotation() -> Result<()> 
         manager.cli.ok(&["node", "renew", &worker.name]).map(drop)
     })
 }
+
+#[test]
+fn a_leader_renews_promptly_after_a_long_outage() -> Result<()> {
+    simulate(|| {
+        let root = Ca::new("root", 3650, None)?;
+        let mut nodes: [Node; 1] = cluster(1, &Ca::new("first", 30, Some(&root))?.flags("--ca-"))?;
+        pass_days(&mut nodes, 31, Nodes::Restart)?;
+        std::thread::sleep(RECOVERY * 2);
+        let (next, start) = (
+            Ca::new("next", 365, Some(&root))?,
+            waxseal_simulation::elapsed(),
+        );
+        nodes[0]
+            .cli
+            .ok_line(&format!("ca rotate {}", next.flags("--")))?;
+        recovers(&nodes.each_ref())?;
+        ensure!((waxseal_simulation::elapsed() - start).as_secs() < 15);
+        Ok(())
+    })
+}

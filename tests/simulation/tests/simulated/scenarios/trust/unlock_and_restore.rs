@@ -95,7 +95,8 @@ fn peers_unlock_a_manager_that_missed_the_replacement_of_an_expired_root() -> Re
 #[test]
 fn a_backup_with_an_expired_ca_is_restored_and_verified() -> Result<()> {
     simulate(|| {
-        let first = Ca::new("first", 12, Some(&Ca::new("root", 3650, None)?))?;
+        let root = Ca::new("root", 3650, None)?;
+        let first = Ca::new("first", 12, Some(&root))?;
         let [mut old, worker] = cluster(1, &first.flags("--ca-"))?;
         skip_days(13);
         next_write(&old.engine, "expired", RECOVERY)?;
@@ -109,9 +110,12 @@ fn a_backup_with_an_expired_ca_is_restored_and_verified() -> Result<()> {
         })?;
         new.cli.ok_line("node approve --restored")?;
         recovers(&[&new, &worker])?;
+        let verified = new.cli.ok_line(&format!("backup verify {backup}"))?;
+        ensure!(verified.contains("not currently valid"), "{verified}");
+        let next = Ca::new("next", 700, Some(&root))?;
         new.cli
-            .ok_line(&format!("backup verify {backup}"))
-            .map(drop)
+            .ok_line(&format!("ca rotate {}", next.flags("--")))?;
+        recovers(&[&new, &worker])
     })
 }
 
