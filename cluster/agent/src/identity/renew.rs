@@ -169,7 +169,7 @@ async fn pause(context: &AgentContext, error: &RenewError, failures: u32) -> boo
             APPROVAL_POLL_INTERVAL + Duration::from_millis(random() % 1_000)
         }
         RenewError::Reclaim(_) => renewal_backoff(failures, random()).min(MAX_RECLAIM_INTERVAL),
-        // No node can connect to a leader without a valid certificate, so it must notice a new CA.
+        // Nodes can't connect to a leader with an invalid certificate, so pick up a new CA quickly.
         RenewError::Call(_) if context.is_out_of_validity() => MIN_RETRY_DELAY,
         _ if context.is_out_of_validity() => {
             renewal_backoff(failures, random()).min(MAX_RECLAIM_INTERVAL)

@@ -42,6 +42,7 @@ use crate::{
 
 /// Timeout for the first message in a session.
 const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
+const ROOT_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Heartbeat interval to use if the manager doesn't specify one.
 const DEFAULT_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 /// Minimum heartbeat interval, which prevents a busy loop.
@@ -382,8 +383,23 @@ async fn follow_messages(
 ) -> Result<Infallible, SessionEnd> {
     let mut message = first;
     loop {
-        follow_message(context, channel, message).await?;
-        message = match messages.message().await {
+        follow_message(context, channel, &mut message).await;
+        let received = loop {
+            follow_trust(context, channel, &message).await?;
+            let is_ignored = message.checkpoint.is_none()
+                && context.status.borrow().ignored.contains(&IGNORED_ROOT);
+            if is_ignored
+                || message.root_ca.is_empty()
+                || message.root_ca == context.tls.trust().pem()
+            {
+                break messages.message().await;
+            }
+            // The root couldn't be saved, and the manager won't send it again.
+            if let Ok(received) = time::timeout(ROOT_RETRY_INTERVAL, messages.message()).await {
+                break received;
+            }
+        };
+        message = match received {
             Ok(Some(message)) => message,
             Ok(None) => return Err(SessionEnd::Ended("the session")),
             Err(status) => {
@@ -399,11 +415,11 @@ async fn follow_messages(
 async fn follow_message(
     context: &AgentContext,
     channel: &ManagerChannel,
-    mut message: SessionMessage,
-) -> Result<(), SessionEnd> {
-    let is_used = context.containers.follow(&mut message);
+    message: &mut SessionMessage,
+) {
+    let is_used = context.containers.follow(message);
     set_ignored(context, IGNORED_KEYS, !is_used);
-    follow_issuers(context, &message).await;
+    follow_issuers(context, message).await;
     if let Some(node) = message.node.take() {
         follow_role(context, channel, &node).await;
         follow_node(context, node);
@@ -413,16 +429,28 @@ async fn follow_message(
     if !managers.is_empty() && context.status.borrow().managers != managers {
         context.set_managers(managers).await;
     }
+}
+
+/// Applies the root and the checkpoint in a message.
+async fn follow_trust(
+    context: &AgentContext,
+    channel: &ManagerChannel,
+    message: &SessionMessage,
+) -> Result<(), SessionEnd> {
     let is_trusted = || message.root_ca == context.tls.trust().pem();
     let followed = if message.root_ca.is_empty() || is_trusted() {
         set_ignored(context, IGNORED_ROOT, false);
         Ok(())
     } else {
         let followed = follow_root(context, &message.root_ca).await;
-        follow_issuers(context, &message).await;
+        follow_issuers(context, message).await;
         followed
     };
-    match message.checkpoint.filter(|_| !message.root_ca.is_empty()) {
+    match message
+        .checkpoint
+        .clone()
+        .filter(|_| !message.root_ca.is_empty())
+    {
         // The leader's checkpoint can be older than this node's, such as after a restore.
         Some(link) if is_trusted() => {
             let checkpoint = Checkpoint {

@@ -340,6 +340,10 @@ async fn a_root_that_cannot_be_stored_is_not_used() {
         .wait_for(|behaviour| (behaviour.beats > beats + 2).then_some(()))
         .await;
     assert_eq!(manager.with(|behaviour| behaviour.sessions.len()), 1);
+    // The agent tries again without another message.
+    host.with(|kept| kept.store_fails = false);
+    host.wait_for(|kept| kept.roots.contains(&both).then_some(()))
+        .await;
 }
 
 #[tokio::test]
