@@ -12,7 +12,7 @@ use super::{
     changes::report,
     cluster::{Cluster, Member, Membership, Vote},
     say,
-    step::{HostName, Role, Step},
+    step::{HostName, Key, Role, Step},
 };
 
 /// The time that a healed cluster gets to recover. It covers the longest retry intervals.
@@ -51,6 +51,14 @@ impl Cluster {
             cluster.write_marker()
         })?;
         self.wait_until(|cluster| cluster.read_markers())?;
+        if self
+            .recent_steps
+            .contains(&Step::Rotate(Key::CompromisedNodeCa))
+        {
+            // The rotation may have just finished, with every node still on the old checkpoint.
+            sleep(MIN_POLL_INTERVAL);
+            self.wait_until(|cluster| cluster.check_agreement())?;
+        }
         for member in self.members.values_mut() {
             member.certificate = member.read_certificate();
             (member.role, member.vote, member.membership) =
