@@ -201,7 +201,8 @@ fn invalidity_reason(node: &Node, cluster: &Cluster, now: &Timestamp) -> Option<
     let missed = !held.trust_root.is_empty()
         && held.trust_root != root.ca_cert
         && root.root_rotation.is_none();
-    missed.then(|| "it was offline when the root was rotated, or couldn't switch".to_owned())
+    missed
+        .then(|| "it was offline when the root was rotated, or it couldn't switch to it".to_owned())
 }
 
 /// Returns true if a node has no valid certificate because an operator revoked it.

@@ -386,7 +386,7 @@ pub fn replace_root(
     }
 }
 
-/// Replaces the CA of a restored cluster that can't sign, and records it so that nodes can rejoin.
+/// Replaces a restored CA that can't sign. Records the old CA so that nodes can rejoin.
 pub(crate) fn replace_unusable_root(cluster: &mut Cluster, root: RootCa, now: Timestamp) {
     abort_rotation(cluster, now);
     let intermediate = std::mem::take(&mut cluster.signing_way);

@@ -26,7 +26,8 @@ const REPLACE_FIRST: &str = "nodes need their current certificates to follow thi
     again with it";
 
 const COMPROMISE_RUNNING: &str = "a rotation is replacing a compromised root; wait for it to \
-    finish, or cancel it with `waxseal ca rotate --abort` and repeat it after this change";
+    finish, or cancel it with `waxseal ca rotate --abort` and rotate again with `--compromised` \
+    after this change";
 
 /// Parses an operator's certificate and key, along with the counter that forces a rotation.
 ///
@@ -97,7 +98,7 @@ pub(crate) async fn change_root(
         forced: root.last_forced_rotation,
     };
     // A routine rotation must not discard an operator's root that still works. A root that a
-    // restore had to generate only stands in for theirs.
+    // restore generated is a placeholder, so their CA can replace it.
     let is_stand_in = target.is_none()
         && cluster
             .restoration

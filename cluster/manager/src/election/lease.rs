@@ -85,7 +85,7 @@ struct ActiveLeader {
     /// Responses to heartbeats sent before this time are ignored.
     revoked: Option<Instant>,
     transferring: bool,
-    /// Since when some voters have followed this leader, but not a quorum.
+    /// Start of the current period in which only a minority of voters follow this leader.
     minority_since: Option<Instant>,
     silent_until: Option<Instant>,
 }

@@ -73,7 +73,9 @@ pub(super) fn run(args: &Args) -> Result<(), Failure> {
             .collect();
         let root = match (found.has_root_key, found.root_expires_at) {
             (true, Some(end)) => format!("valid until {}, key included", end.date()),
-            (true, None) => "not currently valid, key included; a restore replaces it".to_owned(),
+            (true, None) => {
+                "not currently valid, key included; a restore replaces the root".to_owned()
+            }
             (false, _) => "key not included because an external CA signs certificates; a restore \
                  replaces the root"
                 .to_owned(),
