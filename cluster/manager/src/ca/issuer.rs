@@ -227,10 +227,11 @@ fn intermediates(root: &RootCa, past: &[PastRoot]) -> Vec<Intermediate> {
     let of_past = |past: &PastRoot| {
         let retired_at = past.retired_at.as_ref().and_then(date_time)?;
         let is_usable = !past.cross_signed.is_empty() && !past.compromised;
-        let validity = CaValidity::all_from_pem(CaKind::Root, &past.cross_signed).pop()?;
+        let validity = CaValidity::all_from_pem(CaKind::Root, &past.cross_signed);
+        let ends = validity.iter().map(|it| it.not_after);
         is_usable.then(|| Intermediate {
             pem: text(&past.cross_signed),
-            until: Some(validity.not_after.min(retired_at + CROSS_SIGNED_PERIOD)),
+            until: Some(ends.fold(retired_at + CROSS_SIGNED_PERIOD, Ord::min)),
         })
     };
     let rotation = root.root_rotation.as_ref().map(of_rotation);
