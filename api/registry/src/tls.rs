@@ -3,31 +3,15 @@
 use std::sync::Arc;
 
 use rustls::{
-    CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
-    client::{
-        WebPkiServerVerifier,
-        danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
-        verify_server_name,
-    },
-    crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature},
-    pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime},
-    server::ParsedCertificate,
+    ClientConfig, RootCertStore,
+    client::WebPkiServerVerifier,
+    crypto::CryptoProvider,
+    pki_types::{CertificateDer, PrivateKeyDer},
 };
-use x509_parser::{parse_x509_certificate, time::ASN1Time};
+use waxseal_key_exchange::ServerVerifier;
 
 /// A client certificate chain with its key.
 pub(crate) type Identity = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
-
-#[derive(Debug)]
-struct Verifier {
-    provider: Arc<CryptoProvider>,
-    /// The verifier for the trusted CAs, or `None` to accept any certificate.
-    authorities: Option<Arc<WebPkiServerVerifier>>,
-    /// The certificates in the registry's directory. These may include the server certificate
-    /// itself, as Docker's registry documentation recommends. `openssl req -x509` marks it as a CA
-    /// certificate, which would normally be rejected for a server.
-    own: Vec<CertificateDer<'static>>,
-}
 
 /// Creates the TLS configuration for a registry.
 ///
@@ -44,7 +28,7 @@ pub(crate) fn client_config(
     } else {
         Some(authorities(&own, &provider)?)
     };
-    let verifier = Arc::new(Verifier {
+    let verifier = Arc::new(ServerVerifier {
         provider: Arc::clone(&provider),
         authorities,
         own,
@@ -80,65 +64,4 @@ fn authorities(
     WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::clone(provider))
         .build()
         .map_err(|error| error.to_string())
-}
-
-/// Checks the name and validity period of a server certificate from the registry's directory.
-fn check_pinned_certificate(
-    certificate: &CertificateDer<'_>,
-    name: &ServerName<'_>,
-    now: UnixTime,
-) -> Result<(), Error> {
-    verify_server_name(&ParsedCertificate::try_from(certificate)?, name)?;
-    let time = i64::try_from(now.as_secs()).ok();
-    let time = time.and_then(|secs| ASN1Time::from_timestamp(secs).ok());
-    let parsed = parse_x509_certificate(certificate);
-    match (parsed, time) {
-        (Ok((_, parsed)), Some(time)) if parsed.validity().is_valid_at(time) => Ok(()),
-        _ => Err(CertificateError::Expired.into()),
-    }
-}
-
-impl ServerCertVerifier for Verifier {
-    fn verify_server_cert(
-        &self,
-        end_entity: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        server_name: &ServerName<'_>,
-        ocsp_response: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
-        let Some(authorities) = &self.authorities else {
-            return Ok(ServerCertVerified::assertion());
-        };
-        if self.own.iter().any(|own| own == end_entity) {
-            return check_pinned_certificate(end_entity, server_name, now)
-                .map(|()| ServerCertVerified::assertion());
-        }
-        authorities.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now)
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        let algorithms = &self.provider.signature_verification_algorithms;
-        verify_tls12_signature(message, certificate, signed, algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        let algorithms = &self.provider.signature_verification_algorithms;
-        verify_tls13_signature(message, certificate, signed, algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        let algorithms = &self.provider.signature_verification_algorithms;
-        algorithms.supported_schemes()
-    }
 }

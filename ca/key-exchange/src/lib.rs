@@ -11,16 +11,21 @@
 //! ML-KEM is generic code, so it is compiled in the crate that calls it. This crate is separate
 //! from `waxseal-ca` so that every profile can optimize it without slowing down the build.
 
+mod verifier;
+
 use std::hint::black_box;
 
 use ml_kem::{Decapsulate, DecapsulationKey768, EncapsulationKey768, KeyExport, TryKeyInit};
 use ring::rand::{SecureRandom, SystemRandom};
-use rustls::crypto::ring::{default_provider, kx_group::X25519};
-use rustls::crypto::{
-    ActiveKeyExchange, CompletedKeyExchange, CryptoProvider, SharedSecret, SupportedKxGroup,
+use rustls::{
+    Error, NamedGroup, PeerMisbehaved, ProtocolVersion,
+    crypto::{
+        ActiveKeyExchange, CompletedKeyExchange, CryptoProvider, SharedSecret, SupportedKxGroup,
+        ring::{default_provider, kx_group::X25519},
+    },
+    ffdhe_groups::FfdheGroup,
 };
-use rustls::ffdhe_groups::FfdheGroup;
-use rustls::{Error, NamedGroup, PeerMisbehaved, ProtocolVersion};
+pub use verifier::ServerVerifier;
 use zeroize::Zeroizing;
 
 const X25519_SHARE_BYTES: usize = 32;

@@ -8,7 +8,11 @@ pub(crate) mod settings;
 use std::{sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
+use response::{Fields, SecretsEngine, Token};
 use serde_json::json;
+use servers::{Credential, Reply, Request, Servers};
+use session::{Sessions, SharedSession};
+use settings::{Login, VaultSettings, check_path, parse_path_setting};
 use tokio::time::Instant;
 use zeroize::Zeroizing;
 
@@ -16,10 +20,6 @@ use crate::{
     FETCH_TIMEOUT,
     error::{FetchError, SettingsError, quoted},
 };
-use response::{Fields, SecretsEngine, Token};
-use servers::{Credential, Reply, Request, Servers};
-use session::{Sessions, SharedSession};
-use settings::{Login, VaultSettings, check_path, parse_path_setting};
 
 /// A child namespace that doesn't exist, for detecting servers that ignore namespaces.
 const MISSING_NAMESPACE: &str = "waxseal-namespace-check";
@@ -102,7 +102,17 @@ impl Vault {
                 quoted(reference)
             ))
         })?;
-        let reading = self.log_in_and_read(reference, subject, sign);
+        let reading = async {
+            let was_detected = self.engine.lock().is_some();
+            match self.log_in_and_read(reference, subject, sign).await {
+                // The mount may have been replaced or upgraded to KV version 2.
+                Err(error) if was_detected && !error.is_unavailable => {
+                    *self.engine.lock() = None;
+                    self.log_in_and_read(reference, subject, sign).await
+                }
+                result => result,
+            }
+        };
         let result = tokio::time::timeout(self.timeout, reading).await;
         let result = result.map_err(|_elapsed| {
             FetchError::unavailable(format!(
@@ -112,10 +122,14 @@ impl Vault {
             ))
         })?;
         if result.is_err() {
-            // The mount may have been replaced or upgraded to KV version 2.
             *self.engine.lock() = None;
         }
         result
+    }
+
+    /// Makes the next read start with another server than the one that returned these fields.
+    pub fn avoid_server_of(&self, fields: &Fields) {
+        self.servers.avoid(fields.server);
     }
 
     async fn log_in_and_read(
@@ -164,7 +178,7 @@ impl Vault {
             return result;
         }
         let risks_lockout = matches!(self.login, Login::AppRole { .. });
-        session.record_login(self.log_in(sign).await, risks_lockout)
+        session.record_login(Instant::now(), self.log_in(sign).await, risks_lockout)
     }
 
     async fn log_in(&self, sign: Sign<'_>) -> Result<Token, FetchError> {
@@ -194,9 +208,14 @@ impl Vault {
 
     async fn read_with(&self, token: &Token, reference: &str) -> Result<Fields, Failure> {
         let known = *self.engine.lock();
+        // After an upgrade, reading these references as KV version 1 would succeed with other data.
+        let is_kv2_route = matches!(
+            reference.split('/').next(),
+            Some("config" | "data" | "metadata" | "subkeys")
+        );
         let engine = match known {
-            Some(engine) => engine,
-            None => self.detect_engine(token).await?,
+            Some(engine) if engine != SecretsEngine::Kv1 || !is_kv2_route => engine,
+            _ => self.detect_engine(token).await?,
         };
         let mount = &self.mount;
         let path = match engine {
@@ -212,7 +231,9 @@ impl Vault {
             SecretsEngine::Database => format!("{mount}/static-creds/{reference}"),
         };
         let reply = self.get(token, &self.namespace, &path).await?;
-        Ok(Fields::parse(engine, reference, reply.status, &reply.body)?)
+        let mut fields = Fields::parse(engine, reference, reply.status, &reply.body)?;
+        fields.server = reply.server;
+        Ok(fields)
     }
 
     /// Looks up the mount. Any token that can read something in the mount may do this.

@@ -8,6 +8,7 @@ use std::{collections::BTreeMap, fmt, time::Duration};
 use reqwest::header::HeaderValue;
 use serde::{Deserialize, de::IgnoredAny};
 use serde_json::value::RawValue;
+use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 use waxseal_secrets::MAX_SECRET_BYTES;
 use zeroize::Zeroizing;
 
@@ -50,17 +51,32 @@ pub struct Fields {
     /// `None` stands for a value that isn't a string.
     values: BTreeMap<String, Option<Zeroizing<String>>>,
     changes_in: Option<Duration>,
+    revision: Revision,
+    /// Index of the address that responded.
+    pub(super) server: usize,
+}
+
+/// Orders the values that one path has had. A part is 0 if the response didn't state it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Revision {
+    /// The KV version.
+    pub version: u64,
+    /// When the value was written or rotated, in microseconds since the Unix epoch.
+    pub written_at: i64,
 }
 
 /// The result of a login.
 pub struct Token {
     pub(super) header: HeaderValue,
     pub(super) lifetime: Duration,
+    /// The number of reads that the token allows.
+    pub(super) uses: u64,
 }
 
 #[derive(Deserialize)]
 struct Envelope<T> {
     lease_id: Option<String>,
+    lease_duration: Option<u64>,
     data: Option<T>,
 }
 
@@ -72,6 +88,8 @@ struct Versioned<T> {
 
 #[derive(Deserialize)]
 struct Metadata {
+    version: Option<u64>,
+    created_time: Option<String>,
     deletion_time: Option<String>,
     destroyed: Option<bool>,
 }
@@ -135,12 +153,30 @@ impl Fields {
         if status != 200 {
             return Err(read_error(engine, reference, status, body));
         }
+        let (mut changes_in, mut revision) = (None, Revision::default());
         let mut raw: RawFields<'_> = match engine {
-            SecretsEngine::Kv1 | SecretsEngine::Database => data(body)?,
-            SecretsEngine::Kv2 => data::<Versioned<_>>(body)?.data.ok_or_else(malformed)?,
+            SecretsEngine::Database => data(body)?,
+            SecretsEngine::Kv1 => {
+                // This engine has no leases. The duration says when to read the secret again.
+                let envelope = envelope(body)?;
+                let secs = envelope.lease_duration.filter(|secs| *secs > 0);
+                changes_in = secs.map(|secs| Duration::from_secs(secs).min(MAX_DURATION));
+                envelope.data.ok_or_else(malformed)?
+            }
+            SecretsEngine::Kv2 => {
+                let versioned: Versioned<_> = data(body)?;
+                if let Some(metadata) = versioned.metadata {
+                    revision.version = metadata.version.unwrap_or(0);
+                    revision.written_at = metadata.created_time.as_deref().map_or(0, micros);
+                }
+                versioned.data.ok_or_else(malformed)?
+            }
         };
-        let mut changes_in = None;
         if engine == SecretsEngine::Database {
+            let rotated = raw
+                .get("last_vault_rotation")
+                .and_then(|it| serde_json::from_str::<String>(it.get()).ok());
+            revision.written_at = rotated.as_deref().map_or(0, micros);
             let ttl = raw.get("ttl").and_then(|ttl| ttl.get().parse::<i64>().ok());
             let ttl = ttl.map(|secs| Duration::from_secs(secs.try_into().unwrap_or(0)));
             changes_in = ttl.map(|ttl| ttl.min(MAX_DURATION));
@@ -152,7 +188,19 @@ impl Fields {
             engine,
             values: values.collect(),
             changes_in,
+            revision,
+            server: 0,
         })
+    }
+
+    /// Returns the revision of these values, or `None` if the response doesn't state one.
+    pub fn revision(&self) -> Option<Revision> {
+        (self.revision != Revision::default()).then_some(self.revision)
+    }
+
+    /// Returns true if the path's earlier values stopped working when these were created.
+    pub fn invalidates_earlier(&self) -> bool {
+        self.engine == SecretsEngine::Database
     }
 
     /// Returns a field's value. An empty name selects the only field, or a static role's password.
@@ -187,7 +235,8 @@ impl Fields {
         Err(FetchError::new(format!("{shown} {problem}")))
     }
 
-    /// Returns the time until a static role's next rotation, which is zero while that is overdue.
+    /// Returns when to read again: the `ttl` of a KV version 1 secret, or the time until a static
+    /// role's next rotation, which is zero while that is overdue.
     pub fn changes_in(&self) -> Option<Duration> {
         self.changes_in
     }
@@ -213,6 +262,7 @@ impl Token {
         #[derive(Deserialize)]
         struct Auth {
             client_token: String,
+            num_uses: Option<u64>,
             lease_duration: Option<u64>,
         }
         if status != 200 {
@@ -232,7 +282,11 @@ impl Token {
             None | Some(0) => MAX_DURATION,
             Some(secs) => Duration::from_secs(secs).min(MAX_DURATION),
         };
-        Ok(Token { header, lifetime })
+        Ok(Token {
+            header,
+            lifetime,
+            uses: auth.num_uses.filter(|uses| *uses > 0).unwrap_or(u64::MAX),
+        })
     }
 }
 
@@ -246,15 +300,30 @@ pub(super) fn mentions(body: &[u8], phrase: &str) -> bool {
     windows.any(|window| window.eq_ignore_ascii_case(phrase.as_bytes()))
 }
 
+/// Converts a time to microseconds since the Unix epoch, or to 0 if it is invalid.
+fn micros(text: &str) -> i64 {
+    let nanos =
+        OffsetDateTime::parse(text, &Rfc3339).map_or(0, OffsetDateTime::unix_timestamp_nanos);
+    i64::try_from(nanos / 1000).unwrap_or(0).max(0)
+}
+
 fn data<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, FetchError> {
+    envelope(body)?.data.ok_or_else(malformed)
+}
+
+fn envelope<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<Envelope<T>, FetchError> {
     let envelope: Envelope<T> = serde_json::from_slice(body).map_err(|_| malformed())?;
-    if envelope.lease_id.is_some_and(|lease| !lease.is_empty()) {
+    if envelope
+        .lease_id
+        .as_ref()
+        .is_some_and(|lease| !lease.is_empty())
+    {
         return Err(FetchError::new(
             "Vault returned a secret with a lease, but dynamic secrets are not supported; use a \
              KV secret or a static database role",
         ));
     }
-    envelope.data.ok_or_else(malformed)
+    Ok(envelope)
 }
 
 fn malformed() -> FetchError {

@@ -15,16 +15,19 @@ use std::{
     time::Duration,
 };
 
+use parking_lot::Mutex;
 use reqwest::{
     Client, RequestBuilder, Url,
-    header::{CONTENT_TYPE, HeaderValue, LOCATION},
+    header::{CONTENT_TYPE, HeaderValue, LOCATION, RETRY_AFTER},
     redirect::Policy,
 };
 use rustls::{
     CertificateError, ClientConfig, RootCertStore,
+    client::WebPkiServerVerifier,
     pki_types::{CertificateDer, pem::PemObject},
 };
-use tokio::sync::OnceCell;
+use tokio::{sync::OnceCell, time::Instant};
+use waxseal_key_exchange::ServerVerifier;
 use zeroize::Zeroizing;
 
 use super::{
@@ -38,14 +41,25 @@ use crate::{
 
 /// Maximum size of the CA certificates, which are stored in the cluster's state.
 const MAX_CA_BYTES: usize = 64 << 10;
+/// Delays between attempts while a server is catching up or is upgrading a mount.
+const CATCH_UP_MILLIS: [u64; 5] = [100, 200, 400, 800, 1600];
+
+/// Limit for a server's `Retry-After` header, in seconds.
+const MAX_RETRY_AFTER_SECS: u64 = 300;
+
+const RATE_LIMITED: &str =
+    "Vault is limiting the rate of requests (status 429); raise its quota, or refresh less often";
+
 const CHECK_SERVER: &str = "check the server and the source's addresses";
 
 pub(super) struct Servers {
     addresses: Vec<Url>,
     /// Index of the address to try first.
     preferred: AtomicUsize,
-    /// The source's own CAs, or `None` to trust the host's.
-    roots: Option<RootCertStore>,
+    /// The certificates that the source trusts. If there are none, it trusts the host's CAs.
+    roots: Vec<CertificateDer<'static>>,
+    /// No request is sent before this time, because a server asked for a pause.
+    paused_until: Mutex<Option<Instant>>,
     /// Created on first use, because it may read the host's CAs from disk.
     client: OnceCell<Client>,
     /// Time limit for one request to one address.
@@ -68,6 +82,8 @@ pub(super) enum Credential<'a> {
 
 /// A response from a working server.
 pub(super) struct Reply {
+    /// Index of the address that responded.
+    pub(super) server: usize,
     pub(super) status: u16,
     pub(super) body: Zeroizing<Vec<u8>>,
 }
@@ -78,6 +94,8 @@ enum Miss {
     Redirect(usize),
     /// Another server may work. The text states the problem and the fix.
     Unavailable(String),
+    /// Like `Unavailable`, but the same server may work in a moment.
+    CatchingUp(String),
     /// Another server wouldn't help.
     Final(FetchError),
 }
@@ -92,26 +110,62 @@ impl Servers {
             preferred: AtomicUsize::new(0),
             roots: (!ca_pem.is_empty())
                 .then(|| parse_roots(ca_pem))
-                .transpose()?,
+                .transpose()?
+                .unwrap_or_default(),
+            paused_until: Mutex::new(None),
             client: OnceCell::new(),
             request_timeout: FETCH_TIMEOUT / shares.max(3),
         })
     }
 
-    /// Tries each address at most once, starting with the address that worked last.
+    /// Makes the next request start with the address after this one.
+    pub(super) fn avoid(&self, server: usize) {
+        self.preferred
+            .store((server + 1) % self.addresses.len(), Ordering::Relaxed);
+    }
+
+    /// Sends a request, and repeats it for about three seconds while the servers are catching up.
     pub(super) async fn send(&self, request: &Request<'_>) -> Result<Reply, FetchError> {
+        if self
+            .paused_until
+            .lock()
+            .is_some_and(|until| Instant::now() < until)
+        {
+            return Err(FetchError::unavailable(RATE_LIMITED));
+        }
+        let mut delays = CATCH_UP_MILLIS.into_iter();
+        loop {
+            let mut is_catching_up = false;
+            let result = self.try_each(request, &mut is_catching_up).await;
+            match delays.next().filter(|_| result.is_err() && is_catching_up) {
+                Some(millis) => tokio::time::sleep(Duration::from_millis(millis)).await,
+                None => return result,
+            }
+        }
+    }
+
+    /// Tries each address at most once, starting with the address that worked last.
+    async fn try_each(
+        &self,
+        request: &Request<'_>,
+        is_catching_up: &mut bool,
+    ) -> Result<Reply, FetchError> {
         let client = self.client.get_or_try_init(|| self.build_client()).await?;
         let mut untried: VecDeque<usize> = (0..self.addresses.len()).collect();
         untried.rotate_left(self.preferred.load(Ordering::Relaxed));
         let mut problems = Vec::new();
         while let Some(index) = untried.pop_front() {
             let address = &self.addresses[index];
-            match self.exchange(build(client, address, request)).await {
+            match self.exchange(index, build(client, address, request)).await {
                 Ok(reply) => {
                     self.preferred.store(index, Ordering::Relaxed);
                     return Ok(reply);
                 }
                 Err(Miss::Final(error)) => return Err(error),
+                Err(Miss::CatchingUp(problem)) => {
+                    *is_catching_up = true;
+                    problems.push((index, problem));
+                }
                 Err(Miss::Unavailable(problem)) => problems.push((index, problem)),
                 // Only the server changes. The location's path is never used.
                 Err(Miss::Redirect(target)) => {
@@ -127,7 +181,7 @@ impl Servers {
         Err(self.all_failed(&problems))
     }
 
-    async fn exchange(&self, request: RequestBuilder) -> Result<Reply, Miss> {
+    async fn exchange(&self, server: usize, request: RequestBuilder) -> Result<Reply, Miss> {
         let failed = |error| Miss::Unavailable(describe(&error));
         let unavailable = |problem: &str| Miss::Unavailable(format!("{problem}; {CHECK_SERVER}"));
         let sent = request.timeout(self.request_timeout).send().await;
@@ -148,10 +202,13 @@ impl Servers {
             body.extend_from_slice(&chunk);
         }
         match status {
-            429 => Err(Miss::Final(FetchError::unavailable(
-                "Vault is limiting the rate of requests (status 429); raise its quota, or refresh \
-                 less often",
-            ))),
+            429 => {
+let secs = response.headers().get(RETRY_AFTER).and_then(|it| it.to_str().ok()?.parse::<u64>().ok());
+*self.paused_until.lock() = secs.map(|it| Instant::now() + Duration::from_secs(it.min(MAX_RETRY_AFTER_SECS)));
+Err(Miss::Final(FetchError::unavailable(RATE_LIMITED))) }
+400 if response::mentions(&body, "non-versioned to versioned") => Err(Miss::CatchingUp("it is upgrading the mount to KV version 2; try again in a moment".to_owned())),
+412 => Err(Miss::CatchingUp("it responded with status 412, because it is behind the active server; try again in a \
+                 moment".to_owned())),
             503 if response::mentions(&body, "sealed") => {
                 Err(Miss::Unavailable("it is sealed; unseal it".to_owned()))
             }
@@ -164,12 +221,12 @@ impl Servers {
                      connection's allowed_roles",
                 )))
             }
-            // Status 412 comes from a standby that hasn't caught up.
-            412 | 500.. => Err(unavailable(&format!("it responded with status {status}"))),
+            // Statuses 472 and 473 come from secondaries and standbys.
+472 | 473 | 500.. => Err(unavailable(&format!("it responded with status {status}"))),
             _ if !response::is_json_object(&body) => Err(unavailable(&format!(
                 "its response (status {status}) is not a JSON object"
             ))),
-            _ => Ok(Reply { status, body }),
+            _ => Ok(Reply { server, status, body }),
         }
     }
 
@@ -205,16 +262,30 @@ impl Servers {
         let failed = |error: &dyn Error| {
             FetchError::unavailable(format!("failed to set up TLS for Vault: {error}"))
         };
-        let mut roots = self.roots.clone().unwrap_or_else(RootCertStore::empty);
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(self.roots.iter().cloned());
         if roots.is_empty() && self.addresses.iter().any(|url| url.scheme() == "https") {
             let loading = tokio::task::spawn_blocking(rustls_native_certs::load_native_certs);
             roots.add_parsable_certificates(loading.await.map_err(|error| failed(&error))?.certs);
         }
-        let tls = ClientConfig::builder_with_provider(Arc::new(waxseal_key_exchange::provider()))
+        let provider = Arc::new(waxseal_key_exchange::provider());
+        let tls = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_safe_default_protocol_versions()
-            .map_err(|error| failed(&error))?
-            .with_root_certificates(roots)
-            .with_no_client_auth();
+            .map_err(|error| failed(&error))?;
+        let tls = if self.roots.is_empty() {
+            tls.with_root_certificates(roots)
+        } else {
+            let authorities =
+                WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider));
+            let authorities = Some(authorities.build().map_err(|error| failed(&error))?);
+            tls.dangerous()
+                .with_custom_certificate_verifier(Arc::new(ServerVerifier {
+                    provider,
+                    authorities,
+                    own: self.roots.clone(),
+                }))
+        };
+        let tls = tls.with_no_client_auth();
         // Plain HTTP is allowed for this name, so DNS must not decide where it leads.
         let loopback = [
             SocketAddr::from((Ipv4Addr::LOCALHOST, 0)),
@@ -232,7 +303,7 @@ impl Servers {
     }
 }
 
-fn parse_roots(pem: &str) -> Result<RootCertStore, SettingsError> {
+fn parse_roots(pem: &str) -> Result<Vec<CertificateDer<'static>>, SettingsError> {
     let invalid = |problem: &str| {
         SettingsError(format!(
             "the CA certificate file {problem}; specify a PEM file that contains only the \
@@ -246,10 +317,12 @@ fn parse_roots(pem: &str) -> Result<RootCertStore, SettingsError> {
     if pem.contains("PRIVATE KEY") {
         return Err(invalid("contains a private key"));
     }
-    let mut roots = RootCertStore::empty();
+    let mut roots = Vec::new();
     for certificate in CertificateDer::pem_slice_iter(pem.as_bytes()) {
-        let added = certificate.ok().and_then(|der| roots.add(der).ok());
-        added.ok_or_else(|| invalid("contains a damaged certificate"))?;
+        let valid = certificate
+            .ok()
+            .filter(|der| RootCertStore::empty().add(der.clone()).is_ok());
+        roots.push(valid.ok_or_else(|| invalid("contains a damaged certificate"))?);
     }
     if roots.is_empty() {
         return Err(invalid("doesn't contain a certificate"));
@@ -311,12 +384,12 @@ fn describe_tls(error: &rustls::Error) -> &'static str {
         rustls::Error::InvalidCertificate(NotValidForNameContext { .. }) => {
             "its certificate is for another name; use an address that the certificate lists"
         }
-        rustls::Error::InvalidCertificate(ExpiredContext { .. } | NotValidYetContext { .. }) => {
-            "its certificate has expired or isn't valid yet; renew it, or correct the clock"
-        }
+        rustls::Error::InvalidCertificate(
+            CertificateError::Expired | ExpiredContext { .. } | NotValidYetContext { .. },
+        ) => "its certificate has expired or isn't valid yet; renew it, or correct the clock",
         rustls::Error::InvalidCertificate(_) => {
-            "its certificate can't be verified; give Vault a server certificate that is signed by \
-             the source's CA and isn't itself a CA certificate"
+            "its certificate can't be verified; set --ca-cert to the CA that signed it, or to the \
+             certificate itself if it is self-signed"
         }
         _ => "the TLS handshake failed; make sure that it uses TLS without client certificates",
     }

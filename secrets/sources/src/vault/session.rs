@@ -29,6 +29,10 @@ pub(super) struct Sessions(Mutex<HashMap<String, SharedSession>>);
 #[derive(Default)]
 pub(super) struct Session {
     token: Option<(Arc<Token>, Instant)>,
+    /// When the login was sent. The token's lifetime can't have started earlier.
+    requested_at: Option<Instant>,
+    /// The number of reads that have been given the token.
+    uses: u64,
     /// The last login's error. It's the result for every read that starts before the given time.
     failure: Option<(FetchError, Instant)>,
     /// True if Vault has rejected an AppRole login since the last successful one.
@@ -49,10 +53,16 @@ impl Sessions {
 
 impl Session {
     /// Returns the token or error for a read that began at `started`, or `None` if it must log in.
-    pub(super) fn cached(&self, started: Instant) -> Option<Result<Arc<Token>, FetchError>> {
+    pub(super) fn cached(&mut self, started: Instant) -> Option<Result<Arc<Token>, FetchError>> {
         match (&self.token, &self.failure) {
             // Replace a token shortly before it expires.
-            (Some((token, issued)), _) if issued.elapsed() < token.lifetime * 9 / 10 => {
+            (Some((token, _)), _)
+                if self.uses < token.uses
+                    && self
+                        .requested_at
+                        .is_some_and(|at| at.elapsed() < token.lifetime * 9 / 10) =>
+            {
+                self.uses += 1;
                 Some(Ok(Arc::clone(token)))
             }
             (_, Some((error, until))) if started < *until => Some(Err(error.clone())),
@@ -63,6 +73,7 @@ impl Session {
     /// Records the result of a login. If `risks_lockout`, a failure also delays the next login.
     pub(super) fn record_login(
         &mut self,
+        requested_at: Instant,
         result: Result<Token, FetchError>,
         risks_lockout: bool,
     ) -> Result<Arc<Token>, FetchError> {
@@ -71,6 +82,7 @@ impl Session {
             Ok(token) => {
                 self.token = Some((Arc::clone(&token), now));
                 (self.failure, self.was_rejected) = (None, false);
+                (self.requested_at, self.uses) = (Some(requested_at), 1);
                 return Ok(token);
             }
             Err(error) => error,

@@ -331,9 +331,20 @@ async fn redirects_lead_only_to_configured_addresses_and_keep_the_path() {
 
 #[tokio::test]
 async fn the_certificate_must_match_the_ca_and_the_address() {
+    check_certificate(rcgen::IsCa::NoCa, "unknown CA").await;
+    // This is what `openssl req -x509` creates.
+    check_certificate(
+        rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained),
+        "--ca-cert",
+    )
+    .await;
+}
+
+async fn check_certificate(is_ca: rcgen::IsCa, problem: &str) {
     let generate = |name: &str| {
         let key = rcgen::KeyPair::generate().unwrap();
         let mut params = rcgen::CertificateParams::new([name.to_owned()]).unwrap();
+        params.is_ca = is_ca;
         let subject = &mut params.distinguished_name;
         subject.push(rcgen::DnType::CommonName, name);
         (params.self_signed(&key).unwrap(), key)
@@ -354,10 +365,48 @@ async fn the_certificate_must_match_the_ca_and_the_address() {
         read(&Vault::new(settings).unwrap()).await
     };
     for ca_pem in [String::new(), generate("other").0.pem()] {
-        fails(read_with(&mock.address, ca_pem).await, "unknown CA");
+        fails(read_with(&mock.address, ca_pem).await, problem);
     }
     let by_name = mock.address.replace("127.0.0.1", "localhost");
     fails(read_with(&by_name, certificate.pem()).await, "another name");
     assert!(mock.seen().is_empty());
     read_with(&mock.address, certificate.pem()).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_token_is_not_used_more_often_than_it_allows() {
+    let (mock, vault) = start(|_| ()).await;
+    mock.script(|seen| {
+        seen.is_login()
+            .then(|| reply(200, json!({"auth": {"client_token": "t", "num_uses": 2}})))
+    });
+    assert_eq!(read_concurrently(&Arc::new(vault)).await, 20);
+    assert_eq!(mock.logins(), 10);
+}
+
+#[tokio::test]
+async fn a_server_that_is_catching_up_is_asked_again_with_the_same_token() {
+    for (status, text) in [
+        (412, "required index state not present"),
+        (400, "Upgrading from non-versioned to versioned data."),
+    ] {
+        let (mock, vault) = start(|_| ()).await;
+        let failures = Mutex::new(0..2);
+        mock.script(move |seen| {
+            (seen.is_read() && failures.lock().next().is_some()).then(|| rejection(status, text))
+        });
+        read(&vault).await.unwrap();
+        assert_eq!(mock.logins(), 1);
+    }
+}
+
+#[tokio::test]
+async fn a_requested_pause_is_honored() {
+    let (mock, vault) = start(|_| ()).await;
+    mock.script(|_| Some(rejection(429, "quota").replacen("\r\n", "\r\nretry-after: 60\r\n", 1)));
+    fails(read(&vault).await, "429");
+    mock.script(|_| None);
+    fails(read(&vault).await, "429");
+    advance(61).await;
+    read(&vault).await.unwrap();
 }
