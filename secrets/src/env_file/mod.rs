@@ -170,6 +170,44 @@ pub enum Problem {
 /// # Errors
 /// Returns an [`EnvFileError`] that covers all invalid and ambiguous lines.
 pub fn parse(bytes: &[u8], prefix: &str, syntax: Syntax) -> Result<EnvFile, EnvFileError> {
+    parse_with(
+        bytes,
+        prefix,
+        match syntax {
+            Syntax::Dotenv => |reader| reader.value(),
+            Syntax::Sops => |reader| Ok(value::sops(reader.take_line())),
+        },
+    )
+}
+
+/// Parses a file as `docker stack deploy` reads an `env_file`: a value is everything after the `=`.
+///
+/// # Errors
+/// Fails like [`parse`].
+pub fn parse_stack(bytes: &[u8], prefix: &str) -> Result<EnvFile, EnvFileError> {
+    parse_with(bytes, prefix, |reader| {
+        Ok(Zeroizing::new(reader.take_line().to_vec()))
+    })
+}
+
+/// Returns the numbers of the lines whose values in `file`, which was parsed from `bytes`, differ
+/// from the values that `docker stack deploy` reads.
+pub fn lines_unlike_stack(bytes: &[u8], file: &EnvFile) -> Vec<usize> {
+    let values = file.entries.iter().map(|it| (it.line, it.value.as_slice()));
+    let values: BTreeMap<_, _> = values
+        .chain(file.empty_lines.iter().map(|line| (*line, &[][..])))
+        .collect();
+    let text = normalize(bytes).unwrap_or_default();
+    let lines = (1..).zip(text.split(|byte| *byte == b'\n'));
+    let differing = lines.filter(|(number, line)| {
+        values
+            .get(number)
+            .is_some_and(|value| line.splitn(2, |byte| *byte == b'=').nth(1) != Some(value))
+    });
+    differing.map(|(number, _)| number).collect()
+}
+
+fn parse_with(bytes: &[u8], prefix: &str, read_value: ReadValue) -> Result<EnvFile, EnvFileError> {
     let text = normalize(bytes)?;
     let mut reader = Reader {
         rest: &text,
@@ -180,7 +218,7 @@ pub fn parse(bytes: &[u8], prefix: &str, syntax: Syntax) -> Result<EnvFile, EnvF
     let (mut lines, mut omitted) = (Vec::new(), 0);
     while reader.skip_to_content() {
         let line = reader.line;
-        let result = reader.assignment(syntax).and_then(|(key, value)| {
+        let result = reader.assignment(read_value).and_then(|(key, value)| {
             let name = format!("{prefix}{key}");
             let first = *first_lines.entry(name.to_ascii_lowercase()).or_insert(line);
             if first != line {
@@ -256,6 +294,9 @@ fn describe_lines(lines: &[(usize, Problem)], omitted: usize) -> String {
 
 type Value = Result<Zeroizing<Vec<u8>>, Problem>;
 
+/// Reads what follows the `=`.
+type ReadValue = fn(&mut Reader<'_>) -> Value;
+
 /// A position in normalized text.
 struct Reader<'a> {
     rest: &'a [u8],
@@ -300,7 +341,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a variable up to the end of its last line, even if it has a problem.
-    fn assignment(&mut self, syntax: Syntax) -> Result<(&'a str, Value), Problem> {
+    fn assignment(&mut self, read_value: ReadValue) -> Result<(&'a str, Value), Problem> {
         let mut key = self.key();
         if key == b"export" && !self.rest.starts_with(b"=") {
             key = self.key();
@@ -312,10 +353,7 @@ impl<'a> Reader<'a> {
             return Err(Problem::NotAssignment);
         }
         self.take(1);
-        let value = match syntax {
-            Syntax::Dotenv => self.value(),
-            Syntax::Sops => Ok(value::sops(self.take_line())),
-        };
+        let value = read_value(self);
         let key = str::from_utf8(key).map_err(|_| Problem::InvalidName)?;
         Ok((key, value))
     }

@@ -127,3 +127,20 @@ fn empty_values_are_skipped_and_names_get_the_prefix() {
     };
     assert_eq!((entry.line, entry.name.as_str()), (3, "shop_C"));
 }
+
+#[test]
+fn lines_that_a_stack_reads_differently_are_found() {
+    let text =
+        b"\xef\xbb\xbfA=\"one\"\r\n# B='x'\r\nB=pier #9\r\n  C=a=b#c\r\nD=''\r\nE=\r\nF=end \r\n";
+    assert_eq!(
+        lines_unlike_stack(text, &parse(text, "", Syntax::Dotenv).unwrap()),
+        [1, 3, 5, 7]
+    );
+    let file = parse_stack(text, "").unwrap();
+    let values = file
+        .entries
+        .iter()
+        .map(|it| str::from_utf8(&it.value).unwrap());
+    assert!(values.eq(["\"one\"", "pier #9", "a=b#c", "''", "end "]));
+    assert!(lines_unlike_stack(text, &file).is_empty());
+}

@@ -37,18 +37,20 @@ pub(crate) struct ImportArgs {
     /// Check the file and show what would change, without changing anything
     #[arg(long)]
     dry_run: bool,
-    /// How the values are written
-    #[arg(long, value_enum, default_value_t)]
-    syntax: Syntax,
+    /// How the values are written [default: dotenv, with a warning for each line that stack reads differently]
+    #[arg(long, value_enum)]
+    syntax: Option<Syntax>,
     #[arg(long, value_enum, default_value_t, help = "Output format")]
     format: Format,
 }
 
-#[derive(Clone, Copy, Debug, Default, clap::ValueEnum)]
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
 enum Syntax {
     /// With quotes, escapes, and comments, as in Docker Compose
-    #[default]
+    #[value(alias = "compose")]
     Dotenv,
+    /// Everything after the = is the value, as in an env_file for `docker stack deploy`
+    Stack,
     /// Everything after the = is the value, and \n is a line break, as in `sops exec-env`
     Sops,
 }
@@ -109,16 +111,37 @@ fn read(args: &ImportArgs) -> Result<EnvFile, Failure> {
             .hint("specify a file, or pipe its contents to this command"));
     }
     let bytes = input::private_data(&args.file, ".env", env_file::MAX_FILE_BYTES)?;
-    let syntax = match args.syntax {
-        Syntax::Dotenv => env_file::Syntax::Dotenv,
-        Syntax::Sops => env_file::Syntax::Sops,
+    let parsed = match args.syntax {
+        None | Some(Syntax::Dotenv) => env_file::parse(&bytes, prefix, env_file::Syntax::Dotenv),
+        Some(Syntax::Sops) => env_file::parse(&bytes, prefix, env_file::Syntax::Sops),
+        Some(Syntax::Stack) => env_file::parse_stack(&bytes, prefix),
     };
-    env_file::parse(&bytes, prefix, syntax).map_err(|error| match error {
+    if let (Ok(file), None) = (&parsed, args.syntax) {
+        warn_about_syntax(&env_file::lines_unlike_stack(&bytes, file));
+    }
+    parsed.map_err(|error| match error {
         EnvFileError::Lines { .. } => {
             // A failure's message is limited to one line.
             output::note(error.to_string());
             Failure::usage("the file has invalid or ambiguous lines, so nothing was imported")
+                .hint("if this is an env_file for `docker stack deploy`, pass --syntax stack")
         }
         _ => Failure::usage(error.to_string()),
     })
+}
+
+fn warn_about_syntax(lines: &[usize]) {
+    for line in lines {
+        output::note(format!(
+            "warning: line {line}: `docker stack deploy` reads a different value, because it keeps \
+             quotes, comments, and spaces"
+        ));
+    }
+    if !lines.is_empty() {
+        output::note(
+            "These values were read as Docker Compose reads them. If your services got them from a \
+             stack's\nenv_file, import the file with --syntax stack. To hide this warning, pass \
+             --syntax dotenv.",
+        );
+    }
 }
