@@ -65,6 +65,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         "VaultSource",
         "SealingKey",
         "RetainedValue",
+        "HeldValue",
         "RefreshReport",
         "SuppliedData",
         "UnlockKeyRecord",
@@ -100,6 +101,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .boxed(".waxseal.objects.v1.Secret.origin")
         .boxed(".waxseal.objects.v1.Config.policy")
         .boxed(".waxseal.objects.v1.Actor.client")
+        .boxed(".waxseal.objects.v1.Node.unsaved_values")
         .skip_debug(secretive.map(|name| format!("waxseal.objects.v1.{name}")))
         .compile_fds(files)?;
     Ok(())

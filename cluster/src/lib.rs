@@ -33,51 +33,59 @@ pub use apply::{
     FirstManager, MAX_LIVE_CERTIFICATES, RestoredRoot, Successor, UNASKED_RENEWAL_SECS,
     bound_task_status,
 };
-pub use objects::cidr::{Cidr, CidrError};
-pub use objects::error_text::{chain_text, connection_error_text};
-pub use objects::ids::{new_id, random_id};
-pub use objects::image::ImageReference;
-pub use objects::names::{
-    config_name, hostname, network_name, node_name, secret_name, service_name, task_name,
+pub use objects::{
+    cidr::{Cidr, CidrError},
+    error_text::{chain_text, connection_error_text},
+    ids::{new_id, random_id},
+    image::ImageReference,
+    names::{config_name, hostname, network_name, node_name, secret_name, service_name, task_name},
+    nodes::{awaits_approval, awaits_own_engine},
+    references::{config_ids, is_final, observed_state, secret_ids},
+    text::{counted, is_safe_to_display},
+    timestamps::{date_time, timestamp},
 };
-pub use objects::nodes::{awaits_approval, awaits_own_engine};
-pub use objects::references::{config_ids, is_final, observed_state, secret_ids};
-pub use objects::text::{counted, is_safe_to_display};
-pub use objects::timestamps::{date_time, timestamp};
 pub use refusal::Refusal;
-pub use state::State;
-pub use state::certificates::{
-    CertificateStatus, Record, Revoked, SUPERSEDED_GRACE_SECS, SerialKey, serial_of,
+pub use state::{
+    State,
+    certificates::{
+        CertificateStatus, Record, Revoked, SUPERSEDED_GRACE_SECS, SerialKey, serial_of,
+    },
+    change::{Applied, Change, ChangeRecord},
+    credentials::MAX_REGISTRY_AUTH_BYTES,
+    defaults::{NewCluster, default_cluster_spec, new_cluster},
+    feature_level::{
+        ACCESS_LEVEL, FEATURE_LEVEL, GENERIC_LEVEL, IDENTITY_LEVEL, ISSUERS_LEVEL, NETWORKS_LEVEL,
+        PARTED_LEVEL, RECORDS_LEVEL, ROOTS_LEVEL, ROTATION_LEVEL, SAFE_SECRETS_LEVEL,
+        SERVICES_LEVEL, SOURCES_LEVEL, TEMPLATES_LEVEL, TRUST_LEVEL, UNLOCK_LEVEL,
+        feature_level_plugin, is_waxseal_node, reported_feature_level, runs_containers,
+    },
+    format::{
+        codec::{
+            COMMAND_FORMAT, CodecError, MAX_BATCH_BYTES, MAX_COMMAND_BYTES, decode_batch,
+            decode_command, encode_batch, encode_command, fits_in_batch,
+        },
+        snapshot::{FrozenState, Restorer, SNAPSHOT_FORMAT},
+    },
+    history::present_version,
+    lookup::Lookup,
+    meta::version_of,
+    secrecy::{
+        vault::{PlainVault, Vault},
+        wiped::Wiped,
+    },
 };
-pub use state::change::{Applied, Change, ChangeRecord};
-pub use state::credentials::MAX_REGISTRY_AUTH_BYTES;
-pub use state::defaults::{NewCluster, default_cluster_spec, new_cluster};
-pub use state::feature_level::{
-    ACCESS_LEVEL, FEATURE_LEVEL, GENERIC_LEVEL, IDENTITY_LEVEL, ISSUERS_LEVEL, NETWORKS_LEVEL,
-    PARTED_LEVEL, RECORDS_LEVEL, ROOTS_LEVEL, ROTATION_LEVEL, SERVICES_LEVEL, SOURCES_LEVEL,
-    TEMPLATES_LEVEL, TRUST_LEVEL, UNLOCK_LEVEL, feature_level_plugin, is_waxseal_node,
-    reported_feature_level, runs_containers,
-};
-pub use state::format::codec::{
-    COMMAND_FORMAT, CodecError, MAX_BATCH_BYTES, MAX_COMMAND_BYTES, decode_batch, decode_command,
-    encode_batch, encode_command, fits_in_batch,
-};
-pub use state::format::snapshot::{FrozenState, Restorer, SNAPSHOT_FORMAT};
-pub use state::history::present_version;
-pub use state::lookup::Lookup;
-pub use state::meta::version_of;
-pub use state::secrecy::vault::{PlainVault, Vault};
-pub use state::secrecy::wiped::Wiped;
-pub use trust::external_ca::{signer_urls, url_without_credentials};
-pub use trust::join_tokens::{
-    LimitedTokenStatus, MAX_LIMITED_TOKENS, MAX_TOKEN_CIDRS, MAX_TOKEN_TTL_SECS, MAX_TOKEN_USES,
-    RESERVATION_SECS, TokenRefusal,
-};
-pub use trust::root::{
-    COMPROMISED_TIMEOUT, MAX_PAST_ROOTS, Renewed, RotationOptions, TokenSecrets, abort_rotation,
-    change_issuer, close_issuers, closing_time, extends_root, finish_rotation, is_closed_issuer,
-    issuer_rules, local_authority, replace_root, requires_certificate_record, root_validity,
-    signing_certificate, signing_issuer, signing_root, start_rotation,
+pub use trust::{
+    external_ca::{signer_urls, url_without_credentials},
+    join_tokens::{
+        LimitedTokenStatus, MAX_LIMITED_TOKENS, MAX_TOKEN_CIDRS, MAX_TOKEN_TTL_SECS,
+        MAX_TOKEN_USES, RESERVATION_SECS, TokenRefusal,
+    },
+    root::{
+        COMPROMISED_TIMEOUT, MAX_PAST_ROOTS, Renewed, RotationOptions, TokenSecrets,
+        abort_rotation, change_issuer, close_issuers, closing_time, extends_root, finish_rotation,
+        is_closed_issuer, issuer_rules, local_authority, replace_root, requires_certificate_record,
+        root_validity, signing_certificate, signing_issuer, signing_root, start_rotation,
+    },
 };
 pub use validate::{
     validate_annotations, validate_cluster_spec, validate_config_spec, validate_network_spec,

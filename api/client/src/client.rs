@@ -21,9 +21,9 @@ use tokio::{
     net::UnixStream,
     time::timeout,
 };
+use waxseal_api_types::ProblemDetails;
 
 use crate::{error::Error, reason, socket::Socket, tls};
-use waxseal_api_types::ProblemDetails;
 
 /// Connection timeout. A socket accepts immediately unless its daemon is hung.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -163,10 +163,14 @@ impl Client {
         &self,
         path: &str,
         body: &B,
-    ) -> Result<Incoming, Error> {
-        let body = Some(json(body)?);
-        self.checked_body(self.send(Method::POST, path, body, None).await?)
-            .await
+    ) -> Result<(http::HeaderMap, Incoming), Error> {
+        let response = self
+            .send(Method::POST, path, Some(json(body)?), None)
+            .await?;
+        Ok((
+            response.headers().clone(),
+            self.checked_body(response).await?,
+        ))
     }
 
     async fn checked_body(&self, response: http::Response<Incoming>) -> Result<Incoming, Error> {

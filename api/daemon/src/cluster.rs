@@ -24,7 +24,7 @@ use waxseal_cluster::{
         Actor, Cluster as ClusterObject, ContainerSpec, HeldIdentity, RefreshReport, UpdateCluster,
         VaultSource, command::Op,
     },
-    sources::Fetch,
+    sources::{Fetch, RefreshOptions},
     timestamp,
     trust::unlock_key,
 };
@@ -308,13 +308,13 @@ impl Store for DaemonCluster {
         &self,
         mut actor: Actor,
         ids: Vec<String>,
-        force: bool,
+        options: RefreshOptions,
     ) -> Result<Vec<RefreshReport>, ClusterError> {
         let manager = self.0.manager()?;
         if let Some(client) = &mut actor.client {
             manager.node_id().clone_into(&mut client.node_id);
         }
-        let reports = manager.refresh_secrets(actor, ids, force).await;
+        let reports = manager.refresh_secrets(actor, ids, options).await;
         reports.ok_or(ClusterError::NoLeader)
     }
 

@@ -13,10 +13,9 @@ use waxseal_cluster::{
     objects::{
         Actor, Cluster as ClusterObject, HeldIdentity, RefreshReport, VaultSource, command::Op,
     },
-    sources::Fetch,
+    sources::{Fetch, RefreshOptions, StoredValue},
 };
 use waxseal_sources::FetchError;
-use zeroize::Zeroizing;
 
 use super::error::ClusterError;
 
@@ -25,7 +24,7 @@ use super::error::ClusterError;
 pub type StateReader<'a> = &'a mut (dyn FnMut(&State) + Send);
 
 /// A source's response to a read.
-pub type Fetched = Result<Zeroizing<Vec<u8>>, FetchError>;
+pub type Fetched = Result<StoredValue, FetchError>;
 
 /// Reads and changes the replicated state through this node's manager.
 #[async_trait]
@@ -72,7 +71,7 @@ pub trait Store: Send + Sync {
         &self,
         actor: Actor,
         ids: Vec<String>,
-        force: bool,
+        options: RefreshOptions,
     ) -> Result<Vec<RefreshReport>, ClusterError>;
     /// Returns the `wanted` audit records from the file that holds the record with the given
     /// sequence number. By default, a store has no files.

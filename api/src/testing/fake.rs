@@ -21,7 +21,7 @@ use waxseal_cluster::{
         command::Op,
     },
     plan::new_ingress,
-    sources::Fetch,
+    sources::{Fetch, RefreshOptions},
     timestamp,
 };
 use zeroize::Zeroizing;
@@ -686,7 +686,7 @@ impl Store for FakeCluster {
                 detail: "its standard error".into(),
                 is_unavailable: false,
             }),
-            _ => Ok(fetch.reference.clone().into_bytes().into()),
+            _ => Ok(zeroize::Zeroizing::new(fetch.reference.clone().into_bytes()).into()),
         })
     }
 
@@ -694,7 +694,7 @@ impl Store for FakeCluster {
         &self,
         _: Actor,
         _: Vec<String>,
-        _: bool,
+        _: RefreshOptions,
     ) -> Result<Vec<objects::RefreshReport>, ClusterError> {
         Ok(Vec::new())
     }

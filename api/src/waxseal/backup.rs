@@ -41,7 +41,7 @@ use crate::{
     cluster::{RestoreRequest, RestoreSource},
     http::{
         error::{ApiError, Problem},
-        extract::{Caller, Json},
+        extract::{Caller, Json, Params},
         respond,
         routes::{Permission, Routes, doc},
         state::ApiState,
@@ -75,7 +75,9 @@ pub(crate) fn routes() -> Routes {
         .post(
             "/waxseal/v1/backup/stored",
             Permission::Admin,
-            doc("Record that a backup was stored completely").empty(),
+            doc("Record that a backup was stored completely")
+                .query(&["state_version"])
+                .empty(),
             record,
         )
         .post(
@@ -90,6 +92,7 @@ pub(crate) fn routes() -> Routes {
 struct Source {
     head: BackupHead,
     state: FrozenState,
+    state_version: u64,
     unlock_key: Option<Zeroizing<Vec<u8>>>,
 }
 
@@ -128,6 +131,7 @@ async fn create(
                 },
                 unlock_key: key.map(|key| Zeroizing::new(key.key.clone())),
                 state: state.freeze(),
+                state_version: state.version(),
             }
         })
         .await?;
@@ -178,12 +182,20 @@ async fn create(
     let mut response = Response::new(Body::from_stream(ReceiverStream::new(parts)));
     let kind = HeaderValue::from_static("application/octet-stream");
     response.headers_mut().insert(CONTENT_TYPE, kind);
+    response
+        .headers_mut()
+        .insert("waxseal-state-version", source.state_version.into());
     Ok(response)
 }
 
 /// Records a stored backup. Only the client can confirm that the backup reached its disk.
-async fn record(State(api): State<ApiState>, Caller(actor): Caller) -> Result<Response, Problem> {
-    api.propose(actor, Op::RecordBackup(RecordBackup {}))
+async fn record(
+    State(api): State<ApiState>,
+    Caller(actor): Caller,
+    params: Params,
+) -> Result<Response, Problem> {
+    let state_version = match params.text("state_version") { "" => 0, text => text.parse().map_err(|_| ApiError::bad_request("invalid state_version; use the number in the backup's Waxseal-State-Version header"))? };
+    api.propose(actor, Op::RecordBackup(RecordBackup { state_version }))
         .await?;
     Ok(respond::empty(StatusCode::OK))
 }

@@ -9,11 +9,13 @@ use axum::{extract::State, response::Response};
 use http::StatusCode;
 use waxseal_api_types::nodes::{
     Approval, Approvals, ApproveRequest, PossibleClone, ReturnWindowRequest, ReturningNode,
-    Returns, Waiting,
+    Returns, UnsavedValue, Waiting,
 };
 use waxseal_cluster::{
     awaits_approval, hostname,
-    objects::{ApproveRestored, ApproveReturn, Node, SetReturnWindow, command::Op},
+    objects::{
+        ApproveRestored, ApproveReturn, Node, SetReturnWindow, SetUnsavedValues, command::Op,
+    },
     timestamp,
     trust::reclaim,
 };
@@ -70,7 +72,18 @@ async fn list(State(api): State<ApiState>) -> Result<Response, Problem> {
                 window_secs: window.unwrap_or(reclaim::DEFAULT_RETURN_WINDOW).as_secs(),
                 nodes: state
                     .nodes()
-                    .filter_map(|node| rejoining_node(node, &now))
+                    .filter_map(|node| rejoining_node(state, node, &now))
+                    .collect(),
+                reconnecting: state
+                    .nodes()
+                    .filter(|it| {
+                        !awaits_approval(it)
+                            && it
+                                .unsaved_values
+                                .as_ref()
+                                .is_some_and(|it| it.values.is_empty())
+                    })
+                    .map(|it| it.id.clone())
                     .collect(),
             }
         })
@@ -78,7 +91,11 @@ async fn list(State(api): State<ApiState>) -> Result<Response, Problem> {
     Ok(respond::ok(&listed)?)
 }
 
-fn rejoining_node(node: &Node, now: &prost_types::Timestamp) -> Option<ReturningNode> {
+fn rejoining_node(
+    state: &waxseal_cluster::State,
+    node: &Node,
+    now: &prost_types::Timestamp,
+) -> Option<ReturningNode> {
     let waiting = reclaim::pending_return(node, now).map(|pending| Waiting {
         key: hex(&pending.public_key_digest),
         addr: pending.addr.clone(),
@@ -95,13 +112,26 @@ fn rejoining_node(node: &Node, now: &prost_types::Timestamp) -> Option<Returning
         replaced: Some(!reclaim::may_rejoin_with(node, &clone.serial)),
     });
     let restored = awaits_approval(node);
-    let shown = waiting.is_some() || possible_clone.is_some() || restored;
+    let shown = waiting.is_some()
+        || possible_clone.is_some()
+        || restored
+        || !node.values_at_risk().is_empty();
+    let unsaved = node.values_at_risk().iter().map(|it| UnsavedValue {
+        secret: it.secret_name.clone(),
+        secret_exists: state.secret_named(&it.secret_name).is_some(),
+        stack: it.stack.clone(),
+        task: it.task_name.clone(),
+        path: it.path.clone(),
+        pid: it.pid,
+        version: it.version,
+    });
     shown.then(|| ReturningNode {
         node_id: node.id.clone(),
         hostname: hostname(node).to_owned(),
         waiting,
         possible_clone,
         restored,
+        unsaved_values: unsaved.collect(),
     })
 }
 
@@ -139,7 +169,20 @@ async fn approve(
     let readmit = Op::ApproveRestored(ApproveRestored {
         node_ids: vec![node.id.clone()],
     });
-    if awaits_approval(&node) && pending.is_none() {
+    let discard = async || {
+        if body.discard_generated {
+            let op = SetUnsavedValues {
+                node_ids: vec![node.id.clone()],
+                values: Vec::new(),
+            };
+            api.propose(actor.clone(), Op::SetUnsavedValues(op)).await?;
+        }
+        Ok::<_, ApiError>(())
+    };
+    let is_held = !node.values_at_risk().is_empty()
+        || body.discard_generated && node.unsaved_values.is_some();
+    if (awaits_approval(&node) || is_held) && pending.is_none() {
+        discard().await?;
         api.propose(actor, readmit).await?;
         let status = node.status.as_ref();
         let approved = Approval {
@@ -168,6 +211,7 @@ async fn approve(
         ))
         .into());
     }
+    discard().await?;
     if awaits_approval(&node) {
         api.propose(actor.clone(), readmit).await?;
     }

@@ -12,6 +12,9 @@ pub struct Returns {
     /// How long after its certificate expires a node can rejoin without approval.
     pub window_secs: u64,
     pub nodes: Vec<ReturningNode>,
+    /// IDs of the nodes that were approved after a restore, but haven't contacted the managers yet.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub reconnecting: Vec<String>,
 }
 
 /// A node that is waiting for approval or may have been cloned.
@@ -24,6 +27,27 @@ pub struct ReturningNode {
     pub possible_clone: Option<PossibleClone>,
     /// True if the node needs approval because its record was restored from a backup.
     pub restored: bool,
+    /// The generated values that must be saved or discarded before the node can rejoin.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unsaved_values: Vec<UnsavedValue>,
+}
+
+/// A value that was generated after the restored backup, and that only a running task has.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct UnsavedValue {
+    pub secret: String,
+    pub version: u64,
+    /// True if the cluster has a secret with this name.
+    pub secret_exists: bool,
+    /// The stack that the secret belongs to, or empty.
+    pub stack: String,
+    /// The task's name, which is also its container's name.
+    pub task: String,
+    /// The file's path inside the task.
+    pub path: String,
+    /// The process ID of a native task, or 0 for a container.
+    pub pid: u32,
 }
 
 /// A node's request to rejoin.
@@ -68,6 +92,9 @@ pub struct ReturnWindowRequest {
 pub struct ApproveRequest {
     /// The key digest from `/waxseal/v1/returns`, or a prefix. An empty string accepts any key.
     pub key: String,
+    /// Lets the node rejoin after a restore even if that erases the only copy of a generated value.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub discard_generated: bool,
 }
 
 /// A node that may now rejoin.

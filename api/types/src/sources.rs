@@ -147,6 +147,9 @@ pub struct RefreshRequest {
     pub names: Vec<String>,
     /// Use the store's value even if it hasn't changed, which undoes a rollback or manual update.
     pub force: bool,
+    /// Accept a value that is older than one that was read before, as after a restore of the store.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub accept_older: bool,
 }
 
 /// The result of refreshing or importing one secret.
@@ -187,6 +190,9 @@ pub struct ImportedSecret {
 pub struct PurgeRequest {
     /// The name of a secret or retained value, or the ID of a secret.
     pub name: String,
+    /// Erases only the retained value, and keeps a secret that has the same name.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub retained_only: bool,
 }
 
 /// The public keys for sealing files and for verifying the cluster's logins.

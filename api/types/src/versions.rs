@@ -10,6 +10,17 @@ use crate::{Base64, DateTime};
 #[serde(default, deny_unknown_fields)]
 pub struct VersionsRequest {
     pub changes: Vec<VersionUpdate>,
+    /// Tries the new data on one task of each service first, and rolls it back if a task fails.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub safe: bool,
+}
+
+/// How the cluster rolls out new versions of secrets and configs by default.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct SecretRollout {
+    /// True for safe rollouts, and false if all tasks get a new version immediately.
+    pub safe: Option<bool>,
 }
 
 /// A single change. Exactly one of `data`, `rollback`, `keep`, and `generate` must be set.
@@ -53,6 +64,10 @@ pub struct Versions {
     pub versions: Vec<StoredVersion>,
     /// The unfinished tasks that use the object.
     pub tasks: Vec<TaskVersion>,
+    /// How a task failed soon after it got the current version, or empty if none did.
+    pub failure: String,
+    /// The number of failed tasks that are about to be restarted with the current version.
+    pub restarting: usize,
 }
 
 /// One version of a secret or config.
@@ -69,6 +84,10 @@ pub struct StoredVersion {
     pub tasks: usize,
     /// The reason that this version was rejected, or empty if it wasn't.
     pub problem: String,
+    /// True if the version was created with a safe rollout.
+    pub safe: bool,
+    /// True if the secret's store has invalidated this value.
+    pub invalidated: bool,
 }
 
 /// The version of a secret or config that one task has.
@@ -92,6 +111,10 @@ pub struct TaskVersion {
     pub problem: String,
     /// True if the task has newer data than the managers, which it keeps until an operator acts.
     pub newer: bool,
+    /// Present while the task is watched for a failure: the seconds left in its monitoring period, or
+    /// 0 if the managers are waiting to hear from its node.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub monitoring_secs: Option<u64>,
 }
 
 /// How many of a secret's unfinished tasks have its current version.

@@ -116,6 +116,12 @@ pub enum WarningCode {
     SecretRefreshFailing,
     /// A manager's configuration doesn't name a program for an `exec` source.
     SourceProgramMissing,
+    /// No backup contains a value that the cluster generated.
+    GeneratedValueWithoutBackup,
+    /// A task keeps a value that its store has invalidated, and won't get the new one automatically.
+    TaskHasInvalidValue,
+    /// A task failed with a source's latest value, so the secret was rolled back.
+    SecretRolledBack,
     /// The cluster has exactly two managers, so losing either one loses the quorum.
     TwoManagers,
     /// A newer daemon sent a code that this client doesn't know.
@@ -203,6 +209,12 @@ mod tests {
         (WarningCode::IdentitiesNeedUnlock, "identities_need_unlock"),
         (WarningCode::SecretRefreshFailing, "secret_refresh_failing"),
         (WarningCode::SourceProgramMissing, "source_program_missing"),
+        (
+            WarningCode::GeneratedValueWithoutBackup,
+            "generated_value_without_backup",
+        ),
+        (WarningCode::TaskHasInvalidValue, "task_has_invalid_value"),
+        (WarningCode::SecretRolledBack, "secret_rolled_back"),
         (WarningCode::TwoManagers, "two_managers"),
         (WarningCode::Unknown, "unknown"),
     ];

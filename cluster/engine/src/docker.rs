@@ -13,6 +13,7 @@ use hyper_util::rt::TokioIo;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::{net::UnixStream, time::timeout};
 use tokio_util::task::AbortOnDropHandle;
+use waxseal_cluster::objects::HealthConfig;
 
 /// Response timeout. The engine stops waiting for a join after 20 s and continues it in the
 /// background, and a leave waits for containers to stop.
@@ -136,6 +137,8 @@ pub enum ContainerState {
         pid: u32,
         /// The start time, as formatted by the engine.
         started_at: String,
+        /// How long its health check can take to fail, in milliseconds, or 0 if it has none.
+        health_check_millis: u64,
     },
     /// All of the container's processes are frozen.
     Paused,
@@ -147,6 +150,38 @@ pub enum ContainerState {
 #[serde(rename_all = "PascalCase", default)]
 struct Inspected {
     state: InspectedState,
+    config: InspectedConfig,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct InspectedConfig {
+    healthcheck: Option<InspectedCheck>,
+}
+
+/// A health check after the engine has merged it with the image's. Times are in nanoseconds.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct InspectedCheck {
+    test: Option<Vec<String>>,
+    interval: u64,
+    timeout: u64,
+    retries: i32,
+}
+
+impl InspectedCheck {
+    fn millis_to_fail(self) -> Option<u64> {
+        let [interval, timeout] =
+            [self.interval, self.timeout].map(|it| Duration::from_nanos(it).try_into().ok());
+        let check = HealthConfig {
+            test: self.test?,
+            interval,
+            timeout,
+            retries: self.retries,
+            ..HealthConfig::default()
+        };
+        check.time_to_fail().whole_milliseconds().try_into().ok()
+    }
 }
 
 #[derive(Default, Deserialize)]
@@ -204,10 +239,10 @@ impl DockerSocket {
 
     pub(crate) async fn container_state(&self, id: &str) -> Result<ContainerState, DockerError> {
         let path = format!("/containers/{id}/json");
-        let state = match self.call(Method::GET, &path, Bytes::new()).await {
-            Ok(body) => self.parse::<Inspected>(&body)?.state,
+        let Inspected { state, config } = match self.call(Method::GET, &path, Bytes::new()).await {
+            Ok(body) => self.parse::<Inspected>(&body)?,
             // The container was removed in the meantime.
-            Err(DockerError::Refused { .. }) => InspectedState::default(),
+            Err(DockerError::Refused { .. }) => Inspected::default(),
             Err(error) => return Err(error),
         };
         Ok(match state {
@@ -217,7 +252,14 @@ impl DockerSocket {
                 pid,
                 started_at,
                 ..
-            } => ContainerState::Running { pid, started_at },
+            } => ContainerState::Running {
+                pid,
+                started_at,
+                health_check_millis: config
+                    .healthcheck
+                    .and_then(InspectedCheck::millis_to_fail)
+                    .unwrap_or(0),
+            },
             InspectedState { .. } => ContainerState::Stopped,
         })
     }

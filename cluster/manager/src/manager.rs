@@ -15,7 +15,7 @@ use waxseal_ca::LiveTls;
 use waxseal_cluster::{
     Applied, State,
     objects::{Actor, HeldIdentity, RefreshReport, command::Op},
-    sources::Fetch,
+    sources::{Fetch, RefreshOptions, StoredValue},
     trust::history,
 };
 use waxseal_sources::FetchError;
@@ -24,7 +24,6 @@ use waxseal_wire::{
     swarmkit::{LogSelector, LogSubscriptionOptions},
     waxseal::RefreshSecretsRequest,
 };
-use zeroize::Zeroizing;
 
 use crate::{
     ca::{ExternalConfigError, ExternalSigner, OwnCertificate, OwnNode, certify_temporarily},
@@ -203,7 +202,7 @@ impl Manager {
     ///
     /// # Errors
     /// See [`FetchError`].
-    pub async fn fetch_secret(&self, fetch: &Fetch) -> Result<Zeroizing<Vec<u8>>, FetchError> {
+    pub async fn fetch_secret(&self, fetch: &Fetch) -> Result<StoredValue, FetchError> {
         self.core.stores.fetch_one(&self.core, fetch).await
     }
 
@@ -213,12 +212,13 @@ impl Manager {
         &self,
         actor: Actor,
         secret_ids: Vec<String>,
-        force: bool,
+        options: RefreshOptions,
     ) -> Option<Vec<RefreshReport>> {
         let request = RefreshSecretsRequest {
             incarnation: 0,
             secret_ids,
-            force,
+            force: options.force,
+            accept_older: options.accept_older,
             actor: Some(actor),
         };
         match self.slot.leading() {

@@ -5,7 +5,7 @@ use prost_types::Timestamp;
 use super::effect::Effect;
 use crate::{
     Refusal,
-    objects::Cluster,
+    objects::{Cluster, RecordBackup},
     state::{State, feature_level::LAST_BACKUP_LEVEL, meta::Stamp},
 };
 
@@ -19,10 +19,21 @@ impl State {
             .or_else(|| cluster.restoration?.backup_at)
     }
 
-    pub(super) fn record_backup(&mut self, stamp: &Stamp) -> Result<Effect, Refusal> {
+    pub(super) fn record_backup(
+        &mut self,
+        op: RecordBackup,
+        stamp: &Stamp,
+    ) -> Result<Effect, Refusal> {
         self.require_level(LAST_BACKUP_LEVEL, "recording the time of a backup")?;
         let mut new = Cluster::clone(self.cluster.as_deref().ok_or(Refusal::Stale)?);
         new.last_backup_at = Some(stamp.time);
+        if self.has_safe_secrets() {
+            let stored = match op.state_version {
+                0 => stamp.version,
+                version => version.min(stamp.version),
+            };
+            new.backup_version = new.backup_version.max(stored);
+        }
         Ok(self.set_cluster(new).into())
     }
 }
@@ -42,7 +53,7 @@ mod tests {
         let mut cluster = Cluster::clone(state.cluster().unwrap());
         cluster.feature_level = LAST_BACKUP_LEVEL - 1;
         state.set_cluster(cluster);
-        assert!(run(&mut state, Op::RecordBackup(RecordBackup {})).is_err());
+        assert!(run(&mut state, Op::RecordBackup(RecordBackup::default())).is_err());
         assert_eq!(state.last_backup_at(), None);
     }
 
@@ -50,7 +61,7 @@ mod tests {
     fn a_backup_and_a_concurrent_settings_update_both_take_effect() {
         let mut state = bootstrapped();
         let read = Cluster::clone(state.cluster().unwrap());
-        run(&mut state, Op::RecordBackup(RecordBackup {})).unwrap();
+        run(&mut state, Op::RecordBackup(RecordBackup::default())).unwrap();
         let update = UpdateCluster {
             expected_version: version_of(read.meta.as_ref()),
             cluster: Some(read),

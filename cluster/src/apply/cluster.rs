@@ -54,6 +54,8 @@ impl State {
         new.network_mtu = old.network_mtu;
         new.restoration = old.restoration;
         new.last_backup_at = old.last_backup_at;
+        new.backup_version = old.backup_version;
+        new.safe_rollouts = old.safe_rollouts;
         new.history_gap = old.history_gap;
         new.takeover.clone_from(&old.takeover);
         new.trust_history = history::after_change(old, &new);

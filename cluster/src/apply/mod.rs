@@ -17,6 +17,7 @@ mod payload;
 #[cfg(test)]
 mod properties;
 mod restored;
+mod rollout;
 mod service;
 mod takeover;
 mod task;
@@ -27,7 +28,6 @@ pub use restored::{FirstManager, RestoredRoot};
 pub use takeover::Successor;
 pub use task::bound_task_status;
 pub use trust::records::{MAX_LIVE_CERTIFICATES, UNASKED_RENEWAL_SECS};
-
 use waxseal_secrets::Kind;
 
 use crate::{
@@ -151,7 +151,10 @@ impl State {
             Op::ApproveRestored(op) => self.approve_restored(&op, stamp),
             Op::GiveBack(op) => self.give_back(op),
             Op::FinishTakeover(_) => self.finish_takeover(),
-            Op::RecordBackup(_) => self.record_backup(stamp),
+            Op::RecordBackup(op) => self.record_backup(op, stamp),
+            Op::SetSecretRollout(op) => self.set_secret_rollout(op),
+            Op::EndTrials(op) => self.end_trials(&op),
+            Op::SetUnsavedValues(op) => Ok(self.set_unsaved_values(&op, stamp)),
             Op::ChangeVersions(op) => self.change_versions(op, &author, stamp),
             Op::OrderVersions(op) => Ok(self.order_versions(op, stamp)),
             Op::NoteUnlockShares(op) => self.record_unlock_shares(&op, stamp),

@@ -251,10 +251,7 @@ fn restored(state: &State) -> State {
 fn check_invariants(state: &State) -> Result<(), TestCaseError> {
     let mut used: BTreeSet<&str> = BTreeSet::new();
     for service in state.services() {
-        for spec in [&service.spec, &service.previous_spec]
-            .into_iter()
-            .flatten()
-        {
+        if let Some(spec) = &service.spec {
             let task = spec.task.as_deref();
             used.extend(task.into_iter().flat_map(references::secret_ids));
         }
@@ -263,8 +260,6 @@ fn check_invariants(state: &State) -> Result<(), TestCaseError> {
         .tasks()
         .filter(|task| !references::is_final(task) && task.desired_state() < TaskState::Remove)
     {
-        let spec = task.spec.as_deref();
-        used.extend(spec.into_iter().flat_map(references::secret_ids));
         let placed = task.node_id.is_empty() || state.node(&task.node_id).is_some();
         prop_assert!(placed, "task {} is on a node that is gone", task.id);
     }

@@ -12,17 +12,19 @@ use waxseal_ca::rotation::NewRoot;
 
 use super::effect::Effect;
 use crate::{
-    Refusal, TRUST_LEVEL,
+    Refusal, TRUST_LEVEL, is_waxseal_node,
     objects::{
         ApproveRestored, Availability, Cluster, JoinTokens, Node, NodeRole, NodeState, NodeStatus,
-        Restoration, RestoredNode, RootCa, UnlockKeyRecord,
+        Restoration, RestoredNode, RootCa, SetUnsavedValues, UnlockKeyRecord,
         names::hostname,
         nodes::{is_manager, is_uncertified},
     },
     reported_feature_level,
     state::{State, meta::Stamp},
-    trust::root::{RotationOptions, start_rotation},
-    trust::{history, root::replace_unusable_root},
+    trust::{
+        history,
+        root::{RotationOptions, replace_unusable_root, start_rotation},
+    },
 };
 
 /// How far object versions skip ahead after a restore, so that no version is reused.
@@ -116,6 +118,9 @@ impl State {
             backup_at: first.backup_at,
         });
         cluster.last_backup_at = None;
+        if self.has_safe_secrets() {
+            cluster.backup_version = stamp.version;
+        }
         if let Some(takeover) = &mut cluster.takeover {
             takeover.returning.clear();
             takeover.first_to_return.clear();
@@ -167,6 +172,19 @@ impl State {
         own.availability = common.availability;
     }
 
+    pub(super) fn set_unsaved_values(&mut self, op: &SetUnsavedValues, stamp: &Stamp) -> Effect {
+        let ids: BTreeSet<_> = op.node_ids.iter().collect();
+        self.change_nodes(ids, stamp, |node| {
+            if !node.values_at_risk().is_empty() && op.values.is_empty() {
+                // The node's time to reconnect starts now.
+                node.restored.get_or_insert_default().approved_at = Some(stamp.time);
+            }
+            node.unsaved_values.as_mut()?.values.clone_from(&op.values);
+            node.unsaved_values.take_if(|it| it.values.is_empty());
+            Some(())
+        })
+    }
+
     /// Readmits nodes whose records were restored from a backup.
     pub(super) fn approve_restored(
         &mut self,
@@ -201,6 +219,7 @@ fn restored_node(known: &Arc<Node>, waits: Option<RestoredNode>, stamp: &Stamp) 
         addr,
     });
     node.restored = waits;
+    node.unsaved_values = is_waxseal_node(known).then(Box::default);
     node.state_since = Some(stamp.time);
     node.meta = stamp.updated(known.meta.as_ref());
     node.engine_move = None;

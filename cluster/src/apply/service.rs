@@ -90,6 +90,14 @@ impl State {
         }
         let is_new_spec = is_replaced || op.rollback;
         if let Some(spec) = &new.spec {
+            if op.rollback
+                && let Err(missing) = self.check_references(spec)
+            {
+                return Err(Refusal::invalid(format!(
+                    "{missing}; the service can't return to its previous spec, so change it with \
+                     `docker service update` instead"
+                )));
+            }
             if is_new_spec {
                 self.check_service_rules(spec)?;
             }
@@ -171,7 +179,7 @@ impl State {
     }
 
     /// Checks that every referenced secret and config exists with the given ID *and* name.
-    fn check_references(&self, spec: &ServiceSpec) -> Result<(), Refusal> {
+    pub(crate) fn check_references(&self, spec: &ServiceSpec) -> Result<(), Refusal> {
         let Some(container) = spec.task.as_ref().and_then(|task| task.container.as_ref()) else {
             return Ok(());
         };

@@ -8,9 +8,9 @@ use super::effect::Effect;
 use crate::{
     Refusal, Wiped,
     objects::{
-        Annotations, ChangeVersions, OrderVersions, SuppliedData, VersionChange, VersionHistory,
-        VersionRecord, names::secret_name, references, timestamps::later,
-        version_change::Change as Wanted,
+        Annotations, ChangeVersions, OrderVersions, Secret, StoreRevision, SuppliedData,
+        VersionChange, VersionHistory, VersionRecord, names::secret_name, references,
+        timestamps::later, version_change::Change as Wanted, version_record::Rollout,
     },
     state::{
         State,
@@ -35,6 +35,10 @@ struct Step {
     data: Option<Wiped>,
     /// The data that the object's origin supplied, which is remembered as a digest.
     supplied: Option<Wiped>,
+    /// The store's revision of that data, if it differs from the recorded one.
+    revision: Option<StoreRevision>,
+    /// How a new version is rolled out.
+    rollout: Rollout,
 }
 
 /// A validated file from `docker stack deploy`.
@@ -145,6 +149,8 @@ impl State {
             object_id,
             data: None,
             supplied: None,
+            revision: None,
+            rollout: self.default_rollout(),
         })
     }
 
@@ -159,6 +165,9 @@ impl State {
         if change.expected != 0 && change.expected != present {
             return Err(Refusal::Stale);
         }
+        if change.safe {
+            step.rollout = Rollout::Safe;
+        }
         match change.change.ok_or(Refusal::missing("change"))? {
             Wanted::Data(data) => self.choose_data(&mut step, Wiped::new(data), author, stamp)?,
             Wanted::Supplied(supplied) => self.supply_data(&mut step, supplied, author, stamp)?,
@@ -172,10 +181,20 @@ impl State {
             }
             Wanted::Retry(version) => {
                 self.require_level(VERSION_HISTORY_LEVEL, "retrying a deployed version")?;
-                step.history.version(version).ok_or(Refusal::Stale)?;
+                let rollout = step
+                    .history
+                    .version(version)
+                    .ok_or(Refusal::Stale)?
+                    .rollout();
                 self.make_current(&mut step.history, version, stamp);
+                self.start_rollout((step.kind, &step.object_id), &mut step.history, rollout);
             }
-            Wanted::Keep(keep) => self.trim(&mut step, usize::try_from(keep).unwrap_or(usize::MAX)),
+            Wanted::Keep(keep) => {
+                let surplus = self.surplus(&step, usize::try_from(keep).unwrap_or(usize::MAX));
+                step.history
+                    .versions
+                    .retain(|it| !surplus.contains(&it.number));
+            }
         }
         Ok(step)
     }
@@ -216,23 +235,34 @@ impl State {
         let origin = secret.origin.as_deref().ok_or(Refusal::Stale)?;
         self.check_origin(secret_name(secret), origin)?;
         step.supplied = Some(data.clone());
+        step.revision = self.revision_to_record(origin, supplied.revision.as_ref());
+        let is_new = self.compare_supplied(kind, &secret.id, &data) != Supplied::Unchanged;
         if supplied.force {
-            return self.choose_data(step, data, author, stamp);
+            self.choose_data(step, data, author, stamp)?;
+        } else if is_new && !self.is_current_data(kind, &secret.id, &data) {
+            // This isn't an operator's decision. After a restore, a task may have the only copy of
+            // an emergency update.
+            self.add_version(step, data, false, author, stamp)?;
         }
-        if self.compare_supplied(kind, &secret.id, &data) == Supplied::Unchanged
-            || self.is_current_data(kind, &secret.id, &data)
+        let history = &mut step.history;
+        if supplied.invalidates_earlier
+            && self.has_safe_secrets()
+            && (is_new || supplied.force)
+            && history.present > history.valid_from.max(FIRST_VERSION)
         {
-            return Ok(());
+            // No other value works, so there is nothing to try first or to preserve.
+            history.valid_from = history.present;
+            history.accept(history.present, Some(stamp.time));
+            self.start_rollout((kind, &secret.id), history, Rollout::Immediate);
+            self.record_decision(history, stamp);
         }
-        // This isn't an operator's decision. After a restore, a task may have the only copy of an
-        // emergency update.
-        self.add_version(step, data, false, author, stamp)
+        Ok(())
     }
 
     /// Stores a step and the digest of the data that was supplied for it.
     fn store_supplied(
         &mut self,
-        step: Step,
+        mut step: Step,
         data: &[u8],
         digest_key: &[u8],
         stamp: &Stamp,
@@ -240,11 +270,18 @@ impl State {
         let (kind, id) = (step.kind, step.object_id.clone());
         let is_new = self.compare_supplied(kind, &id, data) != Supplied::Unchanged;
         self.record_supplied(kind, &id, data, digest_key);
+        let revised = step.revision.take().and_then(|revision| {
+            let mut secret = Secret::clone(self.secret(&id)?);
+            secret.origin.as_mut()?.revision = Some(revision);
+            Some(self.set_secret(secret, None))
+        });
+        let is_new = is_new || revised.is_some();
         let stored = self.store_step(step, digest_key, stamp);
         if stored.is_some() || !is_new {
             return stored;
         }
-        // Only the digest changed. A new object version makes slower fetches of older data stale.
+        // Only the digest or the revision changed. A new object version makes slower fetches of
+        // older data stale.
         self.edit_payload((kind, &id), None, stamp, |_, _| ())
     }
 
@@ -268,7 +305,17 @@ impl State {
             ..VersionRecord::default()
         });
         self.make_current(&mut step.history, number, stamp);
-        self.trim(step, KEPT_VERSIONS);
+        self.start_rollout((kind, &step.object_id), &mut step.history, step.rollout);
+        let mut surplus = self.surplus(step, KEPT_VERSIONS);
+        if let Some(secret) = self
+            .secret(&step.object_id)
+            .filter(|_| kind == Kind::Secret)
+        {
+            self.spare_generated(secret, &mut step.history, &mut surplus, stamp.time);
+        }
+        step.history
+            .versions
+            .retain(|it| !surplus.contains(&it.number));
         if step.history.versions.len() > MAX_VERSIONS {
             return Err(Refusal::precondition(format!(
                 "tasks still hold {} earlier versions of this {kind}; update their services with \
@@ -301,6 +348,12 @@ impl State {
                  list its versions, and choose one with --to"
             ))
         })?;
+        if version == 0 && target < history.valid_from {
+            return Err(Refusal::precondition(format!(
+                "the store has invalidated version {target}, so it no longer works; to restore it \
+                 anyway, pass --to {target}"
+            )));
+        }
         if target == present && !is_recorded {
             return Ok(());
         }
@@ -312,6 +365,13 @@ impl State {
         self.make_current(history, target, stamp);
         if problem.is_empty() {
             self.record_decision(history, stamp);
+            if target < history.valid_from {
+                history.valid_from = 0;
+            }
+            // An operator who names a version wants every task to get it.
+            if let Some(chosen) = history.current_mut().filter(|_| version != 0) {
+                chosen.trials.clear();
+            }
         }
         Ok(())
     }
@@ -323,6 +383,9 @@ impl State {
             history.record_end_of_current();
         }
         history.present = number;
+        if let Some(current) = history.current_mut() {
+            current.surplus_since = None;
+        }
     }
 
     fn record_decision(&self, history: &mut VersionHistory, stamp: &Stamp) {
@@ -332,17 +395,15 @@ impl State {
         }
     }
 
-    /// Removes old versions, except for `keep` of them and any that tasks need.
-    fn trim(&self, step: &mut Step, keep: usize) {
-        let history = &mut step.history;
+    /// Returns the old versions beyond `keep` that no task needs, most useful first.
+    fn surplus(&self, step: &Step, keep: usize) -> Vec<u64> {
+        let history = &step.history;
         let in_use = self.versions_in_use(step.kind, &step.object_id);
-        let surplus = if self.records_version_history() {
+        if self.records_version_history() {
             history.surplus(keep, &in_use)
         } else {
             surplus_versions(&history.numbers().collect(), history.present, &in_use, keep)
-        };
-        let versions = &mut history.versions;
-        versions.retain(|version| !surplus.contains(&version.number));
+        }
     }
 
     /// Stores a new history and moves data between the object's spec and the earlier versions.
@@ -352,13 +413,25 @@ impl State {
             object_id: id,
             history,
             data,
-            supplied: _,
+            ..
         } = step;
         if self.full_history(kind, &id)? == history {
             return None;
         }
         if history.version(FIRST_VERSION).is_none() {
             self.remember_original_data(kind, &id, digest_key);
+        }
+        if let Some(secret) = self
+            .secret(&id)
+            .filter(|it| kind == Kind::Secret && it.uses_generate())
+            && data.is_some()
+            && self.has_safe_secrets()
+        {
+            let secret = Secret {
+                generated_in: stamp.version,
+                ..Secret::clone(secret)
+            };
+            self.set_secret(secret, None);
         }
         let before = self.current_version(kind, &id);
         if history.present != before
@@ -389,7 +462,11 @@ impl State {
                 continue;
             };
             let mut new = (*old).clone();
-            new.contents = Some(Box::new(self.new_order(&old, &op.signal, stamp)));
+            let mut order = self.new_order(&old, &op.signal, stamp);
+            if op.only_invalid {
+                order.versions = self.valid_versions(&old);
+            }
+            new.contents = Some(Box::new(order));
             new.meta = stamp.updated(old.meta.as_ref());
             effect.changes.push(self.set_task(&task_id, Some(new)));
         }
@@ -436,6 +513,7 @@ mod tests {
 
     fn follow(state: &mut State, task_id: &str) -> usize {
         let op = Op::OrderVersions(OrderVersions {
+            only_invalid: false,
             task_ids: vec![task_id.into()],
             signal: "HUP".into(),
         });

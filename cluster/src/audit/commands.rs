@@ -163,6 +163,9 @@ impl Entries {
             Op::CreateJoinToken(op) => self.add_token(op),
             Op::RevokeJoinToken(op) => _ = self.add("join_token.revoke").text("token_id", &op.token_id),
             Op::SetReturnWindow(_) => self.add_setting("ReturnWindow"),
+            Op::SetSecretRollout(_) => self.add_setting("SecretRollout"),
+            Op::SetUnsavedValues(op) if is_from_api => self.nodes(state, "node.approve", &op.node_ids),
+            Op::SetUnsavedValues(_) | Op::EndTrials(_) => {}
             Op::SetNetworkMtu(_) => self.add_setting("NetworkMTU"),
             Op::SetPeerUnlock(_) => self.add_setting("PeerUnlock"),
             Op::RetireNetworkKeys(_) => _ = self.add("network.rotate_keys"),

@@ -18,7 +18,7 @@ impl Entries {
         let id = secret.map_or("", |it| &it.id);
         let fields = self.change(state, "secret.create", Object::Secret, id);
         let is_retained =
-            |it: &Secret| is_generated(it) && state.retained(secret_name(it)).is_some();
+            |it: &Secret| it.uses_generate() && state.retained(secret_name(it)).is_some();
         if secret.is_some_and(is_retained) {
             fields.text("retained_value", "reused");
         }
@@ -26,7 +26,7 @@ impl Entries {
 
     pub(super) fn add_removed_secret(&mut self, state: &State, id: &str) {
         let fields = self.change(state, "secret.remove", Object::Secret, id);
-        if state.secret(id).is_some_and(|it| is_generated(it)) {
+        if state.secret(id).is_some_and(|it| it.has_generated_values()) {
             fields.text("retained_value", "kept");
         }
     }
@@ -93,10 +93,6 @@ impl Entries {
             .list("added", &only_in(new, old))
             .list("removed", &only_in(old, new));
     }
-}
-
-fn is_generated(secret: &Secret) -> bool {
-    (secret.origin.as_deref()).is_some_and(|it| it.generated().is_some())
 }
 
 /// Adds where a secret's data comes from.

@@ -282,6 +282,7 @@ fn every_version_is_granted_before_it_is_confirmed() {
         ["secret.update 2", "secret.send 2"]
     );
     let order = Op::OrderVersions(OrderVersions {
+        only_invalid: false,
         task_ids: vec!["t2".into()],
         signal: String::new(),
     });

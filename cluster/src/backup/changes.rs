@@ -287,6 +287,7 @@ mod tests {
                 epoch: 2,
             });
             cluster.network_mtu = 1400;
+            cluster.safe_rollouts = true;
             cluster.return_window = Some(prost_types::Duration::default());
             cluster.peer_unlock = Some(PeerUnlockPolicy::default());
             cluster.last_backup_at = Some(at(10));
@@ -301,6 +302,7 @@ mod tests {
             restoration: None,
             history_gap: None,
             last_backup_at: old.last_backup_at,
+            backup_version: old.backup_version,
             ..Cluster::clone(restored.cluster().unwrap())
         };
         assert_eq!(without_bookkeeping, **old);

@@ -91,7 +91,8 @@ fn dangling_references(state: &State) -> Vec<String> {
     };
     for service in state.services() {
         let user = format!("service {}", service_name(service));
-        let used = references::task_specs(service).flat_map(references::payloads_of);
+        let spec = service.spec.iter().filter_map(|it| it.task.as_deref());
+        let used = spec.flat_map(references::payloads_of);
         for (kind, id) in used.collect::<BTreeSet<_>>() {
             if state.payload(kind, id).is_none() {
                 missing(&user, kind.as_str(), id);

@@ -50,7 +50,7 @@ pub fn observed_state(task: &Task) -> TaskState {
 }
 
 /// Returns a service's current task spec and the previous one, which a rollback would restore. The
-/// secrets and configs that either spec uses can't be removed.
+/// previous spec can refer to secrets and configs that have been removed.
 pub(crate) fn task_specs(service: &Service) -> impl Iterator<Item = &TaskSpec> {
     let specs: [Option<&ServiceSpec>; 2] = [service.spec.as_ref(), service.previous_spec.as_ref()];
     specs

@@ -32,12 +32,6 @@ mod testing;
 mod times;
 mod versions;
 
-pub use crate::objects::nodes::{
-    LABEL_NATIVE_TASKS, PLUGIN_ENGINE, PLUGIN_HOST, PLUGIN_IDENTITY, PLUGIN_LIMITS, PLUGIN_TYPE,
-    PLUGIN_VERSIONS, is_uncertified,
-};
-pub use crate::objects::tasks::{is_attachment, is_host_image, is_job, is_wanted};
-pub use crate::trust::reclaim::is_revoked;
 pub use changes::{MAX_CHANGES, MAX_TASK_BYTES};
 pub use networks::{
     is_key_rotation_due, key_rotation, new_ingress, nodes_without_ingress,
@@ -54,10 +48,23 @@ pub use roles::{
     request_role,
 };
 pub use rotation::rotation_view;
-pub use scheduler::constraint::{Constraint, ConstraintError, Operator, parse_constraints};
-pub use scheduler::{schedule, unplaceable};
+pub use scheduler::{
+    constraint::{Constraint, ConstraintError, Operator, parse_constraints},
+    schedule, unplaceable,
+};
 pub use task::{Place, attachments, build_task, is_current};
 pub use versions::{
-    Outlook, VersionPlan, check_version_labels, is_replaced, outlook, pending_rejection,
-    plan_versions,
+    Contact, Contacts, Outlook, VersionPlan, check_version_labels, is_replaced, monitored_failure,
+    monitoring_left, outlook, pending_rejection, plan_versions, restarting_tasks,
+};
+
+pub use crate::{
+    objects::{
+        nodes::{
+            LABEL_NATIVE_TASKS, PLUGIN_ENGINE, PLUGIN_HOST, PLUGIN_IDENTITY, PLUGIN_LIMITS,
+            PLUGIN_TYPE, PLUGIN_VERSIONS, is_uncertified,
+        },
+        tasks::{is_attachment, is_host_image, is_job, is_wanted},
+    },
+    trust::reclaim::is_revoked,
 };

@@ -134,7 +134,7 @@ pub fn check_nodes(
     let mut changes = Changes::default();
     let grace = reconnect_grace(state);
     for node in state.nodes() {
-        if awaits_approval(node) {
+        if awaits_approval(node) || !node.values_at_risk().is_empty() {
             continue;
         }
         let known = node_state(node);

@@ -4,7 +4,10 @@ use std::collections::BTreeMap;
 
 use time::OffsetDateTime;
 
-use super::{scheduler::constraint::satisfies_all, times::opt_date_time};
+use super::{
+    scheduler::constraint::satisfies_all,
+    times::{clamped_duration, opt_date_time},
+};
 use crate::{
     IDENTITY_LEVEL, Refusal, identity,
     objects::{
@@ -53,6 +56,16 @@ pub(super) fn status_time(task: &Task) -> Option<OffsetDateTime> {
         (Some(reported), Some(updated)) => Some(reported.min(updated)),
         (reported, updated) => reported.or(updated),
     }
+}
+
+/// Returns the time between the stop signal and killing the task.
+pub(super) fn stop_grace_period(task: &Task) -> time::Duration {
+    const DEFAULT: time::Duration = time::Duration::seconds(10);
+    let grace = task
+        .spec
+        .as_ref()
+        .and_then(|it| it.container.as_ref()?.stop_grace_period.as_ref());
+    grace.map_or(DEFAULT, clamped_duration)
 }
 
 pub(super) fn created_at(task: &Task) -> OffsetDateTime {
@@ -239,11 +252,9 @@ fn adopt_order<T: Clone + PartialEq>(own: &mut Vec<T>, wanted: &[T]) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::objects::{
-        Meta, NetworkAttachmentConfig, PortConfig, ServiceSpec, TaskDefaults, Version,
-    };
     use crate::{
         is_final,
+        objects::{Meta, NetworkAttachmentConfig, PortConfig, ServiceSpec, TaskDefaults, Version},
         plan::{is_host_image, is_wanted},
         task_name,
     };

@@ -80,17 +80,11 @@ impl State {
         self.sources.retained.values().map(|it| RetainedName {
             name: &it.name,
             removed_at: it.removed_at,
-            until: self.retained_until(it),
+            until: self.retained_until(it.removed_at),
         })
     }
 
     pub(crate) fn retained(&self, name: &str) -> Option<&Retained> {
         self.sources.retained.get(&name.to_ascii_lowercase())
-    }
-
-    /// The period starts again after a restore, whose purpose may be to recover this value.
-    pub(crate) fn retained_until(&self, value: &Retained) -> i64 {
-        let restored_at = self.history_gap().map_or(i64::MIN, |it| it.seconds);
-        (value.removed_at.seconds.max(restored_at)).saturating_add(RETENTION_SECS)
     }
 }

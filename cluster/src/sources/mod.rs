@@ -12,7 +12,9 @@ mod health;
 mod keys;
 #[cfg(test)]
 mod model;
+mod only_copy;
 mod origin;
+mod revision;
 mod source;
 mod supply;
 #[cfg(test)]
@@ -23,4 +25,4 @@ pub use health::{Reports, SourceHealth};
 pub use keys::login_issuer;
 pub use origin::{GENERATE_DRIVER, take_origin};
 pub use source::{DEFAULT_REFRESH_SECS, PLUGIN_SOURCE_PREFIX};
-pub use supply::{Comparison, Fetch, Group, Member};
+pub use supply::{Comparison, Fetch, Group, Member, RefreshOptions, StoredValue};

@@ -5,10 +5,14 @@
 //! 1. A refresh or a deploy changes the secret if and only if its supplier's value has changed.
 //! 2. A fetch never overwrites anything that happened after it started.
 //! 3. No value is supplied without a grant.
-//! 4. A generated value is lost only by a purge or after its retention period.
+//! 4. A generated value is lost only by a purge, a prune, or after its retention period, whatever
+//!    the secret's driver is now. It is reported for as long as no backup contains it.
 //! 5. Snapshots preserve all of this.
 
-use std::sync::Arc;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use proptest::{collection::vec, prelude::*};
 
@@ -49,6 +53,12 @@ enum Event {
     Purge,
     DaysPass(i64),
     Reload,
+    /// Enough new versions to push all others out of the history.
+    ManyUpdates,
+    Reject,
+    PurgeRetained,
+    StartBackup,
+    FinishBackup,
 }
 
 fn event() -> impl Strategy<Value = Event> {
@@ -67,6 +77,11 @@ fn event() -> impl Strategy<Value = Event> {
         1 => Just(Event::Purge),
         1 => (1..40i64).prop_map(Event::DaysPass),
         1 => Just(Event::Reload),
+        1 => Just(Event::ManyUpdates),
+        1 => Just(Event::Reject),
+        1 => Just(Event::PurgeRetained),
+        1 => Just(Event::StartBackup),
+        1 => Just(Event::FinishBackup),
     ]
 }
 
@@ -88,6 +103,11 @@ struct World {
     retained: Option<(Vec<u8>, i64)>,
     /// The secret and the store's value when each unfinished fetch started.
     fetches: Vec<(Arc<Secret>, u8)>,
+    /// The generated values that must still exist, and when each was first seen.
+    protected: BTreeMap<Vec<u8>, i64>,
+    /// The state version and the values of the unfinished backup.
+    backup: Option<(u64, BTreeSet<Vec<u8>>)>,
+    backed_up: BTreeSet<Vec<u8>>,
 }
 
 impl World {
@@ -171,7 +191,11 @@ impl World {
             assert_eq!(self.state.compare_value(&before.id, &[value]), comparison);
         }
         let applied = self.run(Op::ChangeVersions(ChangeVersions {
-            changes: vec![self.state.supply(&before, &[value], force).unwrap()],
+            changes: vec![
+                self.state
+                    .supply(&before, &zeroize::Zeroizing::new(vec![value]).into(), force)
+                    .unwrap(),
+            ],
             digest_key: vec![5; 32],
         }));
         assert_eq!(applied.is_ok(), is_current && self.is_granted);
@@ -225,7 +249,46 @@ impl World {
                         self.state.secret_payload(&id).unwrap().to_vec();
                 }
             }
-            Event::Prune => assert_eq!(self.run(change(Change::Keep(1))).is_ok(), !id.is_empty()),
+            Event::Prune => {
+                assert_eq!(self.run(change(Change::Keep(1))).is_ok(), !id.is_empty());
+                if self.retained.is_none() {
+                    self.protected.clear();
+                }
+            }
+            Event::ManyUpdates => {
+                // Another test covers the limit of 100 versions.
+                if self
+                    .secret()
+                    .is_some_and(|it| it.history.as_ref().is_none_or(|it| it.versions.len() < 40))
+                {
+                    (10..21).for_each(|value| self.step(Event::Update(value)));
+                }
+            }
+            Event::Reject => {
+                let mut op = versions(&id, Change::Pause(true));
+                op.changes[0].problem = "task failed".into();
+                assert_eq!(self.run(Op::ChangeVersions(op)).is_ok(), !id.is_empty());
+            }
+            Event::PurgeRetained => {
+                let exists = self.retained.take().is_some();
+                assert_eq!(self.run(purge(NAME, "", false)).is_ok(), exists);
+                self.protected.retain(|_, _| !exists);
+            }
+            Event::StartBackup => self.backup = Some((self.state.version(), self.stored_values())),
+            Event::FinishBackup => {
+                if let Some((state_version, values)) = self.backup.take() {
+                    let is_complete = state_version == self.state.version();
+                    self.run(Op::RecordBackup(crate::objects::RecordBackup {
+                        state_version,
+                    }))
+                    .unwrap();
+                    assert!(
+                        !is_complete || self.state.generated_without_backup().is_empty(),
+                        "4"
+                    );
+                    self.backed_up.extend(values);
+                }
+            }
             Event::Grant(is_granted) => {
                 let prefix = if is_granted { "shop" } else { "shop/other" };
                 self.run(set_source(&self.state, &[prefix])).unwrap();
@@ -240,9 +303,16 @@ impl World {
                 {
                     let lost = self.retained.replace((it.value, self.now + RETENTION_SECS));
                     assert_eq!(lost, None);
+                } else if let (None, Some(kept)) = (&self.retained, self.state.retained(NAME)) {
+                    // The secret had earlier generated versions, which `check` accounts for.
+                    self.retained = Some((
+                        self.state.vault.open(&kept.data.sealed).to_vec(),
+                        self.now + RETENTION_SECS,
+                    ));
                 }
             }
             Event::Purge => {
+                self.protected.clear();
                 let exists = self.expected.take().is_some() | self.retained.take().is_some();
                 assert_eq!(self.run(purge(NAME, &id, false)).is_ok(), exists);
             }
@@ -250,12 +320,43 @@ impl World {
                 self.now += days * 24 * 3600;
                 let expired = self.retained.take_if(|(_, until)| *until <= self.now);
                 assert_eq!(self.run(purge(NAME, "", true)).is_ok(), expired.is_some());
+                self.protected
+                    .retain(|_, since| expired.is_none() && self.now < *since + RETENTION_SECS);
             }
             Event::Reload => self.state = reloaded(&self.state),
         }
     }
 
-    fn check(&self) {
+    fn stored_values(&self) -> BTreeSet<Vec<u8>> {
+        let snapshot = self.state.snapshot();
+        let current = snapshot
+            .secrets
+            .iter()
+            .map(|it| &it.spec.as_ref().unwrap().data);
+        let earlier = snapshot.earlier_versions.iter().map(|it| &it.data);
+        let retained = snapshot
+            .retained_values
+            .iter()
+            .flat_map(|it| it.earlier.values().chain([&it.data]));
+        current.chain(earlier).chain(retained).cloned().collect()
+    }
+
+    fn check(&mut self) {
+        if let Some(it) = self
+            .expected
+            .as_ref()
+            .filter(|it| it.supplier == Supplier::Generator)
+        {
+            self.protected.entry(it.value.clone()).or_insert(self.now);
+        }
+        let stored = self.stored_values();
+        for value in self.protected.keys() {
+            assert!(stored.contains(value), "4: {value:?} was lost");
+            assert!(
+                self.backed_up.contains(value) || self.state.generated_without_backup() == [NAME],
+                "4"
+            );
+        }
         let value = self
             .secret()
             .map(|it| self.state.secret_payload(&it.id).unwrap().to_vec());
@@ -283,6 +384,9 @@ proptest! {
             expected: None,
             retained: None,
             fetches: Vec::new(),
+            protected: BTreeMap::new(),
+            backup: None,
+            backed_up: BTreeSet::new(),
         };
         for event in events {
             world.step(event);

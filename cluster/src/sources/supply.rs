@@ -2,15 +2,20 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use subtle::ConstantTimeEq;
 use waxseal_secrets::Kind;
+use zeroize::Zeroizing;
 
 use crate::{
     Refusal, State,
     objects::{
-        Annotations, Secret, SecretOrigin, SecretSource, SuppliedData, VersionChange,
+        Annotations, Secret, SecretOrigin, SecretSource, StoreRevision, SuppliedData,
+        VersionChange, VersionRecord,
         names::{name_of, secret_name},
+        service_spec::Mode,
         version_change::Change,
     },
+    state::index::User,
     version_of,
     versions::{Supplied, stack_of},
 };
@@ -40,6 +45,39 @@ pub struct Fetch {
     pub subject: String,
     /// The secrets that need a value.
     pub members: Vec<Member>,
+    /// The revisions that the store has already returned. An older response is rejected.
+    pub known: Vec<StoreRevision>,
+    /// Accepts an older response if no server has a newer one.
+    pub accepts_older: bool,
+}
+
+/// What an operator allows a refresh to override.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RefreshOptions {
+    /// Uses the store's value even if it hasn't changed.
+    pub force: bool,
+    /// Accepts a value that is older than one that was read before.
+    pub accept_older: bool,
+}
+
+/// A value that a store returned.
+#[derive(Default)]
+pub struct StoredValue {
+    /// The value itself.
+    pub data: Zeroizing<Vec<u8>>,
+    /// Absent if the store doesn't order its values.
+    pub revision: Option<StoreRevision>,
+    /// True if the store's earlier values stopped working when it created this one.
+    pub invalidates_earlier: bool,
+}
+
+impl From<Zeroizing<Vec<u8>>> for StoredValue {
+    fn from(data: Zeroizing<Vec<u8>>) -> StoredValue {
+        StoredValue {
+            data,
+            ..StoredValue::default()
+        }
+    }
 }
 
 /// A secret that needs a value from a [`Fetch`].
@@ -114,12 +152,71 @@ impl State {
                 source: Arc::clone(self.source(&sourced.source)?),
                 reference: sourced.reference.clone(),
                 subject: self.subject_of(annotations),
+                known: Vec::from_iter(origin.revision.clone()),
+                accepts_older: false,
                 members: vec![Member {
                     name: name.to_owned(),
                     field: sourced.field.clone(),
                 }],
             })
         }))
+    }
+
+    /// Returns the revisions that secrets in use have read from the same reference.
+    pub fn known_revisions(&self, fetch: &Fetch) -> Vec<StoreRevision> {
+        let same = self.secrets_with_origin().filter(|(_, origin)| {
+            origin
+                .sourced()
+                .is_some_and(|it| it.reference == fetch.reference && it.source == fetch.source.name)
+        });
+        same.filter(|(secret, _)| self.has_readers(&secret.id))
+            .filter_map(|(_, origin)| origin.revision.clone())
+            .collect()
+    }
+
+    /// Returns true if a task uses a secret, or if a service may start one that does at any time.
+    pub fn has_readers(&self, id: &str) -> bool {
+        let is_scaled_to_zero = |user: &User| {
+            let User::Service(id) = user else {
+                return false;
+            };
+            let mode = self
+                .service(id)
+                .and_then(|it| it.spec.as_ref()?.mode.as_ref());
+            matches!(mode, Some(Mode::Replicated(mode)) if mode.replicas == 0)
+        };
+        self.users_of(Kind::Secret, id)
+            .any(|user| self.still_needs(user, (Kind::Secret, id)) && !is_scaled_to_zero(user))
+    }
+
+    /// Returns the change that tries a field's rejected value again, if a field that was rejected
+    /// with it is among the `changed` secrets. Otherwise, a corrected key would reach the tasks
+    /// without its certificate.
+    pub fn retry_with(
+        &self,
+        secret: &Secret,
+        data: &[u8],
+        changed: &[&Secret],
+    ) -> Option<VersionChange> {
+        fn rejected(secret: &Secret) -> Option<&VersionRecord> {
+            let history = secret.history.as_ref()?;
+            history
+                .version(history.last)
+                .filter(|it| !it.problem.is_empty())
+        }
+        let (history, last) = (secret.history.as_deref()?, rejected(secret)?);
+        let mut others = changed.iter().filter_map(|it| rejected(it));
+        let is_due = others.any(|it| it.began_at() == last.began_at())
+            && bool::from(
+                self.version_data(Kind::Secret, &secret.id, last.number)?
+                    .ct_eq(data),
+            );
+        is_due.then(|| VersionChange {
+            object_id: secret.id.clone(),
+            expected: history.present,
+            change: Some(Change::Retry(last.number)),
+            ..VersionChange::default()
+        })
     }
 
     /// A deployer can set labels, so a confined stack is determined by the name. Only
@@ -151,9 +248,10 @@ impl State {
     pub fn supply(
         &self,
         secret: &Secret,
-        data: &[u8],
+        value: &StoredValue,
         force: bool,
     ) -> Result<VersionChange, Refusal> {
+        let data = &value.data;
         self.check_new_data(Kind::Secret, &secret.id, data)
             .map_err(|error| {
                 let name = secret_name(secret);
@@ -165,6 +263,8 @@ impl State {
                 data: data.to_vec(),
                 object_version: version_of(secret.meta.as_ref()),
                 force,
+                revision: value.revision.clone(),
+                invalidates_earlier: value.invalidates_earlier,
             })),
             ..VersionChange::default()
         })

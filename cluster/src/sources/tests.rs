@@ -477,3 +477,61 @@ fn adding_a_schedule_does_not_rotate_an_old_value_immediately() {
         Some(9000 + 3600)
     );
 }
+
+#[test]
+fn the_first_generated_value_survives_any_number_of_rotations() {
+    let mut state = cluster();
+    run(
+        &mut state,
+        create("s1", "shop_db", b"first", Some(generated())),
+    )
+    .unwrap();
+    let mut rotate = |now: i64| {
+        let op = versions("s1", Change::Data(now.to_string().into()));
+        state.apply(command(now, Op::ChangeVersions(op))).unwrap();
+        assert_eq!(
+            *state.version_data(Kind::Secret, "s1", 1).unwrap(),
+            b"first"
+        );
+        state.history(Kind::Secret, "s1").unwrap().versions.len()
+    };
+    assert_eq!((1000..1200).map(&mut rotate).max(), Some(100));
+    // Ten recent versions, the first one, and the one that has just left the recent ones.
+    assert_eq!(rotate(1200 + RETENTION_SECS), 12);
+}
+
+/// A path is written and recreated in every possible order, and any earlier write can be served.
+#[test]
+fn only_later_writes_are_accepted_from_a_store() {
+    let state = cluster();
+    for recreations in 0..64_u32 {
+        for reads in 1..64_u32 {
+            let mut version = 0;
+            let writes: Vec<_> = (0..6)
+                .map(|index| {
+                    version = if recreations >> index & 1 == 1 {
+                        1
+                    } else {
+                        version + 1
+                    };
+                    crate::objects::StoreRevision {
+                        version,
+                        written_at: (index + 1) * 10_000_000,
+                        ..Default::default()
+                    }
+                })
+                .collect();
+            let mut origin = sourced("shop/db");
+            for read in (0..6).filter(|index| reads >> index & 1 == 1) {
+                origin.revision = state.revision_to_record(&origin, Some(&writes[read]));
+                assert_eq!(state.revision_to_record(&origin, Some(&writes[read])), None);
+                for (index, write) in writes.iter().enumerate() {
+                    assert_eq!(
+                        write.precedes(origin.revision.as_ref().unwrap()),
+                        index < read
+                    );
+                }
+            }
+        }
+    }
+}

@@ -35,7 +35,8 @@ use crate::{
 /// | 12 | Identities for services |
 /// | 13 | Generated secrets, sources, sealed files, and imports |
 /// | 14 | The signed trust history |
-pub const FEATURE_LEVEL: u32 = 14;
+/// | 15 | Safe rollouts, store revisions, and protection of all generated versions |
+pub const FEATURE_LEVEL: u32 = 15;
 
 /// Minimum level for certificate records and limited join tokens.
 pub const RECORDS_LEVEL: u32 = 3;
@@ -113,6 +114,9 @@ pub const SOURCES_LEVEL: u32 = 13;
 /// Minimum level for the signed trust history.
 pub const TRUST_LEVEL: u32 = 14;
 
+/// Minimum level for safe rollouts, store revisions, and protection of all generated versions.
+pub const SAFE_SECRETS_LEVEL: u32 = 15;
+
 /// The level assumed for Waxseal nodes that don't report one.
 const DEFAULT_LEVEL: u32 = 1;
 /// Prefix of the plugin name that reports a node's feature level.
@@ -162,6 +166,11 @@ impl Op {
             Op::MoveEngine(_) | Op::OfferGate(_) | Op::TakeEngine(_) => {
                 (ENGINES_LEVEL, "adopting an engine")
             }
+            Op::SetSecretRollout(_) | Op::EndTrials(_) => (SAFE_SECRETS_LEVEL, "a safe rollout"),
+            Op::ChangeVersions(op) if op.changes.iter().any(|it| it.safe) => {
+                (SAFE_SECRETS_LEVEL, "a safe rollout")
+            }
+            Op::SetUnsavedValues(_) => (SAFE_SECRETS_LEVEL, "checking a node's generated values"),
             Op::ChangeVersions(_) | Op::OrderVersions(_) => {
                 (VERSIONS_LEVEL, "changing the data of a secret or config")
             }
@@ -202,6 +211,12 @@ impl State {
     /// The cluster's feature level; 0 before the first command.
     pub(crate) fn feature_level(&self) -> u32 {
         self.cluster().map_or(0, |cluster| cluster.feature_level)
+    }
+
+    /// Returns true at [`SAFE_SECRETS_LEVEL`]. Below it, commands must be applied exactly as
+    /// earlier releases apply them.
+    pub fn has_safe_secrets(&self) -> bool {
+        self.feature_level() >= SAFE_SECRETS_LEVEL
     }
 
     /// Like [`runs_containers`], but also checks the feature level, so that all managers agree.

@@ -39,6 +39,13 @@ impl VersionChange {
     }
 }
 
+impl VersionRecord {
+    /// Returns when this version's latest rollout began. Versions that changed together share it.
+    pub(crate) fn began_at(&self) -> Option<&Timestamp> {
+        self.accepted_at.as_ref().or(self.created_at.as_ref())
+    }
+}
+
 impl VersionHistory {
     pub(crate) fn numbers(&self) -> impl Iterator<Item = u64> {
         self.versions.iter().map(|version| version.number)
@@ -46,6 +53,17 @@ impl VersionHistory {
 
     pub(crate) fn version(&self, number: u64) -> Option<&VersionRecord> {
         self.versions.iter().find(|kept| kept.number == number)
+    }
+
+    /// Returns the record of the current version.
+    pub fn current(&self) -> Option<&VersionRecord> {
+        self.version(self.present)
+    }
+
+    pub(crate) fn current_mut(&mut self) -> Option<&mut VersionRecord> {
+        self.versions
+            .iter_mut()
+            .find(|kept| kept.number == self.present)
     }
 
     pub(crate) fn is_rejected(&self, number: u64) -> bool {
@@ -100,7 +118,7 @@ impl VersionHistory {
     }
 
     /// Lists the current version, then successive rollback targets, then the rejected versions.
-    fn by_usefulness(&self) -> Vec<&VersionRecord> {
+    pub(crate) fn by_usefulness(&self) -> Vec<&VersionRecord> {
         let mut versions: Vec<_> = self.versions.iter().collect();
         versions.sort_by_key(|kept| {
             let is_current = kept.number == self.present;

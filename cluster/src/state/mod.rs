@@ -49,7 +49,7 @@ use crate::{
         last_use::LastUses,
         payload::StoredSecret,
         secrecy::{
-            sources::{OriginIndex, SourceTables},
+            sources::{OriginIndex, Retained, SourceTables},
             vault::Vault,
         },
         versions::EarlierVersions,
@@ -258,7 +258,12 @@ impl State {
     pub fn sealed_bytes(&self) -> usize {
         let secrets = self.secrets.iter().map(|stored| stored.data.sealed.len());
         let retained = self.sources.retained.values();
-        (secrets.chain(retained.map(|it| it.data.sealed.len()))).sum::<usize>()
+        (secrets.chain(
+            retained
+                .flat_map(Retained::all_data)
+                .map(|it| it.sealed.len()),
+        ))
+        .sum::<usize>()
             + self.earlier_versions.sealed_bytes()
             + self.credentials.sealed.bytes()
     }

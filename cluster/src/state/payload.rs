@@ -7,7 +7,8 @@ use waxseal_secrets::Kind;
 use crate::{
     State,
     objects::{
-        Annotations, Driver, Meta, Secret, UsePolicy, VersionHistory, templates::is_template,
+        Annotations, Driver, Meta, Secret, UsePolicy, VersionHistory, references::payloads_of,
+        tasks::is_wanted, templates::is_template,
     },
     state::{index::User, versions::SealedData},
 };
@@ -118,6 +119,20 @@ impl State {
         match kind {
             Kind::Secret => self.secret_users.get(id),
             Kind::Config => self.config_users.get(id),
+        }
+    }
+
+    /// Returns false for a task that is being stopped, and for a service that uses the object only in
+    /// its previous spec.
+    pub(crate) fn still_needs(&self, user: &User, object: (Kind, &str)) -> bool {
+        match user {
+            User::Task(id) => self.task(id).is_some_and(|task| is_wanted(task)),
+            User::Service(id) => {
+                let spec = self
+                    .service(id)
+                    .and_then(|it| it.spec.as_ref()?.task.as_deref());
+                spec.is_some_and(|spec| payloads_of(spec).any(|it| it == object))
+            }
         }
     }
 

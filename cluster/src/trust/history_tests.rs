@@ -51,7 +51,9 @@ fn extend(state: &mut State) {
 
 fn started() -> State {
     let mut state = bootstrapped();
-    update(&mut state, |cluster| cluster.feature_level = TRUST_LEVEL);
+    update(&mut state, |cluster| {
+        cluster.feature_level = crate::FEATURE_LEVEL
+    });
     extend(&mut state);
     state
 }

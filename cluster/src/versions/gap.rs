@@ -11,6 +11,7 @@ use crate::{
         Meta, NodeState, Task, TaskState,
         nodes::{PLUGIN_TYPE, PLUGIN_VERSIONS, has_plugin},
         timestamps::{later, micros},
+        version_record::Rollout,
     },
     observed_state, reported_feature_level,
     state::feature_level::VERSION_HISTORY_LEVEL,
@@ -109,10 +110,16 @@ impl State {
     /// Sets the version update and file check numbers on a task that is about to be sent.
     pub(crate) fn insert_order(&self, task: &mut Task) {
         let (changed, check) = self.order_for_node(task);
+        let is_safe = objects_of(task).any(|(kind, id)| {
+            self.history(kind, id)
+                .and_then(|it| it.version(wanted_version(task, id)))
+                .is_some_and(|it| it.rollout() != Rollout::Immediate)
+        });
         if task.contents.is_some() || check != 0 {
             let order = task.contents.get_or_insert_default();
             (order.changed, order.check) = (changed, check);
             order.received = Vec::new();
+            order.wants_health_check = is_safe;
         }
     }
 
@@ -195,8 +202,10 @@ impl State {
     }
 }
 
-/// Returns true if the task's node can change the files of running tasks.
+/// Returns true if the task's node can change its files, which requires the data of all of them.
 pub(crate) fn can_change(state: &State, task: &Task) -> bool {
     let node = state.node(&task.node_id);
     node.is_some_and(|node| has_plugin(node, PLUGIN_TYPE, PLUGIN_VERSIONS))
+        && (!state.has_safe_secrets()
+            || objects_of(task).all(|(kind, id)| state.payload(kind, id).is_some()))
 }

@@ -175,6 +175,28 @@ impl State {
         is_due && self.doubts(task).is_empty()
     }
 
+    /// Returns true if a store has invalidated a value in a task's files.
+    pub(crate) fn holds_invalid_value(&self, task: &Task) -> bool {
+        objects_of(task).any(|(kind, id)| {
+            self.history(kind, id)
+                .is_some_and(|it| held_version(task, id) < it.valid_from)
+        })
+    }
+
+    /// Returns the versions that a task was ordered to have, with replacements for the values that a
+    /// store has invalidated.
+    pub(crate) fn valid_versions(&self, task: &Task) -> Vec<ObjectVersion> {
+        list_versions(task, |kind, id| {
+            let wanted = wanted_version(task, id);
+            match self.history(kind, id).filter(|it| wanted < it.valid_from) {
+                Some(history) => history
+                    .version(history.valid_from)
+                    .map_or(history.present, |it| it.number),
+                None => wanted,
+            }
+        })
+    }
+
     /// Returns the versions of a secret or config that tasks have or are being updated to.
     pub(crate) fn versions_in_use(&self, kind: Kind, id: &str) -> BTreeSet<u64> {
         let tasks = || self.tasks_with(kind, id);
@@ -248,6 +270,9 @@ impl State {
         if !self.records_version_history() {
             (report.attempt, report.checked) = (0, 0);
             (report.impossible, report.held, report.arriving) = (false, None, None);
+        }
+        if !self.has_safe_secrets() {
+            report.health_check_millis = 0;
         }
         for listed in [&mut report.held, &mut report.arriving]
             .into_iter()

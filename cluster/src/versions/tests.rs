@@ -76,6 +76,7 @@ fn deploy(state: &mut State, stack: &str, data: &str) -> Result<u64, Refusal> {
 
 fn order(state: &mut State) {
     let op = OrderVersions {
+        only_invalid: false,
         task_ids: vec!["t1".into()],
         signal: String::new(),
     };

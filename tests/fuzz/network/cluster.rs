@@ -25,7 +25,7 @@ use waxseal_cluster::{
         self, Actor, Annotations, Bootstrap, Command, CreateNode, Node, NodeRole, NodeSpec,
         RefreshReport, UpdateCluster, VaultSource, actor::Who, command::Op,
     },
-    sources::Fetch,
+    sources::{Fetch, RefreshOptions},
     timestamp,
 };
 use zeroize::Zeroizing;
@@ -290,7 +290,7 @@ impl Store for InMemory {
         &self,
         _: Actor,
         _: Vec<String>,
-        _: bool,
+        _: RefreshOptions,
     ) -> Result<Vec<RefreshReport>, ClusterError> {
         Err(ClusterError::NoLeader)
     }

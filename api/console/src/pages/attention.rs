@@ -108,6 +108,15 @@ fn describe(code: Code) -> (Tone, &'static str, &'static str) {
             "identity update --lifetime 96h",
         ),
         Code::SecretRefreshFailing => (Warn, "Secrets can't be refreshed", "secret ls"),
+        Code::GeneratedValueWithoutBackup => {
+            (Warn, "A generated secret has no backup", "backup create")
+        }
+        Code::TaskHasInvalidValue => (
+            Warn,
+            "A task has a password that no longer works",
+            "secret ls",
+        ),
+        Code::SecretRolledBack => (Warn, "A value from a source was rolled back", "secret ls"),
         Code::SourceProgramMissing => (Warn, "A manager has no program for a source", "source ls"),
         Code::MemoryUnprotected => (Warn, "Memory isn't fully protected", "status"),
         _ => (Warn, "The manager reports a problem", "status"),

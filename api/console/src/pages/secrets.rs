@@ -186,7 +186,7 @@ fn retained(cx: &Context, values: &[RetainedValue]) -> Markup {
             text(&value.name),
             dates::relative(cx, &value.removed_at),
             dates::relative(cx, &value.retained_until),
-            command(cx, &["secret", "rm", "--purge", &value.name]),
+            command(cx, &["secret", "rm", "--retained", &value.name]),
         ]
     });
     html! {

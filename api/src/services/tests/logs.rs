@@ -20,7 +20,7 @@ use tokio::{
 use waxseal_cluster::{
     Applied, ChangeRecord,
     objects::{self, Actor, RefreshReport, VaultSource, command::Op},
-    sources::Fetch,
+    sources::{Fetch, RefreshOptions},
 };
 
 use super::client::Client;
@@ -123,7 +123,7 @@ impl Store for LoggingCluster {
         &self,
         _: Actor,
         _: Vec<String>,
-        _: bool,
+        _: RefreshOptions,
     ) -> Result<Vec<RefreshReport>, ClusterError> {
         Err(ClusterError::NoLeader)
     }

@@ -87,6 +87,7 @@ fn requests() -> Vec<(&'static str, &'static str, Value)> {
         ("POST /networks/create", "", overlay("b")),
         ("DELETE /networks/{id}", "a", none()),
         ("POST /networks/prune", "", none()),
+        ("POST /waxseal/v1/secret-rollout", "", json!({"safe": true})),
         ("POST /waxseal/v1/networks/mtu", "", json!({"mtu": 1400})),
         ("POST /waxseal/v1/networks/keys/rotate", "", none()),
         ("POST /swarm/update", "", autolock),

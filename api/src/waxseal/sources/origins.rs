@@ -18,7 +18,7 @@ use waxseal_cluster::{
         Actor, PurgeSecret, RefreshReport, Role, Secret, command::Op, refresh_report::Outcome,
     },
     secret_name,
-    sources::Reports,
+    sources::{RefreshOptions, Reports},
 };
 
 use crate::{
@@ -65,7 +65,8 @@ pub(super) async fn reports(api: &ApiState) -> Result<Reports, ApiError> {
     if (api.read(|state| state.secrets_with_origin().next().is_none())).await? {
         return Ok(Reports::new());
     }
-    let reports = (api.store).refresh_secrets(Actor::default(), Vec::new(), false);
+    let reports =
+        (api.store).refresh_secrets(Actor::default(), Vec::new(), RefreshOptions::default());
     let reports = reports.await?.into_iter();
     Ok(reports.map(|it| (it.secret_id.clone(), it)).collect())
 }
@@ -163,7 +164,11 @@ async fn refresh(
     });
     let secrets = secrets.await??;
     let ids = secrets.iter().map(|it| it.id.clone()).collect();
-    let reports = api.store.refresh_secrets(actor, ids, request.force).await;
+    let options = RefreshOptions {
+        force: request.force,
+        accept_older: request.accept_older,
+    };
+    let reports = api.store.refresh_secrets(actor, ids, options).await;
     let reports = reports.map_err(|error| match error {
         ClusterError::NoLeader => ApiError::unavailable(
             "the leader changed during the refresh, so some secrets may already have their new \
@@ -225,13 +230,18 @@ async fn purge(
     State(api): State<ApiState>,
     Caller(actor): Caller,
     Granted(grant): Granted,
-    Json(PurgeRequest { name }): Json<PurgeRequest>,
+    Json(PurgeRequest {
+        name,
+        retained_only,
+    }): Json<PurgeRequest>,
 ) -> Result<Response, Problem> {
     let lookup = api.read(|state| {
         let mut retained = state.retained_values();
         let is_retained = retained.any(|it| it.name.eq_ignore_ascii_case(&name));
         // The name of a retained value must not be mistaken for the prefix of another secret's ID.
-        if is_retained && grant.scope.owns(&name) && state.secret_named(&name).is_none() {
+        if retained_only
+            || is_retained && grant.scope.owns(&name) && state.secret_named(&name).is_none()
+        {
             return None;
         }
         Some::<Lookup<Secret>>(grant.scope.find(state, &name))
@@ -245,6 +255,14 @@ async fn purge(
         secret_id: secret.map(|it| it.id.clone()).unwrap_or_default(),
         only_if_expired: false,
     };
+    let has_value = |state: &ClusterState| {
+        state
+            .retained_values()
+            .any(|it| it.name.eq_ignore_ascii_case(&name))
+    };
+    if retained_only && !(grant.scope.owns(&name) && api.read(has_value).await?) {
+        return Err(ApiError::not_found("retained value", &name).into());
+    }
     api.propose(actor, Op::PurgeSecret(op)).await?;
     Ok(respond::empty(StatusCode::NO_CONTENT))
 }

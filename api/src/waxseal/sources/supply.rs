@@ -25,7 +25,7 @@ pub(crate) async fn complete_new(
     let spec = secret.spec.get_or_insert_default();
     open_if_sealed(api, grant, Kind::Secret, &name, &mut spec.data).await?;
     secret.origin = origin_of(api, spec).await?.map(Box::new);
-    if let Some(origin) = secret.origin.clone() {
+    if let Some(mut origin) = secret.origin.clone() {
         // No store is contacted for a request that would be rejected anyway.
         grant.check_name("secret", &name)?;
         let checked = api.read(|state| {
@@ -34,11 +34,12 @@ pub(crate) async fn complete_new(
             state.fetch_for(spec.and_then(|it| it.annotations.as_ref()), &origin)
         });
         let data = match (checked.await??, origin.generated()) {
-            (Some(fetch), _) => fetch_value(api, grant, &fetch).await?,
+            (Some(fetch), _) => fetch_value(api, grant, fetch, &mut origin).await?,
             (None, Some(settings)) => generate(settings)?,
             (None, None) => Vec::new(),
         };
         secret.spec.get_or_insert_default().data = data;
+        secret.origin = Some(origin);
     }
     Ok(validate_secret_spec(secret.spec.get_or_insert_default())?)
 }
@@ -58,7 +59,7 @@ pub(crate) async fn complete_update(
         // As in Docker, an update of the labels ignores the driver.
         return Ok(());
     }
-    let origin = origin_of(api, spec).await?;
+    let mut origin = origin_of(api, spec).await?;
     let is_file = origin.is_none() && !spec.data.is_empty() && !op.digest_key.is_empty();
     let old_templating = old.spec.as_ref().and_then(|it| it.templating.as_deref());
     if origin.is_some() && spec.templating.as_deref() != old_templating {
@@ -76,11 +77,11 @@ pub(crate) async fn complete_update(
              options; declare it as external, or create a secret with another name"
         )));
     }
-    if let Some(origin) = &origin {
+    if let Some(origin) = &mut origin {
         // The stored name decides which grants apply. The command rejects any other name.
         let stored = old.spec.as_ref().and_then(|it| it.annotations.as_ref());
         if let Some(fetch) = api.read(|state| state.fetch_for(stored, origin)).await?? {
-            spec.data = fetch_value(api, grant, &fetch).await?;
+            spec.data = fetch_value(api, grant, fetch, origin).await?;
         }
     }
     op.origin_change = Some(OriginChange { origin });
@@ -128,9 +129,21 @@ pub(crate) fn generate(settings: &GeneratedValue) -> Result<Vec<u8>, ApiError> {
     Ok(std::mem::take(&mut *value))
 }
 
-async fn fetch_value(api: &ApiState, grant: &Grant, fetch: &Fetch) -> Result<Vec<u8>, ApiError> {
-    let error = match api.store.fetch_secret(fetch).await? {
-        Ok(mut value) => return Ok(std::mem::take(&mut *value)),
+/// Reads a secret's first value, and records the store's revision in its origin.
+async fn fetch_value(
+    api: &ApiState,
+    grant: &Grant,
+    mut fetch: Fetch,
+    origin: &mut SecretOrigin,
+) -> Result<Vec<u8>, ApiError> {
+    let read = api.read(|state| (state.known_revisions(&fetch), state.has_safe_secrets()));
+    let (known, records_revisions) = read.await?;
+    fetch.known = known;
+    let error = match api.store.fetch_secret(&fetch).await? {
+        Ok(mut value) => {
+            origin.revision = value.revision.filter(|_| records_revisions);
+            return Ok(std::mem::take(&mut *value.data));
+        }
         Err(error) => error,
     };
     let message = format!(

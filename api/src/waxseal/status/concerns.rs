@@ -3,8 +3,10 @@
 use time::OffsetDateTime;
 use waxseal_api_types::{DateTime, Warning, WarningCode};
 use waxseal_cluster::{
-    State, awaits_approval, counted, is_final, objects::Reachability, versions::Doubt,
+    State, awaits_approval, counted, date_time, held_version, is_final, node_name,
+    objects::Reachability, plan::outlook, secret_name, task_name, versions::Doubt,
 };
+use waxseal_secrets::Kind;
 
 use super::absent;
 use crate::{json::common::timestamp_text, waxseal::root_ca::rotation_wait_reason};
@@ -46,6 +48,59 @@ fn newer_data(state: &State) -> Option<String> {
     ))
 }
 
+/// Returns advice if a node can't rejoin after a restore until its generated values are saved.
+fn values_at_risk(state: &State) -> Option<String> {
+    let node = state.nodes().find(|it| !it.values_at_risk().is_empty())?;
+    Some(format!(
+        "run waxseal node returns, because node {} can't rejoin while its tasks have the only copy \
+         of a generated value",
+        node_name(node)
+    ))
+}
+
+fn invalid_value(state: &State) -> Option<String> {
+    state.secrets_with_origin().find_map(|(secret, _)| {
+let (id, valid_from) = (&secret.id, secret.history.as_ref()?.valid_from);
+let task = state.tasks_with(Kind::Secret, id).find(|task| held_version(task, id) < valid_from && !outlook(state, task, Kind::Secret, id).is_pending())?;
+Some(format!("run waxseal secret ps {}, because task {} keeps a value that its store has invalidated", secret_name(secret), task_name(task))) })
+}
+
+/// Nobody watches a scheduled refresh, and the value that it was meant to replace may expire.
+fn rolled_back(state: &State) -> Option<String> {
+    state.secrets_with_origin().find_map(|(secret, origin)| {
+        let history = origin.sourced().and(secret.history.as_ref())?;
+        let last = history
+            .versions
+            .last()
+            .filter(|it| it.number != history.present && !it.problem.is_empty())?;
+        let [decided, created] =
+            [history.decided_at, last.created_at].map(|it| it.as_ref().and_then(date_time));
+        (decided <= created).then(|| {
+            format!(
+                "run waxseal secret history {}, because its latest value was rolled back after a \
+                 task failed",
+                secret_name(secret)
+            )
+        })
+    })
+}
+
+fn generated_without_backup(state: &State) -> Option<String> {
+    const MAX_NAMED: usize = 5;
+    let mut names = state.generated_without_backup();
+    let more = match names.len().saturating_sub(MAX_NAMED) {
+        0 => String::new(),
+        more => format!(", and {more} more"),
+    };
+    names.truncate(MAX_NAMED);
+    (!names.is_empty()).then(|| {
+        format!(
+            "run waxseal backup create, because no backup contains the generated value of {}{more}",
+            names.join(", ")
+        )
+    })
+}
+
 impl Health {
     pub(super) fn from_state(state: &State, now: OffsetDateTime, two_swarms: bool) -> Health {
         let managers = || {
@@ -65,6 +120,9 @@ impl Health {
                 ))
             }),
             restored_nodes(state).map(|step| WarningCode::NodesAwaitApproval.warning(step)),
+            values_at_risk(state).map(|step| WarningCode::TaskHasNewerData.warning(step)),
+            invalid_value(state).map(|step| WarningCode::TaskHasInvalidValue.warning(step)),
+            rolled_back(state).map(|step| WarningCode::SecretRolledBack.warning(step)),
             newer_data(state).map(|step| WarningCode::TaskHasNewerData.warning(step)),
             rotation_wait_reason(state, now).map(|wait| {
                 let step = format!(
@@ -72,6 +130,8 @@ impl Health {
                 );
                 WarningCode::RootRotationWaiting.warning(step)
             }),
+            generated_without_backup(state)
+                .map(|step| WarningCode::GeneratedValueWithoutBackup.warning(step)),
             (managers().count() == 2).then(|| {
                 WarningCode::TwoManagers.warning(
                     "run waxseal swarm join-token manager to add a third manager; with only two, \

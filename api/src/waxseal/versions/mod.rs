@@ -3,18 +3,20 @@
 
 mod tasks;
 
-use axum::{extract::State, response::Response};
+use axum::{extract::State, http::StatusCode, response::Response};
+use time::OffsetDateTime;
 use waxseal_api_types::versions::{
-    CurrentVersion, RestoredTask, Rollout, StoredVersion, Unused, Versions, VersionsRequest,
+    CurrentVersion, RestoredTask, Rollout, SecretRollout, StoredVersion, Unused, Versions,
+    VersionsRequest,
 };
 use waxseal_cluster::{
-    State as ClusterState,
+    SAFE_SECRETS_LEVEL, State as ClusterState,
     access::{Owned, Scope},
     objects::{
-        ChangeVersions, Config, Meta, Secret, Task, VersionChange, command::Op,
-        version_change::Change,
+        ChangeVersions, Config, Meta, Secret, SetSecretRollout, Task, VersionChange, command::Op,
+        version_change::Change, version_record,
     },
-    plan::pending_rejection,
+    plan::{monitored_failure, pending_rejection, restarting_tasks},
 };
 use waxseal_secrets::Kind;
 
@@ -87,6 +89,47 @@ pub(crate) fn routes() -> Routes {
                 .lists::<RestoredTask>(),
             list_restored_tasks,
         )
+        .get(
+            "/waxseal/v1/secret-rollout",
+            Permission::Admin,
+            doc("Show how secrets and configs are rolled out by default")
+                .returns::<SecretRollout>(),
+            default_rollout,
+        )
+        .post(
+            "/waxseal/v1/secret-rollout",
+            Permission::Admin,
+            doc("Set how secrets and configs are rolled out by default").empty(),
+            set_default_rollout,
+        )
+}
+
+async fn default_rollout(State(api): State<ApiState>) -> Result<Response, Problem> {
+    let safe = api
+        .read(|state| state.cluster().is_some_and(|it| it.safe_rollouts))
+        .await?;
+    Ok(respond::ok(&SecretRollout { safe: Some(safe) })?)
+}
+
+async fn set_default_rollout(
+    State(api): State<ApiState>,
+    Caller(actor): Caller,
+    Json(SecretRollout { safe }): Json<SecretRollout>,
+) -> Result<Response, Problem> {
+    let safe = safe.ok_or_else(|| {
+        ApiError::bad_request("the safe field is required; specify true or false")
+    })?;
+    require_safe_rollouts(&api).await?;
+    api.propose(actor, Op::SetSecretRollout(SetSecretRollout { safe }))
+        .await?;
+    Ok(respond::empty(StatusCode::OK))
+}
+
+/// This manager checks the level itself, because an older leader would ignore the request for safety.
+async fn require_safe_rollouts(api: &ApiState) -> Result<(), ApiError> {
+    Ok(api
+        .read(|state| state.require_level(SAFE_SECRETS_LEVEL, "a safe rollout"))
+        .await??)
 }
 
 /// Lists objects unused for at least `seconds`, measured from creation if they were never used.
@@ -144,6 +187,18 @@ async fn update(
     if bodies.is_empty() {
         return Err(ApiError::bad_request(format!("no {kind} was specified")).into());
     }
+    if request.safe {
+        if bodies
+            .iter()
+            .any(|it| it.rollback.is_some() || it.keep.is_some())
+        {
+            return Err(ApiError::bad_request(
+                "safe applies only to new data, not to rollback or keep",
+            )
+            .into());
+        }
+        require_safe_rollouts(&api).await?;
+    }
     let mut changes = Vec::with_capacity(bodies.len());
     for body in bodies {
         let (object_id, name) = find(&api, &grant.scope, kind, &body.name).await?;
@@ -171,6 +226,7 @@ async fn update(
             object_id,
             is_config: kind == Kind::Config,
             change: Some(change),
+            safe: request.safe,
             ..VersionChange::default()
         });
     }
@@ -240,14 +296,21 @@ async fn inspect(
     Id(input): Id,
 ) -> Result<Response, Problem> {
     let (id, _) = find(&api, &scope, kind, &input).await?;
+    let now = api.node.now();
     let versions = api
-        .read(move |state| versions(state, &scope, kind, id))
+        .read(move |state| versions(state, &scope, kind, id, now))
         .await?;
     let versions = versions.ok_or_else(|| ApiError::not_found(kind.as_str(), &input))?;
     Ok(respond::ok(&versions)?)
 }
 
-fn versions(state: &ClusterState, scope: &Scope, kind: Kind, id: String) -> Option<Versions> {
+fn versions(
+    state: &ClusterState,
+    scope: &Scope,
+    kind: Kind,
+    id: String,
+    now: OffsetDateTime,
+) -> Option<Versions> {
     let mut history = state.full_history(kind, &id)?;
     // Failed tasks aren't listed, so report a pending rejection here. Otherwise, the version would
     // appear healthy.
@@ -261,7 +324,7 @@ fn versions(state: &ClusterState, scope: &Scope, kind: Kind, id: String) -> Opti
     let tasks = state.tasks_with(kind, &id);
     let mut tasks: Vec<_> = tasks
         .filter(|task| scope.sees::<Task>(state, task))
-        .map(|task| task_version(state, kind, &id, task))
+        .map(|task| task_version(state, kind, &id, task, now))
         .collect();
     tasks.sort_by(|one, other| one.name.cmp(&other.name));
     let versions = history
@@ -278,6 +341,8 @@ fn versions(state: &ClusterState, scope: &Scope, kind: Kind, id: String) -> Opti
                 .iter()
                 .filter(|task| task.version == kept.number)
                 .count(),
+            safe: kept.rollout() != version_record::Rollout::Immediate,
+            invalidated: kept.number < history.valid_from,
             problem: kept.problem,
             created_by: kept.created_by,
         });
@@ -285,6 +350,12 @@ fn versions(state: &ClusterState, scope: &Scope, kind: Kind, id: String) -> Opti
         name: name_of(state, kind, &id),
         version: history.present,
         versions: versions.collect(),
+        restarting: restarting_tasks(state, (kind, &id))
+            .into_iter()
+            .filter(|task| scope.sees::<Task>(state, task))
+            .count(),
+        failure: monitored_failure(state, (kind, &id), |task| scope.sees::<Task>(state, task))
+            .unwrap_or_default(),
         tasks,
         id,
     })

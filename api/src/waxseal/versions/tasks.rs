@@ -1,12 +1,13 @@
 //! Reports which secret and config versions tasks have, and why some lack the current version.
 
+use time::OffsetDateTime;
 use waxseal_api_types::versions::{RestoredTask, Rollout, TaskVersion};
 use waxseal_cluster::{
     State,
     access::Scope,
     awaits_approval, held_version, node_name,
     objects::{Secret, Task},
-    plan::{Outlook, outlook},
+    plan::{Outlook, monitoring_left, outlook},
     service_name, task_name,
     versions::{Doubt, is_confirmed, objects_of, order_problem, report_of},
 };
@@ -14,7 +15,13 @@ use waxseal_secrets::Kind;
 
 use crate::json::common::timestamp_text;
 
-pub(super) fn task_version(state: &State, kind: Kind, id: &str, task: &Task) -> TaskVersion {
+pub(super) fn task_version(
+    state: &State,
+    kind: Kind,
+    id: &str,
+    task: &Task,
+    now: OffsetDateTime,
+) -> TaskVersion {
     let service = state.service(&task.service_id);
     let report = report_of(task).filter(|_| is_confirmed(task));
     let changed_at = task.contents.as_ref().and_then(|order| order.confirmed_at);
@@ -33,6 +40,9 @@ pub(super) fn task_version(state: &State, kind: Kind, id: &str, task: &Task) -> 
         version: held_version(task, id),
         since: timestamp_text(since.as_ref()),
         pending: outlook.is_pending(),
+        monitoring_secs: monitoring_left(state, task, (kind, id), now).map(|left| {
+            left.whole_seconds().unsigned_abs() + u64::from(left.subsec_nanoseconds() > 0)
+        }),
         signal: report.map_or("", |report| &report.signal).to_owned(),
         problem: explain(state, task, id, outlook),
         newer: doubts.contains(&(kind, id, Doubt::Newer)),
@@ -49,6 +59,7 @@ fn explain(state: &State, task: &Task, id: &str, outlook: Outlook) -> String {
             return format!("the task will be replaced: {problem}");
         }
         (Outlook::Replaced, None) => "the task will be replaced",
+        (Outlook::Waiting, _) => "waiting while a safe rollout tries the new data on another task",
         (Outlook::Stopping, _) => "the task is stopping",
         (Outlook::Offline, _) => "its node is offline",
         (Outlook::Unchecked, _) => {

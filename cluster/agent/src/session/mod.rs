@@ -6,6 +6,7 @@
 //! aren't affected.
 
 mod adopt;
+mod generated;
 mod logs;
 pub(crate) mod managers;
 pub(crate) mod node_description;
@@ -277,6 +278,7 @@ impl SessionLoop {
         let mut request = Request::new(SessionRequest {
             description: Some(description),
             session_id: self.session_id.clone(),
+            generated_values: generated::held_values(&self.context),
         });
         announce_time(&mut request, self.context.now());
         let mut dispatcher = channel.dispatcher();
@@ -663,9 +665,11 @@ async fn follow_assignments(
     let answer = channel.dispatcher().assignments(request).await;
     let mut messages = answer.map_err(failed)?.into_inner();
     let mut stream = AssignmentStream::default();
+    let mut saved = None;
     while let Some(message) = messages.message().await.map_err(failed)? {
         let set = stream.apply(message)?;
         context.assigned.send_replace(Some(set.clone()));
+        generated::save(context, set, &mut saved);
         assigned.send_replace(Some(context.containers.take(set)));
     }
     Err(SessionEnd::Ended("the assignment stream"))

@@ -129,6 +129,11 @@ impl TaskIdentities {
         while !self.has_files(task_id) && changed.changed().await.is_ok() {}
     }
 
+    /// Returns the path of another file in the exec root.
+    pub(crate) fn exec_root_file(&self, name: &str) -> PathBuf {
+        self.root.with_file_name(name)
+    }
+
     /// Returns the directory to mount in a task.
     pub(crate) fn directory(&self, task_id: &str) -> PathBuf {
         waxseal_engine::identity_directory(&self.root, task_id)

@@ -209,7 +209,7 @@ async fn signal(context: &AgentContext, task: &Task, name: String) -> Signaled {
         status.timestamp.as_ref().and_then(date_time),
     );
     let process = match task_main_process(context, task, status).await {
-        Ok((process, _)) => process,
+        Ok((process, ..)) => process,
         Err(Obstacle::Blocked(problem)) => return Signaled::Blocked(Some(problem)),
         // The engine has confirmed that the container isn't running.
         Err(_) if context.containers.is_container(task) => return Signaled::Done,

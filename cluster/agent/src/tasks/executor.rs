@@ -6,7 +6,6 @@ use futures::future::BoxFuture;
 use tokio::sync::mpsc;
 use waxseal_cluster::objects::Task;
 use waxseal_mount::{ChangeError, FileOrigin, NewContent, RunningProcess};
-
 use waxseal_native::{
     Adopted, Exit, LaunchError, LogOptions, LogRecord, NativeExecutor, RunningTask, TaskLaunch,
     is_native_image,
@@ -101,6 +100,9 @@ pub trait Execution: Send + Sync {
 
 /// A running task's main process, and the secrets and configs that it sees. The methods can block.
 pub trait TaskProcess: Send + Sync {
+    /// Returns the process ID on this host.
+    fn pid(&self) -> u32;
+
     /// Replaces the content of the task's files.
     ///
     /// # Errors
@@ -125,6 +127,10 @@ pub trait TaskProcess: Send + Sync {
 }
 
 impl TaskProcess for RunningProcess {
+    fn pid(&self) -> u32 {
+        RunningProcess::pid(self)
+    }
+
     fn change_files(&self, origin: FileOrigin, files: &[NewContent]) -> Result<(), ChangeError> {
         waxseal_mount::change_files(self, origin, files).map(drop)
     }

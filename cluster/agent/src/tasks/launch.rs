@@ -282,6 +282,7 @@ mod tests {
     fn set() -> AssignedSet {
         let mut set = AssignedSet::default();
         let payload = Payload {
+            is_generated: false,
             data: Zeroizing::new(b"hunter2".to_vec()),
             template_driver: None,
             version: 1,

@@ -239,6 +239,7 @@ mod tests {
 
     fn template(data: &[u8], driver: &str) -> Arc<Payload> {
         Arc::new(Payload {
+            is_generated: false,
             data: Zeroizing::new(data.to_vec()),
             template_driver: Some(driver.to_owned()),
             version: 1,

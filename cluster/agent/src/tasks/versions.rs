@@ -36,6 +36,9 @@ const MAX_CHANGES: usize = 16;
 const SLOW_CHANGE: Duration = Duration::from_millis(250);
 /// How often to check whether a starting task is running.
 const START_INTERVAL: Duration = Duration::from_millis(200);
+/// How often to try to read a new container's health check. The shortest trial lasts longer.
+const INSPECT_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Interval between attempts after a failure.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a file update can fail or hang before the node reports it as impossible.
@@ -84,7 +87,9 @@ pub(crate) async fn deliver_versions(
         for (id, task) in tasks {
             // After a restart, resume from the report that the managers recorded.
             let report = report_of(&task).cloned().unwrap_or_default();
-            if updaters.contains_key(&id) || report.due(&task).is_none() {
+            if updaters.contains_key(&id)
+                || report.due(&task).is_none() && !wants_health_check(&task)
+            {
                 continue;
             }
             let updater = TaskUpdater {
@@ -103,6 +108,12 @@ pub(crate) async fn deliver_versions(
             std::future::pending::<()>().await;
         }
     }
+}
+
+fn wants_health_check(task: &Task) -> bool {
+    task.contents
+        .as_ref()
+        .is_some_and(|it| it.wants_health_check)
 }
 
 /// Applies secret and config updates to one task for as long as it is assigned.
@@ -126,17 +137,21 @@ impl Drop for TaskUpdater {
 
 impl TaskUpdater {
     async fn run(mut self, mut assigned: Assignments) {
+        let mut has_inspected = false;
         loop {
             let task = assigned
                 .borrow_and_update()
                 .as_ref()
                 .and_then(|set| set.tasks.get(&self.task_id).cloned());
             let mut retry = None;
-            if let Some(task) = task
-                && let Some(work) = self.report.due(&task)
-            {
-                let outcome = self.attempt(&task, work, &assigned).await;
-                retry = self.record(&task, work, outcome);
+            if let Some(task) = task {
+                if let Some(work) = self.report.due(&task) {
+                    let outcome = self.attempt(&task, work, &assigned).await;
+                    retry = self.record(&task, work, outcome);
+                } else if wants_health_check(&task) && !has_inspected {
+                    has_inspected = self.report_health_check(&task).await;
+                    retry = (!has_inspected).then_some(INSPECT_INTERVAL);
+                }
             }
             tokio::select! {
                 changed = assigned.changed() => if changed.is_err() {
@@ -145,6 +160,33 @@ impl TaskUpdater {
                 () = sleep(retry.unwrap_or_default()), if retry.is_some() => {}
             }
         }
+    }
+
+    /// Tells the managers about a health check that the task's image may define. Returns false if
+    /// it must be tried again.
+    async fn report_health_check(&mut self, task: &Task) -> bool {
+        let AgentContext {
+            containers,
+            reports,
+            ..
+        } = &*self.context;
+        let state = reports.state(task);
+        if state != TaskState::Running || !containers.is_container(task) {
+            return state >= TaskState::Running;
+        }
+        let Ok(ContainerState::Running {
+            health_check_millis,
+            ..
+        }) = containers.state(&task_name(task)).await
+        else {
+            return false;
+        };
+        if health_check_millis != self.report.health_check_millis {
+            self.report.health_check_millis = health_check_millis;
+            self.sent.clone_from(&self.report);
+            reports.report_versions(&task.id, self.report.clone());
+        }
+        true
     }
 
     /// Reports the outcome of an attempt and returns the delay before the next attempt.
@@ -205,7 +247,9 @@ impl TaskUpdater {
             self.begin(task);
             return Err(Obstacle::NotStarted);
         }
-        let (process, files_of) = task_main_process(&self.context, task, status).await?;
+        let (process, files_of, health_check_millis) =
+            task_main_process(&self.context, task, status).await?;
+        self.report.health_check_millis = health_check_millis;
         let mut data = ordered_data(task, assigned)?;
         let files = render_task_files(&self.context, task, &data, files_of)?;
         if work == FileWork::Check {
@@ -339,15 +383,20 @@ pub(crate) fn send_signal(process: &dyn TaskProcess, name: &str) -> Result<Strin
     }
 }
 
+/// Also returns how long the task's health check can take to fail, in milliseconds.
 pub(crate) async fn task_main_process(
     context: &AgentContext,
     task: &Task,
     status: TaskStatus,
-) -> Result<(Box<dyn TaskProcess>, FileOrigin), Obstacle> {
+) -> Result<(Box<dyn TaskProcess>, FileOrigin, u64), Obstacle> {
     if !context.containers.is_container(task) {
         let process = context.executor.process(&task.id);
         let process = process.filter(|_| status.state() == TaskState::Running);
-        return Ok((process.ok_or(Obstacle::NotStarted)?, FileOrigin::NativeTask));
+        return Ok((
+            process.ok_or(Obstacle::NotStarted)?,
+            FileOrigin::NativeTask,
+            0,
+        ));
     }
     // The engine doesn't report the container's ID until the first successful health check.
     let id = status.container.map(|container| container.container_id);
@@ -360,7 +409,13 @@ pub(crate) async fn task_main_process(
     };
     let before = state().await?;
     let process = match before {
-        ContainerState::Running { pid, .. } => RunningProcess::open(pid).ok(),
+        ContainerState::Running {
+            pid,
+            health_check_millis,
+            ..
+        } => RunningProcess::open(pid)
+            .ok()
+            .map(|it| (it, health_check_millis)),
         ContainerState::Stopped => None,
         ContainerState::Paused => {
             let problem = "the container is paused; run `docker unpause` to continue";
@@ -369,7 +424,9 @@ pub(crate) async fn task_main_process(
     };
     // The PID can't have been reused if the engine reports the same state again.
     match process {
-        Some(process) if state().await? == before => Ok((Box::new(process), FileOrigin::Container)),
+        Some((process, millis)) if state().await? == before => {
+            Ok((Box::new(process), FileOrigin::Container, millis))
+        }
         _ => Err(Obstacle::NotStarted),
     }
 }

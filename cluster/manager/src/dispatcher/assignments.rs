@@ -73,7 +73,8 @@ impl AssignmentSource for NodeAssignments<'_> {
                 let mut secret = Secret::clone(state.secret(object_id)?);
                 secret.spec.as_mut()?.data = data;
                 secret.created_by.clear();
-                secret.origin = None;
+                secret.is_generated = secret.is_generated_version(payload.version);
+                (secret.origin, secret.generated_in) = (None, 0);
                 secret.internal = id != object_id;
                 (secret.id, secret.history, secret.policy) = (id, history, None);
                 Item::Secret(secret)

@@ -10,6 +10,7 @@ mod networks;
 mod reports;
 mod service;
 mod session;
+mod unsaved;
 
 pub(crate) use service::{Dispatcher, notify, notify_all};
 pub(crate) use session::{RATE_LIMIT, Session, Sessions, invalid_session, try_record_call};

@@ -40,6 +40,7 @@ use super::{
     messages::run_session,
     reports,
     session::{Session, SessionRequester, Sessions, StreamSignals, ToNode, invalid_session},
+    unsaved,
 };
 use crate::{authorize, ca::lost_renewals::newest_unused, context::Core, error::propose_status};
 
@@ -186,6 +187,8 @@ impl dispatcher_server::Dispatcher for Dispatcher {
         let caller = Caller::from_request(&request)?.address;
         let address = self.shown_address(&identity.node_id, caller);
         let description = description::sanitize(request.get_mut().description.take())?;
+        let held = std::mem::take(&mut request.get_mut().generated_values);
+        unsaved::check(&self.core, &identity.node_id, held).await?;
         // 2. Check that no other host holds the session, and rate-limit new sessions.
         let asker = SessionRequester {
             node_id: &identity.node_id,

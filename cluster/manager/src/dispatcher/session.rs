@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use waxseal_cluster::{
     Record, SerialKey,
-    plan::{Heartbeat, MISSED_PERIODS},
+    plan::{Contact, Heartbeat, MISSED_PERIODS},
 };
 
 use super::{clock::SessionClock, networks::UnconfirmedKeys, reports::Reports};
@@ -76,6 +76,8 @@ pub(crate) struct Session {
     recorded: AtomicBool,
     /// True once the node has closed the session stream.
     left: AtomicBool,
+    /// The time of the registration, from [`AwakeClock::now`].
+    opened_at: Duration,
     beat: Mutex<Beat>,
     attendance: Arc<AwakeClock>,
 }
@@ -204,6 +206,15 @@ impl Session {
         }
     }
 
+    /// Returns how recently the node was in contact, or `None` if that is uncertain.
+    pub(crate) fn contact(&self) -> Option<Contact> {
+        let heartbeat = self.heartbeat();
+        (heartbeat.open && !heartbeat.interrupted).then(|| Contact {
+            length: signed(self.beat.lock().last.saturating_sub(self.opened_at)),
+            silence: heartbeat.age,
+        })
+    }
+
     fn is_silent(&self) -> bool {
         let beat = *self.beat.lock();
         let age = self.attendance.now().saturating_sub(beat.last);
@@ -306,6 +317,7 @@ impl Sessions {
             keys: UnconfirmedKeys::default(),
             recorded: AtomicBool::new(false),
             left: AtomicBool::new(false),
+            opened_at: self.attendance.now(),
             beat: Mutex::new(Beat {
                 last: self.attendance.now(),
                 period,

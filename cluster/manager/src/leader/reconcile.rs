@@ -284,7 +284,10 @@ impl Loops {
     /// Rolls out new versions of secrets and configs to tasks.
     async fn plan_versions(&self) -> Result<(bool, Duration), ProposeError> {
         let now = self.core.clock.now();
-        let plan = self.core.read(|state| plan::plan_versions(state, now));
+        let contacts = |node_id: &str| self.sessions.for_node(node_id)?.contact();
+        let plan = self
+            .core
+            .read(|state| plan::plan_versions(state, &contacts, now));
         let is_due = !plan.ops.is_empty();
         for op in plan.ops {
             self.propose(op).await?;

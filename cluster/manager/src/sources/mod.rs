@@ -4,6 +4,8 @@
 //! for a store, so a slow store delays only its own secrets.
 
 mod clock;
+mod job;
+mod passes;
 mod refresh;
 mod schedule;
 mod stores;

@@ -13,11 +13,11 @@ use tokio_util::sync::CancellationToken;
 use waxseal_cluster::{
     Refusal, State,
     objects::{
-        Actor, ChangeVersions, PurgeSecret, RefreshReport, Secret, Takeover, command::Op,
+        ChangeVersions, PurgeSecret, RefreshReport, Secret, Takeover, command::Op,
         refresh_report::Outcome,
     },
     present_version, secret_name,
-    sources::{Comparison, Fetch, GENERATE_DRIVER, Group, Reports, SourceHealth},
+    sources::{GENERATE_DRIVER, Group, Reports, SourceHealth, StoredValue},
     timestamp, version_of,
 };
 use waxseal_sources::FetchError;
@@ -25,8 +25,9 @@ use waxseal_wire::waxseal::RefreshSecretsRequest;
 
 use super::{
     clock::ClockGuard,
+    job::{Job, Results, Settled, compare, prepare},
     schedule::{Ending, Schedule, Settings},
-    stores::{MAX_READS, Value, Values, error},
+    stores::{MAX_READS, Values, error},
 };
 use crate::{
     context::{Core, component},
@@ -49,21 +50,6 @@ pub(crate) struct Refresher {
     /// Canceled when this manager loses leadership.
     stopped: CancellationToken,
 }
-
-/// One refresh of a group.
-struct Job {
-    group: Group,
-    /// The group's secrets. Those that have left it since are skipped.
-    ids: Vec<String>,
-    /// The secrets that get the supplied value even if it isn't new.
-    forced: Vec<String>,
-    actor: Actor,
-}
-
-/// The outcome and the current version of one secret.
-type Settled = Result<(Outcome, u64), FetchError>;
-/// The result for each secret ID.
-type Results = Vec<(String, Settled)>;
 
 impl Refresher {
     pub(crate) fn new(core: Arc<Core>, stopped: CancellationToken) -> Refresher {
@@ -109,6 +95,8 @@ impl Refresher {
                     Vec::new()
                 },
                 actor: actor.clone(),
+                is_scheduled: false,
+                accepts_older: request.accept_older,
             });
             jobs.collect()
         });
@@ -169,6 +157,8 @@ impl Refresher {
                     ids,
                     forced: Vec::new(),
                     actor: component(&author),
+                    is_scheduled: true,
+                    accepts_older: false,
                 };
                 running.push(async move {
                     let (_, ending) = self.refresh(&job).await;
@@ -255,7 +245,7 @@ impl Refresher {
         // 4. Propose the values that are new in one command.
         let (op, settled) = self
             .core
-            .read(|state| compare(state, job, &secrets, values));
+            .read(|state| compare(state, job, &secrets, &values, self.core.clock.now()));
         results.extend(settled);
         if op.changes.is_empty() {
             return Some(results);
@@ -267,6 +257,10 @@ impl Refresher {
             Ok(versions) => Ok(versions),
         };
         for (position, id) in proposed.into_iter().enumerate() {
+            // Only the store's revision was proposed for a secret that already has a result.
+            if results.iter().any(|(settled, _)| *settled == id) {
+                continue;
+            }
             let before = secrets.iter().find(|it| it.id == id);
             let before = before.map(|it| present_version(it.history.as_deref()));
             let result = versions.as_ref().map_err(Clone::clone).map(|versions| {
@@ -296,7 +290,7 @@ impl Refresher {
         let settings = secret.and_then(|it| it.origin.as_ref()?.generated());
         let settings = settings.filter(|_| left.is_some_and(|left| left <= 0));
         let value = settings.map(|it| {
-            let value = it.generate(getrandom::fill);
+            let value = it.generate(getrandom::fill).map(StoredValue::from);
             value.map_err(|cause| error(&format!("failed to get random bytes: {cause}")))
         });
         let left = left.and_then(|left| u64::try_from(left).ok().filter(|it| *it > 0));
@@ -371,67 +365,4 @@ impl Refresher {
 
 fn is_frozen(state: &State) -> bool {
     state.takeover().is_some_and(Takeover::is_frozen)
-}
-
-/// Returns the secrets that may be refreshed, the read for them, and the errors of the others.
-fn prepare(state: &State, job: &Job) -> (Vec<Arc<Secret>>, Option<Fetch>, Results) {
-    let (mut secrets, mut fetch, mut denied) = (Vec::new(), None::<Fetch>, Vec::new());
-    for secret in job.ids.iter().filter_map(|id| state.secret(id)) {
-        let is_member = state.group_of(secret).as_ref() == Some(&job.group);
-        let Some(origin) = secret.origin.as_deref().filter(|_| is_member) else {
-            continue;
-        };
-        let annotations = secret.spec.as_ref().and_then(|it| it.annotations.as_ref());
-        match (state.fetch_for(annotations, origin), &mut fetch) {
-            (Err(refusal), _) => {
-                denied.push((secret.id.clone(), Err(error(&refusal.to_string()))));
-                continue;
-            }
-            (Ok(Some(own)), Some(shared)) => shared.members.extend(own.members),
-            (Ok(own), shared) => *shared = own,
-        }
-        secrets.push(Arc::clone(secret));
-    }
-    (secrets, fetch, denied)
-}
-
-/// Returns the command for the values that must be proposed, and the results of the others.
-fn compare(
-    state: &State,
-    job: &Job,
-    secrets: &[Arc<Secret>],
-    values: Vec<Value>,
-) -> (ChangeVersions, Results) {
-    let (mut op, mut settled) = (ChangeVersions::default(), Vec::new());
-    for (secret, value) in secrets.iter().zip(values) {
-        let is_forced = job.forced.contains(&secret.id);
-        let outcome = value.and_then(|value| match state.compare_value(&secret.id, &value) {
-            Comparison::Unchanged if !is_forced => Ok(Some(Outcome::Unchanged)),
-            Comparison::Overridden if !is_forced => Ok(Some(Outcome::Overridden)),
-            _ => {
-                let change = state.supply(secret, &value, is_forced);
-                (op.changes).push(change.map_err(|refusal| error(&refusal.to_string()))?);
-                Ok(None)
-            }
-        });
-        if let Some(outcome) = outcome.transpose() {
-            let history = state
-                .secret(&secret.id)
-                .and_then(|it| it.history.as_deref());
-            let result = outcome.map(|outcome| (outcome, present_version(history)));
-            settled.push((secret.id.clone(), result));
-        }
-    }
-    // The fields of one reference change together or not at all, like a certificate and its key.
-    let failed = settled.iter().find(|(_, result)| result.is_err());
-    if let Some(other) = failed.and_then(|(id, _)| state.secret(id)) {
-        let held = error(&format!(
-            "its new value is held back, because {} has the same reference and can't be refreshed; \
-             fix or remove that secret",
-            secret_name(other)
-        ));
-        let changes = op.changes.drain(..);
-        settled.extend(changes.map(|it| (it.object_id, Err(held.clone()))));
-    }
-    (op, settled)
 }

@@ -10,12 +10,13 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use waxseal_cluster::{
     State,
-    objects::{SecretSource, VaultSource},
-    sources::Fetch,
+    objects::{SecretSource, StoreRevision, VaultSource},
+    sources::{Comparison, Fetch, StoredValue},
 };
 use waxseal_sources::{FetchError, Login, ProgramRequest, Programs, Vault, VaultSettings};
 use zeroize::Zeroizing;
 
+use super::passes::read_until_stable;
 use crate::context::Core;
 
 /// Maximum number of concurrent reads from one source. Scheduled refreshes use at most half of them,
@@ -26,7 +27,11 @@ const FIRST_FETCH_TIMEOUT: Duration = Duration::from_secs(35);
 /// How often to look for clients whose source was changed or removed.
 const CLIENT_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-pub(super) type Value = Result<Zeroizing<Vec<u8>>, FetchError>;
+pub(super) const OLDER_VALUE: &str = "Vault returned an older value than the cluster has already \
+    read, so its server may be behind; if you restored Vault from a snapshot, run `waxseal secret \
+    refresh --accept-older NAME`";
+
+pub(super) type Value = Result<StoredValue, FetchError>;
 
 /// The result of one read.
 pub(super) struct Values {
@@ -79,24 +84,64 @@ impl Stores {
         let client = self.client(core, &fetch.source)?;
         let _turn = client.reads.acquire().await;
         let Some(vault) = &client.vault else {
-            return self.run_program(fetch).await;
+            let is_unchanged = |index: usize, data: &[u8]| {
+                core.read(|state| {
+                    let secret = state.secret_named(&fetch.members[index].name);
+                    secret.is_some_and(|it| state.compare_value(&it.id, data) != Comparison::New)
+                })
+            };
+            let values = read_until_stable(|| self.run_program(core, fetch), is_unchanged).await?;
+            return Ok(Values {
+                values,
+                changes_in: None,
+            });
         };
         let sign = || {
             let keys = core.read(|state| state.secret_keys().ok().cloned())?;
             let login = (fetch.source.name.as_str(), fetch.subject.as_str());
             keys.login_token(&core.cluster_id, login, core.clock.now())
         };
-        let fields = vault.read(&fetch.reference, &fetch.subject, &sign).await?;
-        let values = fetch.members.iter().map(|it| fields.value(&it.field));
-        Ok(Values {
-            values: values.collect(),
-            changes_in: fields.changes_in(),
-        })
+        let (mount, servers) = fetch
+            .source
+            .vault
+            .as_ref()
+            .map_or((String::new(), 1), |it| {
+                let [namespace, mount] = [&it.namespace, &it.mount].map(|it| it.trim_matches('/'));
+                (format!("{namespace}/{mount}"), it.addresses.len())
+            });
+        for attempt in 1..=servers {
+            let fields = vault.read(&fetch.reference, &fetch.subject, &sign).await?;
+            let revision = fields.revision().map(|it| StoreRevision {
+                version: it.version,
+                written_at: it.written_at,
+                mount: mount.clone(),
+                ..StoreRevision::default()
+            });
+            let is_older = revision
+                .as_ref()
+                .is_some_and(|new| fetch.known.iter().any(|it| new.precedes(it)));
+            if is_older && !(fetch.accepts_older && attempt == servers) {
+                vault.avoid_server_of(&fields);
+                continue;
+            }
+            let values = fetch.members.iter().map(|it| {
+                Ok(StoredValue {
+                    data: fields.value(&it.field)?,
+                    revision: revision.clone(),
+                    invalidates_earlier: fields.invalidates_earlier(),
+                })
+            });
+            return Ok(Values {
+                values: values.collect(),
+                changes_in: fields.changes_in(),
+            });
+        }
+        Err(error(OLDER_VALUE))
     }
 
-    /// A program returns one field at a time. If any run fails, no field changes, because the
-    /// failed one may have changed too.
-    async fn run_program(&self, fetch: &Fetch) -> Result<Values, FetchError> {
+    /// Runs the program once for each field. If it fails for a field that tasks use, no field changes,
+    /// because the failed one may have changed too.
+    async fn run_program(&self, core: &Core, fetch: &Fetch) -> Result<Vec<Value>, FetchError> {
         let mut values = Vec::new();
         for member in &fetch.members {
             let request = ProgramRequest {
@@ -112,12 +157,19 @@ impl Stores {
                 }
                 error
             });
-            values.push(Ok(value?));
+            let is_used = || {
+                core.read(|state| {
+                    state
+                        .secret_named(&member.name)
+                        .is_some_and(|it| state.has_readers(&it.id))
+                })
+            };
+            match value {
+                Err(error) if is_used() => return Err(error),
+                value => values.push(value.map(StoredValue::from)),
+            }
         }
-        Ok(Values {
-            values,
-            changes_in: None,
-        })
+        Ok(values)
     }
 
     fn client(&self, core: &Core, source: &Arc<SecretSource>) -> Result<Arc<Client>, FetchError> {

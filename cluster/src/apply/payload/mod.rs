@@ -22,6 +22,7 @@ use crate::{
         UpdateConfigObject, UpdateSecret, VersionHistory, names, templates::is_template,
     },
     state::{
+        history::FIRST_VERSION,
         index::User,
         meta::{Stamp, check_version},
     },
@@ -105,7 +106,7 @@ impl State {
         self.check_new_secret(secret, b"any data")
     }
 
-    /// A generated secret gets the value and the policy that are retained under its name, if any.
+    /// A generated secret gets the versions and the policy that are retained under its name, if any.
     fn store_new_secret(
         &mut self,
         mut secret: Secret,
@@ -120,7 +121,16 @@ impl State {
         });
         let retained_data = retained.as_ref().map(|it| self.vault.open(&it.data.sealed));
         secret.meta = stamp.created();
-        secret.policy = retained.and_then(|it| it.policy);
+        secret.policy = None;
+        if let Some(retained) = retained {
+            (secret.policy, secret.history) = (retained.policy, retained.history);
+            secret.generated_in = retained.generated_in;
+            for (number, data) in retained.earlier {
+                self.earlier_versions.insert(&secret.id, number, data);
+            }
+        } else if secret.uses_generate() && self.has_safe_secrets() {
+            secret.generated_in = stamp.version;
+        }
         secret.created_by = author;
         let data = retained_data.as_deref().map_or(data, Vec::as_slice);
         self.set_secret(secret, Some(data))
@@ -194,7 +204,7 @@ impl State {
                     return Err(Refusal::precondition(format!(
                         "secret {name} can't become a generated secret, because an earlier value \
                          is retained under its name; to use that value, remove the secret and \
-                         deploy again, or to erase both, run `waxseal secret rm --purge {name}`"
+                         deploy again, or to erase it, run `waxseal secret rm --retained {name}`"
                     )));
                 }
                 let checked =
@@ -211,18 +221,41 @@ impl State {
         )?;
         check_labels(labels_of(annotations.as_ref()))?;
         check_version(op.expected_version, old.meta)?;
+        let before = self.secret(id).cloned();
         let labeled = self.edit_payload((kind, id), None, stamp, |stored, _| *stored = annotations);
         let deployed = self.deploy(deployment, (kind, id), &data, key, stamp);
-        let moved = op.origin_change.and_then(|change| {
-            let mut secret = Secret::clone(self.secret(id)?);
-            secret.origin = change.origin.map(|mut origin| {
-                origin.changed_at = Some(stamp.time);
-                Box::new(origin)
-            });
-            Some(self.set_secret(secret, None))
-        });
+        let moved = op
+            .origin_change
+            .zip(before)
+            .and_then(|(change, before)| self.change_origin(&before, change, stamp));
         let changes = [labeled, deployed, moved].into_iter().flatten();
         Ok(Change::merged(changes.collect()).into())
+    }
+
+    /// Stores a secret's new origin. `before` is the secret without the new supplier's data.
+    fn change_origin(
+        &mut self,
+        before: &Secret,
+        change: OriginChange,
+        stamp: &Stamp,
+    ) -> Option<Change> {
+        let mut secret = Secret::clone(self.secret(&before.id)?);
+        secret.origin = change.origin.map(|mut origin| {
+            origin.changed_at = Some(stamp.time);
+            Box::new(origin)
+        });
+        secret.generated_in = before.generated_in;
+        if self.has_safe_secrets() && before.uses_generate() && !secret.uses_generate() {
+            let last = before.history.as_ref().map_or(FIRST_VERSION, |it| it.last);
+            let mut history = self.full_history(Kind::Secret, &secret.id)?;
+            for record in &mut history.versions {
+                record.was_generated = record.number <= last;
+            }
+            secret.history = Some(Box::new(history));
+        } else if self.has_safe_secrets() && !before.uses_generate() && secret.uses_generate() {
+            secret.generated_in = stamp.version;
+        }
+        Some(self.set_secret(secret, None))
     }
 
     /// Changes the annotations or the history of a secret or config, and its data if that is given.
@@ -270,8 +303,8 @@ impl State {
         })
     }
 
-    /// Returns the sorted names of the services that use a secret or config in their spec, their
-    /// previous spec, or a task that hasn't ended.
+    /// Returns the sorted names of the services that prevent the removal of a secret or config. As in
+    /// swarmkit, only current specs do. Tasks with an earlier spec keep the files that they have.
     fn user_names(&self, kind: Kind, id: &str) -> Vec<String> {
         let name_of_user = |user: &User| match user {
             User::Service(id) => self.service_label(id, ""),
@@ -291,7 +324,11 @@ impl State {
                 service
             }
         };
-        let names = self.users_of(kind, id).map(name_of_user);
+        let users = self.users_of(kind, id).filter(|user| {
+            !self.has_safe_secrets()
+                || matches!(user, User::Service(_)) && self.still_needs(user, (kind, id))
+        });
+        let names = users.map(name_of_user);
         let mut names: Vec<_> = names.map(conceal).collect();
         names.sort();
         names.dedup();

@@ -185,7 +185,7 @@ fn a_secret_in_use_is_kept_and_the_users_are_named() {
 }
 
 #[test]
-fn in_use_by_spec_then_rollback_target_then_task() {
+fn a_previous_spec_prevents_the_removal_only_below_level_15() {
     let mut state = with_running_service();
     let in_use = "secret 'db' is in use by the following service: web";
     let without = || {
@@ -196,6 +196,10 @@ fn in_use_by_spec_then_rollback_target_then_task() {
         })
     };
     run(&mut state, without()).unwrap();
+    remove(&mut state.clone(), "s1").unwrap();
+    let mut cluster = state.cluster().unwrap().as_ref().clone();
+    cluster.feature_level = 14;
+    state.set_cluster(cluster);
     // The task has finished, but the rollback target still uses the secret.
     run(&mut state, report("w1", "t1", TaskState::Failed)).unwrap();
     assert_eq!(remove(&mut state, "s1").unwrap_err().to_string(), in_use);

@@ -1,6 +1,6 @@
 //! Commands for sources, their keys, and retained values.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 use waxseal_secrets::Kind;
 
@@ -99,22 +99,13 @@ impl State {
         Ok(erasure(erases))
     }
 
-    /// Removes a secret, and retains its value if it was generated.
+    /// Removes a secret, and retains its generated values.
     pub(in crate::apply) fn remove_secret(
         &mut self,
         id: &str,
         stamp: &Stamp,
     ) -> Result<Effect, Refusal> {
-        let stored = self.secrets.get(id).filter(|stored| {
-            let origin = stored.object.origin.as_deref();
-            origin.is_some_and(|it| it.generated().is_some())
-        });
-        let retained = stored.map(|stored| Retained {
-            name: secret_name(&stored.object).to_owned(),
-            data: stored.data.clone(),
-            removed_at: stamp.time,
-            policy: stored.object.policy.clone(),
-        });
+        let retained = self.values_to_retain(id, stamp);
         if let Some(retained) = &retained {
             self.check_retention_limit(&retained.name)?;
         }
@@ -122,6 +113,44 @@ impl State {
         let retained = retained.map(|it| (it.name.to_ascii_lowercase(), it));
         self.sources.retained.extend(retained);
         Ok(effect)
+    }
+
+    fn values_to_retain(&self, id: &str, stamp: &Stamp) -> Option<Retained> {
+        let stored = self
+            .secrets
+            .get(id)
+            .filter(|it| it.object.has_generated_values())?;
+        let secret = &stored.object;
+        let mut retained = Retained {
+            name: secret_name(secret).to_owned(),
+            data: stored.data.clone(),
+            removed_at: stamp.time,
+            policy: secret.policy.clone(),
+            history: secret.history.clone().filter(|_| self.has_safe_secrets()),
+            earlier: BTreeMap::new(),
+            generated_in: secret.generated_in,
+        };
+        if let Some(history) = &mut retained.history {
+            history
+                .versions
+                .retain(|it| secret.is_generated_version(it.number));
+            history.versions.iter_mut().for_each(|it| it.trials.clear());
+            history.valid_from = 0;
+            history.present = history.by_usefulness().first()?.number;
+            for number in history.numbers() {
+                let data = self
+                    .earlier_versions
+                    .get(id, number)
+                    .unwrap_or(&stored.data)
+                    .clone();
+                if number == history.present {
+                    retained.data = data;
+                } else {
+                    retained.earlier.insert(number, data);
+                }
+            }
+        }
+        Some(retained)
     }
 
     /// A confined stack can retain as many values as it can have secrets.
@@ -139,7 +168,7 @@ impl State {
         Err(Refusal::precondition(format!(
             "the value of {name} can't be retained, because stack {stack} has reached its limit of \
              {limit} retained values; list them with `waxseal secret ls --retained`, and erase \
-             those that you no longer need with `waxseal secret rm --purge NAME`"
+             those that you no longer need with `waxseal secret rm --retained NAME`"
         )))
     }
 
@@ -148,7 +177,9 @@ impl State {
         op: &PurgeSecret,
         stamp: &Stamp,
     ) -> Result<Effect, Refusal> {
-        let until = self.retained(&op.name).map(|it| self.retained_until(it));
+        let until = self
+            .retained(&op.name)
+            .map(|it| self.retained_until(it.removed_at));
         if op.only_if_expired && until.is_none_or(|until| until > stamp.time.seconds) {
             return Err(Refusal::Stale);
         }

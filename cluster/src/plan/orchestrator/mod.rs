@@ -24,9 +24,13 @@ use super::{
 use crate::{
     State, is_final,
     objects::{
-        Node, Service, Task, TaskChange, TaskState, command::Op, service_spec::Mode,
-        tasks::is_attachment,
+        Availability, Node, Service, Task, TaskChange, TaskState,
+        command::Op,
+        nodes::has_availability,
+        service_spec::Mode,
+        tasks::{is_attachment, is_job},
     },
+    plan::task::{exited_on_its_own, status_time},
 };
 
 /// Maximum number of slots in a replicated service, enforced by validation.
@@ -122,6 +126,43 @@ pub fn orchestrate(state: &State, now: OffsetDateTime, ids: &mut dyn FnMut() -> 
         service_updates: draft.service_updates,
         wake_at: draft.wake_at,
     }
+}
+
+/// Returns the exited tasks of a service that are restarted after a delay of at most `max_delay`.
+pub(super) fn tasks_awaiting_restart<'a>(
+    state: &'a State,
+    service: &Service,
+    max_delay: time::Duration,
+) -> Vec<&'a Task> {
+    let mode = service.spec.as_ref().and_then(|it| it.mode.as_ref());
+    let is_global = matches!(mode, Some(Mode::Global(_)));
+    let tasks = state
+        .tasks_of_service(&service.id)
+        .map(|it| &**it)
+        .filter(|_| !is_job(service));
+    let slots = slot::slots_of(tasks, |task| {
+        if is_global {
+            Place::Node(task.node_id.clone())
+        } else {
+            Place::Slot(task.slot)
+        }
+    });
+    let awaiting = slots.values().filter_map(|slot| {
+        let last = *slot.tasks.last().filter(|it| exited_on_its_own(it))?;
+        let view = View {
+            state,
+            now: status_time(last)?,
+        };
+        let SlotState::Due(due) = slot::settle(&view, service, slot, &mut Changes::default())?
+        else {
+            return None;
+        };
+        let has_node = !is_global
+            || !slot::is_displaced(&view, last)
+                && has_availability(view.node(&last.node_id)?, Availability::Active);
+        (has_node && due - view.now <= max_delay).then_some(last)
+    });
+    awaiting.collect()
 }
 
 /// Cleans up tasks that are marked for removal or whose service or network was removed. Network

@@ -20,16 +20,16 @@ use crate::{
         Place,
         changes::Changes,
         scheduler::constraint::satisfies_all,
-        task::{created_at, exited_on_its_own, occupies, status_time, updated_at},
-        times::{after, clamped_duration},
+        task::{
+            created_at, exited_on_its_own, occupies, status_time, stop_grace_period, updated_at,
+        },
+        times::after,
     },
 };
 
 /// How long to wait for a stopping task beyond its grace period before starting its successor
 /// (swarmkit's value). For offline nodes, the heartbeat timeout applies instead.
 const STOP_TIMEOUT: Duration = Duration::minutes(1);
-/// Default grace period between the stop signal and killing the task.
-const DEFAULT_GRACE: Duration = Duration::seconds(10);
 
 #[derive(Debug)]
 pub(super) struct Slot<'a> {
@@ -100,10 +100,7 @@ pub(super) enum Blocked {
 /// Returns when to give up waiting for a stopping task. Each status report extends the deadline,
 /// because it shows that the node is still working on the task.
 fn stop_deadline(task: &Task) -> Option<OffsetDateTime> {
-    let spec = task.spec.as_ref();
-    let container = spec.and_then(|spec| spec.container.as_ref());
-    let grace = container.and_then(|container| container.stop_grace_period.as_ref());
-    let grace = grace.map_or(DEFAULT_GRACE, clamped_duration);
+    let grace = stop_grace_period(task);
     updated_at(task).map(|told| after(after(told, grace), STOP_TIMEOUT))
 }
 

@@ -142,6 +142,7 @@ pub(super) fn plan(
         is_rollback,
     };
     if let Some(failed) = decisive_failure(view, service, settled, &update)
+        && !versions::is_excused(view.state, service, failed)
         && act_on_failure(view, service, &update, failed, draft)
     {
         return;
@@ -155,7 +156,7 @@ fn has_new_versions(view: &View<'_>, service: &Service, settled: &[Settled<'_>])
     let matches_spec = |task: &Task| is_current(service, task, view.node(&task.node_id));
     outdated(view, service, settled).any(matches_spec)
         && outdated(view, service, settled).all(|task| is_final(task) || matches_spec(task))
-        && versions::changed_after(view.state, service)
+        && versions::resumes_update(view.state, service)
 }
 
 /// Returns the tasks that an update would replace.
@@ -231,6 +232,8 @@ fn advance(
         }
         return;
     }
+    let waiting = versions::tasks_awaiting_trial(view.state, service);
+    turns.retain(|(_, task)| task.is_none_or(|it| !waiting.contains(it.id.as_str())));
     // Update slots without a running task first, because that doesn't reduce availability.
     turns.sort_by_key(|(_, task)| {
         task.is_some_and(|task| observed_state(task) == TaskState::Running)
@@ -324,7 +327,25 @@ fn first_failure<'a>(
     slot: &Slot<'a>,
     update: &Update,
 ) -> Option<&'a Task> {
-    attempts(view, service, slot, update).find(|task| {
+    // Rolling back a secret settles a failure, unless the new spec may have caused it.
+    let is_new_spec = service
+        .update_status
+        .as_ref()
+        .is_some_and(|it| !it.versions_only)
+        && view.state.records_version_history();
+    let new = slot
+        .tasks
+        .iter()
+        .copied()
+        .filter(|task| created_at(task) >= update.started_at);
+    let mut new = new.filter(|task| {
+        if is_new_spec {
+            is_current(service, task, view.node(&task.node_id))
+        } else {
+            view.is_current(service, task) && !versions::held_withdrawn_version(view.state, task)
+        }
+    });
+    new.find(|task| {
         let began = running_since(task);
         let began = began.unwrap_or_else(|| after(created_at(task), MAX_PREPARATION));
         let in_time = after(began, update.rules.monitor);
@@ -350,11 +371,13 @@ fn decisive_failure<'a>(
 }
 
 /// Returns the reason if the service can't roll back to its previous spec, because its stack's
-/// confinement forbids it, another service has taken its port, or a network was removed.
+/// confinement forbids it, another service has taken its port, or something that it uses was
+/// removed.
 fn rollback_blocker(view: &View<'_>, service: &Service) -> Option<Refusal> {
     let spec = service.previous_spec.as_ref()?;
     let endpoint = service.endpoint.as_ref();
-    let denial = view.state.check_service_rules(spec).err();
+    let missing = view.state.check_references(spec).err();
+    let denial = missing.or_else(|| view.state.check_service_rules(spec).err());
     denial.or_else(|| view.state.endpoint_for(&service.id, spec, endpoint).err())
 }
 

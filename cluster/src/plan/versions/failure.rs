@@ -3,21 +3,23 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use time::OffsetDateTime;
-use waxseal_secrets::{Kind, Mode, OnFailure};
+use waxseal_secrets::{Kind, OnFailure};
 
-use super::{ServiceView, deploy_settles_at, is_replaced, objects_of_service, to_signed_duration};
+use super::{ServiceView, deploy_settles_at, is_replaced, objects_of_service};
 use crate::{
     State, held_version, is_final,
     objects::{
         ChangeVersions, ReceivedChange, Service, Task, TaskState, TaskVersions, VersionChange,
-        VersionHistory,
+        VersionHistory, VersionRecord,
         command::Op,
+        restart_policy::Condition,
         tasks::{is_job, is_wanted},
         version_change::Change,
+        version_record::Rollout,
     },
     observed_state,
     plan::{
-        task::{exited_on_its_own, running_since, status_time},
+        task::{exited_on_its_own, status_time},
         times::{after, opt_date_time},
     },
     service_name,
@@ -29,8 +31,14 @@ use crate::{
 /// Prefix of the rejection reason when a version is rejected because a task failed.
 const FAILED_TASK: &str = "task ";
 
+/// How long a safe rollout can roll back, in addition to the monitoring period. By then, the
+/// previous value may have been revoked, so the service's own failure action applies.
+const ROLLBACK_WINDOW: time::Duration = time::Duration::HOUR;
+
 /// A version that is blamed because a task failed soon after receiving it.
+#[derive(Clone, Copy)]
 struct Blame<'a> {
+    action: OnFailure,
     kind: Kind,
     history: &'a VersionHistory,
     task: &'a Task,
@@ -86,15 +94,18 @@ pub(crate) fn inherited_versions(
 /// Returns true if a terminated task is replaced by one with the current versions, even though its
 /// restart policy forbids a restart. This happens only after a failure that the new data may fix.
 pub(crate) fn is_retried(state: &State, service: &Service, last: &Task) -> bool {
-    let held_rejected = || {
-        objects_of(last).any(|(kind, id)| {
-            let (history, held) = (state.history(kind, id), held_version(last, id));
-            history.is_some_and(|history| held != history.present && history.is_rejected(held))
-        })
-    };
     has_failed(last)
         && is_replaced(state, service, last)
-        && (held_rejected() || ServiceView::new(state, service).lacks_deployed_version(last))
+        && (held_withdrawn_version(state, last)
+            || ServiceView::new(state, service).lacks_deployed_version(last))
+}
+
+/// Returns true if a task has a version that was rejected and is no longer current.
+pub(crate) fn held_withdrawn_version(state: &State, task: &Task) -> bool {
+    objects_of(task).any(|(kind, id)| {
+        let (history, held) = (state.history(kind, id), held_version(task, id));
+        history.is_some_and(|history| held != history.present && history.is_rejected(held))
+    })
 }
 
 /// Returns true if a task failed in an update that only secret or config changes triggered.
@@ -124,6 +135,53 @@ pub fn pending_rejection(state: &State, kind: Kind, id: &str) -> Option<String> 
     })
 }
 
+/// Describes how a task failed soon after it got an object's current version, if it did. Unlike a
+/// rejection, this includes failures after a rollback, and in stacks that don't own the object.
+pub fn monitored_failure(
+    state: &State,
+    (kind, id): (Kind, &str),
+    is_visible: impl Fn(&Task) -> bool,
+) -> Option<String> {
+    let history = state.history(kind, id)?;
+    let users: BTreeSet<&str> = state.services_using(kind, id).collect();
+    users.into_iter().find_map(|service| {
+        let view = ServiceView::new(state, state.service(service)?);
+        let failed = state.tasks_of_service(service).find(|task| {
+            held_version(task, id) == history.present
+                && objects_of(task).any(|it| it == (kind, id))
+                && status_time(task) >= opt_date_time(history.decided_at.as_ref())
+                && view.has_failed_with(task, (kind, id))
+                && is_visible(task)
+        });
+        failed.map(|task| describe_failure(task))
+    })
+}
+
+/// Returns true if a failure must not pause an update, because the update delivers a value whose
+/// predecessor no longer works.
+pub(crate) fn is_excused(state: &State, service: &Service, failed: &Task) -> bool {
+    let changes = objects_of(failed).filter_map(|(kind, id)| {
+        let (history, held) = (state.history(kind, id)?, held_version(failed, id));
+        (last_received_change(state, failed, id)?.previous != held)
+            .then_some(held <= history.valid_from)
+    });
+    let changes: Vec<bool> = changes.collect();
+    caused_update(state, service, failed)
+        && (!changes.is_empty() && !changes.contains(&false)
+            || ServiceView::new(state, service).has_urgent_replacement())
+}
+
+fn describe_failure(task: &Task) -> String {
+    let error = match observed_state(task) {
+        TaskState::Complete => "it exited with code 0, but it is meant to keep running",
+        _ => task.status.as_ref().map_or("", |status| &status.err),
+    };
+    format!(
+        "{FAILED_TASK}{} failed with this version: {error}",
+        task_name(task)
+    )
+}
+
 fn command(changes: Vec<VersionChange>) -> Option<Op> {
     (!changes.is_empty()).then(|| {
         Op::ChangeVersions(ChangeVersions {
@@ -141,7 +199,7 @@ fn has_failed(task: &Task) -> bool {
 }
 
 /// Returns the latest version change that a task received for a secret or config.
-fn last_received_change(state: &State, task: &Task, id: &str) -> Option<ReceivedChange> {
+pub(super) fn last_received_change(state: &State, task: &Task, id: &str) -> Option<ReceivedChange> {
     let order = task.contents.as_ref()?;
     if state.records_version_history() {
         return order
@@ -174,14 +232,45 @@ impl<'a> ServiceView<'a> {
 
     /// Reverts or pauses current versions that are blamed for task failures, if not already done.
     pub(super) fn reject_current_versions(&self) -> Option<Op> {
-        let blamed = self.blamed(|history, held| held == history.present);
-        command(self.rollback(&blamed).unwrap_or_else(|| {
+        let mut blamed = self.blamed(|history, held| held == history.present);
+        for (id, blame) in blamed.clone() {
+            for (other, companion) in self.companions(id, blame) {
+                blamed.entry(other).or_insert(companion);
+            }
+        }
+        command(Self::rollback(&blamed).unwrap_or_else(|| {
             let new = blamed
                 .iter()
                 .filter(|(_, blame)| !blame.history.is_rejected(blame.held));
             new.map(|(id, blame)| blame.change(id, Change::Pause(true)))
                 .collect()
         }))
+    }
+
+    /// Extends the blame to the versions that were created together with a blamed one, either by a
+    /// safe update or as fields of one reference, even if the failed task doesn't use them.
+    fn companions(&self, id: &str, blame: Blame<'a>) -> Vec<(&'a str, Blame<'a>)> {
+        let Some(blamed) = blame.history.current().filter(|it| it.problem.is_empty()) else {
+            return Vec::new();
+        };
+        let group = |id: &str| self.state.group_of(self.state.secret(id)?);
+        let others = self.state.versioned().filter_map(|(kind, other)| {
+            let history = self.history_to_judge(kind, other)?;
+            let current = history
+                .current()
+                .filter(|it| it.began_at() == blamed.began_at())?;
+            let is_related = current.rollout() == Rollout::Safe
+                || group(id).is_some_and(|it| Some(it) == group(other));
+            (kind == blame.kind && is_related).then_some((
+                other,
+                Blame {
+                    history,
+                    held: current.number,
+                    ..blame
+                },
+            ))
+        });
+        others.collect()
     }
 
     /// Retries the other files of a failed deploy once a later deploy has replaced one of them. A
@@ -212,7 +301,7 @@ impl<'a> ServiceView<'a> {
                     is_config: kind == Kind::Config,
                     expected: history.present,
                     change: Some(Change::Retry(history.last)),
-                    problem: String::new(),
+                    ..VersionChange::default()
                 };
                 (id, change)
             })
@@ -228,13 +317,12 @@ impl<'a> ServiceView<'a> {
         &self,
         is_relevant: impl Fn(&VersionHistory, u64) -> bool,
     ) -> BTreeMap<&'a str, Blame<'a>> {
-        if self.rules.on_failure == OnFailure::Continue || self.rules.mode == Mode::Pin {
-            return BTreeMap::new();
-        }
         let tasks = self.state.tasks_of_service(&self.service.id);
-        let blamed = tasks.filter(|task| has_failed(task)).flat_map(|task| {
-            objects_of(task).filter_map(|(kind, id)| Some((id, self.blame(task, kind, id)?)))
-        });
+        let blamed = tasks
+            .filter(|task| exited_on_its_own(task))
+            .flat_map(|task| {
+                objects_of(task).filter_map(|(kind, id)| Some((id, self.blame(task, kind, id)?)))
+            });
         blamed
             .filter(|(_, blame)| is_relevant(blame.history, blame.held))
             .collect()
@@ -242,16 +330,15 @@ impl<'a> ServiceView<'a> {
 
     /// Reverts all blamed objects together. Returns `None` if the service isn't configured to roll
     /// back, or if any of the objects has no version to roll back to.
-    fn rollback(&self, blamed: &BTreeMap<&str, Blame<'_>>) -> Option<Vec<VersionChange>> {
-        if self.rules.on_failure != OnFailure::Rollback {
+    fn rollback(blamed: &BTreeMap<&str, Blame<'_>>) -> Option<Vec<VersionChange>> {
+        if blamed.values().all(|it| it.action != OnFailure::Rollback) {
             return None;
         }
         let changes = blamed.iter().map(|(id, blame)| {
             // An unknown previous version was lost in a restore, so it can't be rolled back to.
-            let target = blame
-                .history
-                .rollback_target()
-                .filter(|_| blame.previous != UNKNOWN_VERSION);
+            let target = blame.history.rollback_target().filter(|target| {
+                blame.previous != UNKNOWN_VERSION && *target >= blame.history.valid_from
+            });
             Some(blame.change(id, Change::Rollback(target?)))
         });
         changes.collect()
@@ -259,7 +346,7 @@ impl<'a> ServiceView<'a> {
 
     /// Returns an object's history if this service's failures may change it. Otherwise, a deployer
     /// could make a task fail in order to undo the rotation of a secret that it doesn't own.
-    fn history_to_judge(&self, kind: Kind, id: &str) -> Option<&'a VersionHistory> {
+    pub(super) fn history_to_judge(&self, kind: Kind, id: &str) -> Option<&'a VersionHistory> {
         let history = self.state.history(kind, id)?;
         let name = &self.state.payload_annotations(kind, id)?.name;
         (!self.state.is_outsider(service_name(self.service), name)).then_some(history)
@@ -268,54 +355,108 @@ impl<'a> ServiceView<'a> {
     /// Blames the version that a failed task holds, if the task had just received it.
     fn blame(&self, task: &'a Task, kind: Kind, id: &str) -> Option<Blame<'a>> {
         let history = self.history_to_judge(kind, id)?;
-        let change = last_received_change(self.state, task, id)?;
-        let held = held_version(task, id);
+        let version = history.version(held_version(task, id))?;
+        let previous =
+            last_received_change(self.state, task, id).map_or(version.number, |it| it.previous);
+        // A failure after a rollback must not trigger further rollbacks to even older data.
+        let is_untested = version.number > previous || self.is_on_trial(history, version);
+        let window = ROLLBACK_WINDOW.saturating_add(self.monitoring_period(task, version));
+        let is_late =
+            status_time(task) > opt_date_time(version.began_at()).map(|it| after(it, window));
+        let action = if is_late {
+            self.rules.on_failure
+        } else {
+            self.on_failure(history, version)
+        };
+        let counts = action != OnFailure::Continue
+            && (has_failed(task) || version.rollout() != Rollout::Immediate);
+        (is_untested && counts && self.has_failed_with(task, (kind, id))).then_some(Blame {
+            action,
+            kind,
+            history,
+            task,
+            held: version.number,
+            previous,
+        })
+    }
+
+    /// Returns true if a task failed while it was being watched with its version of an object.
+    pub(super) fn has_failed_with(&self, task: &Task, (kind, id): (Kind, &str)) -> bool {
+        let Some(history) = self.state.history(kind, id) else {
+            return false;
+        };
+        let Some(version) = history.version(held_version(task, id)) else {
+            return false;
+        };
+        let is_watched = self.is_on_trial(history, version)
+            || self.on_failure(history, version) != OnFailure::Continue
+                && self.ended_early(task, id, version) == Some(true);
+        let restart = task.spec.as_ref().and_then(|it| it.restart.as_ref());
+        let has_quit = || {
+            exited_on_its_own(task)
+                && restart.is_none_or(|it| it.condition() == Condition::Any)
+                && !self.tasks_complete(version)
+        };
+        let has_failed = is_watched && (has_failed(task) || has_quit());
+        // An operator may have deliberately selected this version again after the failure.
+        let is_overruled = status_time(task) < opt_date_time(version.accepted_at.as_ref());
+        // A service's new labels don't apply to failures handled before they were set.
+        let is_handled = task.desired_state() == TaskState::Remove
+            || !is_wanted(task) && version_of(task.meta.as_ref()) < self.service.spec_changed;
+        has_failed && !is_overruled && !is_handled
+    }
+
+    /// Returns true if the service's tasks normally exit with 0, judging by those before a version.
+    pub(super) fn tasks_complete(&self, version: &VersionRecord) -> bool {
+        let mut earlier = self.state.tasks_of_service(&self.service.id).filter(|it| {
+            observed_state(it) == TaskState::Complete
+                && status_time(it) < opt_date_time(version.began_at())
+        });
+        is_job(self.service) || earlier.any(|it| !self.holds_rejected(it))
+    }
+
+    pub(super) fn holds_rejected(&self, task: &Task) -> bool {
+        objects_of(task).any(|(kind, id)| {
+            self.state
+                .history(kind, id)
+                .is_some_and(|it| it.is_rejected(held_version(task, id)))
+        })
+    }
+
+    /// Returns whether a task ended within its monitoring period, or `None` if the version wasn't a
+    /// change for it.
+    fn ended_early(&self, task: &Task, id: &str, version: &VersionRecord) -> Option<bool> {
+        let change = last_received_change(self.state, task, id)
+            .filter(|it| it.previous != version.number)?;
         let ended = status_time(task)?;
         // A task that never reached the running state is always within its monitoring period.
-        let is_early = running_since(task).is_none_or(|running| {
-            let began = opt_date_time(change.at.as_ref()).map_or(running, |at| at.max(running));
-            ended <= after(began, to_signed_duration(self.rules.monitor))
-        });
+        let is_early = self
+            .monitored_until(task, id, version)
+            .is_none_or(|until| ended <= until);
         // An election can delay the failure report, so also check the node's own timestamps.
         let is_latest = change.at.is_some() && change.at == task.contents.as_ref()?.confirmed_at;
         let written = report_of(task).and_then(|report| opt_date_time(report.at.as_ref()));
         let exited = opt_date_time(task.status.as_ref()?.timestamp.as_ref());
-        let is_early = is_early
-            || written.zip(exited).is_some_and(|(written, exited)| {
-                is_latest
-                    && (written..=after(written, to_signed_duration(self.rules.monitor)))
-                        .contains(&exited)
-            });
-        // An operator may have deliberately selected this version again after the failure.
-        let accepted_at = opt_date_time(history.version(held)?.accepted_at.as_ref());
-        let is_overruled = accepted_at.is_some_and(|at| ended < at);
-        // A service's new labels don't apply to failures handled before they were set.
-        let is_handled = task.desired_state() == TaskState::Remove
-            || !is_wanted(task) && version_of(task.meta.as_ref()) < self.service.spec_changed;
-        // A failure after a rollback must not trigger further rollbacks to even older data.
-        let is_newer = held > change.previous;
-        (is_early && is_newer && !is_overruled && !is_handled).then_some(Blame {
-            kind,
-            history,
-            task,
-            held,
-            previous: change.previous,
-        })
+        Some(
+            is_early
+                || written.zip(exited).is_some_and(|(written, exited)| {
+                    is_latest
+                        && (written..=after(written, self.monitoring_period(task, version)))
+                            .contains(&exited)
+                }),
+        )
     }
 }
 
 impl Blame<'_> {
     fn change(&self, object_id: &str, change: Change) -> VersionChange {
-        let error = self.task.status.as_ref().map_or("", |status| &status.err);
         VersionChange {
             object_id: object_id.to_owned(),
             is_config: self.kind == Kind::Config,
             expected: self.history.present,
             change: Some(change),
-            problem: format!(
-                "{FAILED_TASK}{} failed with this version: {error}",
-                task_name(self.task)
-            ),
+            problem: describe_failure(self.task),
+            safe: false,
         }
     }
 }

@@ -7,18 +7,27 @@
 mod failure;
 #[cfg(test)]
 mod model;
+mod monitor;
 mod outlook;
 #[cfg(test)]
 mod tests;
+mod trial;
 
 use std::collections::BTreeSet;
 
 use time::{Duration, OffsetDateTime};
 use waxseal_secrets::{Following, FollowingError, Kind};
 
-pub use self::failure::pending_rejection;
-pub(super) use self::failure::{caused_update, inherited_versions, is_retried};
-pub use self::outlook::{Outlook, is_replaced, outlook};
+pub(super) use self::{
+    failure::{caused_update, held_withdrawn_version, inherited_versions, is_excused, is_retried},
+    trial::tasks_awaiting_trial,
+};
+pub use self::{
+    failure::{monitored_failure, pending_rejection},
+    monitor::monitoring_left,
+    outlook::{Outlook, is_replaced, outlook},
+    trial::{Contact, Contacts, restarting_tasks},
+};
 use super::{
     MAX_CHANGES,
     times::{after, earlier, opt_date_time},
@@ -40,7 +49,7 @@ const DEPLOY_QUIET_TIME: Duration = Duration::seconds(2);
 /// The commands that are due, and when to plan again.
 #[derive(Debug, Default)]
 pub struct VersionPlan {
-    /// Either a `ChangeVersions` for a failure, or `OrderVersions` for the next tasks to change.
+    /// Either a `ChangeVersions` for a failure, or any number of `OrderVersions` and `EndTrials`.
     pub ops: Vec<Op>,
     /// When to plan again if nothing changes in the meantime.
     pub wake_at: Option<OffsetDateTime>,
@@ -56,7 +65,7 @@ pub fn check_version_labels(spec: &ServiceSpec) -> Result<(), Refusal> {
 }
 
 /// Plans which tasks get new versions now.
-pub fn plan_versions(state: &State, now: OffsetDateTime) -> VersionPlan {
+pub fn plan_versions(state: &State, contacts: Contacts<'_>, now: OffsetDateTime) -> VersionPlan {
     let users = state
         .versioned()
         .flat_map(|(kind, id)| state.services_using(kind, id));
@@ -88,13 +97,18 @@ pub fn plan_versions(state: &State, now: OffsetDateTime) -> VersionPlan {
     for service in &services {
         service.order_changes(now, &mut plan);
     }
+    for object in state.versioned() {
+        trial::end_trials(state, object, contacts, now, &mut plan);
+    }
     plan
 }
 
-/// Returns true if any of the service's secrets or configs changed after the service last did.
-pub(super) fn changed_after(state: &State, service: &Service) -> bool {
+/// Returns true if a paused update may resume: one of the service's secrets or configs changed after
+/// the service last did, or a task must be replaced because a store has invalidated its value.
+pub(super) fn resumes_update(state: &State, service: &Service) -> bool {
     let changed = version_of(service.meta.as_ref());
     objects_of_service(service).any(|(kind, id)| version_of(state.payload_meta(kind, id)) > changed)
+        || ServiceView::new(state, service).has_urgent_replacement()
 }
 
 /// Returns the end of `DEPLOY_QUIET_TIME`, if a deploy just changed one of the service's files.
@@ -157,18 +171,34 @@ impl<'a> ServiceView<'a> {
             .map(|task| &**task)
             .filter(|task| is_wanted(task) && !is_final(task));
         let live: Vec<&Task> = live.collect();
-        let due = live
+        let mut behind: Vec<&Task> = live
             .iter()
-            .filter(|task| self.state.needs_order(task) && self.method(task) == Outlook::InPlace);
-        let (mut running, mut due): (Vec<&Task>, Vec<&Task>) =
-            due.partition(|task| observed_state(task) == TaskState::Running);
-        if running.is_empty() && due.is_empty() {
+            .copied()
+            .filter(|task| self.state.needs_order(task))
+            .collect();
+        if behind.is_empty() {
             return;
         }
         if let Some(until) = deploy_settles_at(self.state, self.service, now) {
             plan.wake_at = earlier(plan.wake_at, Some(until));
             return;
         }
+        let waiting = tasks_awaiting_trial(self.state, self.service);
+        let gets_all = |task: &Task| {
+            self.method(task) == Outlook::InPlace && !waiting.contains(task.id.as_str())
+        };
+        // Whatever holds back a task's other files, an invalid value is replaced.
+        let gets_valid = |task: &Task| {
+            let ordered = task.contents.as_ref().map_or(&[][..], |it| &it.versions);
+            self.can_update_in_place(task) && self.state.valid_versions(task) != ordered
+        };
+        behind.retain(|task| gets_all(task) || gets_valid(task));
+        if behind.is_empty() {
+            return;
+        }
+        let (mut running, mut due): (Vec<&Task>, Vec<&Task>) = behind
+            .into_iter()
+            .partition(|task| observed_state(task) == TaskState::Running);
         running.sort_by_key(|task| task.slot);
         let free = self.rules.parallelism.map_or(usize::MAX, |limit| {
             let busy = live.iter().filter(|task| self.is_busy(task, now, plan));
@@ -176,11 +206,16 @@ impl<'a> ServiceView<'a> {
         });
         due.extend(running.into_iter().take(free));
         due.truncate(MAX_CHANGES);
-        if !due.is_empty() {
-            plan.ops.push(Op::OrderVersions(OrderVersions {
-                task_ids: due.into_iter().map(|task| task.id.clone()).collect(),
-                signal: self.rules.signal.unwrap_or_default().to_owned(),
-            }));
+        let (all, valid): (Vec<&Task>, Vec<&Task>) =
+            due.into_iter().partition(|task| gets_all(task));
+        for (tasks, only_invalid) in [(all, false), (valid, true)] {
+            if !tasks.is_empty() {
+                plan.ops.push(Op::OrderVersions(OrderVersions {
+                    task_ids: tasks.into_iter().map(|task| task.id.clone()).collect(),
+                    signal: self.rules.signal.unwrap_or_default().to_owned(),
+                    only_invalid,
+                }));
+            }
         }
     }
 

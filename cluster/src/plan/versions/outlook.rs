@@ -3,9 +3,9 @@
 
 use waxseal_secrets::{Kind, Mode, OnFailure};
 
-use super::{ServiceView, changed_after};
+use super::{ServiceView, resumes_update};
 use crate::{
-    State, held_version,
+    State, held_version, is_final,
     objects::{
         NodeState, Service, Task, TaskState,
         nodes::node_state,
@@ -29,6 +29,8 @@ pub enum Outlook {
     InPlace,
     /// The task will be replaced.
     Replaced,
+    /// The task waits until another task has succeeded with a new version.
+    Waiting,
     /// The task is being stopped.
     Stopping,
     /// The task will get the version when its node reconnects.
@@ -50,10 +52,10 @@ pub enum Outlook {
 impl Outlook {
     /// Returns true if the task will get the version, or stop, without operator action.
     pub fn is_pending(self) -> bool {
-        use Outlook::{InPlace, Offline, Replaced, Starting, Stopping, Unchecked};
+        use Outlook::{InPlace, Offline, Replaced, Starting, Stopping, Unchecked, Waiting};
         matches!(
             self,
-            Starting | InPlace | Replaced | Stopping | Offline | Unchecked
+            Starting | InPlace | Replaced | Stopping | Offline | Unchecked | Waiting
         )
     }
 }
@@ -81,11 +83,13 @@ pub fn outlook(state: &State, task: &Task, kind: Kind, id: &str) -> Outlook {
     let Some(service) = state.service(&task.service_id).filter(|_| is_wanted(task)) else {
         return Outlook::Stopping;
     };
-    match ServiceView::new(state, service).method(task) {
+    let view = ServiceView::new(state, service);
+    match view.method(task) {
         Outlook::Replaced if is_update_paused(state, service) => Outlook::UpdatePaused,
         Outlook::InPlace if !task.node_id.is_empty() && !is_reachable(state, task) => {
             Outlook::Offline
         }
+        Outlook::InPlace | Outlook::Replaced if view.lacks_trial_version(task) => Outlook::Waiting,
         method => method,
     }
 }
@@ -102,7 +106,7 @@ pub(super) fn is_reachable(state: &State, task: &Task) -> bool {
 }
 
 /// Returns true if the service's update is paused, and a newer version doesn't resume it.
-fn is_update_paused(state: &State, service: &Service) -> bool {
+pub(super) fn is_update_paused(state: &State, service: &Service) -> bool {
     use update_status::State::{Paused, RollbackPaused};
     let status = service.update_status.as_ref();
     let has_old_spec = || {
@@ -112,7 +116,7 @@ fn is_update_paused(state: &State, service: &Service) -> bool {
         tasks.any(|task| !is_current(service, task, state.node(&task.node_id).map(|node| &**node)))
     };
     status.is_some_and(|status| matches!(status.state(), Paused | RollbackPaused))
-        && (!changed_after(state, service) || has_old_spec())
+        && (!resumes_update(state, service) || has_old_spec())
 }
 
 impl ServiceView<'_> {
@@ -127,12 +131,12 @@ impl ServiceView<'_> {
             None => {}
         }
         let has_started = observed_state(task) >= TaskState::Starting;
-        let has_given_up = order_problem(task).is_some_and(|report| report.impossible)
-            && self.state.has_current_order(task);
-        let is_able = can_change(self.state, task) && !has_given_up;
+        let is_able = self.can_update_in_place(task);
         let kept = match self.mode(task) {
             Mode::Pin => Some(Outlook::Pinned),
-            _ if has_started && self.is_held_back(task) => return Outlook::Paused,
+            _ if has_started && self.is_held_back(task) && !self.needs_urgent_replacement(task) => {
+                return Outlook::Paused;
+            }
             Mode::Automatic | Mode::InPlace if is_able => return Outlook::InPlace,
             Mode::InPlace => Some(Outlook::Unable),
             Mode::Automatic | Mode::Rolling => None,
@@ -144,6 +148,39 @@ impl ServiceView<'_> {
             None if is_job(self.service) => Outlook::Unable,
             _ => Outlook::Replaced,
         }
+    }
+
+    /// Returns true if both the service's policy and the task's node allow changing its files.
+    pub(super) fn can_update_in_place(&self, task: &Task) -> bool {
+        let is_latest = || {
+            let ordered = task.contents.as_ref().map_or(&[][..], |it| &it.versions);
+            self.state.has_current_order(task)
+                || self.state.holds_invalid_value(task)
+                    && self.state.valid_versions(task) == ordered
+        };
+        let has_given_up =
+            order_problem(task).is_some_and(|report| report.impossible) && is_latest();
+        matches!(self.rules.mode, Mode::Automatic | Mode::InPlace)
+            && can_change(self.state, task)
+            && !has_given_up
+    }
+
+    /// Returns true if a store has invalidated one of a task's values, and only a new task can get the
+    /// valid one.
+    pub(super) fn needs_urgent_replacement(&self, task: &Task) -> bool {
+        self.state.holds_invalid_value(task)
+            && matches!(self.rules.mode, Mode::Automatic | Mode::Rolling)
+            && !self.can_update_in_place(task)
+    }
+
+    pub(super) fn has_urgent_replacement(&self) -> bool {
+        let mut tasks = self.state.tasks_of_service(&self.service.id);
+        tasks.any(|it| {
+            is_wanted(it)
+                && !is_final(it)
+                && self.needs_urgent_replacement(it)
+                && self.method(it) == Outlook::Replaced
+        })
     }
 
     /// Returns the mode for a task. Deploys default to replacing tasks, because most programs read
@@ -166,12 +203,15 @@ impl ServiceView<'_> {
 
     /// Returns true if a current version was rejected and the task doesn't have it yet.
     fn is_held_back(&self, task: &Task) -> bool {
-        self.rules.on_failure != OnFailure::Continue
-            && objects_of(task).any(|(kind, id)| {
-                let history = self.state.history(kind, id);
-                history.is_some_and(|of| {
-                    of.is_rejected(of.present) && held_version(task, id) != of.present
-                })
+        objects_of(task).any(|(kind, id)| {
+            let history = self.state.history(kind, id);
+            history.is_some_and(|of| {
+                of.is_rejected(of.present)
+                    && held_version(task, id) != of.present
+                    && of
+                        .current()
+                        .is_some_and(|it| self.on_failure(of, it) != OnFailure::Continue)
             })
+        })
     }
 }

@@ -74,7 +74,7 @@ fn update(state: &mut State, data: &[u8]) {
 /// Executes the plan, and returns the IDs of the tasks that it moves to new versions.
 fn follows(state: &mut State, seconds: i64) -> Vec<String> {
     let mut tasks = Vec::new();
-    for op in plan_versions(state, now(seconds)).ops {
+    for op in plan_versions(state, &|_| None, now(seconds)).ops {
         if let Op::OrderVersions(op) = &op {
             tasks.extend(op.task_ids.clone());
         }
@@ -144,7 +144,7 @@ fn tasks_follow_one_by_one_with_a_pause() {
     assert_eq!(follows(&mut state, 1000), ["t1"]);
     assert!(follows(&mut state, 1001).is_empty(), "t1 is not done");
     reports(&mut state, "t1", 1002, TaskState::Running);
-    let plan = plan_versions(&state, now(1003));
+    let plan = plan_versions(&state, &|_| None, now(1003));
     assert_eq!((plan.ops.len(), plan.wake_at), (0, Some(now(1012))));
     assert_eq!(follows(&mut state, 1012), ["t2"]);
 }

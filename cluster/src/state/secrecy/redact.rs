@@ -33,6 +33,7 @@ redacted!(
     objects::VaultSource,
     objects::SealingKey,
     objects::RetainedValue,
+    objects::HeldValue,
     objects::RefreshReport,
     objects::SuppliedData,
     objects::UnlockKeyRecord,

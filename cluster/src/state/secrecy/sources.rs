@@ -13,7 +13,7 @@ use super::{vault::Vault, wiped::wipe};
 use crate::{
     objects::{
         RetainedValue, SealingKey, Secret, SecretKeys, SecretOrigin, SecretSource, StateSnapshot,
-        UsePolicy, VaultSource,
+        UsePolicy, VaultSource, VersionHistory,
     },
     state::{State, versions::SealedData},
 };
@@ -36,6 +36,16 @@ pub(crate) struct Retained {
     pub(crate) data: SealedData,
     pub(crate) removed_at: Timestamp,
     pub(crate) policy: Option<Box<UsePolicy>>,
+    pub(crate) history: Option<Box<VersionHistory>>,
+    /// The data of the history's other versions.
+    pub(crate) earlier: BTreeMap<u64, SealedData>,
+    pub(crate) generated_in: u64,
+}
+
+impl Retained {
+    pub(crate) fn all_data(&self) -> impl Iterator<Item = &SealedData> {
+        self.earlier.values().chain([&self.data])
+    }
 }
 
 impl SourceTables {
@@ -49,6 +59,13 @@ impl SourceTables {
             data: take(&mut *vault.open(&it.data.sealed)),
             removed_at: Some(it.removed_at),
             policy: it.policy.as_deref().cloned(),
+            history: it.history.as_deref().cloned(),
+            earlier: it
+                .earlier
+                .iter()
+                .map(|(number, data)| (*number, take(&mut *vault.open(&data.sealed))))
+                .collect(),
+            generated_in: it.generated_in,
         })
     }
 
@@ -65,6 +82,13 @@ impl SourceTables {
                 data: SealedData::new(vault, &value.data),
                 removed_at: value.removed_at.unwrap_or_default(),
                 policy: value.policy.take().map(Box::new),
+                history: value.history.take().map(Box::new),
+                earlier: value
+                    .earlier
+                    .iter()
+                    .map(|(number, data)| (*number, SealedData::new(vault, data)))
+                    .collect(),
+                generated_in: value.generated_in,
             };
             self.retained
                 .insert(value.name.to_ascii_lowercase(), retained);
@@ -75,6 +99,7 @@ impl SourceTables {
 impl Drop for RetainedValue {
     fn drop(&mut self) {
         wipe(&mut self.data);
+        self.earlier.values_mut().for_each(wipe);
     }
 }
 

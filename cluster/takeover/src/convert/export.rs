@@ -6,6 +6,8 @@ use prost::Message;
 use waxseal_cluster::{
     State,
     objects::{NodeRole, StateSnapshot},
+    present_version,
+    versions::STACK_LABEL,
 };
 
 use super::{
@@ -54,6 +56,14 @@ pub fn export(state: &State) -> Result<Exported, Box<Finding>> {
             store.insert(Kind::Node, node.id.clone(), bytes);
         }
         for secret in &mut piece.secrets {
+            // Without the label, `docker stack rm` doesn't remove the only copy of a generated value.
+            if secret.is_generated_version(present_version(secret.history.as_deref()))
+                && let Some(annotations) =
+                    secret.spec.as_mut().and_then(|it| it.annotations.as_mut())
+            {
+                annotations.labels.remove(STACK_LABEL);
+            }
+            secret.generated_in = 0;
             secret.history = None;
             secret.policy = None;
             secret.origin = None;

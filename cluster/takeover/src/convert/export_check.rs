@@ -60,10 +60,19 @@ fn check_origins(state: &State, findings: &mut Findings) {
         let label = format!("secret {}", secret_name(secret));
         let problem = match origin.sourced() {
             Some(_) => "Docker keeps the current value, but won't refresh it",
-            None => "Docker keeps the generated value, but won't rotate it or retain it on removal",
+            None => "Docker keeps the generated value, but won't rotate it",
         };
         let fix = "declare the secret as external in its stack file";
         findings.notice("driver-lost", &label, problem, fix);
+    }
+    for secret in state.secrets().filter(|it| it.has_generated_values()) {
+        let label = format!("secret {}", secret_name(secret));
+        let problem = "the cluster has the only copy of its generated values. Docker drops the earlier \
+                       versions, and erases the current one when the secret is removed";
+        let fix = "save all versions with `waxseal backup create` before you continue. To save a plain \
+                   copy of the current value, run `docker exec CONTAINER cat /run/secrets/TARGET >FILE` \
+                   on a node that runs one of its tasks";
+        findings.notice("only-copy", &label, problem, fix);
     }
     if state.secret_keys().is_ok() && state.secrets().next().is_some() {
         let problem = "Docker can't open sealed files, and would store one as the secret's value";
@@ -74,8 +83,9 @@ fn check_origins(state: &State, findings: &mut Findings) {
         let name = value.name;
         let problem = "Docker can't keep the retained value of a removed secret";
         let fix = format!(
-            "keep it with `waxseal secret create {name} --driver generate`, or erase it with \
-             `waxseal secret rm --purge {name}`"
+            "save it with `waxseal backup create` and then erase it with `waxseal secret rm \
+             --retained {name}`. If no secret has its name, you can instead keep it with `waxseal \
+             secret create {name} --driver generate`"
         );
         findings.block("retained-value", &format!("secret {name}"), problem, &fix);
     }
@@ -156,7 +166,7 @@ fn check_node(node: &Node, findings: &mut Findings) {
     let (label, id) = (nodes::label(node), &node.id);
     let is_manager = node.role() == NodeRole::Manager;
     let demote = format!("run `waxseal node demote {id}`");
-    if awaits_approval(node) {
+    if awaits_approval(node) || !node.values_at_risk().is_empty() {
         let problem = "the node was restored from a backup, and Docker would admit it without \
                        approval";
         let fix = format!("run `waxseal node approve {id}` or `waxseal node rm --force {id}`");

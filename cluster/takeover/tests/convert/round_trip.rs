@@ -53,7 +53,7 @@ fn recorded_swarms_import_without_findings() {
         let issuer = PublicKeyDigest::of_certificate_pem(&root.ca_cert).unwrap();
         assert_eq!(record.issuer.as_deref().unwrap(), issuer.as_bytes());
         assert!(!is_key_rotation_due(&state, swarm.now));
-        assert!(plan_versions(&state, swarm.now).ops.is_empty());
+        assert!(plan_versions(&state, &|_| None, swarm.now).ops.is_empty());
         assert_eq!(changes(&swarm.store, &state), [""; 0]);
     }
 }

@@ -144,6 +144,40 @@ fn docker_gets_none_of_waxseals_own_fields() {
 }
 
 #[test]
+fn a_generated_value_is_named_and_detached_from_its_stack() {
+    use waxseal_cluster::{
+        objects::{GeneratedValue, secret_origin},
+        versions::{STACK_LABEL, stack_of},
+    };
+    let mut swarm = Swarm::new();
+    let state = taken_over(|it| {
+        let secret = &mut it.secrets[0];
+        secret.origin.get_or_insert_default().from =
+            Some(secret_origin::From::Generated(GeneratedValue::default()));
+        secret
+            .spec
+            .as_mut()
+            .unwrap()
+            .annotations
+            .as_mut()
+            .unwrap()
+            .labels
+            .insert(STACK_LABEL.into(), "shop".into());
+    });
+    let findings = format!("{:?}", check_export(&state, swarm.now));
+    assert!(
+        findings.contains("only-copy") && findings.contains("backup create"),
+        "{findings}"
+    );
+    swarm.store = export(&state).unwrap().store;
+    let secret = swarm.all::<Secret>(Kind::Secret).remove(0);
+    assert_eq!(
+        stack_of(secret.spec.as_ref().unwrap().annotations.as_ref()),
+        None
+    );
+}
+
+#[test]
 fn only_changes_by_operators_are_listed() {
     let swarm = Swarm::new();
     let mut state = taken_over(|snapshot| {

@@ -22,6 +22,8 @@ pub struct Payload {
     pub template_driver: Option<String>,
     /// The version number. Always 1 from a stock manager.
     pub version: u64,
+    /// True if the cluster generated the data, so that a task may have the only copy.
+    pub is_generated: bool,
 }
 
 /// A snapshot of a node's tasks and their secrets and configs. It is cheap to clone.
@@ -122,6 +124,7 @@ impl AssignmentStream {
 
 impl AssignedSet {
     fn change(&mut self, action: Action, item: Item) {
+        let is_generated = matches!(&item, Item::Secret(it) if it.is_generated);
         let (key, data, templating, history) = match item {
             Item::Task(task) => {
                 match action {
@@ -146,6 +149,7 @@ impl AssignedSet {
                 .map(|driver| driver.name)
                 .filter(|name| !name.is_empty()),
             version: present_version(history.as_deref()),
+            is_generated,
         };
         match action {
             Action::Update => self.payloads.insert(key, Arc::new(payload)),
@@ -156,11 +160,12 @@ impl AssignedSet {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::swarmkit::{Assignment, AssignmentChange};
     use waxseal_cluster::objects::{
         ContainerSpec, Secret, SecretReference, SecretSpec, Shared, TaskSpec,
     };
+
+    use super::*;
+    use crate::swarmkit::{Assignment, AssignmentChange};
 
     fn task(id: &str) -> Item {
         Item::Task(Task {

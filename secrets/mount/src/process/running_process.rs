@@ -1,14 +1,12 @@
 //! A handle to a task's process that is safe against PID reuse.
 
-use std::io;
-use std::os::fd::OwnedFd;
-use std::sync::mpsc;
-use std::thread;
-use std::time::Duration;
+use std::{io, os::fd::OwnedFd, sync::mpsc, thread, time::Duration};
 
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::io::Errno;
-use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+use rustix::{
+    event::{PollFd, PollFlags, Timespec, poll},
+    io::Errno,
+    process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal},
+};
 
 use crate::process::{is_alive, signal_target, signals, start_time};
 
@@ -45,6 +43,11 @@ impl RunningProcess {
             opened => Identity::Descriptor(opened?),
         };
         Ok(Self { pid, identity })
+    }
+
+    /// Returns the process ID.
+    pub fn pid(&self) -> u32 {
+        self.pid
     }
 
     /// Opens a process that started at this time, in clock ticks since boot.

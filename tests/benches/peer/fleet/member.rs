@@ -11,11 +11,11 @@ use tokio::time::{Instant, sleep, sleep_until};
 use waxseal_ca::{
     Clock, IssuerInfo, NodeCredentials, NodeKey, SystemClock, TrustBundle, chain_from_pem,
 };
-use waxseal_cluster::objects::{
-    EngineDescription, IssuanceState, NodeDescription, NodeTlsInfo, Platform, PluginDescription,
-    Resources, TaskState, TaskStatus, VersionReport,
-};
 use waxseal_cluster::{
+    objects::{
+        EngineDescription, IssuanceState, NodeDescription, NodeTlsInfo, Platform,
+        PluginDescription, Resources, TaskState, TaskStatus, VersionReport,
+    },
     plan::{PLUGIN_IDENTITY, PLUGIN_TYPE, PLUGIN_VERSIONS},
     timestamp,
 };
@@ -216,6 +216,7 @@ impl Member {
         let dialling = fleet.dial(dialler, self.source, &self.identity.certified);
         let mut connection = dialling.await?;
         let request = SessionRequest {
+            generated_values: Vec::new(),
             description: Some(self.description()),
             session_id: self.session_id.clone(),
         };

@@ -117,6 +117,10 @@ impl Execution for Task {
 }
 
 impl TaskProcess for Task {
+    fn pid(&self) -> u32 {
+        1
+    }
+
     fn change_files(&self, _: FileOrigin, new: &[NewContent]) -> Result<(), ChangeError> {
         let mut files = self.0.borrow().clone().ok_or(ChangeError::Ended)?;
         files.extend(new.iter().map(|it| (it.path.clone(), it.data.to_vec())));

@@ -10,7 +10,7 @@ pub(super) const SOON: Duration = Duration::from_secs(120);
 
 /// Each feature's level and `waxseal` command, in an order that works. `FILE` stands for a `.env`
 /// file, and `SECRET` for an existing secret.
-const FEATURES: [(u32, &str); 18] = [
+const FEATURES: [(u32, &str); 20] = [
     (11, "audit ls"),
     (11, "audit checkpoint"),
     (11, "audit export"),
@@ -33,6 +33,8 @@ const FEATURES: [(u32, &str); 18] = [
     (13, "secret seal-key"),
     (13, "secret seal sealed FILE"),
     (13, "secret import --prefix imported_ FILE"),
+    (15, "secret update --safe generated FILE"),
+    (15, "swarm update --secret-rollout immediate"),
 ];
 
 /// The console's pages, except for the audit log.

@@ -76,13 +76,16 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
             Some((args.file.clone(), new.ok_or_else(taken)?))
         }
     };
-    let mut answer = client.post_for_stream("/waxseal/v1/backup", &body).await?;
+    let (headers, mut answer) = client.post_for_stream("/waxseal/v1/backup", &body).await?;
+    let version = headers
+        .get("waxseal-state-version")
+        .and_then(|it| it.to_str().ok()?.parse().ok());
     let Some((path, mut new)) = new else {
         while let Some(part) = next_body_chunk(&mut answer, "the backup").await? {
             output::raw(&part)?;
         }
         sync_stdout().map_err(failed)?;
-        record_backup_stored(client).await;
+        record_backup_stored(client, version).await;
         return Ok(());
     };
     let mut bytes = 0;
@@ -91,7 +94,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         bytes += part.len();
     }
     new.finish().map_err(failed)?;
-    record_backup_stored(client).await;
+    record_backup_stored(client, version).await;
     let removed = match args.keep {
         Some(keep) => remove_old(&args.file, &path, keep)?,
         None => Vec::new(),
@@ -147,8 +150,12 @@ fn remove_old(dir: &Path, written: &Path, keep: u32) -> Result<Vec<PathBuf>, Fai
 }
 
 /// Records in the cluster that the backup was stored. The backup is valid even if this fails.
-async fn record_backup_stored(client: &Client) {
-    if let Err(error) = client.post_empty("/waxseal/v1/backup/stored").await {
+async fn record_backup_stored(client: &Client, state_version: Option<u64>) {
+    let query = state_version.map_or_else(String::new, |it| format!("?state_version={it}"));
+    if let Err(error) = client
+        .post_empty(&format!("/waxseal/v1/backup/stored{query}"))
+        .await
+    {
         output::note(format!(
             "warning: the backup is complete, but `waxseal status` may not show it: {}",
             Failure::from(error).message

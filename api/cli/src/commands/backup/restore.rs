@@ -25,6 +25,7 @@ use super::{
 };
 use crate::{
     commands::{
+        node::unsaved,
         secret::versions::restored,
         swarm::{AddressFlags, keys},
     },
@@ -90,8 +91,11 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         "\nTasks on the previous managers stop when you run `swarm leave` there. Tasks that were \
          started after\nthe backup stop when their node reconnects. If a task has the only copy \
          of a newer secret or config,\ncopy the file first, and save it with `waxseal secret \
-         update` or `waxseal config update`.",
+         update` or `waxseal config update`.\n\nWorkers with this version of Waxseal wait until \
+         you've saved their generated secrets. Stock\nDocker Engines and older workers can't \
+         report them, so copy those files before you approve.",
     )?;
+    unsaved::check(client, None).await?;
     restored::report(client, answer.waiting == 0).await
 }
 

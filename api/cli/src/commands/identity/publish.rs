@@ -56,7 +56,7 @@ pub(super) async fn bundle(client: &Client, args: &BundleArgs) -> Result<(), Fai
         BundleFormat::Pem => bundle.pem,
         BundleFormat::Spiffe => bundle.spiffe,
         BundleFormat::Jwks => bundle.jwks,
-        BundleFormat::JwtPem => bundle.jwt_pem,
+        BundleFormat::JwtPem => return output::public_keys(&bundle.jwt_pem),
     };
     output::line(text.trim_end())
 }

@@ -2,6 +2,7 @@
 
 mod renew;
 mod returns;
+pub(crate) mod unsaved;
 
 use clap::Subcommand;
 use serde_json::{Value, json};

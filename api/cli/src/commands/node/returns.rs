@@ -9,13 +9,14 @@ use waxseal_api_types::nodes::{
 use waxseal_client::{Client, segment};
 use waxseal_cluster::counted;
 
+use super::unsaved;
 use crate::{
     commands::secret::versions::restored,
     failure::Failure,
     output::{self, Format, Table, decode_response, shown},
 };
 
-const ROUTE: &str = "/waxseal/v1/returns";
+pub(super) const ROUTE: &str = "/waxseal/v1/returns";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct ListArgs {
@@ -34,6 +35,9 @@ pub(crate) struct ApproveArgs {
     /// Approve all nodes that have been waiting since the cluster was restored from a backup
     #[arg(long, conflicts_with_all = ["node", "key"])]
     restored: bool,
+    /// Let the node rejoin even if its tasks have the only copy of a generated value
+    #[arg(long, conflicts_with = "restored")]
+    discard_generated: bool,
 }
 
 #[derive(Debug, clap::Args)]
@@ -92,6 +96,15 @@ pub(super) async fn list(client: &Client, args: ListArgs) -> Result<(), Failure>
                 "restored from a backup; run `waxseal node approve` to let it rejoin".to_owned(),
             ]);
         }
+        if !node.unsaved_values.is_empty() {
+            table.row([
+                node.node_id.clone(),
+                node.hostname.clone(),
+                String::new(),
+                String::new(),
+                "has the only copy of a generated value; see below".to_owned(),
+            ]);
+        }
         if let Some(clone) = &node.possible_clone {
             table.row([
                 node.node_id.clone(),
@@ -103,7 +116,8 @@ pub(super) async fn list(client: &Client, args: ListArgs) -> Result<(), Failure>
         }
     }
     table.print()?;
-    output::line(window_text(returns.window_secs))
+    output::line(window_text(returns.window_secs))?;
+    unsaved::explain(&returns)
 }
 
 fn window_text(secs: u64) -> String {
@@ -117,11 +131,13 @@ fn window_text(secs: u64) -> String {
 }
 
 pub(super) async fn approve(client: &Client, args: ApproveArgs) -> Result<(), Failure> {
-    approve_nodes(client, args).await?;
+    let approved = approve_nodes(client, args).await?;
+    unsaved::check(client, approved.as_deref()).await?;
     restored::report(client, true).await
 }
 
-async fn approve_nodes(client: &Client, args: ApproveArgs) -> Result<(), Failure> {
+/// Returns the ID of the node, if the arguments name one.
+async fn approve_nodes(client: &Client, args: ApproveArgs) -> Result<Option<String>, Failure> {
     let Some(node) = args.node else {
         let path = format!("{ROUTE}/approve-restored");
         let Approvals { node_ids } = client.post_for(&path).await?;
@@ -131,10 +147,12 @@ async fn approve_nodes(client: &Client, args: ApproveArgs) -> Result<(), Failure
                 "approved {}; reconnecting takes a few seconds",
                 counted(count, "node")
             )),
-        };
+        }
+        .map(|()| None);
     };
     let body = ApproveRequest {
         key: args.key.unwrap_or_default(),
+        discard_generated: args.discard_generated,
     };
     let path = format!("/waxseal/v1/nodes/{}/approve", segment(&node));
     let Approval { node_id, key, addr } = client.post(&path, &body).await?;
@@ -142,14 +160,16 @@ async fn approve_nodes(client: &Client, args: ApproveArgs) -> Result<(), Failure
         return output::line(format!(
             "approved {}; it will rejoin within a few seconds",
             shown(&node_id)
-        ));
+        ))
+        .map(|()| Some(node_id));
     }
     output::line(format!(
         "approved {} to rejoin with key sha256:{} within one day; its last request came from {}",
         shown(&node_id),
         shown(&key),
         shown(&addr)
-    ))
+    ))?;
+    Ok(Some(node_id))
 }
 
 pub(super) async fn window(client: &Client, args: WindowArgs) -> Result<(), Failure> {

@@ -10,6 +10,7 @@ pub(crate) mod versions;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use clap::Subcommand;
+pub(crate) use kind::{CONFIG, Kind, SECRET};
 use serde::Serialize;
 use serde_json::Value;
 use tokio::sync::OnceCell;
@@ -29,8 +30,6 @@ use crate::{
     objects::{Created, Named},
     output::{self, Format, ListFormat, Pairs, Table, ago, decode_response},
 };
-
-pub(crate) use kind::{CONFIG, Kind, SECRET};
 
 /// Manage secrets, which only the tasks that use them can read
 #[derive(Debug, Subcommand)]
@@ -147,14 +146,17 @@ pub(crate) struct ListSecretsArgs {
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-When you remove a generated secret, its value is retained for 30 days, because a volume may still
-need it. A new generated secret with the same name gets the value back.")]
+When you remove a generated secret, its versions are retained for 30 days, because a volume may
+still need one of them. A new generated secret with the same name gets them back.")]
 pub(crate) struct RemoveSecretsArgs {
     #[command(flatten)]
     common: RemoveArgs,
     /// Erase generated values now, including values that are already retained
     #[arg(long)]
     purge: bool,
+    /// Erase only the retained values, and keep any secrets that have the same names
+    #[arg(long)]
+    retained: bool,
 }
 
 #[derive(Debug, clap::Args)]
@@ -236,7 +238,9 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure
         }
         Command::Ls(args) => list(client, SECRET, args.common).await,
         Command::Inspect(args) => inspect(client, SECRET, args).await,
-        Command::Rm(args) if args.purge => origin::purge(client, &args.common.names).await,
+        Command::Rm(args) if args.purge || args.retained => {
+            origin::purge(client, &args.common.names, args.retained).await
+        }
         Command::Rm(args) => origin::remove(client, &args.common.names).await,
         Command::Shared(command) => run_shared(client, SECRET, command).await,
         Command::Refresh(args) => refresh::run(client, args).await,

@@ -99,21 +99,17 @@ pub(super) async fn remove(client: &Client, names: &[String]) -> Result<(), Fail
     let before: Origins = client.get(ROUTE).await.unwrap_or_default();
     let outcome = remove_each(client, SECRET.route, names, "").await;
     let is_given = |name: &str| names.iter().any(|given| given.eq_ignore_ascii_case(name));
-    let generated: Vec<_> = (before.secrets.iter())
-        .filter(|it| it.driver == GENERATE)
-        .filter(|it| is_given(&it.name) || names.iter().any(|given| it.id.starts_with(given)))
-        .collect();
-    let retained = if generated.is_empty() {
-        before.retained.clone()
-    } else {
-        read_if_supported(client, SECRET).await.retained
-    };
-    for value in retained {
-        if is_given(&value.name) || generated.iter().any(|it| it.name == value.name) {
+    for value in client
+        .get::<Origins>(ROUTE)
+        .await
+        .unwrap_or_default()
+        .retained
+    {
+        if is_given(&value.name) || before.retained.iter().all(|it| it.name != value.name) {
             let name = shown(&value.name);
             output::note(format!(
                 "{name}: the generated value is retained until {}; to erase it now, run `waxseal \
-                 secret rm --purge {name}`",
+                 secret rm --retained {name}`",
                 shown(&until(&value.retained_until))
             ));
         }
@@ -121,11 +117,18 @@ pub(super) async fn remove(client: &Client, names: &[String]) -> Result<(), Fail
     outcome
 }
 
-/// Removes secrets and erases their retained values, continuing after errors.
-pub(super) async fn purge(client: &Client, names: &[String]) -> Result<(), Failure> {
+/// Erases retained values and, unless `retained_only`, removes the secrets. Continues after errors.
+pub(super) async fn purge(
+    client: &Client,
+    names: &[String],
+    retained_only: bool,
+) -> Result<(), Failure> {
     let mut outcome = Ok(());
     for name in names {
-        let request = PurgeRequest { name: name.clone() };
+        let request = PurgeRequest {
+            name: name.clone(),
+            retained_only,
+        };
         let purged = client.post_ignoring_response("/waxseal/v1/secrets/purge", &request);
         match purged.await {
             Ok(()) => output::line(shown(name))?,

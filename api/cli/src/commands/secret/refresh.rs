@@ -45,6 +45,9 @@ pub(crate) struct RefreshArgs {
     /// Use the store's value even if it hasn't changed, which undoes a rollback or manual update
     #[arg(long)]
     force: bool,
+    /// Accept an older value than the last one, as after you restore Vault from a snapshot
+    #[arg(long)]
+    accept_older: bool,
     #[command(flatten)]
     wait: WaitArgs,
 }
@@ -68,6 +71,7 @@ pub(super) async fn run(client: &Client, args: RefreshArgs) -> Result<(), Failur
         let request = RefreshRequest {
             names: batch.to_vec(),
             force: args.force,
+            accept_older: args.accept_older,
         };
         let mut outcomes: Vec<SecretOutcome> =
             client.post("/waxseal/v1/secrets/refresh", &request).await?;
@@ -89,11 +93,14 @@ pub(super) async fn run(client: &Client, args: RefreshArgs) -> Result<(), Failur
                 continue;
             }
             if outcome.outcome == "failed" {
+                // If another field holds back a requested secret, that secret fails too.
+                let is_requested = is_listed(&names, &outcome);
+                let level = if is_requested { "error" } else { "warning" };
                 output::note(shown(&format!(
-                    "error: {}: {}",
+                    "{level}: {}: {}",
                     outcome.name, outcome.error
                 )));
-                failed += 1;
+                failed += usize::from(is_requested);
                 continue;
             }
             output::line(describe(&outcome))?;
@@ -103,7 +110,10 @@ pub(super) async fn run(client: &Client, args: RefreshArgs) -> Result<(), Failur
             current.push(CurrentVersion { id, name, version });
         }
     }
-    let mut result = args.wait.wait_if_requested(client, SECRET, &current).await;
+    let mut result = args
+        .wait
+        .wait_if_requested(client, SECRET, &current, false)
+        .await;
     if failed > 0 {
         let failure = Failure::refused(format!("failed to refresh {}", counted(failed, "secret")))
             .hint("a secret keeps its last value until a refresh succeeds");

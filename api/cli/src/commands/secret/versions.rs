@@ -30,6 +30,9 @@ pub(crate) struct UpdateArgs {
     /// A name and a file with the new data (default: - for standard input), or NAME=FILE pairs
     #[arg(required = true, value_name = "NAME [FILE] | NAME=FILE")]
     items: Vec<String>,
+    /// Try one task of each service first, and roll back if a task fails; implies --wait
+    #[arg(long, group = "waiting")]
+    safe: bool,
     #[command(flatten)]
     wait: WaitArgs,
 }
@@ -56,18 +59,22 @@ pub(crate) struct RegenerateArgs {
     /// Names or IDs of generated secrets
     #[arg(required = true, value_name = "NAME")]
     names: Vec<String>,
+    /// Try one task of each service first, and roll back if a task fails; implies --wait
+    #[arg(long, group = "waiting")]
+    safe: bool,
     #[command(flatten)]
     wait: WaitArgs,
 }
 
 #[derive(Debug, clap::Args)]
+#[command(group = clap::ArgGroup::new("waiting").multiple(true))]
 pub(super) struct WaitArgs {
-    /// Wait until all tasks have received the update; exit with code 1 if a task can't receive it
-    #[arg(long)]
+    /// Wait until all tasks have the update and have been monitored; exit with code 1 if a task fails or can't receive it
+    #[arg(long, group = "waiting")]
     wait: bool,
-    /// Maximum time to wait with --wait
-    #[arg(long, default_value = "60s", requires = "wait", value_parser = humantime::parse_duration)]
-    timeout: Duration,
+    /// Maximum time to wait [default: 60s, or as long as a safe rollout needs]
+    #[arg(long, requires = "waiting", value_parser = humantime::parse_duration)]
+    timeout: Option<Duration>,
 }
 
 #[derive(Debug, clap::Args)]
@@ -97,8 +104,10 @@ pub(crate) async fn update(client: &Client, kind: Kind, args: UpdateArgs) -> Res
             ..VersionUpdate::default()
         });
     }
-    let current = send(client, kind, updates).await?;
-    args.wait.print_and_wait(client, kind, current).await
+    let current = send(client, kind, updates, args.safe).await?;
+    args.wait
+        .print_and_wait(client, kind, current, args.safe)
+        .await
 }
 
 fn pairs(items: &[String], kind: Kind) -> Result<Vec<(&str, &str)>, Failure> {
@@ -139,8 +148,8 @@ pub(crate) async fn rollback(
         rollback: Some(args.to.unwrap_or_default()),
         ..VersionUpdate::default()
     });
-    let current = send(client, kind, updates.collect()).await?;
-    args.wait.print_and_wait(client, kind, current).await
+    let current = send(client, kind, updates.collect(), false).await?;
+    args.wait.print_and_wait(client, kind, current, false).await
 }
 
 pub(crate) async fn regenerate(client: &Client, args: RegenerateArgs) -> Result<(), Failure> {
@@ -149,8 +158,10 @@ pub(crate) async fn regenerate(client: &Client, args: RegenerateArgs) -> Result<
         generate: true,
         ..VersionUpdate::default()
     });
-    let current = send(client, SECRET, updates.collect()).await?;
-    args.wait.print_and_wait(client, SECRET, current).await
+    let current = send(client, SECRET, updates.collect(), args.safe).await?;
+    args.wait
+        .print_and_wait(client, SECRET, current, args.safe)
+        .await
 }
 
 pub(crate) async fn prune(client: &Client, kind: Kind, args: PruneArgs) -> Result<(), Failure> {
@@ -159,7 +170,8 @@ pub(crate) async fn prune(client: &Client, kind: Kind, args: PruneArgs) -> Resul
         keep: Some(args.keep),
         ..VersionUpdate::default()
     });
-    for CurrentVersion { id, name, version } in send(client, kind, updates.collect()).await? {
+    for CurrentVersion { id, name, version } in send(client, kind, updates.collect(), false).await?
+    {
         // Pruning has already succeeded, so if this read fails, only skip the message below.
         let Ok(left) = read(client, kind, &id)
             .await
@@ -188,9 +200,12 @@ async fn send(
     client: &Client,
     kind: Kind,
     changes: Vec<VersionUpdate>,
+    safe: bool,
 ) -> Result<Vec<CurrentVersion>, Failure> {
     let path = format!("/waxseal/v1{}/versions", kind.route);
-    Ok(client.post(&path, &VersionsRequest { changes }).await?)
+    Ok(client
+        .post(&path, &VersionsRequest { changes, safe })
+        .await?)
 }
 
 async fn read(client: &Client, kind: Kind, name: &str) -> Result<Value, Failure> {
@@ -209,6 +224,9 @@ pub(crate) async fn history(client: &Client, kind: Kind, args: ShowArgs) -> Resu
         let note = match (version.version == versions.version, version.problem) {
             (true, problem) if problem.is_empty() => "present".to_owned(),
             (true, problem) => format!("present; {problem}"),
+            (false, problem) if problem.is_empty() && version.invalidated => {
+                "invalidated by its store".to_owned()
+            }
             (false, problem) => problem,
         };
         table.row([
@@ -232,7 +250,10 @@ pub(crate) async fn tasks(client: &Client, kind: Kind, args: ShowArgs) -> Result
     let mut table = Table::new(&["TASK", "NODE", "VERSION", "SINCE", "NOTE"]);
     let has_newer_data = versions.tasks.iter().any(|task| task.newer);
     for task in versions.tasks {
-        let note = task_note(&task);
+        let note = match task_note(&task) {
+            note if note.is_empty() && task.monitoring_secs.is_some() => "monitoring".to_owned(),
+            note => note,
+        };
         let since = ago(&task.since);
         let version = shown_version(&task);
         table.row([task.name, task.node, version, since, note]);
@@ -266,11 +287,12 @@ impl WaitArgs {
         client: &Client,
         kind: Kind,
         current: Vec<CurrentVersion>,
+        safe: bool,
     ) -> Result<(), Failure> {
         for CurrentVersion { name, version, .. } in &current {
             output::line(format!("{}: version {version}", shown(name)))?;
         }
-        self.wait_if_requested(client, kind, &current).await
+        self.wait_if_requested(client, kind, &current, safe).await
     }
 
     pub(super) async fn wait_if_requested(
@@ -278,9 +300,10 @@ impl WaitArgs {
         client: &Client,
         kind: Kind,
         current: &[CurrentVersion],
+        safe: bool,
     ) -> Result<(), Failure> {
-        if self.wait {
-            wait::for_tasks(client, kind, current, self.timeout).await?;
+        if self.wait || safe {
+            wait::for_tasks(client, kind, current, self.timeout, safe).await?;
         }
         Ok(())
     }

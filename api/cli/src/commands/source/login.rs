@@ -7,7 +7,7 @@ use waxseal_client::Client;
 
 use crate::{
     failure::Failure,
-    output::{self, shown},
+    output::{self, quoted, shown},
 };
 
 /// The route for the login key and the sealing keys.
@@ -42,9 +42,7 @@ pub(super) async fn keys(client: &Client, args: KeyArgs) -> Result<(), Failure> 
     } else {
         client.get(KEYS_ROUTE).await?
     };
-    for line in keys.login_key.lines().chain(keys.next_login_key.lines()) {
-        output::line(shown(line))?;
-    }
+    output::public_keys(&format!("{}\n{}", keys.login_key, keys.next_login_key))?;
     if args.rotate {
         output::note("\nThe first key still signs logins, and the second key is the next one.");
         explain_trust(client, &keys, "Configure Vault to trust both keys").await;
@@ -125,7 +123,7 @@ async fn explain_trust(client: &Client, keys: &SecretKeys, purpose: &str) {
     }
 }
 
-/// Vault reads only the first key in a PEM file, so each key gets its own argument. The keys are
+/// Vault rejects concatenated PEM keys, so each key gets its own argument. The keys are
 /// part of the command, because a nested `waxseal` command could reach a different cluster.
 fn trust_command(vault: &VaultSource, keys: &SecretKeys) -> String {
     let mut command = format!(
@@ -155,13 +153,4 @@ fn namespace_flag(vault: &VaultSource) -> String {
         "" => String::new(),
         namespace => format!(" -namespace={}", quoted(namespace)),
     }
-}
-
-/// Quotes a setting if necessary, so that it is safe to paste into a shell.
-fn quoted(text: &str) -> String {
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_./:".contains(&byte);
-    if text.bytes().all(is_plain) {
-        return text.to_owned();
-    }
-    format!("'{}'", shown(text).replace('\'', "'\\''"))
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use serde_json::Value;
+use waxseal_api_types::versions::SecretRollout;
 use waxseal_client::Client;
 
 use super::Swarm;
@@ -37,6 +38,11 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         .spec
         .pointer("/Orchestration/TaskHistoryRetentionLimit")
         .and_then(Value::as_i64);
+    // Docker and older daemons don't have this setting.
+    let rollout = client
+        .get::<SecretRollout>(super::update::ROLLOUT_ROUTE)
+        .await
+        .ok();
     let mut pairs = Pairs::default();
     pairs
         .add("ID", &swarm.id)
@@ -54,6 +60,16 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         .add_all(
             "Finished tasks kept",
             history.map(|limit| limit.to_string()),
+        )
+        .add_all(
+            "Secret rollout",
+            rollout.map(|it| {
+                if it.safe == Some(true) {
+                    "safe"
+                } else {
+                    "immediate"
+                }
+            }),
         )
         .add_all(
             "Root rotation",

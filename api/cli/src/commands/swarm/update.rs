@@ -1,6 +1,7 @@
 //! `waxseal swarm update`.
 
 use serde_json::json;
+use waxseal_api_types::versions::SecretRollout;
 use waxseal_client::Client;
 
 use super::{Rotate, Swarm, keys, replace, settings::SettingFlags};
@@ -13,12 +14,31 @@ pub(crate) struct Args {
     /// Encrypt manager data with an unlock key
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = false, default_missing_value = "true")]
     autolock: Option<bool>,
+    /// How new versions of secrets and configs reach tasks, unless service labels override it
+    #[arg(long, value_enum, value_name = "MODE")]
+    secret_rollout: Option<Rollout>,
     #[command(flatten)]
     settings: SettingFlags,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+enum Rollout {
+    /// Update all tasks immediately, and pause after a failure (the default in a new cluster)
+    Immediate,
+    /// Try one task of each service first, and roll back after a failure
+    Safe,
+}
+
+pub(super) const ROLLOUT_ROUTE: &str = "/waxseal/v1/secret-rollout";
+
 pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     let mut swarm = Swarm::read(client).await?;
+    if let Some(rollout) = args.secret_rollout {
+        let body = SecretRollout {
+            safe: Some(rollout == Rollout::Safe),
+        };
+        client.post_ignoring_response(ROLLOUT_ROUTE, &body).await?;
+    }
     let was_locked = swarm.is_auto_locked();
     if let Some(autolock) = args.autolock {
         part(&mut swarm.spec, &["EncryptionConfig"])["AutoLockManagers"] = json!(autolock);

@@ -219,7 +219,7 @@ fn a_failing_task_rolls_back_only_the_secrets_of_its_own_stack() {
             op.reports[0].status.as_mut().unwrap().timestamp = Some(at(1000));
         }
         run(&mut state, failure).unwrap();
-        for op in crate::plan::plan_versions(&state, now).ops {
+        for op in crate::plan::plan_versions(&state, &|_| None, now).ops {
             run(&mut state, op).unwrap();
         }
         assert_eq!(state.current_version(Kind::Secret, secret), expected);

@@ -14,10 +14,14 @@
 //! 8. A command either takes effect and reports success, or is rejected and changes nothing.
 //! 9. After a restore, a task keeps newer data until an operator decides.
 //! 10. Deploying a changed file creates a version. Deploying an unchanged file changes nothing.
+//! 11. A previous spec doesn't prevent a removal. A service rollback then works or is rejected.
+//!
+//! [`rollouts`] adds programs that take time to fail, and checks safe rollouts and invalid values.
 
 mod cluster;
 mod hosts;
 mod record;
+mod rollouts;
 
 use proptest::{prelude::*, test_runner::FileFailurePersistence};
 use waxseal_secrets::Kind;
@@ -46,6 +50,7 @@ enum Event {
     /// New data. Programs crash when they receive `bad` data.
     Update {
         object: usize,
+        safe: bool,
         bad: bool,
     },
     Deploy {
@@ -94,6 +99,9 @@ enum Event {
     Wait {
         seconds: i64,
     },
+    SafeByDefault(bool),
+    /// Tries to remove the secret, and then to roll back a service, on a copy of the state.
+    RemoveSecret,
     Snapshot,
     Backup,
     Restore,
@@ -126,7 +134,9 @@ fn event() -> impl Strategy<Value = Event> {
     let (two, index, flag) = (|| 0..2_usize, || 0..12_usize, any::<bool>);
     let mostly = || prop::bool::weighted(0.75);
     prop_oneof![
-        6 => (two(), flag()).prop_map(|(object, bad)| Event::Update { object, bad }),
+        6 => (two(), flag(), prop::bool::weighted(0.3)).prop_map(|(object, bad, safe)| Event::Update { object, safe, bad }),
+        1 => flag().prop_map(Event::SafeByDefault),
+        2 => Just(Event::RemoveSecret),
         3 => (two(), flag(), flag()).prop_map(|(object, changed, bad)| Event::Deploy { object, changed, bad }),
         2 => two().prop_map(|object| Event::Rollback { object }),
         1 => (two(), index()).prop_map(|(object, version)| Event::RollbackTo { object, version }),

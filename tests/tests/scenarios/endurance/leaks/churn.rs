@@ -191,7 +191,9 @@ fn churn_services(manager: &Waxseal, name: &str) -> Result<()> {
         (format!("{name}-container"), "bb:1", &overlay),
     ];
     for (service, image, network) in &services {
-        let flags = format!("--secret {name} --config {name} --network {network}");
+        let flags = format!(
+            "--secret {name} --config {name} --network {network} --label waxseal.secrets.monitor=0s"
+        );
         start_service(manager, service, &flags, image)?;
     }
     let count = usize::from(NODES) + 1;

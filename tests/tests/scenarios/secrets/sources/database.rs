@@ -57,6 +57,30 @@ services:
     networks: [demo_default]
     stop_signal: KILL
     deploy: {endpoint_mode: dnsrr}
+  # These clients read the password once, and crash when it stops working.
+  worker: &worker
+    image: debian-servers:1
+    command:
+      - sh
+      - -c
+      - |
+        export PGUSER=app PGPASSWORD=$$(cat /run/secrets/password)
+        while psql -h demo_db -Atc 'SELECT current_user' postgres; do sleep 2; done
+        exit 1
+    secrets: [password]
+    networks: [demo_default]
+    stop_signal: KILL
+    deploy:
+      endpoint_mode: dnsrr
+      restart_policy: {delay: 1s}
+      labels: {waxseal.secrets.failure-action: rollback, waxseal.secrets.monitor: 1m}
+  rolling:
+    <<: *worker
+    deploy:
+      endpoint_mode: dnsrr
+      restart_policy: {delay: 1s}
+      update_config: {monitor: 1m}
+      labels: {waxseal.secrets: rolling}
 networks:
   demo_default: {external: true}
 secrets:
@@ -126,22 +150,34 @@ fn a_container_follows_a_static_role(scene: &Scene, swarm: &EngineSwarm) -> Resu
         vault.url, vault.ca_cert
     );
     ok(&node.cli, &add)?;
+    ok(&node.cli, "swarm update --secret-rollout safe")?;
     let file = write(scene, "shop.yml", APP)?;
     let deploy = format!("stack deploy --resolve-image=never -c {file} shop");
     ok(&node.docker, &deploy)?;
     let client = container(swarm, "shop_client")?;
-    eventually("PostgreSQL accepts three passwords", SOON, || {
+    eventually("PostgreSQL accepts eleven passwords", 3 * SOON, || {
         let log = output(swarm, &client)?;
         let logins = log.lines().filter(|line| line.starts_with("app "));
-        ensure!(logins.collect::<BTreeSet<_>>().len() >= 3, log);
+        ensure!(logins.collect::<BTreeSet<_>>().len() >= 11, log);
         Ok(())
     })?;
     ensure!(
         container(swarm, "shop_client")? == client,
         "a new container"
     );
-    let tasks = ok(&node.docker, "stack ps -q shop")?;
+    let tasks = ok(&node.docker, "service ps -q shop_client")?;
     ensure!(tasks.lines().count() == 1, "the tasks are {tasks}");
+    let history = ok(&node.cli, "secret history shop_password")?;
+    ensure!(!history.contains("failed"), "{history}");
+    ensure!(ok(&node.docker, "service ps shop_worker")?.contains("exit (1)"));
+    for service in ["shop_worker", "shop_rolling"] {
+        eventually("a restarted client logs in", SOON, || {
+            ensure!(output(swarm, &container(swarm, service)?)?.starts_with("app"));
+            Ok(())
+        })?;
+        let inspected = ok(&node.docker, &format!("service inspect {service}"))?;
+        ensure!(!inspected.contains("paused"), "{inspected}");
+    }
     Ok(())
 }
 

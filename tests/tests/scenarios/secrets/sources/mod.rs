@@ -3,7 +3,9 @@
 
 mod database;
 mod files;
+mod lagging;
 mod leaks;
+mod only_copy;
 mod programs;
 mod server;
 mod vault;

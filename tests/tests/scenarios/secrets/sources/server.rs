@@ -43,9 +43,9 @@ pub(super) struct Vault {
 impl Vault {
     pub(super) fn start(scene: &Scene, address: Ipv4Addr, wrapper: Vec<String>) -> Result<Vault> {
         let program = installed("identity/env/bin/vault", "tests/identity/install")?;
-        let authority = Authority::new(scene, "authority")?;
+        let authority = Authority::new(scene, &format!("authority-{address}"))?;
         let extensions = format!("subjectAltName=IP:{address}\nextendedKeyUsage=serverAuth");
-        let dir = authority.issue("vault", &extensions, 10)?;
+        let dir = authority.issue(&format!("vault-{address}"), &extensions, 10)?;
         let listener = json!({
             "address": format!("{address}:8200"),
             "tls_cert_file": dir.join("cert.pem"),
@@ -127,7 +127,7 @@ impl Vault {
     /// read `paths`, in which `STACK` stands for the token's subject.
     pub(super) fn trust(&self, node: &Waxseal, sources: &[&str], paths: &[&str]) -> Result<()> {
         self.put("sys/auth/jwt", &json!({"type": "jwt"}))?;
-        self.trust_keys(&[&ok(&node.cli, "source key")?])?;
+        self.trust_keys(&ok(&node.cli, "source key")?)?;
         let method = self.get("sys/auth/jwt")?;
         let accessor = method["accessor"].as_str().context("no accessor")?;
         let subject = format!("{{{{identity.entity.aliases.{accessor}.name}}}}");
@@ -142,7 +142,8 @@ impl Vault {
         self.put("auth/jwt/role/waxseal", &role).map(drop)
     }
 
-    pub(super) fn trust_keys(&self, keys: &[&str]) -> Result<()> {
+    /// Sends the keys as one string, as `jwt_validation_pubkeys=@FILE` does.
+    pub(super) fn trust_keys(&self, keys: &str) -> Result<()> {
         let config = json!({"jwt_validation_pubkeys": keys});
         self.put("auth/jwt/config", &config).map(drop)
     }

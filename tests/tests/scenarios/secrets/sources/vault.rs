@@ -230,9 +230,12 @@ impl Test<'_> {
         let old = ok(cli, "source key")?;
         ok(cli, "source key --rotate")?;
         log_in_again().context("the new key signs too early")?;
+        vault.trust_keys(&ok(cli, "source key")?)?;
+        log_in_again()?;
         let new = ok(cli, "source key --activate")?;
         ensure!(new != old && ok(cli, "source key")? == new, "{new}");
-        vault.trust_keys(&[&new])?;
+        log_in_again().context("Vault ignored the second key")?;
+        vault.trust_keys(&new)?;
         log_in_again().map(drop)
     }
 

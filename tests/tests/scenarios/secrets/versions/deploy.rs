@@ -5,7 +5,7 @@ use std::fs;
 use anyhow::{Result, ensure};
 use waxseal_tests::{eventually, scenario};
 
-use super::{SOON, has_said, running, update};
+use super::{SOON, has_said, running};
 
 /// The program reads its files only once.
 const STACK: &str = r#"
@@ -53,7 +53,11 @@ fn a_deploy_follows_changed_files_and_keeps_rotations() -> Result<()> {
         has_said(&node.docker, "s_web", &["a1", "b2"])?;
         // 2. A manual rotation happens in place, and survives pruning and the next deploy.
         let tasks = running(&node.docker, "s_web")?;
-        update(&node.cli, "s_pw", b"rotated")?;
+        // The timeout ends the monitoring period early.
+        node.cli.ok_with_input(
+            &["secret", "update", "--wait", "--timeout=10s", "s_pw", "-"],
+            b"rotated",
+        )?;
         node.cli.ok(&["secret", "prune", "--keep=1", "s_pw"])?;
         deploy("b", "2")?;
         let history = node.cli.ok(&["secret", "history", "s_pw"])?;

@@ -4,6 +4,7 @@
 mod deploy;
 mod nginx;
 mod restore;
+mod safe;
 
 use std::time::Duration;
 

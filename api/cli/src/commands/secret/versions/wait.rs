@@ -1,4 +1,5 @@
-//! `--wait`: prints each task as it receives an update, and fails if any task can't receive it.
+//! `--wait`: prints each task as it receives an update, and fails if any task fails or can't
+//! receive it.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -15,46 +16,127 @@ use crate::{
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Waits until every task has these versions.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Without `--timeout`, how long a safe rollout can go without updating or monitoring a task.
+const STALL_TIMEOUT: Duration = Duration::from_secs(5 * 60);
+
+/// Waits until every task has these versions and has been monitored. A timeout during the monitoring
+/// is a failure only if `must_finish` is set.
 pub(super) async fn for_tasks(
     client: &Client,
     kind: Kind,
     wanted: &[CurrentVersion],
-    timeout: Duration,
+    timeout: Option<Duration>,
+    must_finish: bool,
 ) -> Result<(), Failure> {
-    let started = Instant::now();
-    for object in wanted {
-        let hint = format!(
-            "the change itself took effect; run `waxseal {} ps {}` to see every task",
-            kind.noun,
-            shown(&object.name)
-        );
-        let mut printed = BTreeMap::new();
-        loop {
-            let is_late = started.elapsed() >= timeout;
-            // A request can fail while the managers elect a leader.
-            match read(client, kind, &object.id)
+    let (started, mut progressed) = (Instant::now(), Instant::now());
+    let mut printed = vec![BTreeMap::new(); wanted.len()];
+    let mut announced_until = started;
+    let mut is_safe = must_finish;
+    loop {
+        let is_late = match timeout {
+            None if is_safe => progressed.elapsed() >= STALL_TIMEOUT,
+            timeout => started.elapsed() >= timeout.unwrap_or(DEFAULT_TIMEOUT),
+        };
+        // A failure can roll back any of the objects, so all of them are checked until the end.
+        let (mut is_done, mut monitoring) = (true, None);
+        for (object, printed) in wanted.iter().zip(&mut printed) {
+            let failure = |message: String| {
+                Failure::refused(message).hint(format!(
+                    "run `waxseal {} ps {}` to see which version each task has",
+                    kind.noun,
+                    shown(&object.name)
+                ))
+            };
+            let versions = match read(client, kind, &object.id)
                 .await
                 .and_then(decode_response::<Versions>)
             {
-                Ok(versions) => {
-                    print_progress(&versions.tasks, &mut printed)?;
-                    match verdict(object, &versions, is_late) {
-                        Some(Ok(())) => break,
-                        Some(Err(message)) => return Err(Failure::refused(message).hint(hint)),
-                        None => {}
-                    }
+                Ok(versions) => versions,
+                Err(error) if is_late => {
+                    return Err(failure(format!(
+                        "the change took effect, but the tasks can't be checked: {}",
+                        error.message
+                    )));
                 }
-                Err(failure) if is_late => {
-                    let message = format!("can't check the tasks: {}", failure.message);
-                    return Err(Failure::refused(message).hint(hint));
+                // A request can fail while the managers elect a leader.
+                Err(_) => {
+                    is_done = false;
+                    continue;
                 }
-                Err(_) => {}
+            };
+            is_safe |= versions
+                .versions
+                .iter()
+                .any(|it| it.version == object.version && it.safe);
+            print_progress(&versions.tasks, printed)?;
+            let Some(verdict) = verdict(object, &versions, is_late, must_finish) else {
+                is_done = false;
+                monitoring = monitoring.max(monitoring_secs(&versions));
+                continue;
+            };
+            if let Err(message) = verdict {
+                return Err(failure(
+                    after_rollback(client, kind, object, versions)
+                        .await
+                        .unwrap_or(message),
+                ));
             }
-            sleep(POLL_INTERVAL).await;
+            if monitoring_secs(&versions).is_some() && is_late {
+                output::note(format!(
+                    "warning: every task has the new version of {}, but the monitoring period hasn't ended",
+                    shown(&object.name)
+                ));
+            }
         }
+        if is_done {
+            return Ok(());
+        }
+        if let Some(secs @ 1..) = monitoring {
+            progressed = Instant::now();
+            if progressed >= announced_until {
+                let left = Duration::from_secs(secs.min(u32::MAX.into()));
+                output::note(format!(
+                    "watching for failures for {}",
+                    humantime::format_duration(left)
+                ));
+                announced_until = progressed + left;
+            }
+        }
+        sleep(POLL_INTERVAL).await;
     }
-    Ok(())
+}
+
+/// A failure is visible just before the leader acts on it. Gives the leader a moment to roll back a
+/// safe rollout, and then describes the result.
+async fn after_rollback(
+    client: &Client,
+    kind: Kind,
+    wanted: &CurrentVersion,
+    mut found: Versions,
+) -> Option<String> {
+    for _ in 0..10 {
+        let current = found
+            .versions
+            .iter()
+            .find(|it| it.version == found.version)?;
+        if !current.safe || current.problem.is_empty() {
+            break;
+        }
+        sleep(POLL_INTERVAL).await;
+        found = decode_response(read(client, kind, &wanted.id).await.ok()?).ok()?;
+    }
+    verdict(wanted, &found, false, false)?.err()
+}
+
+fn monitoring_secs(found: &Versions) -> Option<u64> {
+    found
+        .tasks
+        .iter()
+        .filter_map(|task| task.monitoring_secs)
+        .max()
+        .or((found.restarting > 0).then_some(0))
 }
 
 /// Prints each task that is no longer pending, unless the same line was already printed.
@@ -85,7 +167,12 @@ fn progress_line(task: &TaskVersion) -> String {
 }
 
 /// Returns the result of waiting for one object, or `None` to keep waiting.
-fn verdict(wanted: &CurrentVersion, found: &Versions, is_late: bool) -> Option<Result<(), String>> {
+fn verdict(
+    wanted: &CurrentVersion,
+    found: &Versions,
+    is_late: bool,
+    must_finish: bool,
+) -> Option<Result<(), String>> {
     let (version, name, current) = (wanted.version, shown(&wanted.name), found.version);
     let kept = found.versions.iter().find(|kept| kept.version == version);
     if let Some(kept) = kept.filter(|kept| !kept.problem.is_empty()) {
@@ -99,7 +186,14 @@ fn verdict(wanted: &CurrentVersion, found: &Versions, is_late: bool) -> Option<R
             "version {version} of {name} has been replaced by version {current}"
         )));
     }
-    if !is_late && found.tasks.iter().any(|task| task.pending) {
+    if !found.failure.is_empty() {
+        return Some(Err(format!(
+            "version {version} of {name} is still current, but {}",
+            shown(&found.failure)
+        )));
+    }
+    let is_monitoring = monitoring_secs(found).is_some();
+    if !is_late && (is_monitoring || found.tasks.iter().any(|task| task.pending)) {
         return None;
     }
     let lacking = found
@@ -108,6 +202,11 @@ fn verdict(wanted: &CurrentVersion, found: &Versions, is_late: bool) -> Option<R
         .filter(|task| task.pending || !task.problem.is_empty());
     let lacking: Vec<&TaskVersion> = lacking.collect();
     let Some(first) = lacking.first() else {
+        if is_monitoring && must_finish {
+            return Some(Err(format!(
+                "timed out while monitoring version {version} of {name}; the rollout continues"
+            )));
+        }
         return Some(Ok(()));
     };
     Some(Err(format!(
@@ -149,7 +248,12 @@ mod tests {
             name: "pw".into(),
             version: 2,
         };
-        verdict(&wanted, &serde_json::from_value(found).unwrap(), is_late)
+        verdict(
+            &wanted,
+            &serde_json::from_value(found).unwrap(),
+            is_late,
+            false,
+        )
     }
 
     #[test]
@@ -182,6 +286,25 @@ mod tests {
         assert_eq!(judge(2, 0, &[pending], false), None);
         // A rollback succeeds even though the version it rolled back from was rejected.
         assert_eq!(judge(2, 3, &[done], false), Some(Ok(())));
+    }
+
+    #[test]
+    fn only_a_safe_update_fails_if_it_times_out_during_the_monitoring() {
+        let wanted = CurrentVersion {
+            version: 2,
+            ..CurrentVersion::default()
+        };
+        for found in [
+            json!({"version": 2, "tasks": [{"version": 2, "monitoring_secs": 3}]}),
+            json!({"version": 2, "restarting": 1}),
+        ] {
+            let mut found: Versions = serde_json::from_value(found).unwrap();
+            assert_eq!(verdict(&wanted, &found, false, false), None);
+            assert_eq!(verdict(&wanted, &found, true, false), Some(Ok(())));
+            assert!(verdict(&wanted, &found, true, true).unwrap().is_err());
+            found.failure = "task web.1 failed".into();
+            assert!(verdict(&wanted, &found, true, false).unwrap().is_err());
+        }
     }
 
     #[test]

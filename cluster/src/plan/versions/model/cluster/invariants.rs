@@ -34,7 +34,8 @@ impl Simulation {
         );
         let earlier = self.truth.slots.get(&(slot_of(task), id.clone()));
         assert!(
-            earlier.is_some_and(|earlier| earlier.iter().any(|other| other != data)),
+            self.has_trials
+                || earlier.is_some_and(|earlier| earlier.iter().any(|other| other != data)),
             "1: {data} was not a change for {}",
             task.id
         );
@@ -95,6 +96,39 @@ impl Simulation {
         }
     }
 
+    /// Only a current spec prevents a removal, and no rollback then needs the secret.
+    pub(super) fn check_removal(&self) {
+        use crate::{
+            objects::{RemoveSecret, TaskSpec, UpdateService},
+            testing::run,
+        };
+        let mut state = load(self.world.state.snapshot());
+        let uses = |spec: &TaskSpec| crate::secret_ids(spec).next().is_some();
+        let service_uses =
+            |spec: &Option<ServiceSpec>| uses(spec.as_ref().unwrap().task.as_ref().unwrap());
+        let is_needed = state.services().any(|it| service_uses(&it.spec));
+        let removed = run(
+            &mut state,
+            Op::RemoveSecret(RemoveSecret {
+                secret_id: "pw".into(),
+            }),
+        );
+        assert_eq!(removed.is_err(), is_needed, "11");
+        for service in self.world.state.services().filter(|_| !is_needed) {
+            let op = UpdateService {
+                service_id: service.id.clone(),
+                rollback: true,
+                ..UpdateService::default()
+            };
+            let rolled_back = run(&mut load(state.snapshot()), Op::UpdateService(op));
+            assert_eq!(
+                rolled_back.is_err(),
+                service_uses(&service.previous_spec),
+                "11"
+            );
+        }
+    }
+
     /// Checks that a task is never reported as current while it holds different data.
     pub(super) fn check_status(&self) {
         for task in self.world.state.tasks().filter(|task| !is_final(task)) {
@@ -118,7 +152,7 @@ impl Simulation {
 
     pub(super) fn check_settled(&self) {
         let state = &self.world.state;
-        assert_eq!(plan_versions(state, self.world.now).wake_at, None, "6");
+        assert_eq!(self.version_plan().wake_at, None, "6");
         for (id, record) in &self.records {
             let mut failed = record
                 .failed
@@ -166,7 +200,7 @@ impl Simulation {
             Outlook::Pinned => rules.mode == "pin",
             Outlook::Unable => rules.mode == "inplace" && task.node_id != "n1",
             Outlook::Paused => {
-                rules.on_failure != "continue"
+                (rules.on_failure != "continue" || self.has_trials)
                     && lacking.any(|(record, data)| {
                         record.rejected.contains(&record.current()) && data != record.current_data()
                     })

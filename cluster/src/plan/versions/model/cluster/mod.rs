@@ -22,8 +22,8 @@ use crate::{
     objects::{
         Annotations, ApproveRestored, ChangeTasks, ChangeVersions, ConfigSpec, JoinTokens,
         NodeRole, NodeState, PluginDescription, ReportTasks, RestartPolicy, SecretSpec,
-        ServiceSpec, StateSnapshot, Task, TaskState, UpdateConfig, UpdateConfigObject,
-        UpdateSecret, VersionChange,
+        ServiceSpec, SetSecretRollout, StateSnapshot, Task, TaskState, UpdateConfig,
+        UpdateConfigObject, UpdateSecret, VersionChange,
         command::Op,
         nodes::{PLUGIN_TYPE, PLUGIN_VERSIONS},
         restart_policy::Condition,
@@ -33,7 +33,7 @@ use crate::{
     },
     observed_state,
     plan::{
-        Outlook, outlook, plan_versions, schedule,
+        Contact, Outlook, VersionPlan, outlook, plan_versions, schedule,
         testing::{World, container, engine, native_node, task_spec},
     },
     testing::{create_config, create_secret, node, service_spec},
@@ -62,6 +62,8 @@ pub(super) struct Simulation {
     is_connected: bool,
     /// The number of values that have been generated.
     values: usize,
+    /// True once any version may have had a safe rollout.
+    has_trials: bool,
 }
 
 /// The ground truth of the simulation. A restore doesn't undo any of it.
@@ -92,7 +94,7 @@ fn stack_annotations(name: &str) -> Option<Annotations> {
     })
 }
 
-fn spec_for(name: &str, rules: &Rules) -> ServiceSpec {
+pub(super) fn spec_for(name: &str, rules: &Rules) -> ServiceSpec {
     let mut spec = service_spec(name, &[("pw", "pw")], &[("conf", "conf")]);
     let labels = [
         ("waxseal.secrets", rules.mode),
@@ -127,31 +129,7 @@ impl Simulation {
     pub(super) fn new(rules: [Rules; 2], task_history: i64) -> Simulation {
         let mut world = World::new();
         world.keep_history(task_history);
-        let abilities = [
-            ("n1", Ability::ChangesFiles),
-            ("n2", Ability::AlwaysFails),
-            ("n3", Ability::StockEngine),
-        ];
-        let hosts = abilities.map(|(id, ability)| {
-            let mut node = native_node(id);
-            if ability != Ability::StockEngine {
-                engine(&mut node).plugins.push(PluginDescription {
-                    r#type: PLUGIN_TYPE.to_owned(),
-                    name: crate::feature_level_plugin(crate::FEATURE_LEVEL),
-                });
-                engine(&mut node).plugins.push(PluginDescription {
-                    r#type: PLUGIN_TYPE.to_owned(),
-                    name: PLUGIN_VERSIONS.to_owned(),
-                });
-            }
-            node.certified_until = Some(timestamp(world.now + Duration::days(90)));
-            world.add_node(node);
-            Host {
-                id,
-                ability,
-                processes: BTreeMap::new(),
-            }
-        });
+        let hosts = add_hosts(&mut world);
         world.apply(create_secret("pw", "pw", b"<pw>"));
         world.apply(create_config("conf", "conf", b"<conf>"));
         for (name, rules) in SERVICES.iter().zip(&rules) {
@@ -169,6 +147,7 @@ impl Simulation {
             backup: None,
             is_connected: true,
             values: 0,
+            has_trials: false,
         };
         for object in 0..OBJECTS.len() {
             simulation.run(&Event::Deploy {
@@ -183,7 +162,13 @@ impl Simulation {
 
     pub(super) fn run(&mut self, event: &Event) {
         match *event {
-            Event::Update { object, bad } => self.update(OBJECTS[object], bad),
+            Event::Update { object, safe, bad } => self.update(OBJECTS[object], safe, bad),
+            Event::SafeByDefault(safe) => {
+                self.has_trials |= safe;
+                self.world
+                    .apply(Op::SetSecretRollout(SetSecretRollout { safe }));
+            }
+            Event::RemoveSecret => self.check_removal(),
             Event::Deploy {
                 object,
                 changed,
@@ -227,6 +212,14 @@ impl Simulation {
         self.check_status();
     }
 
+    fn version_plan(&self) -> VersionPlan {
+        let contact = self.is_connected.then_some(Contact {
+            length: Duration::MINUTE,
+            silence: Duration::ZERO,
+        });
+        plan_versions(&self.world.state, &|_| contact, self.world.now)
+    }
+
     fn new_value(&mut self, bad: bool) -> String {
         self.values += 1;
         let value = format!("<value {}>", self.values);
@@ -240,13 +233,19 @@ impl Simulation {
         self.records.get_mut(id).unwrap()
     }
 
-    fn change(&mut self, (kind, id): (Kind, &str), change: Change) -> Result<Applied, Refusal> {
+    fn change(
+        &mut self,
+        (kind, id): (Kind, &str),
+        change: Change,
+        safe: bool,
+    ) -> Result<Applied, Refusal> {
         let before = self.world.state.version();
         let outcome = self.world.try_apply(Op::ChangeVersions(ChangeVersions {
             changes: vec![VersionChange {
                 object_id: id.to_owned(),
                 is_config: kind == Kind::Config,
                 change: Some(change),
+                safe,
                 ..VersionChange::default()
             }],
             digest_key: vec![1; 32],
@@ -262,10 +261,11 @@ impl Simulation {
         outcome
     }
 
-    fn update(&mut self, object: (Kind, &str), bad: bool) {
+    fn update(&mut self, object: (Kind, &str), safe: bool, bad: bool) {
+        self.has_trials |= safe;
         let data = self.new_value(bad);
         let applied = self
-            .change(object, Change::Data(data.clone().into()))
+            .change(object, Change::Data(data.clone().into()), safe)
             .unwrap();
         self.record(object.1)
             .add(applied.current_versions[0], &data);
@@ -322,7 +322,7 @@ impl Simulation {
     fn roll_back(&mut self, object: (Kind, &str), index: Option<usize>) {
         let record = self.record(object.1).clone();
         let chosen = index.map(|index| *record.kept.keys().nth(index % record.kept.len()).unwrap());
-        let outcome = self.change(object, Change::Rollback(chosen.unwrap_or(0)));
+        let outcome = self.change(object, Change::Rollback(chosen.unwrap_or(0)), false);
         let target = chosen.or(record.rollback_target());
         assert_eq!(
             outcome.ok().map(|applied| applied.current_versions[0]),
@@ -337,7 +337,7 @@ impl Simulation {
 
     fn prune(&mut self, (kind, id): (Kind, &str), keep: u32) {
         let before = self.record(id).clone();
-        let applied = self.change((kind, id), Change::Keep(keep)).unwrap();
+        let applied = self.change((kind, id), Change::Keep(keep), false).unwrap();
         self.forget_pruned((kind, id));
         let (state, after) = (&self.world.state, &self.records[id]);
         let tasks = state.tasks_with(kind, id);
@@ -387,10 +387,7 @@ impl Simulation {
 
     fn update_service(&mut self, name: &str, toggles_secret: bool) {
         // The leader plans after every report, long before an operator can react to it.
-        while !plan_versions(&self.world.state, self.world.now)
-            .ops
-            .is_empty()
-        {
+        while !self.version_plan().ops.is_empty() {
             self.plan();
         }
         self.truth.completed.retain(|(service, _)| service != name);
@@ -463,7 +460,7 @@ impl Simulation {
 
     /// Runs one round of the leader's plans. Returns true if the leader proposed anything.
     fn plan(&mut self) -> bool {
-        let ops = plan_versions(&self.world.state, self.world.now).ops;
+        let ops = self.version_plan().ops;
         let mut has_proposed = !ops.is_empty();
         self.commit(ops);
         let is_over =
@@ -558,7 +555,7 @@ impl Simulation {
     }
 
     fn change_leader(&mut self, commits: bool) {
-        let ops = plan_versions(&self.world.state, self.world.now).ops;
+        let ops = self.version_plan().ops;
         if commits {
             self.commit(ops);
         }
@@ -628,10 +625,7 @@ impl Simulation {
             // still fail within their monitoring period.
             self.world.pass(Duration::seconds([0, 2, 120][idle_rounds]));
         }
-        panic!(
-            "6: the cluster doesn't settle: {:?}",
-            plan_versions(&self.world.state, self.world.now)
-        );
+        panic!("6: the cluster doesn't settle: {:?}", self.version_plan());
     }
 
     fn process(&self, task: &Task) -> Option<&Process> {
@@ -640,6 +634,35 @@ impl Simulation {
     }
 }
 
-fn load(snapshot: StateSnapshot) -> State {
+pub(super) fn load(snapshot: StateSnapshot) -> State {
     State::restore(snapshot, Arc::new(PlainVault)).unwrap()
+}
+
+/// Adds one node of each kind.
+pub(super) fn add_hosts(world: &mut World) -> [Host; 3] {
+    let abilities = [
+        ("n1", Ability::ChangesFiles),
+        ("n2", Ability::AlwaysFails),
+        ("n3", Ability::StockEngine),
+    ];
+    abilities.map(|(id, ability)| {
+        let mut node = native_node(id);
+        if ability != Ability::StockEngine {
+            engine(&mut node).plugins.push(PluginDescription {
+                r#type: PLUGIN_TYPE.to_owned(),
+                name: crate::feature_level_plugin(crate::FEATURE_LEVEL),
+            });
+            engine(&mut node).plugins.push(PluginDescription {
+                r#type: PLUGIN_TYPE.to_owned(),
+                name: PLUGIN_VERSIONS.to_owned(),
+            });
+        }
+        node.certified_until = Some(timestamp(world.now + Duration::days(90)));
+        world.add_node(node);
+        Host {
+            id,
+            ability,
+            processes: BTreeMap::new(),
+        }
+    })
 }

@@ -1,0 +1,103 @@
+//! Explains how to save the generated values that only running tasks have after a restore.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use tokio::time::{Instant, sleep};
+use waxseal_api_types::nodes::{Returns, UnsavedValue};
+use waxseal_client::Client;
+
+use super::returns::ROUTE;
+use crate::{
+    failure::Failure,
+    output::{self, quoted, shown},
+};
+
+/// How long to wait for approved nodes, which try to connect at least every 8 seconds.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(12);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Waits for one approved node, or for all of them. Fails if a node has unsaved values.
+pub(crate) async fn check(client: &Client, node_id: Option<&str>) -> Result<(), Failure> {
+    let started = Instant::now();
+    let is_selected = |id: &String| node_id.is_none_or(|it| it == id);
+    let mut has_announced = false;
+    // The approval has already succeeded, so a failed request isn't an error.
+    while let Ok(mut returns) = client.get::<Returns>(ROUTE).await {
+        returns
+            .nodes
+            .retain(|it| is_selected(&it.node_id) && !it.unsaved_values.is_empty());
+        if returns.nodes.is_empty() && !returns.reconnecting.iter().any(is_selected) {
+            return Ok(());
+        }
+        // A node's values are checked again at each attempt, so keep waiting in case they're saved.
+        if started.elapsed() >= RECONNECT_TIMEOUT {
+            if returns.nodes.is_empty() {
+                break;
+            }
+            explain(&returns)?;
+            return Err(Failure::refused(
+                "some approved nodes can't rejoin until you save their generated values",
+            )
+            .hint("follow the steps above; `waxseal node returns` shows them again"));
+        }
+        if !std::mem::replace(&mut has_announced, true) {
+            output::note("waiting for the approved nodes to reconnect");
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    output::note("some nodes haven't reconnected yet; if they don't, run `waxseal node returns`");
+    Ok(())
+}
+
+pub(super) fn explain(returns: &Returns) -> Result<(), Failure> {
+    let mut created = BTreeSet::new();
+    for node in returns
+        .nodes
+        .iter()
+        .filter(|it| !it.unsaved_values.is_empty())
+    {
+        let host = shown(&node.hostname);
+        for value in &node.unsaved_values {
+            output::line(steps(
+                &host,
+                value,
+                !value.secret_exists && created.insert(&value.secret),
+            ))?;
+        }
+        output::line(format!(
+            "\nThe tasks on {host} keep running, and the node rejoins once you've saved these values. \
+             If you don't\nneed them, or if the node still waits after you've saved them, run:\n\n    \
+             waxseal node approve --discard-generated {}",
+            quoted(&node.node_id)
+        ))?;
+    }
+    Ok(())
+}
+
+fn steps(host: &str, value: &UnsavedValue, must_create: bool) -> String {
+    // The node chose these texts, so they must not become options or other paths.
+    let name = |text: &str| quoted(&text.trim_start_matches(['-', '.']).replace('/', "_"));
+    let (secret, task) = (name(&value.secret), name(&value.task));
+    let read = match value.pid {
+        0 => format!("docker exec {task} cat {}", quoted(&value.path)),
+        pid => format!("cat {}", quoted(&format!("/proc/{pid}/root{}", value.path))),
+    };
+    let label = match value.stack.as_str() {
+        "" => String::new(),
+        stack => format!(" --label com.docker.stack.namespace={}", quoted(stack)),
+    };
+    let file = format!("{secret}.{}.value", value.version);
+    let mut save = format!("    waxseal secret update {secret} {file}");
+    if must_create {
+        // Pruning drops the value that the new secret starts with.
+        save = format!(
+            "    waxseal secret create {secret} --driver generate{label}\n{save}\n    waxseal secret \
+             prune --keep 1 {secret}"
+        );
+    }
+    format!(
+        "\nTask {task} has the only copy of the generated secret {secret}.\nOn {host}, run this as \
+         root:\n\n    (umask 077; {read} >{file})\n\nMove the file to this manager, and keep it \
+         until your next backup. Then run:\n\n{save}"
+    )
+}

@@ -1,0 +1,64 @@
+//! Keeps a node out after a restore while its tasks have the only copy of a generated value. Its
+//! first session would stop every task that the backup doesn't list.
+
+use tonic::Status;
+use waxseal_cluster::objects::{HeldValue, SetUnsavedValues, command::Op};
+
+use crate::context::Core;
+
+/// Maximum number of values to record. The others appear once these have been saved.
+const MAX_RECORDED: usize = 20;
+
+/// Maximum length of each text that a node supplies.
+const MAX_TEXT_BYTES: usize = 512;
+
+/// Records which of a node's values are at risk, and fails if there are any.
+pub(super) async fn check(
+    core: &Core,
+    node_id: &str,
+    mut values: Vec<HeldValue>,
+) -> Result<(), Status> {
+    let recorded = core.read(|state| {
+        let recorded = state.node(node_id)?.unsaved_values.clone()?;
+        values.retain(|it| state.would_lose(it));
+        Some(recorded.values)
+    });
+    let Some(recorded) = recorded else {
+        return Ok(());
+    };
+    values.sort_by(|a, b| (&a.secret_name, a.version).cmp(&(&b.secret_name, b.version)));
+    values.dedup_by(|a, b| (&a.secret_id, a.version) == (&b.secret_id, b.version));
+    values.truncate(MAX_RECORDED);
+    for it in &mut values {
+        it.digest.clear();
+        for text in [
+            &mut it.secret_id,
+            &mut it.secret_name,
+            &mut it.task_id,
+            &mut it.task_name,
+            &mut it.stack,
+            &mut it.path,
+        ] {
+            text.truncate(text.floor_char_boundary(MAX_TEXT_BYTES));
+        }
+    }
+    let is_safe = values.is_empty();
+    if is_safe || values != recorded {
+        let op = Op::SetUnsavedValues(SetUnsavedValues {
+            node_ids: vec![node_id.to_owned()],
+            values,
+        });
+        if let Err(error) = core.propose_as("dispatcher", op).await
+            && !recorded.is_empty()
+        {
+            return Err(Status::unavailable(error.to_string()));
+        }
+    }
+    if is_safe {
+        return Ok(());
+    }
+    Err(Status::unavailable(
+        "a task on this node has the only copy of a value that was generated after the backup; run \
+         `waxseal node returns` on a manager to see how to save it",
+    ))
+}

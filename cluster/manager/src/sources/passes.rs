@@ -1,0 +1,103 @@
+//! Gets a consistent set of fields from a source that returns one field at a time.
+
+use waxseal_sources::FetchError;
+
+use super::stores::{Value, error};
+
+/// One change can make two comparisons fail: with the pass before it, and with the pass after it.
+/// Five passes therefore tell a few changes apart from a value that is new on every read.
+const MAX_PASSES: usize = 5;
+
+/// Reads all fields until two consecutive passes agree. `is_unchanged` compares a field with the
+/// last refresh, which counts as the pass before the first one.
+///
+/// Fields that differ in every pass are generated on demand, so only the others have to agree.
+pub(super) async fn read_until_stable<F: Future<Output = Result<Vec<Value>, FetchError>>>(
+    mut read: impl FnMut() -> F,
+    is_unchanged: impl Fn(usize, &[u8]) -> bool,
+) -> Result<Vec<Value>, FetchError> {
+    let mut last = read().await?;
+    let mut fields = last.iter().enumerate();
+    if last.len() < 2 || fields.all(|(index, it)| data(it).is_none_or(|it| is_unchanged(index, it)))
+    {
+        return Ok(last);
+    }
+    let mut always_differs = vec![true; last.len()];
+    let mut differs = Vec::new();
+    for _ in 1..MAX_PASSES {
+        let next = read().await?;
+        differs = last
+            .iter()
+            .zip(&next)
+            .map(|(old, new)| data(old) != data(new))
+            .collect();
+        if !differs.contains(&true) {
+            return Ok(next);
+        }
+        always_differs
+            .iter_mut()
+            .zip(&differs)
+            .for_each(|(always, now)| *always &= now);
+        last = next;
+    }
+    if differs == always_differs {
+        Ok(last)
+    } else {
+        Err(error(
+            "the fields kept changing while they were read; try again",
+        ))
+    }
+}
+
+fn data(value: &Value) -> Option<&[u8]> {
+    value.as_ref().ok().map(|it| it.data.as_slice())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::ready;
+
+    use zeroize::Zeroizing;
+
+    use super::*;
+
+    /// Reads three fields. `store` maps the number of a read and a field to a value.
+    async fn read(store: impl Fn(u8, u8) -> u8) -> (Option<Vec<u8>>, u8) {
+        let mut reads = 0;
+        let pass = || {
+            let fields = (0..3).map(|field| {
+                reads += 1;
+                Ok(Zeroizing::new(vec![store(reads, field)]).into())
+            });
+            ready(Ok(fields.collect()))
+        };
+        let values = read_until_stable(pass, |_, data| data == [0]).await.ok();
+        (
+            values.map(|all| all.iter().map(|it| data(it).unwrap()[0]).collect()),
+            reads,
+        )
+    }
+
+    #[tokio::test]
+    async fn changes_during_the_reads_never_mix_fields() {
+        for first in 0..16 {
+            for second in first..16 {
+                for has_fresh_field in [false, true] {
+                    let (values, _) = read(|read, field| match field {
+                        2 if has_fresh_field => read,
+                        _ => u8::from(read > first) + u8::from(read > second),
+                    })
+                    .await;
+                    assert!(values.is_some() || has_fresh_field, "{first} {second}");
+                    assert!(values.is_none_or(|it| it[0] == it[1]), "{first} {second}");
+                }
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn unchanged_fields_are_read_once_and_fresh_ones_are_accepted() {
+        assert_eq!(read(|_, _| 0).await, (Some(vec![0, 0, 0]), 3));
+        assert_eq!(read(|read, _| read).await, (Some(vec![13, 14, 15]), 15));
+    }
+}

@@ -1,0 +1,73 @@
+//! Records which services must try a version on one task first. The leader's plans run the trials.
+
+use std::collections::BTreeSet;
+
+use waxseal_secrets::Kind;
+
+use super::Effect;
+use crate::{
+    Refusal, State,
+    objects::{
+        Cluster, Config, EndTrials, Secret, SetSecretRollout, VersionHistory,
+        version_record::Rollout,
+    },
+};
+
+impl State {
+    pub(super) fn set_secret_rollout(&mut self, op: SetSecretRollout) -> Result<Effect, Refusal> {
+        let mut new = Cluster::clone(self.cluster().ok_or(Refusal::Stale)?);
+        new.safe_rollouts = op.safe;
+        Ok(self.set_cluster(new).into())
+    }
+
+    /// Returns how a version is rolled out unless its author requests a safe rollout.
+    pub(super) fn default_rollout(&self) -> Rollout {
+        if self.cluster().is_some_and(|it| it.safe_rollouts) {
+            Rollout::SafeByDefault
+        } else {
+            Rollout::Immediate
+        }
+    }
+
+    /// Starts the rollout of a history's current version.
+    pub(super) fn start_rollout(
+        &self,
+        (kind, id): (Kind, &str),
+        history: &mut VersionHistory,
+        rollout: Rollout,
+    ) {
+        let Some(current) = history.current_mut() else {
+            return;
+        };
+        current.set_rollout(rollout);
+        current.trials.clear();
+        if rollout != Rollout::Immediate {
+            let services: BTreeSet<_> = self.services_using(kind, id).collect();
+            current
+                .trials
+                .extend(services.into_iter().map(str::to_owned));
+        }
+    }
+
+    /// Keeps the object's version, so that a deploy or a refresh in progress doesn't become stale.
+    pub(super) fn end_trials(&mut self, op: &EndTrials) -> Result<Effect, Refusal> {
+        let end = |history: Option<&mut VersionHistory>| {
+            let current = history.and_then(VersionHistory::current_mut);
+            let current = current
+                .filter(|it| it.number == op.version)
+                .ok_or(Refusal::Stale)?;
+            current.trials.retain(|id| !op.service_ids.contains(id));
+            Ok::<_, Refusal>(())
+        };
+        let id = &op.object_id;
+        Ok(if op.is_config {
+            let mut config = Config::clone(self.config(id).ok_or(Refusal::Stale)?);
+            end(config.history.as_deref_mut())?;
+            self.set_config(id, Some(config)).into()
+        } else {
+            let mut secret = Secret::clone(self.secret(id).ok_or(Refusal::Stale)?);
+            end(secret.history.as_deref_mut())?;
+            self.set_secret(secret, None).into()
+        })
+    }
+}

@@ -1,0 +1,465 @@
+//! Runs rollouts second by second, with programs that take time to fail and nodes that lose contact.
+//!
+//! 1. During safe rollouts, at most one replica of a service is exposed to any bad value.
+//! 2. Bad values end up rolled back, and good ones reach every task that may get them.
+//! 3. A store's rotated password reaches every task that may get it, whatever else fails or is
+//!    paused. It is never rejected.
+//! 4. A task that is going to fail is reported as pending or monitored, so `--wait` can't succeed.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use proptest::prelude::*;
+use time::{Duration, OffsetDateTime};
+use waxseal_secrets::Kind;
+
+use super::{
+    OBJECTS, Rules, SERVICES,
+    cluster::{add_hosts, load, spec_for},
+    hosts::Host,
+    rules,
+};
+use crate::{
+    is_final,
+    objects::{command::Op, tasks::is_wanted, version_change::Change, *},
+    plan::{
+        Contact, monitoring_left, outlook, plan_versions, schedule,
+        testing::{World, container},
+    },
+    sources::StoredValue,
+    testing::{create_config, create_secret},
+};
+
+#[derive(Clone, Debug)]
+enum Event {
+    /// Programs fail this many seconds after they get a bad value.
+    Update {
+        object: usize,
+        fails_after: Option<i64>,
+    },
+    Rotate,
+    Crash(usize),
+    CutOff {
+        host: usize,
+        seconds: i64,
+    },
+    LeaderChange,
+    Wait(i64),
+}
+
+struct Simulation {
+    world: World,
+    hosts: [Host; 3],
+    rules: [Rules; 2],
+    /// When each node's session started, or starts if the node is cut off.
+    connected_at: [OffsetDateTime; 3],
+    /// How long programs survive each bad value.
+    bad: BTreeMap<String, i64>,
+    /// When each task first had each bad value.
+    exposed: BTreeMap<(String, String), OffsetDateTime>,
+    /// The slots that have had each bad value, by value and service.
+    slots: BTreeMap<(String, String), BTreeSet<u64>>,
+    password: String,
+}
+
+impl Simulation {
+    fn new(rules: [Rules; 2]) -> Simulation {
+        let mut world = World::new();
+        let hosts = add_hosts(&mut world);
+        let source = SecretSource {
+            name: "db".into(),
+            refresh_secs: 60,
+            ..SecretSource::default()
+        };
+        world.apply(Op::SetSource(SetSource {
+            source: Some(source),
+            expected_version: 0,
+        }));
+        let Op::CreateSecret(mut op) = create_secret("pw", "pw", b"first") else {
+            unreachable!()
+        };
+        let from = SourcedValue {
+            source: "db".into(),
+            reference: "app".into(),
+            field: String::new(),
+        };
+        op.secret
+            .as_mut()
+            .unwrap()
+            .origin
+            .get_or_insert_default()
+            .from = Some(secret_origin::From::Sourced(from));
+        world.apply(Op::CreateSecret(op));
+        world.apply(create_config("conf", "conf", b"first"));
+        for (name, rules) in SERVICES.iter().zip(&rules) {
+            let mut spec = spec_for(name, rules);
+            let probe = Some(prost_types::Duration {
+                seconds: 2,
+                nanos: 0,
+            });
+            container(&mut spec).healthcheck = Some(HealthConfig {
+                interval: probe,
+                timeout: probe,
+                ..HealthConfig::default()
+            });
+            world.add_service(spec);
+            world.scale(name, 3);
+        }
+        let mut simulation = Simulation {
+            connected_at: [world.now; 3],
+            world,
+            hosts,
+            rules,
+            bad: BTreeMap::new(),
+            exposed: BTreeMap::new(),
+            slots: BTreeMap::new(),
+            password: "first".into(),
+        };
+        simulation.run(&Event::Wait(5), false);
+        simulation
+    }
+
+    fn run(&mut self, event: &Event, safe: bool) {
+        let (now, value) = (
+            self.world.now,
+            format!("value {}", self.world.state.version()),
+        );
+        match *event {
+            Event::Update {
+                object,
+                fails_after,
+            } => {
+                let (kind, id) = OBJECTS[object];
+                self.bad.extend(fails_after.map(|it| (value.clone(), it)));
+                self.change(VersionChange {
+                    object_id: id.into(),
+                    is_config: kind == Kind::Config,
+                    change: Some(Change::Data(value.into())),
+                    safe,
+                    ..VersionChange::default()
+                });
+            }
+            Event::Rotate => {
+                let stored = StoredValue {
+                    data: value.clone().into_bytes().into(),
+                    revision: None,
+                    invalidates_earlier: true,
+                };
+                let state = &self.world.state;
+                self.change(
+                    state
+                        .supply(state.secret("pw").unwrap(), &stored, false)
+                        .unwrap(),
+                );
+                self.password = value;
+            }
+            Event::Crash(index) => {
+                let all = self
+                    .hosts
+                    .iter_mut()
+                    .flat_map(|it| it.processes.values_mut());
+                if let Some(process) = all.filter(|it| it.state == TaskState::Running).nth(index) {
+                    process.state = TaskState::Failed;
+                }
+            }
+            Event::CutOff { host, seconds } => {
+                self.connected_at[host] = now + Duration::seconds(seconds)
+            }
+            Event::LeaderChange => {
+                self.world.state = load(self.world.state.snapshot());
+                self.connected_at = self
+                    .connected_at
+                    .map(|it| it.max(now + Duration::seconds(3)));
+            }
+            Event::Wait(seconds) => (0..seconds).for_each(|_| self.tick(safe)),
+        }
+    }
+
+    fn change(&mut self, change: VersionChange) {
+        self.world.apply(Op::ChangeVersions(ChangeVersions {
+            changes: vec![change],
+            digest_key: vec![1; 32],
+        }));
+    }
+
+    fn tick(&mut self, safe: bool) {
+        self.world.pass(Duration::SECOND);
+        let now = self.world.now;
+        let contacts = |id: &str| {
+            let length = now - self.connected_at[self.hosts.iter().position(|it| it.id == id)?];
+            length.is_positive().then_some(Contact {
+                length,
+                silence: Duration::ZERO,
+            })
+        };
+        for op in plan_versions(&self.world.state, &contacts, now).ops {
+            self.world.apply(op);
+        }
+        let planned = self.world.plan();
+        self.world.carry_out(planned);
+        let changes = schedule(&self.world.state, now);
+        self.world.apply(Op::ChangeTasks(ChangeTasks { changes }));
+        for (host, connected_at) in self.hosts.iter_mut().zip(self.connected_at) {
+            if connected_at <= now {
+                host.receive(&self.world.state);
+            }
+            host.work(now, &mut |_| false);
+            for (id, process) in host
+                .processes
+                .iter_mut()
+                .filter(|(_, it)| it.state == TaskState::Running)
+            {
+                self.exposed.retain(|(task, value), _| {
+                    task != id || process.files.values().any(|it| it == value)
+                });
+                for (value, seconds) in process
+                    .files
+                    .values()
+                    .filter_map(|it| self.bad.get_key_value(it))
+                {
+                    self.slots
+                        .entry((value.clone(), process.task.service_id.clone()))
+                        .or_default()
+                        .insert(process.task.slot);
+                    let since = *self
+                        .exposed
+                        .entry((id.clone(), value.clone()))
+                        .or_insert(now);
+                    if (now - since).whole_seconds() >= *seconds {
+                        // Some programs exit with 0 when they give up.
+                        let is_one_off =
+                            self.rules[usize::from(process.task.service_id == "b")].is_one_off;
+                        process.state = if seconds % 3 == 0 && !is_one_off {
+                            TaskState::Complete
+                        } else {
+                            TaskState::Failed
+                        };
+                    }
+                }
+            }
+            if connected_at <= now {
+                self.world.apply(Op::ReportTasks(ReportTasks {
+                    node_id: host.id.into(),
+                    reports: host.reports(),
+                }));
+            }
+        }
+        let state = &self.world.state;
+        for (kind, id) in OBJECTS
+            .into_iter()
+            .filter(|it| safe && self.bad.contains_key(&self.current(*it)))
+        {
+            for task in state
+                .tasks_with(kind, id)
+                .filter(|it| is_wanted(it) && self.may_follow(it))
+            {
+                let is_current = outlook(state, task, kind, id) == crate::plan::Outlook::Current;
+                assert!(
+                    !is_current || monitoring_left(state, task, (kind, id), now).is_some(),
+                    "4: {}",
+                    task.id
+                );
+            }
+        }
+    }
+
+    fn current(&self, (kind, id): (Kind, &str)) -> String {
+        let state = &self.world.state;
+        String::from_utf8(
+            state
+                .version_data(kind, id, state.current_version(kind, id))
+                .unwrap()
+                .to_vec(),
+        )
+        .unwrap()
+    }
+
+    fn may_follow(&self, task: &Task) -> bool {
+        match self.rules[usize::from(task.service_id == "b")].mode {
+            "pin" => false,
+            "inplace" => task.node_id == "n1",
+            _ => true,
+        }
+    }
+
+    fn check_delivered(&self, object: (Kind, &str)) {
+        for process in self.hosts.iter().flat_map(|it| it.processes.values()) {
+            let task = &process.task;
+            if process.state == TaskState::Running && !is_final(task) && self.may_follow(task) {
+                let outlook = outlook(&self.world.state, task, object.0, object.1);
+                // With start-first, a task stays for as long as no replacement can start.
+                let cannot_start = self.bad.get(&self.current(OBJECTS[1])) == Some(&0);
+                if cannot_start
+                    && self.rules[usize::from(task.service_id == "b")].starts_first
+                    && outlook == crate::plan::Outlook::Replaced
+                {
+                    continue;
+                }
+                assert_eq!(
+                    process.files[object.1],
+                    self.current(object),
+                    "2, 3: {} is {outlook:?}",
+                    task.id
+                );
+            }
+        }
+    }
+}
+
+fn update(objects: std::ops::Range<usize>) -> impl Strategy<Value = Event> {
+    // The health check needs up to 12 seconds, and stopping the container takes up to 10 more.
+    (objects, prop::option::of(0..22_i64)).prop_map(|(object, fails_after)| Event::Update {
+        object,
+        fails_after,
+    })
+}
+
+fn disturbance() -> impl Strategy<Value = Event> {
+    prop_oneof![
+        4 => (1..4_i64).prop_map(Event::Wait),
+        2 => (4..40_i64).prop_map(Event::Wait),
+        1 => (0..3_usize, 1..40_i64).prop_map(|(host, seconds)| Event::CutOff { host, seconds }),
+        1 => Just(Event::LeaderChange),
+    ]
+}
+
+fn plain(mode: &'static str) -> Rules {
+    Rules {
+        mode,
+        on_failure: "",
+        signal: "",
+        parallelism: "",
+        starts_first: false,
+        is_one_off: false,
+    }
+}
+
+#[test]
+fn rolling_back_a_config_doesnt_let_a_failed_deploy_continue() {
+    let mut simulation = Simulation::new([plain("rolling"), plain("pin")]);
+    let before: Vec<_> = simulation
+        .world
+        .wanted("a")
+        .iter()
+        .map(|it| it.id.clone())
+        .collect();
+    simulation
+        .world
+        .change_service("a", |spec| container(spec).args = vec!["new".into()]);
+    simulation.run(
+        &Event::Update {
+            object: 1,
+            fails_after: Some(1),
+        },
+        true,
+    );
+    simulation.run(&Event::Wait(60), true);
+    assert_eq!(
+        simulation
+            .world
+            .wanted("a")
+            .iter()
+            .filter(|it| before.contains(&it.id))
+            .count(),
+        2
+    );
+}
+
+#[test]
+fn a_replica_without_a_node_doesnt_block_other_services() {
+    let mut simulation = Simulation::new([plain("rolling"), plain("")]);
+    simulation.world.change_service("a", |spec| {
+        spec.task
+            .as_mut()
+            .unwrap()
+            .placement
+            .get_or_insert_default()
+            .max_replicas = 1
+    });
+    simulation.run(&Event::Wait(30), true);
+    simulation.world.scale("a", 4);
+    for event in [
+        Event::Wait(5),
+        Event::Update {
+            object: 1,
+            fails_after: None,
+        },
+        Event::Wait(200),
+    ] {
+        simulation.run(&event, true);
+    }
+    assert!(
+        simulation
+            .world
+            .wanted("b")
+            .iter()
+            .all(|it| crate::held_version(it, "conf") == 2)
+    );
+}
+
+#[test]
+fn an_invalid_password_is_restored_only_by_its_number() {
+    let mut simulation = Simulation::new([plain(""), plain("")]);
+    simulation.run(&Event::Rotate, false);
+    for version in [0, 1] {
+        let change = VersionChange {
+            object_id: "pw".into(),
+            change: Some(Change::Rollback(version)),
+            ..VersionChange::default()
+        };
+        let op = Op::ChangeVersions(ChangeVersions {
+            changes: vec![change],
+            digest_key: Vec::new(),
+        });
+        assert_eq!(simulation.world.try_apply(op).is_ok(), version == 1);
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig {
+        failure_persistence: None,
+        cases: ProptestConfig::default().cases / 2,
+        ..ProptestConfig::default()
+    })]
+
+    #[test]
+    fn a_safe_rollout_risks_one_replica(
+        mut rules in [rules(), rules()],
+        events in prop::collection::vec(prop_oneof![1 => update(0..2), 2 => disturbance()], 1..12),
+    ) {
+        if rules[0].mode == "pin" {
+            rules[0].mode = "";
+        }
+        let mut simulation = Simulation::new(rules);
+        for event in events.iter().chain([&Event::Wait(240)]) {
+            simulation.run(event, true);
+        }
+        assert!(simulation.slots.values().all(|it| it.len() == 1), "1: {:?}", simulation.slots);
+        for object in OBJECTS {
+            simulation.check_delivered(object);
+            assert!(!simulation.bad.contains_key(&simulation.current(object)), "2");
+        }
+        assert_eq!(SERVICES.map(|it| simulation.world.running(it)), [3, 3], "2");
+    }
+
+    #[test]
+    fn a_rotated_password_always_arrives(
+        rules in [rules(), rules()],
+        safe in any::<bool>(),
+        events in prop::collection::vec(prop_oneof![
+            2 => Just(Event::Rotate),
+            2 => (0..6_usize).prop_map(Event::Crash),
+            1 => update(1..2),
+            5 => disturbance(),
+        ], 1..20),
+    ) {
+        let mut simulation = Simulation::new(rules);
+        simulation.world.apply(Op::SetSecretRollout(SetSecretRollout { safe }));
+        for event in events.iter().chain([&Event::Wait(100)]) {
+            simulation.run(event, false);
+            assert_eq!(simulation.current(OBJECTS[0]), simulation.password, "3");
+        }
+        simulation.check_delivered(OBJECTS[0]);
+        let history = simulation.world.state.full_history(Kind::Secret, "pw").unwrap();
+        assert!(history.numbers().all(|it| !history.is_rejected(it)), "3");
+    }
+}

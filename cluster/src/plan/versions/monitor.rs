@@ -1,0 +1,141 @@
+//! Decides how long a task is watched after it gets a version, and what its failure leads to.
+
+use time::{Duration, OffsetDateTime};
+use waxseal_secrets::{Kind, Mode, OnFailure};
+
+use super::{
+    ServiceView, failure::last_received_change, outlook::is_reachable, to_signed_duration,
+};
+use crate::{
+    State,
+    objects::{
+        HealthConfig, Task, TaskState, VersionHistory, VersionRecord, tasks::is_wanted,
+        version_record::Rollout,
+    },
+    observed_state,
+    plan::{
+        task::{running_since, stop_grace_period},
+        times::{after, clamped_duration, opt_date_time},
+    },
+    versions::{held_version, report_of},
+};
+
+/// Docker's default for both the interval and the timeout of a health check.
+const DEFAULT_PROBE_TIME: Duration = Duration::seconds(30);
+const DEFAULT_RETRIES: i32 = 3;
+
+impl HealthConfig {
+    /// Returns the longest time that this check can take to mark a broken container as unhealthy.
+    pub fn time_to_fail(&self) -> Duration {
+        if self.test.first().is_some_and(|it| it == "NONE") || *self == HealthConfig::default() {
+            return Duration::ZERO;
+        }
+        let [interval, timeout] = [self.interval, self.timeout].map(|it| {
+            let set = it.as_ref().map(clamped_duration).filter(|it| !it.is_zero());
+            set.unwrap_or(DEFAULT_PROBE_TIME)
+        });
+        let retries = if self.retries > 0 {
+            self.retries
+        } else {
+            DEFAULT_RETRIES
+        };
+        interval.saturating_add(timeout).saturating_mul(retries)
+    }
+}
+
+/// Returns how much longer a task is watched for a failure with its version of an object, or `None`
+/// if it isn't being watched. The time is zero while the managers only wait to hear from its node.
+pub fn monitoring_left(
+    state: &State,
+    task: &Task,
+    (kind, id): (Kind, &str),
+    now: OffsetDateTime,
+) -> Option<Duration> {
+    let view = ServiceView::new(
+        state,
+        state
+            .service(&task.service_id)
+            .filter(|_| is_wanted(task))?,
+    );
+    let history = state.history(kind, id)?;
+    let current = history
+        .current()
+        .filter(|it| it.number == held_version(task, id))?;
+    let is_trial = view.is_on_trial(history, current);
+    let has_changed =
+        last_received_change(state, task, id).is_some_and(|it| it.previous != current.number);
+    let left = view.monitored_until(task, id, current)? - now;
+    (is_trial || has_changed && (left.is_positive() || !is_reachable(state, task)))
+        .then(|| left.max(Duration::ZERO))
+}
+
+impl ServiceView<'_> {
+    /// Returns true if the service's own setting for a rule, such as `monitor`, applies to a version.
+    pub(super) fn overrides(&self, rule: &str, version: &VersionRecord) -> bool {
+        match version.rollout() {
+            Rollout::Immediate => true,
+            Rollout::Safe => false,
+            Rollout::SafeByDefault => {
+                let annotations = self
+                    .service
+                    .spec
+                    .as_ref()
+                    .and_then(|it| it.annotations.as_ref());
+                annotations
+                    .is_some_and(|it| it.labels.contains_key(&format!("waxseal.secrets.{rule}")))
+            }
+        }
+    }
+
+    /// Returns what happens if one of the service's tasks fails with a version.
+    pub(super) fn on_failure(
+        &self,
+        history: &VersionHistory,
+        version: &VersionRecord,
+    ) -> OnFailure {
+        if self.rules.mode == Mode::Pin || version.number <= history.valid_from {
+            OnFailure::Continue
+        } else if self.overrides("failure-action", version) {
+            self.rules.on_failure
+        } else {
+            OnFailure::Rollback
+        }
+    }
+
+    pub(super) fn monitoring_period(&self, task: &Task, version: &VersionRecord) -> Duration {
+        let own = to_signed_duration(self.rules.monitor);
+        if self.overrides("monitor", version) {
+            return own;
+        }
+        let declared = task
+            .spec
+            .as_ref()
+            .and_then(|it| it.container.as_ref()?.healthcheck.as_ref());
+        let health = match report_of(task).map_or(0, |it| it.health_check_millis) {
+            0 => declared.map_or(Duration::ZERO, HealthConfig::time_to_fail),
+            millis => Duration::milliseconds(millis.try_into().unwrap_or(i64::MAX)),
+        };
+        // An engine reports an unhealthy container only after it has stopped the container.
+        let stopping = if health.is_zero() {
+            health
+        } else {
+            stop_grace_period(task)
+        };
+        own.saturating_add(health).saturating_add(stopping)
+    }
+
+    /// Returns the end of a task's monitoring period, or `None` if the task hasn't been running yet.
+    pub(super) fn monitored_until(
+        &self,
+        task: &Task,
+        id: &str,
+        version: &VersionRecord,
+    ) -> Option<OffsetDateTime> {
+        let changed =
+            last_received_change(self.state, task, id).and_then(|it| opt_date_time(it.at.as_ref()));
+        let began = running_since(task).max(changed)?;
+        let is_starting =
+            task.running_since.is_none() && observed_state(task) != TaskState::Running;
+        (!is_starting).then(|| after(began, self.monitoring_period(task, version)))
+    }
+}

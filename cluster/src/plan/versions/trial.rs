@@ -1,0 +1,329 @@
+//! Safe rollouts. In a *trial*, one of a service's tasks gets a new version while the others wait.
+//!
+//! The version's record lists the services whose trial hasn't ended, so a new leader continues where
+//! the last one stopped. A trial ends only on evidence: the task's node must be in contact after the
+//! monitoring period, because otherwise it couldn't have reported a failure.
+
+use std::collections::BTreeSet;
+
+use time::{Duration, OffsetDateTime};
+use waxseal_secrets::{Kind, OnFailure};
+
+use super::{
+    Outlook, ServiceView, VersionPlan, objects_of_service,
+    outlook::{is_reachable, is_update_paused},
+};
+use crate::{
+    State, is_final,
+    objects::{
+        Availability, EndTrials, Service, Task, TaskState, VersionHistory, VersionRecord,
+        command::Op, nodes::has_availability, service_spec::Mode, tasks::is_wanted,
+    },
+    observed_state,
+    plan::{
+        orchestrator::tasks_awaiting_restart,
+        task::created_at,
+        times::{after, earlier, opt_date_time},
+    },
+    versions::{held_version, objects_of, wanted_version},
+};
+
+/// How long a node's session must have lasted, so that it has sent the reports that it had queued.
+const MIN_CONTACT: Duration = Duration::seconds(4);
+
+/// How often to check for the heartbeat that ends a trial.
+const HEARTBEAT_POLL_INTERVAL: Duration = Duration::milliseconds(500);
+
+/// A replica that is down tries a version in place of a working one, unless it takes longer than
+/// this to come back.
+const MAX_RESTART_WAIT: Duration = Duration::MINUTE;
+
+/// How long the other services wait for a task that isn't running with the version yet.
+const MAX_START_WAIT: Duration = Duration::minutes(2);
+
+/// The leader's current session with a node.
+#[derive(Clone, Copy, Debug)]
+pub struct Contact {
+    /// Time from the start of the session to its last heartbeat.
+    pub length: Duration,
+    /// Time since the last heartbeat.
+    pub silence: Duration,
+}
+
+/// Looks up the open session of the node with this ID.
+pub type Contacts<'a> = &'a dyn Fn(&str) -> Option<Contact>;
+
+/// One service's trial of an object's current version.
+struct Trial<'a> {
+    version: &'a VersionRecord,
+    /// The tasks that have the version, are getting it, restart with it, or have failed with it.
+    trying: Vec<&'a Task>,
+    /// The tasks that get the version now, in order to try it.
+    chosen: Vec<&'a Task>,
+    /// The tasks that get the version after the trial.
+    waiting: Vec<&'a Task>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Verdict {
+    /// A task has succeeded with the version, or there is nothing to try.
+    Passed,
+    /// A result is expected, so the other services wait for it.
+    UnderWay,
+    /// No task can try the version now. This doesn't delay the other services.
+    Stalled,
+}
+
+/// Returns the IDs of a service's tasks that must not be changed or replaced until a trial ends.
+pub(crate) fn tasks_awaiting_trial<'a>(
+    state: &'a State,
+    service: &'a Service,
+) -> BTreeSet<&'a str> {
+    let view = ServiceView::new(state, service);
+    let objects: BTreeSet<_> = state
+        .tasks_of_service(&service.id)
+        .flat_map(|it| objects_of(it))
+        .collect();
+    let trials = objects.into_iter().filter_map(|object| view.trial(object));
+    let waiting = trials
+        .flat_map(|it| it.waiting)
+        .filter(|task| match view.method(task) {
+            Outlook::InPlace => true,
+            Outlook::Replaced => !view.needs_urgent_replacement(task),
+            _ => false,
+        });
+    waiting.map(|task| task.id.as_str()).collect()
+}
+
+/// Returns the failed tasks whose replacements will be the first in their slots to get an object's
+/// current version.
+pub fn restarting_tasks<'a>(state: &'a State, (kind, id): (Kind, &str)) -> Vec<&'a Task> {
+    let users: BTreeSet<_> = state.services_using(kind, id).collect();
+    let services = users.into_iter().filter_map(|it| state.service(it));
+    services
+        .flat_map(|it| ServiceView::new(state, it).restarting((kind, id)))
+        .collect()
+}
+
+/// Ends the trials of an object's current version that have passed.
+pub(super) fn end_trials(
+    state: &State,
+    (kind, id): (Kind, &str),
+    contacts: Contacts<'_>,
+    now: OffsetDateTime,
+    plan: &mut VersionPlan,
+) {
+    let current = state.history(kind, id).and_then(VersionHistory::current);
+    let Some(current) = current.filter(|it| it.problem.is_empty()) else {
+        return;
+    };
+    let (mut passed, mut is_under_way) = (Vec::new(), false);
+    for service_id in &current.trials {
+        let view = state
+            .service(service_id)
+            .map(|it| ServiceView::new(state, it));
+        match view.map_or(Verdict::Passed, |it| {
+            it.judge_trial((kind, id), contacts, now, plan)
+        }) {
+            Verdict::Passed => passed.push(service_id.clone()),
+            Verdict::UnderWay => is_under_way = true,
+            Verdict::Stalled => {}
+        }
+    }
+    if !passed.is_empty() && !is_under_way {
+        plan.ops.push(Op::EndTrials(EndTrials {
+            object_id: id.to_owned(),
+            is_config: kind == Kind::Config,
+            version: current.number,
+            service_ids: passed,
+        }));
+    }
+}
+
+impl<'a> ServiceView<'a> {
+    /// Returns true if one of the service's tasks still has to succeed with a version.
+    pub(super) fn is_on_trial(&self, history: &VersionHistory, version: &VersionRecord) -> bool {
+        version.trials.contains(&self.service.id)
+            && self.on_failure(history, version) != OnFailure::Continue
+    }
+
+    /// Returns true if a task lacks a version that is on trial in its service.
+    pub(super) fn lacks_trial_version(&self, task: &Task) -> bool {
+        objects_of(task).any(|(kind, id)| {
+            self.version_on_trial((kind, id))
+                .is_some_and(|it| wanted_version(task, id) != it.number)
+        })
+    }
+
+    fn version_on_trial(&self, (kind, id): (Kind, &str)) -> Option<&'a VersionRecord> {
+        let history = self.state.history(kind, id)?;
+        history
+            .current()
+            .filter(|it| self.is_on_trial(history, it) && it.problem.is_empty())
+    }
+
+    fn trial(&self, (kind, id): (Kind, &str)) -> Option<Trial<'a>> {
+        let version = self.version_on_trial((kind, id))?;
+        let mut trying = self.restarting((kind, id));
+        let (mut chosen, mut waiting) = (Vec::new(), Vec::new());
+        let began = opt_date_time(version.began_at());
+        let is_paused = is_update_paused(self.state, self.service);
+        let tasks = self
+            .state
+            .tasks_of_service(&self.service.id)
+            .map(|it| &**it);
+        for task in tasks.filter(|task| objects_of(task).any(|it| it == (kind, id))) {
+            let is_ordered = wanted_version(task, id) == version.number;
+            let has_version = held_version(task, id) == version.number;
+            if is_final(task) || !is_wanted(task) {
+                trying.extend(
+                    (has_version && self.has_failed_with(task, (kind, id))).then_some(task),
+                );
+            } else if observed_state(task) < TaskState::Assigned {
+                // A task that no node can take may never start. During an update, it may only be
+                // waiting for its predecessor to stop.
+                let is_updating = self
+                    .service
+                    .update_status
+                    .as_ref()
+                    .is_some_and(|it| it.completed_at.is_none());
+                let is_placeable = task.status.as_ref().is_none_or(|it| it.err.is_empty());
+                trying.extend(
+                    (is_placeable || is_updating && Some(created_at(task)) >= began)
+                        .then_some(task),
+                );
+            } else {
+                match self.method(task) {
+                    _ if is_ordered && has_version => trying.push(task),
+                    Outlook::Pinned | Outlook::Unable => {}
+                    Outlook::InPlace if is_ordered => trying.push(task),
+                    Outlook::InPlace if is_reachable(self.state, task) => chosen.push(task),
+                    Outlook::Replaced if !is_paused && self.can_replace(task) => chosen.push(task),
+                    _ => waiting.push(task),
+                }
+            }
+        }
+        // The order doesn't depend on the object, so that concurrent trials risk the same task.
+        chosen.sort_by_cached_key(|task| {
+            let is_down = observed_state(task) != TaskState::Running;
+            let latest = objects_of(task)
+                .filter_map(|it| opt_date_time(self.version_on_trial(it)?.began_at()))
+                .max();
+            let is_restarting = is_down && Some(after(created_at(task), MAX_RESTART_WAIT)) > latest;
+            (
+                !self.is_already_at_risk(task),
+                !is_restarting,
+                is_down,
+                task.slot,
+            )
+        });
+        let size = if self.overrides("parallelism", version) {
+            self.rules.parallelism.unwrap_or(usize::MAX)
+        } else {
+            1
+        };
+        waiting.extend(chosen.split_off(size.saturating_sub(trying.len()).min(chosen.len())));
+        Some(Trial {
+            version,
+            trying,
+            chosen,
+            waiting,
+        })
+    }
+
+    /// Returns the failed tasks whose replacements will soon start with another version of an object.
+    fn restarting(&self, (kind, id): (Kind, &str)) -> Vec<&'a Task> {
+        if !objects_of_service(self.service).any(|it| it == (kind, id)) {
+            return Vec::new();
+        }
+        let mut tasks = tasks_awaiting_restart(self.state, self.service, MAX_RESTART_WAIT);
+        tasks.retain(|it| held_version(it, id) != self.state.current_version(kind, id));
+        tasks.retain(|it| observed_state(it) != TaskState::Complete || self.holds_rejected(it));
+        tasks
+    }
+
+    /// An update skips a global service's tasks on paused nodes.
+    fn can_replace(&self, task: &Task) -> bool {
+        let mode = self.service.spec.as_ref().and_then(|it| it.mode.as_ref());
+        !matches!(mode, Some(Mode::Global(_)))
+            || self
+                .state
+                .node(&task.node_id)
+                .is_some_and(|it| has_availability(it, Availability::Active))
+                && is_reachable(self.state, task)
+    }
+
+    /// Returns true if a task was given any version that hasn't passed its trial.
+    fn is_already_at_risk(&self, task: &Task) -> bool {
+        objects_of(task).any(|(kind, id)| {
+            let given = [wanted_version(task, id), held_version(task, id)].into_iter();
+            let mut versions = given.filter_map(|it| self.state.history(kind, id)?.version(it));
+            versions.any(|it| it.trials.contains(&self.service.id))
+        })
+    }
+
+    fn judge_trial(
+        &self,
+        (kind, id): (Kind, &str),
+        contacts: Contacts<'_>,
+        now: OffsetDateTime,
+        plan: &mut VersionPlan,
+    ) -> Verdict {
+        let Some(Trial {
+            version,
+            trying,
+            chosen,
+            waiting,
+        }) = self.trial((kind, id))
+        else {
+            return Verdict::Passed;
+        };
+        // Tasks that are meant to end may all be shorter than the monitoring period.
+        if chosen.is_empty()
+            && waiting.is_empty()
+            && (trying.is_empty() || self.tasks_complete(version))
+        {
+            return Verdict::Passed;
+        }
+        let mut is_monitoring = false;
+        let mut is_starting = !self.restarting((kind, id)).is_empty()
+            || !chosen.is_empty() && {
+                let held_back = tasks_awaiting_trial(self.state, self.service);
+                chosen.iter().any(|it| !held_back.contains(it.id.as_str()))
+            };
+        for task in trying
+            .into_iter()
+            .filter(|it| !is_final(it) && is_reachable(self.state, it))
+        {
+            is_starting = true;
+            let has_version =
+                held_version(task, id) == version.number && !self.state.is_unchecked(task);
+            let Some(until) = self
+                .monitored_until(task, id, version)
+                .filter(|_| has_version)
+            else {
+                continue;
+            };
+            is_monitoring = true;
+            if contacts(&task.node_id)
+                .is_some_and(|it| it.length >= MIN_CONTACT && after(until, it.silence) <= now)
+            {
+                return Verdict::Passed;
+            }
+            plan.wake_at = earlier(
+                plan.wake_at,
+                Some(until.max(after(now, HEARTBEAT_POLL_INTERVAL))),
+            );
+        }
+        let gives_up_at = opt_date_time(version.began_at())
+            .map(|it| after(it, MAX_START_WAIT))
+            .filter(|it| is_starting && *it > now);
+        plan.wake_at = earlier(plan.wake_at, gives_up_at);
+        // A confined stack must not be able to delay the rotation of a secret that it doesn't own.
+        if (is_monitoring || gives_up_at.is_some()) && self.history_to_judge(kind, id).is_some() {
+            Verdict::UnderWay
+        } else {
+            Verdict::Stalled
+        }
+    }
+}

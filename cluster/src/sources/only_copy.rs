@@ -1,0 +1,161 @@
+//! Protects generated values, which usually exist nowhere outside the cluster.
+//!
+//! Every version that a secret has while it uses the `generate` driver counts as generated, even
+//! after the driver changes. That includes manual updates, which may put a rescued value back.
+
+use prost_types::Timestamp;
+use sha2::{Digest, Sha256};
+use subtle::ConstantTimeEq;
+use waxseal_secrets::{KEPT_VERSIONS, Kind, MAX_VERSIONS};
+
+use super::RETENTION_SECS;
+use crate::{
+    State, is_final,
+    objects::{HeldValue, Node, Secret, VersionHistory, tasks::is_wanted, timestamps::micros},
+    secret_name,
+};
+
+impl Secret {
+    /// Returns true if the secret currently uses the `generate` driver.
+    pub fn uses_generate(&self) -> bool {
+        self.origin
+            .as_ref()
+            .is_some_and(|it| it.generated().is_some())
+    }
+
+    /// Returns true if this version counts as a generated value.
+    pub fn is_generated_version(&self, number: u64) -> bool {
+        let record = self.history.as_ref().and_then(|it| it.version(number));
+        self.uses_generate() || record.is_some_and(|it| it.was_generated)
+    }
+
+    /// Returns true if any kept version counts as a generated value.
+    pub fn has_generated_values(&self) -> bool {
+        let mut versions = self.history.iter().flat_map(|it| &it.versions);
+        self.uses_generate() || versions.any(|it| it.was_generated)
+    }
+}
+
+impl Node {
+    /// Returns the generated values that would be lost if this node rejoined after a restore.
+    pub fn values_at_risk(&self) -> &[HeldValue] {
+        self.unsaved_values.as_ref().map_or(&[], |it| &it.values)
+    }
+}
+
+impl HeldValue {
+    /// Returns the digest by which the managers recognize a value that an operator has saved.
+    pub fn digest_of(data: &[u8]) -> Vec<u8> {
+        Sha256::digest(data).to_vec()
+    }
+}
+
+impl State {
+    /// Takes the generated values whose retention hasn't ended out of `surplus`, which lists the
+    /// versions that a new version would push out of the history, most useful first.
+    ///
+    /// The oldest value always stays, because a database keeps the password that it started with.
+    pub(crate) fn spare_generated(
+        &self,
+        secret: &Secret,
+        history: &mut VersionHistory,
+        surplus: &mut Vec<u64>,
+        now: Timestamp,
+    ) {
+        let generated: Vec<_> = history
+            .numbers()
+            .filter(|it| secret.is_generated_version(*it))
+            .collect();
+        let Some(oldest) = generated.first().filter(|_| self.has_safe_secrets()) else {
+            return;
+        };
+        let newest = &generated[generated.len().saturating_sub(KEPT_VERSIONS)..];
+        surplus.retain(|number| number != oldest && !newest.contains(number));
+        for record in &mut history.versions {
+            let is_spare =
+                surplus.contains(&record.number) && secret.is_generated_version(record.number);
+            record.surplus_since = is_spare.then(|| record.surplus_since.unwrap_or(now));
+        }
+        let mut kept = history.versions.len() - surplus.len();
+        surplus.retain(|number| {
+            let since = history.version(*number).and_then(|it| it.surplus_since);
+            let stays = kept < MAX_VERSIONS
+                && since.is_some_and(|it| now.seconds < self.retained_until(it));
+            kept += usize::from(stays);
+            !stays
+        });
+    }
+
+    /// Returns the end of a retention period, in seconds since the Unix epoch. The period starts
+    /// again after a restore, whose purpose may be to recover this value.
+    pub(crate) fn retained_until(&self, since: Timestamp) -> i64 {
+        let restored_at = self.history_gap().map_or(i64::MIN, |it| it.seconds);
+        since
+            .seconds
+            .max(restored_at)
+            .saturating_add(RETENTION_SECS)
+    }
+
+    /// Returns the sorted names of the live and removed secrets that have a generated value that no
+    /// backup contains.
+    pub fn generated_without_backup(&self) -> Vec<&str> {
+        let backup_version = self.cluster().map_or(0, |it| it.backup_version);
+        let backup_at = self.last_backup_at().as_ref().map(micros);
+        let is_missing = |generated_in: u64, at: Option<Timestamp>| match generated_in {
+            // Only the time is known for values from below feature level 15.
+            0 => backup_version == 0 && at.as_ref().map(micros) >= backup_at,
+            version => version > backup_version,
+        };
+        let live = self.secrets().filter(|secret| {
+            let newest = secret
+                .history
+                .as_ref()
+                .and_then(|it| it.versions.last()?.created_at);
+            secret.has_generated_values()
+                && is_missing(
+                    secret.generated_in,
+                    newest.or_else(|| secret.meta?.created_at),
+                )
+        });
+        let removed = self
+            .sources
+            .retained
+            .values()
+            .filter(|it| is_missing(it.generated_in, Some(it.removed_at)));
+        let mut names: Vec<_> = live
+            .map(|it| secret_name(it))
+            .chain(removed.map(|it| it.name.as_str()))
+            .collect();
+        names.sort_unstable();
+        names
+    }
+
+    /// Returns true if the managers lack a value, and would stop the task that has it.
+    pub fn would_lose(&self, held: &HeldValue) -> bool {
+        let keeps_task = self
+            .task(&held.task_id)
+            .is_some_and(|it| is_wanted(it) && !is_final(it));
+        let is_known = self
+            .version_bytes(Kind::Secret, &held.secret_id, held.version)
+            .is_some();
+        let matches = |data: &[u8]| bool::from(HeldValue::digest_of(data).ct_eq(&held.digest));
+        // Other secrets aren't compared, so that a node can't test its guesses of their values.
+        let is_saved = self.secret_named(&held.secret_name).is_some_and(|secret| {
+            let history = self
+                .full_history(Kind::Secret, &secret.id)
+                .unwrap_or_default();
+            let generated = history
+                .numbers()
+                .filter(|it| secret.is_generated_version(*it));
+            generated
+                .filter_map(|it| self.version_data(Kind::Secret, &secret.id, it))
+                .any(|data| matches(&data))
+        });
+        let is_retained = self.retained(&held.secret_name).is_some_and(|retained| {
+            retained
+                .all_data()
+                .any(|it| matches(&self.vault.open(&it.sealed)))
+        });
+        !(keeps_task || is_known || is_saved || is_retained)
+    }
+}

@@ -1,0 +1,110 @@
+//! Tests that generated values survive the removal of their stack and the loss of all managers.
+
+use anyhow::{Context, Result, ensure};
+use serde_json::json;
+use waxseal_tests::{eventually, scenario};
+
+use super::{SOON, has_value, leave, ok, read, rejects, stack, warns, write};
+
+const WARNING: &str = "generated_value_without_backup";
+
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
+fn every_generated_version_outlives_its_stack() -> Result<()> {
+    scenario("sources-retained", |scene| {
+        let node = scene.waxseal("node")?;
+        node.init(&[])?;
+        let generated = json!({"pw": {"driver": "generate"}});
+        let from_file = json!({"pw": {"file": write(scene, "pw", "mistake")?}});
+        let deploy = |secrets| ok(&node.docker, &stack(scene, "shop", secrets)?);
+        deploy(&generated)?;
+        let first = eventually("the task runs", SOON, || read(&node, "shop_pw"))?;
+        ok(&node.cli, "secret regenerate shop_pw")?;
+        deploy(&from_file)?;
+        ok(&node.docker, "stack rm shop")?;
+        deploy(&generated)?;
+        ok(&node.cli, "secret rollback shop_pw")?;
+        has_value(&node, "shop_pw", &first)?;
+
+        ok(&node.docker, "stack rm shop")?;
+        deploy(&from_file)?;
+        warns(&node, WARNING, true)?;
+        ok(&node.cli, "secret rm --retained shop_pw")?;
+        rejects(&node.cli, "secret rm --retained shop_pw", "not found")?;
+        warns(&node, WARNING, false)?;
+        has_value(&node, "shop_pw", "mistake")?;
+        leave(&node)
+    })
+}
+
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
+fn an_approval_explains_how_to_save_a_value_that_the_backup_lacks() -> Result<()> {
+    rescue("sources-rescue", false)
+}
+
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
+fn a_restarted_worker_remembers_its_generated_values() -> Result<()> {
+    rescue("sources-rescue-restart", true)
+}
+
+fn rescue(name: &str, restarts: bool) -> Result<()> {
+    scenario(name, |scene| {
+        let (mut manager, mut worker) = (scene.waxseal("manager")?, scene.waxseal("worker")?);
+        manager.init(&["--availability=drain"])?;
+        worker.join(&manager.worker_token()?, &manager.remote())?;
+        let pass = write(scene, "pass", "correct horse battery staple")?;
+        let backup = format!("--passphrase-file {pass} {pass}.backup");
+        let deploy = stack(
+            scene,
+            "shop",
+            &json!({"pw": {"driver": "generate", "driver_opts": {"length": 40}}}),
+        )?;
+        eventually("the worker is ready", SOON, || {
+            ensure!(ok(&manager.docker, "node ls")?.matches("Ready").count() == 2);
+            Ok(())
+        })?;
+        ok(&manager.cli, &format!("backup create {backup}"))?;
+        ok(&manager.docker, &deploy)?;
+        let value = eventually("the task runs", SOON, || read(&manager, "shop_pw"))?;
+        warns(&manager, WARNING, true)?;
+        manager.kill()?;
+        if restarts {
+            worker.restart()?;
+        }
+
+        let new = scene.waxseal("new")?;
+        let addr = new.remote();
+        ok(
+            &new.cli,
+            &format!("backup restore --advertise-addr {addr} --listen-addr {addr} {backup}"),
+        )?;
+        ok(&worker.cli, &format!("manager peer {addr}"))?;
+        let approval = new.cli.run(&["node", "approve", "--restored"])?;
+        let steps = approval.out();
+        ensure!(
+            approval.code == 1 && !steps.contains(&value),
+            "{approval:?}"
+        );
+        let path = steps
+            .split(' ')
+            .find(|it| it.starts_with("/proc/"))
+            .context(steps.clone())?;
+        let file = write(scene, "saved", &std::fs::read_to_string(path)?)?;
+        for command in steps
+            .lines()
+            .filter_map(|it| it.strip_prefix("    waxseal "))
+        {
+            if restarts || !command.contains("--discard-generated") {
+                ok(&new.cli, &command.replace("shop_pw.1.value", &file))?;
+            }
+        }
+        ok(&new.docker, &deploy)?;
+        has_value(&new, "shop_pw", &value)?;
+        warns(&new, WARNING, true)?;
+        ok(&new.cli, &format!("backup create {backup}2"))?;
+        warns(&new, WARNING, false)?;
+        leave(&worker)
+    })
+}
