@@ -297,7 +297,7 @@ async fn create<P: Payload>(
         spec,
     };
     match P::create(request, id.clone()).await {
-        Ok(op) => drop(api.propose(actor, op).await?),
+        Ok(op) => supply::propose(&api, actor, op).await?,
         Err(error) => {
             // Report errors such as "not a manager" before validation errors.
             api.read(|_| ()).await?;
@@ -354,7 +354,7 @@ async fn update<P: Payload>(
         .update(request, expected_version, digest_key)
         .await?;
     let checked = api.read(move |state| state.prepare_deployment(&mut op).map(|()| op));
-    api.propose(actor, checked.await??).await?;
+    supply::propose(&api, actor, checked.await??).await?;
     Ok(respond::empty(StatusCode::OK))
 }
 

@@ -111,8 +111,8 @@ pub struct TaskVersion {
     pub problem: String,
     /// True if the task has newer data than the managers, which it keeps until an operator acts.
     pub newer: bool,
-    /// Present while the task is watched for a failure: the seconds left in its monitoring period, or
-    /// 0 if the managers are waiting to hear from its node.
+    /// Present while the task is watched for a failure: the seconds left in its monitoring period,
+    /// or 0 if the managers are waiting to hear from its node.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub monitoring_secs: Option<u64>,
 }

@@ -118,9 +118,10 @@ pub enum WarningCode {
     SourceProgramMissing,
     /// No backup contains a value that the cluster generated.
     GeneratedValueWithoutBackup,
-    /// A task keeps a value that its store has invalidated, and won't get the new one automatically.
+    /// A task keeps a value that its store has invalidated, and won't get the new one
+    /// automatically.
     TaskHasInvalidValue,
-    /// A task failed with a source's latest value, so the secret was rolled back.
+    /// Data from a deploy or a driver was rolled back because a task failed.
     SecretRolledBack,
     /// The cluster has exactly two managers, so losing either one loses the quorum.
     TwoManagers,

@@ -1,4 +1,4 @@
-//! Verifies outside servers, such as registries and Vault, whose certificates may be self-signed.
+//! Verifies external servers, such as registries and Vault, whose certificates may be self-signed.
 
 use std::sync::Arc;
 

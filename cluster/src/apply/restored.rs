@@ -176,7 +176,7 @@ impl State {
         let ids: BTreeSet<_> = op.node_ids.iter().collect();
         self.change_nodes(ids, stamp, |node| {
             if !node.values_at_risk().is_empty() && op.values.is_empty() {
-                // The node's time to reconnect starts now.
+                // The node's reconnection period starts now.
                 node.restored.get_or_insert_default().approved_at = Some(stamp.time);
             }
             node.unsaved_values.as_mut()?.values.clone_from(&op.values);

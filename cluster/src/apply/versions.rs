@@ -371,6 +371,7 @@ impl State {
             // An operator who names a version wants every task to get it.
             if let Some(chosen) = history.current_mut().filter(|_| version != 0) {
                 chosen.trials.clear();
+                chosen.set_rollout(Rollout::Immediate);
             }
         }
         Ok(())

@@ -10,8 +10,8 @@ use waxseal_secrets::{KEPT_VERSIONS, Kind, MAX_VERSIONS};
 
 use super::RETENTION_SECS;
 use crate::{
-    State, is_final,
-    objects::{HeldValue, Node, Secret, VersionHistory, tasks::is_wanted, timestamps::micros},
+    State,
+    objects::{HeldValue, Node, Secret, VersionHistory, timestamps::micros},
     secret_name,
 };
 
@@ -51,8 +51,8 @@ impl HeldValue {
 }
 
 impl State {
-    /// Takes the generated values whose retention hasn't ended out of `surplus`, which lists the
-    /// versions that a new version would push out of the history, most useful first.
+    /// Removes generated values from `surplus` if their retention period hasn't ended. `surplus`
+    /// lists the versions that a new version would push out of the history, most useful first.
     ///
     /// The oldest value always stays, because a database keeps the password that it started with.
     pub(crate) fn spare_generated(
@@ -102,7 +102,7 @@ impl State {
         let backup_version = self.cluster().map_or(0, |it| it.backup_version);
         let backup_at = self.last_backup_at().as_ref().map(micros);
         let is_missing = |generated_in: u64, at: Option<Timestamp>| match generated_in {
-            // Only the time is known for values from below feature level 15.
+            // Only the time is known for values that were generated below feature level 15.
             0 => backup_version == 0 && at.as_ref().map(micros) >= backup_at,
             version => version > backup_version,
         };
@@ -130,11 +130,8 @@ impl State {
         names
     }
 
-    /// Returns true if the managers lack a value, and would stop the task that has it.
-    pub fn would_lose(&self, held: &HeldValue) -> bool {
-        let keeps_task = self
-            .task(&held.task_id)
-            .is_some_and(|it| is_wanted(it) && !is_final(it));
+    /// Returns true if the managers lack a value that a task has.
+    pub fn lacks_value(&self, held: &HeldValue) -> bool {
         let is_known = self
             .version_bytes(Kind::Secret, &held.secret_id, held.version)
             .is_some();
@@ -156,6 +153,6 @@ impl State {
                 .all_data()
                 .any(|it| matches(&self.vault.open(&it.sealed)))
         });
-        !(keeps_task || is_known || is_saved || is_retained)
+        !(is_known || is_saved || is_retained)
     }
 }

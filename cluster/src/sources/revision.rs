@@ -14,7 +14,8 @@ impl StoreRevision {
     /// Returns true if the store wrote this revision before `known`.
     ///
     /// Versions start at 1 again when a path is deleted and created again. A lower version is
-    /// therefore newer if it was written later, and a higher one is older if it was written earlier.
+    /// therefore newer if it was written later, and a higher one is older if it was written
+    /// earlier.
     pub fn precedes(&self, known: &StoreRevision) -> bool {
         if self.mount != known.mount {
             return false;

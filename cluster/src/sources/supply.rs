@@ -56,7 +56,7 @@ pub struct Fetch {
 pub struct RefreshOptions {
     /// Uses the store's value even if it hasn't changed.
     pub force: bool,
-    /// Accepts a value that is older than one that was read before.
+    /// Accepts a value that is older than a previously read value.
     pub accept_older: bool,
 }
 

@@ -40,7 +40,8 @@ impl VersionChange {
 }
 
 impl VersionRecord {
-    /// Returns when this version's latest rollout began. Versions that changed together share it.
+    /// Returns when this version's latest rollout began. Versions that changed together have the
+    /// same start time.
     pub(crate) fn began_at(&self) -> Option<&Timestamp> {
         self.accepted_at.as_ref().or(self.created_at.as_ref())
     }

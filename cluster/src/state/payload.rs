@@ -122,8 +122,8 @@ impl State {
         }
     }
 
-    /// Returns false for a task that is being stopped, and for a service that uses the object only in
-    /// its previous spec.
+    /// Returns false for a task that is being stopped, and for a service that uses the object only
+    /// in its previous spec.
     pub(crate) fn still_needs(&self, user: &User, object: (Kind, &str)) -> bool {
         match user {
             User::Task(id) => self.task(id).is_some_and(|task| is_wanted(task)),

@@ -176,7 +176,7 @@ impl State {
     }
 
     /// Returns the secrets and configs that have a version history.
-    pub(crate) fn versioned(&self) -> impl Iterator<Item = (Kind, &str)> {
+    pub fn versioned(&self) -> impl Iterator<Item = (Kind, &str)> {
         self.versioned.iter().map(|(kind, id)| (*kind, id.as_str()))
     }
 }

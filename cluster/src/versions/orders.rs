@@ -183,8 +183,8 @@ impl State {
         })
     }
 
-    /// Returns the versions that a task was ordered to have, with replacements for the values that a
-    /// store has invalidated.
+    /// Returns the versions that a task was ordered to have, with replacements for the values that
+    /// a store has invalidated.
     pub(crate) fn valid_versions(&self, task: &Task) -> Vec<ObjectVersion> {
         list_versions(task, |kind, id| {
             let wanted = wanted_version(task, id);
@@ -228,7 +228,13 @@ impl State {
             .contents
             .iter()
             .filter(|_| self.records_version_history());
+        let exit = task
+            .contents
+            .as_ref()
+            .filter(|_| self.has_safe_secrets())
+            .map_or(0, |it| it.predecessor_exit);
         let order = TaskVersions {
+            predecessor_exit: exit,
             received: planned
                 .flat_map(|planned| planned.received.clone())
                 .collect(),
@@ -296,7 +302,13 @@ impl State {
         let precedes_start = order.precedes_start;
         for (id, previous) in changed.into_iter().filter(|_| !precedes_start) {
             order.received.retain(|change| change.object_id != id);
+            let history = objects_of(old)
+                .find(|it| it.1 == id)
+                .and_then(|(kind, _)| self.history(kind, id));
             order.received.push(ReceivedChange {
+                interrupts_trial: history
+                    .and_then(|it| it.version(previous))
+                    .is_some_and(|it| it.trials.contains(&old.service_id)),
                 object_id: id.to_owned(),
                 previous,
                 at: Some(stamp.time),

@@ -116,7 +116,7 @@ fn describe(code: Code) -> (Tone, &'static str, &'static str) {
             "A task has a password that no longer works",
             "secret ls",
         ),
-        Code::SecretRolledBack => (Warn, "A value from a source was rolled back", "secret ls"),
+        Code::SecretRolledBack => (Warn, "A secret or config was rolled back", "secret ls"),
         Code::SourceProgramMissing => (Warn, "A manager has no program for a source", "source ls"),
         Code::MemoryUnprotected => (Warn, "Memory isn't fully protected", "status"),
         _ => (Warn, "The manager reports a problem", "status"),

@@ -209,7 +209,8 @@ fn outcome(secret: &Secret, report: &RefreshReport, grant: &Grant) -> SecretOutc
             )
         }
         Outcome::Unfinished => {
-            let error = "the refresh didn't finish in time because the source is slow; try again";
+            let error = "the refresh didn't finish in time because the source is slow; try again, \
+                         or wait for the next scheduled refresh";
             ("failed", error.to_owned())
         }
     };

@@ -1,12 +1,17 @@
 //! Gets the data for a secret that a client creates or deploys: from a sealed file, from a source,
 //! or from the random number generator.
 
+use std::time::Duration;
+
 use waxseal_autolock::sealed_file::is_sealed;
 use waxseal_cluster::{
     access::Grant,
-    objects::{GeneratedValue, OriginChange, Role, Secret, SecretOrigin, SecretSpec, UpdateSecret},
+    objects::{
+        Actor, GeneratedValue, OriginChange, Role, Secret, SecretOrigin, SecretSpec, UpdateSecret,
+        command::Op,
+    },
     secret_name,
-    sources::{Fetch, GENERATE_DRIVER, take_origin},
+    sources::{Fetch, GENERATE_DRIVER, RefreshOptions, take_origin},
     validate_secret_spec,
     versions::stack_of,
 };
@@ -86,6 +91,48 @@ pub(crate) async fn complete_update(
     }
     op.origin_change = Some(OriginChange { origin });
     Ok(())
+}
+
+/// Proposes a command that creates or updates a secret or config.
+pub(crate) async fn propose(api: &ApiState, actor: Actor, op: Op) -> Result<(), ApiError> {
+    /// A slow source must not hold up a deploy for long.
+    const ALIGN_TIMEOUT: Duration = Duration::from_secs(10);
+    let with_new_origin = match &op {
+        Op::CreateSecret(op) => op
+            .secret
+            .as_ref()
+            .filter(|it| it.origin.is_some())
+            .map(|it| it.id.clone()),
+        Op::UpdateSecret(op) => op.origin_change.as_ref().map(|_| op.secret_id.clone()),
+        _ => None,
+    };
+    api.propose(actor.clone(), op).await?;
+    if let Some(id) = with_new_origin {
+        let _ = tokio::time::timeout(ALIGN_TIMEOUT, align_fields(api, actor, id)).await;
+    }
+    Ok(())
+}
+
+/// Refreshes a secret together with the other fields of its reference, which were read earlier.
+/// This happens before a deploy starts any tasks. If it fails, the leader's schedule tries again.
+async fn align_fields(api: &ApiState, actor: Actor, id: String) {
+    let has_other_fields = api.read(|state| {
+        let secret = state.secret(&id)?;
+        let (own, group) = (secret.origin.as_ref()?.sourced()?, state.group_of(secret));
+        let mut others = state.secrets_with_origin().filter(|(_, it)| {
+            it.sourced()
+                .is_some_and(|it| it.reference == own.reference && it.field != own.field)
+        });
+        Some(others.any(|(other, _)| state.group_of(other) == group))
+    });
+    if let Ok(Some(true)) = has_other_fields.await
+        && let Err(error) = api
+            .store
+            .refresh_secrets(actor, vec![id], RefreshOptions::default())
+            .await
+    {
+        tracing::warn!(%error, "failed to refresh the other fields of a secret's reference");
+    }
 }
 
 /// Takes the origin from a spec. An unknown driver is reported before its options are checked,

@@ -65,21 +65,22 @@ let task = state.tasks_with(Kind::Secret, id).find(|task| held_version(task, id)
 Some(format!("run waxseal secret ps {}, because task {} keeps a value that its store has invalidated", secret_name(secret), task_name(task))) })
 }
 
-/// Nobody watches a scheduled refresh, and the value that it was meant to replace may expire.
+/// Neither a scheduled refresh nor `docker stack deploy` reports that its data was rolled back.
 fn rolled_back(state: &State) -> Option<String> {
-    state.secrets_with_origin().find_map(|(secret, origin)| {
-        let history = origin.sourced().and(secret.history.as_ref())?;
+    state.versioned().find_map(|(kind, id)| {
+        let history = state.history(kind, id)?;
         let last = history
             .versions
             .last()
             .filter(|it| it.number != history.present && !it.problem.is_empty())?;
+        let is_supplied = last.deployed || state.secret(id).is_some_and(|it| it.origin.is_some());
+        let name = &state.payload_annotations(kind, id)?.name;
         let [decided, created] =
             [history.decided_at, last.created_at].map(|it| it.as_ref().and_then(date_time));
-        (decided <= created).then(|| {
+        (is_supplied && decided < created).then(|| {
             format!(
-                "run waxseal secret history {}, because its latest value was rolled back after a \
-                 task failed",
-                secret_name(secret)
+                "run waxseal {kind} history {name}, because its latest version was rolled back \
+                 after a task failed"
             )
         })
     })

@@ -125,7 +125,8 @@ async fn set_default_rollout(
     Ok(respond::empty(StatusCode::OK))
 }
 
-/// This manager checks the level itself, because an older leader would ignore the request for safety.
+/// This manager checks the feature level itself, because an older leader would ignore the `safe`
+/// field.
 async fn require_safe_rollouts(api: &ApiState) -> Result<(), ApiError> {
     Ok(api
         .read(|state| state.require_level(SAFE_SECRETS_LEVEL, "a safe rollout"))
@@ -193,7 +194,7 @@ async fn update(
             .any(|it| it.rollback.is_some() || it.keep.is_some())
         {
             return Err(ApiError::bad_request(
-                "safe applies only to new data, not to rollback or keep",
+                "the safe field applies only to new data; omit it when you set rollback or keep",
             )
             .into());
         }

@@ -1,15 +1,18 @@
-//! Keeps a node out after a restore while its tasks have the only copy of a generated value. Its
-//! first session would stop every task that the backup doesn't list.
+//! Prevents a node from rejoining after a restore while its tasks have the only copy of a generated
+//! value. Its first session would stop every task that the backup doesn't list.
 
 use tonic::Status;
-use waxseal_cluster::objects::{HeldValue, SetUnsavedValues, command::Op};
+use waxseal_cluster::{
+    is_final,
+    objects::{HeldValue, SetUnsavedValues, TaskState, command::Op},
+};
 
 use crate::context::Core;
 
 /// Maximum number of values to record. The others appear once these have been saved.
 const MAX_RECORDED: usize = 20;
 
-/// Maximum length of each text that a node supplies.
+/// Maximum length of each string that a node supplies.
 const MAX_TEXT_BYTES: usize = 512;
 
 /// Records which of a node's values are at risk, and fails if there are any.
@@ -20,7 +23,17 @@ pub(super) async fn check(
 ) -> Result<(), Status> {
     let recorded = core.read(|state| {
         let recorded = state.node(node_id)?.unsaved_values.clone()?;
-        values.retain(|it| state.would_lose(it));
+        values.retain(|it| state.lacks_value(it));
+        // A task that the backup lists keeps running, so it isn't a reason to hold the node. If the
+        // node is held anyway, the operator gets one complete list.
+        let keeps_running = |it: &HeldValue| {
+            state
+                .task(&it.task_id)
+                .is_some_and(|it| it.desired_state() < TaskState::Shutdown && !is_final(it))
+        };
+        if recorded.values.is_empty() && values.iter().all(keeps_running) {
+            values.clear();
+        }
         Some(recorded.values)
     });
     let Some(recorded) = recorded else {

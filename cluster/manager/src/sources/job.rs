@@ -19,13 +19,13 @@ const MAX_TRIAL_WAIT: Duration = Duration::minutes(15);
 /// One refresh of a group.
 pub(super) struct Job {
     pub(super) group: Group,
-    /// The group's secrets. Those that have left it since are skipped.
+    /// The group's secrets. Secrets that have since left the group are skipped.
     pub(super) ids: Vec<String>,
     /// The secrets that get the supplied value even if it isn't new.
     pub(super) forced: Vec<String>,
     pub(super) actor: Actor,
     pub(super) is_scheduled: bool,
-    /// Accepts a value that is older than one that was read before.
+    /// Accepts a value that is older than a previously read value.
     pub(super) accepts_older: bool,
 }
 
@@ -35,7 +35,8 @@ pub(super) type Settled = Result<(Outcome, u64), FetchError>;
 /// The result for each secret ID.
 pub(super) type Results = Vec<(String, Settled)>;
 
-/// Returns the secrets that may be refreshed, the read for them, and the errors of the others.
+/// Returns the secrets that may be refreshed, the request that fetches them, and the errors for the
+/// other secrets.
 pub(super) fn prepare(state: &State, job: &Job) -> (Vec<Arc<Secret>>, Option<Fetch>, Results) {
     let (mut secrets, mut fetch, mut denied) = (Vec::new(), None::<Fetch>, Vec::new());
     for secret in job.ids.iter().filter_map(|id| state.secret(id)) {

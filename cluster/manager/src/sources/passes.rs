@@ -1,22 +1,28 @@
 //! Gets a consistent set of fields from a source that returns one field at a time.
 
+use tokio::time::{Duration, Instant};
 use waxseal_sources::FetchError;
 
 use super::stores::{Value, error};
 
-/// One change can make two comparisons fail: with the pass before it, and with the pass after it.
-/// Five passes therefore tell a few changes apart from a value that is new on every read.
+/// A change during a pass can make that pass differ from both the previous pass and the next. Five
+/// passes distinguish a few changes from a value that is new on every read.
 const MAX_PASSES: usize = 5;
+
+/// After this long, three passes have to be enough, so that `secret refresh` can finish in time.
+const SLOW_SOURCE: Duration = Duration::from_secs(25);
 
 /// Reads all fields until two consecutive passes agree. `is_unchanged` compares a field with the
 /// last refresh, which counts as the pass before the first one.
 ///
 /// Fields that differ in every pass are generated on demand, so only the others have to agree.
+/// `read` gets each field's previous error, so that it doesn't wait for a broken field again.
 pub(super) async fn read_until_stable<F: Future<Output = Result<Vec<Value>, FetchError>>>(
-    mut read: impl FnMut() -> F,
+    mut read: impl FnMut(Vec<Option<FetchError>>) -> F,
     is_unchanged: impl Fn(usize, &[u8]) -> bool,
 ) -> Result<Vec<Value>, FetchError> {
-    let mut last = read().await?;
+    let started = Instant::now();
+    let mut last = read(Vec::new()).await?;
     let mut fields = last.iter().enumerate();
     if last.len() < 2 || fields.all(|(index, it)| data(it).is_none_or(|it| is_unchanged(index, it)))
     {
@@ -24,8 +30,11 @@ pub(super) async fn read_until_stable<F: Future<Output = Result<Vec<Value>, Fetc
     }
     let mut always_differs = vec![true; last.len()];
     let mut differs = Vec::new();
-    for _ in 1..MAX_PASSES {
-        let next = read().await?;
+    for passes in 1..MAX_PASSES {
+        if passes >= 3 && started.elapsed() > SLOW_SOURCE {
+            break;
+        }
+        let next = read(last.iter().map(|it| it.as_ref().err().cloned()).collect()).await?;
         differs = last
             .iter()
             .zip(&next)
@@ -64,7 +73,7 @@ mod tests {
     /// Reads three fields. `store` maps the number of a read and a field to a value.
     async fn read(store: impl Fn(u8, u8) -> u8) -> (Option<Vec<u8>>, u8) {
         let mut reads = 0;
-        let pass = || {
+        let pass = |_| {
             let fields = (0..3).map(|field| {
                 reads += 1;
                 Ok(Zeroizing::new(vec![store(reads, field)]).into())

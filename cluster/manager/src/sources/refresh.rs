@@ -257,7 +257,7 @@ impl Refresher {
             Ok(versions) => Ok(versions),
         };
         for (position, id) in proposed.into_iter().enumerate() {
-            // Only the store's revision was proposed for a secret that already has a result.
+            // If a secret already has a result, only the store's revision was proposed for it.
             if results.iter().any(|(settled, _)| *settled == id) {
                 continue;
             }

@@ -90,7 +90,9 @@ impl Stores {
                     secret.is_some_and(|it| state.compare_value(&it.id, data) != Comparison::New)
                 })
             };
-            let values = read_until_stable(|| self.run_program(core, fetch), is_unchanged).await?;
+            let values =
+                read_until_stable(|errors| self.run_program(core, fetch, errors), is_unchanged)
+                    .await?;
             return Ok(Values {
                 values,
                 changes_in: None,
@@ -139,11 +141,21 @@ impl Stores {
         Err(error(OLDER_VALUE))
     }
 
-    /// Runs the program once for each field. If it fails for a field that tasks use, no field changes,
-    /// because the failed one may have changed too.
-    async fn run_program(&self, core: &Core, fetch: &Fetch) -> Result<Vec<Value>, FetchError> {
+    /// Runs the program once for each field. If it fails for a field that tasks use, no field
+    /// changes, because the failed field may have changed too.
+    async fn run_program(
+        &self,
+        core: &Core,
+        fetch: &Fetch,
+        errors: Vec<Option<FetchError>>,
+    ) -> Result<Vec<Value>, FetchError> {
         let mut values = Vec::new();
+        let mut errors = errors.into_iter();
         for member in &fetch.members {
+            if let Some(error) = errors.next().flatten() {
+                values.push(Err(error));
+                continue;
+            }
             let request = ProgramRequest {
                 reference: &fetch.reference,
                 field: &member.field,

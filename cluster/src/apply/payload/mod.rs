@@ -106,7 +106,8 @@ impl State {
         self.check_new_secret(secret, b"any data")
     }
 
-    /// A generated secret gets the versions and the policy that are retained under its name, if any.
+    /// A generated secret gets the versions and the policy that are retained under its name, if
+    /// any.
     fn store_new_secret(
         &mut self,
         mut secret: Secret,
@@ -303,8 +304,9 @@ impl State {
         })
     }
 
-    /// Returns the sorted names of the services that prevent the removal of a secret or config. As in
-    /// swarmkit, only current specs do. Tasks with an earlier spec keep the files that they have.
+    /// Returns the sorted names of the services that prevent the removal of a secret or config. As
+    /// in swarmkit, only current specs prevent removal. Tasks with an earlier spec keep the files
+    /// that they have.
     fn user_names(&self, kind: Kind, id: &str) -> Vec<String> {
         let name_of_user = |user: &User| match user {
             User::Service(id) => self.service_label(id, ""),

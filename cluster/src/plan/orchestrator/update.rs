@@ -327,7 +327,7 @@ fn first_failure<'a>(
     slot: &Slot<'a>,
     update: &Update,
 ) -> Option<&'a Task> {
-    // Rolling back a secret settles a failure, unless the new spec may have caused it.
+    // Rolling back a secret resolves a failure, unless the new spec may have caused the failure.
     let is_new_spec = service
         .update_status
         .as_ref()
@@ -453,8 +453,23 @@ fn start(view: &View<'_>, service: &Service, settled: &[Settled<'_>], draft: &mu
 }
 
 fn complete(view: &View<'_>, service: &Service, update: &Update, draft: &mut Draft<'_>) {
+    let mut tasks = view.state.tasks_of_service(&service.id);
+    let was_undone = service
+        .update_status
+        .as_ref()
+        .is_some_and(|it| it.versions_only)
+        && tasks.any(|it| {
+            created_at(it) >= update.started_at
+                && exited_on_its_own(it)
+                && versions::held_withdrawn_version(view.state, it)
+        });
     let (state, message) = if update.is_rollback {
         (State::RollbackCompleted, "rollback completed")
+    } else if was_undone {
+        (
+            State::RollbackCompleted,
+            "a secret or config was rolled back because a task failed",
+        )
     } else {
         (State::Completed, "update completed")
     };

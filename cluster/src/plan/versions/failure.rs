@@ -5,7 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use time::OffsetDateTime;
 use waxseal_secrets::{Kind, OnFailure};
 
-use super::{ServiceView, deploy_settles_at, is_replaced, objects_of_service};
+use super::{
+    ServiceView, deploy_settles_at, is_replaced, objects_of_service, trial::MAX_RESTART_WAIT,
+};
 use crate::{
     State, held_version, is_final,
     objects::{
@@ -19,8 +21,8 @@ use crate::{
     },
     observed_state,
     plan::{
-        task::{exited_on_its_own, status_time},
-        times::{after, opt_date_time},
+        task::{created_at, exited_on_its_own, status_time},
+        times::{after, clamped_duration, opt_date_time},
     },
     service_name,
     state::history::FIRST_VERSION,
@@ -31,9 +33,12 @@ use crate::{
 /// Prefix of the rejection reason when a version is rejected because a task failed.
 const FAILED_TASK: &str = "task ";
 
-/// How long a safe rollout can roll back, in addition to the monitoring period. By then, the
+/// How long a safe rollout can roll back, in addition to the monitoring period. After that, the
 /// previous value may have been revoked, so the service's own failure action applies.
 const ROLLBACK_WINDOW: time::Duration = time::Duration::HOUR;
+
+/// A task that has existed for longer than this is no longer part of a restart loop.
+const RESTART_LOOP_TIME: time::Duration = time::Duration::minutes(5);
 
 /// A version that is blamed because a task failed soon after receiving it.
 #[derive(Clone, Copy)]
@@ -72,19 +77,30 @@ pub(crate) fn inherited_versions(
         let is_rejected = state
             .history(kind, id)
             .is_some_and(|history| history.is_rejected(held));
-        let is_unproven = observed_state(old) < TaskState::Starting || is_rejected;
+        let is_unproven = observed_state(old) < TaskState::Starting
+            || is_rejected
+            || was_already_failing(state, old, id);
         let earlier = last_received_change(state, old, id).filter(|_| is_unproven);
         (id, earlier.map_or(held, |change| change.previous))
     });
     let previous: BTreeMap<&str, u64> = previous.collect();
     let received = previous.into_iter().map(|(id, previous)| ReceivedChange {
+        interrupts_trial: false,
         object_id: id.to_owned(),
         previous,
         at: None,
     });
     let received: Vec<_> = received.collect();
+    let exit = if is_restart && !held_withdrawn_version(state, old) {
+        observed_state(old)
+    } else if recent_exit(old, status_time(new)) == Some(TaskState::Complete) {
+        TaskState::Complete
+    } else {
+        TaskState::New
+    };
     (!received.is_empty()).then(|| {
         Box::new(TaskVersions {
+            predecessor_exit: exit.into(),
             received,
             ..TaskVersions::default()
         })
@@ -94,8 +110,14 @@ pub(crate) fn inherited_versions(
 /// Returns true if a terminated task is replaced by one with the current versions, even though its
 /// restart policy forbids a restart. This happens only after a failure that the new data may fix.
 pub(crate) fn is_retried(state: &State, service: &Service, last: &Task) -> bool {
+    let failed_trial = objects_of(last).any(|(kind, id)| {
+        let held = state
+            .history(kind, id)
+            .and_then(|it| it.version(held_version(last, id)));
+        held.is_some_and(|it| !it.problem.is_empty() && it.trials.contains(&service.id))
+    });
     has_failed(last)
-        && is_replaced(state, service, last)
+        && (failed_trial || is_replaced(state, service, last))
         && (held_withdrawn_version(state, last)
             || ServiceView::new(state, service).lacks_deployed_version(last))
 }
@@ -171,6 +193,30 @@ pub(crate) fn is_excused(state: &State, service: &Service, failed: &Task) -> boo
             || ServiceView::new(state, service).has_urgent_replacement())
 }
 
+/// Returns how a task's predecessor exited, if that happened shortly before this time.
+fn recent_exit(task: &Task, at: Option<OffsetDateTime>) -> Option<TaskState> {
+    let exit = task.contents.as_ref()?.predecessor_exit();
+    (at? - created_at(task) < RESTART_LOOP_TIME).then_some(exit)
+}
+
+/// Returns true if a failed task was in a crash loop or in a trial when its files changed. Its
+/// earlier data may have caused the failure, so its successor's result counts instead.
+pub(super) fn was_already_failing(state: &State, task: &Task, id: &str) -> bool {
+    let change = last_received_change(state, task, id).unwrap_or_default();
+    let restart = task.spec.as_ref().and_then(|it| it.restart.as_ref());
+    let restarts_soon = restart.is_none_or(|it| {
+        it.condition() != Condition::None
+            && it.max_attempts == 0
+            && it
+                .delay
+                .is_none_or(|delay| clamped_duration(&delay) <= MAX_RESTART_WAIT)
+    });
+    has_failed(task)
+        && restarts_soon
+        && (change.interrupts_trial
+            || recent_exit(task, opt_date_time(change.at.as_ref())) == Some(TaskState::Failed))
+}
+
 fn describe_failure(task: &Task) -> String {
     let error = match observed_state(task) {
         TaskState::Complete => "it exited with code 0, but it is meant to keep running",
@@ -211,6 +257,7 @@ pub(super) fn last_received_change(state: &State, task: &Task, id: &str) -> Opti
     // During an upgrade, only the latest in-place change is known.
     let before = order.before.iter().find(|before| before.object_id == id);
     (order.changed != 0 && is_confirmed(task)).then(|| ReceivedChange {
+        interrupts_trial: false,
         object_id: id.to_owned(),
         previous: before.map_or(FIRST_VERSION, |before| before.version),
         at: report_of(task).and_then(|report| report.at),
@@ -395,7 +442,8 @@ impl<'a> ServiceView<'a> {
         let has_quit = || {
             exited_on_its_own(task)
                 && restart.is_none_or(|it| it.condition() == Condition::Any)
-                && !self.tasks_complete(version)
+                && !is_job(self.service)
+                && recent_exit(task, status_time(task)) != Some(TaskState::Complete)
         };
         let has_failed = is_watched && (has_failed(task) || has_quit());
         // An operator may have deliberately selected this version again after the failure.
@@ -403,10 +451,11 @@ impl<'a> ServiceView<'a> {
         // A service's new labels don't apply to failures handled before they were set.
         let is_handled = task.desired_state() == TaskState::Remove
             || !is_wanted(task) && version_of(task.meta.as_ref()) < self.service.spec_changed;
-        has_failed && !is_overruled && !is_handled
+        has_failed && !was_already_failing(self.state, task, id) && !is_overruled && !is_handled
     }
 
-    /// Returns true if the service's tasks normally exit with 0, judging by those before a version.
+    /// Returns true if the service's tasks normally exit with 0, based on the tasks that ran before
+    /// this version.
     pub(super) fn tasks_complete(&self, version: &VersionRecord) -> bool {
         let mut earlier = self.state.tasks_of_service(&self.service.id).filter(|it| {
             observed_state(it) == TaskState::Complete
@@ -424,7 +473,7 @@ impl<'a> ServiceView<'a> {
     }
 
     /// Returns whether a task ended within its monitoring period, or `None` if the version wasn't a
-    /// change for it.
+    /// change for the task.
     fn ended_early(&self, task: &Task, id: &str, version: &VersionRecord) -> Option<bool> {
         let change = last_received_change(self.state, task, id)
             .filter(|it| it.previous != version.number)?;

@@ -103,8 +103,8 @@ pub fn plan_versions(state: &State, contacts: Contacts<'_>, now: OffsetDateTime)
     plan
 }
 
-/// Returns true if a paused update may resume: one of the service's secrets or configs changed after
-/// the service last did, or a task must be replaced because a store has invalidated its value.
+/// Returns true if a paused update may resume: one of the service's secrets or configs changed more
+/// recently than the service, or a task must be replaced because a store has invalidated its value.
 pub(super) fn resumes_update(state: &State, service: &Service) -> bool {
     let changed = version_of(service.meta.as_ref());
     objects_of_service(service).any(|(kind, id)| version_of(state.payload_meta(kind, id)) > changed)
@@ -187,7 +187,7 @@ impl<'a> ServiceView<'a> {
         let gets_all = |task: &Task| {
             self.method(task) == Outlook::InPlace && !waiting.contains(task.id.as_str())
         };
-        // Whatever holds back a task's other files, an invalid value is replaced.
+        // An invalidated value is replaced even if updates to the task's other files are blocked.
         let gets_valid = |task: &Task| {
             let ordered = task.contents.as_ref().map_or(&[][..], |it| &it.versions);
             self.can_update_in_place(task) && self.state.valid_versions(task) != ordered

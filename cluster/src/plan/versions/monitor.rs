@@ -1,4 +1,4 @@
-//! Decides how long a task is watched after it gets a version, and what its failure leads to.
+//! Decides how long a task is watched after it gets a version, and what happens if it fails.
 
 use time::{Duration, OffsetDateTime};
 use waxseal_secrets::{Kind, Mode, OnFailure};
@@ -44,7 +44,8 @@ impl HealthConfig {
 }
 
 /// Returns how much longer a task is watched for a failure with its version of an object, or `None`
-/// if it isn't being watched. The time is zero while the managers only wait to hear from its node.
+/// if it isn't being watched. The time is zero if the period has ended but the managers are still
+/// waiting to hear from the task's node.
 pub fn monitoring_left(
     state: &State,
     task: &Task,
@@ -70,7 +71,8 @@ pub fn monitoring_left(
 }
 
 impl ServiceView<'_> {
-    /// Returns true if the service's own setting for a rule, such as `monitor`, applies to a version.
+    /// Returns true if the service's own setting for a rule, such as `monitor`, applies to a
+    /// version.
     pub(super) fn overrides(&self, rule: &str, version: &VersionRecord) -> bool {
         match version.rollout() {
             Rollout::Immediate => true,
@@ -124,7 +126,8 @@ impl ServiceView<'_> {
         own.saturating_add(health).saturating_add(stopping)
     }
 
-    /// Returns the end of a task's monitoring period, or `None` if the task hasn't been running yet.
+    /// Returns the end of a task's monitoring period, or `None` if the task hasn't been running
+    /// yet.
     pub(super) fn monitored_until(
         &self,
         task: &Task,

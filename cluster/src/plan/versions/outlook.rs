@@ -165,8 +165,8 @@ impl ServiceView<'_> {
             && !has_given_up
     }
 
-    /// Returns true if a store has invalidated one of a task's values, and only a new task can get the
-    /// valid one.
+    /// Returns true if a store has invalidated one of a task's values, and only a new task can get
+    /// the valid one.
     pub(super) fn needs_urgent_replacement(&self, task: &Task) -> bool {
         self.state.holds_invalid_value(task)
             && matches!(self.rules.mode, Mode::Automatic | Mode::Rolling)

@@ -1,7 +1,7 @@
 //! Safe rollouts. In a *trial*, one of a service's tasks gets a new version while the others wait.
 //!
-//! The version's record lists the services whose trial hasn't ended, so a new leader continues where
-//! the last one stopped. A trial ends only on evidence: the task's node must be in contact after the
+//! The version's record lists the services whose trial hasn't ended, so a new leader continues
+//! where the last one stopped. A trial passes only if the task's node is in contact after the
 //! monitoring period, because otherwise it couldn't have reported a failure.
 
 use std::collections::BTreeSet;
@@ -10,7 +10,9 @@ use time::{Duration, OffsetDateTime};
 use waxseal_secrets::{Kind, OnFailure};
 
 use super::{
-    Outlook, ServiceView, VersionPlan, objects_of_service,
+    Outlook, ServiceView, VersionPlan,
+    failure::was_already_failing,
+    objects_of_service,
     outlook::{is_reachable, is_update_paused},
 };
 use crate::{
@@ -28,15 +30,15 @@ use crate::{
     versions::{held_version, objects_of, wanted_version},
 };
 
-/// How long a node's session must have lasted, so that it has sent the reports that it had queued.
+/// Minimum session length, which gives the node time to send its queued reports.
 const MIN_CONTACT: Duration = Duration::seconds(4);
 
 /// How often to check for the heartbeat that ends a trial.
 const HEARTBEAT_POLL_INTERVAL: Duration = Duration::milliseconds(500);
 
-/// A replica that is down tries a version in place of a working one, unless it takes longer than
-/// this to come back.
-const MAX_RESTART_WAIT: Duration = Duration::MINUTE;
+/// A trial uses a restarting replica instead of a working replica, unless the restart takes longer
+/// than this.
+pub(super) const MAX_RESTART_WAIT: Duration = Duration::MINUTE;
 
 /// How long the other services wait for a task that isn't running with the version yet.
 const MAX_START_WAIT: Duration = Duration::minutes(2);
@@ -180,7 +182,7 @@ impl<'a> ServiceView<'a> {
                     (has_version && self.has_failed_with(task, (kind, id))).then_some(task),
                 );
             } else if observed_state(task) < TaskState::Assigned {
-                // A task that no node can take may never start. During an update, it may only be
+                // A task that can't be scheduled may never start. During an update, it may only be
                 // waiting for its predecessor to stop.
                 let is_updating = self
                     .service
@@ -203,7 +205,7 @@ impl<'a> ServiceView<'a> {
                 }
             }
         }
-        // The order doesn't depend on the object, so that concurrent trials risk the same task.
+        // The order doesn't depend on the object, so that concurrent trials choose the same task.
         chosen.sort_by_cached_key(|task| {
             let is_down = observed_state(task) != TaskState::Running;
             let latest = objects_of(task)
@@ -231,13 +233,17 @@ impl<'a> ServiceView<'a> {
         })
     }
 
-    /// Returns the failed tasks whose replacements will soon start with another version of an object.
+    /// Returns the failed tasks whose replacements will soon start with another version of an
+    /// object.
     fn restarting(&self, (kind, id): (Kind, &str)) -> Vec<&'a Task> {
         if !objects_of_service(self.service).any(|it| it == (kind, id)) {
             return Vec::new();
         }
         let mut tasks = tasks_awaiting_restart(self.state, self.service, MAX_RESTART_WAIT);
-        tasks.retain(|it| held_version(it, id) != self.state.current_version(kind, id));
+        tasks.retain(|it| {
+            held_version(it, id) != self.state.current_version(kind, id)
+                || was_already_failing(self.state, it, id)
+        });
         tasks.retain(|it| observed_state(it) != TaskState::Complete || self.holds_rejected(it));
         tasks
     }
@@ -278,7 +284,7 @@ impl<'a> ServiceView<'a> {
         else {
             return Verdict::Passed;
         };
-        // Tasks that are meant to end may all be shorter than the monitoring period.
+        // Tasks that run to completion may all exit before the monitoring period ends.
         if chosen.is_empty()
             && waiting.is_empty()
             && (trying.is_empty() || self.tasks_complete(version))

@@ -56,7 +56,8 @@ pub fn export(state: &State) -> Result<Exported, Box<Finding>> {
             store.insert(Kind::Node, node.id.clone(), bytes);
         }
         for secret in &mut piece.secrets {
-            // Without the label, `docker stack rm` doesn't remove the only copy of a generated value.
+            // Without the label, `docker stack rm` doesn't remove the only copy of a generated
+            // value.
             if secret.is_generated_version(present_version(secret.history.as_deref()))
                 && let Some(annotations) =
                     secret.spec.as_mut().and_then(|it| it.annotations.as_mut())

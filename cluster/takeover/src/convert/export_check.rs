@@ -70,7 +70,7 @@ fn check_origins(state: &State, findings: &mut Findings) {
         let problem = "the cluster has the only copy of its generated values. Docker drops the earlier \
                        versions, and erases the current one when the secret is removed";
         let fix = "save all versions with `waxseal backup create` before you continue. To save a plain \
-                   copy of the current value, run `docker exec CONTAINER cat /run/secrets/TARGET >FILE` \
+                   copy of the current value, run `docker exec -u 0 CONTAINER cat /run/secrets/TARGET >FILE` \
                    on a node that runs one of its tasks";
         findings.notice("only-copy", &label, problem, fix);
     }

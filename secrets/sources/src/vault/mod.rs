@@ -127,7 +127,7 @@ impl Vault {
         result
     }
 
-    /// Makes the next read start with another server than the one that returned these fields.
+    /// Makes the next read start with a server that didn't return these fields.
     pub fn avoid_server_of(&self, fields: &Fields) {
         self.servers.avoid(fields.server);
     }

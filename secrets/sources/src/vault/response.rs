@@ -56,7 +56,7 @@ pub struct Fields {
     pub(super) server: usize,
 }
 
-/// Orders the values that one path has had. A part is 0 if the response didn't state it.
+/// Orders the values that one path has had. A field is 0 if the response didn't include it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Revision {
     /// The KV version.
@@ -236,7 +236,7 @@ impl Fields {
     }
 
     /// Returns when to read again: the `ttl` of a KV version 1 secret, or the time until a static
-    /// role's next rotation, which is zero while that is overdue.
+    /// role's next rotation, which is zero if the rotation is overdue.
     pub fn changes_in(&self) -> Option<Duration> {
         self.changes_in
     }

@@ -31,7 +31,7 @@ pub(super) struct Session {
     token: Option<(Arc<Token>, Instant)>,
     /// When the login was sent. The token's lifetime can't have started earlier.
     requested_at: Option<Instant>,
-    /// The number of reads that have been given the token.
+    /// The number of reads that the token has been handed out for.
     uses: u64,
     /// The last login's error. It's the result for every read that starts before the given time.
     failure: Option<(FetchError, Instant)>,

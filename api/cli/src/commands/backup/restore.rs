@@ -93,7 +93,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
          of a newer secret or config,\ncopy the file first, and save it with `waxseal secret \
          update` or `waxseal config update`.\n\nWorkers with this version of Waxseal wait until \
          you've saved their generated secrets. Stock\nDocker Engines and older workers can't \
-         report them, so copy those files before you approve.",
+         report them, so copy the files from their tasks first.",
     )?;
     unsaved::check(client, None).await?;
     restored::report(client, answer.waiting == 0).await

@@ -29,7 +29,8 @@ pub(crate) async fn check(client: &Client, node_id: Option<&str>) -> Result<(), 
         if returns.nodes.is_empty() && !returns.reconnecting.iter().any(is_selected) {
             return Ok(());
         }
-        // A node's values are checked again at each attempt, so keep waiting in case they're saved.
+        // Each connection attempt rechecks the node's values, so keep waiting in case they have
+        // been saved.
         if started.elapsed() >= RECONNECT_TIMEOUT {
             if returns.nodes.is_empty() {
                 break;
@@ -75,11 +76,11 @@ pub(super) fn explain(returns: &Returns) -> Result<(), Failure> {
 }
 
 fn steps(host: &str, value: &UnsavedValue, must_create: bool) -> String {
-    // The node chose these texts, so they must not become options or other paths.
+    // These strings come from the node, so they must not be interpreted as options or paths.
     let name = |text: &str| quoted(&text.trim_start_matches(['-', '.']).replace('/', "_"));
     let (secret, task) = (name(&value.secret), name(&value.task));
     let read = match value.pid {
-        0 => format!("docker exec {task} cat {}", quoted(&value.path)),
+        0 => format!("docker exec -u 0 {task} cat {}", quoted(&value.path)),
         pid => format!("cat {}", quoted(&format!("/proc/{pid}/root{}", value.path))),
     };
     let label = match value.stack.as_str() {

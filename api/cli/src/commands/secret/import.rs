@@ -37,7 +37,8 @@ pub(crate) struct ImportArgs {
     /// Check the file and show what would change, without changing anything
     #[arg(long)]
     dry_run: bool,
-    /// How the values are written [default: dotenv, with a warning for each line that stack reads differently]
+    /// File syntax [default: dotenv, with a warning for each line that `docker stack deploy` reads
+    /// differently]
     #[arg(long, value_enum)]
     syntax: Option<Syntax>,
     #[arg(long, value_enum, default_value_t, help = "Output format")]

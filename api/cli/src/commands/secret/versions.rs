@@ -69,7 +69,8 @@ pub(crate) struct RegenerateArgs {
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("waiting").multiple(true))]
 pub(super) struct WaitArgs {
-    /// Wait until all tasks have the update and have been monitored; exit with code 1 if a task fails or can't receive it
+    /// Wait until all tasks have the update and have been monitored; exit with code 1 if a task
+    /// fails or can't receive it
     #[arg(long, group = "waiting")]
     wait: bool,
     /// Maximum time to wait [default: 60s, or as long as a safe rollout needs]

@@ -18,6 +18,8 @@ pub(super) struct Record {
     pub(super) is_decided: bool,
     /// Versions that a task failed with, which the leader must reject.
     pub(super) failed: BTreeSet<u64>,
+    /// Versions that have been on trial.
+    pub(super) safe: BTreeSet<u64>,
 }
 
 impl Record {
@@ -30,6 +32,7 @@ impl Record {
             deployed: data.to_owned(),
             is_decided: true,
             failed: BTreeSet::new(),
+            safe: BTreeSet::new(),
         }
     }
 

@@ -1,4 +1,5 @@
-//! Runs rollouts second by second, with programs that take time to fail and nodes that lose contact.
+//! Runs rollouts second by second, with programs that take time to fail and nodes that lose
+//! contact.
 //!
 //! 1. During safe rollouts, at most one replica of a service is exposed to any bad value.
 //! 2. Bad values end up rolled back, and good ones reach every task that may get them.
@@ -50,7 +51,7 @@ struct Simulation {
     world: World,
     hosts: [Host; 3],
     rules: [Rules; 2],
-    /// When each node's session started, or starts if the node is cut off.
+    /// When each node's session started or, for a disconnected node, when it will start.
     connected_at: [OffsetDateTime; 3],
     /// How long programs survive each bad value.
     bad: BTreeMap<String, i64>,
@@ -170,7 +171,30 @@ impl Simulation {
                     .connected_at
                     .map(|it| it.max(now + Duration::seconds(3)));
             }
-            Event::Wait(seconds) => (0..seconds).for_each(|_| self.tick(safe)),
+            Event::Wait(seconds) => {
+                // To save time, an idle cluster runs only every ten seconds.
+                let mut idle = 0;
+                for _ in 0..seconds {
+                    let before = self
+                        .world
+                        .state
+                        .tasks()
+                        .map(|it| crate::version_of(it.meta.as_ref()))
+                        .max();
+                    if idle < 45 || idle % 10 == 0 {
+                        self.tick(safe);
+                    } else {
+                        self.world.pass(Duration::SECOND);
+                    }
+                    let after = self
+                        .world
+                        .state
+                        .tasks()
+                        .map(|it| crate::version_of(it.meta.as_ref()))
+                        .max();
+                    idle = if before == after { idle + 1 } else { 0 };
+                }
+            }
         }
     }
 
@@ -411,6 +435,102 @@ fn an_invalid_password_is_restored_only_by_its_number() {
             digest_key: Vec::new(),
         });
         assert_eq!(simulation.world.try_apply(op).is_ok(), version == 1);
+    }
+}
+
+#[test]
+fn a_restart_loop_that_began_earlier_doesnt_reject_a_version() {
+    for (exit, later_exits) in [(TaskState::Failed, 1), (TaskState::Complete, 8)] {
+        let mut simulation = Simulation::new([plain(""), plain("pin")]);
+        simulation.world.change_service("a", |spec| {
+            spec.task
+                .as_mut()
+                .unwrap()
+                .placement
+                .get_or_insert_default()
+                .constraints = vec!["node.id==n1".into()];
+            container(spec).args = vec!["moved".into()];
+        });
+        simulation.run(&Event::Wait(30), true);
+        for round in 0..=later_exits {
+            let processes = simulation.hosts[0].processes.values_mut();
+            processes
+                .filter(|it| it.state == TaskState::Running)
+                .for_each(|it| it.state = exit);
+            simulation.run(&Event::Wait(10), true);
+            if round == 0 {
+                simulation.run(
+                    &Event::Update {
+                        object: 0,
+                        fails_after: None,
+                    },
+                    true,
+                );
+                simulation.run(&Event::Wait(3), true);
+            }
+        }
+        simulation.run(&Event::Wait(60), true);
+        assert_ne!(simulation.current(OBJECTS[0]), "first", "{exit:?}");
+        simulation.check_delivered(OBJECTS[0]);
+    }
+}
+
+#[test]
+fn a_quick_correction_isnt_blamed_for_the_value_before_it() {
+    let mut simulation = Simulation::new([plain("inplace"), plain("pin")]);
+    for fails_after in [Some(20), None] {
+        simulation.run(
+            &Event::Update {
+                object: 0,
+                fails_after,
+            },
+            true,
+        );
+        simulation.run(&Event::Wait(3), true);
+    }
+    simulation.hosts[0]
+        .processes
+        .values_mut()
+        .for_each(|it| it.state = TaskState::Failed);
+    simulation.run(&Event::Wait(60), true);
+    assert_eq!(
+        simulation.world.state.current_version(Kind::Secret, "pw"),
+        3
+    );
+}
+
+#[test]
+fn a_failed_trial_gives_its_replica_back_without_a_restart_policy() {
+    for mode in ["", "rolling"] {
+        let mut simulation = Simulation::new([plain(mode), plain("pin")]);
+        simulation.world.change_service("a", |spec| {
+            spec.task
+                .as_mut()
+                .unwrap()
+                .restart
+                .get_or_insert_default()
+                .set_condition(restart_policy::Condition::None)
+        });
+        for event in [
+            Event::Wait(30),
+            Event::Update {
+                object: 0,
+                fails_after: Some(1),
+            },
+            Event::Wait(60),
+        ] {
+            simulation.run(&event, true);
+        }
+        assert_eq!(simulation.world.running("a"), 3);
+        assert!(
+            mode.is_empty()
+                || simulation
+                    .world
+                    .update_status("a")
+                    .unwrap()
+                    .message
+                    .contains("rolled back")
+        );
     }
 }
 

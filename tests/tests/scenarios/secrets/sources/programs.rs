@@ -53,6 +53,7 @@ fn a_hanging_program_delays_nothing_and_a_former_leader_changes_nothing() -> Res
         first_refreshes(node)?;
         the_program_gets_only_its_request(&store)?;
         failures_keep_the_value(node, &store)?;
+        a_new_field_brings_the_others_up_to_date(node, &store)?;
         a_missing_program_is_reported(node)?;
         other_work_continues(scene, node, &store)?;
         a_former_leader_changes_nothing(scene, &managers, &store)?;
@@ -61,6 +62,18 @@ fn a_hanging_program_delays_nothing_and_a_former_leader_changes_nothing() -> Res
         }
         managers.nodes.iter().try_for_each(leave)
     })
+}
+
+fn a_new_field_brings_the_others_up_to_date(node: &Waxseal, store: &Store) -> Result<()> {
+    for field in ["cert", "key"] {
+        store.put("pair", field)?;
+        ok(
+            &node.cli,
+            &format!("secret create {field} --driver store --opt ref=pair --opt field={field}"),
+        )?;
+    }
+    ensure!(version(node, "cert")? == 2);
+    ok(&node.cli, "secret rm cert key").map(drop)
 }
 
 /// The directory that the program reads.

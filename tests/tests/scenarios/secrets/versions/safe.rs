@@ -122,7 +122,7 @@ fn a_safe_rollout_waits_for_the_health_check_of_the_image() -> Result<()> {
             ])?;
             ensure!(!codes.contains('1'), "{codes}");
         }
-        // A replacement task is watched for as long.
+        // A replacement task has the same monitoring period.
         docker.ok_line(
             "service update -d --no-resolve-image --label-add waxseal.secrets=rolling web",
         )?;

@@ -21,8 +21,8 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Without `--timeout`, how long a safe rollout can go without updating or monitoring a task.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
-/// Waits until every task has these versions and has been monitored. A timeout during the monitoring
-/// is a failure only if `must_finish` is set.
+/// Waits until every task has these versions and has been monitored. A timeout during the
+/// monitoring is a failure only if `must_finish` is set.
 pub(super) async fn for_tasks(
     client: &Client,
     kind: Kind,
@@ -98,7 +98,7 @@ pub(super) async fn for_tasks(
             if progressed >= announced_until {
                 let left = Duration::from_secs(secs.min(u32::MAX.into()));
                 output::note(format!(
-                    "watching for failures for {}",
+                    "monitoring tasks for failures ({} remaining)",
                     humantime::format_duration(left)
                 ));
                 announced_until = progressed + left;
@@ -177,8 +177,13 @@ fn verdict(
     let kept = found.versions.iter().find(|kept| kept.version == version);
     if let Some(kept) = kept.filter(|kept| !kept.problem.is_empty()) {
         let problem = shown(&kept.problem);
+        let result = if current < version {
+            "rolled back to version"
+        } else {
+            "the current version is"
+        };
         return Some(Err(format!(
-            "version {version} of {name} was rejected: {problem}; the current version is {current}"
+            "version {version} of {name} was rejected: {problem}; {result} {current}"
         )));
     }
     if current != version {

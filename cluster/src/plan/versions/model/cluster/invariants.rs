@@ -53,6 +53,13 @@ impl Simulation {
     /// Checks that the state's history matches the record.
     pub(super) fn check_history(&mut self) {
         for (kind, id) in OBJECTS {
+            let versions = self.world.state.full_history(kind, id).unwrap().versions;
+            self.record(id).safe.extend(
+                versions
+                    .iter()
+                    .filter(|it| !it.trials.is_empty())
+                    .map(|it| it.number),
+            );
             let (history, record) = (
                 self.world.state.full_history(kind, id).unwrap(),
                 &self.records[id],
@@ -270,12 +277,15 @@ impl Truth {
             let old = old.or_else(|| self.replaced.get(&task.id)?.get(id));
             let (old, new) = (old.and_then(version_of), version_of(data));
             let is_watched = rules.on_failure != "continue" && rules.mode != "pin";
-            // The managers may not know yet that the task had started with different data.
+            // The managers may not know yet that the task had started with different data. In a
+            // crash loop, they judge the next task instead.
             let is_traceable = before.is_empty()
-                || task
-                    .contents
-                    .as_ref()
-                    .is_some_and(|order| !order.precedes_start);
+                || task.contents.as_ref().is_some_and(|order| {
+                    !order.precedes_start && order.predecessor_exit() != TaskState::Failed
+                });
+            // The same goes for a task whose previous version was on trial.
+            let is_traceable = is_traceable
+                && (before.is_empty() || old.is_none_or(|old| !record.safe.contains(&old)));
             if is_connected && is_watched && is_traceable && old.is_some() && old < new {
                 record.failed.extend(new);
             }
