@@ -77,8 +77,8 @@ fn rotates(manager: &Waxseal, name: &str) -> Result<()> {
         ensure!(new == REPLICAS, "{text}");
         Ok(())
     })?;
-    // A secret that a rollback would restore is still in use.
-    let said = docker.fails(&["secret", "rm", "v1"])?;
+    // Only the current spec keeps a secret in use.
+    let said = docker.fails(&["secret", "rm", "v2"])?;
     ensure!(
         said.contains("is in use by the following service"),
         "{said}"
