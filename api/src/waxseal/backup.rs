@@ -194,7 +194,15 @@ async fn record(
     Caller(actor): Caller,
     params: Params,
 ) -> Result<Response, Problem> {
-    let state_version = match params.text("state_version") { "" => 0, text => text.parse().map_err(|_| ApiError::bad_request("invalid state_version; use the number in the backup's Waxseal-State-Version header"))? };
+    let state_version = match params.text("state_version") {
+        "" => 0,
+        text => text.parse().map_err(|_| {
+            ApiError::bad_request(
+                "invalid state_version; use the number in the backup's \
+                 Waxseal-State-Version header",
+            )
+        })?,
+    };
     api.propose(actor, Op::RecordBackup(RecordBackup { state_version }))
         .await?;
     Ok(respond::empty(StatusCode::OK))

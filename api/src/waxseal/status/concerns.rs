@@ -60,9 +60,18 @@ fn values_at_risk(state: &State) -> Option<String> {
 
 fn invalid_value(state: &State) -> Option<String> {
     state.secrets_with_origin().find_map(|(secret, _)| {
-let (id, valid_from) = (&secret.id, secret.history.as_ref()?.valid_from);
-let task = state.tasks_with(Kind::Secret, id).find(|task| held_version(task, id) < valid_from && !outlook(state, task, Kind::Secret, id).is_pending())?;
-Some(format!("run waxseal secret ps {}, because task {} keeps a value that its store has invalidated", secret_name(secret), task_name(task))) })
+        let (id, valid_from) = (&secret.id, secret.history.as_ref()?.valid_from);
+        let task = state.tasks_with(Kind::Secret, id).find(|task| {
+            held_version(task, id) < valid_from
+                && !outlook(state, task, Kind::Secret, id).is_pending()
+        })?;
+        Some(format!(
+            "run waxseal secret ps {}, because task {} keeps a value that its store \
+             has invalidated",
+            secret_name(secret),
+            task_name(task)
+        ))
+    })
 }
 
 /// Neither a scheduled refresh nor `docker stack deploy` reports that its data was rolled back.

@@ -67,11 +67,11 @@ fn check_origins(state: &State, findings: &mut Findings) {
     }
     for secret in state.secrets().filter(|it| it.has_generated_values()) {
         let label = format!("secret {}", secret_name(secret));
-        let problem = "the cluster has the only copy of its generated values. Docker drops the earlier \
-                       versions, and erases the current one when the secret is removed";
-        let fix = "save all versions with `waxseal backup create` before you continue. To save a plain \
-                   copy of the current value, run `docker exec -u 0 CONTAINER cat /run/secrets/TARGET >FILE` \
-                   on a node that runs one of its tasks";
+        let problem = "the cluster has the only copy of its generated values. Docker drops the \
+                       earlier versions, and erases the current one when the secret is removed";
+        let fix = "save all versions with `waxseal backup create` before you continue. To save a \
+                   plain copy of the current value, run `docker exec -u 0 CONTAINER cat \
+                   /run/secrets/TARGET >FILE` on a node that runs one of its tasks";
         findings.notice("only-copy", &label, problem, fix);
     }
     if state.secret_keys().is_ok() && state.secrets().next().is_some() {

@@ -203,12 +203,24 @@ impl Servers {
         }
         match status {
             429 => {
-let secs = response.headers().get(RETRY_AFTER).and_then(|it| it.to_str().ok()?.parse::<u64>().ok());
-*self.paused_until.lock() = secs.map(|it| Instant::now() + Duration::from_secs(it.min(MAX_RETRY_AFTER_SECS)));
-Err(Miss::Final(FetchError::unavailable(RATE_LIMITED))) }
-400 if response::mentions(&body, "non-versioned to versioned") => Err(Miss::CatchingUp("it is upgrading the mount to KV version 2; try again in a moment".to_owned())),
-412 => Err(Miss::CatchingUp("it responded with status 412, because it is behind the active server; try again in a \
-                 moment".to_owned())),
+                let secs = response
+                    .headers()
+                    .get(RETRY_AFTER)
+                    .and_then(|it| it.to_str().ok()?.parse::<u64>().ok());
+                *self.paused_until.lock() = secs
+                    .map(|it| Instant::now() + Duration::from_secs(it.min(MAX_RETRY_AFTER_SECS)));
+                Err(Miss::Final(FetchError::unavailable(RATE_LIMITED)))
+            }
+            400 if response::mentions(&body, "non-versioned to versioned") => {
+                Err(Miss::CatchingUp(
+                    "it is upgrading the mount to KV version 2; try again soon".to_owned(),
+                ))
+            }
+            412 => Err(Miss::CatchingUp(
+                "it responded with status 412, because it is behind the active server; try \
+                 again in a moment"
+                    .to_owned(),
+            )),
             503 if response::mentions(&body, "sealed") => {
                 Err(Miss::Unavailable("it is sealed; unseal it".to_owned()))
             }
@@ -222,11 +234,15 @@ Err(Miss::Final(FetchError::unavailable(RATE_LIMITED))) }
                 )))
             }
             // Statuses 472 and 473 come from secondaries and standbys.
-472 | 473 | 500.. => Err(unavailable(&format!("it responded with status {status}"))),
+            472 | 473 | 500.. => Err(unavailable(&format!("it responded with status {status}"))),
             _ if !response::is_json_object(&body) => Err(unavailable(&format!(
                 "its response (status {status}) is not a JSON object"
             ))),
-            _ => Ok(Reply { server, status, body }),
+            _ => Ok(Reply {
+                server,
+                status,
+                body,
+            }),
         }
     }
 

@@ -66,8 +66,9 @@ pub(super) fn explain(returns: &Returns) -> Result<(), Failure> {
             ))?;
         }
         output::line(format!(
-            "\nThe tasks on {host} keep running, and the node rejoins once you've saved these values. \
-             If you don't\nneed them, or if the node still waits after you've saved them, run:\n\n    \
+            "\nThe tasks on {host} keep running, and the node rejoins once you've saved these \
+             values. If you don't\nneed them, or if the node still waits after you've saved \
+             them, run:\n\n    \
              waxseal node approve --discard-generated {}",
             quoted(&node.node_id)
         ))?;
@@ -92,8 +93,8 @@ fn steps(host: &str, value: &UnsavedValue, must_create: bool) -> String {
     if must_create {
         // Pruning drops the value that the new secret starts with.
         save = format!(
-            "    waxseal secret create {secret} --driver generate{label}\n{save}\n    waxseal secret \
-             prune --keep 1 {secret}"
+            "    waxseal secret create {secret} --driver generate{label}\n{save}\n    waxseal \
+             secret prune --keep 1 {secret}"
         );
     }
     format!(

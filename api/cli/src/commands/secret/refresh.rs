@@ -45,7 +45,8 @@ pub(crate) struct RefreshArgs {
     /// Use the store's value even if it hasn't changed, which undoes a rollback or manual update
     #[arg(long)]
     force: bool,
-    /// Accept an older value than the last one read, such as after you restore Vault from a snapshot
+    /// Accept an older value than the last one read, such as after you restore Vault from a
+    /// snapshot
     #[arg(long)]
     accept_older: bool,
     #[command(flatten)]

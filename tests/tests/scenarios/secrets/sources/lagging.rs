@@ -58,7 +58,8 @@ fn a_secret_never_goes_back_to_an_older_kv_version() -> Result<()> {
         )?;
         ok(
             &node.cli,
-            "secret create shop_fax --driver corp --opt ref=db --opt field=fax -l com.docker.stack.namespace=shop",
+            "secret create shop_fax --driver corp --opt ref=db --opt field=fax \
+             -l com.docker.stack.namespace=shop",
         )?;
 
         // 1. Neither an upgraded mount nor a deleted field that no task uses fails the refresh.

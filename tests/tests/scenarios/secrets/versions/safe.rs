@@ -96,8 +96,10 @@ fn a_safe_rollout_waits_for_the_health_check_of_the_image() -> Result<()> {
             "HEALTHCHECK --interval=2s --retries=8 CMD busybox grep -q good /run/secrets/key";
         engine.ok(&["commit", "--change", check, "base", "checked:1"])?;
         docker.ok_with_input(&["secret", "create", "key", "-"], b"good")?;
-        docker.ok_line("service create -d --name web --replicas 3 --secret key --network host --stop-signal KILL \
-             --no-resolve-image checked:1 busybox sleep 1000")?;
+        docker.ok_line(
+            "service create -d --name web --replicas 3 --secret key --network host \
+             --stop-signal KILL --no-resolve-image checked:1 busybox sleep 1000",
+        )?;
         let tasks = three_tasks(docker)?;
         let cli = &swarm.managers.nodes[0].cli;
         cli.ok_line("swarm update --secret-rollout safe")?;

@@ -85,7 +85,8 @@ pub(super) async fn for_tasks(
             }
             if monitoring_secs(&versions).is_some() && is_late {
                 output::note(format!(
-                    "warning: every task has the new version of {}, but the monitoring period hasn't ended",
+                    "warning: every task has the new version of {}, but the monitoring period \
+                     hasn't ended",
                     shown(&object.name)
                 ));
             }
