@@ -182,18 +182,10 @@ impl<'a> ServiceView<'a> {
                     (has_version && self.has_failed_with(task, (kind, id))).then_some(task),
                 );
             } else if observed_state(task) < TaskState::Assigned {
-                // A task that can't be scheduled may never start. During an update, it may only be
-                // waiting for its predecessor to stop.
-                let is_updating = self
-                    .service
-                    .update_status
-                    .as_ref()
-                    .is_some_and(|it| it.completed_at.is_none());
+                // A task that had no node before the rollout may never start. A newer one may only
+                // be waiting for the nodes to reconnect to a new leader.
                 let is_placeable = task.status.as_ref().is_none_or(|it| it.err.is_empty());
-                trying.extend(
-                    (is_placeable || is_updating && Some(created_at(task)) >= began)
-                        .then_some(task),
-                );
+                trying.extend((is_placeable || Some(created_at(task)) >= began).then_some(task));
             } else {
                 match self.method(task) {
                     _ if is_ordered && has_version => trying.push(task),

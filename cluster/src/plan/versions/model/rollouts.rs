@@ -534,6 +534,29 @@ fn a_failed_trial_gives_its_replica_back_without_a_restart_policy() {
     }
 }
 
+#[test]
+fn a_restart_that_waits_for_a_node_stays_the_only_trial() {
+    let mut simulation = Simulation::new([plain(""), plain("pin")]);
+    for host in &simulation.hosts {
+        simulation.world.set_node_state(host.id, NodeState::Unknown);
+    }
+    let first = simulation.world.wanted("a")[0].id.clone();
+    simulation.world.report(&first, TaskState::Failed);
+    simulation.run(
+        &Event::Update {
+            object: 0,
+            fails_after: Some(10),
+        },
+        true,
+    );
+    simulation.run(&Event::Wait(10), true);
+    for host in &simulation.hosts {
+        simulation.world.set_node_state(host.id, NodeState::Ready);
+    }
+    simulation.run(&Event::Wait(60), true);
+    assert_eq!(simulation.slots.values().map(BTreeSet::len).max(), Some(1));
+}
+
 proptest! {
     #![proptest_config(ProptestConfig {
         failure_persistence: None,
