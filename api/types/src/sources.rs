@@ -147,7 +147,7 @@ pub struct RefreshRequest {
     pub names: Vec<String>,
     /// Use the store's value even if it hasn't changed, which undoes a rollback or manual update.
     pub force: bool,
-    /// Accept a value that is older than one that was read before, as after a restore of the store.
+    /// Accept a value older than the last value read. Use this after you restore the store.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub accept_older: bool,
 }

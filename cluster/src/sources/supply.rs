@@ -174,7 +174,7 @@ impl State {
             .collect()
     }
 
-    /// Returns true if a task uses a secret, or if a service may start one that does at any time.
+    /// Returns true if a task uses a secret, or if a service may start such a task at any time.
     pub fn has_readers(&self, id: &str) -> bool {
         let is_scaled_to_zero = |user: &User| {
             let User::Service(id) = user else {
