@@ -165,6 +165,9 @@ pub struct SecretOutcome {
     /// The current version.
     pub version: u64,
     pub error: String,
+    /// A possible problem with the value after a successful refresh.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub warning: String,
 }
 
 /// Creates or updates secrets atomically.

@@ -123,6 +123,8 @@ pub enum WarningCode {
     TaskHasInvalidValue,
     /// Data from a deploy or a driver was rolled back because a task failed.
     SecretRolledBack,
+    /// A source's program returns new values on every run, so related secrets may not match.
+    SecretFieldsMismatched,
     /// The cluster has exactly two managers, so losing either one loses the quorum.
     TwoManagers,
     /// A newer daemon sent a code that this client doesn't know.
@@ -216,6 +218,10 @@ mod tests {
         ),
         (WarningCode::TaskHasInvalidValue, "task_has_invalid_value"),
         (WarningCode::SecretRolledBack, "secret_rolled_back"),
+        (
+            WarningCode::SecretFieldsMismatched,
+            "secret_fields_mismatched",
+        ),
         (WarningCode::TwoManagers, "two_managers"),
         (WarningCode::Unknown, "unknown"),
     ];

@@ -196,6 +196,17 @@ async fn refresh(
     Ok(respond::ok(&outcomes)?)
 }
 
+fn mismatch(secret: &Secret, report: &RefreshReport) -> Option<String> {
+    report.may_be_mismatched.then(|| {
+        format!(
+            "{} may not match the other secrets with the same ref, because the source's program \
+             runs once for each secret and returns a new value every time; put related values in \
+             one secret, or give unrelated values different refs",
+            secret_name(secret)
+        )
+    })
+}
+
 fn outcome(secret: &Secret, report: &RefreshReport, grant: &Grant) -> SecretOutcome {
     let (outcome, error) = match report.outcome() {
         Outcome::Unchanged => ("unchanged", String::new()),
@@ -218,6 +229,7 @@ fn outcome(secret: &Secret, report: &RefreshReport, grant: &Grant) -> SecretOutc
         id: secret.id.clone(),
         name: secret_name(secret).to_owned(),
         outcome: outcome.to_owned(),
+        warning: mismatch(secret, report).unwrap_or_default(),
         version: if error.is_empty() {
             report.version
         } else {
@@ -302,6 +314,12 @@ pub(crate) async fn warnings(api: &ApiState) -> Result<Vec<Warning>, ApiError> {
                 )));
             }
         }
+        let mismatched = reports
+            .values()
+            .find_map(|it| mismatch(state.secret(&it.secret_id)?, it));
+        warnings.extend(mismatched.map(|it| {
+            WarningCode::SecretFieldsMismatched.warning(format!("check your secrets: {it}"))
+        }));
         let generated = state
             .secrets_with_origin()
             .filter(|(_, it)| it.generated().is_some());

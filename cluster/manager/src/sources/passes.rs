@@ -3,7 +3,7 @@
 use tokio::time::{Duration, Instant};
 use waxseal_sources::FetchError;
 
-use super::stores::{Value, error};
+use super::stores::{Value, Values, error};
 
 /// A change during a pass can make that pass differ from both the previous pass and the next. Five
 /// passes distinguish a few changes from a value that is new on every read.
@@ -20,13 +20,13 @@ const SLOW_SOURCE: Duration = Duration::from_secs(25);
 pub(super) async fn read_until_stable<F: Future<Output = Result<Vec<Value>, FetchError>>>(
     mut read: impl FnMut(Vec<Option<FetchError>>) -> F,
     is_unchanged: impl Fn(usize, &[u8]) -> bool,
-) -> Result<Vec<Value>, FetchError> {
+) -> Result<Values, FetchError> {
     let started = Instant::now();
     let mut last = read(Vec::new()).await?;
     let mut fields = last.iter().enumerate();
     if last.len() < 2 || fields.all(|(index, it)| data(it).is_none_or(|it| is_unchanged(index, it)))
     {
-        return Ok(last);
+        return Ok(Values::new(last, None));
     }
     let mut always_differs = vec![true; last.len()];
     let mut differs = Vec::new();
@@ -41,7 +41,7 @@ pub(super) async fn read_until_stable<F: Future<Output = Result<Vec<Value>, Fetc
             .map(|(old, new)| data(old) != data(new))
             .collect();
         if !differs.contains(&true) {
-            return Ok(next);
+            return Ok(Values::new(next, None));
         }
         always_differs
             .iter_mut()
@@ -50,7 +50,10 @@ pub(super) async fn read_until_stable<F: Future<Output = Result<Vec<Value>, Fetc
         last = next;
     }
     if differs == always_differs {
-        Ok(last)
+        Ok(Values {
+            may_be_mismatched: differs.iter().filter(|it| **it).count() > 1,
+            ..Values::new(last, None)
+        })
     } else {
         Err(error(
             "the fields kept changing while they were read; try again",
@@ -82,7 +85,7 @@ mod tests {
         };
         let values = read_until_stable(pass, |_, data| data == [0]).await.ok();
         (
-            values.map(|all| all.iter().map(|it| data(it).unwrap()[0]).collect()),
+            values.map(|all| all.values.iter().map(|it| data(it).unwrap()[0]).collect()),
             reads,
         )
     }
@@ -101,6 +104,22 @@ mod tests {
                     assert!(values.is_none_or(|it| it[0] == it[1]), "{first} {second}");
                 }
             }
+        }
+    }
+
+    #[tokio::test]
+    async fn several_fresh_fields_are_reported() {
+        for fresh in 0..=3 {
+            let mut passes = 0;
+            let pass = |_| {
+                passes += 1;
+                let fields = (0..3).map(|field| if field < fresh { passes } else { 0 });
+                ready(Ok(fields
+                    .map(|it| Ok(Zeroizing::new(vec![it]).into()))
+                    .collect()))
+            };
+            let read = read_until_stable(pass, |_, _| false).await.unwrap();
+            assert_eq!(read.may_be_mismatched, fresh > 1);
         }
     }
 

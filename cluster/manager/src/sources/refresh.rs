@@ -214,7 +214,7 @@ impl Refresher {
         ending.failed = errors().next().is_some();
         ending.is_unavailable = errors().any(|it| it.is_unavailable);
         let reports = results.into_iter().map(|(id, result)| {
-            let report = self.record(job, &id, result);
+            let report = self.record(job, &id, result, ending);
             (id, report)
         });
         (reports.collect(), ending)
@@ -236,9 +236,10 @@ impl Refresher {
             None => Ok(self.generate_if_due(secrets.first())),
         };
         let values = match read {
-            Ok(Values { values, changes_in }) => {
-                ending.changes_in = changes_in;
-                values
+            Ok(read) => {
+                ending.changes_in = read.changes_in;
+                ending.may_be_mismatched = read.may_be_mismatched;
+                read.values
             }
             Err(error) => secrets.iter().map(|_| Err(error.clone())).collect(),
         };
@@ -294,10 +295,7 @@ impl Refresher {
             value.map_err(|cause| error(&format!("failed to get random bytes: {cause}")))
         });
         let left = left.and_then(|left| u64::try_from(left).ok().filter(|it| *it > 0));
-        Values {
-            values: Vec::from_iter(value),
-            changes_in: left.map(Duration::from_secs),
-        }
+        Values::new(Vec::from_iter(value), left.map(Duration::from_secs))
     }
 
     /// Returns the time in seconds since the Unix epoch, unless the clock may be far ahead.
@@ -307,7 +305,7 @@ impl Refresher {
     }
 
     /// Updates a secret's report, and logs the changes that an operator should know about.
-    fn record(&self, job: &Job, id: &str, result: Settled) -> RefreshReport {
+    fn record(&self, job: &Job, id: &str, result: Settled, ending: Ending) -> RefreshReport {
         let now = Some(timestamp(self.core.clock.now()));
         let secret =
             (self.core).read(|state| state.secret(id).map(|it| secret_name(it).to_owned()));
@@ -323,6 +321,7 @@ impl Refresher {
                     tracing::info!(%secret, %driver, "a secret can be refreshed again");
                 }
                 report.set_outcome(outcome);
+                report.may_be_mismatched = ending.may_be_mismatched;
                 (report.succeeded_at, report.version) = (now, version);
             }
             Err(FetchError {

@@ -36,6 +36,7 @@ pub(super) struct Settings {
 pub(super) struct Ending {
     pub(super) failed: bool,
     pub(super) is_unavailable: bool,
+    pub(super) may_be_mismatched: bool,
     /// When the value is expected to change.
     pub(super) changes_in: Option<Duration>,
 }
@@ -105,7 +106,8 @@ impl Schedule {
         });
     }
 
-    /// Returns a group to refresh now, with the IDs of its secrets. Call [`Schedule::finish`] later.
+    /// Returns a group to refresh now, with the IDs of its secrets. Call [`Schedule::finish`]
+    /// later.
     pub(super) fn start_next(&mut self) -> Option<(Group, Vec<String>)> {
         let group = self.queues.values_mut().find_map(|queue| {
             let is_free = queue.running < MAX_RUNNING && queue.paused_until.is_none();
@@ -162,6 +164,7 @@ mod tests {
 
     const INTERVAL: Duration = Duration::from_secs(300);
     const FAILED: Ending = Ending {
+        may_be_mismatched: false,
         failed: true,
         is_unavailable: false,
         changes_in: None,

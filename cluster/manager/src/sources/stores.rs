@@ -19,8 +19,8 @@ use zeroize::Zeroizing;
 use super::passes::read_until_stable;
 use crate::context::Core;
 
-/// Maximum number of concurrent reads from one source. Scheduled refreshes use at most half of them,
-/// so that they can't block a deploy.
+/// Maximum number of concurrent reads from one source. Scheduled refreshes use at most half of
+/// them, so that they can't block a deploy.
 pub(super) const MAX_READS: usize = 8;
 /// How long a client's first fetch may take, including the wait for other reads.
 const FIRST_FETCH_TIMEOUT: Duration = Duration::from_secs(35);
@@ -39,6 +39,18 @@ pub(super) struct Values {
     pub(super) values: Vec<Value>,
     /// When the store expects the values to change.
     pub(super) changes_in: Option<Duration>,
+    /// True if several fields changed on every read, so their values may not match each other.
+    pub(super) may_be_mismatched: bool,
+}
+
+impl Values {
+    pub(super) fn new(values: Vec<Value>, changes_in: Option<Duration>) -> Values {
+        Values {
+            values,
+            changes_in,
+            may_be_mismatched: false,
+        }
+    }
 }
 
 #[derive(Default)]
@@ -90,13 +102,8 @@ impl Stores {
                     secret.is_some_and(|it| state.compare_value(&it.id, data) != Comparison::New)
                 })
             };
-            let values =
-                read_until_stable(|errors| self.run_program(core, fetch, errors), is_unchanged)
-                    .await?;
-            return Ok(Values {
-                values,
-                changes_in: None,
-            });
+            return read_until_stable(|errors| self.run_program(core, fetch, errors), is_unchanged)
+                .await;
         };
         let sign = || {
             let keys = core.read(|state| state.secret_keys().ok().cloned())?;
@@ -133,10 +140,7 @@ impl Stores {
                     invalidates_earlier: fields.invalidates_earlier(),
                 })
             });
-            return Ok(Values {
-                values: values.collect(),
-                changes_in: fields.changes_in(),
-            });
+            return Ok(Values::new(values.collect(), fields.changes_in()));
         }
         Err(error(OLDER_VALUE))
     }

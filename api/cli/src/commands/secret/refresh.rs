@@ -105,6 +105,9 @@ pub(super) async fn run(client: &Client, args: RefreshArgs) -> Result<(), Failur
                 continue;
             }
             output::line(describe(&outcome))?;
+            if !outcome.warning.is_empty() {
+                output::note(shown(&format!("warning: {}", outcome.warning)));
+            }
             let SecretOutcome {
                 id, name, version, ..
             } = outcome;

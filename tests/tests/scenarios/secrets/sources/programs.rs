@@ -31,6 +31,7 @@ value=$(cat "$name") || { echo only-for-administrators >&2; exit 3; }
 if mv "$name.hang" "$name.hanging" 2>/dev/null; then
     while test -e "$name.hanging"; do sleep 0.1; done
 fi
+test "$value" != fresh || value=$(date +%s%N)
 printf %s "$value"
 "#;
 
@@ -73,6 +74,17 @@ fn a_new_field_brings_the_others_up_to_date(node: &Waxseal, store: &Store) -> Re
         )?;
     }
     ensure!(version(node, "cert")? == 2);
+    // If every run creates new values, the fields can't be read consistently.
+    fs::write(store.dir.join("pair"), "fresh")?;
+    let refresh = node.cli.run(&words("secret refresh key"))?;
+    ensure!(
+        refresh.code == 0 && refresh.err().contains("key may not match"),
+        "{refresh:?}"
+    );
+    warns(node, "secret_fields_mismatched", true)?;
+    store.put("pair", "stable")?;
+    ok(&node.cli, "secret refresh key")?;
+    warns(node, "secret_fields_mismatched", false)?;
     ok(&node.cli, "secret rm cert key").map(drop)
 }
 
