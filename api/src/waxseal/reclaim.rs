@@ -131,6 +131,7 @@ fn rejoining_node(
         waiting,
         possible_clone,
         restored,
+        cannot_report_values: restored && !node.reports_generated_values(),
         unsaved_values: unsaved.collect(),
     })
 }

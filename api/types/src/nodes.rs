@@ -27,6 +27,9 @@ pub struct ReturningNode {
     pub possible_clone: Option<PossibleClone>,
     /// True if the node needs approval because its record was restored from a backup.
     pub restored: bool,
+    /// True if the node awaits approval after a restore, and can't report its generated values.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub cannot_report_values: bool,
     /// The generated values that must be saved or discarded before the node can rejoin.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unsaved_values: Vec<UnsavedValue>,

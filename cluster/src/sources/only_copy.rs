@@ -13,6 +13,7 @@ use crate::{
     State,
     objects::{HeldValue, Node, Secret, VersionHistory, timestamps::micros},
     secret_name,
+    state::feature_level::{SAFE_SECRETS_LEVEL, reported_feature_level},
 };
 
 impl Secret {
@@ -37,6 +38,11 @@ impl Secret {
 }
 
 impl Node {
+    /// Returns true if this node lists its tasks' generated values when it connects.
+    pub fn reports_generated_values(&self) -> bool {
+        reported_feature_level(self) >= Some(SAFE_SECRETS_LEVEL)
+    }
+
     /// Returns the generated values that would be lost if this node rejoined after a restore.
     pub fn values_at_risk(&self) -> &[HeldValue] {
         self.unsaved_values.as_ref().map_or(&[], |it| &it.values)

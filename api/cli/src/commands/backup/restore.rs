@@ -1,7 +1,7 @@
 //! `waxseal backup restore`.
 
 use std::{
-    io::{self, BufWriter, Write},
+    io::{self, BufWriter, IsTerminal, Write},
     path::PathBuf,
 };
 
@@ -25,7 +25,7 @@ use super::{
 };
 use crate::{
     commands::{
-        node::unsaved,
+        node::{returns, unsaved},
         secret::versions::restored,
         swarm::{AddressFlags, keys},
     },
@@ -57,6 +57,9 @@ pub(crate) struct Args {
     /// Approve all workers in the backup immediately
     #[arg(long)]
     approve_nodes: bool,
+    /// Don't ask for confirmation if a worker can't report its generated values
+    #[arg(short, long, requires = "approve_nodes")]
+    yes: bool,
     /// Keep the root certificate instead of rotating it
     #[arg(long)]
     keep_root: bool,
@@ -76,17 +79,19 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         );
     }
     let opened = file::open(&args.file, &args.open)?;
+    // An operator at a terminal gets a chance to save secrets before the workers are approved.
+    let approves_later = args.approve_nodes && !args.yes && io::stdin().is_terminal();
     let options = RestoreOptions {
         listen_addr: args.addresses.listen_addr,
         advertise_addr: args.addresses.advertise_addr,
         keep_root: args.keep_root,
-        approve_nodes: args.approve_nodes,
+        approve_nodes: args.approve_nodes && !approves_later,
         file_key: Concealed(hex(opened.key.expose_bytes()).into()),
     };
     let mut content = opened.content;
     let body = streamed_body(&options, move |out| io::copy(&mut content, out).map(drop));
     let answer: Restored = client.post_stream("/waxseal/v1/restore", body).await?;
-    print_restore_summary(client, &answer).await?;
+    print_restore_summary(client, &answer, approves_later).await?;
     output::line(
         "\nTasks on the previous managers stop when you run `swarm leave` there. Tasks that were \
          started after\nthe backup stop when their node reconnects. If a task has the only copy \
@@ -95,8 +100,14 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
          you've saved their generated secrets. Stock\nDocker Engines and older workers can't \
          report them, so copy the files from their tasks first.",
     )?;
+    if approves_later && answer.waiting > 0 {
+        unsaved::confirm_approval(client, None, false).await?;
+        returns::approve_restored(client).await?;
+    } else if let Ok(returns) = client.get(returns::ROUTE).await {
+        unsaved::warn_unreported(&returns);
+    }
     unsaved::check(client, None).await?;
-    restored::report(client, answer.waiting == 0).await
+    restored::report(client, approves_later || answer.waiting == 0).await
 }
 
 /// Builds a request body from one line of options and the encrypted content, which `write` produces
@@ -134,7 +145,11 @@ impl Write for BodyWriter {
     }
 }
 
-async fn print_restore_summary(client: &Client, restored: &Restored) -> Result<(), Failure> {
+async fn print_restore_summary(
+    client: &Client,
+    restored: &Restored,
+    approves_later: bool,
+) -> Result<(), Failure> {
     let from = restored.backup_at.as_deref().unwrap_or("an unknown time");
     output::line(format!(
         "this node ({}) is now the only manager of the cluster, restored to its state at {}",
@@ -159,6 +174,7 @@ async fn print_restore_summary(client: &Client, restored: &Restored) -> Result<(
         ))?;
     }
     match (restored.workers, restored.waiting) {
+        _ if approves_later => {}
         (0, _) => {}
         (1, 0) => output::line("\n1 worker can reconnect automatically")?,
         (workers, 0) => output::line(format!("\n{workers} workers can reconnect automatically"))?,

@@ -1,7 +1,7 @@
 //! `waxseal node`.
 
 mod renew;
-mod returns;
+pub(crate) mod returns;
 pub(crate) mod unsaved;
 
 use clap::Subcommand;

@@ -16,7 +16,7 @@ use crate::{
     output::{self, Format, Table, decode_response, shown},
 };
 
-pub(super) const ROUTE: &str = "/waxseal/v1/returns";
+pub(crate) const ROUTE: &str = "/waxseal/v1/returns";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct ListArgs {
@@ -38,6 +38,9 @@ pub(crate) struct ApproveArgs {
     /// Let the node rejoin even if its tasks have the only copy of a generated value
     #[arg(long, conflicts_with = "restored")]
     discard_generated: bool,
+    /// Don't ask for confirmation if a node can't report its generated values
+    #[arg(short, long)]
+    yes: bool,
 }
 
 #[derive(Debug, clap::Args)]
@@ -117,6 +120,7 @@ pub(super) async fn list(client: &Client, args: ListArgs) -> Result<(), Failure>
     }
     table.print()?;
     output::line(window_text(returns.window_secs))?;
+    unsaved::warn_unreported(&returns);
     unsaved::explain(&returns)
 }
 
@@ -131,24 +135,31 @@ fn window_text(secs: u64) -> String {
 }
 
 pub(super) async fn approve(client: &Client, args: ApproveArgs) -> Result<(), Failure> {
+    if !args.discard_generated {
+        unsaved::confirm_approval(client, args.node.as_deref(), args.yes).await?;
+    }
     let approved = approve_nodes(client, args).await?;
     unsaved::check(client, approved.as_deref()).await?;
     restored::report(client, true).await
 }
 
+pub(crate) async fn approve_restored(client: &Client) -> Result<(), Failure> {
+    let Approvals { node_ids } = client
+        .post_for(&format!("{ROUTE}/approve-restored"))
+        .await?;
+    match node_ids.len() {
+        0 => output::line("no nodes are waiting for approval after a restore"),
+        count => output::line(format!(
+            "approved {}; reconnecting takes a few seconds",
+            counted(count, "node")
+        )),
+    }
+}
+
 /// Returns the ID of the node, if the arguments name one.
 async fn approve_nodes(client: &Client, args: ApproveArgs) -> Result<Option<String>, Failure> {
     let Some(node) = args.node else {
-        let path = format!("{ROUTE}/approve-restored");
-        let Approvals { node_ids } = client.post_for(&path).await?;
-        return match node_ids.len() {
-            0 => output::line("no nodes are waiting for approval after a restore"),
-            count => output::line(format!(
-                "approved {}; reconnecting takes a few seconds",
-                counted(count, "node")
-            )),
-        }
-        .map(|()| None);
+        return approve_restored(client).await.map(|()| None);
     };
     let body = ApproveRequest {
         key: args.key.unwrap_or_default(),

@@ -1,20 +1,77 @@
 //! Explains how to save the generated values that only running tasks have after a restore.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::BTreeSet,
+    io::{self, IsTerminal},
+    time::Duration,
+};
 
+use serde_json::Value;
 use tokio::time::{Instant, sleep};
 use waxseal_api_types::nodes::{Returns, UnsavedValue};
-use waxseal_client::Client;
+use waxseal_client::{Client, segment};
 
 use super::returns::ROUTE;
 use crate::{
     failure::Failure,
+    input,
     output::{self, quoted, shown},
 };
 
 /// How long to wait for approved nodes, which try to connect at least every 8 seconds.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(12);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Copies the secrets of every task's container into a directory named after the task.
+const COPY_SECRETS: &str = r"
+    (umask 077; mkdir -p saved; for id in $(docker ps -q -f label=com.docker.swarm.task.id); do
+        set -- $(docker inspect -f '{{.State.Pid}} {{.Name}}' $id)
+        [ ! -d /proc/$1/root/run/secrets ] || cp -rT /proc/$1/root/run/secrets saved$2; done)
+";
+
+/// Names the waiting nodes that can't report their values, and explains how to save those values.
+/// Returns true if there are such nodes.
+pub(crate) fn warn_unreported(returns: &Returns) -> bool {
+    let nodes = returns.nodes.iter().filter(|it| it.cannot_report_values);
+    let hosts: Vec<_> = nodes.map(|it| shown(&it.hostname)).collect();
+    if hosts.is_empty() {
+        return false;
+    }
+    output::note(format!(
+        "\nwarning: these workers can't report generated secrets, because they run a stock Docker \
+         Engine or an\nolder Waxseal: {}\n\nApproving a worker stops the tasks that started \
+         after the backup. Those tasks may have the only\ncopy of a generated secret. To save \
+         their secrets, first run this as root on each worker:\n{COPY_SECRETS}\nFor a native \
+         task, or a secret outside /run/secrets, copy the file from /proc/PID/root. Then store\n\
+         each generated value with `waxseal secret update NAME FILE`. If the secret doesn't \
+         exist, create it\nfirst with `waxseal secret create NAME --driver generate`.",
+        hosts.join(", ")
+    ));
+    true
+}
+
+/// Warns before the approval of one node, or of all of them. On a terminal, it also asks whether to
+/// continue. Scripts aren't stopped, because there may be nothing to save.
+pub(crate) async fn confirm_approval(
+    client: &Client,
+    node: Option<&str>,
+    is_confirmed: bool,
+) -> Result<(), Failure> {
+    let mut returns: Returns = client.get(ROUTE).await?;
+    if let Some(node) = node.filter(|_| returns.nodes.iter().any(|it| it.cannot_report_values)) {
+        let found: Value = client.get(&format!("/nodes/{}", segment(node))).await?;
+        returns.nodes.retain(|it| found["ID"] == it.node_id);
+    }
+    if warn_unreported(&returns) && io::stdin().is_terminal() {
+        input::confirm("Approve now?", is_confirmed).map_err(|_| {
+            let nodes = node.map_or("--restored".to_owned(), quoted);
+            Failure::refused("the cluster is restored, but no nodes were approved").hint(format!(
+                "run `waxseal node approve {nodes}` once you've saved the secrets"
+            ))
+        })?;
+    }
+    Ok(())
+}
 
 /// Waits for one approved node, or for all of them. Fails if a node has unsaved values.
 pub(crate) async fn check(client: &Client, node_id: Option<&str>) -> Result<(), Failure> {

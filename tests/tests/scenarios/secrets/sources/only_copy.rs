@@ -1,10 +1,12 @@
 //! Tests that generated values survive the removal of their stack and the loss of all managers.
 
+use std::path::Path;
+
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
-use waxseal_tests::{eventually, scenario};
+use waxseal_tests::{EngineSwarm, eventually, scenario};
 
-use super::{SOON, has_value, leave, ok, read, rejects, stack, warns, write};
+use super::{SOON, has_value, leave, ok, read, rejects, stack, warns, words, write};
 
 const WARNING: &str = "generated_value_without_backup";
 
@@ -106,5 +108,60 @@ fn rescue(name: &str, restarts: bool) -> Result<()> {
         ok(&new.cli, &format!("backup create {backup}2"))?;
         warns(&new, WARNING, false)?;
         leave(&worker)
+    })
+}
+
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
+fn a_restore_names_stock_workers_and_explains_how_to_save_their_secrets() -> Result<()> {
+    scenario("sources-rescue-stock", |scene| {
+        let mut swarm = EngineSwarm::start(scene, 1, 1, &["--availability=drain"])?;
+        let host = ok(&swarm.engines[0].docker, "info --format {{.Name}}")?;
+        let manager = &swarm.managers.nodes[0];
+        let pass = write(scene, "pass", "correct horse battery staple")?;
+        let backup = format!("--passphrase-file {pass} {pass}.backup");
+        eventually("the worker is ready", SOON, || {
+            ensure!(ok(&manager.docker, "node ls")?.matches("Ready").count() == 2);
+            Ok(())
+        })?;
+        ok(&manager.cli, &format!("backup create {backup}"))?;
+        ok(&manager.cli, "secret create pw --driver generate")?;
+        let create =
+            "service create -d --name db --secret pw --no-resolve-image --stop-signal KILL";
+        ok(
+            &manager.docker,
+            &format!("{create} bb:1 busybox sleep 1000"),
+        )?;
+        let id = swarm.containers("db", 1)?.remove(0).id;
+        let value = ok(
+            &swarm.engines[0].docker,
+            &format!("exec {id} busybox cat /run/secrets/pw"),
+        )?;
+        swarm.managers.nodes[0].kill()?;
+
+        let new = scene.waxseal("new")?;
+        let addr = new.remote();
+        let restore =
+            format!("backup restore --advertise-addr {addr} --listen-addr {addr} {backup}");
+        let mut steps = String::new();
+        for line in [&restore, "node returns", "node approve --restored"] {
+            let output = new.cli.run(&words(line))?;
+            steps = output.err();
+            ensure!(
+                output.code == 0 && steps.contains(&format!(": {host}\n")),
+                "{output:?}"
+            );
+        }
+        let copy = steps
+            .split("\n\n")
+            .find(|it| it.contains("umask"))
+            .context("no command")?;
+        let script = format!(
+            "cd {} && {copy} && cat saved/db.1.*/pw",
+            scene.dir().display()
+        );
+        let shell = swarm.engines[0].docker.by(Path::new("/bin/sh"));
+        ensure!(shell.ok(&["-c", &script])? == value);
+        Ok(())
     })
 }
