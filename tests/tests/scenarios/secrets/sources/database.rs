@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::json;
 use waxseal_tests::{EngineSwarm, Scene, eventually, scenario};
 
-use super::{SOON, leave, ok, server::Vault, write};
+use super::{SOON, leave, ok, server::Vault, warns, write};
 use crate::installed::installed;
 
 /// Adapts the example to the image that `tests/identity/install` builds, and to a kernel without
@@ -178,7 +178,11 @@ fn a_container_follows_a_static_role(scene: &Scene, swarm: &EngineSwarm) -> Resu
         let inspected = ok(&node.docker, &format!("service inspect {service}"))?;
         ensure!(!inspected.contains("paused"), "{inspected}");
     }
-    Ok(())
+    ok(
+        &node.docker,
+        "service update -d --no-resolve-image --label-add waxseal.secrets=pin shop_client",
+    )?;
+    warns(node, "task_has_invalid_value", true)
 }
 
 fn container(swarm: &EngineSwarm, service: &str) -> Result<String> {
