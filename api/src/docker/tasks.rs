@@ -1,16 +1,17 @@
 //! Routes that list and inspect tasks.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use axum::{extract::State as AppState, response::Response};
 use schemars::JsonSchema;
 use serde::Serialize;
+use time::OffsetDateTime;
 use waxseal_cluster::{
     Lookup, State,
     access::Scope,
     networks::{NetworkTable, attachments_of},
     objects::{self, IpamOptions, NetworkAttachment, Task, TaskSpec, TaskState, TaskStatus},
-    plan::{is_attachment, is_current, is_replaced},
+    plan::{is_attachment, is_current, is_replaced, unverified_tasks},
     task_name,
 };
 
@@ -313,8 +314,9 @@ async fn list(
 ) -> Result<Response, ApiError> {
     let filters = params.filters(&FILTERS)?;
     check_states(&filters)?;
+    let now = api.node.now();
     let select = move |state: &State| {
-        let tasks = select(state, &scope, &filters)?;
+        let tasks = select(state, &scope, &filters, now)?;
         Ok::<_, ApiError>((tasks, state.network_table()))
     };
     let (tasks, networks) = api.store.read(select).await??;
@@ -339,7 +341,12 @@ fn check_states(filters: &Filters) -> Result<(), ApiError> {
 ///
 /// # Errors
 /// Returns 404 if a service or node filter matches nothing, or 400 if it is ambiguous.
-fn select(state: &State, scope: &Scope, filters: &Filters) -> Result<Vec<Arc<Task>>, ApiError> {
+fn select(
+    state: &State,
+    scope: &Scope,
+    filters: &Filters,
+    now: OffsetDateTime,
+) -> Result<Vec<Arc<Task>>, ApiError> {
     let services = filters
         .values("service")
         .iter()
@@ -363,23 +370,45 @@ fn select(state: &State, scope: &Scope, filters: &Filters) -> Result<Vec<Arc<Tas
         })
         .collect::<Result<Vec<_>, ApiError>>()?;
     let is_one_of = |ids: &[String], id: &str| ids.is_empty() || ids.iter().any(|one| one == id);
+    // Clients send `true`, but Docker Engine ignores the value.
+    let only_current = !filters.values("_up-to-date").is_empty();
+    let mut unverified = BTreeSet::new();
+    if only_current {
+        for service in state.services().filter(|it| is_one_of(&services, &it.id)) {
+            unverified.extend(unverified_tasks(state, service, now));
+        }
+    }
     let is_selected = |task: &Task| {
         scope.sees(state, task)
             && is_one_of(&services, &task.service_id)
             && is_one_of(&nodes, &task.node_id)
-            && is_listed(state, task, filters)
+            && is_listed(task, filters)
+            && (!only_current
+                || unverified.contains(task.id.as_str())
+                || is_up_to_date(state, task))
+    };
+    // Only progress displays use this filter. Report unverified tasks as starting, because the CLI
+    // doesn't wait for a global service's task that is missing from the list.
+    let shown = |task: &Arc<Task>| {
+        let mut task = Arc::clone(task);
+        if unverified.contains(task.id.as_str())
+            && let Some(status) = &mut Arc::make_mut(&mut task).status
+        {
+            status.set_state(status.state().min(TaskState::Starting));
+        }
+        task
     };
     // Clients often poll for a single service, so avoid scanning all tasks in that case.
     Ok(match services.as_slice() {
         [service] => state
             .tasks_of_service(service)
             .filter(|task| is_selected(task))
-            .cloned()
+            .map(shown)
             .collect(),
         _ => state
             .tasks()
             .filter(|task| is_selected(task))
-            .cloned()
+            .map(shown)
             .collect(),
     })
 }
@@ -393,19 +422,20 @@ fn lookup_empty_prefix<'a, T: 'a>(mut all: impl Iterator<Item = &'a Arc<T>>) -> 
     }
 }
 
-fn is_listed(state: &State, task: &Task, filters: &Filters) -> bool {
+fn is_up_to_date(state: &State, task: &Task) -> bool {
+    let node = state.node(&task.node_id).map(AsRef::as_ref);
+    state
+        .service(&task.service_id)
+        .is_some_and(|it| is_current(it, task, node) && !is_replaced(state, it, task))
+}
+
+fn is_listed(task: &Task, filters: &Filters) -> bool {
     !is_attachment(task)
         && filters.prefix("id", &task.id)
         && filters.any("name", |name| task_name(task).starts_with(name))
         && filters.annotations("label", task.service_annotations.as_ref())
         && filters.any("runtime", |runtime| runtime == "container")
         && filters.word("desired-state", task.desired_state().json_name())
-        // Clients send `true`, but Docker Engine ignores the value.
-        && (filters.values("_up-to-date").is_empty()
-            || state.service(&task.service_id).is_some_and(|service| {
-                is_current(service, task, state.node(&task.node_id).map(AsRef::as_ref))
- && !is_replaced(state, service, task)
-            }))
 }
 
 async fn inspect(

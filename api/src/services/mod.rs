@@ -16,13 +16,16 @@ mod tests;
 mod view;
 mod warnings;
 
-use std::sync::Arc;
-
 use axum::{extract::State as AppState, response::Response};
+pub(crate) use from_object::{generic, port, task_spec};
 use http::StatusCode;
+#[cfg(test)]
+pub(crate) use into_object::service_spec;
 use schemars::JsonSchema;
 use serde::Serialize;
+pub(crate) use spec::{GenericResourceJson, PortConfigJson, ServiceSpecJson, TaskSpecJson};
 use time::OffsetDateTime;
+pub(crate) use view::IterationJson;
 use waxseal_cluster::{
     State,
     access::Scope,
@@ -52,12 +55,6 @@ use crate::{
     },
     json::common::{new_id, random_bytes},
 };
-
-pub(crate) use from_object::{generic, port, task_spec};
-#[cfg(test)]
-pub(crate) use into_object::service_spec;
-pub(crate) use spec::{GenericResourceJson, PortConfigJson, ServiceSpecJson, TaskSpecJson};
-pub(crate) use view::IterationJson;
 
 const FILTERS: [&str; 5] = ["id", "label", "mode", "name", "runtime"];
 
@@ -113,6 +110,7 @@ async fn list(
         .map_err(|error| ApiError::bad_request(error.message))?;
     // The status field was added in API 1.41.
     let with_status = version >= ApiVersion::new(41) && params.flag("status")?;
+    let now = api.node.now();
     let services = api
         .store
         .read(move |state| {
@@ -122,7 +120,7 @@ async fn list(
                 .map(|service| {
                     let status = with_status.then(|| view::service_status(state, service));
                     (
-                        Arc::clone(service),
+                        view::as_reported(state, service, now),
                         view::virtual_ips(state, service),
                         status,
                     )
@@ -161,12 +159,13 @@ async fn inspect(
     params: Params,
 ) -> Result<Response, ApiError> {
     let fill = params.flag("insertDefaults")?;
+    let now = api.node.now();
     let (service, ips) = api
         .store
         .read(move |state| {
             let service = found(scope.find::<Service>(state, &id), "service", &id)?;
             let ips = view::virtual_ips(state, &service);
-            Ok::<_, ApiError>((service, ips))
+            Ok::<_, ApiError>((view::as_reported(state, &service, now), ips))
         })
         .await??;
     respond::ok(&view::service(&service, version, &ips, fill, None))

@@ -1,7 +1,10 @@
 //! JSON representation of a service in responses.
 
+use std::sync::Arc;
+
 use schemars::JsonSchema;
 use serde::Serialize;
+use time::OffsetDateTime;
 use waxseal_cluster::{
     State,
     objects::{
@@ -9,7 +12,7 @@ use waxseal_cluster::{
         update_status,
     },
     observed_state,
-    plan::{is_current, is_job},
+    plan::{is_current, is_job, reported_update_status},
 };
 
 use super::{
@@ -124,6 +127,19 @@ pub(crate) struct JobStatusJson {
     pub(crate) job_iteration: IterationJson,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) last_execution: Option<Time>,
+}
+
+/// Returns the service with an update status that includes the safe rollout of its stack's files.
+pub(crate) fn as_reported(
+    state: &State,
+    service: &Arc<Service>,
+    now: OffsetDateTime,
+) -> Arc<Service> {
+    let mut service = Arc::clone(service);
+    if let Some(status) = reported_update_status(state, &service, now) {
+        Arc::make_mut(&mut service).update_status = Some(status);
+    }
+    service
 }
 
 /// Converts `service` to JSON. If `fill` is set, missing spec fields get their defaults.

@@ -6,7 +6,7 @@ use crate::{
     objects::{Bootstrap, Cluster, NodeRole, UpdateCluster},
     state::{
         State,
-        feature_level::{ENGINES_LEVEL, SPEC_CHANGES_LEVEL},
+        feature_level::{ENGINES_LEVEL, SAFE_SECRETS_LEVEL, SOURCES_LEVEL, SPEC_CHANGES_LEVEL},
         meta::{Stamp, check_version_if_given},
     },
     trust::{history, unlock_key},
@@ -80,11 +80,16 @@ impl State {
             since => since,
         };
         let connects = old.feature_level < ENGINES_LEVEL && new.feature_level >= ENGINES_LEVEL;
+        let marks_generated = (SOURCES_LEVEL..SAFE_SECRETS_LEVEL).contains(&old.feature_level)
+            && new.feature_level >= SAFE_SECRETS_LEVEL;
         let rotates =
             unlock_key::is_tracked(&new) && unlock_key::epoch(&new) != unlock_key::epoch(old);
         let mut changes = vec![self.set_cluster(new)];
         if rotates {
             changes.extend(self.invalidate_enrollments());
+        }
+        if marks_generated {
+            changes.extend(self.mark_formerly_generated());
         }
         if connects {
             changes.extend(self.connect_all_to_ingress());

@@ -71,6 +71,9 @@ impl State {
             .ok_or_else(|| Refusal::not_found("service", &op.service_id))?;
         let mut new = Service::clone(&old);
         let is_replaced = !op.rollback && op.spec.is_some();
+        if self.has_safe_secrets() && (is_replaced || op.rollback && op.update_status.is_none()) {
+            new.previous_spec_changed = old.spec_changed;
+        }
         if op.rollback {
             roll_back(&mut new, op.update_status, stamp)?;
         } else {

@@ -16,15 +16,12 @@ use crate::{
         State,
         change::Change,
         feature_level::{VERSION_HISTORY_LEVEL, VERSIONS_LEVEL},
-        history::FIRST_VERSION,
+        history::{FIRST_VERSION, ROLLED_BACK},
         meta::{Stamp, check_version},
         versions::SealedData,
     },
     versions::{Supplied, stack_of},
 };
-
-/// The reason recorded for a version that an operator rolled back.
-const ROLLED_BACK: &str = "rolled back manually";
 
 /// A change to one object that has been validated and can no longer fail.
 struct Step {
@@ -297,6 +294,9 @@ impl State {
         check_payload(kind, data.len())?;
         let number = self.next_version(kind, &step.object_id, step.history.last);
         step.history.last = number;
+        let is_safe_deploy = deployed && step.rollout != Rollout::Immediate;
+        step.history.deployed_in = if is_safe_deploy { stamp.version } else { 0 };
+        step.history.reverted_at = None;
         step.history.versions.push(VersionRecord {
             number,
             created_at: Some(stamp.time),
@@ -391,6 +391,7 @@ impl State {
 
     fn record_decision(&self, history: &mut VersionHistory, stamp: &Stamp) {
         if self.records_version_history() {
+            history.overrule_deploy(stamp);
             let gap = self.history_gap();
             history.decided_at = Some(gap.map_or(stamp.time, |gap| later(gap, stamp.time)));
         }

@@ -27,6 +27,12 @@ pub struct RetainedName<'a> {
 }
 
 impl GeneratedValue {
+    /// Returns true if some options of the driver could have produced this data.
+    pub(crate) fn could_be(data: &[u8]) -> bool {
+        // A migration uses this function, so keep the limits of feature level 13.
+        (8..=1024).contains(&data.len()) && data.iter().all(|it| BASE64.contains(it))
+    }
+
     /// Generates a value. `fill` must supply secret random bytes.
     ///
     /// # Errors

@@ -349,6 +349,8 @@ impl World {
         {
             self.protected.entry(it.value.clone()).or_insert(self.now);
         }
+        let retained = self.state.retained(NAME).and_then(|it| it.history.as_ref());
+        assert!(retained.is_none_or(|it| it.deployed_in == 0 && it.reverted_at.is_none()));
         let stored = self.stored_values();
         for value in self.protected.keys() {
             assert!(stored.contains(value), "4: {value:?} was lost");

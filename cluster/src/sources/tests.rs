@@ -12,10 +12,10 @@ use crate::{
     access::GrantKind,
     audit::start_command,
     objects::{
-        ChangeVersions, ConfineStack, Confinement, Driver, ImportSecrets, PurgeSecret,
-        RemoveSecret, RemoveSource, Secret, SecretKeys, SecretOrigin, SecretSource, SecretSpec,
-        SetSource, SetUsePolicy, SourceGrant, StackGrant, UsePolicy, VaultSource, VersionChange,
-        command::Op, version_change::Change,
+        ChangeVersions, Cluster, ConfineStack, Confinement, Driver, ImportSecrets, OriginChange,
+        PurgeSecret, RemoveSecret, RemoveSource, Secret, SecretKeys, SecretOrigin, SecretSource,
+        SecretSpec, SetSource, SetUsePolicy, SourceGrant, StackGrant, UpdateCluster, UpdateSecret,
+        UsePolicy, VaultSource, VersionChange, command::Op, version_change::Change,
     },
     testing::*,
     version_of,
@@ -533,5 +533,70 @@ fn only_later_writes_are_accepted_from_a_store() {
                 }
             }
         }
+    }
+}
+
+#[test]
+fn an_upgrade_protects_values_that_were_generated_before_a_change_of_supplier() {
+    let first = b"0123456789abcdef".as_slice();
+    // The last file repeats the secret's second value, so it doesn't create a version.
+    for (origin, first, supplier, file, is_retained) in [
+        (Some(generated()), first, None, "typed", true),
+        (
+            Some(generated()),
+            first,
+            Some(sourced("shop/db")),
+            "stored",
+            true,
+        ),
+        (None, b"0123456789abcdef\n", None, "typed", false),
+        (Some(generated()), first, None, "second", true),
+    ] {
+        let Op::Bootstrap(mut old) = bootstrap() else {
+            unreachable!()
+        };
+        old.cluster.as_mut().unwrap().feature_level = 13;
+        let mut state = State::new(Arc::new(FlippingVault));
+        let source = set_source(&state, &["shop/"]);
+        let second = versions("s", Change::Data("second".into()));
+        for op in [
+            Op::Bootstrap(old),
+            source,
+            create("s", "db", first, origin),
+            Op::ChangeVersions(second),
+        ] {
+            run(&mut state, op).unwrap();
+        }
+        let switch = UpdateSecret {
+            secret_id: "s".into(),
+            expected_version: state.version(),
+            spec: secret("s", "db", file.as_bytes()).spec,
+            digest_key: vec![3; 32],
+            origin_change: Some(OriginChange { origin: supplier }),
+        };
+        run(&mut state, Op::UpdateSecret(switch)).unwrap();
+
+        let mut cluster = Cluster::clone(state.cluster().unwrap());
+        cluster.feature_level = 15;
+        let upgrade = UpdateCluster {
+            cluster: Some(cluster),
+            expected_version: 0,
+        };
+        run(&mut state, Op::UpdateCluster(upgrade)).unwrap();
+        state = reloaded(&state);
+        run(&mut state, remove("s")).unwrap();
+        run(&mut state, create("t", "db", b"new", Some(generated()))).unwrap();
+        assert_eq!(*state.secret_payload("t").unwrap(), b"new");
+        state = reloaded(&state);
+        run(
+            &mut state,
+            Op::ChangeVersions(versions("t", Change::Rollback(1))),
+        )
+        .unwrap();
+        assert_eq!(
+            *state.secret_payload("t").unwrap() == first,
+            is_retained,
+            "{file}"
+        );
     }
 }

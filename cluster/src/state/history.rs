@@ -8,11 +8,17 @@ use waxseal_secrets::Kind;
 use crate::{
     State,
     objects::{VersionChange, VersionHistory, VersionRecord},
-    state::feature_level::VERSION_HISTORY_LEVEL,
+    state::{feature_level::VERSION_HISTORY_LEVEL, meta::Stamp},
 };
 
 /// The version that an object is created with.
 pub(crate) const FIRST_VERSION: u64 = 1;
+
+/// The reason recorded for a version that an operator rolled back.
+pub(crate) const ROLLED_BACK: &str = "rolled back manually";
+
+/// How long a client may still be waiting for the result of its deploy.
+const DEPLOY_WAIT_SECS: i64 = 3600;
 
 /// Returns the current version of an object with this history.
 pub fn present_version(history: Option<&VersionHistory>) -> u64 {
@@ -85,6 +91,38 @@ impl VersionHistory {
         if let Some(kept) = self.versions.iter_mut().find(rejected) {
             (kept.problem, kept.accepted_at) = (String::new(), at);
         }
+    }
+
+    /// Records a deploy that doesn't create a version. If the data differs from the previous
+    /// deploy's data, the stack's file was reverted to match the current version.
+    pub(crate) fn record_deploy(&mut self, has_changed: bool, stamp: &Stamp) {
+        if has_changed && self.present != self.last {
+            self.reverted_at = Some(stamp.time);
+        }
+        // A deploy doesn't undo a manual rollback, so it has nothing to wait for.
+        if self.rolled_back_manually().is_some() {
+            self.deployed_in = 0;
+        } else if self.deployed_in != 0 {
+            self.deployed_in = stamp.version;
+        }
+    }
+
+    /// Drops the last deploy's result after an operator's decision, unless the decision rolls back
+    /// a deploy that a client may be waiting for.
+    pub(crate) fn overrule_deploy(&mut self, stamp: &Stamp) {
+        let began = self
+            .rolled_back_manually()
+            .and_then(VersionRecord::began_at);
+        if began.is_none_or(|it| stamp.time.seconds - it.seconds > DEPLOY_WAIT_SECS) {
+            self.deployed_in = 0;
+        }
+        self.reverted_at.take_if(|_| self.present == self.last);
+    }
+
+    /// Returns the last version if an operator rolled it back.
+    pub(crate) fn rolled_back_manually(&self) -> Option<&VersionRecord> {
+        self.version(self.last)
+            .filter(|it| it.problem == ROLLED_BACK)
     }
 
     /// Records that the current version is being replaced, which makes it the next rollback target

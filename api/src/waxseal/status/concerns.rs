@@ -74,7 +74,7 @@ fn invalid_value(state: &State) -> Option<String> {
     })
 }
 
-/// Neither a scheduled refresh nor `docker stack deploy` reports that its data was rolled back.
+/// Neither a scheduled refresh nor a detached deploy reports that its data was rolled back.
 fn rolled_back(state: &State) -> Option<String> {
     state.versioned().find_map(|(kind, id)| {
         let history = state.history(kind, id)?;
@@ -86,7 +86,7 @@ fn rolled_back(state: &State) -> Option<String> {
         let name = &state.payload_annotations(kind, id)?.name;
         let [decided, created] =
             [history.decided_at, last.created_at].map(|it| it.as_ref().and_then(date_time));
-        (is_supplied && decided < created).then(|| {
+        (is_supplied && decided < created && history.reverted_at.is_none()).then(|| {
             format!(
                 "run waxseal {kind} history {name}, because its latest version was rolled back \
                  after a task failed"

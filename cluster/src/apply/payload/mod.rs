@@ -19,7 +19,8 @@ use crate::{
     Change, Refusal, State, TEMPLATES_LEVEL, Wiped,
     objects::{
         Annotations, Config, CreateConfig, CreateSecret, Driver, OriginChange, Secret,
-        UpdateConfigObject, UpdateSecret, VersionHistory, names, templates::is_template,
+        UpdateConfigObject, UpdateSecret, VersionHistory, VersionRecord, names,
+        templates::is_template,
     },
     state::{
         history::FIRST_VERSION,
@@ -27,6 +28,7 @@ use crate::{
         meta::{Stamp, check_version},
     },
     validate::{labels_of, validate_payload},
+    versions::Supplied,
 };
 
 pub(super) struct Update {
@@ -120,12 +122,29 @@ impl State {
             let name = names::secret_name(&secret).to_ascii_lowercase();
             self.sources.retained.remove(&name)
         });
-        let retained_data = retained.as_ref().map(|it| self.vault.open(&it.data.sealed));
+        let mut retained_data = retained.as_ref().map(|it| self.vault.open(&it.data.sealed));
         secret.meta = stamp.created();
         secret.policy = None;
         if let Some(retained) = retained {
             (secret.policy, secret.history) = (retained.policy, retained.history);
             secret.generated_in = retained.generated_in;
+            // A version marked `is_guessed` could be a deliberately retired password, so only an
+            // operator may restore it.
+            if let Some(history) = &mut secret.history
+                && history.current().is_some_and(|it| it.is_guessed)
+            {
+                self.earlier_versions
+                    .insert(&secret.id, history.present, retained.data);
+                history.last += 1;
+                history.present = history.last;
+                history.versions.push(VersionRecord {
+                    number: history.last,
+                    created_at: Some(stamp.time),
+                    created_by: author.clone(),
+                    ..VersionRecord::default()
+                });
+                (retained_data, secret.generated_in) = (None, stamp.version);
+            }
             for (number, data) in retained.earlier {
                 self.earlier_versions.insert(&secret.id, number, data);
             }
@@ -223,7 +242,16 @@ impl State {
         check_labels(labels_of(annotations.as_ref()))?;
         check_version(op.expected_version, old.meta)?;
         let before = self.secret(id).cloned();
-        let labeled = self.edit_payload((kind, id), None, stamp, |stored, _| *stored = annotations);
+        let is_deploy = self.has_safe_secrets() && (!key.is_empty() || op.origin_change.is_some());
+        let has_changed = op.origin_change.is_some()
+            || deployment.is_some()
+                && self.compare_supplied(kind, id, &data) != Supplied::Unchanged;
+        let labeled = self.edit_payload((kind, id), None, stamp, |stored, history| {
+            *stored = annotations;
+            if let Some(history) = history.as_mut().filter(|_| is_deploy) {
+                history.record_deploy(has_changed, stamp);
+            }
+        });
         let deployed = self.deploy(deployment, (kind, id), &data, key, stamp);
         let moved = op
             .origin_change

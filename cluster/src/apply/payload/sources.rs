@@ -8,11 +8,16 @@ use crate::{
     Change, Refusal, SOURCES_LEVEL, State,
     access::GrantKind,
     apply::effect::Effect,
-    objects::{PurgeSecret, RemoveSource, SetSecretKeys, SetSource, names::secret_name},
+    objects::{
+        GeneratedValue, PurgeSecret, RemoveSource, Secret, SetSecretKeys, SetSource,
+        names::secret_name,
+    },
     state::{
         meta::{Stamp, check_version},
         secrecy::sources::Retained,
+        versions::DIGEST_SLOT,
     },
+    versions::Supplied,
 };
 
 /// Each source has its own connections and its own limit on concurrent reads.
@@ -99,6 +104,44 @@ impl State {
         Ok(erasure(erases))
     }
 
+    /// Marks the versions that may have been generated before their secret got another supplier.
+    /// Earlier feature levels didn't record this, so a version is protected when in doubt.
+    pub(in crate::apply) fn mark_formerly_generated(&mut self) -> Vec<Change> {
+        let marked: Vec<_> = self
+            .secrets()
+            .filter_map(|it| self.with_generated_marks(it))
+            .collect();
+        marked
+            .into_iter()
+            .map(|it| self.set_secret(it, None))
+            .collect()
+    }
+
+    /// Returns `None` if the secret has no version to mark.
+    fn with_generated_marks(&self, secret: &Secret) -> Option<Secret> {
+        let (kind, id) = (Kind::Secret, secret.id.as_str());
+        let has_first_origin = secret
+            .origin
+            .as_ref()
+            .is_some_and(|it| it.changed_at.is_none());
+        // A secret can't have used the driver while a value was retained under its name.
+        let is_shadowing = self.retained(secret_name(secret)).is_some();
+        if has_first_origin || secret.uses_generate() || is_shadowing || secret.history.is_none() {
+            return None;
+        }
+        let mut secret = secret.clone();
+        for record in &mut secret.history.as_mut()?.versions {
+            let data = self.version_data(kind, id, record.number)?;
+            let is_supplied = record.deployed || record.created_by.starts_with("source ");
+            record.was_generated = !is_supplied
+                && GeneratedValue::could_be(&data)
+                && self.earlier_versions.get(id, DIGEST_SLOT).is_some()
+                && self.compare_supplied(kind, id, &data) == Supplied::Changed;
+            record.is_guessed = record.was_generated;
+        }
+        secret.has_generated_values().then_some(secret)
+    }
+
     /// Removes a secret, and retains its generated values.
     pub(in crate::apply) fn remove_secret(
         &mut self,
@@ -134,8 +177,14 @@ impl State {
             history
                 .versions
                 .retain(|it| secret.is_generated_version(it.number));
-            history.versions.iter_mut().for_each(|it| it.trials.clear());
-            history.valid_from = 0;
+            for record in &mut history.versions {
+                record.trials.clear();
+                record.is_guessed &= !(secret.uses_generate() && record.number == history.present);
+                if record.is_guessed {
+                    "an old value that may not have been generated".clone_into(&mut record.problem);
+                }
+            }
+            (history.valid_from, history.deployed_in, history.reverted_at) = (0, 0, None);
             history.present = history.by_usefulness().first()?.number;
             for number in history.numbers() {
                 let data = self

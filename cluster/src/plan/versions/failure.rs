@@ -5,9 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use time::OffsetDateTime;
 use waxseal_secrets::{Kind, OnFailure};
 
-use super::{
-    ServiceView, deploy_settles_at, is_replaced, objects_of_service, trial::MAX_RESTART_WAIT,
-};
+use super::{ServiceView, is_replaced, trial::MAX_RESTART_WAIT};
 use crate::{
     State, held_version, is_final,
     objects::{
@@ -31,7 +29,7 @@ use crate::{
 };
 
 /// Prefix of the rejection reason when a version is rejected because a task failed.
-const FAILED_TASK: &str = "task ";
+pub(super) const FAILED_TASK: &str = "task ";
 
 /// How long a safe rollout can roll back, in addition to the monitoring period. After that, the
 /// previous value may have been revoked, so the service's own failure action applies.
@@ -42,7 +40,7 @@ const RESTART_LOOP_TIME: time::Duration = time::Duration::minutes(5);
 
 /// A version that is blamed because a task failed soon after receiving it.
 #[derive(Clone, Copy)]
-struct Blame<'a> {
+pub(super) struct Blame<'a> {
     action: OnFailure,
     kind: Kind,
     history: &'a VersionHistory,
@@ -217,6 +215,20 @@ pub(super) fn was_already_failing(state: &State, task: &Task, id: &str) -> bool 
             || recent_exit(task, opt_date_time(change.at.as_ref())) == Some(TaskState::Failed))
 }
 
+/// Selects the versions of safe rollouts. They are rolled back even if the task also received an
+/// unrelated change that can't be rolled back, such as a version selected after a restore.
+fn safe_changes<'a>(blamed: &BTreeMap<&'a str, Blame<'a>>) -> BTreeMap<&'a str, Blame<'a>> {
+    let mut safe = blamed.clone();
+    safe.retain(|_, it| {
+        it.held == it.history.last
+            && it
+                .history
+                .current()
+                .is_some_and(|it| it.rollout() != Rollout::Immediate)
+    });
+    safe
+}
+
 fn describe_failure(task: &Task) -> String {
     let error = match observed_state(task) {
         TaskState::Complete => "it exited with code 0, but it is meant to keep running",
@@ -228,7 +240,7 @@ fn describe_failure(task: &Task) -> String {
     )
 }
 
-fn command(changes: Vec<VersionChange>) -> Option<Op> {
+pub(super) fn command(changes: Vec<VersionChange>) -> Option<Op> {
     (!changes.is_empty()).then(|| {
         Op::ChangeVersions(ChangeVersions {
             changes,
@@ -285,13 +297,17 @@ impl<'a> ServiceView<'a> {
                 blamed.entry(other).or_insert(companion);
             }
         }
-        command(Self::rollback(&blamed).unwrap_or_else(|| {
-            let new = blamed
-                .iter()
-                .filter(|(_, blame)| !blame.history.is_rejected(blame.held));
-            new.map(|(id, blame)| blame.change(id, Change::Pause(true)))
-                .collect()
-        }))
+        let mut changes = Self::rollback(&blamed)
+            .or_else(|| Self::rollback(&safe_changes(&blamed)))
+            .unwrap_or_default();
+        for (id, blame) in &blamed {
+            if !blame.history.is_rejected(blame.held)
+                && changes.iter().all(|it| it.object_id != *id)
+            {
+                changes.push(blame.change(id, Change::Pause(true)));
+            }
+        }
+        command(changes)
     }
 
     /// Extends the blame to the versions that were created together with a blamed one, either by a
@@ -320,47 +336,8 @@ impl<'a> ServiceView<'a> {
         others.collect()
     }
 
-    /// Retries the other files of a failed deploy once a later deploy has replaced one of them. A
-    /// failure rejects all files in a deploy, even though only one may be at fault.
-    pub(super) fn retry_deployed_versions(&self, now: OffsetDateTime) -> Option<Op> {
-        let histories = || {
-            let objects = objects_of_service(self.service);
-            objects.filter_map(|(kind, id)| Some((kind, id, self.history_to_judge(kind, id)?)))
-        };
-        let is_fixed = |problem: &String| {
-            histories().any(|(.., history)| {
-                let latest = history
-                    .version(history.last)
-                    .filter(|_| history.present == history.last);
-                latest.is_some_and(|latest| latest.deployed && latest.problem.is_empty())
-                    && history.versions.iter().any(|kept| kept.problem == *problem)
-            })
-        };
-        let retried = histories().filter_map(|(kind, id, history)| {
-            let latest = history.version(history.last)?;
-            let is_overruled = opt_date_time(history.decided_at.as_ref())
-                > opt_date_time(latest.created_at.as_ref());
-            let is_due =
-                latest.deployed && latest.problem.starts_with(FAILED_TASK) && !is_overruled;
-            (is_due && is_fixed(&latest.problem)).then(|| {
-                let change = VersionChange {
-                    object_id: id.to_owned(),
-                    is_config: kind == Kind::Config,
-                    expected: history.present,
-                    change: Some(Change::Retry(history.last)),
-                    ..VersionChange::default()
-                };
-                (id, change)
-            })
-        });
-        let retried: BTreeMap<_, _> = retried.collect();
-        // The deploy may be about to replace these files too.
-        command(retried.into_values().collect())
-            .filter(|_| deploy_settles_at(self.state, self.service, now).is_none())
-    }
-
     /// Returns one blamed version per object, from the versions that `is_relevant` selects.
-    fn blamed(
+    pub(super) fn blamed(
         &self,
         is_relevant: impl Fn(&VersionHistory, u64) -> bool,
     ) -> BTreeMap<&'a str, Blame<'a>> {

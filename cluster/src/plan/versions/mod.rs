@@ -4,6 +4,7 @@
 //! whose files can't be updated in place are replaced by a service update ([`is_replaced`]).
 //! [`crate::versions`] describes the state that these decisions are based on.
 
+mod deploy;
 mod failure;
 #[cfg(test)]
 mod model;
@@ -19,10 +20,12 @@ use time::{Duration, OffsetDateTime};
 use waxseal_secrets::{Following, FollowingError, Kind};
 
 pub(super) use self::{
+    deploy::deploy_settles_at,
     failure::{caused_update, held_withdrawn_version, inherited_versions, is_excused, is_retried},
     trial::tasks_awaiting_trial,
 };
 pub use self::{
+    deploy::{reported_update_status, unverified_tasks},
     failure::{monitored_failure, pending_rejection},
     monitor::monitoring_left,
     outlook::{Outlook, is_replaced, outlook},
@@ -41,10 +44,6 @@ use crate::{
     observed_state, version_of,
     versions::{is_confirmed, order_problem, report_of},
 };
-
-/// How long tasks wait after a deploy has changed a file. The Docker CLI sends each file and each
-/// service in a separate request, and a certificate must not reach a task without its key.
-const DEPLOY_QUIET_TIME: Duration = Duration::seconds(2);
 
 /// The commands that are due, and when to plan again.
 #[derive(Debug, Default)]
@@ -84,12 +83,12 @@ pub fn plan_versions(state: &State, contacts: Contacts<'_>, now: OffsetDateTime)
             .iter()
             .find_map(ServiceView::reject_current_versions)
     });
+    let mut plan = VersionPlan::default();
     let retry = || {
         services
             .iter()
-            .find_map(|service| service.retry_deployed_versions(now))
+            .find_map(|service| service.retry_deployed_versions(now, &mut plan))
     };
-    let mut plan = VersionPlan::default();
     if let Some(change) = rejection.or_else(retry) {
         plan.ops.push(change);
         return plan;
@@ -109,23 +108,6 @@ pub(super) fn resumes_update(state: &State, service: &Service) -> bool {
     let changed = version_of(service.meta.as_ref());
     objects_of_service(service).any(|(kind, id)| version_of(state.payload_meta(kind, id)) > changed)
         || ServiceView::new(state, service).has_urgent_replacement()
-}
-
-/// Returns the end of `DEPLOY_QUIET_TIME`, if a deploy just changed one of the service's files.
-pub(super) fn deploy_settles_at(
-    state: &State,
-    service: &Service,
-    now: OffsetDateTime,
-) -> Option<OffsetDateTime> {
-    let deployed_at = objects_of_service(service).filter_map(|(kind, id)| {
-        let history = state.history(kind, id)?;
-        let current = history.version(history.present)?;
-        opt_date_time(current.created_at.as_ref()).filter(|_| current.deployed)
-    });
-    // Ignore times far in the future, which come from an incorrect clock.
-    let deployed_at = deployed_at.filter(|at| *at < after(now, DEPLOY_QUIET_TIME));
-    let until = after(deployed_at.max()?, DEPLOY_QUIET_TIME);
-    (until > now).then_some(until)
 }
 
 fn objects_of_service(service: &Service) -> impl Iterator<Item = (Kind, &str)> {

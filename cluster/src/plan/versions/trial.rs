@@ -241,7 +241,7 @@ impl<'a> ServiceView<'a> {
     }
 
     /// An update skips a global service's tasks on paused nodes.
-    fn can_replace(&self, task: &Task) -> bool {
+    pub(super) fn can_replace(&self, task: &Task) -> bool {
         let mode = self.service.spec.as_ref().and_then(|it| it.mode.as_ref());
         !matches!(mode, Some(Mode::Global(_)))
             || self

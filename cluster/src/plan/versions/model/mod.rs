@@ -19,6 +19,7 @@
 //! [`rollouts`] adds programs that take time to fail, and checks safe rollouts and invalid values.
 
 mod cluster;
+mod deploys;
 mod hosts;
 mod record;
 mod rollouts;
@@ -156,6 +157,44 @@ fn event() -> impl Strategy<Value = Event> {
         2 => Just(Event::Approve),
         5 => Just(Event::Settle),
     ]
+}
+
+#[test]
+fn a_safe_update_is_rolled_back_although_a_choice_after_a_restore_cant_be() {
+    let rules = [
+        Rules {
+            parallelism: "1",
+            ..rollouts::plain("")
+        },
+        rollouts::plain("inplace"),
+    ];
+    let mut simulation = Simulation::new(rules, 1);
+    let update = |object, safe| Event::Update {
+        object,
+        safe,
+        bad: true,
+    };
+    for event in [
+        update(1, false),
+        Event::Plan,
+        Event::Backup,
+        Event::Rollback { object: 1 },
+        Event::Settle,
+        Event::Restore,
+        Event::Approve,
+        update(0, true),
+        Event::Rollback { object: 1 },
+        Event::Host {
+            host: 0,
+            receives: false,
+            works: true,
+            reports: true,
+        },
+        Event::Settle,
+    ] {
+        simulation.run(&event);
+    }
+    assert_eq!(simulation.record("pw").current(), 1);
 }
 
 proptest! {

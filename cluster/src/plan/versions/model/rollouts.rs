@@ -31,7 +31,7 @@ use crate::{
 };
 
 #[derive(Clone, Debug)]
-enum Event {
+pub(super) enum Event {
     /// Programs fail this many seconds after they get a bad value.
     Update {
         object: usize,
@@ -47,14 +47,14 @@ enum Event {
     Wait(i64),
 }
 
-struct Simulation {
-    world: World,
+pub(super) struct Simulation {
+    pub(super) world: World,
     hosts: [Host; 3],
     rules: [Rules; 2],
     /// When each node's session started or, for a disconnected node, when it will start.
     connected_at: [OffsetDateTime; 3],
     /// How long programs survive each bad value.
-    bad: BTreeMap<String, i64>,
+    pub(super) bad: BTreeMap<String, i64>,
     /// When each task first had each bad value.
     exposed: BTreeMap<(String, String), OffsetDateTime>,
     /// The slots that have had each bad value, by value and service.
@@ -63,7 +63,7 @@ struct Simulation {
 }
 
 impl Simulation {
-    fn new(rules: [Rules; 2]) -> Simulation {
+    pub(super) fn new(rules: [Rules; 2]) -> Simulation {
         let mut world = World::new();
         let hosts = add_hosts(&mut world);
         let source = SecretSource {
@@ -119,7 +119,7 @@ impl Simulation {
         simulation
     }
 
-    fn run(&mut self, event: &Event, safe: bool) {
+    pub(super) fn run(&mut self, event: &Event, safe: bool) {
         let (now, value) = (
             self.world.now,
             format!("value {}", self.world.state.version()),
@@ -198,7 +198,7 @@ impl Simulation {
         }
     }
 
-    fn change(&mut self, change: VersionChange) {
+    pub(super) fn change(&mut self, change: VersionChange) {
         self.world.apply(Op::ChangeVersions(ChangeVersions {
             changes: vec![change],
             digest_key: vec![1; 32],
@@ -233,7 +233,13 @@ impl Simulation {
                 .filter(|(_, it)| it.state == TaskState::Running)
             {
                 self.exposed.retain(|(task, value), _| {
-                    task != id || process.files.values().any(|it| it == value)
+                    let stays = task != id || process.files.values().any(|it| it == value);
+                    // The trial was superseded before it did harm. A rollback may start another one.
+                    let key = (value.clone(), process.task.service_id.clone());
+                    if !stays && self.slots.get(&key).is_some_and(|it| it.len() == 1) {
+                        self.slots.remove(&key);
+                    }
+                    stays
                 });
                 for (value, seconds) in process
                     .files
@@ -286,7 +292,7 @@ impl Simulation {
         }
     }
 
-    fn current(&self, (kind, id): (Kind, &str)) -> String {
+    pub(super) fn current(&self, (kind, id): (Kind, &str)) -> String {
         let state = &self.world.state;
         String::from_utf8(
             state
@@ -305,7 +311,7 @@ impl Simulation {
         }
     }
 
-    fn check_delivered(&self, object: (Kind, &str)) {
+    pub(super) fn check_delivered(&self, object: (Kind, &str)) {
         for process in self.hosts.iter().flat_map(|it| it.processes.values()) {
             let task = &process.task;
             if process.state == TaskState::Running && !is_final(task) && self.may_follow(task) {
@@ -346,7 +352,7 @@ fn disturbance() -> impl Strategy<Value = Event> {
     ]
 }
 
-fn plain(mode: &'static str) -> Rules {
+pub(super) fn plain(mode: &'static str) -> Rules {
     Rules {
         mode,
         on_failure: "",
@@ -500,6 +506,27 @@ fn a_quick_correction_isnt_blamed_for_the_value_before_it() {
 }
 
 #[test]
+fn a_failure_rolls_back_a_secret_of_the_same_update_that_no_task_uses() {
+    let mut simulation = Simulation::new([plain(""), plain("pin")]);
+    simulation
+        .world
+        .apply(create_secret("spare", "spare", b"first"));
+    simulation.bad.insert("bad".into(), 1);
+    let changes = ["pw", "spare"].map(|id| VersionChange {
+        object_id: id.into(),
+        change: Some(Change::Data("bad".into())),
+        safe: true,
+        ..VersionChange::default()
+    });
+    simulation.world.apply(Op::ChangeVersions(ChangeVersions {
+        changes: changes.into(),
+        digest_key: vec![1; 32],
+    }));
+    simulation.run(&Event::Wait(30), true);
+    assert_eq!(simulation.current((Kind::Secret, "spare")), "first");
+}
+
+#[test]
 fn a_failed_trial_gives_its_replica_back_without_a_restart_policy() {
     for mode in ["", "rolling"] {
         let mut simulation = Simulation::new([plain(mode), plain("pin")]);
@@ -555,6 +582,26 @@ fn a_restart_that_waits_for_a_node_stays_the_only_trial() {
     }
     simulation.run(&Event::Wait(60), true);
     assert_eq!(simulation.slots.values().map(BTreeSet::len).max(), Some(1));
+}
+
+#[test]
+fn a_rollback_to_an_untested_version_starts_another_trial() {
+    let mut simulation = Simulation::new([plain(""), plain("")]);
+    for (object, fails_after, wait) in [(0, Some(1), 1), (0, None, 28), (1, Some(0), 240)] {
+        simulation.run(
+            &Event::Update {
+                object,
+                fails_after,
+            },
+            true,
+        );
+        simulation.run(&Event::Wait(wait), true);
+    }
+    let tasks = simulation.world.state.tasks_of_service("a");
+    let failed = tasks.filter(|it| crate::observed_state(it) == TaskState::Failed);
+    assert_eq!(failed.map(|it| it.slot).collect::<BTreeSet<_>>().len(), 1);
+    assert!(simulation.slots.values().all(|it| it.len() == 1));
+    assert_eq!(simulation.current(OBJECTS[0]), "first");
 }
 
 proptest! {

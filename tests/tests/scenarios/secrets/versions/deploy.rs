@@ -90,3 +90,78 @@ fn a_deploy_follows_changed_files_and_keeps_rotations() -> Result<()> {
         Ok(())
     })
 }
+
+/// The program fails later than the Docker CLI would wait on its own.
+const SLOW_STACK: &str = r#"
+version: "3.8"
+services:
+  web:
+    image: host
+    command: [sh, -c, "while grep -q good /run/secrets/pw; do sleep 0.1; done; sleep 7; exit 7"]
+    deploy:
+      mode: MODE
+      restart_policy: {delay: 1s}
+      labels: {waxseal.secrets: POLICY, waxseal.secrets.monitor: 15s}
+    stop_signal: KILL
+    networks: [host]
+    secrets: [pw]
+networks: {host: {external: true}}
+secrets: {pw: {file: ./pw}}
+"#;
+
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
+fn a_deploy_reports_a_safe_rollout_that_replaces_tasks() -> Result<()> {
+    safe_deploys("replicated", "rolling")
+}
+
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
+fn a_deploy_reports_a_safe_rollout_in_a_global_service() -> Result<()> {
+    safe_deploys("global", "inplace")
+}
+
+fn safe_deploys(mode: &str, policy: &str) -> Result<()> {
+    scenario("versions-wait", |scene| {
+        let node = scene.waxseal("node")?;
+        node.init(&[])?;
+        node.cli.ok_line("swarm update --secret-rollout safe")?;
+        let stack = scene.dir().join("stack.yml").display().to_string();
+        fs::write(
+            &stack,
+            SLOW_STACK.replace("MODE", mode).replace("POLICY", policy),
+        )?;
+        let deploy = [
+            "stack",
+            "deploy",
+            "--detach=false",
+            "--resolve-image=never",
+            "-c",
+            &stack,
+            "s",
+        ];
+        for data in ["good", "bad", "bad", "good", "good too"] {
+            fs::write(scene.dir().join("pw"), data)?;
+            if data == "bad" {
+                let said = node.docker.fails(&deploy)?;
+                ensure!(
+                    said.contains("s_pw was rolled back") && said.contains("exit (7)"),
+                    "{said}"
+                );
+            } else {
+                node.docker.ok(&deploy)?;
+            }
+            let status = node.cli.ok_line("status --format json")?;
+            ensure!(
+                status.contains("secret_rolled_back") == (data == "bad"),
+                "{status}"
+            );
+        }
+        let tasks = node.cli.ok_line("secret ps s_pw")?;
+        ensure!(
+            tasks.contains(" 3 ") && !tasks.contains("monitoring"),
+            "{tasks}"
+        );
+        node.docker.ok_line("swarm leave --force").map(drop)
+    })
+}

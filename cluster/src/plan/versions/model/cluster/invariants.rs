@@ -199,18 +199,19 @@ impl Simulation {
     fn is_justified(&self, task: &Task, outlook: Outlook) -> bool {
         let rules = &self.rules[task.service_id.as_str()];
         let files = &self.process(task).unwrap().files;
-        let mut lacking = files
-            .iter()
-            .map(|(id, data)| (&self.records[id.as_str()], data));
+        // The managers can't tell whether data lost in a restore matches a stored version.
+        let mut lacking = files.iter().filter_map(|(id, data)| {
+            let record = &self.records[id.as_str()];
+            (data != record.current_data() || held_version(task, id) == UNKNOWN_VERSION)
+                .then_some(record)
+        });
         match outlook {
             Outlook::Current => true,
             Outlook::Pinned => rules.mode == "pin",
             Outlook::Unable => rules.mode == "inplace" && task.node_id != "n1",
             Outlook::Paused => {
                 (rules.on_failure != "continue" || self.has_trials)
-                    && lacking.any(|(record, data)| {
-                        record.rejected.contains(&record.current()) && data != record.current_data()
-                    })
+                    && lacking.any(|record| record.rejected.contains(&record.current()))
             }
             Outlook::UpdatePaused => self
                 .world

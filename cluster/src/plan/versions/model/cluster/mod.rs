@@ -21,8 +21,8 @@ use crate::{
     held_version, is_final,
     objects::{
         Annotations, ApproveRestored, ChangeTasks, ChangeVersions, ConfigSpec, JoinTokens,
-        NodeRole, NodeState, PluginDescription, ReportTasks, RestartPolicy, SecretSpec,
-        ServiceSpec, SetSecretRollout, StateSnapshot, Task, TaskState, UpdateConfig,
+        NodeRole, NodeState, OriginChange, PluginDescription, ReportTasks, RestartPolicy,
+        SecretSpec, ServiceSpec, SetSecretRollout, StateSnapshot, Task, TaskState, UpdateConfig,
         UpdateConfigObject, UpdateSecret, VersionChange,
         command::Op,
         nodes::{PLUGIN_TYPE, PLUGIN_VERSIONS},
@@ -229,7 +229,7 @@ impl Simulation {
         value
     }
 
-    fn record(&mut self, id: &str) -> &mut Record {
+    pub(super) fn record(&mut self, id: &str) -> &mut Record {
         self.records.get_mut(id).unwrap()
     }
 
@@ -279,37 +279,7 @@ impl Simulation {
         } else {
             self.record(id).deployed.clone()
         };
-        let (annotations, data, digest_key) = (
-            stack_annotations(id),
-            file.clone().into_bytes(),
-            vec![2; 32],
-        );
-        let expected_version = version_of(self.world.state.payload_meta(kind, id));
-        let mut op = match kind {
-            Kind::Secret => Op::UpdateSecret(UpdateSecret {
-                origin_change: None,
-                secret_id: id.to_owned(),
-                spec: Some(SecretSpec {
-                    annotations,
-                    data,
-                    ..SecretSpec::default()
-                }),
-                expected_version,
-                digest_key,
-            }),
-            Kind::Config => Op::UpdateConfig(UpdateConfigObject {
-                config_id: id.to_owned(),
-                spec: Some(ConfigSpec {
-                    annotations,
-                    data,
-                    ..ConfigSpec::default()
-                }),
-                expected_version,
-                digest_key,
-            }),
-        };
-        self.world.state.prepare_deployment(&mut op).unwrap();
-        self.world.try_apply(op).expect("10: a deploy succeeds");
+        deploy_file(&mut self.world, (kind, id), &file);
         if changed {
             let version = self.world.state.current_version(kind, id);
             assert!(!self.record(id).kept.contains_key(&version), "10");
@@ -665,4 +635,40 @@ pub(super) fn add_hosts(world: &mut World) -> [Host; 3] {
             processes: BTreeMap::new(),
         }
     })
+}
+
+pub(super) fn deploy_file(world: &mut World, (kind, id): (Kind, &str), file: &str) {
+    let (annotations, data, digest_key) = (stack_annotations(id), file.into(), vec![2; 32]);
+    let expected_version = version_of(world.state.payload_meta(kind, id));
+    let mut op = match kind {
+        Kind::Secret => Op::UpdateSecret(UpdateSecret {
+            origin_change: world
+                .state
+                .secret(id)
+                .unwrap()
+                .origin
+                .as_ref()
+                .map(|_| OriginChange::default()),
+            secret_id: id.to_owned(),
+            spec: Some(SecretSpec {
+                annotations,
+                data,
+                ..SecretSpec::default()
+            }),
+            expected_version,
+            digest_key,
+        }),
+        Kind::Config => Op::UpdateConfig(UpdateConfigObject {
+            config_id: id.to_owned(),
+            spec: Some(ConfigSpec {
+                annotations,
+                data,
+                ..ConfigSpec::default()
+            }),
+            expected_version,
+            digest_key,
+        }),
+    };
+    world.state.prepare_deployment(&mut op).unwrap();
+    world.try_apply(op).expect("10: a deploy succeeds");
 }

@@ -1,0 +1,326 @@
+//! Follows the files of a `docker stack deploy`: when they start to roll out, when they are
+//! retried, and what a waiting Docker CLI sees.
+//!
+//! The CLI waits until a service's up-to-date tasks are running or its update is completed, and it
+//! fails only if the update is paused. A safe rollout is reported in those terms. The reported
+//! status isn't stored, because a paused update would keep the rollback from replacing tasks.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use time::{Duration, OffsetDateTime};
+use waxseal_secrets::Kind;
+
+use super::{
+    Outlook, ServiceView, VersionPlan,
+    failure::{FAILED_TASK, command, last_received_change},
+    monitoring_left, objects_of_service, outlook,
+};
+use crate::{
+    State, is_final,
+    objects::{
+        Service, Task, TaskState, UpdateStatus, VersionChange, VersionHistory, VersionRecord,
+        command::Op,
+        tasks::{is_job, is_wanted},
+        update_status::State as UpdateState,
+        version_change::Change,
+    },
+    observed_state,
+    plan::times::{after, earlier, opt_date_time},
+    service_name, version_of,
+    versions::{objects_of, stack_of},
+};
+
+/// How long tasks wait after a deploy has changed a file. The Docker CLI sends each file and each
+/// service in a separate request, and a certificate must not reach a task without its key.
+const DEPLOY_QUIET_TIME: Duration = Duration::seconds(2);
+
+/// A secret or config, with its history.
+type File<'a> = (Kind, &'a str, &'a VersionHistory);
+
+/// Returns the end of `DEPLOY_QUIET_TIME`, if a deploy just changed one of the service's files.
+pub(crate) fn deploy_settles_at(
+    state: &State,
+    service: &Service,
+    now: OffsetDateTime,
+) -> Option<OffsetDateTime> {
+    let histories = objects_of_service(service).filter_map(|(kind, id)| state.history(kind, id));
+    let deployed_at = histories.filter_map(|history| {
+        let created_at = history
+            .current()
+            .filter(|it| it.deployed)
+            .and_then(|it| it.created_at);
+        opt_date_time(history.reverted_at.or(created_at).as_ref())
+    });
+    // Ignore times far in the future, which come from an incorrect clock.
+    let deployed_at = deployed_at.filter(|at| *at < after(now, DEPLOY_QUIET_TIME));
+    let until = after(deployed_at.max()?, DEPLOY_QUIET_TIME);
+    (until > now).then_some(until)
+}
+
+/// Returns the status that clients see instead of the stored one, if the safe rollout of a deploy
+/// is in progress or has failed.
+pub fn reported_update_status(
+    state: &State,
+    service: &Service,
+    now: OffsetDateTime,
+) -> Option<UpdateStatus> {
+    let view = ServiceView::new(state, service);
+    let stored = service.update_status.as_ref();
+    let status = |state: UpdateState, message: String| UpdateStatus {
+        state: state.into(),
+        started_at: stored
+            .and_then(|it| it.started_at)
+            .or_else(|| service.meta?.updated_at),
+        message,
+        ..UpdateStatus::default()
+    };
+    // List every rejected file, because any of them may be at fault.
+    let failures = view
+        .deployed_files()
+        .filter_map(|it| view.deploy_failure(it));
+    let failures = failures.reduce(|all, next| format!("{all}\n{next}"));
+    if let Some(message) = failures.or_else(|| view.obstacle()) {
+        return Some(status(UpdateState::Paused, message));
+    }
+    let looks_finished = stored.is_none_or(|it| {
+        matches!(
+            it.state(),
+            UpdateState::Completed | UpdateState::RollbackCompleted
+        )
+    });
+    let is_under_way = || {
+        view.deployed_files().any(|it| view.is_undecided(it))
+            || !unverified_tasks(state, service, now).is_empty()
+    };
+    (looks_finished && is_under_way())
+        .then(|| status(UpdateState::Updating, "update in progress".to_owned()))
+}
+
+/// Returns the IDs of the tasks that haven't passed a deploy's safe rollout yet. A client must wait
+/// for these tasks.
+pub fn unverified_tasks<'a>(
+    state: &'a State,
+    service: &'a Service,
+    now: OffsetDateTime,
+) -> BTreeSet<&'a str> {
+    let view = ServiceView::new(state, service);
+
+    let mut unverified = BTreeSet::new();
+    for file in view
+        .deployed_files()
+        .filter(|it| view.deploy_failure(*it).is_none())
+    {
+        let is_undecided = view.is_undecided(file);
+        let live = state
+            .tasks_of_service(&service.id)
+            .filter(|it| is_wanted(it) && !is_final(it));
+        let pending = live.filter(|it| is_undecided || view.is_unverified(it, file, now));
+        unverified.extend(pending.map(|it| it.id.as_str()));
+    }
+    unverified
+}
+
+fn has_failed(history: &VersionHistory) -> bool {
+    history.reverted_at.is_none()
+        && (history.present != history.last || history.is_rejected(history.last))
+}
+
+impl<'a> ServiceView<'a> {
+    fn files(&self) -> impl Iterator<Item = File<'a>> {
+        objects_of_service(self.service)
+            .filter_map(|(kind, id)| Some((kind, id, self.history_to_judge(kind, id)?)))
+    }
+
+    /// Returns true if the service's latest update belongs to the deploy that last supplied a file.
+    /// A deploy updates each service once, after its files.
+    fn was_deployed_with(&self, history: &VersionHistory) -> bool {
+        history.deployed_in > self.service.previous_spec_changed
+    }
+
+    fn is_newer_than(&self, kind: Kind, id: &str) -> bool {
+        self.service.spec_changed > version_of(self.state.payload_meta(kind, id))
+    }
+
+    /// Returns the files that a deploy supplied for a safe rollout. It omits a failed file once the
+    /// service has had another update, which has its own result.
+    fn deployed_files(&self) -> impl Iterator<Item = File<'a>> {
+        let stack = stack_of(
+            self.service
+                .spec
+                .as_ref()
+                .and_then(|it| it.annotations.as_ref()),
+        );
+        self.files().filter(move |(kind, id, history)| {
+            let is_relevant = if has_failed(history) {
+                self.was_deployed_with(history) || !self.is_newer_than(*kind, id)
+            } else {
+                !is_job(self.service)
+            };
+            history.deployed_in != 0
+                && is_relevant
+                && stack_of(self.state.payload_annotations(*kind, id)) == stack
+        })
+    }
+
+    /// Explains why a deployed file was rejected, unless it is about to be retried.
+    fn deploy_failure(&self, (kind, id, history): File<'_>) -> Option<String> {
+        let mut users = self
+            .state
+            .services_using(kind, id)
+            .filter_map(|it| self.state.service(it));
+        if !has_failed(history)
+            || users.any(|it| {
+                ServiceView::new(self.state, it)
+                    .due_retries()
+                    .contains_key(id)
+            })
+        {
+            return None;
+        }
+        let name = &self.state.payload_annotations(kind, id)?.name;
+        if history.rolled_back_manually().is_some() {
+            return Some(format!(
+                "an operator rolled back the new version of {kind} {name}"
+            ));
+        }
+        let Some(last) = history.version(history.last) else {
+            return Some(format!(
+                "the new version of {kind} {name} was rolled back and pruned; change its file"
+            ));
+        };
+        // The caller may not be allowed to see other services' tasks.
+        let reason = if self.was_rejected_here(last) {
+            &last.problem
+        } else {
+            "another service's task failed with it"
+        };
+        let result = if history.present == history.last {
+            "rejected"
+        } else {
+            "rolled back"
+        };
+        Some(format!(
+            "the new version of {kind} {name} was {result} because {reason}; fix the stack and \
+             deploy again, or deliver this version anyway with `waxseal {kind} rollback {name} \
+             --to {}`",
+            last.number
+        ))
+    }
+
+    fn was_rejected_here(&self, version: &VersionRecord) -> bool {
+        version
+            .problem
+            .starts_with(&format!("{FAILED_TASK}{}.", service_name(self.service)))
+    }
+
+    /// Explains why tasks can't get a deployed file until an operator acts.
+    fn obstacle(&self) -> Option<String> {
+        // A retry is about to remove the obstacle.
+        if self.deployed_files().any(|(.., it)| has_failed(it)) {
+            return None;
+        }
+        let (kind, id, _) = self.deployed_files().find(|&(kind, id, history)| {
+            let mut tasks = self.state.tasks_of_service(&self.service.id);
+            (self.was_deployed_with(history) || self.is_undecided((kind, id, history)))
+                && tasks.any(|task| {
+                    !is_final(task)
+                        && objects_of(task).any(|it| it == (kind, id))
+                        && matches!(
+                            outlook(self.state, task, kind, id),
+                            Outlook::Paused | Outlook::Newer
+                        )
+                })
+        })?;
+        let name = &self.state.payload_annotations(kind, id)?.name;
+        Some(format!(
+            "some tasks can't get the new version of {kind} {name}; run `waxseal {kind} ps {name}` \
+             to see why"
+        ))
+    }
+
+    /// Returns true if a file is on trial, or if the leader is about to reject or retry it.
+    fn is_undecided(&self, (_, id, history): File<'_>) -> bool {
+        has_failed(history)
+            || history
+                .current()
+                .is_some_and(|it| self.is_on_trial(history, it))
+            || self
+                .blamed(|history, held| held == history.present)
+                .contains_key(id)
+    }
+
+    fn is_unverified(
+        &self,
+        task: &Task,
+        (kind, id, history): File<'_>,
+        now: OffsetDateTime,
+    ) -> bool {
+        if !objects_of(task).any(|it| it == (kind, id)) {
+            return false;
+        }
+        if observed_state(task) != TaskState::Running {
+            return last_received_change(self.state, task, id)
+                .is_some_and(|it| it.previous != history.present);
+        }
+        match outlook(self.state, task, kind, id) {
+            Outlook::Replaced => self.can_replace(task) || !outlook::is_reachable(self.state, task),
+            Outlook::InPlace | Outlook::Offline | Outlook::Waiting => true,
+            _ => monitoring_left(self.state, task, (kind, id), now)
+                .is_some_and(Duration::is_positive),
+        }
+    }
+
+    /// Retries a failed deploy's unchanged files once a later deploy replaces or reverts a rejected
+    /// file, or changes the failed task's spec. A failure rejects all files in a deploy, even
+    /// though only one of them, or none, may be at fault.
+    pub(super) fn retry_deployed_versions(
+        &self,
+        now: OffsetDateTime,
+        plan: &mut VersionPlan,
+    ) -> Option<Op> {
+        let retry = command(self.due_retries().into_values().collect())?;
+        // The deploy may be about to replace these files too.
+        let settles_at = deploy_settles_at(self.state, self.service, now);
+        plan.wake_at = earlier(plan.wake_at, settles_at);
+        settles_at.is_none().then_some(retry)
+    }
+
+    fn due_retries(&self) -> BTreeMap<&'a str, VersionChange> {
+        let is_fixed = |problem: &String| {
+            self.files().any(|(.., history)| {
+                let is_replaced =
+                    !has_failed(history) && history.current().is_some_and(|it| it.deployed);
+                (is_replaced || history.reverted_at.is_some())
+                    && history.versions.iter().any(|kept| kept.problem == *problem)
+            })
+        };
+        let retried = self.files().filter_map(|(kind, id, history)| {
+            let latest = history.version(history.last)?;
+            let is_overruled = history.reverted_at.is_some()
+                || opt_date_time(history.decided_at.as_ref())
+                    > opt_date_time(latest.created_at.as_ref());
+            let is_due =
+                latest.deployed && latest.problem.starts_with(FAILED_TASK) && !is_overruled;
+            let [spec, previous] = [&self.service.spec, &self.service.previous_spec]
+                .map(|it| it.as_ref().map(|it| &it.task));
+            let has_new_spec = || {
+                self.was_deployed_with(history)
+                    && self.is_newer_than(kind, id)
+                    && self.was_rejected_here(latest)
+                    && previous.is_some()
+                    && spec != previous
+            };
+            (is_due && (is_fixed(&latest.problem) || has_new_spec())).then(|| {
+                let change = VersionChange {
+                    object_id: id.to_owned(),
+                    is_config: kind == Kind::Config,
+                    expected: history.present,
+                    change: Some(Change::Retry(history.last)),
+                    ..VersionChange::default()
+                };
+                (id, change)
+            })
+        });
+        retried.collect()
+    }
+}
