@@ -97,7 +97,7 @@ impl VersionHistory {
     /// deploy's data, the stack's file was reverted to match the current version.
     pub(crate) fn record_deploy(&mut self, has_changed: bool, stamp: &Stamp) {
         if has_changed && self.present != self.last {
-            self.reverted_at = Some(stamp.time);
+            (self.reverted_at, self.reverted_to) = (Some(stamp.time), self.present);
         }
         // A deploy doesn't undo a manual rollback, so it has nothing to wait for.
         if self.rolled_back_manually().is_some() {
@@ -119,9 +119,14 @@ impl VersionHistory {
         self.reverted_at.take_if(|_| self.present == self.last);
     }
 
-    /// Returns the last version if an operator rolled it back.
+    /// Returns the last version, or the earlier one that a deploy has reverted to.
+    pub fn requested(&self) -> u64 {
+        self.reverted_at.map_or(self.last, |_| self.reverted_to)
+    }
+
+    /// Returns the requested version if an operator rolled it back.
     pub(crate) fn rolled_back_manually(&self) -> Option<&VersionRecord> {
-        self.version(self.last)
+        self.version(self.requested())
             .filter(|it| it.problem == ROLLED_BACK)
     }
 

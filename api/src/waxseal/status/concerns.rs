@@ -80,13 +80,14 @@ fn rolled_back(state: &State) -> Option<String> {
         let history = state.history(kind, id)?;
         let last = history
             .versions
-            .last()
+            .iter()
+            .find(|it| it.number == history.requested())
             .filter(|it| it.number != history.present && !it.problem.is_empty())?;
         let is_supplied = last.deployed || state.secret(id).is_some_and(|it| it.origin.is_some());
         let name = &state.payload_annotations(kind, id)?.name;
         let [decided, created] =
             [history.decided_at, last.created_at].map(|it| it.as_ref().and_then(date_time));
-        (is_supplied && decided < created && history.reverted_at.is_none()).then(|| {
+        (is_supplied && decided < created).then(|| {
             format!(
                 "run waxseal {kind} history {name}, because its latest version was rolled back \
                  after a task failed"

@@ -121,8 +121,7 @@ pub fn unverified_tasks<'a>(
 }
 
 fn has_failed(history: &VersionHistory) -> bool {
-    history.reverted_at.is_none()
-        && (history.present != history.last || history.is_rejected(history.last))
+    history.present != history.requested() || history.is_rejected(history.requested())
 }
 
 impl<'a> ServiceView<'a> {
@@ -183,7 +182,7 @@ impl<'a> ServiceView<'a> {
                 "an operator rolled back the new version of {kind} {name}"
             ));
         }
-        let Some(last) = history.version(history.last) else {
+        let Some(last) = history.version(history.requested()) else {
             return Some(format!(
                 "the new version of {kind} {name} was rolled back and pruned; change its file"
             ));
@@ -194,7 +193,7 @@ impl<'a> ServiceView<'a> {
         } else {
             "another service's task failed with it"
         };
-        let result = if history.present == history.last {
+        let result = if history.present == history.requested() {
             "rejected"
         } else {
             "rolled back"
@@ -288,17 +287,16 @@ impl<'a> ServiceView<'a> {
     fn due_retries(&self) -> BTreeMap<&'a str, VersionChange> {
         let is_fixed = |problem: &String| {
             self.files().any(|(.., history)| {
-                let is_replaced =
-                    !has_failed(history) && history.current().is_some_and(|it| it.deployed);
-                (is_replaced || history.reverted_at.is_some())
+                let is_replaced = history.current().is_some_and(|it| it.deployed);
+                !has_failed(history)
+                    && (is_replaced || history.reverted_at.is_some())
                     && history.versions.iter().any(|kept| kept.problem == *problem)
             })
         };
         let retried = self.files().filter_map(|(kind, id, history)| {
-            let latest = history.version(history.last)?;
-            let is_overruled = history.reverted_at.is_some()
-                || opt_date_time(history.decided_at.as_ref())
-                    > opt_date_time(latest.created_at.as_ref());
+            let latest = history.version(history.requested())?;
+            let is_overruled = opt_date_time(history.decided_at.as_ref())
+                > opt_date_time(latest.created_at.as_ref());
             let is_due =
                 latest.deployed && latest.problem.starts_with(FAILED_TASK) && !is_overruled;
             let [spec, previous] = [&self.service.spec, &self.service.previous_spec]
@@ -315,7 +313,7 @@ impl<'a> ServiceView<'a> {
                     object_id: id.to_owned(),
                     is_config: kind == Kind::Config,
                     expected: history.present,
-                    change: Some(Change::Retry(history.last)),
+                    change: Some(Change::Retry(history.requested())),
                     ..VersionChange::default()
                 };
                 (id, change)

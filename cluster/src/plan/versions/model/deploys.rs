@@ -160,6 +160,24 @@ fn a_deploy_fails_if_another_paused_rollout_holds_it_back() {
     assert!(!deploy(&mut simulation, &files));
 }
 
+#[test]
+fn a_revert_to_an_untested_version_can_fail() {
+    let mut simulation = Simulation::new([plain(""), plain("")]);
+    let mut files = start(&mut simulation);
+    for (object, data, fails_after, pause) in
+        [(0, "typo", 0, 0), (1, "bad", 11, 4), (1, "worse", 10, 15)]
+    {
+        simulation.bad.insert(data.into(), fails_after);
+        files[object] = data.into();
+        assert!(!deploy(&mut simulation, &files));
+        simulation.run(&Event::LeaderChange, false);
+        simulation.run(&Event::Wait(pause), false);
+    }
+    files = OBJECTS.map(|it| simulation.current(it));
+    assert_eq!(files[1], "bad");
+    assert!(!deploy(&mut simulation, &files));
+}
+
 proptest! {
     #![proptest_config(ProptestConfig {
         failure_persistence: None,
