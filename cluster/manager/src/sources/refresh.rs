@@ -310,6 +310,9 @@ impl Refresher {
         let secret =
             (self.core).read(|state| state.secret(id).map(|it| secret_name(it).to_owned()));
         let (secret, driver) = (secret.unwrap_or_default(), &job.group.driver);
+        if job.is_scheduled && driver != GENERATE_DRIVER {
+            tracing::debug!(%secret, %driver, "finished a scheduled refresh");
+        }
         let mut reports = self.reports.lock();
         let report = reports.entry(id.to_owned()).or_default();
         id.clone_into(&mut report.secret_id);

@@ -152,11 +152,16 @@ fn refresh_status(node: &Waxseal, secret: &str) -> Result<RefreshStatus> {
 }
 
 /// Waits for the refresh that the leader starts soon after a secret is created, so that it can't be
-/// mistaken for a refresh that the test requested.
-fn first_refreshes(node: &Waxseal) -> Result<()> {
+/// mistaken for a refresh that the test requested. A secret's status doesn't identify that refresh,
+/// because creating a second field of a reference also refreshes both fields.
+fn first_refreshes(managers: &[Waxseal]) -> Result<()> {
     eventually("every secret has been refreshed", SOON, || {
-        for origin in origins(node)?.secrets {
-            ensure!(origin.status.last_success.is_some(), "{origin:?}");
+        let logs = managers.iter().map(|node| fs::read_to_string(node.log()));
+        let logs = logs.collect::<Result<String, _>>()?;
+        for origin in origins(&managers[0])?.secrets {
+            let line = format!("finished a scheduled refresh secret={} ", origin.name);
+            let has_succeeded = origin.status.last_success.is_some();
+            ensure!(logs.contains(&line) && has_succeeded, "{origin:?}");
         }
         Ok(())
     })

@@ -51,10 +51,10 @@ fn a_hanging_program_delays_nothing_and_a_former_leader_changes_nothing() -> Res
         store.put("fast", "one")?;
         ok(&node.docker, &stack(scene, "app", &secrets)?)?;
         has_value(node, "app_slow", &store.leaks.value("one"))?;
-        first_refreshes(node)?;
+        first_refreshes(&managers.nodes)?;
         the_program_gets_only_its_request(&store)?;
         failures_keep_the_value(node, &store)?;
-        a_new_field_brings_the_others_up_to_date(node, &store)?;
+        a_new_field_brings_the_others_up_to_date(&managers, &store)?;
         a_missing_program_is_reported(node)?;
         other_work_continues(scene, node, &store)?;
         a_former_leader_changes_nothing(scene, &managers, &store)?;
@@ -65,7 +65,8 @@ fn a_hanging_program_delays_nothing_and_a_former_leader_changes_nothing() -> Res
     })
 }
 
-fn a_new_field_brings_the_others_up_to_date(node: &Waxseal, store: &Store) -> Result<()> {
+fn a_new_field_brings_the_others_up_to_date(group: &Managers, store: &Store) -> Result<()> {
+    let node = &group.nodes[group.followers()?[0]];
     for field in ["cert", "key"] {
         store.put("pair", field)?;
         ok(
@@ -74,6 +75,7 @@ fn a_new_field_brings_the_others_up_to_date(node: &Waxseal, store: &Store) -> Re
         )?;
     }
     ensure!(version(node, "cert")? == 2);
+    first_refreshes(&group.nodes)?;
     // If every run creates new values, the fields can't be read consistently.
     fs::write(store.dir.join("pair"), "fresh")?;
     let refresh = node.cli.run(&words("secret refresh key"))?;

@@ -140,7 +140,7 @@ impl Test<'_> {
         ensure!(ok(&node.docker, inspect)? == "legacy");
         rejects(&node.cli, "source rm corp", "app_")?;
         let tasks = ok(&node.docker, "stack ps -q app")?;
-        first_refreshes(node)?;
+        first_refreshes(std::slice::from_ref(node))?;
         // 1. Fields of the same path come from one read, and change together.
         self.store("two")?;
         let reads = self.vault.requests("secret/data/app/db")?.len();
