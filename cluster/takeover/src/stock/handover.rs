@@ -18,7 +18,12 @@ use zeroize::Zeroizing;
 
 use super::{
     RaftKey, RaftMember, Store,
+    error::Fault,
+    files::KEY_FILE,
+    key_file::raft_keys,
+    protobuf::fields,
     raft_key::decrypt,
+    snapshot::parse_member,
     write::{FIRST_TERM, Segment, encode_state, snapshot_file, sync_parent, write_log},
 };
 
@@ -50,6 +55,16 @@ impl FirstSnapshot {
     pub fn open(sealed: &[u8], key: Option<&UnlockKey>) -> Option<FirstSnapshot> {
         decrypt(&[storage_key(key)], sealed).ok().map(FirstSnapshot)
     }
+
+    /// Returns the member and the index that were passed to [`FirstSnapshot::new`].
+    fn origin(&self) -> Result<(RaftMember, u64), Fault> {
+        let [_crc, data] = fields(&self.0)?;
+        let [state, metadata] = fields(data.bytes()?)?;
+        let [_voters, index, _term] = fields(metadata.bytes()?)?;
+        let [_version, membership, _store] = fields(state.bytes()?)?;
+        let [own] = fields(membership.bytes()?)?;
+        Ok((parse_member(own.bytes()?)?, index.number()?))
+    }
 }
 
 fn storage_key(key: Option<&UnlockKey>) -> RaftKey {
@@ -73,13 +88,34 @@ impl Handover {
     pub fn prepare(&self, own: &RaftMember, index: u64) -> io::Result<()> {
         DirBuilder::new().mode(0o700).create(&self.0)?;
         self.create_pipe()?;
-        let mut segment = Segment::new(own, 0);
-        segment.snapshot_marker(index, FIRST_TERM);
-        // Without an entry to apply, a newer engine waits up to 20 s before it elects itself.
-        segment.empty_entry(index + 1, FIRST_TERM);
-        segment.hard_state(FIRST_TERM, index + 1);
-        write_log(&self.0.join("wal-v3"), index, &segment)?;
+        write_first_log(&self.0.join("wal-v3"), own, index, None)?;
         sync_parent(&self.0)
+    }
+
+    /// Encrypts the log for an engine that is waiting for `snapshot`, and so has stored its Raft key.
+    ///
+    /// The engine can convert the log itself, but it then closes and reopens the result. If it
+    /// starts any child process at that moment, the child still holds the file's lock, and the
+    /// manager fails to start.
+    ///
+    /// # Errors
+    /// Fails if the Raft key can't be read, or if the log can't be written.
+    pub fn encrypt_log(&self, snapshot: &FirstSnapshot, key: Option<&UnlockKey>) -> io::Result<()> {
+        let (log, pending) = (self.0.join("wal-v3-encrypted"), self.0.join("wal-pending"));
+        if fs::exists(&log)? {
+            return Ok(());
+        }
+        let key_file = self.0.with_file_name(KEY_FILE);
+        let keys = raft_keys(&Zeroizing::new(fs::read(&key_file)?), key);
+        let keys = keys.map_err(|fault| io::Error::other(fault.at(&key_file)))?;
+        let origin = snapshot.origin();
+        let (own, index) = origin.map_err(|fault| io::Error::other(fault.at(&self.0)))?;
+        if fs::exists(&pending)? {
+            fs::remove_dir_all(&pending)?;
+        }
+        write_first_log(&pending, &own, index, keys.first())?;
+        fs::rename(&pending, &log)?;
+        sync_parent(&log)
     }
 
     /// Returns true once the engine has stored the snapshot and the log, and removes the originals.
@@ -131,4 +167,22 @@ impl Handover {
         }
         Ok(path)
     }
+}
+
+/// Creates the log that follows the first snapshot. Without a key, it is unencrypted.
+fn write_first_log(
+    directory: &Path,
+    own: &RaftMember,
+    index: u64,
+    key: Option<&RaftKey>,
+) -> io::Result<()> {
+    let mut segment = Segment::new(own, 0);
+    segment.snapshot_marker(index, FIRST_TERM);
+    // Without an entry to apply, a newer engine waits up to 20 s before it elects itself.
+    match key {
+        Some(key) => segment.entry(key, 0, (index + 1, FIRST_TERM), &[])?,
+        None => segment.empty_entry(index + 1, FIRST_TERM),
+    }
+    segment.hard_state(FIRST_TERM, index + 1);
+    write_log(directory, index, &segment)
 }

@@ -12,7 +12,7 @@ use waxseal_tests::{
 };
 
 use super::{
-    check_logs, create, node_is, runs, say,
+    check_logs, create, files, node_is, runs, say,
     snapshot::Snapshot,
     stack::{self, Networking, SECRETS},
     task_reads,
@@ -84,6 +84,13 @@ pub(crate) fn short_round_trip(scene: &Scene) -> Result<()> {
         say(&swarm.daemons[0].cli, "takeover status")?;
         task_reads(&swarm, service, "e0", &[(name, data)])?;
     }
+    // An engine can fail to reopen a log that it converted. It would have preallocated 64 MB.
+    let log = files(&swarm.state_dir(0).join("raft/wal-v3-encrypted"))?;
+    let mut segments = log
+        .iter()
+        .filter(|(path, _)| path.extension().is_some_and(|it| it == "wal"));
+    let (path, bytes) = segments.next().context("the log is empty")?;
+    ensure!(bytes.len() < 1 << 20, "the engine wrote {}", path.display());
     Ok(())
 }
 
