@@ -232,12 +232,23 @@ impl Refresher {
         let (secrets, fetch, mut results) = self.core.read(|state| prepare(state, job));
         // 3. Get the values.
         let read = match &fetch {
-            Some(fetch) => self.core.stores.fetch(&self.core, fetch).await,
+            Some(fetch) => {
+                self.core
+                    .stores
+                    .fetch(&self.core, fetch, !job.is_scheduled)
+                    .await
+            }
             None => Ok(self.generate_if_due(secrets.first())),
         };
         let values = match read {
             Ok(read) => {
                 ending.changes_in = read.changes_in;
+                let password = read
+                    .values
+                    .iter()
+                    .flatten()
+                    .find(|it| it.invalidates_earlier);
+                ending.rotated_at = password.and_then(|it| Some(it.revision.as_ref()?.written_at));
                 ending.may_be_mismatched = read.may_be_mismatched;
                 read.values
             }

@@ -21,6 +21,11 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// Minimum delay when a store has announced a change. Vault rotates up to five seconds late.
 const MIN_DELAY: Duration = Duration::from_secs(1);
 
+/// How early a read can be and still see the announcement of the rotation after the expected one.
+const ANNOUNCEMENT_ERROR: Duration = Duration::from_secs(2);
+/// Delay after the first read of a static role, which may have been about to rotate.
+const FIRST_RECHECK: Duration = Duration::from_secs(10);
+
 /// What the schedule needs to know about a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Settings {
@@ -39,6 +44,8 @@ pub(super) struct Ending {
     pub(super) may_be_mismatched: bool,
     /// When the value is expected to change.
     pub(super) changes_in: Option<Duration>,
+    /// When a static role was last rotated, by the store's clock.
+    pub(super) rotated_at: Option<i64>,
 }
 
 #[derive(Default)]
@@ -57,6 +64,8 @@ struct Entry {
     failures: u32,
     /// The time when an announced change became overdue.
     overdue_since: Option<Instant>,
+    /// The time of a static role's next rotation, and its [`Ending::rotated_at`] until then.
+    next_rotation: Option<(Instant, i64)>,
 }
 
 #[derive(Default)]
@@ -83,6 +92,7 @@ impl Schedule {
                 is_outdated: false,
                 failures: 0,
                 overdue_since: None,
+                next_rotation: None,
             });
             if entry.settings != settings {
                 (entry.settings, entry.failures) = (settings, 0);
@@ -148,9 +158,24 @@ impl Schedule {
         delay = delay.mul_f64(1.0 - jitter / 5.0);
         let overdue_since = entry.overdue_since.take();
         if let Some(mut wait) = ending.changes_in {
-            if wait.is_zero() {
+            // With a rotation schedule, Vault announces the next rotation as soon as one is due,
+            // even though the password hasn't changed yet.
+            let is_late = entry.next_rotation.is_some_and(|(due, rotated_at)| {
+                ending.rotated_at == Some(rotated_at) && due <= now + ANNOUNCEMENT_ERROR
+            });
+            if let Some(rotated_at) = ending.rotated_at.filter(|_| !is_late)
+                && (entry.next_rotation.replace((now + wait, rotated_at))).is_none()
+            {
+                delay = delay.min(FIRST_RECHECK);
+            }
+            if wait.is_zero() || is_late {
                 // Ask less often if the change doesn't come.
-                wait = (now - *entry.overdue_since.insert(overdue_since.unwrap_or(now))) / 8;
+                let backoff = (now - *entry.overdue_since.insert(overdue_since.unwrap_or(now))) / 8;
+                wait = if wait.is_zero() {
+                    backoff
+                } else {
+                    wait.min(backoff)
+                };
             }
             delay = delay.min(wait.max(MIN_DELAY));
         }
@@ -168,6 +193,7 @@ mod tests {
         failed: true,
         is_unavailable: false,
         changes_in: None,
+        rotated_at: None,
     };
 
     fn groups(names: &[(&str, usize)], source_version: u64) -> BTreeMap<Group, Settings> {
@@ -239,6 +265,35 @@ mod tests {
         assert_eq!(delays(announced(4000), 1), [300]);
         let overdue = delays(announced(0), 70);
         assert_eq!((&overdue[..8], overdue[69]), (&[1; 8][..], 300));
+    }
+
+    #[test]
+    fn a_rotation_is_fetched_although_the_store_already_announces_the_next_one() {
+        for (period, lateness) in [(60, 0), (60, 4), (3600, 4), (3600, 40)] {
+            for begin in [0, 2, 30, 59] {
+                let (mut schedule, start) = (Schedule::default(), Instant::now());
+                schedule.update(groups(&[("a", 1)], 1), start);
+                let (mut known, mut outdated_secs, mut reads) = (0, 0, 0);
+                // The first read can't know about a rotation that is very late.
+                let first = 2 * period + begin + if lateness > 10 { lateness } else { 0 };
+                for second in first..5 * period {
+                    let now = start + Duration::from_secs(second);
+                    let rotated_at = ((second - lateness) / period).cast_signed();
+                    for group in start_all(&mut schedule, now) {
+                        let ending = Ending {
+                            changes_in: Some(Duration::from_secs(period - second % period)),
+                            rotated_at: Some(rotated_at),
+                            ..Ending::default()
+                        };
+                        schedule.finish(&group, ending, 0.0, now);
+                        (known, reads) = (rotated_at, reads + 1);
+                    }
+                    outdated_secs += u32::from(known != rotated_at);
+                }
+                let case = format!("{period} {lateness} {begin}: {outdated_secs} {reads}");
+                assert!(outdated_secs <= 10 && reads < 100, "{case}");
+            }
+        }
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use parking_lot::Mutex;
 use tokio::{
     sync::Semaphore,
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
 use waxseal_cluster::{
@@ -13,7 +13,7 @@ use waxseal_cluster::{
     objects::{SecretSource, StoreRevision, VaultSource},
     sources::{Comparison, Fetch, StoredValue},
 };
-use waxseal_sources::{FetchError, Login, ProgramRequest, Programs, Vault, VaultSettings};
+use waxseal_sources::{FetchError, Fields, Login, ProgramRequest, Programs, Vault, VaultSettings};
 use zeroize::Zeroizing;
 
 use super::passes::read_until_stable;
@@ -24,6 +24,10 @@ use crate::context::Core;
 pub(super) const MAX_READS: usize = 8;
 /// How long a client's first fetch may take, including the wait for other reads.
 const FIRST_FETCH_TIMEOUT: Duration = Duration::from_secs(35);
+/// How long to wait for each further Vault server when their values are compared.
+const COMPARISON_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long comparisons pause after a timeout, so that a hanging server can't delay every read.
+const COMPARISON_PAUSE: Duration = Duration::from_secs(30);
 /// How often to look for clients whose source was changed or removed.
 const CLIENT_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -64,6 +68,7 @@ struct Client {
     source: Arc<SecretSource>,
     vault: Option<Vault>,
     reads: Semaphore,
+    comparisons_resume_at: Mutex<Option<Instant>>,
 }
 
 impl Client {
@@ -82,7 +87,7 @@ impl Stores {
 
     /// Reads the value of a fetch that has one member.
     pub(crate) async fn fetch_one(&self, core: &Core, fetch: &Fetch) -> Value {
-        let Ok(read) = timeout(FIRST_FETCH_TIMEOUT, self.fetch(core, fetch)).await else {
+        let Ok(read) = timeout(FIRST_FETCH_TIMEOUT, self.fetch(core, fetch, true)).await else {
             return Err(FetchError {
                 is_unavailable: true,
                 ..error("timed out waiting for other reads from this source; try again")
@@ -92,7 +97,13 @@ impl Stores {
         value.unwrap_or_else(|| Err(error("no field was requested")))
     }
 
-    pub(super) async fn fetch(&self, core: &Core, fetch: &Fetch) -> Result<Values, FetchError> {
+    /// Reads the values of a fetch. `is_requested` is false for a scheduled refresh.
+    pub(super) async fn fetch(
+        &self,
+        core: &Core,
+        fetch: &Fetch,
+        is_requested: bool,
+    ) -> Result<Values, FetchError> {
         let client = self.client(core, &fetch.source)?;
         let _turn = client.reads.acquire().await;
         let Some(vault) = &client.vault else {
@@ -110,39 +121,50 @@ impl Stores {
             let login = (fetch.source.name.as_str(), fetch.subject.as_str());
             keys.login_token(&core.cluster_id, login, core.clock.now())
         };
-        let (mount, servers) = fetch
-            .source
-            .vault
-            .as_ref()
-            .map_or((String::new(), 1), |it| {
-                let [namespace, mount] = [&it.namespace, &it.mount].map(|it| it.trim_matches('/'));
-                (format!("{namespace}/{mount}"), it.addresses.len())
-            });
-        for attempt in 1..=servers {
-            let fields = vault.read(&fetch.reference, &fetch.subject, &sign).await?;
-            let revision = fields.revision().map(|it| StoreRevision {
+        let mount = fetch.source.vault.as_ref().map_or_else(String::new, |it| {
+            let [namespace, mount] = [&it.namespace, &it.mount].map(|it| it.trim_matches('/'));
+            format!("{namespace}/{mount}")
+        });
+        let revision_of = |fields: &Fields| {
+            fields.revision().map(|it| StoreRevision {
                 version: it.version,
                 written_at: it.written_at,
                 mount: mount.clone(),
                 ..StoreRevision::default()
-            });
-            let is_older = revision
-                .as_ref()
-                .is_some_and(|new| fetch.known.iter().any(|it| new.precedes(it)));
-            if is_older && !(fetch.accepts_older && attempt == servers) {
-                vault.avoid_server_of(&fields);
-                continue;
+            })
+        };
+        let precedes = |fields: &Fields, known: &StoreRevision| {
+            revision_of(fields).is_some_and(|it| it.precedes(known))
+        };
+        let is_older = |fields: &Fields| fetch.known.iter().any(|it| precedes(fields, it));
+        let mut newest = vault.read(&fetch.reference, &fetch.subject, &sign).await?;
+        // A lagging server can't tell that it is behind, so a user's request checks the others.
+        let is_paused = *client.comparisons_resume_at.lock() > Some(Instant::now());
+        if is_older(&newest) || is_requested && !is_paused && newest.revision().is_some() {
+            let path = (fetch.reference.as_str(), fetch.subject.as_str());
+            let others = vault.read_elsewhere(&newest, path, &sign, COMPARISON_TIMEOUT);
+            let (others, is_complete) = others.await;
+            if !is_complete {
+                *client.comparisons_resume_at.lock() = Some(Instant::now() + COMPARISON_PAUSE);
             }
-            let values = fetch.members.iter().map(|it| {
-                Ok(StoredValue {
-                    data: fields.value(&it.field)?,
-                    revision: revision.clone(),
-                    invalidates_earlier: fields.invalidates_earlier(),
-                })
-            });
-            return Ok(Values::new(values.collect(), fields.changes_in()));
+            for other in others {
+                if revision_of(&other).is_some_and(|it| precedes(&newest, &it)) {
+                    vault.prefer_server_of(&other);
+                    newest = other;
+                }
+            }
         }
-        Err(error(OLDER_VALUE))
+        if is_older(&newest) && !fetch.accepts_older {
+            return Err(error(OLDER_VALUE));
+        }
+        let values = fetch.members.iter().map(|it| {
+            Ok(StoredValue {
+                data: newest.value(&it.field)?,
+                revision: revision_of(&newest),
+                invalidates_earlier: newest.invalidates_earlier(),
+            })
+        });
+        Ok(Values::new(values.collect(), newest.changes_in()))
     }
 
     /// Runs the program once for each field. If it fails for a field that tasks use, no field
@@ -199,6 +221,7 @@ impl Stores {
             source: Arc::clone(source),
             vault: (vault.transpose()).map_err(|cause| error(&cause.to_string()))?,
             reads: Semaphore::new(MAX_READS),
+            comparisons_resume_at: Mutex::default(),
         });
         core.read(|state| {
             let mut clients = self.clients.lock();

@@ -24,6 +24,10 @@ use crate::{
 /// A child namespace that doesn't exist, for detecting servers that ignore namespaces.
 const MISSING_NAMESPACE: &str = "waxseal-namespace-check";
 
+/// Delays before a denied mount lookup is repeated. An OpenBao standby answers that request itself,
+/// and denies it until the standby has learned about a new token.
+const NEW_TOKEN_MILLIS: [u64; 2] = [100, 400];
+
 /// Signs a login token for the subject of a read.
 type Sign<'a> = &'a (dyn Fn() -> Option<Zeroizing<String>> + Sync + 'a);
 
@@ -96,6 +100,41 @@ impl Vault {
         subject: &str,
         sign: &(dyn Fn() -> Option<Zeroizing<String>> + Sync),
     ) -> Result<Fields, FetchError> {
+        self.read_from(None, reference, subject, sign).await
+    }
+
+    /// Repeats a read at each address that didn't return `known`. Failed reads are omitted, as are
+    /// reads that take longer than `limit`. Also returns true if no read was that slow.
+    pub async fn read_elsewhere(
+        &self,
+        known: &Fields,
+        (reference, subject): (&str, &str),
+        sign: &(dyn Fn() -> Option<Zeroizing<String>> + Sync),
+        limit: Duration,
+    ) -> (Vec<Fields>, bool) {
+        let (mut found, mut is_complete) = (Vec::new(), true);
+        for server in self.servers.others(known.server) {
+            let reading = self.read_from(Some(server), reference, subject, sign);
+            match tokio::time::timeout(limit, reading).await {
+                Ok(result) => found.extend(result),
+                Err(_elapsed) => is_complete = false,
+            }
+        }
+        (found, is_complete)
+    }
+
+    /// Makes later reads start with the server that returned these fields.
+    pub fn prefer_server_of(&self, fields: &Fields) {
+        self.servers.prefer(fields.server);
+    }
+
+    async fn read_from(
+        &self,
+        first: Option<usize>,
+        reference: &str,
+        subject: &str,
+        sign: Sign<'_>,
+    ) -> Result<Fields, FetchError> {
         check_path(reference).map_err(|problem| {
             FetchError::new(format!(
                 "the reference {} {problem}; use a path below the source's mount, such as shop/db",
@@ -104,11 +143,11 @@ impl Vault {
         })?;
         let reading = async {
             let was_detected = self.engine.lock().is_some();
-            match self.log_in_and_read(reference, subject, sign).await {
+            match self.log_in_and_read(first, reference, subject, sign).await {
                 // The mount may have been replaced or upgraded to KV version 2.
                 Err(error) if was_detected && !error.is_unavailable => {
                     *self.engine.lock() = None;
-                    self.log_in_and_read(reference, subject, sign).await
+                    self.log_in_and_read(first, reference, subject, sign).await
                 }
                 result => result,
             }
@@ -127,13 +166,9 @@ impl Vault {
         result
     }
 
-    /// Makes the next read start with a server that didn't return these fields.
-    pub fn avoid_server_of(&self, fields: &Fields) {
-        self.servers.avoid(fields.server);
-    }
-
     async fn log_in_and_read(
         &self,
+        first: Option<usize>,
         reference: &str,
         subject: &str,
         sign: Sign<'_>,
@@ -145,7 +180,7 @@ impl Vault {
         });
         for _attempt in 0..2 {
             let token = self.token(&session, started, sign).await?;
-            let is_invalid = match self.read_with(&token, reference).await {
+            let is_invalid = match self.read_with(&token, first, reference).await {
                 Ok(fields) => return Ok(fields),
                 Err(Failure::Other(error)) => return Err(error),
                 Err(Failure::Denied { is_invalid_token }) => is_invalid_token,
@@ -201,12 +236,18 @@ impl Vault {
             path: &self.login_path,
             namespace: &self.namespace,
             credential: Credential::Login(body.as_bytes()),
+            first: None,
         };
         let reply = self.servers.send(&request).await?;
         Token::parse(reply.status, &reply.body)
     }
 
-    async fn read_with(&self, token: &Token, reference: &str) -> Result<Fields, Failure> {
+    async fn read_with(
+        &self,
+        token: &Token,
+        first: Option<usize>,
+        reference: &str,
+    ) -> Result<Fields, Failure> {
         let known = *self.engine.lock();
         // After an upgrade, reading these references as KV version 1 would succeed with other data.
         let is_kv2_route = matches!(
@@ -230,7 +271,7 @@ impl Vault {
             }
             SecretsEngine::Database => format!("{mount}/static-creds/{reference}"),
         };
-        let reply = self.get(token, &self.namespace, &path).await?;
+        let reply = self.get(token, first, &self.namespace, &path).await?;
         let mut fields = Fields::parse(engine, reference, reply.status, &reply.body)?;
         fields.server = reply.server;
         Ok(fields)
@@ -243,7 +284,7 @@ impl Vault {
             // Vault Community Edition ignores the namespace and serves the root's data. If the
             // token is the reason that this request fails, the lookup below fails too.
             let missing = format!("{}/{MISSING_NAMESPACE}", self.namespace);
-            match self.get(token, &missing, &path).await {
+            match self.get(token, None, &missing, &path).await {
                 Ok(reply) if reply.status == 200 => {
                     return Err(Failure::Other(FetchError::new(format!(
                         "this Vault server ignores namespaces, so it would read from the root \
@@ -255,17 +296,40 @@ impl Vault {
                 Ok(_) | Err(Failure::Denied { .. }) => {}
             }
         }
-        let reply = self.get(token, &self.namespace, &path).await?;
+        let mut delays = NEW_TOKEN_MILLIS.into_iter();
+        let reply = loop {
+            match (
+                self.get(token, None, &self.namespace, &path).await,
+                delays.next(),
+            ) {
+                (
+                    Err(Failure::Denied {
+                        is_invalid_token: false,
+                    }),
+                    Some(millis),
+                ) => {
+                    tokio::time::sleep(Duration::from_millis(millis)).await;
+                }
+                (reply, _) => break reply?,
+            }
+        };
         let engine = SecretsEngine::parse(&self.mount, reply.status, &reply.body)?;
         *self.engine.lock() = Some(engine);
         Ok(engine)
     }
 
-    async fn get(&self, token: &Token, namespace: &str, path: &str) -> Result<Reply, Failure> {
+    async fn get(
+        &self,
+        token: &Token,
+        first: Option<usize>,
+        namespace: &str,
+        path: &str,
+    ) -> Result<Reply, Failure> {
         let request = Request {
             path,
             namespace,
             credential: Credential::Token(&token.header),
+            first,
         };
         let reply = self.servers.send(&request).await?;
         if reply.status == 403 {

@@ -71,6 +71,8 @@ pub(super) struct Request<'a> {
     pub(super) path: &'a str,
     pub(super) namespace: &'a str,
     pub(super) credential: Credential<'a>,
+    /// Index of the address to try first, instead of the address that worked last.
+    pub(super) first: Option<usize>,
 }
 
 pub(super) enum Credential<'a> {
@@ -118,10 +120,14 @@ impl Servers {
         })
     }
 
-    /// Makes the next request start with the address after this one.
-    pub(super) fn avoid(&self, server: usize) {
-        self.preferred
-            .store((server + 1) % self.addresses.len(), Ordering::Relaxed);
+    /// Makes later requests start with this address.
+    pub(super) fn prefer(&self, server: usize) {
+        self.preferred.store(server, Ordering::Relaxed);
+    }
+
+    /// Returns the indexes of all addresses except this one.
+    pub(super) fn others(&self, server: usize) -> impl Iterator<Item = usize> {
+        (0..self.addresses.len()).filter(move |it| *it != server)
     }
 
     /// Sends a request, and repeats it for about three seconds while the servers are catching up.
@@ -152,13 +158,16 @@ impl Servers {
     ) -> Result<Reply, FetchError> {
         let client = self.client.get_or_try_init(|| self.build_client()).await?;
         let mut untried: VecDeque<usize> = (0..self.addresses.len()).collect();
-        untried.rotate_left(self.preferred.load(Ordering::Relaxed));
+        let preferred = self.preferred.load(Ordering::Relaxed);
+        untried.rotate_left(request.first.unwrap_or(preferred));
         let mut problems = Vec::new();
         while let Some(index) = untried.pop_front() {
             let address = &self.addresses[index];
             match self.exchange(index, build(client, address, request)).await {
                 Ok(reply) => {
-                    self.preferred.store(index, Ordering::Relaxed);
+                    if request.first.is_none() && index != preferred {
+                        self.prefer(index);
+                    }
                     return Ok(reply);
                 }
                 Err(Miss::Final(error)) => return Err(error),

@@ -401,6 +401,18 @@ async fn a_server_that_is_catching_up_is_asked_again_with_the_same_token() {
 }
 
 #[tokio::test]
+async fn a_standby_gets_time_to_learn_about_a_new_token() {
+    let (mock, vault) = start(|_| ()).await;
+    let failures = Mutex::new(0..2);
+    mock.script(move |seen| {
+        let is_denied = seen.is_lookup() && failures.lock().next().is_some();
+        is_denied.then(|| rejection(403, "permission denied"))
+    });
+    read(&vault).await.unwrap();
+    assert_eq!(mock.logins(), 1);
+}
+
+#[tokio::test]
 async fn a_requested_pause_is_honored() {
     let (mock, vault) = start(|_| ()).await;
     mock.script(|_| Some(rejection(429, "quota").replacen("\r\n", "\r\nretry-after: 60\r\n", 1)));

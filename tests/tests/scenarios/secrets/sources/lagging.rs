@@ -91,6 +91,14 @@ fn a_secret_never_goes_back_to_an_older_kv_version() -> Result<()> {
         store(&behind, json!({"pw": "paired", "fax": "2"}))?;
         ok(&node.cli, "secret refresh shop_fax")?;
         has_value(&node, "shop_pw", "paired")?;
+
+        // 5. A refresh finds the newest value, although the server that responded last is behind.
+        active.unseal()?;
+        for value in ["third", "fourth", "newest"] {
+            store(&active, json!({"pw": value, "fax": "2"}))?;
+        }
+        ok(&node.cli, "secret refresh shop_pw")?;
+        has_value(&node, "shop_pw", "newest")?;
         leave(&node)
     })
 }
