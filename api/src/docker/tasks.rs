@@ -11,6 +11,7 @@ use waxseal_cluster::{
     access::Scope,
     networks::{NetworkTable, attachments_of},
     objects::{self, IpamOptions, NetworkAttachment, Task, TaskSpec, TaskState, TaskStatus},
+    observed_state,
     plan::{is_attachment, is_current, is_replaced, unverified_tasks},
     task_name,
 };
@@ -424,9 +425,16 @@ fn lookup_empty_prefix<'a, T: 'a>(mut all: impl Iterator<Item = &'a Arc<T>>) -> 
 
 fn is_up_to_date(state: &State, task: &Task) -> bool {
     let node = state.node(&task.node_id).map(AsRef::as_ref);
-    state
-        .service(&task.service_id)
-        .is_some_and(|it| is_current(it, task, node) && !is_replaced(state, it, task))
+    // The CLI waits for a global service's task on every node that has one in this list.
+    let has_left_node = task.slot == 0
+        && task.desired_state() > TaskState::Running
+        && matches!(
+            observed_state(task),
+            TaskState::Shutdown | TaskState::Orphaned
+        );
+    state.service(&task.service_id).is_some_and(|it| {
+        is_current(it, task, node) && !is_replaced(state, it, task) && !has_left_node
+    })
 }
 
 fn is_listed(task: &Task, filters: &Filters) -> bool {

@@ -18,7 +18,7 @@ pub(crate) const FIRST_VERSION: u64 = 1;
 pub(crate) const ROLLED_BACK: &str = "rolled back manually";
 
 /// How long a client may still be waiting for the result of its deploy.
-const DEPLOY_WAIT_SECS: i64 = 3600;
+pub(crate) const DEPLOY_WAIT_SECS: i64 = 3600;
 
 /// Returns the current version of an object with this history.
 pub fn present_version(history: Option<&VersionHistory>) -> u64 {

@@ -107,6 +107,9 @@ pub(super) fn plan(
     if let Some(until) = versions::deploy_settles_at(view.state, service, view.now) {
         return draft.wake(until);
     }
+    if versions::awaits_retry(view.state, service) {
+        return;
+    }
     let status = service.update_status.as_ref();
     let spec = service.spec.as_ref();
     let is_rollback = match status.map_or(State::Unknown, UpdateStatus::state) {

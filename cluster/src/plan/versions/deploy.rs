@@ -25,8 +25,13 @@ use crate::{
         version_change::Change,
     },
     observed_state,
-    plan::times::{after, earlier, opt_date_time},
-    service_name, version_of,
+    plan::{
+        is_current,
+        times::{after, earlier, opt_date_time},
+    },
+    service_name,
+    state::history::DEPLOY_WAIT_SECS,
+    task_name, version_of,
     versions::{objects_of, stack_of},
 };
 
@@ -34,27 +39,53 @@ use crate::{
 /// service in a separate request, and a certificate must not reach a task without its key.
 const DEPLOY_QUIET_TIME: Duration = Duration::seconds(2);
 
+/// How long a service waits for the deploy that changed one of its stack's files to update the
+/// service too, because the old program may not work with the new file. The Docker CLI may query a
+/// registry before each service's update.
+const SERVICE_UPDATE_TIMEOUT: Duration = Duration::MINUTE;
+
 /// A secret or config, with its history.
 type File<'a> = (Kind, &'a str, &'a VersionHistory);
 
-/// Returns the end of `DEPLOY_QUIET_TIME`, if a deploy just changed one of the service's files.
+/// Returns when the rollout may start, if a deploy just changed one of the service's files.
 pub(crate) fn deploy_settles_at(
     state: &State,
     service: &Service,
     now: OffsetDateTime,
 ) -> Option<OffsetDateTime> {
-    let histories = objects_of_service(service).filter_map(|(kind, id)| state.history(kind, id));
-    let deployed_at = histories.filter_map(|history| {
+    let updated_at = opt_date_time(service.meta.and_then(|it| it.updated_at).as_ref());
+    let ends = objects_of_service(service).filter_map(|(kind, id)| {
+        let history = state.history(kind, id)?;
         let created_at = history
             .current()
             .filter(|it| it.deployed)
             .and_then(|it| it.created_at);
-        opt_date_time(history.reverted_at.or(created_at).as_ref())
+        // Ignore times far in the future, which come from an incorrect clock.
+        let deployed_at = opt_date_time(history.reverted_at.or(created_at).as_ref())
+            .filter(|at| *at < after(now, DEPLOY_QUIET_TIME))?;
+        let wait = if updated_at < Some(deployed_at) && is_in_stack(state, service, (kind, id)) {
+            SERVICE_UPDATE_TIMEOUT
+        } else {
+            DEPLOY_QUIET_TIME
+        };
+        Some(after(deployed_at, wait))
     });
-    // Ignore times far in the future, which come from an incorrect clock.
-    let deployed_at = deployed_at.filter(|at| *at < after(now, DEPLOY_QUIET_TIME));
-    let until = after(deployed_at.max()?, DEPLOY_QUIET_TIME);
-    (until > now).then_some(until)
+    ends.max().filter(|until| *until > now)
+}
+
+/// Returns true if one of the service's files is about to be retried. An update that started first
+/// would stop more replicas than the trial allows.
+pub(crate) fn awaits_retry(state: &State, service: &Service) -> bool {
+    let view = ServiceView::new(state, service);
+    let mut files = view.files();
+    files.any(|(kind, id, history)| has_failed(history) && view.is_retry_due(kind, id))
+}
+
+/// Returns true if a service belongs to the stack that deploys a secret or config.
+fn is_in_stack(state: &State, service: &Service, (kind, id): (Kind, &str)) -> bool {
+    let spec = service.spec.as_ref();
+    stack_of(spec.and_then(|it| it.annotations.as_ref()))
+        == stack_of(state.payload_annotations(kind, id))
 }
 
 /// Returns the status that clients see instead of the stored one, if the safe rollout of a deploy
@@ -79,7 +110,7 @@ pub fn reported_update_status(
         .deployed_files()
         .filter_map(|it| view.deploy_failure(it));
     let failures = failures.reduce(|all, next| format!("{all}\n{next}"));
-    if let Some(message) = failures.or_else(|| view.obstacle()) {
+    if let Some(message) = failures.or_else(|| view.obstacle(now)) {
         return Some(status(UpdateState::Paused, message));
     }
     let looks_finished = stored.is_none_or(|it| {
@@ -89,7 +120,7 @@ pub fn reported_update_status(
         )
     });
     let is_under_way = || {
-        view.deployed_files().any(|it| view.is_undecided(it))
+        view.deployed_files().any(|it| view.is_undecided(it, now))
             || !unverified_tasks(state, service, now).is_empty()
     };
     (looks_finished && is_under_way())
@@ -110,7 +141,7 @@ pub fn unverified_tasks<'a>(
         .deployed_files()
         .filter(|it| view.deploy_failure(*it).is_none())
     {
-        let is_undecided = view.is_undecided(file);
+        let is_undecided = view.is_undecided(file, now);
         let live = state
             .tasks_of_service(&service.id)
             .filter(|it| is_wanted(it) && !is_final(it));
@@ -130,6 +161,34 @@ impl<'a> ServiceView<'a> {
             .filter_map(|(kind, id)| Some((kind, id, self.history_to_judge(kind, id)?)))
     }
 
+    /// Returns views of the services whose specs have a secret or config.
+    fn users(&self, kind: Kind, id: &str) -> Vec<ServiceView<'a>> {
+        let users: BTreeSet<_> = self.state.services_using(kind, id).collect();
+        let services = users.into_iter().filter_map(|it| self.state.service(it));
+        let users = services.filter(|it| objects_of_service(it).any(|it| it == (kind, id)));
+        users.map(|it| ServiceView::new(self.state, it)).collect()
+    }
+
+    /// Returns the files that were just deployed with this service, but that only other stacks use.
+    /// The CLI watches only its own stack's services, so they report these files.
+    fn exported_files(&self) -> impl Iterator<Item = File<'a>> {
+        let state = self.state;
+        let updated_at = self.service.meta.and_then(|it| it.updated_at);
+        let is_recent = (updated_at.zip(state.last_time()))
+            .is_some_and(|(at, now)| now.seconds - at.seconds <= DEPLOY_WAIT_SECS);
+        let is_safe = state.cluster().is_some_and(|it| it.safe_rollouts);
+        let all = (is_recent && is_safe).then(|| state.versioned());
+        all.into_iter().flatten().filter_map(move |(kind, id)| {
+            let is_own = |service| is_in_stack(state, service, (kind, id));
+            let history = state
+                .history(kind, id)
+                .filter(|it| self.was_deployed_with(it) && is_own(self.service))?;
+            let users = self.users(kind, id);
+            (!users.is_empty() && !users.iter().any(|it| is_own(it.service)))
+                .then_some((kind, id, history))
+        })
+    }
+
     /// Returns true if the service's latest update belongs to the deploy that last supplied a file.
     /// A deploy updates each service once, after its files.
     fn was_deployed_with(&self, history: &VersionHistory) -> bool {
@@ -143,13 +202,8 @@ impl<'a> ServiceView<'a> {
     /// Returns the files that a deploy supplied for a safe rollout. It omits a failed file once the
     /// service has had another update, which has its own result.
     fn deployed_files(&self) -> impl Iterator<Item = File<'a>> {
-        let stack = stack_of(
-            self.service
-                .spec
-                .as_ref()
-                .and_then(|it| it.annotations.as_ref()),
-        );
-        self.files().filter(move |(kind, id, history)| {
+        let files = self.files().chain(self.exported_files());
+        files.filter(move |(kind, id, history)| {
             let is_relevant = if has_failed(history) {
                 self.was_deployed_with(history) || !self.is_newer_than(*kind, id)
             } else {
@@ -157,23 +211,13 @@ impl<'a> ServiceView<'a> {
             };
             history.deployed_in != 0
                 && is_relevant
-                && stack_of(self.state.payload_annotations(*kind, id)) == stack
+                && is_in_stack(self.state, self.service, (*kind, id))
         })
     }
 
     /// Explains why a deployed file was rejected, unless it is about to be retried.
     fn deploy_failure(&self, (kind, id, history): File<'_>) -> Option<String> {
-        let mut users = self
-            .state
-            .services_using(kind, id)
-            .filter_map(|it| self.state.service(it));
-        if !has_failed(history)
-            || users.any(|it| {
-                ServiceView::new(self.state, it)
-                    .due_retries()
-                    .contains_key(id)
-            })
-        {
+        if !has_failed(history) || self.is_retry_due(kind, id) {
             return None;
         }
         let name = &self.state.payload_annotations(kind, id)?.name;
@@ -212,22 +256,32 @@ impl<'a> ServiceView<'a> {
             .starts_with(&format!("{FAILED_TASK}{}.", service_name(self.service)))
     }
 
+    /// Returns true if the service still has the spec of the task that failed with a version.
+    fn would_fail_again(&self, version: &VersionRecord) -> bool {
+        let mut tasks = self.state.tasks_of_service(&self.service.id);
+        tasks.any(|task| {
+            let failure = format!("{FAILED_TASK}{} ", task_name(task));
+            version.problem.starts_with(&failure) && self.has_current_spec(task)
+        })
+    }
+
     /// Explains why tasks can't get a deployed file until an operator acts.
-    fn obstacle(&self) -> Option<String> {
+    fn obstacle(&self, now: OffsetDateTime) -> Option<String> {
         // A retry is about to remove the obstacle.
         if self.deployed_files().any(|(.., it)| has_failed(it)) {
             return None;
         }
         let (kind, id, _) = self.deployed_files().find(|&(kind, id, history)| {
             let mut tasks = self.state.tasks_of_service(&self.service.id);
-            (self.was_deployed_with(history) || self.is_undecided((kind, id, history)))
+            (self.was_deployed_with(history) || self.is_undecided((kind, id, history), now))
                 && tasks.any(|task| {
                     !is_final(task)
                         && objects_of(task).any(|it| it == (kind, id))
-                        && matches!(
-                            outlook(self.state, task, kind, id),
-                            Outlook::Paused | Outlook::Newer
-                        )
+                        && match outlook(self.state, task, kind, id) {
+                            Outlook::Paused | Outlook::Newer => true,
+                            Outlook::Unable => !is_job(self.service) && self.has_current_spec(task),
+                            _ => false,
+                        }
                 })
         })?;
         let name = &self.state.payload_annotations(kind, id)?.name;
@@ -237,8 +291,24 @@ impl<'a> ServiceView<'a> {
         ))
     }
 
-    /// Returns true if a file is on trial, or if the leader is about to reject or retry it.
-    fn is_undecided(&self, (_, id, history): File<'_>) -> bool {
+    fn has_current_spec(&self, task: &Task) -> bool {
+        let node = self.state.node(&task.node_id);
+        is_current(self.service, task, node.map(|it| &**it))
+    }
+
+    /// Returns true if a file is on trial, or if the leader is about to reject or retry it. An
+    /// exported file is undecided for as long as another stack's task can still fail with it.
+    fn is_undecided(&self, file: File<'_>, now: OffsetDateTime) -> bool {
+        let (kind, id, history) = file;
+        if !objects_of_service(self.service).any(|it| it == (kind, id)) {
+            let mut users = self.users(kind, id);
+            users.retain(|it| it.history_to_judge(kind, id).is_some() && !is_job(it.service));
+            return users.iter().any(|user| {
+                let tasks = self.state.tasks_of_service(&user.service.id);
+                let mut live = tasks.filter(|it| is_wanted(it) && !is_final(it));
+                user.is_undecided(file, now) || live.any(|it| user.is_unverified(it, file, now))
+            });
+        }
         has_failed(history)
             || history
                 .current()
@@ -270,7 +340,7 @@ impl<'a> ServiceView<'a> {
     }
 
     /// Retries a failed deploy's unchanged files once a later deploy replaces or reverts a rejected
-    /// file, or changes the failed task's spec. A failure rejects all files in a deploy, even
+    /// file, or no longer has the failed task's spec. A failure rejects all files in a deploy, even
     /// though only one of them, or none, may be at fault.
     pub(super) fn retry_deployed_versions(
         &self,
@@ -282,6 +352,11 @@ impl<'a> ServiceView<'a> {
         let settles_at = deploy_settles_at(self.state, self.service, now);
         plan.wake_at = earlier(plan.wake_at, settles_at);
         settles_at.is_none().then_some(retry)
+    }
+
+    fn is_retry_due(&self, kind: Kind, id: &str) -> bool {
+        let users = self.users(kind, id);
+        users.iter().any(|it| it.due_retries().contains_key(id))
     }
 
     fn due_retries(&self) -> BTreeMap<&'a str, VersionChange> {
@@ -299,14 +374,14 @@ impl<'a> ServiceView<'a> {
                 > opt_date_time(latest.created_at.as_ref());
             let is_due =
                 latest.deployed && latest.problem.starts_with(FAILED_TASK) && !is_overruled;
-            let [spec, previous] = [&self.service.spec, &self.service.previous_spec]
-                .map(|it| it.as_ref().map(|it| &it.task));
             let has_new_spec = || {
-                self.was_deployed_with(history)
-                    && self.is_newer_than(kind, id)
-                    && self.was_rejected_here(latest)
-                    && previous.is_some()
-                    && spec != previous
+                // A rejection changes the object's version, so each deploy causes one retry at most.
+                let is_redeployed =
+                    history.deployed_in == version_of(self.state.payload_meta(kind, id));
+                let is_updated = self.was_deployed_with(history) && self.is_newer_than(kind, id)
+                    || !is_in_stack(self.state, self.service, (kind, id));
+                let repeats = |user: &ServiceView<'_>| user.would_fail_again(latest);
+                is_redeployed && is_updated && !self.users(kind, id).iter().any(repeats)
             };
             (is_due && (is_fixed(&latest.problem) || has_new_spec())).then(|| {
                 let change = VersionChange {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use time::OffsetDateTime;
 use waxseal_secrets::{Kind, OnFailure};
 
-use super::{ServiceView, is_replaced, trial::MAX_RESTART_WAIT};
+use super::{ServiceView, is_replaced, monitor::health_check_time, trial::MAX_RESTART_WAIT};
 use crate::{
     State, held_version, is_final,
     objects::{
@@ -114,7 +114,15 @@ pub(crate) fn is_retried(state: &State, service: &Service, last: &Task) -> bool 
             .and_then(|it| it.version(held_version(last, id)));
         held.is_some_and(|it| !it.problem.is_empty() && it.trials.contains(&service.id))
     });
-    has_failed(last)
+    // An engine stops an unhealthy container, whose program may then exit with 0.
+    let may_be_unhealthy = failed_trial
+        && !health_check_time(last).is_zero()
+        && objects_of(last).any(|(kind, id)| {
+            let history = state.history(kind, id);
+            let held = history.and_then(|it| it.version(held_version(last, id)));
+            held.is_some_and(|it| ServiceView::new(state, service).has_quit(last, id, it))
+        });
+    (has_failed(last) || may_be_unhealthy)
         && (failed_trial || is_replaced(state, service, last))
         && (held_withdrawn_version(state, last)
             || ServiceView::new(state, service).lacks_deployed_version(last))
@@ -415,20 +423,42 @@ impl<'a> ServiceView<'a> {
         let is_watched = self.is_on_trial(history, version)
             || self.on_failure(history, version) != OnFailure::Continue
                 && self.ended_early(task, id, version) == Some(true);
-        let restart = task.spec.as_ref().and_then(|it| it.restart.as_ref());
-        let has_quit = || {
-            exited_on_its_own(task)
-                && restart.is_none_or(|it| it.condition() == Condition::Any)
-                && !is_job(self.service)
-                && recent_exit(task, status_time(task)) != Some(TaskState::Complete)
-        };
-        let has_failed = is_watched && (has_failed(task) || has_quit());
+        let has_failed = is_watched && (has_failed(task) || self.has_quit(task, id, version));
         // An operator may have deliberately selected this version again after the failure.
         let is_overruled = status_time(task) < opt_date_time(version.accepted_at.as_ref());
         // A service's new labels don't apply to failures handled before they were set.
         let is_handled = task.desired_state() == TaskState::Remove
             || !is_wanted(task) && version_of(task.meta.as_ref()) < self.service.spec_changed;
         has_failed && !was_already_failing(self.state, task, id) && !is_overruled && !is_handled
+    }
+
+    /// Returns true if a task exited with 0 although it was expected to keep running.
+    fn has_quit(&self, task: &Task, id: &str, version: &VersionRecord) -> bool {
+        if observed_state(task) != TaskState::Complete || is_job(self.service) {
+            return false;
+        }
+        let is_safe = version.rollout() != Rollout::Immediate;
+        let restart = task.spec.as_ref().and_then(|it| it.restart.as_ref());
+        if restart.is_none_or(|it| it.condition() == Condition::Any) {
+            // Some programs run in a loop by exiting, but they rarely have a health check.
+            return recent_exit(task, status_time(task)) != Some(TaskState::Complete)
+                || is_safe && !health_check_time(task).is_zero();
+        }
+        // A task may be meant to complete. Its exit is suspicious only if the version reached a
+        // replica that was running, or if other replicas have outlasted it.
+        let is_restart = task
+            .contents
+            .as_ref()
+            .is_some_and(|it| it.predecessor_exit() == TaskState::Failed);
+        let was_running = last_received_change(self.state, task, id)
+            .is_some_and(|it| it.at.is_some() || !is_restart);
+        let began = opt_date_time(version.began_at());
+        let mut replicas = self.state.tasks_of_service(&self.service.id);
+        is_safe
+            && (was_running
+                || replicas.any(|it| {
+                    observed_state(it) == TaskState::Running && Some(created_at(it)) < began
+                }))
     }
 
     /// Returns true if the service's tasks normally exit with 0, based on the tasks that ran before

@@ -20,7 +20,7 @@ use time::{Duration, OffsetDateTime};
 use waxseal_secrets::{Following, FollowingError, Kind};
 
 pub(super) use self::{
-    deploy::deploy_settles_at,
+    deploy::{awaits_retry, deploy_settles_at},
     failure::{caused_update, held_withdrawn_version, inherited_versions, is_excused, is_retried},
     trial::tasks_awaiting_trial,
 };

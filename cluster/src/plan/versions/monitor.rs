@@ -43,6 +43,18 @@ impl HealthConfig {
     }
 }
 
+/// Returns how long a task's health check can take to fail, or zero if no check is known.
+pub(super) fn health_check_time(task: &Task) -> Duration {
+    let declared = task
+        .spec
+        .as_ref()
+        .and_then(|it| it.container.as_ref()?.healthcheck.as_ref());
+    match report_of(task).map_or(0, |it| it.health_check_millis) {
+        0 => declared.map_or(Duration::ZERO, HealthConfig::time_to_fail),
+        millis => Duration::milliseconds(millis.try_into().unwrap_or(i64::MAX)),
+    }
+}
+
 /// Returns how much longer a task is watched for a failure with its version of an object, or `None`
 /// if it isn't being watched. The time is zero if the period has ended but the managers are still
 /// waiting to hear from the task's node.
@@ -95,7 +107,9 @@ impl ServiceView<'_> {
         history: &VersionHistory,
         version: &VersionRecord,
     ) -> OnFailure {
-        if self.rules.mode == Mode::Pin || version.number <= history.valid_from {
+        // A pinned service's new tasks get the version too, so a safe rollout watches them.
+        let is_ignored = self.rules.mode == Mode::Pin && version.rollout() == Rollout::Immediate;
+        if is_ignored || version.number <= history.valid_from {
             OnFailure::Continue
         } else if self.overrides("failure-action", version) {
             self.rules.on_failure
@@ -109,14 +123,7 @@ impl ServiceView<'_> {
         if self.overrides("monitor", version) {
             return own;
         }
-        let declared = task
-            .spec
-            .as_ref()
-            .and_then(|it| it.container.as_ref()?.healthcheck.as_ref());
-        let health = match report_of(task).map_or(0, |it| it.health_check_millis) {
-            0 => declared.map_or(Duration::ZERO, HealthConfig::time_to_fail),
-            millis => Duration::milliseconds(millis.try_into().unwrap_or(i64::MAX)),
-        };
+        let health = health_check_time(task);
         // An engine reports an unhealthy container only after it has stopped the container.
         let stopping = if health.is_zero() {
             health

@@ -24,7 +24,7 @@ use crate::{
     observed_state,
     plan::{
         orchestrator::tasks_awaiting_restart,
-        task::created_at,
+        task::{created_at, status_time},
         times::{after, earlier, opt_date_time},
     },
     versions::{held_version, objects_of, wanted_version},
@@ -58,7 +58,7 @@ pub type Contacts<'a> = &'a dyn Fn(&str) -> Option<Contact>;
 /// One service's trial of an object's current version.
 struct Trial<'a> {
     version: &'a VersionRecord,
-    /// The tasks that have the version, are getting it, restart with it, or have failed with it.
+    /// The tasks that have the version, are getting it, restart with it, or have exited with it.
     trying: Vec<&'a Task>,
     /// The tasks that get the version now, in order to try it.
     chosen: Vec<&'a Task>,
@@ -178,9 +178,12 @@ impl<'a> ServiceView<'a> {
             let is_ordered = wanted_version(task, id) == version.number;
             let has_version = held_version(task, id) == version.number;
             if is_final(task) || !is_wanted(task) {
-                trying.extend(
-                    (has_version && self.has_failed_with(task, (kind, id))).then_some(task),
-                );
+                // An exit with 0 doesn't prove that the version works, so no other replica may take
+                // over the trial.
+                let has_exited = observed_state(task) == TaskState::Complete
+                    && status_time(task) >= began
+                    || self.has_failed_with(task, (kind, id));
+                trying.extend((has_version && has_exited).then_some(task));
             } else if observed_state(task) < TaskState::Assigned {
                 // A task that had no node before the rollout may never start. A newer one may only
                 // be waiting for the nodes to reconnect to a new leader.
@@ -226,17 +229,27 @@ impl<'a> ServiceView<'a> {
     }
 
     /// Returns the failed tasks whose replacements will soon start with another version of an
-    /// object.
+    /// object, or will retry the same version.
     fn restarting(&self, (kind, id): (Kind, &str)) -> Vec<&'a Task> {
         if !objects_of_service(self.service).any(|it| it == (kind, id)) {
             return Vec::new();
         }
         let mut tasks = tasks_awaiting_restart(self.state, self.service, MAX_RESTART_WAIT);
+        let current = self
+            .state
+            .history(kind, id)
+            .and_then(VersionHistory::current);
+        let retried_at = opt_date_time(current.and_then(|it| it.accepted_at.as_ref()));
         tasks.retain(|it| {
             held_version(it, id) != self.state.current_version(kind, id)
+                || status_time(it) < retried_at
                 || was_already_failing(self.state, it, id)
         });
-        tasks.retain(|it| observed_state(it) != TaskState::Complete || self.holds_rejected(it));
+        tasks.retain(|it| {
+            observed_state(it) != TaskState::Complete
+                || self.holds_rejected(it)
+                || status_time(it) < retried_at
+        });
         tasks
     }
 
@@ -277,9 +290,12 @@ impl<'a> ServiceView<'a> {
             return Verdict::Passed;
         };
         // Tasks that run to completion may all exit before the monitoring period ends.
+        let has = |state| trying.iter().any(|it| observed_state(it) == state);
         if chosen.is_empty()
             && waiting.is_empty()
-            && (trying.is_empty() || self.tasks_complete(version))
+            && (trying.is_empty()
+                || has(TaskState::Complete)
+                || !has(TaskState::Running) && self.tasks_complete(version))
         {
             return Verdict::Passed;
         }

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use proptest::prelude::*;
 
 use super::{
-    OBJECTS, SERVICES,
+    OBJECTS, Rules, SERVICES,
     cluster::deploy_file,
     rollouts::{Event, Simulation, plain},
     rules,
@@ -19,7 +19,7 @@ use crate::{
     },
     observed_state,
     plan::{is_replaced, reported_update_status, testing::container, unverified_tasks},
-    versions::STACK_LABEL,
+    versions::{STACK_LABEL, wanted_version},
 };
 
 #[derive(Clone, Copy, Debug)]
@@ -92,9 +92,17 @@ fn start(simulation: &mut Simulation) -> [String; 2] {
     files
 }
 
+/// Changes files in place where that is possible, and replaces the other tasks.
+fn signaled() -> Rules {
+    Rules {
+        signal: "HUP",
+        ..plain("")
+    }
+}
+
 /// Starts a deploy whose secret is good and whose config is bad.
 fn failing_deploy() -> (Simulation, [String; 2]) {
-    let mut simulation = Simulation::new([plain("inplace"), plain("")]);
+    let mut simulation = Simulation::new([signaled(), plain("")]);
     start(&mut simulation);
     simulation.bad.insert("bad".into(), 15);
     let files = ["good".into(), "bad".into()];
@@ -146,7 +154,7 @@ fn removing_the_bad_file_delivers_the_good_one() {
 
 #[test]
 fn a_deploy_fails_if_another_paused_rollout_holds_it_back() {
-    let mut simulation = Simulation::new([plain("inplace"), plain("")]);
+    let mut simulation = Simulation::new([signaled(), plain("")]);
     let mut files = start(&mut simulation);
     for change in [Change::Data("manual".into()), Change::Pause(true)] {
         simulation.change(VersionChange {
@@ -178,6 +186,120 @@ fn a_revert_to_an_untested_version_can_fail() {
     assert!(!deploy(&mut simulation, &files));
 }
 
+#[test]
+fn a_deploy_fails_if_a_task_can_neither_get_its_file_nor_be_replaced() {
+    let mut simulation = Simulation::new([plain("inplace"), plain("")]);
+    let mut files = start(&mut simulation);
+    files[0] = "good".into();
+    assert!(!deploy(&mut simulation, &files));
+    send(&mut simulation, &files, |spec| {
+        container(spec).args = vec!["new".into()];
+    });
+    assert_eq!(SERVICES.map(|it| converges(&mut simulation, it)), [true; 2]);
+}
+
+#[test]
+fn deploying_a_bad_file_again_with_a_new_spec_risks_only_one_replica() {
+    for rules in [plain(""), signaled()] {
+        // Programs exit with 0 if their time to fail is a multiple of three.
+        for (pause, fails_after) in [(0, 1), (2, 1), (4, 1), (8, 1), (0, 3), (2, 3)] {
+            let mut simulation = Simulation::new([rules.clone(), rules.clone()]);
+            start(&mut simulation);
+            simulation.bad.insert("bad".into(), fails_after);
+            for _ in 0..3 {
+                send(&mut simulation, &["first".into(), "bad".into()], |spec| {
+                    container(spec).args.push("again".into());
+                });
+                // The two plans run concurrently, so the update can get ahead of the retry.
+                let planned = simulation.world.plan();
+                simulation.world.carry_out(planned);
+                let planned = simulation.world.plan();
+                simulation.world.carry_out(planned);
+                assert!(!converges(&mut simulation, "a"));
+                let slots = std::mem::take(&mut simulation.slots);
+                assert!(slots.values().all(|it| it.len() == 1), "{pause}: {slots:?}");
+                simulation.run(&Event::Wait(pause), false);
+            }
+        }
+    }
+}
+
+#[test]
+fn a_pinned_services_new_task_rolls_a_bad_file_back() {
+    let mut simulation = Simulation::new([plain("pin"), plain("pin")]);
+    start(&mut simulation);
+    simulation.bad.insert("bad".into(), 1);
+    send(&mut simulation, &["first".into(), "bad".into()], |spec| {
+        container(spec).args = vec!["new".into()];
+    });
+    assert!(!converges(&mut simulation, "a"));
+    simulation.run(&Event::Wait(60), false);
+    assert_eq!(simulation.current(OBJECTS[1]), "first");
+    assert_eq!(SERVICES.map(|it| simulation.world.running(it)), [3, 3]);
+}
+
+#[test]
+fn a_slow_deploy_doesnt_give_the_new_file_to_the_old_program() {
+    for (delay, is_held) in [(50, true), (70, false)] {
+        let mut simulation = Simulation::new([plain(""), signaled()]);
+        start(&mut simulation);
+        deploy_file(&mut simulation.world, OBJECTS[1], "new");
+        simulation.run(&Event::Wait(delay), false);
+        let tasks = simulation.world.state.tasks();
+        let newest = tasks.map(|it| wanted_version(it, "conf")).max();
+        assert_eq!(newest == Some(1), is_held);
+        assert!(deploy(&mut simulation, &["first".into(), "new".into()]));
+        simulation.check_delivered(OBJECTS[1]);
+    }
+}
+
+#[test]
+fn a_file_is_retried_after_the_failed_spec_was_rolled_back() {
+    let mut simulation = Simulation::new([plain(""), plain("")]);
+    start(&mut simulation);
+    let files = ["first".into(), "good".into()];
+    // The new command is at fault, which only makes the file look bad.
+    simulation.bad.insert("good".into(), 1);
+    send(&mut simulation, &files, |spec| {
+        container(spec).args = vec!["broken".into()];
+    });
+    assert!(!converges(&mut simulation, "a"));
+    simulation.bad.clear();
+    for name in SERVICES {
+        simulation.world.apply(Op::UpdateService(UpdateService {
+            service_id: name.into(),
+            rollback: true,
+            ..UpdateService::default()
+        }));
+    }
+    simulation.run(&Event::Wait(60), false);
+    assert_eq!(simulation.current(OBJECTS[1]), "first");
+    assert!(deploy(&mut simulation, &files));
+    assert_eq!(simulation.current(OBJECTS[1]), "good");
+}
+
+#[test]
+fn a_deploy_reports_a_file_that_only_another_stack_uses() {
+    let mut simulation = Simulation::new([plain(""), plain("")]);
+    start(&mut simulation);
+    let world = &mut simulation.world;
+    world.change_service("a", |spec| container(spec).configs.clear());
+    world.change_service("b", |spec| {
+        spec.annotations.as_mut().unwrap().labels.clear();
+    });
+    simulation.run(&Event::Wait(60), false);
+    simulation.bad.insert("bad".into(), 15);
+    for file in ["bad", "bad", "first", "good"] {
+        deploy_file(&mut simulation.world, OBJECTS[1], file);
+        simulation.world.change_service("a", |_| ());
+        assert_eq!(converges(&mut simulation, "a"), file != "bad", "{file}");
+    }
+    let current = simulation.world.state.current_version(OBJECTS[1].0, "conf");
+    let tasks = simulation.world.wanted("b");
+    assert!(tasks.iter().all(|it| wanted_version(it, "conf") == current));
+    assert_eq!(simulation.current(OBJECTS[1]), "good");
+}
+
 proptest! {
     #![proptest_config(ProptestConfig {
         failure_persistence: None,
@@ -193,7 +315,13 @@ proptest! {
         if rules[0].mode == "pin" {
             rules[0].mode = "";
         }
-        rules.iter_mut().for_each(|it| it.on_failure = "");
+        for rules in &mut rules {
+            rules.on_failure = "";
+            // Two of the nodes can't change files, which fails every deploy under this policy.
+            if rules.mode == "inplace" {
+                (rules.mode, rules.signal) = ("", "HUP");
+            }
+        }
         let mut simulation = Simulation::new(rules);
         let mut files = start(&mut simulation);
         for (round, (edits, pause)) in deploys.into_iter().enumerate() {

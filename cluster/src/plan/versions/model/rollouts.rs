@@ -58,7 +58,7 @@ pub(super) struct Simulation {
     /// When each task first had each bad value.
     exposed: BTreeMap<(String, String), OffsetDateTime>,
     /// The slots that have had each bad value, by value and service.
-    slots: BTreeMap<(String, String), BTreeSet<u64>>,
+    pub(super) slots: BTreeMap<(String, String), BTreeSet<u64>>,
     password: String,
 }
 
@@ -256,9 +256,7 @@ impl Simulation {
                         .or_insert(now);
                     if (now - since).whole_seconds() >= *seconds {
                         // Some programs exit with 0 when they give up.
-                        let is_one_off =
-                            self.rules[usize::from(process.task.service_id == "b")].is_one_off;
-                        process.state = if seconds % 3 == 0 && !is_one_off {
+                        process.state = if seconds % 3 == 0 {
                             TaskState::Complete
                         } else {
                             TaskState::Failed
@@ -456,12 +454,15 @@ fn a_restart_loop_that_began_earlier_doesnt_reject_a_version() {
                 .get_or_insert_default()
                 .constraints = vec!["node.id==n1".into()];
             container(spec).args = vec!["moved".into()];
+            // With a health check, an exit with 0 can mean that the task was unhealthy.
+            let is_loop = exit == TaskState::Complete;
+            container(spec).healthcheck.take_if(|_| is_loop);
         });
         simulation.run(&Event::Wait(30), true);
         for round in 0..=later_exits {
             let processes = simulation.hosts[0].processes.values_mut();
             processes
-                .filter(|it| it.state == TaskState::Running)
+                .filter(|it| it.state == TaskState::Running && it.task.service_id == "a")
                 .for_each(|it| it.state = exit);
             simulation.run(&Event::Wait(10), true);
             if round == 0 {
@@ -559,6 +560,82 @@ fn a_failed_trial_gives_its_replica_back_without_a_restart_policy() {
                     .contains("rolled back")
         );
     }
+}
+
+#[test]
+fn programs_that_exit_with_0_never_lose_a_second_replica() {
+    for mode in ["", "rolling"] {
+        for (is_one_off, has_check) in [(false, false), (false, true), (true, false), (true, true)]
+        {
+            let rules = Rules {
+                is_one_off,
+                ..plain(mode)
+            };
+            let mut simulation = Simulation::new([rules, plain("pin")]);
+            simulation.world.change_service("a", |spec| {
+                container(spec).healthcheck.take_if(|_| !has_check);
+            });
+            simulation.run(&Event::Wait(60), true);
+            // Someone stops all containers, which makes exits with 0 look normal.
+            let all = simulation.hosts.iter_mut();
+            for process in all.flat_map(|it| it.processes.values_mut()) {
+                if process.state == TaskState::Running && !is_one_off {
+                    process.state = TaskState::Complete;
+                }
+            }
+            let update = Event::Update {
+                object: 0,
+                fails_after: Some(3),
+            };
+            for event in [Event::Wait(30), update, Event::Wait(120)] {
+                simulation.run(&event, true);
+            }
+            let case = format!("{mode:?} {is_one_off} {has_check}");
+            let mut slots = simulation.slots.iter().filter(|(it, _)| it.1 == "a");
+            assert_eq!(slots.next().unwrap().1.len(), 1, "1: {case}");
+            let running = simulation.world.running("a");
+            assert!(running >= 2 + usize::from(has_check), "{case}");
+            let history = simulation.world.state.history(Kind::Secret, "pw").unwrap();
+            if is_one_off || has_check {
+                assert_eq!(history.present, 1, "2: {case}");
+            } else {
+                assert!(!history.current().unwrap().trials.is_empty(), "4: {case}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_one_off_task_that_a_deploy_starts_again_may_complete() {
+    let one_off = Rules {
+        is_one_off: true,
+        ..plain("")
+    };
+    let mut simulation = Simulation::new([one_off, plain("")]);
+    let complete = |simulation: &mut Simulation| {
+        let all = simulation.hosts.iter_mut();
+        for process in all.flat_map(|it| it.processes.values_mut()) {
+            if process.state == TaskState::Running && process.task.service_id == "a" {
+                process.state = TaskState::Complete;
+            }
+        }
+        simulation.run(&Event::Wait(3), true);
+    };
+    complete(&mut simulation);
+    let update = Event::Update {
+        object: 0,
+        fails_after: None,
+    };
+    simulation.run(&update, true);
+    let rerun = |spec: &mut ServiceSpec| container(spec).args = vec!["again".into()];
+    simulation.world.change_service("a", rerun);
+    for _ in 0..40 {
+        complete(&mut simulation);
+    }
+    let history = simulation.world.state.history(Kind::Secret, "pw").unwrap();
+    assert_eq!((history.present, history.is_rejected(2)), (2, false));
+    assert_eq!(simulation.world.running("a"), 0);
+    simulation.check_delivered(OBJECTS[0]);
 }
 
 #[test]

@@ -125,6 +125,9 @@ fn safe_deploys(mode: &str, policy: &str) -> Result<()> {
     scenario("versions-wait", |scene| {
         let node = scene.waxseal("node")?;
         node.init(&[])?;
+        let worker = scene.waxseal("worker")?;
+        worker.join(&node.worker_token()?, &node.remote())?;
+        let worker_id = worker.docker.ok_line("info --format {{.Swarm.NodeID}}")?;
         node.cli.ok_line("swarm update --secret-rollout safe")?;
         let stack = scene.dir().join("stack.yml").display().to_string();
         fs::write(
@@ -151,6 +154,9 @@ fn safe_deploys(mode: &str, policy: &str) -> Result<()> {
             } else {
                 node.docker.ok(&deploy)?;
             }
+            // A global service's stopped task must not make later deploys wait for its node.
+            let drain = format!("node update --availability drain {worker_id}");
+            node.docker.ok_line(&drain)?;
             let status = node.cli.ok_line("status --format json")?;
             ensure!(
                 status.contains("secret_rolled_back") == (data == "bad"),
@@ -162,6 +168,7 @@ fn safe_deploys(mode: &str, policy: &str) -> Result<()> {
             tasks.contains(" 3 ") && !tasks.contains("monitoring"),
             "{tasks}"
         );
+        worker.docker.ok_line("swarm leave")?;
         node.docker.ok_line("swarm leave --force").map(drop)
     })
 }
