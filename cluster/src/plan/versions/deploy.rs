@@ -31,7 +31,7 @@ use crate::{
     },
     service_name,
     state::history::DEPLOY_WAIT_SECS,
-    task_name, version_of,
+    version_of,
     versions::{objects_of, stack_of},
 };
 
@@ -39,9 +39,9 @@ use crate::{
 /// service in a separate request, and a certificate must not reach a task without its key.
 const DEPLOY_QUIET_TIME: Duration = Duration::seconds(2);
 
-/// How long a service waits for the deploy that changed one of its stack's files to update the
-/// service too, because the old program may not work with the new file. The Docker CLI may query a
-/// registry before each service's update.
+/// After a deploy changes a file, how long to wait for the same deploy to update the service. The
+/// old program may not work with the new file. The Docker CLI may query a registry before each
+/// service's update.
 const SERVICE_UPDATE_TIMEOUT: Duration = Duration::MINUTE;
 
 /// A secret or config, with its history.
@@ -78,7 +78,7 @@ pub(crate) fn deploy_settles_at(
 pub(crate) fn awaits_retry(state: &State, service: &Service) -> bool {
     let view = ServiceView::new(state, service);
     let mut files = view.files();
-    files.any(|(kind, id, history)| has_failed(history) && view.is_retry_due(kind, id))
+    files.any(|file| view.is_retry_due(file))
 }
 
 /// Returns true if a service belongs to the stack that deploys a secret or config.
@@ -155,6 +155,14 @@ fn has_failed(history: &VersionHistory) -> bool {
     history.present != history.requested() || history.is_rejected(history.requested())
 }
 
+/// Returns the deployed version if a task failure rejected it and no operator has acted since.
+fn retriable_version(history: &VersionHistory) -> Option<&VersionRecord> {
+    let latest = history.version(history.requested())?;
+    let is_overruled =
+        opt_date_time(history.decided_at.as_ref()) > opt_date_time(latest.created_at.as_ref());
+    (latest.deployed && latest.problem.starts_with(FAILED_TASK) && !is_overruled).then_some(latest)
+}
+
 impl<'a> ServiceView<'a> {
     fn files(&self) -> impl Iterator<Item = File<'a>> {
         objects_of_service(self.service)
@@ -217,7 +225,7 @@ impl<'a> ServiceView<'a> {
 
     /// Explains why a deployed file was rejected, unless it is about to be retried.
     fn deploy_failure(&self, (kind, id, history): File<'_>) -> Option<String> {
-        if !has_failed(history) || self.is_retry_due(kind, id) {
+        if !has_failed(history) || self.is_retry_due((kind, id, history)) {
             return None;
         }
         let name = &self.state.payload_annotations(kind, id)?.name;
@@ -256,13 +264,20 @@ impl<'a> ServiceView<'a> {
             .starts_with(&format!("{FAILED_TASK}{}.", service_name(self.service)))
     }
 
-    /// Returns true if the service still has the spec of the task that failed with a version.
-    fn would_fail_again(&self, version: &VersionRecord) -> bool {
-        let mut tasks = self.state.tasks_of_service(&self.service.id);
-        tasks.any(|task| {
-            let failure = format!("{FAILED_TASK}{} ", task_name(task));
-            version.problem.starts_with(&failure) && self.has_current_spec(task)
-        })
+    /// Returns true if the service that failed with a version no longer uses the file, or has a new
+    /// spec. In the file's own stack, the latest deploy must have updated that service first.
+    fn is_failed_service_changed(&self, (kind, id): (Kind, &str), version: &VersionRecord) -> bool {
+        let task = version.problem.strip_prefix(FAILED_TASK);
+        let name = task.and_then(|it| it.split('.').next());
+        let service = name.and_then(|it| self.state.service_names.get(it));
+        let Some(service) = service.filter(|it| objects_of_service(it).any(|it| it == (kind, id)))
+        else {
+            return true;
+        };
+        let view = ServiceView::new(self.state, service);
+        let mut tasks = self.state.tasks_of_service(&service.id);
+        (view.is_newer_than(kind, id) || !is_in_stack(self.state, service, (kind, id)))
+            && !tasks.any(|it| version.problem.contains(&it.id) && view.has_current_spec(it))
     }
 
     /// Explains why tasks can't get a deployed file until an operator acts.
@@ -339,9 +354,9 @@ impl<'a> ServiceView<'a> {
         }
     }
 
-    /// Retries a failed deploy's unchanged files once a later deploy replaces or reverts a rejected
-    /// file, or no longer has the failed task's spec. A failure rejects all files in a deploy, even
-    /// though only one of them, or none, may be at fault.
+    /// Retries a failed deploy's unchanged files after a later deploy replaces or reverts a
+    /// rejected file, or changes the spec that the failed task used. A failure rejects every file
+    /// in the deploy, even though the cause may be a single file or the spec.
     pub(super) fn retry_deployed_versions(
         &self,
         now: OffsetDateTime,
@@ -354,9 +369,9 @@ impl<'a> ServiceView<'a> {
         settles_at.is_none().then_some(retry)
     }
 
-    fn is_retry_due(&self, kind: Kind, id: &str) -> bool {
-        let users = self.users(kind, id);
-        users.iter().any(|it| it.due_retries().contains_key(id))
+    fn is_retry_due(&self, (kind, id, history): File<'_>) -> bool {
+        let is_due = |user: &ServiceView<'_>| user.due_retries().contains_key(id);
+        retriable_version(history).is_some() && self.users(kind, id).iter().any(is_due)
     }
 
     fn due_retries(&self) -> BTreeMap<&'a str, VersionChange> {
@@ -369,21 +384,16 @@ impl<'a> ServiceView<'a> {
             })
         };
         let retried = self.files().filter_map(|(kind, id, history)| {
-            let latest = history.version(history.requested())?;
-            let is_overruled = opt_date_time(history.decided_at.as_ref())
-                > opt_date_time(latest.created_at.as_ref());
-            let is_due =
-                latest.deployed && latest.problem.starts_with(FAILED_TASK) && !is_overruled;
+            let latest = retriable_version(history)?;
             let has_new_spec = || {
                 // A rejection changes the object's version, so each deploy causes one retry at most.
                 let is_redeployed =
                     history.deployed_in == version_of(self.state.payload_meta(kind, id));
                 let is_updated = self.was_deployed_with(history) && self.is_newer_than(kind, id)
                     || !is_in_stack(self.state, self.service, (kind, id));
-                let repeats = |user: &ServiceView<'_>| user.would_fail_again(latest);
-                is_redeployed && is_updated && !self.users(kind, id).iter().any(repeats)
+                is_redeployed && is_updated && self.is_failed_service_changed((kind, id), latest)
             };
-            (is_due && (is_fixed(&latest.problem) || has_new_spec())).then(|| {
+            (is_fixed(&latest.problem) || has_new_spec()).then(|| {
                 let change = VersionChange {
                     object_id: id.to_owned(),
                     is_config: kind == Kind::Config,

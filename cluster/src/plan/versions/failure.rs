@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use time::OffsetDateTime;
-use waxseal_secrets::{Kind, OnFailure};
+use waxseal_secrets::{Kind, Mode, OnFailure};
 
 use super::{ServiceView, is_replaced, monitor::health_check_time, trial::MAX_RESTART_WAIT};
 use crate::{
@@ -395,10 +395,10 @@ impl<'a> ServiceView<'a> {
         let window = ROLLBACK_WINDOW.saturating_add(self.monitoring_period(task, version));
         let is_late =
             status_time(task) > opt_date_time(version.began_at()).map(|it| after(it, window));
-        let action = if is_late {
-            self.rules.on_failure
-        } else {
-            self.on_failure(history, version)
+        let action = match self.rules.mode {
+            _ if !is_late => self.on_failure(history, version),
+            Mode::Pin => OnFailure::Continue,
+            _ => self.rules.on_failure,
         };
         let counts = action != OnFailure::Continue
             && (has_failed(task) || version.rollout() != Rollout::Immediate);
@@ -444,8 +444,8 @@ impl<'a> ServiceView<'a> {
             return recent_exit(task, status_time(task)) != Some(TaskState::Complete)
                 || is_safe && !health_check_time(task).is_zero();
         }
-        // A task may be meant to complete. Its exit is suspicious only if the version reached a
-        // replica that was running, or if other replicas have outlasted it.
+        // A task may be meant to complete. Its exit is suspicious if the version reached a running
+        // replica and no task has completed before, or if other replicas have outlasted it.
         let is_restart = task
             .contents
             .as_ref()
@@ -455,7 +455,7 @@ impl<'a> ServiceView<'a> {
         let began = opt_date_time(version.began_at());
         let mut replicas = self.state.tasks_of_service(&self.service.id);
         is_safe
-            && (was_running
+            && (was_running && !self.tasks_complete(version)
                 || replicas.any(|it| {
                     observed_state(it) == TaskState::Running && Some(created_at(it)) < began
                 }))

@@ -19,7 +19,10 @@ use crate::{
     State, is_final,
     objects::{
         Availability, EndTrials, Service, Task, TaskState, VersionHistory, VersionRecord,
-        command::Op, nodes::has_availability, service_spec::Mode, tasks::is_wanted,
+        command::Op,
+        nodes::has_availability,
+        service_spec::Mode,
+        tasks::{is_job, is_wanted},
     },
     observed_state,
     plan::{
@@ -58,7 +61,8 @@ pub type Contacts<'a> = &'a dyn Fn(&str) -> Option<Contact>;
 /// One service's trial of an object's current version.
 struct Trial<'a> {
     version: &'a VersionRecord,
-    /// The tasks that have the version, are getting it, restart with it, or have exited with it.
+    /// Tasks that have the version or are about to receive it, including tasks that are restarting
+    /// or have exited.
     trying: Vec<&'a Task>,
     /// The tasks that get the version now, in order to try it.
     chosen: Vec<&'a Task>,
@@ -182,6 +186,7 @@ impl<'a> ServiceView<'a> {
                 // over the trial.
                 let has_exited = observed_state(task) == TaskState::Complete
                     && status_time(task) >= began
+                    && !is_job(self.service)
                     || self.has_failed_with(task, (kind, id));
                 trying.extend((has_version && has_exited).then_some(task));
             } else if observed_state(task) < TaskState::Assigned {
@@ -290,12 +295,17 @@ impl<'a> ServiceView<'a> {
             return Verdict::Passed;
         };
         // Tasks that run to completion may all exit before the monitoring period ends.
-        let has = |state| trying.iter().any(|it| observed_state(it) == state);
+        let has_completed = trying.iter().any(|it| {
+            observed_state(it) == TaskState::Complete
+                && held_version(it, id) == version.number
+                && status_time(it) >= opt_date_time(version.began_at())
+        });
+        let is_running = trying
+            .iter()
+            .any(|it| observed_state(it) == TaskState::Running);
         if chosen.is_empty()
             && waiting.is_empty()
-            && (trying.is_empty()
-                || has(TaskState::Complete)
-                || !has(TaskState::Running) && self.tasks_complete(version))
+            && (trying.is_empty() || has_completed || !is_running && self.tasks_complete(version))
         {
             return Verdict::Passed;
         }

@@ -225,6 +225,24 @@ fn deploying_a_bad_file_again_with_a_new_spec_risks_only_one_replica() {
 }
 
 #[test]
+fn an_exit_with_an_earlier_version_doesnt_pass_the_next_trial() {
+    let mut simulation = Simulation::new([plain(""), plain("")]);
+    start(&mut simulation);
+    for name in SERVICES {
+        simulation.world.scale(name, 1);
+    }
+    for file in ["bad", "worse"] {
+        simulation.bad.insert(file.into(), 3);
+        send(&mut simulation, &["first".into(), file.into()], |spec| {
+            container(spec).args.push("again".into());
+        });
+        assert!(!converges(&mut simulation, "a"), "{file}");
+    }
+    simulation.run(&Event::Wait(60), false);
+    assert_eq!(simulation.current(OBJECTS[1]), "first");
+}
+
+#[test]
 fn a_pinned_services_new_task_rolls_a_bad_file_back() {
     let mut simulation = Simulation::new([plain("pin"), plain("pin")]);
     start(&mut simulation);

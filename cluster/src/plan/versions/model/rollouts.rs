@@ -621,21 +621,28 @@ fn a_one_off_task_that_a_deploy_starts_again_may_complete() {
         }
         simulation.run(&Event::Wait(3), true);
     };
+    simulation.world.scale("a", 1);
     complete(&mut simulation);
     let update = Event::Update {
         object: 0,
         fails_after: None,
     };
-    simulation.run(&update, true);
-    let rerun = |spec: &mut ServiceSpec| container(spec).args = vec!["again".into()];
-    simulation.world.change_service("a", rerun);
-    for _ in 0..40 {
-        complete(&mut simulation);
+    // The second time, the task is already running because it waits for the right password.
+    for (version, wait) in [(2, 0), (3, 10)] {
+        let rerun = |spec: &mut ServiceSpec| container(spec).args.push("again".into());
+        simulation.world.change_service("a", rerun);
+        simulation.run(&Event::Wait(wait), true);
+        simulation.run(&update, true);
+        simulation.run(&Event::Wait(5), true);
+        for _ in 0..40 {
+            complete(&mut simulation);
+        }
+        let history = simulation.world.state.history(Kind::Secret, "pw").unwrap();
+        assert_eq!(history.present, version);
+        assert!(!history.is_rejected(version));
+        assert_eq!(simulation.world.running("a"), 0);
+        simulation.check_delivered(OBJECTS[0]);
     }
-    let history = simulation.world.state.history(Kind::Secret, "pw").unwrap();
-    assert_eq!((history.present, history.is_rejected(2)), (2, false));
-    assert_eq!(simulation.world.running("a"), 0);
-    simulation.check_delivered(OBJECTS[0]);
 }
 
 #[test]
