@@ -119,6 +119,9 @@ fn rejoining_node(
     let unsaved = node.values_at_risk().iter().map(|it| UnsavedValue {
         secret: it.secret_name.clone(),
         secret_exists: state.secret_named(&it.secret_name).is_some(),
+        has_retained_values: (state.retained_values())
+            .any(|kept| kept.name.eq_ignore_ascii_case(&it.secret_name)),
+        is_verifiable: !it.digest.is_empty(),
         stack: it.stack.clone(),
         task: it.task_name.clone(),
         path: it.path.clone(),

@@ -43,6 +43,10 @@ pub struct UnsavedValue {
     pub version: u64,
     /// True if the cluster has a secret with this name.
     pub secret_exists: bool,
+    /// True if the cluster retains the values of a removed secret with this name.
+    pub has_retained_values: bool,
+    /// True if the cluster can recognize the value once it is saved.
+    pub is_verifiable: bool,
     /// The stack that the secret belongs to, or empty.
     pub stack: String,
     /// The task's name, which is also its container's name.

@@ -70,8 +70,16 @@ impl State {
             .networks()
             .filter_map(|it| Some(("network", it.spec.as_ref()?.annotations.as_ref()?)));
         let all = services.chain(secrets).chain(configs).chain(networks);
-        all.filter(|(_, it)| belongs_to(&it.name, stack) && !it.labels.contains_key(STACK_LABEL))
-            .map(|(kind, it)| format!("{kind} {}", it.name))
+        let live = all
+            .filter(|(_, it)| !it.labels.contains_key(STACK_LABEL))
+            .map(|(kind, it)| (kind, &it.name));
+        let retained = self.sources.retained.values();
+        let retained = retained
+            .filter(|it| it.stack.is_empty())
+            .map(|it| ("removed secret", &it.name));
+        live.chain(retained)
+            .filter(|(_, name)| belongs_to(name, stack))
+            .map(|(kind, name)| format!("{kind} {name}"))
             .collect()
     }
 }

@@ -297,8 +297,12 @@ impl State {
         let is_safe_deploy = deployed && step.rollout != Rollout::Immediate;
         step.history.deployed_in = if is_safe_deploy { stamp.version } else { 0 };
         step.history.reverted_at = None;
+        let secret = self
+            .secret(&step.object_id)
+            .filter(|_| kind == Kind::Secret);
         step.history.versions.push(VersionRecord {
             number,
+            was_generated: !deployed && secret.is_some_and(|it| self.is_rescued_value(it, &data)),
             created_at: Some(stamp.time),
             deployed,
             created_by: author.to_owned(),
@@ -307,10 +311,7 @@ impl State {
         self.make_current(&mut step.history, number, stamp);
         self.start_rollout((kind, &step.object_id), &mut step.history, step.rollout);
         let mut surplus = self.surplus(step, KEPT_VERSIONS);
-        if let Some(secret) = self
-            .secret(&step.object_id)
-            .filter(|_| kind == Kind::Secret)
-        {
+        if let Some(secret) = secret {
             self.spare_generated(secret, &mut step.history, &mut surplus, stamp.time);
         }
         step.history
@@ -423,9 +424,10 @@ impl State {
         if history.version(FIRST_VERSION).is_none() {
             self.remember_original_data(kind, &id, digest_key);
         }
+        let is_rescued = history.current().is_some_and(|it| it.was_generated);
         if let Some(secret) = self
             .secret(&id)
-            .filter(|it| kind == Kind::Secret && it.uses_generate())
+            .filter(|it| kind == Kind::Secret && (it.uses_generate() || is_rescued))
             && data.is_some()
             && self.has_safe_secrets()
         {

@@ -27,7 +27,7 @@ pub struct RetainedName<'a> {
 }
 
 impl GeneratedValue {
-    /// Returns true if some options of the driver could have produced this data.
+    /// Returns true if the driver could have produced this data with some combination of options.
     pub(crate) fn could_be(data: &[u8]) -> bool {
         // A migration uses this function, so keep the limits of feature level 13.
         (8..=1024).contains(&data.len()) && data.iter().all(|it| BASE64.contains(it))

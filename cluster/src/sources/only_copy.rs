@@ -136,6 +136,16 @@ impl State {
         names
     }
 
+    /// Returns true if a secret's new data is a generated value recovered from a node that is
+    /// waiting to rejoin. The secret may have used another driver when the backup was created.
+    pub(crate) fn is_rescued_value(&self, secret: &Secret, data: &[u8]) -> bool {
+        let mut held = self.nodes().flat_map(|it| it.values_at_risk());
+        held.any(|it| {
+            it.secret_name.eq_ignore_ascii_case(secret_name(secret))
+                && (it.digest.is_empty() || HeldValue::digest_of(data).ct_eq(&it.digest).into())
+        })
+    }
+
     /// Returns true if the managers lack a value that a task has.
     pub fn lacks_value(&self, held: &HeldValue) -> bool {
         let is_known = self

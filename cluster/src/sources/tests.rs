@@ -459,6 +459,60 @@ fn releasing_a_stack_protects_its_retained_values_and_removes_its_grants() {
 }
 
 #[test]
+fn confining_a_stack_never_gives_it_another_stacks_retained_value() {
+    let mut state = cluster();
+    for (name, stack) in [("web_eu_pw", "web_eu"), ("web_pw", "web"), ("web_key", "")] {
+        let mut secret = secret(name, name, b"x");
+        secret.origin = Some(Box::new(generated()));
+        let annotations = secret.spec.as_mut().unwrap().annotations.as_mut().unwrap();
+        let label = (crate::versions::STACK_LABEL.into(), stack.into());
+        annotations
+            .labels
+            .extend((!stack.is_empty()).then_some(label));
+        let secret = Some(secret);
+        let create = Op::CreateSecret(crate::objects::CreateSecret { secret });
+        run(&mut state, create).unwrap();
+        run(&mut state, remove(name)).unwrap();
+    }
+    let mut state = reloaded(&state);
+    let adopted = state.objects_without_stack_label("web");
+    assert_eq!(adopted, ["removed secret web_key"]);
+    let op = ConfineStack {
+        confinement: Some(Confinement {
+            stack: "web".into(),
+            ..Confinement::default()
+        }),
+        expected_version: 0,
+    };
+    let refusal = run(&mut state, Op::ConfineStack(op)).unwrap_err();
+    assert!(refusal.to_string().contains("--retained web_eu_pw"));
+    run(&mut state, purge("web_eu_pw", "", false)).unwrap();
+    confine(&mut state, "web", "2");
+}
+
+#[test]
+fn a_rescued_value_is_protected_although_its_secret_isnt_generated() {
+    let mut state = cluster();
+    run(&mut state, create("s", "pw", b"from a file", None)).unwrap();
+    let held = crate::objects::HeldValue {
+        secret_name: "pw".into(),
+        digest: crate::objects::HeldValue::digest_of(b"rescued"),
+        ..Default::default()
+    };
+    let mut node = crate::objects::Node::clone(state.nodes().next().unwrap());
+    node.unsaved_values.get_or_insert_default().values = vec![held.clone()];
+    state.set_node(&node.id.clone(), Some(node));
+    for (data, is_saved) in [("wrong", false), ("rescued", true)] {
+        let update = versions("s", Change::Data(data.into()));
+        run(&mut state, Op::ChangeVersions(update)).unwrap();
+        assert_eq!(state.lacks_value(&held), !is_saved);
+        assert_eq!(state.generated_without_backup() == ["pw"], is_saved);
+    }
+    run(&mut state, remove("s")).unwrap();
+    assert!(!state.lacks_value(&held));
+}
+
+#[test]
 fn adding_a_schedule_does_not_rotate_an_old_value_immediately() {
     let mut state = cluster();
     run(&mut state, create_secret("s", "db", b"x")).unwrap();

@@ -107,8 +107,8 @@ impl VersionHistory {
         }
     }
 
-    /// Drops the last deploy's result after an operator's decision, unless the decision rolls back
-    /// a deploy that a client may be waiting for.
+    /// Clears the last deploy's result when an operator overrides it. Keeps the result if the
+    /// operator rolled back a deploy that a client may still be waiting for.
     pub(crate) fn overrule_deploy(&mut self, stamp: &Stamp) {
         let began = self
             .rolled_back_manually()

@@ -21,7 +21,8 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// Minimum delay when a store has announced a change. Vault rotates up to five seconds late.
 const MIN_DELAY: Duration = Duration::from_secs(1);
 
-/// How early a read can be and still see the announcement of the rotation after the expected one.
+/// Timing tolerance. A read this long before a rotation is due may already report the time of the
+/// following rotation.
 const ANNOUNCEMENT_ERROR: Duration = Duration::from_secs(2);
 /// Delay after the first read of a static role, which may have been about to rotate.
 const FIRST_RECHECK: Duration = Duration::from_secs(10);
@@ -64,7 +65,8 @@ struct Entry {
     failures: u32,
     /// The time when an announced change became overdue.
     overdue_since: Option<Instant>,
-    /// The time of a static role's next rotation, and its [`Ending::rotated_at`] until then.
+    /// When a static role's next rotation is due, and the [`Ending::rotated_at`] value that the
+    /// store reports until that rotation happens.
     next_rotation: Option<(Instant, i64)>,
 }
 

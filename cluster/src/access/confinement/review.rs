@@ -11,6 +11,7 @@ use super::{
 };
 use crate::{
     Refusal,
+    access::visibility::belongs_to,
     networks::attachment::attached_container,
     objects::{
         Confinement, Service, StackGrant, Task, TaskSpec,
@@ -117,6 +118,9 @@ impl<'a> Rules<'a> {
         }
         if let Some(stack) = self.new_confinement {
             report(self.counts(stack), None);
+            review
+                .violations
+                .extend(self.foreign_retained_values(stack));
             review.violations.extend(self.nested_binds(stack, &review));
         }
         let services = state.services();
@@ -128,6 +132,27 @@ impl<'a> Rules<'a> {
         let mut check = Check::new(self, kind, name);
         check.is_stored = true;
         check
+    }
+
+    /// A deployer could get these values by creating generated secrets with their names.
+    fn foreign_retained_values(self, stack: &Confinement) -> impl Iterator<Item = Violation> {
+        let retained = self.state.sources.retained.values();
+        let foreign = retained.filter(|it| {
+            belongs_to(&it.name, &stack.stack)
+                && !it.stack.is_empty()
+                && !it.stack.eq_ignore_ascii_case(&stack.stack)
+        });
+        foreign.flat_map(move |value| {
+            let mut check = self.stored("removed secret", &value.name);
+            check.forbid(format!(
+                "this stack's deployers could recover a value that is retained for stack {} (save \
+                 it with `waxseal backup create`, and then erase it with `waxseal secret rm \
+                 --retained {}`)",
+                value.stack.escape_debug(),
+                value.name
+            ));
+            check.violations
+        })
     }
 
     fn counts(self, stack: &'a Confinement) -> Check<'a> {

@@ -17,7 +17,7 @@ use crate::{
         secrecy::sources::Retained,
         versions::DIGEST_SLOT,
     },
-    versions::Supplied,
+    versions::{STACK_LABEL, Supplied},
 };
 
 /// Each source has its own connections and its own limit on concurrent reads.
@@ -164,6 +164,10 @@ impl State {
             .get(id)
             .filter(|it| it.object.has_generated_values())?;
         let secret = &stored.object;
+        let annotations = self.payload_annotations(Kind::Secret, id);
+        let stack = annotations
+            .filter(|_| self.has_safe_secrets())
+            .and_then(|it| it.labels.get(STACK_LABEL));
         let mut retained = Retained {
             name: secret_name(secret).to_owned(),
             data: stored.data.clone(),
@@ -172,6 +176,7 @@ impl State {
             history: secret.history.clone().filter(|_| self.has_safe_secrets()),
             earlier: BTreeMap::new(),
             generated_in: secret.generated_in,
+            stack: stack.cloned().unwrap_or_default(),
         };
         if let Some(history) = &mut retained.history {
             history

@@ -40,6 +40,8 @@ pub(crate) struct Retained {
     /// The data of the history's other versions.
     pub(crate) earlier: BTreeMap<u64, SealedData>,
     pub(crate) generated_in: u64,
+    /// The secret's stack label. Empty if it had none, or was removed below feature level 15.
+    pub(crate) stack: String,
 }
 
 impl Retained {
@@ -66,6 +68,7 @@ impl SourceTables {
                 .map(|(number, data)| (*number, take(&mut *vault.open(&data.sealed))))
                 .collect(),
             generated_in: it.generated_in,
+            stack: it.stack.clone(),
         })
     }
 
@@ -89,6 +92,7 @@ impl SourceTables {
                     .map(|(number, data)| (*number, SealedData::new(vault, data)))
                     .collect(),
                 generated_in: value.generated_in,
+                stack: value.stack.clone(),
             };
             self.retained
                 .insert(value.name.to_ascii_lowercase(), retained);

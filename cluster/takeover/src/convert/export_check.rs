@@ -70,8 +70,9 @@ fn check_origins(state: &State, findings: &mut Findings) {
         let problem = "the cluster has the only copy of its generated values. Docker drops the \
                        earlier versions, and erases the current one when the secret is removed";
         let fix = "save all versions with `waxseal backup create` before you continue. To save a \
-                   plain copy of the current value, run `docker exec -u 0 CONTAINER cat \
-                   /run/secrets/TARGET >FILE` on a node that runs one of its tasks";
+                   plain copy of the current value, read /proc/PID/root/run/secrets/TARGET as \
+                   root on a node that runs one of its tasks. Declare the secret as external \
+                   before you deploy its stack again, or `docker stack rm` will erase it";
         findings.notice("only-copy", &label, problem, fix);
     }
     if state.secret_keys().is_ok() && state.secrets().next().is_some() {

@@ -104,7 +104,7 @@ impl Vault {
     }
 
     /// Repeats a read at each address that didn't return `known`. Failed reads are omitted, as are
-    /// reads that take longer than `limit`. Also returns true if no read was that slow.
+    /// reads that take longer than `limit`. The returned flag is true if no read timed out.
     pub async fn read_elsewhere(
         &self,
         known: &Fields,

@@ -44,7 +44,8 @@ pub(crate) fn warn_unreported(returns: &Returns) -> bool {
          their secrets, first run this as root on each worker:\n{COPY_SECRETS}\nFor a native \
          task, or a secret outside /run/secrets, copy the file from /proc/PID/root. Then store\n\
          each generated value with `waxseal secret update NAME FILE`. If the secret doesn't \
-         exist, create it\nfirst with `waxseal secret create NAME --driver generate`.",
+         exist, create it\nfirst with `waxseal secret create NAME --driver generate`. For a \
+         stack's secret, add\n`--label com.docker.stack.namespace=STACK`.",
         hosts.join(", ")
     ));
     true
@@ -122,10 +123,15 @@ pub(super) fn explain(returns: &Returns) -> Result<(), Failure> {
                 !value.secret_exists && created.insert(&value.secret),
             ))?;
         }
+        let next = if node.unsaved_values.iter().all(|it| it.is_verifiable) {
+            "The node rejoins once you've saved these values.\nIf it still waits after that, the \
+             saved data doesn't match, so copy it again.\nIf you don't need the values, run:"
+        } else {
+            "The node's daemon restarted, so Waxseal can't verify\nwhat you save. Check each \
+             file before you save it. When all values are saved, run:"
+        };
         output::line(format!(
-            "\nThe tasks on {host} keep running, and the node rejoins once you've saved these \
-             values. If you don't\nneed them, or if the node still waits after you've saved \
-             them, run:\n\n    \
+            "\nThe tasks on {host} keep running. {next}\n\n    \
              waxseal node approve --discard-generated {}",
             quoted(&node.node_id)
         ))?;
@@ -138,7 +144,11 @@ fn steps(host: &str, value: &UnsavedValue, must_create: bool) -> String {
     let name = |text: &str| quoted(&text.trim_start_matches(['-', '.']).replace('/', "_"));
     let (secret, task) = (name(&value.secret), name(&value.task));
     let read = match value.pid {
-        0 => format!("docker exec -u 0 {task} cat {}", quoted(&value.path)),
+        // Many images don't have `cat`, and `docker exec` would write that error to the file.
+        0 => format!(
+            "cat /proc/$(docker inspect -f '{{{{.State.Pid}}}}' {task})/root{}",
+            quoted(&value.path)
+        ),
         pid => format!("cat {}", quoted(&format!("/proc/{pid}/root{}", value.path))),
     };
     let label = match value.stack.as_str() {
@@ -148,15 +158,38 @@ fn steps(host: &str, value: &UnsavedValue, must_create: bool) -> String {
     let file = format!("{secret}.{}.value", value.version);
     let mut save = format!("    waxseal secret update {secret} {file}");
     if must_create {
-        // Pruning drops the value that the new secret starts with.
-        save = format!(
-            "    waxseal secret create {secret} --driver generate{label}\n{save}\n    waxseal \
-             secret prune --keep 1 {secret}"
-        );
+        save = format!("    waxseal secret create {secret} --driver generate{label}\n{save}");
+        // Pruning erases the new secret's initial value. Skip it if that is a retained value, which
+        // is still needed.
+        if !value.has_retained_values {
+            save += &format!("\n    waxseal secret prune --keep 1 {secret}");
+        }
     }
     format!(
         "\nTask {task} has the only copy of the generated secret {secret}.\nOn {host}, run this as \
          root:\n\n    (umask 077; {read} >{file})\n\nMove the file to this manager, and keep it \
          until your next backup. Then run:\n\n{save}"
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_steps_need_nothing_from_the_image_and_keep_retained_values() {
+        for has_retained_values in [false, true] {
+            let value = UnsavedValue {
+                secret: "pw".into(),
+                task: "db.1.x".into(),
+                path: "/run/secrets/pw".into(),
+                has_retained_values,
+                ..UnsavedValue::default()
+            };
+            let steps = steps("w1", &value, true);
+            let read = "cat /proc/$(docker inspect -f '{{.State.Pid}}' db.1.x)/root/run/secrets/pw";
+            assert!(steps.contains(read), "{steps}");
+            assert_eq!(steps.contains("prune"), !has_retained_values);
+        }
+    }
 }

@@ -124,8 +124,12 @@ fn read(args: &ImportArgs) -> Result<EnvFile, Failure> {
         EnvFileError::Lines { .. } => {
             // A failure's message is limited to one line.
             output::note(error.to_string());
-            Failure::usage("the file has invalid or ambiguous lines, so nothing was imported")
-                .hint("if this is an env_file for `docker stack deploy`, pass --syntax stack")
+            Failure::usage("the file has invalid or ambiguous lines, so nothing was imported").hint(
+                match args.syntax {
+                    Some(Syntax::Stack) => "for quoted or multi-line values, pass --syntax dotenv",
+                    _ => "if this is an env_file for `docker stack deploy`, pass --syntax stack",
+                },
+            )
         }
         _ => Failure::usage(error.to_string()),
     })
