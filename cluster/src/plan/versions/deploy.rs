@@ -1,33 +1,31 @@
-//! Follows the files of a `docker stack deploy`: when they start to roll out, when they are
-//! retried, and what a waiting Docker CLI sees.
+//! Follows the files of a `docker stack deploy`: when they start to roll out, and what a waiting
+//! Docker CLI sees.
 //!
 //! The CLI waits until a service's up-to-date tasks are running or its update is completed, and it
 //! fails only if the update is paused. A safe rollout is reported in those terms. The reported
 //! status isn't stored, because a paused update would keep the rollback from replacing tasks.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use time::{Duration, OffsetDateTime};
 use waxseal_secrets::Kind;
 
 use super::{
-    Outlook, ServiceView, VersionPlan,
-    failure::{FAILED_TASK, command, last_received_change},
+    Outlook, ServiceView,
+    failure::{FAILED_TASK, last_received_change},
     monitoring_left, objects_of_service, outlook,
 };
 use crate::{
     State, is_final,
     objects::{
-        Service, Task, TaskState, UpdateStatus, VersionChange, VersionHistory, VersionRecord,
-        command::Op,
+        Service, Task, TaskState, UpdateStatus, VersionHistory, VersionRecord,
         tasks::{is_job, is_wanted},
         update_status::State as UpdateState,
-        version_change::Change,
     },
     observed_state,
     plan::{
         is_current,
-        times::{after, earlier, opt_date_time},
+        times::{after, opt_date_time},
     },
     service_name,
     state::history::DEPLOY_WAIT_SECS,
@@ -45,7 +43,7 @@ const DEPLOY_QUIET_TIME: Duration = Duration::seconds(2);
 const SERVICE_UPDATE_TIMEOUT: Duration = Duration::MINUTE;
 
 /// A secret or config, with its history.
-type File<'a> = (Kind, &'a str, &'a VersionHistory);
+pub(super) type File<'a> = (Kind, &'a str, &'a VersionHistory);
 
 /// Returns when the rollout may start, if a deploy just changed one of the service's files.
 pub(crate) fn deploy_settles_at(
@@ -73,16 +71,8 @@ pub(crate) fn deploy_settles_at(
     ends.max().filter(|until| *until > now)
 }
 
-/// Returns true if one of the service's files is about to be retried. An update that started first
-/// would stop more replicas than the trial allows.
-pub(crate) fn awaits_retry(state: &State, service: &Service) -> bool {
-    let view = ServiceView::new(state, service);
-    let mut files = view.files();
-    files.any(|file| view.is_retry_due(file))
-}
-
 /// Returns true if a service belongs to the stack that deploys a secret or config.
-fn is_in_stack(state: &State, service: &Service, (kind, id): (Kind, &str)) -> bool {
+pub(super) fn is_in_stack(state: &State, service: &Service, (kind, id): (Kind, &str)) -> bool {
     let spec = service.spec.as_ref();
     stack_of(spec.and_then(|it| it.annotations.as_ref()))
         == stack_of(state.payload_annotations(kind, id))
@@ -151,26 +141,18 @@ pub fn unverified_tasks<'a>(
     unverified
 }
 
-fn has_failed(history: &VersionHistory) -> bool {
+pub(super) fn has_failed(history: &VersionHistory) -> bool {
     history.present != history.requested() || history.is_rejected(history.requested())
 }
 
-/// Returns the deployed version if a task failure rejected it and no operator has acted since.
-fn retriable_version(history: &VersionHistory) -> Option<&VersionRecord> {
-    let latest = history.version(history.requested())?;
-    let is_overruled =
-        opt_date_time(history.decided_at.as_ref()) > opt_date_time(latest.created_at.as_ref());
-    (latest.deployed && latest.problem.starts_with(FAILED_TASK) && !is_overruled).then_some(latest)
-}
-
 impl<'a> ServiceView<'a> {
-    fn files(&self) -> impl Iterator<Item = File<'a>> {
+    pub(super) fn files(&self) -> impl Iterator<Item = File<'a>> {
         objects_of_service(self.service)
             .filter_map(|(kind, id)| Some((kind, id, self.history_to_judge(kind, id)?)))
     }
 
     /// Returns views of the services whose specs have a secret or config.
-    fn users(&self, kind: Kind, id: &str) -> Vec<ServiceView<'a>> {
+    pub(super) fn users(&self, kind: Kind, id: &str) -> Vec<ServiceView<'a>> {
         let users: BTreeSet<_> = self.state.services_using(kind, id).collect();
         let services = users.into_iter().filter_map(|it| self.state.service(it));
         let users = services.filter(|it| objects_of_service(it).any(|it| it == (kind, id)));
@@ -199,11 +181,11 @@ impl<'a> ServiceView<'a> {
 
     /// Returns true if the service's latest update belongs to the deploy that last supplied a file.
     /// A deploy updates each service once, after its files.
-    fn was_deployed_with(&self, history: &VersionHistory) -> bool {
+    pub(super) fn was_deployed_with(&self, history: &VersionHistory) -> bool {
         history.deployed_in > self.service.previous_spec_changed
     }
 
-    fn is_newer_than(&self, kind: Kind, id: &str) -> bool {
+    pub(super) fn is_newer_than(&self, kind: Kind, id: &str) -> bool {
         self.service.spec_changed > version_of(self.state.payload_meta(kind, id))
     }
 
@@ -264,22 +246,6 @@ impl<'a> ServiceView<'a> {
             .starts_with(&format!("{FAILED_TASK}{}.", service_name(self.service)))
     }
 
-    /// Returns true if the service that failed with a version no longer uses the file, or has a new
-    /// spec. In the file's own stack, the latest deploy must have updated that service first.
-    fn is_failed_service_changed(&self, (kind, id): (Kind, &str), version: &VersionRecord) -> bool {
-        let task = version.problem.strip_prefix(FAILED_TASK);
-        let name = task.and_then(|it| it.split('.').next());
-        let service = name.and_then(|it| self.state.service_names.get(it));
-        let Some(service) = service.filter(|it| objects_of_service(it).any(|it| it == (kind, id)))
-        else {
-            return true;
-        };
-        let view = ServiceView::new(self.state, service);
-        let mut tasks = self.state.tasks_of_service(&service.id);
-        (view.is_newer_than(kind, id) || !is_in_stack(self.state, service, (kind, id)))
-            && !tasks.any(|it| version.problem.contains(&it.id) && view.has_current_spec(it))
-    }
-
     /// Explains why tasks can't get a deployed file until an operator acts.
     fn obstacle(&self, now: OffsetDateTime) -> Option<String> {
         // A retry is about to remove the obstacle.
@@ -306,7 +272,7 @@ impl<'a> ServiceView<'a> {
         ))
     }
 
-    fn has_current_spec(&self, task: &Task) -> bool {
+    pub(super) fn has_current_spec(&self, task: &Task) -> bool {
         let node = self.state.node(&task.node_id);
         is_current(self.service, task, node.map(|it| &**it))
     }
@@ -352,58 +318,5 @@ impl<'a> ServiceView<'a> {
             _ => monitoring_left(self.state, task, (kind, id), now)
                 .is_some_and(Duration::is_positive),
         }
-    }
-
-    /// Retries a failed deploy's unchanged files after a later deploy replaces or reverts a
-    /// rejected file, or changes the spec that the failed task used. A failure rejects every file
-    /// in the deploy, even though the cause may be a single file or the spec.
-    pub(super) fn retry_deployed_versions(
-        &self,
-        now: OffsetDateTime,
-        plan: &mut VersionPlan,
-    ) -> Option<Op> {
-        let retry = command(self.due_retries().into_values().collect())?;
-        // The deploy may be about to replace these files too.
-        let settles_at = deploy_settles_at(self.state, self.service, now);
-        plan.wake_at = earlier(plan.wake_at, settles_at);
-        settles_at.is_none().then_some(retry)
-    }
-
-    fn is_retry_due(&self, (kind, id, history): File<'_>) -> bool {
-        let is_due = |user: &ServiceView<'_>| user.due_retries().contains_key(id);
-        retriable_version(history).is_some() && self.users(kind, id).iter().any(is_due)
-    }
-
-    fn due_retries(&self) -> BTreeMap<&'a str, VersionChange> {
-        let is_fixed = |problem: &String| {
-            self.files().any(|(.., history)| {
-                let is_replaced = history.current().is_some_and(|it| it.deployed);
-                !has_failed(history)
-                    && (is_replaced || history.reverted_at.is_some())
-                    && history.versions.iter().any(|kept| kept.problem == *problem)
-            })
-        };
-        let retried = self.files().filter_map(|(kind, id, history)| {
-            let latest = retriable_version(history)?;
-            let has_new_spec = || {
-                // A rejection changes the object's version, so each deploy causes one retry at most.
-                let is_redeployed =
-                    history.deployed_in == version_of(self.state.payload_meta(kind, id));
-                let is_updated = self.was_deployed_with(history) && self.is_newer_than(kind, id)
-                    || !is_in_stack(self.state, self.service, (kind, id));
-                is_redeployed && is_updated && self.is_failed_service_changed((kind, id), latest)
-            };
-            (is_fixed(&latest.problem) || has_new_spec()).then(|| {
-                let change = VersionChange {
-                    object_id: id.to_owned(),
-                    is_config: kind == Kind::Config,
-                    expected: history.present,
-                    change: Some(Change::Retry(history.requested())),
-                    ..VersionChange::default()
-                };
-                (id, change)
-            })
-        });
-        retried.collect()
     }
 }

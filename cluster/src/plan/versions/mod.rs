@@ -10,6 +10,7 @@ mod failure;
 mod model;
 mod monitor;
 mod outlook;
+mod retry;
 #[cfg(test)]
 mod tests;
 mod trial;
@@ -20,8 +21,9 @@ use time::{Duration, OffsetDateTime};
 use waxseal_secrets::{Following, FollowingError, Kind};
 
 pub(super) use self::{
-    deploy::{awaits_retry, deploy_settles_at},
+    deploy::deploy_settles_at,
     failure::{caused_update, held_withdrawn_version, inherited_versions, is_excused, is_retried},
+    retry::awaits_retry,
     trial::tasks_awaiting_trial,
 };
 pub use self::{
