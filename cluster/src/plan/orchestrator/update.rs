@@ -294,6 +294,14 @@ fn progress<'a>(
             }
         }
         SlotState::Due(_) if failed() => Progress::Done,
+        // A bad secret has just cost this replica, so don't stop another one until it is back.
+        SlotState::Due(due)
+            if *due <= after(view.now, versions::MAX_RESTART_WAIT)
+                && (one.slot.tasks.last())
+                    .is_some_and(|it| versions::held_withdrawn_version(view.state, it)) =>
+        {
+            Progress::UnderWay
+        }
         SlotState::Due(_) => Progress::Stuck,
         SlotState::Ended(last) if !view.runs_again(service, last) => Progress::Done,
         SlotState::Ended(_) => Progress::Stale(None),

@@ -24,7 +24,7 @@ pub(super) use self::{
     deploy::deploy_settles_at,
     failure::{caused_update, held_withdrawn_version, inherited_versions, is_excused, is_retried},
     retry::awaits_retry,
-    trial::tasks_awaiting_trial,
+    trial::{MAX_RESTART_WAIT, tasks_awaiting_trial},
 };
 pub use self::{
     deploy::{reported_update_status, unverified_tasks},

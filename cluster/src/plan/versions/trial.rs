@@ -41,7 +41,7 @@ const HEARTBEAT_POLL_INTERVAL: Duration = Duration::milliseconds(500);
 
 /// A trial uses a restarting replica instead of a working replica, unless the restart takes longer
 /// than this.
-pub(super) const MAX_RESTART_WAIT: Duration = Duration::MINUTE;
+pub(crate) const MAX_RESTART_WAIT: Duration = Duration::MINUTE;
 
 /// How long the other services wait for a task that isn't running with the version yet.
 const MAX_START_WAIT: Duration = Duration::minutes(2);

@@ -225,6 +225,23 @@ fn deploying_a_bad_file_again_with_a_new_spec_risks_only_one_replica() {
 }
 
 #[test]
+fn an_update_waits_for_the_replica_that_a_trial_stopped() {
+    let mut simulation = Simulation::new([plain(""), plain("")]);
+    start(&mut simulation);
+    simulation.bad.insert("bad".into(), 1);
+    send(&mut simulation, &["first".into(), "bad".into()], |_| ());
+    assert!(!converges(&mut simulation, "a"));
+    assert_eq!(simulation.world.running("a"), 2);
+    let update = |spec: &mut ServiceSpec| container(spec).args = vec!["new".into()];
+    simulation.world.change_service("a", update);
+    for _ in 0..40 {
+        simulation.run(&Event::Wait(1), false);
+        assert!(simulation.world.running("a") >= 2);
+    }
+    assert_eq!(simulation.world.running("a"), 3);
+}
+
+#[test]
 fn an_exit_with_an_earlier_version_doesnt_pass_the_next_trial() {
     let mut simulation = Simulation::new([plain(""), plain("")]);
     start(&mut simulation);
