@@ -179,7 +179,7 @@ impl Vault {
             Login::AppRole { .. } => "",
         });
         for _attempt in 0..2 {
-            let token = self.token(&session, started, sign).await?;
+            let token = self.token(&session, started, first, sign).await?;
             let is_invalid = match self.read_with(&token, first, reference).await {
                 Ok(fields) => return Ok(fields),
                 Err(Failure::Other(error)) => return Err(error),
@@ -206,6 +206,7 @@ impl Vault {
         &self,
         session: &SharedSession,
         started: Instant,
+        first: Option<usize>,
         sign: Sign<'_>,
     ) -> Result<Arc<Token>, FetchError> {
         let mut session = session.lock().await;
@@ -213,10 +214,14 @@ impl Vault {
             return result;
         }
         let risks_lockout = matches!(self.login, Login::AppRole { .. });
-        session.record_login(Instant::now(), self.log_in(sign).await, risks_lockout)
+        session.record_login(
+            Instant::now(),
+            self.log_in(first, sign).await,
+            risks_lockout,
+        )
     }
 
-    async fn log_in(&self, sign: Sign<'_>) -> Result<Token, FetchError> {
+    async fn log_in(&self, first: Option<usize>, sign: Sign<'_>) -> Result<Token, FetchError> {
         let body = match &self.login {
             Login::AppRole { role_id, secret_id } => {
                 json!({ "role_id": role_id, "secret_id": secret_id.as_str() })
@@ -236,7 +241,7 @@ impl Vault {
             path: &self.login_path,
             namespace: &self.namespace,
             credential: Credential::Login(body.as_bytes()),
-            first: None,
+            first,
         };
         let reply = self.servers.send(&request).await?;
         Token::parse(reply.status, &reply.body)
