@@ -121,7 +121,7 @@ fn rejoining_node(
         secret_exists: state.secret_named(&it.secret_name).is_some(),
         has_retained_values: (state.retained_values())
             .any(|kept| kept.name.eq_ignore_ascii_case(&it.secret_name)),
-        is_verifiable: !it.digest.is_empty(),
+        is_verifiable: it.is_verifiable,
         stack: it.stack.clone(),
         task: it.task_name.clone(),
         path: it.path.clone(),

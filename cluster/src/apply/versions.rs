@@ -300,9 +300,10 @@ impl State {
         let secret = self
             .secret(&step.object_id)
             .filter(|_| kind == Kind::Secret);
+        let is_manual = !deployed && step.supplied.is_none();
         step.history.versions.push(VersionRecord {
             number,
-            was_generated: !deployed && secret.is_some_and(|it| self.is_rescued_value(it, &data)),
+            was_generated: is_manual && secret.is_some_and(|it| self.awaits_rescue(it)),
             created_at: Some(stamp.time),
             deployed,
             created_by: author.to_owned(),

@@ -136,14 +136,11 @@ impl State {
         names
     }
 
-    /// Returns true if a secret's new data is a generated value recovered from a node that is
-    /// waiting to rejoin. The secret may have used another driver when the backup was created.
-    pub(crate) fn is_rescued_value(&self, secret: &Secret, data: &[u8]) -> bool {
+    /// Returns true if a node waits for an operator to save one of this secret's generated values.
+    /// The secret may have used another driver when the backup was created.
+    pub(crate) fn awaits_rescue(&self, secret: &Secret) -> bool {
         let mut held = self.nodes().flat_map(|it| it.values_at_risk());
-        held.any(|it| {
-            it.secret_name.eq_ignore_ascii_case(secret_name(secret))
-                && (it.digest.is_empty() || HeldValue::digest_of(data).ct_eq(&it.digest).into())
-        })
+        held.any(|it| it.secret_name.eq_ignore_ascii_case(secret_name(secret)))
     }
 
     /// Returns true if the managers lack a value that a task has.

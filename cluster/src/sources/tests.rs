@@ -500,13 +500,17 @@ fn a_rescued_value_is_protected_although_its_secret_isnt_generated() {
         ..Default::default()
     };
     let mut node = crate::objects::Node::clone(state.nodes().next().unwrap());
-    node.unsaved_values.get_or_insert_default().values = vec![held.clone()];
+    node.unsaved_values.get_or_insert_default().values = vec![crate::objects::HeldValue {
+        digest: Vec::new(),
+        ..held.clone()
+    }];
     state.set_node(&node.id.clone(), Some(node));
+    assert!(state.generated_without_backup().is_empty());
     for (data, is_saved) in [("wrong", false), ("rescued", true)] {
         let update = versions("s", Change::Data(data.into()));
         run(&mut state, Op::ChangeVersions(update)).unwrap();
         assert_eq!(state.lacks_value(&held), !is_saved);
-        assert_eq!(state.generated_without_backup() == ["pw"], is_saved);
+        assert_eq!(state.generated_without_backup(), ["pw"]);
     }
     run(&mut state, remove("s")).unwrap();
     assert!(!state.lacks_value(&held));

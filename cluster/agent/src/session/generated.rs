@@ -101,6 +101,7 @@ fn list(context: &AgentContext, set: &AssignedSet, digest: fn(&[u8]) -> Vec<u8>)
                 path: path.unwrap_or_default(),
                 pid: native_pid(context, &task.id),
                 digest: digest(&payload.data),
+                is_verifiable: false,
             });
         }
     }

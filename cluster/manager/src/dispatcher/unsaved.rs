@@ -43,7 +43,7 @@ pub(super) async fn check(
     values.dedup_by(|a, b| (&a.secret_id, a.version) == (&b.secret_id, b.version));
     values.truncate(MAX_RECORDED);
     for it in &mut values {
-        it.digest.clear();
+        it.is_verifiable = !std::mem::take(&mut it.digest).is_empty();
         for text in [
             &mut it.secret_id,
             &mut it.secret_name,

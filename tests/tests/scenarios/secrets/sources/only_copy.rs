@@ -89,6 +89,7 @@ fn rescue(name: &str, restarts: bool) -> Result<()> {
             approval.code == 1 && !steps.contains(&value),
             "{approval:?}"
         );
+        ensure!(steps.contains("can't verify") == restarts, "{steps}");
         let path = steps
             .split(' ')
             .find(|it| it.starts_with("/proc/"))
