@@ -106,7 +106,8 @@ fn generated_without_backup(state: &State) -> Option<String> {
     names.truncate(MAX_NAMED);
     (!names.is_empty()).then(|| {
         format!(
-            "run waxseal backup create FILE, because no backup contains the generated value of {}{more}",
+            "run waxseal backup create FILE, because no backup contains the generated value of \
+             {}{more}",
             names.join(", ")
         )
     })

@@ -69,7 +69,7 @@ impl<'a> ServiceView<'a> {
         let retried = self.files().filter_map(|(kind, id, history)| {
             let latest = retriable_version(history)?;
             let has_new_spec = || {
-                // A rejection changes the object's version, so each deploy causes one retry at most.
+                // A rejection changes the object's version, so a deploy causes at most one retry.
                 let is_redeployed =
                     history.deployed_in == version_of(self.state.payload_meta(kind, id));
                 let is_updated = self.was_deployed_with(history) && self.is_newer_than(kind, id)

@@ -92,7 +92,7 @@ impl Handover {
         sync_parent(&self.0)
     }
 
-    /// Encrypts the log for an engine that is waiting for `snapshot`, and so has stored its Raft key.
+    /// Encrypts the log for an engine that is waiting for `snapshot` and has stored its Raft key.
     ///
     /// The engine can convert the log itself, but it then closes and reopens the result. If it
     /// starts any child process at that moment, the child still holds the file's lock, and the

@@ -104,7 +104,10 @@ async fn send_final_state(
     let snapshot = snapshot.ok_or_else(|| format!("{} is damaged", path.display()))?;
     if let Some(pipe) = handover.accept()? {
         if let Err(error) = block_in_place(|| handover.encrypt_log(&snapshot, key.as_ref())) {
-            tracing::warn!(%error, "takeover: failed to encrypt Docker's Raft log; the engine will convert it");
+            tracing::warn!(
+                %error,
+                "takeover: failed to encrypt Docker's Raft log; the engine will convert it"
+            );
         }
         let mut pipe = pipe::Sender::from_file(pipe)?;
         pipe.write_all(snapshot.expose_bytes()).await?;
