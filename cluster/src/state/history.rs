@@ -119,7 +119,7 @@ impl VersionHistory {
         self.reverted_at.take_if(|_| self.present == self.last);
     }
 
-    /// Returns the last version, or the earlier one that a deploy has reverted to.
+    /// Returns the latest version, unless a deploy has reverted to an earlier version.
     pub fn requested(&self) -> u64 {
         self.reverted_at.map_or(self.last, |_| self.reverted_to)
     }
