@@ -4,7 +4,9 @@ use std::{fmt::Debug, path::PathBuf, sync::Arc, time::Duration};
 
 use tokio::sync::{Notify, watch};
 use waxseal_agent::{Executor, HostFacts};
+use waxseal_api::RegistryCredentials;
 use waxseal_cluster::objects::GenericResource;
+use waxseal_manager::ImageReader;
 use waxseal_raft_store::Disk;
 use waxseal_registry::Registries;
 use waxseal_sources::Programs;
@@ -78,7 +80,7 @@ pub struct LiveConfig {
     pub debug: bool,
     /// Maximum time that a shutdown may take.
     pub shutdown_timeout: Duration,
-    /// Settings for requests to image registries on behalf of API clients.
+    /// Settings for requests to image registries.
     pub registries: Registries,
     /// Methods for unlocking this node's manager automatically.
     pub unlock: crate::UnlockSettings,
@@ -102,5 +104,18 @@ impl DaemonConfig {
 
     pub(crate) fn registries(&self) -> Registries {
         self.live.borrow().registries.clone()
+    }
+
+    /// Returns a reader that follows reloads of the registry settings.
+    pub(crate) fn image_reader(&self) -> ImageReader {
+        let live = self.live.clone();
+        Arc::new(move |image, credentials| {
+            let registries = live.borrow().registries.clone();
+            let credentials = RegistryCredentials::from_header(&credentials);
+            Box::pin(async move {
+                let checks = registries.health_checks(&image, &credentials).await;
+                checks.map_err(|error| error.to_string())
+            })
+        })
     }
 }

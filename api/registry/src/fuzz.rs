@@ -2,8 +2,11 @@
 
 use reqwest::{StatusCode, Url, header::HeaderMap};
 use waxseal_api::{ImageDescription, RegistryError};
+use waxseal_cluster::objects::HealthConfig;
 
-use crate::{challenge::Challenge, error_text, manifest, proxy::Proxies, session::Token};
+use crate::{
+    challenge::Challenge, error_text, health_check, manifest, proxy::Proxies, session::Token,
+};
 
 /// Returns the challenge in these headers: `Some(None)` for Basic, or Bearer's realm and service.
 pub fn challenge(headers: &HeaderMap) -> Option<Option<(String, String)>> {
@@ -13,12 +16,19 @@ pub fn challenge(headers: &HeaderMap) -> Option<Option<(String, String)>> {
     })
 }
 
-/// Returns a manifest's description, and the digest of the configuration to request next.
+/// Returns a manifest's description, and the digests that can be requested next.
 pub fn manifest(
     content: &[u8],
     reference: &str,
-) -> Result<(ImageDescription, Option<String>), RegistryError> {
-    manifest::parse(content, String::new(), "app", reference)
+) -> Result<(ImageDescription, Vec<String>), RegistryError> {
+    let parsed = manifest::parse(content, String::new(), "app", reference)?;
+    let digests = parsed.manifests.into_iter().chain([parsed.config]);
+    Ok((parsed.description, digests.flatten().collect()))
+}
+
+/// Returns the health check in an image's configuration.
+pub fn health_check(content: &[u8]) -> Result<HealthConfig, RegistryError> {
+    health_check::parse(content)
 }
 
 /// Returns the access token in a token server's response.

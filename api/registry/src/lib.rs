@@ -1,4 +1,4 @@
-//! An image registry client that looks up image digests and platforms and checks credentials.
+//! An image registry client that looks up images and checks credentials.
 //!
 //! Registry addresses, TLS settings, and certificates come from the same settings and files that
 //! Docker Engine uses.
@@ -9,6 +9,7 @@ mod endpoint;
 mod error_text;
 #[doc(hidden)]
 pub mod fuzz;
+mod health_check;
 mod manifest;
 mod proxy;
 mod request;
@@ -21,7 +22,7 @@ mod tls;
 use std::{iter::Peekable, path::PathBuf, vec};
 
 use waxseal_api::{ImageDescription, RegistryCredentials, RegistryError};
-use waxseal_cluster::ImageReference;
+use waxseal_cluster::{ImageReference, objects::HealthConfig, plan::ServiceImage};
 
 use crate::{
     endpoint::{Endpoint, HUB},
@@ -69,6 +70,40 @@ impl Registries {
         image: &str,
         credentials: &RegistryCredentials,
     ) -> Result<ImageDescription, RegistryError> {
+        let mut pull = self.pull(image, credentials).await?;
+        loop {
+            let session = pull.next_session().await?;
+            match manifest::describe(&session, &pull.repository, pull.reference).await {
+                Ok(description) => return Ok(description),
+                Err(error) => pull.attempts.rejection = Some(error),
+            }
+        }
+    }
+
+    /// Returns the health check of each variant of an image that suits a platform.
+    ///
+    /// # Errors
+    /// Fails like [`Registries::describe`], and if the image has no such variant.
+    pub async fn health_checks(
+        &self,
+        image: &ServiceImage,
+        credentials: &RegistryCredentials,
+    ) -> Result<Vec<HealthConfig>, RegistryError> {
+        let mut pull = self.pull(&image.image, credentials).await?;
+        loop {
+            let session = pull.next_session().await?;
+            match health_check::read(&session, &pull.repository, pull.reference, image).await {
+                Ok(checks) => return Ok(checks),
+                Err(error) => pull.attempts.rejection = Some(error),
+            }
+        }
+    }
+
+    async fn pull<'a>(
+        &self,
+        image: &'a str,
+        credentials: &'a RegistryCredentials,
+    ) -> Result<Pull<'a>, RegistryError> {
         let invalid = || RegistryError::Failed("invalid reference format".to_owned());
         let image = ImageReference::parse(image).ok_or_else(invalid)?;
         let domain = image.domain.unwrap_or(HUB);
@@ -79,19 +114,12 @@ impl Registries {
         } else {
             image.path.to_owned()
         };
-        let reference = image.digest.or(image.tag).unwrap_or("latest");
-        let mut attempts = Attempts::new(endpoints);
-        while let Some(mut session) = attempts.next_session(credentials).await {
-            let described = async {
-                session.authorize(&Scope::Pull(&repository)).await?;
-                manifest::describe(&session, &repository, reference).await
-            };
-            match described.await {
-                Ok(description) => return Ok(description),
-                Err(error) => attempts.rejection = Some(error),
-            }
-        }
-        Err(attempts.into_error())
+        Ok(Pull {
+            repository,
+            reference: image.digest.or(image.tag).unwrap_or("latest"),
+            credentials,
+            attempts: Attempts::new(endpoints),
+        })
     }
 
     /// Checks credentials with their registry. Returns the identity token that replaces the
@@ -108,11 +136,32 @@ impl Registries {
         };
         let mut attempts = Attempts::new(self.endpoints(domain, false).await?);
         let Some(mut session) = attempts.next_session(credentials).await else {
-            return Err(attempts.into_error());
+            return Err(attempts.error());
         };
         session.authorize(&Scope::Login).await?;
         session.check().await?;
         Ok(session.into_identity_token())
+    }
+}
+
+/// Read access to one image, at each of its mirrors and then at its registry.
+struct Pull<'a> {
+    repository: String,
+    reference: &'a str,
+    credentials: &'a RegistryCredentials,
+    attempts: Attempts,
+}
+
+impl<'a> Pull<'a> {
+    /// Opens a session with the next endpoint that grants access. Fails if none is left.
+    async fn next_session(&mut self) -> Result<Session<'a>, RegistryError> {
+        while let Some(mut session) = self.attempts.next_session(self.credentials).await {
+            match session.authorize(&Scope::Pull(&self.repository)).await {
+                Ok(()) => return Ok(session),
+                Err(error) => self.attempts.rejection = Some(error),
+            }
+        }
+        Err(self.attempts.error())
     }
 }
 
@@ -151,7 +200,7 @@ impl Attempts {
         }
     }
 
-    fn into_error(self) -> RegistryError {
-        self.rejection.unwrap_or(self.unreachable)
+    fn error(&self) -> RegistryError {
+        self.rejection.as_ref().unwrap_or(&self.unreachable).clone()
     }
 }

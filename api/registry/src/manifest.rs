@@ -20,7 +20,7 @@ const OCI_INDEX: &str = "application/vnd.oci.image.index.v1+json";
 const MAX_MANIFEST_BYTES: usize = 4 << 20;
 /// Maximum size of an image config, which is typically a few KiB. If a config is larger, its
 /// platform is not read.
-const MAX_CONFIG_BYTES: usize = 4 << 20;
+pub(crate) const MAX_CONFIG_BYTES: usize = 4 << 20;
 /// Maximum number of manifests in an index. Real images have a few dozen. Without this limit, an
 /// index of empty entries would need 80 times its size in memory.
 const MAX_ENTRIES: usize = 1024;
@@ -44,7 +44,18 @@ struct Config {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Entry {
+    digest: String,
     platform: Platform,
+}
+
+/// A verified manifest or index. Its digests are safe to use in URLs.
+pub(crate) struct Parsed {
+    /// The manifest's own digest, and the platforms that an index lists.
+    pub(crate) description: ImageDescription,
+    /// The digest of the image's configuration, unless this is an index.
+    pub(crate) config: Option<String>,
+    /// The digest of the manifest for each of the platforms, if it is valid.
+    pub(crate) manifests: Vec<Option<String>>,
 }
 
 fn limited_entries<'de, D: Deserializer<'de>>(list: D) -> Result<Vec<Entry>, D::Error> {
@@ -77,10 +88,11 @@ pub(crate) async fn describe(
     repository: &str,
     reference: &str,
 ) -> Result<ImageDescription, RegistryError> {
-    let accept = [MANIFEST, MANIFEST_LIST, OCI_MANIFEST, OCI_INDEX].join(", ");
-    let path = format!("/v2/{repository}/manifests/{reference}");
-    let (served_as, content) = session.get(&path, &accept, MAX_MANIFEST_BYTES).await?;
-    let (mut description, config) = parse(&content, served_as, repository, reference)?;
+    let Parsed {
+        mut description,
+        config,
+        ..
+    } = fetch(session, repository, reference).await?;
     if let Some(digest) = config {
         let platform = platform(session, repository, &digest).await;
         description.platforms = platform.map(|platform| vec![platform]);
@@ -88,22 +100,37 @@ pub(crate) async fn describe(
     Ok(description)
 }
 
-/// Verifies and parses a manifest. If it doesn't list the platforms, this also returns the digest
-/// of the image configuration, which names the only platform.
+/// Downloads the manifest or index with this tag or digest.
+pub(crate) async fn fetch(
+    session: &Session<'_>,
+    repository: &str,
+    reference: &str,
+) -> Result<Parsed, RegistryError> {
+    let accept = [MANIFEST, MANIFEST_LIST, OCI_MANIFEST, OCI_INDEX].join(", ");
+    let path = format!("/v2/{repository}/manifests/{reference}");
+    let (served_as, content) = session.get(&path, &accept, MAX_MANIFEST_BYTES).await?;
+    parse(&content, served_as, repository, reference)
+}
+
+/// Hashes content with the algorithm that a reference names, or else with SHA-256.
+pub(crate) fn digest_like(reference: &str, content: &[u8]) -> String {
+    match reference.split_once(':') {
+        Some(("sha384", _)) => format!("sha384:{}", hex::encode(Sha384::digest(content))),
+        Some(("sha512", _)) => format!("sha512:{}", hex::encode(Sha512::digest(content))),
+        _ => format!("sha256:{}", hex::encode(Sha256::digest(content))),
+    }
+}
+
+/// Verifies and parses a manifest or an index.
 pub(crate) fn parse(
     content: &[u8],
     served_as: String,
     repository: &str,
     reference: &str,
-) -> Result<(ImageDescription, Option<String>), RegistryError> {
+) -> Result<Parsed, RegistryError> {
+    let digest = digest_like(reference, content);
     // A tag can't contain a colon.
-    let algorithm = reference.split_once(':').map(|(algorithm, _)| algorithm);
-    let digest = match algorithm {
-        Some("sha384") => format!("sha384:{}", hex::encode(Sha384::digest(content))),
-        Some("sha512") => format!("sha512:{}", hex::encode(Sha512::digest(content))),
-        _ => format!("sha256:{}", hex::encode(Sha256::digest(content))),
-    };
-    if algorithm.is_some() && reference != digest {
+    if reference.contains(':') && reference != digest {
         return Err(RegistryError::Failed(format!(
             "manifest verification failed for digest {reference}: the registry serves {digest}"
         )));
@@ -130,11 +157,13 @@ pub(crate) fn parse(
              no longer supports"
         )));
     }
-    let entries = manifest.manifests.into_iter();
-    let platforms: Vec<Platform> = entries.map(|entry| entry.platform).collect();
-    let config = manifest.config.map(|config| config.digest);
     // The digest becomes part of a URL, so it must not be a path such as `../../other`.
     let is_digest = |digest: &String| ImageReference::parse(&format!("a@{digest}")).is_some();
+    let entries = manifest.manifests.into_iter();
+    let (platforms, manifests): (Vec<_>, _) = entries
+        .map(|entry| (entry.platform, Some(entry.digest).filter(is_digest)))
+        .unzip();
+    let config = manifest.config.map(|config| config.digest);
     let config = config.filter(|digest| platforms.is_empty() && is_digest(digest));
     let description = ImageDescription {
         descriptor: ImageDescriptor {
@@ -144,7 +173,11 @@ pub(crate) fn parse(
         },
         platforms: (!platforms.is_empty()).then_some(platforms),
     };
-    Ok((description, config))
+    Ok(Parsed {
+        description,
+        config,
+        manifests,
+    })
 }
 
 /// Returns `None` if the platform is unknown, since the image can still be deployed.

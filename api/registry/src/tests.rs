@@ -224,3 +224,100 @@ async fn any_failure_of_a_mirror_leads_to_the_next_one() {
     let found = registries.describe("nginx", &anonymous).await.unwrap();
     assert_eq!(found.descriptor.size, 2);
 }
+
+/// Serves an index with an image for each of these platforms and configurations.
+fn image(variants: &[(&str, &str)]) -> Vec<(&'static str, String)> {
+    let kind = "Content-Type: application/vnd.oci.image.manifest.v1+json\r\n";
+    let mut answers = Vec::new();
+    let mut add = |place: &str, content: &str| {
+        let digest = manifest::digest_like("", content.as_bytes());
+        let path: &str = format!("/v2/a/{place}/{digest}").leak();
+        answers.push((path, answer("200 OK", kind, content)));
+        digest
+    };
+    let entries = variants.iter().map(|(architecture, config)| {
+        let config = add("blobs", config);
+        let digest = add(
+            "manifests",
+            &format!(r#"{{"config":{{"digest":"{config}"}}}}"#),
+        );
+        format!(
+            r#"{{"digest":"{digest}","platform":{{"os":"linux","architecture":"{architecture}"}}}}"#
+        )
+    });
+    let index = format!(r#"{{"manifests":[{}]}}"#, Vec::from_iter(entries).join(","));
+    answers.push(("/v2/a/manifests/1", answer("200 OK", kind, &index)));
+    answers.push(("/v2/", answer("200 OK", "", "")));
+    answers
+}
+
+/// Returns the seconds that each of the image's checks needs to fail.
+async fn check_times(
+    answers: Vec<(&'static str, String)>,
+    architecture: &str,
+) -> Result<Vec<i64>, String> {
+    let image = ServiceImage {
+        service_id: String::new(),
+        image: format!("{}/a:1", registry(answers).await),
+        os: "linux".into(),
+        architecture: architecture.into(),
+    };
+    let (registries, anonymous) = (Registries::default(), RegistryCredentials::default());
+    let checks = registries.health_checks(&image, &anonymous).await;
+    let checks = checks.map_err(|it| it.to_string())?;
+    Ok(checks
+        .iter()
+        .map(|it| it.time_to_fail().whole_seconds())
+        .collect())
+}
+
+const SLOW: &str = r#"{"config":{"Healthcheck":{"Test":["CMD","x"],"Retries":10}}}"#;
+const FAST: &str = r#"{"config":{"Healthcheck":{"Test":["CMD","x"],"Interval":2000000000,
+    "Timeout":1000000000}}}"#;
+
+#[tokio::test]
+async fn an_unreadable_image_isnt_mistaken_for_one_without_a_health_check() {
+    let mut tampered = image(&[("amd64", SLOW)]);
+    tampered[0].1 = answer("200 OK", "", "{}");
+    let mut missing = image(&[("amd64", SLOW)]);
+    missing[0].1 = answer(
+        "404 Not Found",
+        "",
+        r#"{"errors":[{"message":"blob unknown"}]}"#,
+    );
+    let mut escaping = image(&[("amd64", SLOW)]);
+    escaping[2].1 = escaping[2].1.replace("sha256:", "../../x");
+    for (answers, expected) in [
+        (tampered, "doesn't match its digest"),
+        (missing, "blob unknown"),
+        (escaping, "invalid index"),
+        (image(&[("amd64", "[]")]), "failed to parse"),
+        (
+            image(&[("arm64", SLOW)]),
+            "no configuration for the node's platform",
+        ),
+        (image(&[("amd64", SLOW); 9]), "too many variants"),
+    ] {
+        let error = check_times(answers, "amd64").await.unwrap_err();
+        assert!(error.contains(expected), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn health_checks_are_read_for_the_platform_of_the_node() {
+    let none = r#"{"config":{"Healthcheck":null}}"#;
+    let variants = [
+        ("amd64", FAST),
+        ("arm", SLOW),
+        ("arm", FAST),
+        ("arm64", none),
+        ("unknown", "[]"),
+    ];
+    for (architecture, times) in [
+        ("amd64", vec![9]),
+        ("armv7l", vec![600, 9]),
+        ("arm64", vec![0]),
+    ] {
+        assert_eq!(check_times(image(&variants), architecture).await, Ok(times));
+    }
+}

@@ -115,6 +115,10 @@ pub struct TaskVersion {
     /// or 0 if the managers are waiting to hear from its node.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub monitoring_secs: Option<u64>,
+    /// Present if a safe rollout can only estimate the task's health check: the reason that the
+    /// leader can't read the task's image.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub image_problem: Option<String>,
 }
 
 /// How many of a secret's unfinished tasks have its current version.

@@ -13,6 +13,8 @@ use waxseal_cluster::{
 use waxseal_sources::Programs;
 use waxseal_wire::FEATURE_LEVEL;
 
+use crate::ImageReader;
+
 /// Configuration of a manager.
 pub struct ManagerConfig {
     /// The node and cluster that the manager belongs to.
@@ -41,6 +43,8 @@ pub struct ManagerConfig {
     pub recover_log: bool,
     /// The programs of `exec` sources. Clones follow reloads of the daemon's configuration.
     pub programs: Programs,
+    /// Reads the health checks of images for safe rollouts.
+    pub images: ImageReader,
 }
 
 impl ManagerConfig {

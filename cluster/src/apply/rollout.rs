@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 
 use waxseal_secrets::Kind;
 
-use super::Effect;
+use super::{Effect, Stamp};
 use crate::{
     Refusal, State,
     objects::{
-        Cluster, Config, EndTrials, Secret, SetSecretRollout, VersionHistory,
-        version_record::Rollout,
+        Cluster, Config, EndTrials, RecordImageChecks, Secret, SetSecretRollout, Task,
+        VersionHistory, version_record::Rollout,
     },
 };
 
@@ -47,6 +47,19 @@ impl State {
                 .trials
                 .extend(services.into_iter().map(str::to_owned));
         }
+    }
+
+    pub(super) fn record_image_checks(&mut self, op: RecordImageChecks, stamp: &Stamp) -> Effect {
+        let mut effect = Effect::default();
+        for (id, check) in op.tasks {
+            let Some(mut task) = self.task(&id).map(|it| Task::clone(it)) else {
+                continue;
+            };
+            task.contents.get_or_insert_default().image_check = Some(check);
+            task.meta = stamp.updated(task.meta.as_ref());
+            effect.changes.push(self.set_task(&id, Some(task)));
+        }
+        effect
     }
 
     /// Keeps the object's version, so that a deploy or a refresh in progress doesn't become stale.

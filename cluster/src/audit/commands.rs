@@ -165,7 +165,7 @@ impl Entries {
             Op::SetReturnWindow(_) => self.add_setting("ReturnWindow"),
             Op::SetSecretRollout(_) => self.add_setting("SecretRollout"),
             Op::SetUnsavedValues(op) if is_from_api => self.nodes(state, "node.approve", &op.node_ids),
-            Op::SetUnsavedValues(_) | Op::EndTrials(_) => {}
+            Op::SetUnsavedValues(_) | Op::EndTrials(_) | Op::RecordImageChecks(_) => {}
             Op::SetNetworkMtu(_) => self.add_setting("NetworkMTU"),
             Op::SetPeerUnlock(_) => self.add_setting("PeerUnlock"),
             Op::RetireNetworkKeys(_) => _ = self.add("network.rotate_keys"),

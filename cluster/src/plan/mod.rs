@@ -54,9 +54,9 @@ pub use scheduler::{
 };
 pub use task::{Place, attachments, build_task, is_current};
 pub use versions::{
-    Contact, Contacts, Outlook, VersionPlan, check_version_labels, is_replaced, monitored_failure,
-    monitoring_left, outlook, pending_rejection, plan_versions, reported_update_status,
-    restarting_tasks, unverified_tasks,
+    Contact, Contacts, ImageLookup, Outlook, ServiceImage, VersionPlan, check_version_labels,
+    image_check_problem, is_replaced, monitored_failure, monitoring_left, outlook,
+    pending_rejection, plan_versions, reported_update_status, restarting_tasks, unverified_tasks,
 };
 
 pub use crate::{

@@ -166,7 +166,9 @@ impl Op {
             Op::MoveEngine(_) | Op::OfferGate(_) | Op::TakeEngine(_) => {
                 (ENGINES_LEVEL, "adopting an engine")
             }
-            Op::SetSecretRollout(_) | Op::EndTrials(_) => (SAFE_SECRETS_LEVEL, "a safe rollout"),
+            Op::SetSecretRollout(_) | Op::EndTrials(_) | Op::RecordImageChecks(_) => {
+                (SAFE_SECRETS_LEVEL, "a safe rollout")
+            }
             Op::ChangeVersions(op) if op.changes.iter().any(|it| it.safe) => {
                 (SAFE_SECRETS_LEVEL, "a safe rollout")
             }

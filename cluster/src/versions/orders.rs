@@ -286,6 +286,7 @@ impl State {
     }
 
     /// Estimates how long an image's health check can take to fail, if the node can't report it.
+    /// The estimate is used only if the leader can't read the image from its registry.
     ///
     /// An engine reports a container as running after its first successful probe, so a slow start
     /// reveals the interval. The estimate assumes three retries and a timeout equal to the

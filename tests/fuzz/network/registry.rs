@@ -53,7 +53,15 @@ const RESPONSES: &[Part] = &[
             ),
             r#"{"mediaType":"application/vnd.oci.image.index.v1+json","manifests":[{"platform":
             {"architecture":"arm","os":"linux","os.version":"1","os.features":["a"],"variant":"v7"}
-            },{}]}"#,
+            },{"digest":"sha256:0123456789abcdef0123456789abcdef"}]}"#,
+        ]
+    ),
+    part!(
+        health_check,
+        [
+            r#"{"config":{"Healthcheck":{"Test":["CMD","",""],"Interval":30000000000,
+            "Timeout":9223372036854775807,"Retries":10}}}"#,
+            r#"{"config":{"Healthcheck":{"Test":["NONE"],"Interval":-1}},"history":[{}]}"#,
         ]
     ),
     part!(
@@ -118,7 +126,7 @@ fn manifest(input: &[u8]) -> bool {
         fuzz::manifest(input, DIGEST).is_err(),
         "another digest is accepted"
     );
-    let (description, config) = match fuzz::manifest(input, "latest") {
+    let (description, digests) = match fuzz::manifest(input, "latest") {
         Ok(parsed) => parsed,
         Err(error) => {
             assert_printable(&error.to_string());
@@ -131,11 +139,18 @@ fn manifest(input: &[u8]) -> bool {
     let digest = format!("sha256:{}", hex.collect::<String>());
     assert_eq!(description.descriptor.digest, digest);
     // The digest becomes part of a request that carries credentials.
-    if let Some(config) = config {
-        let is_digest = ImageReference::parse(&format!("app@{config}")).is_some();
-        assert!(is_digest, "{config:?} would be requested");
+    for next in digests {
+        let is_digest = ImageReference::parse(&format!("app@{next}")).is_some();
+        assert!(is_digest, "{next:?} would be requested");
     }
     true
+}
+
+fn health_check(input: &[u8]) -> bool {
+    let check = fuzz::health_check(input).inspect_err(|it| assert_printable(&it.to_string()));
+    check
+        .inspect(|it| assert!(it.test.len() <= 1 && !it.time_to_fail().is_negative()))
+        .is_ok()
 }
 
 /// Each line is a header. A challenge that is written out again must have the same meaning.

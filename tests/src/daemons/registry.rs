@@ -48,6 +48,7 @@ struct Shared {
     manifest: String,
     /// Digest and length of the only layer.
     layer: (String, usize),
+    health_check: serde_json::Value,
     granted: BTreeMap<String, usize>,
     refused: usize,
 }
@@ -89,6 +90,15 @@ impl Registry {
     /// Fails if the image can't be built.
     pub fn push_again(&self, author: &str) -> Result<()> {
         self.with(|shared| shared.push(author))
+    }
+
+    /// Like [`Registry::push_again`], for an image with this `Healthcheck` in its configuration.
+    ///
+    /// # Errors
+    /// Fails if the image can't be built.
+    pub fn push_with_health_check(&self, check: serde_json::Value) -> Result<()> {
+        self.with(|shared| shared.health_check = check);
+        self.push_again("checked")
     }
 
     /// Returns how many times the manifest for this tag was served to an authenticated client.
@@ -190,7 +200,7 @@ impl Shared {
         let (layer, layer_bytes) = &self.layer;
         let config = json!({
             "architecture": "amd64", "os": "linux", "author": author,
-            "config": {"Cmd": ["sleep", "1000"]},
+            "config": {"Cmd": ["sleep", "1000"], "Healthcheck": self.health_check},
             "rootfs": {"type": "layers", "diff_ids": [layer]},
         });
         let layers = json!([{"mediaType": LAYER_TYPE, "size": layer_bytes, "digest": layer}]);

@@ -296,6 +296,7 @@ impl LocalManager {
             danger_feature_level: context.config.danger_feature_level,
             recover_log: context.config.recover_log,
             programs: context.config.live.borrow().programs.clone(),
+            images: context.config.image_reader(),
         })
     }
 

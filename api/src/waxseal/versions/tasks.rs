@@ -7,7 +7,7 @@ use waxseal_cluster::{
     access::Scope,
     awaits_approval, held_version, node_name,
     objects::{Secret, Task},
-    plan::{Outlook, monitoring_left, outlook},
+    plan::{Outlook, image_check_problem, monitoring_left, outlook},
     service_name, task_name,
     versions::{Doubt, is_confirmed, objects_of, order_problem, report_of},
 };
@@ -43,6 +43,7 @@ pub(super) fn task_version(
         monitoring_secs: monitoring_left(state, task, (kind, id), now).map(|left| {
             left.whole_seconds().unsigned_abs() + u64::from(left.subsec_nanoseconds() > 0)
         }),
+        image_problem: image_check_problem(state, task).map(str::to_owned),
         signal: report.map_or("", |report| &report.signal).to_owned(),
         problem: explain(state, task, id, outlook),
         newer: doubts.contains(&(kind, id, Doubt::Newer)),

@@ -6,6 +6,7 @@
 
 pub(crate) mod attendance;
 pub(crate) mod identities;
+pub(crate) mod images;
 mod machines;
 mod networks;
 pub(crate) mod reconcile;
@@ -46,6 +47,7 @@ use crate::{
     leader::{
         attendance::AwakeClock,
         identities::{Identities, IdentitiesService},
+        images::{ImageReader, Images},
         machines::Machines,
         networks::Networks,
         reconcile::Loops,
@@ -106,6 +108,7 @@ pub(crate) struct LeaderTasks {
     /// This manager's identity, used to authenticate to an external CA.
     pub(crate) tls: Arc<LiveTls>,
     pub(crate) certificate_expiry: Option<CertificateExpiry>,
+    pub(crate) images: ImageReader,
     pub(crate) slot: LeaderSlot,
     /// Stops the leader's tasks permanently.
     pub(crate) stopped: CancellationToken,
@@ -190,6 +193,7 @@ impl LeaderTasks {
             subscriptions: Subscriptions::new(Arc::clone(core), tasks.clone(), stopped.clone()),
             ca,
             connections: self.connections.clone(),
+            images: Images::new(Arc::clone(&self.images), tasks.clone(), stopped.clone()),
             plan_due: Notify::new(),
             roles_due: Arc::default(),
             rotation_due: Arc::default(),

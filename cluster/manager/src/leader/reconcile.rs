@@ -24,7 +24,10 @@ use crate::{
     context::Core,
     dispatcher::{self, Sessions},
     error::ProposeError,
-    leader::attendance::{AwakeClock, signed},
+    leader::{
+        attendance::{AwakeClock, signed},
+        images::Images,
+    },
     log_broker::Subscriptions,
 };
 
@@ -50,6 +53,7 @@ pub(crate) struct Loops {
     pub(crate) subscriptions: Arc<Subscriptions>,
     pub(crate) ca: Arc<Ca>,
     pub(crate) connections: Connections,
+    pub(crate) images: Arc<Images>,
     pub(crate) plan_due: Notify,
     pub(crate) roles_due: Arc<Notify>,
     pub(crate) rotation_due: Arc<Notify>,
@@ -202,6 +206,7 @@ impl Loops {
             }
             tokio::select! {
                 () = self.plan_due.notified() => {}
+                () = self.images.has_result.notified() => {}
                 () = tokio::time::sleep(wake.min(MAX_INTERVAL)) => {}
                 () = self.stopped.cancelled() => return,
             }
@@ -285,9 +290,11 @@ impl Loops {
     async fn plan_versions(&self) -> Result<(bool, Duration), ProposeError> {
         let now = self.core.clock.now();
         let contacts = |node_id: &str| self.sessions.for_node(node_id)?.contact();
-        let plan = self
-            .core
-            .read(|state| plan::plan_versions(state, &contacts, now));
+        let plan = self.core.read(|state| {
+            let mut plan = plan::plan_versions(state, &contacts, now);
+            plan.ops.extend(self.images.resolve(state, &plan.lookups));
+            plan
+        });
         let is_due = !plan.ops.is_empty();
         for op in plan.ops {
             self.propose(op).await?;

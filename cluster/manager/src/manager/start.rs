@@ -140,6 +140,7 @@ impl Manager {
         };
         tasks.spawn(connection.follow());
         let leader_tasks = LeaderTasks {
+            images: Arc::clone(&config.images),
             core: Arc::clone(&core),
             raft_node: raft_node.clone(),
             connections: member_connections(&core, Arc::clone(&raft_node.trust)),

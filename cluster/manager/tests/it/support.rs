@@ -122,6 +122,7 @@ impl World {
             danger_feature_level: self.level,
             recover_log: false,
             programs: Programs::default(),
+            images: Arc::new(|_, _| Box::pin(async { Err("there is no registry".into()) })),
         }
     }
 

@@ -6,7 +6,9 @@ use time::OffsetDateTime;
 use waxseal_secrets::{Kind, Mode, OnFailure};
 
 use super::{
-    ServiceView, is_replaced,
+    ServiceView,
+    image_check::image_check_millis,
+    is_replaced,
     monitor::{has_health_check, health_check_time},
     trial::MAX_RESTART_WAIT,
 };
@@ -466,7 +468,8 @@ impl<'a> ServiceView<'a> {
         if restart.is_none_or(|it| it.condition() == Condition::Any) {
             // Some programs run in a loop by exiting, but they rarely have a health check.
             return recent_exit(task, status_time(task)) != Some(TaskState::Complete)
-                || is_safe && has_health_check(self.state, task);
+                || is_safe
+                    && (has_health_check(self.state, task) || image_check_millis(task) > Some(0));
         }
         // A task may be meant to complete. Its exit is suspicious if other replicas have outlasted
         // it, or if the version reached a running replica. In the second case, the exit is normal

@@ -6,6 +6,7 @@
 
 mod deploy;
 mod failure;
+mod image_check;
 #[cfg(test)]
 mod model;
 mod monitor;
@@ -29,6 +30,7 @@ pub(super) use self::{
 pub use self::{
     deploy::{reported_update_status, unverified_tasks},
     failure::{monitored_failure, pending_rejection},
+    image_check::{ImageLookup, ServiceImage, image_check_problem},
     monitor::monitoring_left,
     outlook::{Outlook, is_replaced, outlook},
     trial::{Contact, Contacts, restarting_tasks},
@@ -52,6 +54,8 @@ use crate::{
 pub struct VersionPlan {
     /// Either a `ChangeVersions` for a failure, or any number of `OrderVersions` and `EndTrials`.
     pub ops: Vec<Op>,
+    /// The tasks whose health checks must be read from a registry.
+    pub lookups: Vec<ImageLookup>,
     /// When to plan again if nothing changes in the meantime.
     pub wake_at: Option<OffsetDateTime>,
 }
@@ -97,6 +101,7 @@ pub fn plan_versions(state: &State, contacts: Contacts<'_>, now: OffsetDateTime)
     }
     for service in &services {
         service.order_changes(now, &mut plan);
+        service.plan_image_lookups(now, &mut plan);
     }
     for object in state.versioned() {
         trial::end_trials(state, object, contacts, now, &mut plan);

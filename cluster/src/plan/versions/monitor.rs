@@ -4,7 +4,8 @@ use time::{Duration, OffsetDateTime};
 use waxseal_secrets::{Kind, Mode, OnFailure};
 
 use super::{
-    ServiceView, failure::last_received_change, outlook::is_reachable, to_signed_duration,
+    ServiceView, failure::last_received_change, image_check::image_check_millis,
+    outlook::is_reachable, to_signed_duration,
 };
 use crate::{
     State,
@@ -48,12 +49,13 @@ impl HealthConfig {
     }
 }
 
-/// Returns how long a task's health check can take to fail, or zero if no check is known. On a
-/// stock engine, this can be an estimate for a check that doesn't exist.
+/// Returns how long a task's health check can take to fail, or zero if no check is known. If a
+/// stock engine's image can't be read, this can be an estimate for a check that doesn't exist.
 pub(super) fn health_check_time(task: &Task) -> Duration {
-    match report_of(task).map_or(0, |it| it.health_check_millis) {
-        0 => declared_check_time(task),
-        millis => Duration::milliseconds(millis.try_into().unwrap_or(i64::MAX)),
+    let reported = report_of(task).map(|it| it.health_check_millis);
+    match image_check_millis(task).or(reported.filter(|it| *it != 0)) {
+        None => declared_check_time(task),
+        Some(millis) => Duration::milliseconds(millis.try_into().unwrap_or(i64::MAX)),
     }
 }
 
@@ -93,6 +95,9 @@ pub fn monitoring_left(
         last_received_change(state, task, id).is_some_and(|it| it.previous != current.number);
     let left = match view.monitored_until(task, id, current) {
         Some(until) => until - now,
+        None if observed_state(task) == TaskState::Running && view.awaits_image_check(task) => {
+            view.monitoring_period(task, current).max(Duration::SECOND)
+        }
         None if observed_state(task) != TaskState::Starting => return None,
         // The period begins after the task's first successful health check.
         None if is_reachable(state, task) => view.monitoring_period(task, current),
@@ -154,7 +159,7 @@ impl ServiceView<'_> {
     }
 
     /// Returns the end of a task's monitoring period, or `None` if the task hasn't been running
-    /// yet.
+    /// yet or its image hasn't been looked up.
     pub(super) fn monitored_until(
         &self,
         task: &Task,
@@ -166,6 +171,7 @@ impl ServiceView<'_> {
         let began = running_since(task).max(changed)?;
         let is_starting =
             task.running_since.is_none() && observed_state(task) != TaskState::Running;
-        (!is_starting).then(|| after(began, self.monitoring_period(task, version)))
+        (!is_starting && !self.awaits_image_check(task))
+            .then(|| after(began, self.monitoring_period(task, version)))
     }
 }

@@ -22,6 +22,7 @@ mod cluster;
 mod deploys;
 mod exits;
 mod hosts;
+mod images;
 mod record;
 mod rollouts;
 

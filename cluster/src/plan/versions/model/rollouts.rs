@@ -17,6 +17,7 @@ use super::{
     OBJECTS, Rules, SERVICES,
     cluster::{add_hosts, load, spec_for},
     hosts::{Ability, Host},
+    images::{Registry, check},
     rules,
 };
 use crate::{
@@ -24,7 +25,7 @@ use crate::{
     objects::{command::Op, tasks::is_wanted, version_change::Change, *},
     plan::{
         Contact, monitoring_left, outlook, plan_versions, schedule,
-        testing::{World, container},
+        testing::{World, container, engine, engine_node},
     },
     sources::StoredValue,
     testing::{create_config, create_secret},
@@ -60,12 +61,32 @@ pub(super) struct Simulation {
     /// The slots that have had each bad value, by value and service.
     pub(super) slots: BTreeMap<(String, String), BTreeSet<u64>>,
     password: String,
+    /// If present, the services run an image that defines their health check.
+    pub(super) registry: Option<Registry>,
+    /// When the current leader began its first lookup.
+    asked_at: Option<OffsetDateTime>,
 }
 
 impl Simulation {
     pub(super) fn new(rules: [Rules; 2]) -> Simulation {
+        Simulation::with_registry(rules, None)
+    }
+
+    pub(super) fn with_registry(rules: [Rules; 2], registry: Option<Registry>) -> Simulation {
         let mut world = World::new();
         let hosts = add_hosts(&mut world);
+        for host in hosts.iter().filter(|_| registry.is_some()) {
+            let mut node = Node::clone(world.state.node(host.id).unwrap());
+            if host.ability == Ability::StockEngine {
+                node.description = engine_node(host.id).description;
+            } else {
+                engine(&mut node).plugins.push(PluginDescription {
+                    r#type: nodes::PLUGIN_TYPE.into(),
+                    name: nodes::PLUGIN_ENGINE.into(),
+                });
+            }
+            world.state.set_node(host.id, Some(node));
+        }
         let source = SecretSource {
             name: "db".into(),
             refresh_secs: 60,
@@ -93,15 +114,10 @@ impl Simulation {
         world.apply(create_config("conf", "conf", b"first"));
         for (name, rules) in SERVICES.iter().zip(&rules) {
             let mut spec = spec_for(name, rules);
-            let probe = Some(prost_types::Duration {
-                seconds: 2,
-                nanos: 0,
-            });
-            container(&mut spec).healthcheck = Some(HealthConfig {
-                interval: probe,
-                timeout: probe,
-                ..HealthConfig::default()
-            });
+            match registry {
+                Some(_) => container(&mut spec).image = "app:1".into(),
+                None => container(&mut spec).healthcheck = Some(check("", 2, 2, 0)),
+            }
             world.add_service(spec);
             world.scale(name, 3);
         }
@@ -114,6 +130,8 @@ impl Simulation {
             exposed: BTreeMap::new(),
             slots: BTreeMap::new(),
             password: "first".into(),
+            registry,
+            asked_at: None,
         };
         simulation.run(&Event::Wait(5), false);
         simulation
@@ -167,6 +185,7 @@ impl Simulation {
             }
             Event::LeaderChange => {
                 self.world.state = load(self.world.state.snapshot());
+                self.asked_at = None;
                 self.connected_at = self
                     .connected_at
                     .map(|it| it.max(now + Duration::seconds(3)));
@@ -215,8 +234,21 @@ impl Simulation {
                 silence: Duration::ZERO,
             })
         };
-        for op in plan_versions(&self.world.state, &contacts, now).ops {
+        let plan = plan_versions(&self.world.state, &contacts, now);
+        for op in plan.ops {
             self.world.apply(op);
+        }
+        if !plan.lookups.is_empty() {
+            let Registry { checks, delay } = self.registry.as_ref().unwrap();
+            if (now - *self.asked_at.get_or_insert(now)).whole_seconds() >= *delay {
+                let tasks = plan
+                    .lookups
+                    .iter()
+                    .filter_map(|it| it.record(checks))
+                    .collect();
+                self.world
+                    .apply(Op::RecordImageChecks(RecordImageChecks { tasks }));
+            }
         }
         let planned = self.world.plan();
         self.world.carry_out(planned);
@@ -232,6 +264,9 @@ impl Simulation {
                 .iter_mut()
                 .filter(|(_, it)| it.state == TaskState::Running)
             {
+                if self.registry.is_some() && host.ability != Ability::StockEngine {
+                    process.report.health_check_millis = 12_000;
+                }
                 self.exposed.retain(|(task, value), _| {
                     let stays = task != id || process.files.values().any(|it| it == value);
                     // The trial was superseded before it did harm. A rollback may start another one.
@@ -584,13 +619,16 @@ proptest! {
     #[test]
     fn a_safe_rollout_risks_one_replica(
         mut rules in [rules(), rules()],
+        registry_delay in prop::option::of(0..45_i64),
         events in prop::collection::vec(prop_oneof![1 => update(0..2), 2 => disturbance()], 1..12),
     ) {
         if rules[0].mode == "pin" {
             rules[0].mode = "";
         }
-        let mut simulation = Simulation::new(rules);
-        for event in events.iter().chain([&Event::Wait(240)]) {
+        let checks = Ok(vec![check("CMD", 2, 2, 0)]);
+        let registry = registry_delay.map(|delay| Registry { checks, delay });
+        let mut simulation = Simulation::with_registry(rules, registry);
+        for event in events.iter().chain([&Event::Wait(240 + registry_delay.unwrap_or(0))]) {
             simulation.run(event, true);
         }
         assert!(simulation.slots.values().all(|it| it.len() == 1), "1: {:?}", simulation.slots);

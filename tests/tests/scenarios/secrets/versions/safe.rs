@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use waxseal_api_types::versions::TaskVersion;
-use waxseal_tests::{Cli, EngineSwarm, eventually, scenario};
+use waxseal_tests::{Cli, Dockerd, EngineSwarm, Registry, eventually, scenario};
 
 use super::{SOON, create, has_said, running};
 
@@ -140,6 +140,61 @@ fn a_safe_rollout_waits_for_the_health_check_of_the_image() -> Result<()> {
             Ok(())
         })?;
         docker.ok_line("swarm leave --force").map(drop)
+    })
+}
+
+/// The check passes once with the bad value, and then needs much longer to fail than the estimate.
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
+fn a_safe_rollout_on_a_stock_engine_reads_the_health_check_from_the_registry() -> Result<()> {
+    scenario("versions-registry", |scene| {
+        let manager = scene.waxseal("manager")?;
+        manager.init(&["--availability", "drain"])?;
+        let engine = Dockerd::start_pulling(scene, "engine")?;
+        engine.join(&manager.worker_token()?, &manager.remote())?;
+        let registry = Registry::start(scene.address(), scene.dir())?;
+        registry.set_password("first");
+        let probe = "busybox grep -q good /run/secrets/key || busybox mkdir /probed";
+        registry.push_with_health_check(serde_json::json!({
+            "Test": ["CMD", "sh", "-c", probe], "Interval": 200_000_000, "Retries": 75,
+        }))?;
+        let config = registry.client_config(&scene.dir().join("client"), "first")?;
+        let (docker, cli) = (&manager.docker, &manager.cli);
+        docker.ok_with_input(&["secret", "create", "key", "-"], b"good")?;
+        docker.ok_line(&format!(
+            "--config {config} service create -d --name web --replicas 3 --secret key \
+             --network host --stop-signal KILL --with-registry-auth {}/private/bb:1",
+            registry.host
+        ))?;
+        let tasks = three_tasks(docker)?;
+        let said = cli.fails_with_input(&SAFE, b"bad")?;
+        ensure!(
+            said.contains("unhealthy") && !said.contains("warning"),
+            "{said}"
+        );
+        ensure!(survivors(docker, &tasks)? == 2);
+
+        // If the leader can't read the image, the rollout finishes with a warning.
+        docker.ok_line("service scale -d web=1")?;
+        registry.push_with_health_check(serde_json::Value::Null)?;
+        let plain = format!("{}/private/bb:2", registry.host);
+        engine.docker.ok(&["--config", &config, "pull", &plain])?;
+        registry.set_password("second");
+        docker.ok(&[
+            "service",
+            "update",
+            "--no-resolve-image",
+            "--image",
+            &plain,
+            "web",
+        ])?;
+        let said = cli.run_with_input(&SAFE, b"good too")?;
+        let warnings = said
+            .err()
+            .matches("can't read the image of service web")
+            .count();
+        ensure!(said.code == 0 && warnings == 1, "{said:?}");
+        Ok(())
     })
 }
 

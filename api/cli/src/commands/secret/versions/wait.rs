@@ -1,7 +1,10 @@
 //! `--wait`: prints each task as it receives an update, and fails if any task fails or can't
 //! receive it.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use tokio::time::{Instant, sleep};
 use waxseal_api_types::versions::{CurrentVersion, TaskVersion, Versions};
@@ -59,6 +62,7 @@ pub(super) async fn for_tasks(
     let mut seen = vec![(BTreeMap::new(), Countdowns::default()); wanted.len()];
     let mut announced_until = started;
     let mut is_safe = must_finish;
+    let mut estimated = BTreeSet::new();
     loop {
         let is_late = match timeout {
             None if is_safe => progressed.elapsed() >= STALL_TIMEOUT,
@@ -96,6 +100,7 @@ pub(super) async fn for_tasks(
                 .iter()
                 .any(|it| it.version == object.version && it.safe);
             print_progress(&versions.tasks, printed)?;
+            warn_about_estimates(&versions.tasks, &mut estimated);
             if countdowns.advance(&versions.tasks) {
                 progressed = Instant::now();
             }
@@ -181,6 +186,23 @@ fn print_progress(
         }
     }
     Ok(())
+}
+
+/// Warns once for each service whose monitoring period may be too short.
+fn warn_about_estimates(tasks: &[TaskVersion], warned: &mut BTreeSet<String>) {
+    for task in tasks {
+        if let Some(problem) = &task.image_problem
+            && warned.insert(task.service.clone())
+        {
+            output::note(format!(
+                "warning: can't read the image of service {}: {}\nIf the image has a health \
+                 check, monitoring may end before the check can fail. To prevent that, set the \
+                 check's interval, timeout, and retries in the service.",
+                shown(&task.service),
+                shown(problem)
+            ));
+        }
+    }
 }
 
 fn progress_line(task: &TaskVersion) -> String {
