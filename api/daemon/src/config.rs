@@ -4,9 +4,9 @@ use std::{fmt::Debug, path::PathBuf, sync::Arc, time::Duration};
 
 use tokio::sync::{Notify, watch};
 use waxseal_agent::{Executor, HostFacts};
-use waxseal_api::RegistryCredentials;
+use waxseal_api::{RegistryCredentials, RegistryError};
 use waxseal_cluster::objects::GenericResource;
-use waxseal_manager::ImageReader;
+use waxseal_manager::{ImageError, ImageReader};
 use waxseal_raft_store::Disk;
 use waxseal_registry::Registries;
 use waxseal_sources::Programs;
@@ -111,10 +111,15 @@ impl DaemonConfig {
         let live = self.live.clone();
         Arc::new(move |image, credentials| {
             let registries = live.borrow().registries.clone();
-            let credentials = RegistryCredentials::from_header(&credentials);
+            let credentials = RegistryCredentials::from_header(credentials);
             Box::pin(async move {
                 let checks = registries.health_checks(&image, &credentials).await;
-                checks.map_err(|error| error.to_string())
+                checks.map_err(|error| match error {
+                    RegistryError::Failed(text) | RegistryError::TooManyRequests(text) => {
+                        ImageError::Temporary(text)
+                    }
+                    error => ImageError::Permanent(error.to_string()),
+                })
             })
         })
     }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde::Deserialize;
-use waxseal_api::{RegistryError, read_json};
+use waxseal_api::{Platform, RegistryError, read_json};
 use waxseal_cluster::{objects::HealthConfig, plan::ServiceImage};
 
 use crate::{
@@ -12,8 +12,8 @@ use crate::{
     session::Session,
 };
 
-/// Maximum number of variants for one architecture. Real images have up to four.
-const MAX_VARIANTS: usize = 8;
+/// Maximum number of manifests to read for one image. Real images need up to five.
+const MAX_MANIFESTS: usize = 12;
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
@@ -37,40 +37,37 @@ struct Check {
     retries: i64,
 }
 
-/// Returns the health check of each of the image's variants for a platform. Nodes don't report
-/// their CPU's variant, so any of them could be the one that runs.
+/// Returns the health check of each image variant that matches a platform. Nodes don't report their
+/// CPU variant, so a node could run any of these image variants.
 pub(crate) async fn read(
     session: &Session<'_>,
     repository: &str,
     reference: &str,
     wanted: &ServiceImage,
 ) -> Result<Vec<HealthConfig>, RegistryError> {
-    let ServiceImage {
-        os, architecture, ..
-    } = wanted;
     let failed = |why: &str| RegistryError::Failed(format!("{repository}:{reference} {why}"));
-    let top = manifest::fetch(session, repository, reference).await?;
-    // A 32-bit ARM kernel calls itself `armv7l` or similar.
-    let architecture = if architecture.starts_with("armv") {
-        "arm"
-    } else {
-        architecture
+    let matches = |it: &Platform| {
+        (it.os.is_empty() || it.os.eq_ignore_ascii_case(&wanted.os))
+            && (it.architecture.is_empty()
+                || family(&it.architecture) == family(&wanted.architecture))
     };
-    let platforms = top.description.platforms.iter().flatten();
-    let variants = platforms.zip(&top.manifests).filter(|(it, _)| {
-        (it.os.is_empty() || it.os.eq_ignore_ascii_case(os))
-            && (it.architecture.is_empty() || it.architecture == architecture)
-    });
-    let mut configs = Vec::from_iter(top.config.clone());
-    for (_, digest) in variants {
-        if configs.len() == MAX_VARIANTS {
+    // An index can list other indexes.
+    let (mut references, mut configs) = (vec![reference.to_owned()], Vec::new());
+    let mut fetched = 0;
+    while let Some(next) = references.get(fetched) {
+        let parsed = manifest::fetch(session, repository, next).await?;
+        fetched += 1;
+        configs.extend(parsed.config);
+        let platforms = parsed.description.platforms.iter().flatten();
+        for (_, digest) in platforms
+            .zip(parsed.manifests)
+            .filter(|(it, _)| matches(it))
+        {
+            references.push(digest.ok_or_else(|| failed("has an invalid index"))?);
+        }
+        if references.len() > MAX_MANIFESTS {
             return Err(failed("has too many variants for the node's platform"));
         }
-        let digest = digest
-            .as_ref()
-            .ok_or_else(|| failed("has an invalid index"))?;
-        let config = manifest::fetch(session, repository, digest).await?.config;
-        configs.push(config.ok_or_else(|| failed("lists a manifest without a configuration"))?);
     }
     if configs.is_empty() {
         return Err(failed("has no configuration for the node's platform"));
@@ -87,6 +84,17 @@ pub(crate) async fn read(
     Ok(checks)
 }
 
+/// Groups architectures whose images an engine may run on the same kernel. Accepts the names that
+/// kernels use and the names that images use.
+fn family(architecture: &str) -> &str {
+    match architecture {
+        "amd64" | "x86_64" | "x86-64" | "386" | "i386" | "i686" => "x86",
+        "loongarch64" => "loong64",
+        name if name.starts_with("arm") || name == "aarch64" => "arm",
+        name => name,
+    }
+}
+
 /// Parses an image's configuration. Only the first word of the test is kept, such as `CMD` or
 /// `NONE`, because the command could contain a password.
 pub(crate) fn parse(content: &[u8]) -> Result<HealthConfig, RegistryError> {
@@ -97,7 +105,10 @@ pub(crate) fn parse(content: &[u8]) -> Result<HealthConfig, RegistryError> {
         ))
     })?;
     let check = image.config.healthcheck;
-    let time = |nanos: i64| Duration::from_nanos(nanos.try_into().ok()?).try_into().ok();
+    let time = |nanos: i64| {
+        let nanos = nanos.try_into().ok().filter(|it| *it != 0)?;
+        Duration::from_nanos(nanos).try_into().ok()
+    };
     let kind = check.test.first().map(|it| it.chars().take(16).collect());
     Ok(HealthConfig {
         test: kind.into_iter().collect(),

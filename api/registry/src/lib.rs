@@ -80,15 +80,19 @@ impl Registries {
         }
     }
 
-    /// Returns the health check of each variant of an image that suits a platform.
+    /// Returns the health check of each image variant that matches a platform.
     ///
     /// # Errors
-    /// Fails like [`Registries::describe`], and if the image has no such variant.
+    /// Fails for the same reasons as [`Registries::describe`]. Also fails if no variant matches.
     pub async fn health_checks(
         &self,
         image: &ServiceImage,
         credentials: &RegistryCredentials,
     ) -> Result<Vec<HealthConfig>, RegistryError> {
+        if image.image.starts_with("sha256:") {
+            let text = "the service refers to its image by ID, which registries don't support";
+            return Err(RegistryError::NotFound(text.to_owned()));
+        }
         let mut pull = self.pull(&image.image, credentials).await?;
         loop {
             let session = pull.next_session().await?;
@@ -144,7 +148,7 @@ impl Registries {
     }
 }
 
-/// Read access to one image, at each of its mirrors and then at its registry.
+/// State for reading one image. Each mirror is tried first, and then the registry.
 struct Pull<'a> {
     repository: String,
     reference: &'a str,

@@ -54,7 +54,7 @@ pub(crate) struct Parsed {
     pub(crate) description: ImageDescription,
     /// The digest of the image's configuration, unless this is an index.
     pub(crate) config: Option<String>,
-    /// The digest of the manifest for each of the platforms, if it is valid.
+    /// The manifest digest for each platform, or `None` where the digest is invalid.
     pub(crate) manifests: Vec<Option<String>>,
 }
 

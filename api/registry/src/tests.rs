@@ -251,12 +251,13 @@ fn image(variants: &[(&str, &str)]) -> Vec<(&'static str, String)> {
     answers
 }
 
-/// Returns the seconds that each of the image's checks needs to fail.
+/// Returns how many seconds each of the image's checks takes to fail.
 async fn check_times(
     answers: Vec<(&'static str, String)>,
     architecture: &str,
 ) -> Result<Vec<i64>, String> {
     let image = ServiceImage {
+        stack: None,
         service_id: String::new(),
         image: format!("{}/a:1", registry(answers).await),
         os: "linux".into(),
@@ -296,7 +297,7 @@ async fn an_unreadable_image_isnt_mistaken_for_one_without_a_health_check() {
             image(&[("arm64", SLOW)]),
             "no configuration for the node's platform",
         ),
-        (image(&[("amd64", SLOW); 9]), "too many variants"),
+        (image(&[("amd64", SLOW); 12]), "too many variants"),
     ] {
         let error = check_times(answers, "amd64").await.unwrap_err();
         assert!(error.contains(expected), "{error}");
@@ -314,10 +315,26 @@ async fn health_checks_are_read_for_the_platform_of_the_node() {
         ("unknown", "[]"),
     ];
     for (architecture, times) in [
-        ("amd64", vec![9]),
-        ("armv7l", vec![600, 9]),
-        ("arm64", vec![0]),
+        ("x86_64", vec![9]),
+        ("armv7l", vec![607, 9, 0]),
+        ("aarch64", vec![607, 9, 0]),
     ] {
         assert_eq!(check_times(image(&variants), architecture).await, Ok(times));
     }
+}
+
+#[tokio::test]
+async fn an_index_can_list_another_index() {
+    let mut answers = image(&[("amd64", FAST)]);
+    let inner = answers[2].1.clone();
+    let (head, body) = inner.split_once("\r\n\r\n").unwrap();
+    let digest = manifest::digest_like("", body.as_bytes());
+    let kind = head.lines().last().unwrap().to_owned() + "\r\n";
+    answers[2].1 = answer(
+        "200 OK",
+        &kind,
+        &format!(r#"{{"manifests":[{{"digest":"{digest}"}}]}}"#),
+    );
+    answers.insert(0, (format!("/v2/a/manifests/{digest}").leak(), inner));
+    assert_eq!(check_times(answers, "x86_64").await, Ok(vec![9]));
 }

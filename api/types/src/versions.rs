@@ -66,7 +66,8 @@ pub struct Versions {
     pub tasks: Vec<TaskVersion>,
     /// How a task failed soon after it got the current version, or empty if none did.
     pub failure: String,
-    /// The number of failed tasks that are about to be restarted with the current version.
+    /// The number of failed tasks that are about to be restarted with the current version, or
+    /// whose failure may still reject that version.
     pub restarting: usize,
 }
 
@@ -115,8 +116,8 @@ pub struct TaskVersion {
     /// or 0 if the managers are waiting to hear from its node.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub monitoring_secs: Option<u64>,
-    /// Present if a safe rollout can only estimate the task's health check: the reason that the
-    /// leader can't read the task's image.
+    /// Why the leader can't read the task's image. Present only if a safe rollout has to estimate
+    /// how long the task's health check takes to fail.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub image_problem: Option<String>,
 }

@@ -154,7 +154,7 @@ impl State {
             Op::RecordBackup(op) => self.record_backup(op, stamp),
             Op::SetSecretRollout(op) => self.set_secret_rollout(op),
             Op::EndTrials(op) => self.end_trials(&op),
-            Op::RecordImageChecks(op) => Ok(self.record_image_checks(op, stamp)),
+            Op::RecordImageChecks(op) => Ok(self.record_image_checks(op)),
             Op::SetUnsavedValues(op) => Ok(self.set_unsaved_values(&op, stamp)),
             Op::ChangeVersions(op) => self.change_versions(op, &author, stamp),
             Op::OrderVersions(op) => Ok(self.order_versions(op, stamp)),

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use waxseal_secrets::Kind;
 
-use super::{Effect, Stamp};
+use super::Effect;
 use crate::{
     Refusal, State,
     objects::{
@@ -49,14 +49,14 @@ impl State {
         }
     }
 
-    pub(super) fn record_image_checks(&mut self, op: RecordImageChecks, stamp: &Stamp) -> Effect {
+    /// Keeps each task's version, which shows whether its failure predates a service update.
+    pub(super) fn record_image_checks(&mut self, op: RecordImageChecks) -> Effect {
         let mut effect = Effect::default();
         for (id, check) in op.tasks {
             let Some(mut task) = self.task(&id).map(|it| Task::clone(it)) else {
                 continue;
             };
             task.contents.get_or_insert_default().image_check = Some(check);
-            task.meta = stamp.updated(task.meta.as_ref());
             effect.changes.push(self.set_task(&id, Some(task)));
         }
         effect

@@ -7,6 +7,7 @@ use time::OffsetDateTime;
 use super::{
     changes::Changes,
     task::{created_at, status_time},
+    versions::awaits_verdict,
 };
 use crate::{
     State, is_final,
@@ -57,8 +58,8 @@ pub(super) fn orphaned(task: &Task, now: OffsetDateTime) -> TaskStatus {
 
 /// Deletes a slot's oldest terminated tasks that exceed the limit. Always keeps the newest task
 /// and, if nothing is running, the task that terminated last. The next plan needs these to
-/// determine the slot's state.
-pub(super) fn trim_history(tasks: &[&Task], retention: u64, changes: &mut Changes) {
+/// determine the slot's state. Also keeps a task whose failure may still reject a version.
+pub(super) fn trim_history(state: &State, tasks: &[&Task], retention: u64, changes: &mut Changes) {
     let kept = tasks.iter().map(|task| attempts_kept(task)).max();
     let kept = kept.unwrap_or(0).max(retention).max(1);
     let kept = usize::try_from(kept).unwrap_or(usize::MAX);
@@ -83,7 +84,7 @@ pub(super) fn trim_history(tasks: &[&Task], retention: u64, changes: &mut Change
         .rev()
         .filter(|task| is_over(task) && !is_last(task))
         .take(tasks.len() - kept);
-    for task in surplus {
+    for task in surplus.filter(|task| !awaits_verdict(state, task)) {
         if !changes.has_capacity() {
             return;
         }

@@ -281,12 +281,14 @@ impl State {
             // No node has seen the task, so there is nothing to confirm.
             return order;
         }
+        // A lookup that failed in an earlier rollout is repeated.
+        order.image_check.take_if(|it| !it.problem.is_empty());
         signal.clone_into(&mut order.signal);
         order
     }
 
     /// Estimates how long an image's health check can take to fail, if the node can't report it.
-    /// The estimate is used only if the leader can't read the image from its registry.
+    /// The estimate is ignored if the image has a digest and the leader can read it.
     ///
     /// An engine reports a container as running after its first successful probe, so a slow start
     /// reveals the interval. The estimate assumes three retries and a timeout equal to the

@@ -92,7 +92,7 @@ impl Registry {
         self.with(|shared| shared.push(author))
     }
 
-    /// Like [`Registry::push_again`], for an image with this `Healthcheck` in its configuration.
+    /// Like [`Registry::push_again`], but sets `Healthcheck` in the image's configuration.
     ///
     /// # Errors
     /// Fails if the image can't be built.

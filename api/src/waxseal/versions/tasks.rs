@@ -43,7 +43,7 @@ pub(super) fn task_version(
         monitoring_secs: monitoring_left(state, task, (kind, id), now).map(|left| {
             left.whole_seconds().unsigned_abs() + u64::from(left.subsec_nanoseconds() > 0)
         }),
-        image_problem: image_check_problem(state, task).map(str::to_owned),
+        image_problem: image_check_problem(state, task, (kind, id)).map(str::to_owned),
         signal: report.map_or("", |report| &report.signal).to_owned(),
         problem: explain(state, task, id, outlook),
         newer: doubts.contains(&(kind, id, Doubt::Newer)),

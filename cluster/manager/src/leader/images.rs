@@ -6,8 +6,8 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::{
-    sync::{Notify, Semaphore},
-    time::{Instant, timeout},
+    sync::Notify,
+    time::{Instant, sleep, timeout},
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use waxseal_cluster::{
@@ -17,33 +17,51 @@ use waxseal_cluster::{
 };
 use zeroize::Zeroizing;
 
-/// Maximum duration of a lookup, including all mirrors.
+/// Maximum duration of a lookup, including all mirrors and retries.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(45);
-const MAX_CONCURRENT_LOOKUPS: usize = 16;
+/// The delay before each retry after a temporary failure.
+const RETRY_DELAYS: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(5)];
+/// Maximum number of concurrent lookups per stack, so that one stack can't delay the others.
+const MAX_LOOKUPS_PER_STACK: usize = 16;
 /// How long a failure, or the result for a tag, is reused.
 const SHORT_REUSE: Duration = Duration::from_secs(15);
-/// How long the result for a digest is reused. It can't change, so this only frees memory.
+/// How long the result for a digest is reused. The result can't change, so it expires only to free
+/// memory.
 const LONG_REUSE: Duration = Duration::from_secs(60 * 60);
 /// Maximum number of tasks in one command.
 const MAX_TASKS: usize = 200;
 
 /// The health check of each variant of an image, or why the image can't be read.
-type ImageChecks = Result<Vec<HealthConfig>, String>;
+type ImageChecks<E = String> = Result<Vec<HealthConfig>, E>;
 
 /// Reads an image from its registry, given an `X-Registry-Auth` header that may be empty.
 pub type ImageReader =
-    Arc<dyn Fn(ServiceImage, Zeroizing<String>) -> BoxFuture<'static, ImageChecks> + Send + Sync>;
+    Arc<dyn Fn(ServiceImage, &str) -> BoxFuture<'static, ImageChecks<ImageError>> + Send + Sync>;
+
+/// Why an image can't be read.
+#[derive(Debug)]
+pub enum ImageError {
+    /// The registry doesn't have the image or denies access to it.
+    Permanent(String),
+    /// Another attempt may succeed.
+    Temporary(String),
+}
 
 enum Entry {
     Reading,
     Read { checks: ImageChecks, until: Instant },
 }
 
+impl Entry {
+    fn is_expired(&self) -> bool {
+        matches!(self, Entry::Read { until, .. } if *until <= Instant::now())
+    }
+}
+
 /// The leader's lookups and their recent results.
 pub(crate) struct Images {
     reader: ImageReader,
     entries: Mutex<BTreeMap<ServiceImage, Entry>>,
-    permits: Semaphore,
     tasks: TaskTracker,
     stopped: CancellationToken,
     /// Notified when a lookup ends.
@@ -59,43 +77,71 @@ impl Images {
         Arc::new(Images {
             reader,
             entries: Mutex::default(),
-            permits: Semaphore::new(MAX_CONCURRENT_LOOKUPS),
             tasks,
             stopped,
             has_result: Notify::new(),
         })
     }
 
-    /// Returns a command that stores the results that are known, and starts the other lookups.
-    pub(crate) fn resolve(self: &Arc<Self>, state: &State, lookups: &[ImageLookup]) -> Option<Op> {
-        let (mut entries, now) = (self.entries.lock(), Instant::now());
-        entries.retain(|_, it| !matches!(it, Entry::Read { until, .. } if *until <= now));
+    /// Starts any new lookups. Returns a command that stores the results that are already known.
+    pub(crate) fn resolve(
+        self: &Arc<Self>,
+        state: &State,
+        lookups: &mut [ImageLookup],
+    ) -> Option<Op> {
+        // Lookups that a rollout is waiting for come first.
+        lookups.sort_by_key(|it| it.has_failed);
         let results = lookups.iter().filter_map(|lookup| {
-            let entry = entries.entry(lookup.image.clone()).or_insert_with(|| {
-                let credentials = lookup.credentials(state).unwrap_or_default();
-                let read = Arc::clone(self).read(lookup.image.clone(), credentials);
-                let stopped = self.stopped.clone();
-                self.tasks.spawn(stopped.run_until_cancelled_owned(read));
-                Entry::Reading
-            });
-            match entry {
-                Entry::Reading => None,
-                Entry::Read { checks, .. } => lookup.record(checks),
-            }
+            let credentials = || lookup.credentials(state).unwrap_or_default();
+            lookup.record(&self.checks(&lookup.image, credentials)?)
         });
         let tasks: BTreeMap<_, _> = results.take(MAX_TASKS).collect();
+        self.entries.lock().retain(|_, it| !it.is_expired());
         (!tasks.is_empty()).then_some(Op::RecordImageChecks(RecordImageChecks { tasks }))
     }
 
+    /// Returns a recent result. If there is none, starts a lookup unless the stack has too many.
+    fn checks(
+        self: &Arc<Self>,
+        image: &ServiceImage,
+        credentials: impl FnOnce() -> Zeroizing<String>,
+    ) -> Option<ImageChecks> {
+        let mut entries = self.entries.lock();
+        match entries.get(image).filter(|it| !it.is_expired()) {
+            Some(Entry::Read { checks, .. }) => return Some(checks.clone()),
+            Some(Entry::Reading) => return None,
+            None => {}
+        }
+        let reading = entries
+            .iter()
+            .filter(|(_, it)| matches!(it, Entry::Reading));
+        if reading.filter(|(it, _)| it.stack == image.stack).count() < MAX_LOOKUPS_PER_STACK {
+            entries.insert(image.clone(), Entry::Reading);
+            let read = Arc::clone(self).read(image.clone(), credentials());
+            self.tasks
+                .spawn(self.stopped.clone().run_until_cancelled_owned(read));
+        }
+        None
+    }
+
     async fn read(self: Arc<Self>, image: ServiceImage, credentials: Zeroizing<String>) {
-        let _permit = self.permits.acquire().await;
-        let reading = (self.reader)(image.clone(), credentials);
-        let checks = timeout(LOOKUP_TIMEOUT, reading).await;
-        let checks = checks.unwrap_or_else(|_| Err("the registry didn't respond in time".into()));
+        let mut checks = Err("the registry didn't respond in time".to_owned());
+        let attempts = async {
+            for delay in [Duration::ZERO].into_iter().chain(RETRY_DELAYS) {
+                sleep(delay).await;
+                match (self.reader)(image.clone(), &credentials).await {
+                    Ok(found) => return checks = Ok(found),
+                    Err(ImageError::Permanent(error)) => return checks = Err(error),
+                    Err(ImageError::Temporary(error)) => checks = Err(error),
+                }
+            }
+        };
+        // After a timeout, the last error is reported.
+        let _ = timeout(LOOKUP_TIMEOUT, attempts).await;
         if let Err(error) = &checks {
             tracing::warn!(
                 service = %image.service_id, image = ?image.image, ?error,
-                "can't read an image's health check, so a safe rollout estimates it"
+                "can't read the image's health check; estimating how long it takes to fail"
             );
         }
         let is_pinned = ImageReference::parse(&image.image).is_some_and(|it| it.digest.is_some());
@@ -109,5 +155,107 @@ impl Images {
             .lock()
             .insert(image, Entry::Read { checks, until });
         self.has_result.notify_one();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use super::*;
+
+    /// Returns lookups and a count of their attempts. `answer` gets the number of earlier attempts,
+    /// and returns `None` if the registry hangs.
+    fn images(
+        answer: fn(usize) -> Option<ImageChecks<ImageError>>,
+    ) -> (Arc<Images>, Arc<AtomicUsize>) {
+        let attempts = Arc::new(AtomicUsize::new(0));
+        let counter = Arc::clone(&attempts);
+        let reader: ImageReader =
+            Arc::new(
+                move |_, _| match answer(counter.fetch_add(1, Ordering::SeqCst)) {
+                    Some(checks) => Box::pin(async { checks }),
+                    None => Box::pin(std::future::pending()),
+                },
+            );
+        (
+            Images::new(reader, TaskTracker::new(), CancellationToken::new()),
+            attempts,
+        )
+    }
+
+    fn ask(images: &Arc<Images>, stack: &str, service: usize, image: &str) -> Option<ImageChecks> {
+        let image = ServiceImage {
+            stack: Some(stack.into()),
+            service_id: service.to_string(),
+            image: image.into(),
+            os: "linux".into(),
+            architecture: "x86_64".into(),
+        };
+        images.checks(&image, Zeroizing::default)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_temporary_failures_are_retried() {
+        let cases: [(fn(_) -> _, _, _); 4] = [
+            (
+                |_| Some(Err(ImageError::Permanent("no".into()))),
+                Err("no"),
+                1,
+            ),
+            (
+                |_| Some(Err(ImageError::Temporary("503".into()))),
+                Err("503"),
+                3,
+            ),
+            (|_| None, Err("the registry didn't respond in time"), 1),
+            (
+                |n| {
+                    Some(if n < 2 {
+                        Err(ImageError::Temporary("503".into()))
+                    } else {
+                        Ok(vec![])
+                    })
+                },
+                Ok(vec![]),
+                3,
+            ),
+        ];
+        for (answer, expected, expected_attempts) in cases {
+            let (images, attempts) = images(answer);
+            assert_eq!(ask(&images, "a", 0, "app"), None);
+            images.has_result.notified().await;
+            assert_eq!(
+                ask(&images, "a", 0, "app"),
+                Some(expected.map_err(str::to_owned))
+            );
+            assert_eq!(attempts.load(Ordering::SeqCst), expected_attempts);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_result_is_reused_for_longer_if_the_image_has_a_digest() {
+        let pinned = format!("app@sha256:{}", "0".repeat(64));
+        for (image, is_kept) in [("app:1", false), (pinned.as_str(), true)] {
+            let (images, _) = images(|_| Some(Ok(vec![])));
+            ask(&images, "a", 0, image);
+            images.has_result.notified().await;
+            assert!(ask(&images, "a", 0, image).is_some() && ask(&images, "a", 1, image).is_none());
+            sleep(SHORT_REUSE).await;
+            assert_eq!(ask(&images, "a", 0, image).is_some(), is_kept);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stack_with_a_hanging_registry_doesnt_delay_other_stacks() {
+        let (images, attempts) = images(|n| (n >= MAX_LOOKUPS_PER_STACK).then(|| Ok(vec![])));
+        for service in 0..100 {
+            ask(&images, "a", service, "app");
+        }
+        sleep(Duration::from_secs(1)).await;
+        ask(&images, "b", 100, "app");
+        sleep(Duration::from_secs(1)).await;
+        assert_eq!(ask(&images, "b", 100, "app"), Some(Ok(vec![])));
+        assert_eq!(attempts.load(Ordering::SeqCst), MAX_LOOKUPS_PER_STACK + 1);
     }
 }

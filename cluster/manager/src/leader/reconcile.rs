@@ -292,7 +292,8 @@ impl Loops {
         let contacts = |node_id: &str| self.sessions.for_node(node_id)?.contact();
         let plan = self.core.read(|state| {
             let mut plan = plan::plan_versions(state, &contacts, now);
-            plan.ops.extend(self.images.resolve(state, &plan.lookups));
+            plan.ops
+                .extend(self.images.resolve(state, &mut plan.lookups));
             plan
         });
         let is_due = !plan.ops.is_empty();

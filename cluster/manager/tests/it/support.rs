@@ -122,7 +122,13 @@ impl World {
             danger_feature_level: self.level,
             recover_log: false,
             programs: Programs::default(),
-            images: Arc::new(|_, _| Box::pin(async { Err("there is no registry".into()) })),
+            images: Arc::new(|_, _| {
+                Box::pin(async {
+                    Err(waxseal_manager::ImageError::Permanent(
+                        "there is no registry".into(),
+                    ))
+                })
+            }),
         }
     }
 

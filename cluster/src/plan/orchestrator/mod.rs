@@ -259,7 +259,7 @@ fn maintain(
             }
             SlotState::Due(_) | SlotState::Ended(_) => {}
         }
-        reaper::trim_history(&slot.tasks, retention, &mut draft.changes);
+        reaper::trim_history(view.state, &slot.tasks, retention, &mut draft.changes);
     }
     update::plan(view, service, settled, takes_new, draft);
 }

@@ -299,7 +299,7 @@ fn is_on_platform(spec: &TaskSpec, node: &Node) -> bool {
 }
 
 /// Normalizes the two most common architectures, which kernels and images name differently.
-pub(crate) fn architecture(name: &str) -> &str {
+fn architecture(name: &str) -> &str {
     match name {
         "x86_64" => "amd64",
         "aarch64" => "arm64",

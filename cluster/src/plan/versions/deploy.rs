@@ -297,6 +297,7 @@ impl<'a> ServiceView<'a> {
             || self
                 .blamed(|history, held| held == history.present)
                 .contains_key(id)
+            || !self.unjudged_exits((kind, id)).is_empty()
     }
 
     fn is_unverified(

@@ -165,6 +165,23 @@ pub(crate) fn caused_update(state: &State, service: &Service, failed: &Task) -> 
     })
 }
 
+/// Returns true if a task's exit may still reject a version. The leader handles one failure at a
+/// time, so the task's record must be kept until then.
+pub(crate) fn awaits_verdict(state: &State, task: &Task) -> bool {
+    let service = state.service(&task.service_id);
+    let Some(service) = service.filter(|_| exited_on_its_own(task)) else {
+        return false;
+    };
+    let view = ServiceView::new(state, service);
+    objects_of(task).any(|(kind, id)| {
+        view.is_unjudged(task, (kind, id))
+            || view.blame(task, kind, id).is_some_and(|it| {
+                !it.history.is_rejected(it.held)
+                    && (it.held == it.history.present || state.records_version_history())
+            })
+    })
+}
+
 /// Returns the reason if the leader is about to reject an object's current version.
 pub fn pending_rejection(state: &State, kind: Kind, id: &str) -> Option<String> {
     let users: BTreeSet<&str> = state.services_using(kind, id).collect();

@@ -5,34 +5,40 @@
 //! it. Monitoring therefore doesn't end until the result of a lookup is stored in the task.
 
 use time::{Duration, OffsetDateTime};
+use waxseal_secrets::Kind;
 use zeroize::Zeroizing;
 
-use super::{ServiceView, VersionPlan, failure::last_received_change};
+use super::{ServiceView, VersionPlan, failure::last_received_change, monitoring_left};
 use crate::{
     State, is_final,
     objects::{
-        ContainerSpec, HealthConfig, ImageCheck, Platform, Task, TaskState,
+        ContainerSpec, HealthConfig, ImageCheck, Platform, Task, TaskState, VersionHistory,
         nodes::{PLUGIN_TYPE, PLUGIN_VERSIONS, has_plugin},
         tasks::is_host_image,
         version_record::Rollout,
     },
     observed_state,
-    plan::{scheduler::filter::architecture, times::clamped_duration},
+    plan::{task::exited_on_its_own, times::clamped_duration},
     reported_feature_level,
     state::feature_level::SAFE_SECRETS_LEVEL,
-    versions::{objects_of, wanted_version},
+    versions::{objects_of, stack_of, wanted_version},
 };
+
+/// Maximum length of a stored error, which can contain URLs that the registry chose.
+const MAX_PROBLEM_BYTES: usize = 512;
 
 /// A service's image, as it runs on one platform.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ServiceImage {
-    /// The service whose credentials are used. Other services must not see the result.
+    /// The service's stack, if it has one.
+    pub stack: Option<String>,
+    /// The service whose credentials are used. The result must not be reused for other services.
     pub service_id: String,
     /// The image reference.
     pub image: String,
     /// The node's operating system, such as `linux`.
     pub os: String,
-    /// The node's architecture as images name it, such as `amd64`.
+    /// The node's architecture, such as `x86_64`.
     pub architecture: String,
 }
 
@@ -41,13 +47,15 @@ pub struct ServiceImage {
 pub struct ImageLookup {
     /// The image to look up.
     pub image: ServiceImage,
+    /// True if an earlier lookup for this task failed.
+    pub has_failed: bool,
     task_id: String,
     declared: HealthConfig,
-    has_failed: bool,
 }
 
 impl ImageLookup {
-    /// Returns the credentials for the lookup. The service's are preferred because they are newer.
+    /// Returns the credentials for the lookup. Prefers the service's credentials to the task's,
+    /// because the service's credentials are newer.
     pub fn credentials(&self, state: &State) -> Option<Zeroizing<String>> {
         let service = state.service(&self.image.service_id)?;
         let specs = [
@@ -74,12 +82,12 @@ impl ImageLookup {
                 check.millis = millis.try_into().unwrap_or(u64::MAX);
             }
             Err(_) if self.has_failed => return None,
-            Err(problem) => check.problem.clone_from(problem),
+            Err(text) => check.problem = text[..text.floor_char_boundary(MAX_PROBLEM_BYTES)].into(),
         }
         Some((self.task_id.clone(), check))
     }
 
-    /// Like an engine, takes the settings that the service leaves unset from the image.
+    /// Uses the image's value for each setting that the service leaves unset, as an engine does.
     fn time_to_fail(&self, image: &HealthConfig) -> Duration {
         let own = &self.declared;
         let merged = HealthConfig {
@@ -114,39 +122,90 @@ pub(super) fn image_check_millis(task: &Task) -> Option<u64> {
     check.map(|it| it.millis)
 }
 
-/// Returns why a task's image couldn't be read, if its monitoring period is only an estimate.
-pub fn image_check_problem<'a>(state: &State, task: &'a Task) -> Option<&'a str> {
-    let check = stored_check(task).filter(|it| !it.problem.is_empty())?;
-    let view = ServiceView::new(state, state.service(&task.service_id)?);
-    view.needs_image_check(task).then_some(&check.problem)
+/// Returns true if a task's image has a digest. Otherwise, its node may run another image than the
+/// one that the tag refers to now.
+pub(super) fn is_pinned(task: &Task) -> bool {
+    container_of(task).is_some_and(|it| it.image.contains('@'))
 }
 
-impl ServiceView<'_> {
+/// Returns why a task's image couldn't be read, if that affects how long the task is monitored with
+/// its version of an object.
+pub fn image_check_problem<'a>(
+    state: &State,
+    task: &'a Task,
+    object: (Kind, &str),
+) -> Option<&'a str> {
+    let check = stored_check(task).filter(|it| !it.problem.is_empty())?;
+    let view = ServiceView::new(state, state.service(&task.service_id)?);
+    let is_current = wanted_version(task, object.1) == state.current_version(object.0, object.1);
+    (is_current && view.needs_image_check(task, object)).then_some(&check.problem)
+}
+
+/// Returns true if a container's health check depends on settings in its image.
+fn depends_on_image(container: &ContainerSpec) -> bool {
+    let is_complete = container.healthcheck.as_ref().is_some_and(|it| {
+        let has_times = [it.interval, it.timeout]
+            .iter()
+            .all(|it| it.as_ref().is_some_and(is_set));
+        it.test.first().is_some_and(|it| it == "NONE") || it.retries > 0 && has_times
+    });
+    !is_complete && !is_host_image(&container.image)
+}
+
+impl<'a> ServiceView<'a> {
     /// Returns true if a task's monitoring can't end because its image hasn't been looked up yet.
     pub(super) fn awaits_image_check(&self, task: &Task) -> bool {
-        stored_check(task).is_none() && !is_final(task) && self.needs_image_check(task)
+        stored_check(task).is_none()
+            && !is_final(task)
+            && objects_of(task).any(|it| self.needs_image_check(task, it))
+    }
+
+    /// Returns true if a task exited with an object's current version before its image was looked
+    /// up. The lookup determines whether it exited within its monitoring period.
+    pub(super) fn is_unjudged(&self, task: &Task, (kind, id): (Kind, &str)) -> bool {
+        exited_on_its_own(task)
+            && stored_check(task).is_none()
+            && wanted_version(task, id) == self.state.current_version(kind, id)
+            && self.needs_image_check(task, (kind, id))
+    }
+
+    pub(super) fn unjudged_exits(&self, object: (Kind, &str)) -> Vec<&'a Task> {
+        let tasks = self
+            .state
+            .tasks_of_service(&self.service.id)
+            .map(|it| &**it);
+        let users = tasks.filter(|task| objects_of(task).any(|it| it == object));
+        users.filter(|it| self.is_unjudged(it, object)).collect()
     }
 
     /// Plans the lookups for the service's tasks. A lookup that failed is repeated for as long as
-    /// the task is monitored, in case the registry was down only briefly.
+    /// the task is monitored, in case the registry recovers.
     pub(super) fn plan_image_lookups(&self, now: OffsetDateTime, plan: &mut VersionPlan) {
         for task in self.state.tasks_of_service(&self.service.id) {
             let has_failed = stored_check(task).is_some();
-            let is_monitored = |object| super::monitoring_left(self.state, task, object, now);
+            let is_due = |object| {
+                self.needs_image_check(task, object)
+                    && (!has_failed || monitoring_left(self.state, task, object, now).is_some())
+            };
             if image_check_millis(task).is_none()
-                && self.needs_image_check(task)
-                && (!has_failed || objects_of(task).any(|it| is_monitored(it).is_some()))
+                && objects_of(task).any(is_due)
                 && let Some(container) = container_of(task)
             {
                 let node = self.state.node(&task.node_id);
                 let platform = node.and_then(|it| it.description.as_ref()?.platform.clone());
-                let platform: Platform = platform.unwrap_or_default();
+                let Platform { architecture, os } = platform.unwrap_or_default();
+                let annotations = self
+                    .service
+                    .spec
+                    .as_ref()
+                    .and_then(|it| it.annotations.as_ref());
                 plan.lookups.push(ImageLookup {
                     image: ServiceImage {
+                        stack: stack_of(annotations).cloned(),
                         service_id: self.service.id.clone(),
                         image: container.image.clone(),
-                        architecture: architecture(&platform.architecture).to_owned(),
-                        os: platform.os,
+                        os,
+                        architecture,
                     },
                     task_id: task.id.clone(),
                     declared: container.healthcheck.clone().unwrap_or_default(),
@@ -156,34 +215,23 @@ impl ServiceView<'_> {
         }
     }
 
-    /// Returns true if a safe rollout watches a task, and only its image can tell for how long.
-    fn needs_image_check(&self, task: &Task) -> bool {
-        let is_watched = |(kind, id)| {
-            let history = self.state.history(kind, id)?;
-            let version = history.version(wanted_version(task, id))?;
-            let has_changed = last_received_change(self.state, task, id)
-                .is_some_and(|it| it.previous != version.number);
-            Some(
-                version.rollout() != Rollout::Immediate
-                    && !self.overrides("monitor", version)
-                    && (self.is_on_trial(history, version) || has_changed),
-            )
+    /// Returns true if an object's safe rollout monitors a task and must read the task's image to
+    /// determine the monitoring period.
+    fn needs_image_check(&self, task: &Task, (kind, id): (Kind, &str)) -> bool {
+        let is_watched = |history: &VersionHistory| {
+            history
+                .version(wanted_version(task, id))
+                .is_some_and(|version| {
+                    let change = || last_received_change(self.state, task, id);
+                    version.rollout() != Rollout::Immediate
+                        && !self.overrides("monitor", version)
+                        && (self.is_on_trial(history, version)
+                            || change().is_some_and(|it| it.previous != version.number))
+                })
         };
-        let depends_on_image = |container: &ContainerSpec| {
-            let is_complete = container.healthcheck.as_ref().is_some_and(|it| {
-                it.test.first().is_some_and(|it| it == "NONE")
-                    || it.retries > 0
-                        && [it.interval, it.timeout]
-                            .iter()
-                            .flatten()
-                            .filter(|it| is_set(it))
-                            .count()
-                            == 2
-            });
-            !is_complete && !is_host_image(&container.image)
-        };
-        objects_of(task).any(|it| is_watched(it) == Some(true))
+        self.state.history(kind, id).is_some_and(is_watched)
             && observed_state(task) >= TaskState::Assigned
+            && (!is_final(task) || exited_on_its_own(task))
             && container_of(task).is_some_and(depends_on_image)
             && self.state.node(&task.node_id).is_some_and(|node| {
                 !has_plugin(node, PLUGIN_TYPE, PLUGIN_VERSIONS)

@@ -23,7 +23,10 @@ use waxseal_secrets::{Following, FollowingError, Kind};
 
 pub(super) use self::{
     deploy::deploy_settles_at,
-    failure::{caused_update, held_withdrawn_version, inherited_versions, is_excused, is_retried},
+    failure::{
+        awaits_verdict, caused_update, held_withdrawn_version, inherited_versions, is_excused,
+        is_retried,
+    },
     retry::awaits_retry,
     trial::{MAX_RESTART_WAIT, tasks_awaiting_trial},
 };

@@ -4,8 +4,11 @@ use time::{Duration, OffsetDateTime};
 use waxseal_secrets::{Kind, Mode, OnFailure};
 
 use super::{
-    ServiceView, failure::last_received_change, image_check::image_check_millis,
-    outlook::is_reachable, to_signed_duration,
+    ServiceView,
+    failure::last_received_change,
+    image_check::{image_check_millis, is_pinned},
+    outlook::is_reachable,
+    to_signed_duration,
 };
 use crate::{
     State,
@@ -36,7 +39,12 @@ impl HealthConfig {
             set.unwrap_or(DEFAULT_PROBE_TIME)
         });
         let probe = interval.saturating_add(timeout);
-        probe.saturating_mul(self.failures_needed())
+        // A probe can take a second to start, and its timeout begins only then. The basic
+        // monitoring period already allows for the default number of probes.
+        let starting = Duration::SECOND * (self.failures_needed() - DEFAULT_RETRIES).max(0);
+        probe
+            .saturating_mul(self.failures_needed())
+            .saturating_add(starting)
     }
 
     /// Returns how many probes in a row must fail before a container is unhealthy.
@@ -49,11 +57,16 @@ impl HealthConfig {
     }
 }
 
-/// Returns how long a task's health check can take to fail, or zero if no check is known. If a
-/// stock engine's image can't be read, this can be an estimate for a check that doesn't exist.
+/// Returns how long a task's health check can take to fail, or zero if no check is known. If the
+/// task runs on a stock engine and the leader can't read its image, the result can be an estimate
+/// for a check that doesn't exist.
 pub(super) fn health_check_time(task: &Task) -> Duration {
     let reported = report_of(task).map(|it| it.health_check_millis);
-    match image_check_millis(task).or(reported.filter(|it| *it != 0)) {
+    let millis = match image_check_millis(task) {
+        Some(read) if is_pinned(task) => Some(read),
+        read => read.max(reported.filter(|it| *it != 0)),
+    };
+    match millis {
         None => declared_check_time(task),
         Some(millis) => Duration::milliseconds(millis.try_into().unwrap_or(i64::MAX)),
     }

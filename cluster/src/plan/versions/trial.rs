@@ -102,12 +102,13 @@ pub(crate) fn tasks_awaiting_trial<'a>(
 }
 
 /// Returns the failed tasks whose replacements will be the first in their slots to get an object's
-/// current version.
+/// current version, and the tasks whose exit with that version can't be judged yet.
 pub fn restarting_tasks<'a>(state: &'a State, (kind, id): (Kind, &str)) -> Vec<&'a Task> {
     let users: BTreeSet<_> = state.services_using(kind, id).collect();
     let services = users.into_iter().filter_map(|it| state.service(it));
     services
-        .flat_map(|it| ServiceView::new(state, it).restarting((kind, id)))
+        .map(|it| ServiceView::new(state, it))
+        .flat_map(|it| [it.restarting((kind, id)), it.unjudged_exits((kind, id))].concat())
         .collect()
 }
 
@@ -326,6 +327,9 @@ impl<'a> ServiceView<'a> {
             is_starting = true;
             let has_version =
                 held_version(task, id) == version.number && !self.state.is_unchecked(task);
+            is_monitoring |= has_version
+                && observed_state(task) == TaskState::Running
+                && self.awaits_image_check(task);
             let Some(until) = self
                 .monitored_until(task, id, version)
                 .filter(|_| has_version)

@@ -8,9 +8,12 @@ use super::{
     rollouts::{Event, Simulation, plain},
 };
 use crate::{
-    objects::{HealthConfig, TaskState},
+    objects::{HealthConfig, SetSecretRollout, TaskState, command::Op},
     observed_state,
-    plan::{image_check_problem, monitoring_left, testing::container},
+    plan::{
+        image_check_problem, monitoring_left, pending_rejection, restarting_tasks,
+        testing::container,
+    },
     wanted_version,
 };
 
@@ -51,7 +54,7 @@ fn rollout(registry: Registry, own: Option<HealthConfig>, fails_after: Option<i6
     simulation
 }
 
-/// Returns the monitoring time that the task on trial has left, and the problem with its image.
+/// Returns the trial task's total monitoring period in seconds, and any error reading its image.
 fn trial(simulation: &Simulation) -> (i64, Option<&str>) {
     let (state, now) = (&simulation.world.state, simulation.world.now);
     let mut tasks = state.tasks_of_service("a");
@@ -60,7 +63,10 @@ fn trial(simulation: &Simulation) -> (i64, Option<&str>) {
     let left = monitoring_left(state, task, (Kind::Secret, "pw"), now).unwrap();
     let running = now - crate::plan::task::running_since(task).unwrap();
     let period: Duration = left + running;
-    (period.whole_seconds(), image_check_problem(state, task))
+    (
+        period.whole_seconds(),
+        image_check_problem(state, task, (Kind::Secret, "pw")),
+    )
 }
 
 #[test]
@@ -68,9 +74,9 @@ fn the_monitoring_period_covers_the_check_that_the_engine_runs() {
     let image = || vec![check("CMD", 30, 1, 10)];
     // The period adds 5 seconds, and 10 more to stop an unhealthy container.
     for (checks, own, period) in [
-        (image(), None, 325),
-        (image(), Some(check("CMD", 0, 0, 0)), 325),
-        (image(), Some(check("", 2, 0, 0)), 45),
+        (image(), None, 332),
+        (image(), Some(check("CMD", 0, 0, 0)), 332),
+        (image(), Some(check("", 2, 0, 0)), 52),
         (image(), Some(check("CMD", 0, 2, 2)), 79),
         (image(), Some(check("CMD", 2, 2, 2)), 23),
         (image(), Some(check("NONE", 0, 0, 0)), 5),
@@ -79,13 +85,13 @@ fn the_monitoring_period_covers_the_check_that_the_engine_runs() {
         (
             vec![check("NONE", 9, 1, 9)],
             Some(check("CMD", 0, 0, 0)),
-            105,
+            111,
         ),
         (vec![HealthConfig::default()], Some(check("", 2, 0, 0)), 5),
         (
             vec![check("CMD", 1, 1, 1), check("CMD", 9, 1, 9)],
             None,
-            105,
+            111,
         ),
     ] {
         let case = format!("{checks:?} {own:?}");
@@ -126,5 +132,112 @@ fn an_unreadable_image_is_reported_and_looked_up_again() {
     let mut simulation = rollout(down(), None, None);
     simulation.registry.as_mut().unwrap().checks = Ok(vec![check("CMD", 30, 1, 10)]);
     simulation.run(&Event::Wait(1), true);
-    assert_eq!(trial(&simulation), (325, None));
+    assert_eq!(trial(&simulation), (332, None));
+}
+
+#[test]
+fn a_long_error_is_truncated() {
+    let registry = Registry {
+        checks: Err("é".repeat(50_000)),
+        delay: 0,
+    };
+    assert_eq!(trial(&rollout(registry, None, None)).1.unwrap().len(), 512);
+}
+
+#[test]
+fn a_tag_that_has_moved_doesnt_shorten_the_estimate() {
+    let digest = format!("app:1@sha256:{}", "0".repeat(64));
+    for (image, period) in [("app:1", 195), (digest.as_str(), 5)] {
+        let registry = Registry {
+            checks: Ok(vec![HealthConfig::default()]),
+            delay: 0,
+        };
+        let mut simulation = rollout(registry, None, None);
+        let state = &mut simulation.world.state;
+        let mut tasks = state.tasks_of_service("a");
+        let mut task = (**tasks.find(|it| wanted_version(it, "pw") == 2).unwrap()).clone();
+        drop(tasks);
+        task.spec
+            .as_mut()
+            .unwrap()
+            .container
+            .as_mut()
+            .unwrap()
+            .image = image.into();
+        let status = task.status.as_mut().unwrap();
+        status.contents.get_or_insert_default().health_check_millis = 180_000;
+        state.set_task(&task.id.clone(), Some(task));
+        assert_eq!(trial(&simulation), (period, None), "{image}");
+    }
+}
+
+/// Starts a simulation in which only one replica of `a` runs on the stock engine.
+fn spread(delay: i64) -> Simulation {
+    let registry = Registry {
+        checks: Ok(vec![check("CMD", 30, 30, 3)]),
+        delay,
+    };
+    Simulation::with_registry([plain(""), plain("pin")], Some(registry))
+}
+
+/// Runs until the stock engine's replica has had the new value for this long, and then fails it.
+fn fail_on_the_stock_engine(simulation: &mut Simulation, seconds: i64) {
+    for step in [0, 1] {
+        let found = (0..100).any(|_| {
+            simulation.run(&Event::Wait(1), false);
+            let mut all = simulation.hosts[2].processes.values_mut();
+            let new = all
+                .find(|it| it.state == TaskState::Running && wanted_version(&it.task, "pw") == 2);
+            new.map(|it| it.state = [TaskState::Running, TaskState::Failed][step])
+                .is_some()
+        });
+        assert!(found);
+        simulation.run(&Event::Wait([seconds, 2][step]), false);
+    }
+}
+
+const GOOD: Event = Event::Update {
+    object: 0,
+    fails_after: None,
+};
+
+#[test]
+fn a_failure_before_the_lookup_ends_keeps_the_rollout_open() {
+    let mut simulation = spread(40);
+    simulation.run(&GOOD, true);
+    fail_on_the_stock_engine(&mut simulation, 10);
+    let mut seconds = 0;
+    while simulation.current(OBJECTS[0]) != "first" {
+        let state = &simulation.world.state;
+        let is_open = !restarting_tasks(state, OBJECTS[0]).is_empty();
+        assert!(is_open || pending_rejection(state, Kind::Secret, "pw").is_some());
+        assert!(seconds < 40);
+        simulation.run(&Event::Wait(1), false);
+        seconds += 1;
+    }
+    assert!(seconds > 10);
+}
+
+#[test]
+fn a_late_lookup_doesnt_revive_a_failure_that_was_handled() {
+    let mut simulation = spread(0);
+    let label = "waxseal.secrets.monitor";
+    simulation
+        .world
+        .apply(Op::SetSecretRollout(SetSecretRollout { safe: true }));
+    simulation.world.change_service("a", |spec| {
+        spec.annotations
+            .as_mut()
+            .unwrap()
+            .labels
+            .insert(label.into(), "5s".into());
+    });
+    simulation.run(&GOOD, false);
+    fail_on_the_stock_engine(&mut simulation, 60);
+    simulation.run(&Event::Wait(30), false);
+    simulation.world.change_service("a", |spec| {
+        spec.annotations.as_mut().unwrap().labels.remove(label);
+    });
+    simulation.run(&Event::Wait(30), false);
+    assert_ne!(simulation.current(OBJECTS[0]), "first");
 }

@@ -8,7 +8,8 @@
 //! 2. A version number never refers to two different values, even across restores.
 //! 3. The status reports what tasks really hold.
 //! 4. Every running task gets the current versions, unless its service or an operator prevents it.
-//! 5. A completed task doesn't run again because a secret changed.
+//! 5. A completed task doesn't run again because a secret changed, unless it left a failed trial
+//!    while the service's other replicas kept running.
 //! 6. An idle cluster proposes nothing, and its nodes have nothing to do.
 //! 7. Pruning keeps the requested number of versions and those in use, and erases the rest.
 //! 8. A command either takes effect and reports success, or is rejected and changes nothing.
@@ -246,6 +247,64 @@ fn a_task_that_started_during_an_update_isnt_current_after_a_rollback() {
         Fail { task: 7 },
         Wait { seconds: 6 },
         Rollback { object: 0 },
+        Settle,
+    ] {
+        simulation.run(&event);
+    }
+}
+
+#[test]
+fn a_replica_may_complete_during_its_trial() {
+    use Event::*;
+    let rules = [true, false].map(|is_one_off| Rules {
+        is_one_off,
+        ..rollouts::plain("")
+    });
+    let mut simulation = Simulation::new(rules, 1);
+    for event in [
+        Fail { task: 1 },
+        Update {
+            object: 0,
+            safe: true,
+            bad: false,
+        },
+        Plan,
+        Host {
+            host: 0,
+            receives: true,
+            works: true,
+            reports: false,
+        },
+        Complete { task: 5 },
+        Settle,
+    ] {
+        simulation.run(&event);
+    }
+}
+
+#[test]
+fn a_failed_task_is_kept_until_each_of_its_versions_is_judged() {
+    use Event::*;
+    let rules = [("continue", false), ("", true)].map(|(on_failure, starts_first)| Rules {
+        on_failure,
+        starts_first,
+        ..rollouts::plain("")
+    });
+    let mut simulation = Simulation::new(rules, 1);
+    let update = |object, safe| Update {
+        object,
+        safe,
+        bad: !safe,
+    };
+    for event in [
+        update(1, true),
+        update(0, false),
+        UpdateService {
+            service: 1,
+            toggles_secret: false,
+        },
+        Plan,
+        Complete { task: 2 },
         Settle,
     ] {
         simulation.run(&event);

@@ -143,7 +143,7 @@ fn a_safe_rollout_waits_for_the_health_check_of_the_image() -> Result<()> {
     })
 }
 
-/// The check passes once with the bad value, and then needs much longer to fail than the estimate.
+/// The check passes once with the bad value and then takes much longer than estimated to fail.
 #[test]
 #[ignore = "needs root and Docker Engine; run tests/run"]
 fn a_safe_rollout_on_a_stock_engine_reads_the_health_check_from_the_registry() -> Result<()> {

@@ -195,9 +195,10 @@ fn warn_about_estimates(tasks: &[TaskVersion], warned: &mut BTreeSet<String>) {
             && warned.insert(task.service.clone())
         {
             output::note(format!(
-                "warning: can't read the image of service {}: {}\nIf the image has a health \
-                 check, monitoring may end before the check can fail. To prevent that, set the \
-                 check's interval, timeout, and retries in the service.",
+                "warning: the leader can't read the image of service {}: {}\nIf the image has a \
+                 health check, monitoring may end before the check has time to fail. To prevent \
+                 this, set --health-interval, --health-timeout, and --health-retries on the \
+                 service.",
                 shown(&task.service),
                 shown(problem)
             ));

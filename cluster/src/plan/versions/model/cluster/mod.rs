@@ -448,7 +448,9 @@ impl Simulation {
                 .tasks_of_service(&task.service_id)
                 .filter(|other| other.slot == task.slot);
             let is_newest = slot.last().is_some_and(|last| last.id == task.id);
-            if self.rules[task.service_id.as_str()].is_one_off
+            if self.has_left_its_trial(task) {
+                self.truth.completed.remove(&slot_of(task));
+            } else if self.rules[task.service_id.as_str()].is_one_off
                 && task.spec_version == service.spec_version
                 && is_alone
                 && is_newest
@@ -486,6 +488,16 @@ impl Simulation {
         has_proposed |= !changes.is_empty();
         self.world.apply(Op::ChangeTasks(ChangeTasks { changes }));
         has_proposed
+    }
+
+    /// Returns true if a task exited during a trial that was rejected, while other replicas run.
+    fn has_left_its_trial(&self, task: &Task) -> bool {
+        let state = &self.world.state;
+        let mut versions = objects_of(task)
+            .filter_map(|(kind, id)| state.history(kind, id)?.version(held_version(task, id)));
+        let mut replicas = state.tasks_of_service(&task.service_id);
+        versions.any(|it| !it.problem.is_empty() && it.trials.contains(&task.service_id))
+            && replicas.any(|it| observed_state(it) == TaskState::Running)
     }
 
     /// Returns the files of each slot's running task, if the managers' view of them is up to date.
