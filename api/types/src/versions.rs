@@ -66,8 +66,8 @@ pub struct Versions {
     pub tasks: Vec<TaskVersion>,
     /// How a task failed soon after it got the current version, or empty if none did.
     pub failure: String,
-    /// The number of failed tasks that are about to be restarted with the current version, or
-    /// whose failure may still reject that version.
+    /// The number of failed tasks that are about to be restarted with the current version, plus
+    /// the number of tasks whose exit may still cause the leader to reject that version.
     pub restarting: usize,
 }
 

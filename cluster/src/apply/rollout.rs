@@ -49,7 +49,8 @@ impl State {
         }
     }
 
-    /// Keeps each task's version, which shows whether its failure predates a service update.
+    /// Stores the lookup results without changing each task's `meta.version`. That field shows
+    /// whether the task failed before a service update.
     pub(super) fn record_image_checks(&mut self, op: RecordImageChecks) -> Effect {
         let mut effect = Effect::default();
         for (id, check) in op.tasks {

@@ -58,7 +58,8 @@ pub(super) fn orphaned(task: &Task, now: OffsetDateTime) -> TaskStatus {
 
 /// Deletes a slot's oldest terminated tasks that exceed the limit. Always keeps the newest task
 /// and, if nothing is running, the task that terminated last. The next plan needs these to
-/// determine the slot's state. Also keeps a task whose failure may still reject a version.
+/// determine the slot's state. Also keeps any task whose exit may still cause the leader to reject
+/// a version.
 pub(super) fn trim_history(state: &State, tasks: &[&Task], retention: u64, changes: &mut Changes) {
     let kept = tasks.iter().map(|task| attempts_kept(task)).max();
     let kept = kept.unwrap_or(0).max(retention).max(1);

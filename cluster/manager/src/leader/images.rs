@@ -100,7 +100,8 @@ impl Images {
         (!tasks.is_empty()).then_some(Op::RecordImageChecks(RecordImageChecks { tasks }))
     }
 
-    /// Returns a recent result. If there is none, starts a lookup unless the stack has too many.
+    /// Returns a recent result, if there is one. Otherwise, starts a lookup unless the image is
+    /// already being read or the stack has reached its limit of concurrent lookups.
     fn checks(
         self: &Arc<Self>,
         image: &ServiceImage,

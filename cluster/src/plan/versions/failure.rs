@@ -25,7 +25,7 @@ use crate::{
     },
     observed_state,
     plan::{
-        task::{created_at, exited_on_its_own, status_time},
+        task::{created_at, exited_on_its_own, running_since, status_time},
         times::{after, clamped_duration, opt_date_time},
     },
     service_name,
@@ -128,8 +128,11 @@ pub(crate) fn is_retried(state: &State, service: &Service, last: &Task) -> bool 
     // health check, but only a server passes it.
     let has_check = exit_health(last) != ExitHealth::Unchecked && has_health_check(state, last);
     let mut replicas = state.tasks_of_service(&service.id);
+    let has_outlasted = |it: &Task| {
+        observed_state(it) == TaskState::Running && running_since(it) < status_time(last)
+    };
     let may_be_server = failed_trial
-        && (has_check || replicas.any(|it| observed_state(it) == TaskState::Running))
+        && (has_check || replicas.any(|it| has_outlasted(it)))
         && held().any(|(id, it)| ServiceView::new(state, service).has_quit(last, id, it));
     let is_unhealthy = exit_health(last) == ExitHealth::Unhealthy;
     let failed_after_trial = has_failed(last)
@@ -165,8 +168,8 @@ pub(crate) fn caused_update(state: &State, service: &Service, failed: &Task) -> 
     })
 }
 
-/// Returns true if a task's exit may still reject a version. The leader handles one failure at a
-/// time, so the task's record must be kept until then.
+/// Returns true if a task's exit may still cause the leader to reject a version. The leader handles
+/// one failure at a time, so the task's record must be kept until the leader evaluates this exit.
 pub(crate) fn awaits_verdict(state: &State, task: &Task) -> bool {
     let service = state.service(&task.service_id);
     let Some(service) = service.filter(|_| exited_on_its_own(task)) else {

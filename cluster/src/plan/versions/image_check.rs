@@ -122,14 +122,14 @@ pub(super) fn image_check_millis(task: &Task) -> Option<u64> {
     check.map(|it| it.millis)
 }
 
-/// Returns true if a task's image has a digest. Otherwise, its node may run another image than the
-/// one that the tag refers to now.
+/// Returns true if a task's image is pinned to a digest. Without a digest, the image on the node
+/// may differ from the image that the tag refers to now.
 pub(super) fn is_pinned(task: &Task) -> bool {
     container_of(task).is_some_and(|it| it.image.contains('@'))
 }
 
-/// Returns why a task's image couldn't be read, if that affects how long the task is monitored with
-/// its version of an object.
+/// Returns why the leader couldn't read a task's image. Returns `None` unless the failed lookup
+/// affects the task's monitoring period for the object's current version.
 pub fn image_check_problem<'a>(
     state: &State,
     task: &'a Task,

@@ -39,8 +39,8 @@ impl HealthConfig {
             set.unwrap_or(DEFAULT_PROBE_TIME)
         });
         let probe = interval.saturating_add(timeout);
-        // A probe can take a second to start, and its timeout begins only then. The basic
-        // monitoring period already allows for the default number of probes.
+        // A probe can take a second to start, and its timeout doesn't include that time. The base
+        // monitoring period of 5 seconds already covers this delay for the first three probes.
         let starting = Duration::SECOND * (self.failures_needed() - DEFAULT_RETRIES).max(0);
         probe
             .saturating_mul(self.failures_needed())

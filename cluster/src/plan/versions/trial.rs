@@ -102,7 +102,8 @@ pub(crate) fn tasks_awaiting_trial<'a>(
 }
 
 /// Returns the failed tasks whose replacements will be the first in their slots to get an object's
-/// current version, and the tasks whose exit with that version can't be judged yet.
+/// current version. Also returns tasks that exited while using that version and are still waiting
+/// for an image lookup.
 pub fn restarting_tasks<'a>(state: &'a State, (kind, id): (Kind, &str)) -> Vec<&'a Task> {
     let users: BTreeSet<_> = state.services_using(kind, id).collect();
     let services = users.into_iter().filter_map(|it| state.service(it));

@@ -8,8 +8,8 @@
 //! 2. A version number never refers to two different values, even across restores.
 //! 3. The status reports what tasks really hold.
 //! 4. Every running task gets the current versions, unless its service or an operator prevents it.
-//! 5. A completed task doesn't run again because a secret changed, unless it left a failed trial
-//!    while the service's other replicas kept running.
+//! 5. A secret change doesn't make a completed task run again, unless the task exited during a
+//!    trial, the trial failed, and another replica of the service kept running.
 //! 6. An idle cluster proposes nothing, and its nodes have nothing to do.
 //! 7. Pruning keeps the requested number of versions and those in use, and erases the rest.
 //! 8. A command either takes effect and reports success, or is rejected and changes nothing.
@@ -305,6 +305,39 @@ fn a_failed_task_is_kept_until_each_of_its_versions_is_judged() {
         },
         Plan,
         Complete { task: 2 },
+        Settle,
+    ] {
+        simulation.run(&event);
+    }
+}
+
+#[test]
+fn a_replica_that_starts_later_doesnt_make_a_completed_task_run_again() {
+    use Event::*;
+    let rules = [true, false].map(|is_one_off| Rules {
+        is_one_off,
+        ..rollouts::plain("")
+    });
+    let mut simulation = Simulation::new(rules, 1);
+    let update = |safe| Update {
+        object: 0,
+        safe,
+        bad: false,
+    };
+    for event in [
+        Complete { task: 1 },
+        update(true),
+        Complete { task: 11 },
+        Plan,
+        update(false),
+        Host {
+            host: 0,
+            receives: true,
+            works: true,
+            reports: false,
+        },
+        Complete { task: 0 },
+        Wait { seconds: 1 },
         Settle,
     ] {
         simulation.run(&event);

@@ -34,6 +34,7 @@ use crate::{
     observed_state,
     plan::{
         Contact, Outlook, VersionPlan, outlook, plan_versions, schedule,
+        task::{running_since, status_time},
         testing::{World, container, engine, native_node, task_spec},
     },
     testing::{create_config, create_secret, node, service_spec},
@@ -448,14 +449,17 @@ impl Simulation {
                 .tasks_of_service(&task.service_id)
                 .filter(|other| other.slot == task.slot);
             let is_newest = slot.last().is_some_and(|last| last.id == task.id);
-            if self.has_left_its_trial(task) {
-                self.truth.completed.remove(&slot_of(task));
-            } else if self.rules[task.service_id.as_str()].is_one_off
+            if self.rules[task.service_id.as_str()].is_one_off
                 && task.spec_version == service.spec_version
                 && is_alone
                 && is_newest
             {
                 self.truth.completed.insert(slot_of(task));
+            }
+        }
+        for task in self.world.state.tasks() {
+            if self.has_left_its_trial(task) {
+                self.truth.completed.remove(&slot_of(task));
             }
         }
         let known: BTreeSet<String> = self
@@ -490,14 +494,18 @@ impl Simulation {
         has_proposed
     }
 
-    /// Returns true if a task exited during a trial that was rejected, while other replicas run.
+    /// Returns true if a task exited with code 0 during a trial, the version was rejected, and
+    /// another replica kept running.
     fn has_left_its_trial(&self, task: &Task) -> bool {
         let state = &self.world.state;
         let mut versions = objects_of(task)
             .filter_map(|(kind, id)| state.history(kind, id)?.version(held_version(task, id)));
         let mut replicas = state.tasks_of_service(&task.service_id);
         versions.any(|it| !it.problem.is_empty() && it.trials.contains(&task.service_id))
-            && replicas.any(|it| observed_state(it) == TaskState::Running)
+            && observed_state(task) == TaskState::Complete
+            && replicas.any(|it| {
+                observed_state(it) == TaskState::Running && running_since(it) < status_time(task)
+            })
     }
 
     /// Returns the files of each slot's running task, if the managers' view of them is up to date.
