@@ -55,8 +55,12 @@ pub(crate) async fn read(
     let (mut references, mut configs) = (vec![reference.to_owned()], Vec::new());
     let mut fetched = 0;
     while let Some(next) = references.get(fetched) {
-        let parsed = manifest::fetch(session, repository, next).await?;
         fetched += 1;
+        let parsed = match manifest::fetch(session, repository, next).await {
+            // A copy of an image can keep the original index but omit some platforms.
+            Err(RegistryError::NotFound(_)) if fetched > 1 => continue,
+            parsed => parsed?,
+        };
         configs.extend(parsed.config);
         let platforms = parsed.description.platforms.iter().flatten();
         for (_, digest) in platforms

@@ -338,3 +338,11 @@ async fn an_index_can_list_another_index() {
     answers.insert(0, (format!("/v2/a/manifests/{digest}").leak(), inner));
     assert_eq!(check_times(answers, "x86_64").await, Ok(vec![9]));
 }
+
+#[tokio::test]
+async fn a_platform_that_was_not_copied_is_skipped() {
+    let mut answers = image(&[("386", SLOW), ("amd64", FAST)]);
+    let unknown = r#"{"errors":[{"code":"MANIFEST_UNKNOWN","message":"manifest unknown"}]}"#;
+    answers[1].1 = answer("404 Not Found", "", unknown);
+    assert_eq!(check_times(answers, "x86_64").await, Ok(vec![9]));
+}

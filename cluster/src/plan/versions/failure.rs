@@ -177,11 +177,12 @@ pub(crate) fn awaits_verdict(state: &State, task: &Task) -> bool {
     };
     let view = ServiceView::new(state, service);
     objects_of(task).any(|(kind, id)| {
-        view.is_unjudged(task, (kind, id))
-            || view.blame(task, kind, id).is_some_and(|it| {
-                !it.history.is_rejected(it.held)
-                    && (it.held == it.history.present || state.records_version_history())
-            })
+        let is_blamed = view.blame(task, kind, id).is_some_and(|it| {
+            !it.history.is_rejected(it.held)
+                && (it.held == it.history.present || state.records_version_history())
+        });
+        (is_blamed || view.is_unjudged(task, (kind, id)))
+            && state.services_using(kind, id).any(|it| it == service.id)
     })
 }
 

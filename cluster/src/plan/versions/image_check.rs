@@ -19,7 +19,7 @@ use crate::{
     },
     observed_state,
     plan::{task::exited_on_its_own, times::clamped_duration},
-    reported_feature_level,
+    reported_feature_level, service_name,
     state::feature_level::SAFE_SECRETS_LEVEL,
     versions::{objects_of, stack_of, wanted_version},
 };
@@ -199,9 +199,12 @@ impl<'a> ServiceView<'a> {
                     .spec
                     .as_ref()
                     .and_then(|it| it.annotations.as_ref());
+                // A confined stack is identified by name, because a deployer can omit the label.
+                let rules = self.state.rules();
+                let owner = rules.owner(service_name(self.service));
                 plan.lookups.push(ImageLookup {
                     image: ServiceImage {
-                        stack: stack_of(annotations).cloned(),
+                        stack: owner.map(|it| &it.stack).or(stack_of(annotations)).cloned(),
                         service_id: self.service.id.clone(),
                         image: container.image.clone(),
                         os,

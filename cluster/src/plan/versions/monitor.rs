@@ -61,14 +61,14 @@ impl HealthConfig {
 /// task runs on a stock engine and the leader can't read its image, the result can be an estimate
 /// for a check that doesn't exist.
 pub(super) fn health_check_time(task: &Task) -> Duration {
-    let reported = report_of(task).map(|it| it.health_check_millis);
-    let millis = match image_check_millis(task) {
-        Some(read) if is_pinned(task) => Some(read),
-        read => read.max(reported.filter(|it| *it != 0)),
+    let time = |millis: u64| Duration::milliseconds(millis.try_into().unwrap_or(i64::MAX));
+    let known = match report_of(task).map_or(0, |it| it.health_check_millis) {
+        0 => declared_check_time(task),
+        millis => time(millis),
     };
-    match millis {
-        None => declared_check_time(task),
-        Some(millis) => Duration::milliseconds(millis.try_into().unwrap_or(i64::MAX)),
+    match image_check_millis(task).map(time) {
+        Some(read) if is_pinned(task) => read,
+        read => known.max(read.unwrap_or_default()),
     }
 }
 

@@ -115,7 +115,7 @@ impl Simulation {
         for (name, rules) in SERVICES.iter().zip(&rules) {
             let mut spec = spec_for(name, rules);
             match registry {
-                Some(_) => container(&mut spec).image = "app:1".into(),
+                Some(_) => container(&mut spec).image = format!("app@sha256:{:064}", 0),
                 None => container(&mut spec).healthcheck = Some(check("", 2, 2, 0)),
             }
             world.add_service(spec);
