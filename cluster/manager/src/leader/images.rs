@@ -142,7 +142,7 @@ impl Images {
         if let Err(error) = &checks {
             tracing::warn!(
                 service = %image.service_id, image = ?image.image, ?error,
-                "can't read the image's health check; estimating how long it takes to fail"
+                "can't read the image's health check, so safe rollouts may have to estimate it"
             );
         }
         let is_pinned = ImageReference::parse(&image.image).is_some_and(|it| it.digest.is_some());

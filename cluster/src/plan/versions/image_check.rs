@@ -4,6 +4,8 @@
 //! and workers from earlier releases don't report that check, and the image can define any part of
 //! it. Monitoring therefore doesn't end until the result of a lookup is stored in the task.
 
+use std::collections::BTreeMap;
+
 use time::{Duration, OffsetDateTime};
 use waxseal_secrets::Kind;
 use zeroize::Zeroizing;
@@ -12,13 +14,15 @@ use super::{ServiceView, VersionPlan, failure::last_received_change, monitoring_
 use crate::{
     State, is_final,
     objects::{
-        ContainerSpec, HealthConfig, ImageCheck, Platform, Task, TaskState, VersionHistory,
+        ContainerSpec, HealthConfig, ImageCheck, Platform, RecordImageChecks, Task, TaskState,
+        VersionHistory,
+        command::Op,
         nodes::{PLUGIN_TYPE, PLUGIN_VERSIONS, has_plugin},
         tasks::is_host_image,
         version_record::Rollout,
     },
     observed_state,
-    plan::{task::exited_on_its_own, times::clamped_duration},
+    plan::{MAX_CHANGES, task::exited_on_its_own, times::clamped_duration},
     reported_feature_level, service_name,
     state::feature_level::SAFE_SECRETS_LEVEL,
     versions::{objects_of, stack_of, wanted_version},
@@ -40,6 +44,14 @@ pub struct ServiceImage {
     pub os: String,
     /// The node's architecture, such as `x86_64`.
     pub architecture: String,
+}
+
+/// Everything that determines a task's health check.
+#[derive(Clone, Copy, PartialEq)]
+struct CheckSource<'a> {
+    image: &'a str,
+    declared: Option<&'a HealthConfig>,
+    platform: Option<&'a Platform>,
 }
 
 /// A task whose image must be looked up.
@@ -180,41 +192,83 @@ impl<'a> ServiceView<'a> {
 
     /// Plans the lookups for the service's tasks. A lookup that failed is repeated for as long as
     /// the task is monitored, in case the registry recovers.
+    ///
+    /// A pinned image is read before any rollout needs it, because the credentials may expire or
+    /// the registry may be down by then. Later tasks copy the result from earlier ones.
     pub(super) fn plan_image_lookups(&self, now: OffsetDateTime, plan: &mut VersionPlan) {
-        for task in self.state.tasks_of_service(&self.service.id) {
+        let tasks = || self.state.tasks_of_service(&self.service.id);
+        let (mut known, mut copies) = (None, BTreeMap::new());
+        for task in tasks().filter(|it| image_check_millis(it).is_none()) {
             let has_failed = stored_check(task).is_some();
             let is_due = |object| {
                 self.needs_image_check(task, object)
                     && (!has_failed || monitoring_left(self.state, task, object, now).is_some())
             };
-            if image_check_millis(task).is_none()
-                && objects_of(task).any(is_due)
-                && let Some(container) = container_of(task)
-            {
-                let node = self.state.node(&task.node_id);
-                let platform = node.and_then(|it| it.description.as_ref()?.platform.clone());
-                let Platform { architecture, os } = platform.unwrap_or_default();
-                let annotations = self
-                    .service
-                    .spec
-                    .as_ref()
-                    .and_then(|it| it.annotations.as_ref());
-                // A confined stack is identified by name, because a deployer can omit the label.
-                let rules = self.state.rules();
-                let owner = rules.owner(service_name(self.service));
-                plan.lookups.push(ImageLookup {
-                    image: ServiceImage {
-                        stack: owner.map(|it| &it.stack).or(stack_of(annotations)).cloned(),
-                        service_id: self.service.id.clone(),
-                        image: container.image.clone(),
-                        os,
-                        architecture,
-                    },
-                    task_id: task.id.clone(),
-                    declared: container.healthcheck.clone().unwrap_or_default(),
-                    has_failed,
-                });
+            let is_early = !has_failed
+                && is_pinned(task)
+                && !is_final(task)
+                && objects_of(task).next().is_some()
+                && self.has_unreported_check(task);
+            if !is_early && !objects_of(task).any(is_due) {
+                continue;
             }
+            let Some(source) = self.check_source(task) else {
+                continue;
+            };
+            let known: &mut Vec<_> = known.get_or_insert_with(|| {
+                let pinned = tasks().filter(|it| is_pinned(it));
+                let read =
+                    pinned.filter_map(|it| self.check_source(it).zip(image_check_millis(it)));
+                read.collect()
+            });
+            match known.iter().find(|(other, _)| *other == source) {
+                Some(_) if copies.len() == MAX_CHANGES => {}
+                Some(&(_, millis)) => {
+                    let problem = String::new();
+                    copies.insert(task.id.clone(), ImageCheck { millis, problem });
+                }
+                None => plan.lookups.push(self.lookup(task, source)),
+            }
+        }
+        if !copies.is_empty() {
+            plan.ops
+                .push(Op::RecordImageChecks(RecordImageChecks { tasks: copies }));
+        }
+    }
+
+    fn check_source<'t>(&self, task: &'t Task) -> Option<CheckSource<'t>>
+    where
+        'a: 't,
+    {
+        let (container, node) = (container_of(task)?, self.state.node(&task.node_id)?);
+        Some(CheckSource {
+            image: &container.image,
+            declared: container.healthcheck.as_ref(),
+            platform: node
+                .description
+                .as_ref()
+                .and_then(|it| it.platform.as_ref()),
+        })
+    }
+
+    fn lookup(&self, task: &Task, source: CheckSource<'_>) -> ImageLookup {
+        let Platform { architecture, os } = source.platform.cloned().unwrap_or_default();
+        let spec = self.service.spec.as_ref();
+        let label = stack_of(spec.and_then(|it| it.annotations.as_ref()));
+        // A confined stack is identified by name, because a deployer can omit the label.
+        let rules = self.state.rules();
+        let owner = rules.owner(service_name(self.service));
+        ImageLookup {
+            image: ServiceImage {
+                stack: owner.map(|it| &it.stack).or(label).cloned(),
+                service_id: self.service.id.clone(),
+                image: source.image.to_owned(),
+                os,
+                architecture,
+            },
+            task_id: task.id.clone(),
+            declared: source.declared.cloned().unwrap_or_default(),
+            has_failed: stored_check(task).is_some(),
         }
     }
 
@@ -233,8 +287,13 @@ impl<'a> ServiceView<'a> {
                 })
         };
         self.state.history(kind, id).is_some_and(is_watched)
-            && observed_state(task) >= TaskState::Assigned
             && (!is_final(task) || exited_on_its_own(task))
+            && self.has_unreported_check(task)
+    }
+
+    /// Returns true if a task's image can define its health check, and its node won't report that.
+    fn has_unreported_check(&self, task: &Task) -> bool {
+        observed_state(task) >= TaskState::Assigned
             && container_of(task).is_some_and(depends_on_image)
             && self.state.node(&task.node_id).is_some_and(|node| {
                 !has_plugin(node, PLUGIN_TYPE, PLUGIN_VERSIONS)

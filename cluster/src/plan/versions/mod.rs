@@ -55,7 +55,7 @@ use crate::{
 /// The commands that are due, and when to plan again.
 #[derive(Debug, Default)]
 pub struct VersionPlan {
-    /// Either a `ChangeVersions` for a failure, or any number of `OrderVersions` and `EndTrials`.
+    /// Either a `ChangeVersions` for a failure, or any number of other commands.
     pub ops: Vec<Op>,
     /// The tasks whose health checks must be read from a registry.
     pub lookups: Vec<ImageLookup>,
@@ -104,7 +104,9 @@ pub fn plan_versions(state: &State, contacts: Contacts<'_>, now: OffsetDateTime)
     }
     for service in &services {
         service.order_changes(now, &mut plan);
-        service.plan_image_lookups(now, &mut plan);
+    }
+    for service in state.services().filter(|_| state.has_safe_secrets()) {
+        ServiceView::new(state, service).plan_image_lookups(now, &mut plan);
     }
     for object in state.versioned() {
         trial::end_trials(state, object, contacts, now, &mut plan);

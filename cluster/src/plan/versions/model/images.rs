@@ -38,20 +38,30 @@ pub(super) fn check(test: &str, interval: i64, timeout: i64, retries: i32) -> He
 
 /// Starts a safe rollout of a value to a service whose tasks all run on the stock engine.
 fn rollout(registry: Registry, own: Option<HealthConfig>, fails_after: Option<i64>) -> Simulation {
+    let mut simulation = deployed(registry, own);
+    start(&mut simulation, fails_after);
+    simulation
+}
+
+fn deployed(registry: Registry, own: Option<HealthConfig>) -> Simulation {
     let mut simulation = Simulation::with_registry([plain(""), plain("pin")], Some(registry));
     simulation.world.change_service("a", |spec| {
         let task = spec.task.as_mut().unwrap();
         task.placement.get_or_insert_default().constraints = vec!["node.id==n3".into()];
         container(spec).healthcheck = own;
     });
+    simulation.run(&Event::Wait(60), true);
+    simulation
+}
+
+fn start(simulation: &mut Simulation, fails_after: Option<i64>) {
     let update = Event::Update {
         object: 0,
         fails_after,
     };
-    for event in [Event::Wait(60), update, Event::Wait(4)] {
+    for event in [update, Event::Wait(4)] {
         simulation.run(&event, true);
     }
-    simulation
 }
 
 /// Returns the trial task's total monitoring period in seconds, and any error reading its image.
@@ -110,8 +120,8 @@ fn the_monitoring_period_covers_the_check_that_the_engine_runs() {
 #[test]
 fn a_slow_registry_and_a_slow_check_dont_let_a_bad_value_pass() {
     let checks = Ok(vec![check("CMD", 30, 1, 10)]);
-    let mut simulation = rollout(Registry { checks, delay: 40 }, None, Some(299));
-    for event in [Event::Wait(20), Event::LeaderChange, Event::Wait(400)] {
+    let mut simulation = rollout(Registry { checks, delay: 100 }, None, Some(299));
+    for event in [Event::Wait(20), Event::LeaderChange, Event::Wait(500)] {
         simulation.run(&event, true);
     }
     assert_eq!(simulation.current(OBJECTS[0]), "first");
@@ -203,7 +213,7 @@ const GOOD: Event = Event::Update {
 
 #[test]
 fn a_failure_before_the_lookup_ends_keeps_the_rollout_open() {
-    let mut simulation = spread(40);
+    let mut simulation = spread(75);
     simulation.run(&GOOD, true);
     fail_on_the_stock_engine(&mut simulation, 10);
     let mut seconds = 0;
@@ -240,4 +250,40 @@ fn a_late_lookup_doesnt_revive_a_failure_that_was_handled() {
     });
     simulation.run(&Event::Wait(30), false);
     assert_ne!(simulation.current(OBJECTS[0]), "first");
+}
+
+#[test]
+fn a_pinned_image_is_remembered_from_the_deploy() {
+    let checks = Ok(vec![check("CMD", 30, 1, 10)]);
+    let mut simulation = deployed(Registry { checks, delay: 0 }, None);
+    simulation.registry.as_mut().unwrap().checks = Err("the token has expired".into());
+    // The tasks that were looked up are all replaced and deleted.
+    simulation.world.keep_history(1);
+    simulation
+        .world
+        .change_service("a", |spec| container(spec).args = vec!["new".into()]);
+    for event in [Event::Wait(60), Event::LeaderChange, Event::Wait(10)] {
+        simulation.run(&event, true);
+    }
+    start(&mut simulation, None);
+    assert_eq!(trial(&simulation), (332, None));
+}
+
+#[test]
+fn a_result_isnt_copied_to_another_image_or_check() {
+    for is_new_image in [false, true] {
+        let checks = Ok(vec![check("CMD", 1, 1, 1)]);
+        let mut simulation = deployed(Registry { checks, delay: 0 }, None);
+        simulation.registry.as_mut().unwrap().checks = Err("it is down".into());
+        simulation.world.change_service("a", |spec| {
+            if is_new_image {
+                container(spec).image = format!("app@sha256:{:064}", 1);
+            } else {
+                container(spec).healthcheck = Some(check("", 0, 0, 9));
+            }
+        });
+        simulation.run(&Event::Wait(60), true);
+        start(&mut simulation, None);
+        assert_eq!(trial(&simulation).1, Some("it is down"));
+    }
 }

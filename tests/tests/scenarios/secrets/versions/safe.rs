@@ -167,6 +167,8 @@ fn a_safe_rollout_on_a_stock_engine_reads_the_health_check_from_the_registry() -
             registry.host
         ))?;
         let tasks = three_tasks(docker)?;
+        // The credentials expire after the deploy.
+        registry.set_password("second");
         let said = cli.fails_with_input(&SAFE, b"bad")?;
         ensure!(
             said.contains("unhealthy") && !said.contains("warning"),
@@ -176,6 +178,7 @@ fn a_safe_rollout_on_a_stock_engine_reads_the_health_check_from_the_registry() -
 
         // If the leader can't read the image, the rollout finishes with a warning.
         docker.ok_line("service scale -d web=1")?;
+        registry.set_password("first");
         registry.push_with_health_check(serde_json::Value::Null)?;
         let plain = format!("{}/private/bb:2", registry.host);
         engine.docker.ok(&["--config", &config, "pull", &plain])?;
