@@ -8,10 +8,13 @@ use super::Effect;
 use crate::{
     Refusal, State,
     objects::{
-        Cluster, Config, EndTrials, RecordImageChecks, Secret, SetSecretRollout, Task,
-        VersionHistory, version_record::Rollout,
+        Cluster, Config, EndTrials, KnownCheck, RecordImageChecks, Secret, Service,
+        SetSecretRollout, Task, VersionHistory, version_record::Rollout,
     },
 };
+
+/// Maximum number of image lookups that a service remembers.
+const MAX_KNOWN_CHECKS: usize = 16;
 
 impl State {
     pub(super) fn set_secret_rollout(&mut self, op: SetSecretRollout) -> Result<Effect, Refusal> {
@@ -57,10 +60,31 @@ impl State {
             let Some(mut task) = self.task(&id).map(|it| Task::clone(it)) else {
                 continue;
             };
+            if check.problem.is_empty() {
+                self.remember_check(&task, check.millis);
+            }
             task.contents.get_or_insert_default().image_check = Some(check);
             effect.changes.push(self.set_task(&id, Some(task)));
         }
         effect
+    }
+
+    /// Stores a lookup's result in a task's service. No event is sent, because the spec is the same.
+    fn remember_check(&mut self, task: &Task, millis: u64) {
+        let (Some(source), Some(service)) =
+            (self.check_source(task), self.service(&task.service_id))
+        else {
+            return;
+        };
+        let known = KnownCheck { source, millis };
+        if service.known_checks.last() != Some(&known) {
+            let mut service = Service::clone(service);
+            let checks = &mut service.known_checks;
+            checks.retain(|it| it.source != known.source);
+            checks.push(known);
+            checks.drain(..checks.len().saturating_sub(MAX_KNOWN_CHECKS));
+            self.set_service(&task.service_id, Some(service));
+        }
     }
 
     /// Keeps the object's version, so that a deploy or a refresh in progress doesn't become stale.

@@ -11,7 +11,7 @@ use tokio::{
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use waxseal_cluster::{
-    ImageReference, State,
+    State,
     objects::{HealthConfig, RecordImageChecks, command::Op},
     plan::{ImageLookup, ServiceImage},
 };
@@ -23,10 +23,9 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(45);
 const RETRY_DELAYS: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(5)];
 /// Maximum number of concurrent lookups per stack, so that one stack can't delay the others.
 const MAX_LOOKUPS_PER_STACK: usize = 16;
-/// How long a failure, or the result for a tag, is reused.
+/// How long a result is reused for a rollout. The service itself remembers a pinned image's check.
 const SHORT_REUSE: Duration = Duration::from_secs(15);
-/// How long the result for a digest is reused. The result can't change, so it expires only to free
-/// memory.
+/// How long a result is reused otherwise. A failed lookup is repeated after this time.
 const LONG_REUSE: Duration = Duration::from_secs(60 * 60);
 /// Maximum number of tasks in one command.
 const MAX_TASKS: usize = 200;
@@ -49,12 +48,12 @@ pub enum ImageError {
 
 enum Entry {
     Reading,
-    Read { checks: ImageChecks, until: Instant },
+    Read { checks: ImageChecks, at: Instant },
 }
 
 impl Entry {
-    fn is_expired(&self) -> bool {
-        matches!(self, Entry::Read { until, .. } if *until <= Instant::now())
+    fn is_older_than(&self, age: Duration) -> bool {
+        matches!(self, Entry::Read { at, .. } if at.elapsed() >= age)
     }
 }
 
@@ -90,13 +89,20 @@ impl Images {
         lookups: &mut [ImageLookup],
     ) -> Option<Op> {
         // Lookups that a rollout is waiting for come first.
-        lookups.sort_by_key(|it| it.has_failed);
+        lookups.sort_by_key(|it| (!it.is_urgent, it.has_failed));
         let results = lookups.iter().filter_map(|lookup| {
             let credentials = || lookup.credentials(state).unwrap_or_default();
-            lookup.record(&self.checks(&lookup.image, credentials)?)
+            let reuse = if lookup.is_urgent {
+                SHORT_REUSE
+            } else {
+                LONG_REUSE
+            };
+            lookup.record(&self.checks(&lookup.image, reuse, credentials)?)
         });
         let tasks: BTreeMap<_, _> = results.take(MAX_TASKS).collect();
-        self.entries.lock().retain(|_, it| !it.is_expired());
+        self.entries
+            .lock()
+            .retain(|_, it| !it.is_older_than(LONG_REUSE));
         (!tasks.is_empty()).then_some(Op::RecordImageChecks(RecordImageChecks { tasks }))
     }
 
@@ -105,10 +111,11 @@ impl Images {
     fn checks(
         self: &Arc<Self>,
         image: &ServiceImage,
+        reuse: Duration,
         credentials: impl FnOnce() -> Zeroizing<String>,
     ) -> Option<ImageChecks> {
         let mut entries = self.entries.lock();
-        match entries.get(image).filter(|it| !it.is_expired()) {
+        match entries.get(image).filter(|it| !it.is_older_than(reuse)) {
             Some(Entry::Read { checks, .. }) => return Some(checks.clone()),
             Some(Entry::Reading) => return None,
             None => {}
@@ -142,19 +149,13 @@ impl Images {
         if let Err(error) = &checks {
             tracing::warn!(
                 service = %image.service_id, image = ?image.image, ?error,
-                "can't read the image's health check, so safe rollouts may have to estimate it"
+                "can't read the image's health check; safe rollouts may have to estimate it"
             );
         }
-        let is_pinned = ImageReference::parse(&image.image).is_some_and(|it| it.digest.is_some());
-        let reuse = if is_pinned && checks.is_ok() {
-            LONG_REUSE
-        } else {
-            SHORT_REUSE
-        };
-        let until = Instant::now() + reuse;
+        let at = Instant::now();
         self.entries
             .lock()
-            .insert(image, Entry::Read { checks, until });
+            .insert(image, Entry::Read { checks, at });
         self.has_result.notify_one();
     }
 }
@@ -193,7 +194,7 @@ mod tests {
             os: "linux".into(),
             architecture: "x86_64".into(),
         };
-        images.checks(&image, Zeroizing::default)
+        images.checks(&image, SHORT_REUSE, Zeroizing::default)
     }
 
     #[tokio::test(start_paused = true)]
@@ -235,16 +236,13 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_result_is_reused_for_longer_if_the_image_has_a_digest() {
-        let pinned = format!("app@sha256:{}", "0".repeat(64));
-        for (image, is_kept) in [("app:1", false), (pinned.as_str(), true)] {
-            let (images, _) = images(|_| Some(Ok(vec![])));
-            ask(&images, "a", 0, image);
-            images.has_result.notified().await;
-            assert!(ask(&images, "a", 0, image).is_some() && ask(&images, "a", 1, image).is_none());
-            sleep(SHORT_REUSE).await;
-            assert_eq!(ask(&images, "a", 0, image).is_some(), is_kept);
-        }
+    async fn a_result_is_reused_briefly_and_only_for_its_service() {
+        let (images, _) = images(|_| Some(Ok(vec![])));
+        ask(&images, "a", 0, "app");
+        images.has_result.notified().await;
+        assert!(ask(&images, "a", 0, "app").is_some() && ask(&images, "a", 1, "app").is_none());
+        sleep(SHORT_REUSE).await;
+        assert!(ask(&images, "a", 0, "app").is_none());
     }
 
     #[tokio::test(start_paused = true)]

@@ -6,6 +6,8 @@
 
 use std::collections::BTreeMap;
 
+use prost::Message as _;
+use sha2::{Digest as _, Sha256};
 use time::{Duration, OffsetDateTime};
 use waxseal_secrets::Kind;
 use zeroize::Zeroizing;
@@ -14,8 +16,8 @@ use super::{ServiceView, VersionPlan, failure::last_received_change, monitoring_
 use crate::{
     State, is_final,
     objects::{
-        ContainerSpec, HealthConfig, ImageCheck, Platform, RecordImageChecks, Task, TaskState,
-        VersionHistory,
+        ContainerSpec, HealthConfig, ImageCheck, KnownCheck, Platform, RecordImageChecks, Task,
+        TaskState, VersionHistory,
         command::Op,
         nodes::{PLUGIN_TYPE, PLUGIN_VERSIONS, has_plugin},
         tasks::is_host_image,
@@ -46,19 +48,13 @@ pub struct ServiceImage {
     pub architecture: String,
 }
 
-/// Everything that determines a task's health check.
-#[derive(Clone, Copy, PartialEq)]
-struct CheckSource<'a> {
-    image: &'a str,
-    declared: Option<&'a HealthConfig>,
-    platform: Option<&'a Platform>,
-}
-
 /// A task whose image must be looked up.
 #[derive(Debug)]
 pub struct ImageLookup {
     /// The image to look up.
     pub image: ServiceImage,
+    /// True if a rollout needs the result now.
+    pub is_urgent: bool,
     /// True if an earlier lookup for this task failed.
     pub has_failed: bool,
     task_id: String,
@@ -122,6 +118,26 @@ fn is_set(time: &prost_types::Duration) -> bool {
 
 fn container_of(task: &Task) -> Option<&ContainerSpec> {
     task.spec.as_ref()?.container.as_ref()
+}
+
+fn platform_of(state: &State, task: &Task) -> Platform {
+    let node = state.node(&task.node_id);
+    node.and_then(|it| it.description.as_ref()?.platform.clone())
+        .unwrap_or_default()
+}
+
+impl State {
+    /// Hashes everything that determines a task's health check. Returns `None` unless the image is
+    /// pinned, because a tag can move.
+    pub(crate) fn check_source(&self, task: &Task) -> Option<Vec<u8>> {
+        let container = container_of(task).filter(|_| is_pinned(task))?;
+        let declared = container.healthcheck.clone().unwrap_or_default();
+        let hash = Sha256::new()
+            .chain_update(declared.encode_length_delimited_to_vec())
+            .chain_update(platform_of(self, task).encode_length_delimited_to_vec())
+            .chain_update(&container.image);
+        Some(hash.finalize().to_vec())
+    }
 }
 
 fn stored_check(task: &Task) -> Option<&ImageCheck> {
@@ -193,41 +209,33 @@ impl<'a> ServiceView<'a> {
     /// Plans the lookups for the service's tasks. A lookup that failed is repeated for as long as
     /// the task is monitored, in case the registry recovers.
     ///
-    /// A pinned image is read before any rollout needs it, because the credentials may expire or
-    /// the registry may be down by then. Later tasks copy the result from earlier ones.
+    /// The leader reads a pinned image in advance, because the credentials may have expired or the
+    /// registry may be down when a rollout starts. Later tasks copy the result from the service.
     pub(super) fn plan_image_lookups(&self, now: OffsetDateTime, plan: &mut VersionPlan) {
-        let tasks = || self.state.tasks_of_service(&self.service.id);
-        let (mut known, mut copies) = (None, BTreeMap::new());
-        for task in tasks().filter(|it| image_check_millis(it).is_none()) {
-            let has_failed = stored_check(task).is_some();
-            let is_due = |object| {
+        let mut copies = BTreeMap::new();
+        let tasks = self.state.tasks_of_service(&self.service.id);
+        for task in tasks.filter(|it| image_check_millis(it).is_none()) {
+            let is_urgent = objects_of(task).any(|object| {
                 self.needs_image_check(task, object)
-                    && (!has_failed || monitoring_left(self.state, task, object, now).is_some())
-            };
-            let is_early = !has_failed
-                && is_pinned(task)
+                    && (stored_check(task).is_none()
+                        || monitoring_left(self.state, task, object, now).is_some())
+            });
+            let is_early = is_pinned(task)
                 && !is_final(task)
                 && objects_of(task).next().is_some()
                 && self.has_unreported_check(task);
-            if !is_early && !objects_of(task).any(is_due) {
-                continue;
-            }
-            let Some(source) = self.check_source(task) else {
+            let Some(container) = container_of(task).filter(|_| is_urgent || is_early) else {
                 continue;
             };
-            let known: &mut Vec<_> = known.get_or_insert_with(|| {
-                let pinned = tasks().filter(|it| is_pinned(it));
-                let read =
-                    pinned.filter_map(|it| self.check_source(it).zip(image_check_millis(it)));
-                read.collect()
-            });
-            match known.iter().find(|(other, _)| *other == source) {
+            let source = self.state.check_source(task);
+            let mut known = self.service.known_checks.iter();
+            match known.find(|it| Some(&it.source) == source.as_ref()) {
                 Some(_) if copies.len() == MAX_CHANGES => {}
-                Some(&(_, millis)) => {
+                Some(&KnownCheck { millis, .. }) => {
                     let problem = String::new();
                     copies.insert(task.id.clone(), ImageCheck { millis, problem });
                 }
-                None => plan.lookups.push(self.lookup(task, source)),
+                None => plan.lookups.push(self.lookup(task, container, is_urgent)),
             }
         }
         if !copies.is_empty() {
@@ -236,23 +244,8 @@ impl<'a> ServiceView<'a> {
         }
     }
 
-    fn check_source<'t>(&self, task: &'t Task) -> Option<CheckSource<'t>>
-    where
-        'a: 't,
-    {
-        let (container, node) = (container_of(task)?, self.state.node(&task.node_id)?);
-        Some(CheckSource {
-            image: &container.image,
-            declared: container.healthcheck.as_ref(),
-            platform: node
-                .description
-                .as_ref()
-                .and_then(|it| it.platform.as_ref()),
-        })
-    }
-
-    fn lookup(&self, task: &Task, source: CheckSource<'_>) -> ImageLookup {
-        let Platform { architecture, os } = source.platform.cloned().unwrap_or_default();
+    fn lookup(&self, task: &Task, container: &ContainerSpec, is_urgent: bool) -> ImageLookup {
+        let Platform { architecture, os } = platform_of(self.state, task);
         let spec = self.service.spec.as_ref();
         let label = stack_of(spec.and_then(|it| it.annotations.as_ref()));
         // A confined stack is identified by name, because a deployer can omit the label.
@@ -262,12 +255,13 @@ impl<'a> ServiceView<'a> {
             image: ServiceImage {
                 stack: owner.map(|it| &it.stack).or(label).cloned(),
                 service_id: self.service.id.clone(),
-                image: source.image.to_owned(),
+                image: container.image.clone(),
                 os,
                 architecture,
             },
             task_id: task.id.clone(),
-            declared: source.declared.cloned().unwrap_or_default(),
+            declared: container.healthcheck.clone().unwrap_or_default(),
+            is_urgent,
             has_failed: stored_check(task).is_some(),
         }
     }
@@ -291,7 +285,8 @@ impl<'a> ServiceView<'a> {
             && self.has_unreported_check(task)
     }
 
-    /// Returns true if a task's image can define its health check, and its node won't report that.
+    /// Returns true if an assigned task's health check depends on its image and the task's node
+    /// doesn't report the check.
     fn has_unreported_check(&self, task: &Task) -> bool {
         observed_state(task) >= TaskState::Assigned
             && container_of(task).is_some_and(depends_on_image)

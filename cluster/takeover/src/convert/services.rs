@@ -85,7 +85,8 @@ pub(super) fn export(
     engine: u32,
 ) -> Zeroizing<Vec<u8>> {
     service.spec_version = stock_spec_version(&service, state);
-    service.spec_changed = 0;
+    (service.spec_changed, service.previous_spec_changed) = (0, 0);
+    service.known_checks.clear();
     if let Some(status) = &mut service.update_status {
         status.versions_only = false;
     }

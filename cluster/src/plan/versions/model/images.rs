@@ -257,11 +257,11 @@ fn a_pinned_image_is_remembered_from_the_deploy() {
     let checks = Ok(vec![check("CMD", 30, 1, 10)]);
     let mut simulation = deployed(Registry { checks, delay: 0 }, None);
     simulation.registry.as_mut().unwrap().checks = Err("the token has expired".into());
-    // The tasks that were looked up are all replaced and deleted.
-    simulation.world.keep_history(1);
-    simulation
-        .world
-        .change_service("a", |spec| container(spec).args = vec!["new".into()]);
+    // Delete every task whose image was looked up.
+    simulation.world.scale("a", 0);
+    simulation.run(&Event::Wait(60), true);
+    assert_eq!(simulation.world.state.tasks_of_service("a").count(), 0);
+    simulation.world.scale("a", 3);
     for event in [Event::Wait(60), Event::LeaderChange, Event::Wait(10)] {
         simulation.run(&event, true);
     }
@@ -286,4 +286,22 @@ fn a_result_isnt_copied_to_another_image_or_check() {
         start(&mut simulation, None);
         assert_eq!(trial(&simulation).1, Some("it is down"));
     }
+}
+
+#[test]
+fn a_lookup_that_failed_during_the_deploy_is_repeated_before_a_rollout() {
+    let down = Registry {
+        checks: Err("it is down".into()),
+        delay: 0,
+    };
+    let mut simulation = deployed(down, None);
+    for checks in [
+        Ok(vec![check("CMD", 30, 1, 10)]),
+        Err("the token has expired".into()),
+    ] {
+        simulation.registry.as_mut().unwrap().checks = checks;
+        simulation.run(&Event::Wait(5), true);
+    }
+    start(&mut simulation, None);
+    assert_eq!(trial(&simulation), (332, None));
 }
