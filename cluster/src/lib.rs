@@ -83,8 +83,9 @@ pub use trust::{
     root::{
         COMPROMISED_TIMEOUT, MAX_PAST_ROOTS, Renewed, RotationOptions, TokenSecrets,
         abort_rotation, change_issuer, close_issuers, closing_time, extends_root, finish_rotation,
-        is_closed_issuer, issuer_rules, local_authority, replace_root, requires_certificate_record,
-        root_validity, signing_certificate, signing_issuer, signing_root, start_rotation,
+        is_closed_issuer, issuer_rules, local_authority, node_certificate_expiry, replace_root,
+        requires_certificate_record, root_validity, signing_certificate, signing_issuer,
+        signing_root, start_rotation,
     },
 };
 pub use validate::{

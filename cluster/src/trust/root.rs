@@ -3,8 +3,9 @@
 use prost_types::Timestamp;
 use time::OffsetDateTime;
 use waxseal_ca::{
-    BundleDigest, CaKind, CaValidity, IssuerInfo, IssuerRules, JoinTokens, PublicKeyDigest, Role,
-    RootAuthority, RootAuthorityError, TOKEN_SECRET_BYTES, TrustBundle, rotation::NewRoot,
+    BundleDigest, CaKind, CaValidity, CertificateExpiry, IssuerInfo, IssuerRules, JoinTokens,
+    PublicKeyDigest, Role, RootAuthority, RootAuthorityError, TOKEN_SECRET_BYTES, TrustBundle,
+    rotation::NewRoot,
 };
 
 use crate::{
@@ -276,6 +277,18 @@ pub fn issuer_rules(cluster: &Cluster) -> IssuerRules {
         only: pinned_issuers(cluster),
         refused: refused_issuers(cluster),
     }
+}
+
+/// Returns the lifetime of new node certificates. The configured value is clamped to the allowed
+/// range, because a cluster whose state predates the range check must keep running.
+pub fn node_certificate_expiry(cluster: &Cluster) -> CertificateExpiry {
+    const HOUR: std::time::Duration = std::time::Duration::from_secs(60 * 60);
+    let settings = cluster.spec.as_ref().and_then(|it| it.ca_config.as_ref());
+    settings
+        .and_then(|it| std::time::Duration::try_from(it.node_cert_expiry?).ok())
+        .filter(|it| !it.is_zero())
+        .and_then(|it| CertificateExpiry::new(it.clamp(HOUR, HOUR * 24 * 365 * 100)).ok())
+        .unwrap_or_default()
 }
 
 /// Returns the allowlist of issuer keys, for when other CAs under the trusted root could also sign.

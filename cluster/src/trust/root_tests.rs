@@ -430,3 +430,27 @@ fn the_record_of_past_roots_is_bounded() {
     assert_eq!(after.past_roots.len(), MAX_PAST_ROOTS);
     assert_eq!(after.past_roots.last().unwrap().ca_cert, b"old");
 }
+
+#[test]
+fn any_configured_lifetime_becomes_an_allowed_one() {
+    let hours = |configured: Option<i64>| {
+        let mut cluster = Cluster::default();
+        let settings = cluster
+            .spec
+            .get_or_insert_default()
+            .ca_config
+            .get_or_insert_default();
+        settings.node_cert_expiry =
+            configured.map(|seconds| prost_types::Duration { seconds, nanos: 0 });
+        super::node_certificate_expiry(&cluster)
+            .duration()
+            .as_secs()
+            / 3600
+    };
+    assert_eq!(hours(Some(48 * 3600)), 48);
+    assert_eq!(hours(Some(1)), 1);
+    assert_eq!(hours(Some(i64::MAX)), 876_000);
+    for unset in [None, Some(0), Some(-1)] {
+        assert_eq!(hours(unset), 90 * 24);
+    }
+}

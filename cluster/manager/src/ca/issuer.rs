@@ -8,7 +8,7 @@ use waxseal_ca::{
     PublicKeyDigest, RootAuthority, chain::MAX_CHAIN_CERTIFICATES,
 };
 use waxseal_cluster::{
-    ROTATION_LEVEL, date_time, local_authority,
+    ROTATION_LEVEL, date_time, local_authority, node_certificate_expiry,
     objects::{Cluster, JoinTokens as TokenTexts, PastRoot, RootCa, RootRotation},
     signer_urls, signing_certificate,
     trust::expiry::node_cas,
@@ -16,10 +16,6 @@ use waxseal_cluster::{
 };
 
 use super::external::{ExternalConfigError, ExternalSigner};
-
-/// The limits on a certificate's lifetime, matching [`CertificateExpiry`].
-const MIN_LIFETIME: Duration = Duration::from_secs(60 * 60);
-const MAX_LIFETIME: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
 
 /// How long after a rotation new certificates still include the root cross-signed by the previous
 /// root. This lets a node that was offline for up to a day accept managers that have renewed.
@@ -112,17 +108,7 @@ impl Issuer {
         let root = cluster.root_ca.as_ref().ok_or(IssuerError::NoRoot)?;
         let TokenTexts { worker, manager } =
             root.join_tokens.as_ref().ok_or(IssuerError::NoRoot)?;
-        let configured = cluster
-            .spec
-            .as_ref()
-            .and_then(|spec| spec.ca_config.as_ref()?.node_cert_expiry)
-            .and_then(|expiry| Duration::try_from(expiry).ok())
-            .filter(|expiry| !expiry.is_zero());
-        let expiry = match (expiry, configured) {
-            (Some(expiry), _) => expiry,
-            (None, Some(configured)) => clamp_lifetime(configured),
-            (None, None) => CertificateExpiry::DEFAULT,
-        };
+        let expiry = expiry.unwrap_or_else(|| node_certificate_expiry(cluster));
         let first_to_expire = node_cas(cluster)
             .into_iter()
             .min_by_key(|ca| ca.validity.not_after)
@@ -243,12 +229,6 @@ fn intermediates(root: &RootCa, past: &[PastRoot]) -> Vec<Intermediate> {
     rotation.into_iter().chain(past).collect()
 }
 
-/// Clamps the configured lifetime to the allowed range. A cluster state that predates the range
-/// check may hold other values, and that cluster must keep running.
-fn clamp_lifetime(configured: Duration) -> CertificateExpiry {
-    CertificateExpiry::new(configured.clamp(MIN_LIFETIME, MAX_LIFETIME)).unwrap_or_default()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -295,18 +275,5 @@ mod tests {
             ..past(7, false)
         };
         assert_eq!(shown(&still(), &[past(3, false), dropped]), []);
-    }
-
-    #[test]
-    fn any_configured_lifetime_becomes_an_allowed_one() {
-        let hours = |count: u64| Duration::from_secs(count * 60 * 60);
-        assert_eq!(clamp_lifetime(hours(48)).duration(), hours(48));
-        assert_eq!(
-            clamp_lifetime(Duration::from_nanos(1)).duration(),
-            MIN_LIFETIME
-        );
-        assert_eq!(clamp_lifetime(hours(900_000)).duration(), MAX_LIFETIME);
-        assert_eq!(clamp_lifetime(Duration::MAX).duration(), MAX_LIFETIME);
-        assert_eq!(hours(876_000), MAX_LIFETIME);
     }
 }

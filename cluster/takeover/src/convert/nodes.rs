@@ -129,6 +129,11 @@ pub(super) fn export(node: &Node, state: &State) -> Node {
     stock.attachments = state.attachments_of_node(node);
     stock.attachments.retain(is_needed);
     stock.vxlan_udp_port = state.cluster().map_or(0, |it| it.data_path_port);
+    if node.role() == NodeRole::Manager && is_waxseal_node(node) {
+        // The engine's certificate outlasts this one. If the node is removed, Docker bans it only
+        // until its recorded certificate expires, or permanently if there is none.
+        stock.certificate = Some(issued(&node.id, node.role()));
+    }
     // A manager's node passes to its Docker Engine. Waxseal workers stay as they are.
     let engine = stock.description.as_mut().and_then(|it| it.engine.as_mut());
     if let Some(engine) = engine.filter(|_| node.role() == NodeRole::Manager) {

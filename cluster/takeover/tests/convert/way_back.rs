@@ -139,7 +139,7 @@ fn docker_gets_none_of_waxseals_own_fields() {
     before.certificate.clone_from(&after.certificate);
     before.spec.as_mut().unwrap().membership = 1;
     assert_eq!(after, before);
-    assert!(after.certificate.unwrap().serial.is_empty());
+    assert!(after.certificate.unwrap().certificate.is_empty());
     assert_eq!(swarm.all::<Secret>(Kind::Secret)[0].history, None);
 }
 

@@ -1,7 +1,9 @@
 //! Completes a takeover on a running member, by helping this host's engine reach the gate.
 
+use std::time::Duration;
+
 use tokio::task::block_in_place;
-use waxseal_ca::{NodeKey, Role};
+use waxseal_ca::{CertificateExpiry, NodeKey, Role};
 use waxseal_engine::Gate;
 use waxseal_manager::Manager;
 
@@ -30,7 +32,9 @@ pub(super) async fn assist(
         let authority = manager.read(|state| authority(state, now))?;
         let key = NodeKey::generate()?;
         let subject = (&*cluster_id, &*progress.node_id, Role::Worker);
-        let chain = certify_engine(&authority, subject, key.csr_pem()?.as_bytes(), now)?;
+        // The engine replaces this certificate as soon as it reaches the gate.
+        let expiry = CertificateExpiry::new(Duration::from_secs(24 * 60 * 60))?;
+        let chain = certify_engine(&authority, subject, key.csr_pem()?.as_bytes(), expiry, now)?;
         // A connected engine is about to replace these files itself.
         if !gate.status().borrow().connected {
             block_in_place(|| files.replace_identity(&key.pkcs8_pem(), &chain))?;

@@ -156,12 +156,12 @@ pub(super) fn unlock_key(state: &State) -> Option<UnlockKey> {
     UnlockKey::from_slice(&state.cluster()?.unlock_key.as_ref()?.key).ok()
 }
 
-/// Issues a certificate to this host's engine. It lasts only a day, because it isn't recorded. The
-/// engine replaces it as soon as it has a manager.
+/// Issues a certificate to this host's engine, without recording it.
 pub(super) fn certify_engine(
     authority: &RootAuthority,
     (cluster_id, node_id, role): (&str, &str, Role),
     csr_pem: &[u8],
+    expiry: CertificateExpiry,
     now: OffsetDateTime,
 ) -> Result<String, AnyError> {
     let mut random = [0; SERIAL_BYTES];
@@ -170,7 +170,7 @@ pub(super) fn certify_engine(
         cluster_id: cluster_id.to_owned(),
         node_id: node_id.to_owned(),
         role,
-        expiry: CertificateExpiry::new(std::time::Duration::from_secs(24 * 60 * 60))?,
+        expiry,
     };
     let serial = Serial::from_random(random)?;
     let issued = authority.issue(&profile, &Csr::parse(csr_pem)?, serial, now)?;

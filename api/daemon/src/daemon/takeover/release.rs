@@ -11,7 +11,7 @@ use tokio::{
 };
 use waxseal_ca::Role;
 use waxseal_cluster::{
-    State, chain_text,
+    State, chain_text, node_certificate_expiry,
     objects::{Node, NodeRole},
 };
 use waxseal_engine::{Gate, Release, Renewal, write_engine_addresses};
@@ -72,11 +72,13 @@ pub(super) fn prepare(
     };
     let (roots, clock) = (authority.trust().pem().to_vec(), Arc::clone(&context.clock));
     let first_addr = progress.first_addr.clone();
+    // Docker's first manager keeps this certificate, and can't start once it has expired.
+    let expiry = node_certificate_expiry(state.cluster().ok_or("the swarm has no cluster object")?);
     let certify = move |csr: &[u8]| -> Result<String, AnyError> {
         let (listen, advertise) = (&file.listen_addr, &file.advertise_addr);
         write_engine_addresses(files.path(), listen, advertise, &first_addr)?;
         let subject = (&*file.cluster_id, &*file.node_id, role);
-        certify_engine(&authority, subject, csr, clock.now())
+        certify_engine(&authority, subject, csr, expiry, clock.now())
     };
     Ok(Renewal {
         roots,
