@@ -31,8 +31,11 @@ async fn adopt(
         .find("node", &id, |state, id| state.find_node(id))
         .await?;
     let node_id = engine.id.clone();
-    let host = api.read(move |state| state.host_of_engine(&engine));
-    let host = host.await?.map_err(ApiError::from)?;
+    let host = api.read(move |state| {
+        let host = state.host_of_engine(&engine);
+        host.map(|host| (state.adoption_warnings(&engine, &host), host))
+    });
+    let (warnings, host) = host.await?.map_err(ApiError::from)?;
     let op = Op::MoveEngine(MoveEngine {
         node_id,
         host_node_id: host.id.clone(),
@@ -40,5 +43,6 @@ async fn adopt(
     api.propose(actor, op).await?;
     Ok(respond::ok(&EngineHost {
         node_id: host.id.clone(),
+        warnings,
     })?)
 }

@@ -126,4 +126,6 @@ pub struct Approvals {
 #[serde(default)]
 pub struct EngineHost {
     pub node_id: String,
+    /// The service constraints that the adoption affects, such as those with the engine's node ID.
+    pub warnings: Vec<String>,
 }

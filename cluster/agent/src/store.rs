@@ -1,6 +1,6 @@
 //! Traits that the agent uses to store its state and to access the node's own CA.
 
-use std::{io, sync::Arc};
+use std::{io, net::IpAddr, sync::Arc};
 
 use futures::future::BoxFuture;
 use waxseal_ca::{Checkpoint, IssuerRules, NodeCredentials, TrustBundle};
@@ -62,6 +62,12 @@ pub trait IdentityStore: Send + Sync {
 
     /// Stores this node's position in the trust history. Skips the write if it hasn't changed.
     fn save_checkpoint<'a>(&'a self, checkpoint: &'a Checkpoint) -> BoxFuture<'a, io::Result<()>>;
+
+    /// Makes this node advertise the same address as the Docker Engine that it is adopting.
+    ///
+    /// # Errors
+    /// Fails if the address can't be stored.
+    fn save_engine_address(&self, address: IpAddr) -> io::Result<()>;
 
     /// Stores the list of managers.
     fn save_managers<'a>(&'a self, managers: &'a [ManagerAddress])

@@ -5,7 +5,8 @@
 //! reassigned to this node. The engine then gets a new certificate from the gate.
 
 use std::{
-    fs, io,
+    fs::{self, File},
+    io,
     net::{IpAddr, SocketAddr},
     path::Path,
     sync::Arc,
@@ -14,6 +15,7 @@ use std::{
 use serde_json::Value;
 use waxseal_ca::TrustBundle;
 use waxseal_cluster::objects::NodeDescription;
+use waxseal_raft_store::{OsDisk, write_atomically};
 
 use crate::{Gate, context::GateContext};
 
@@ -76,6 +78,27 @@ impl Gate {
             return Ok(None);
         }
         self.expect(former_id, node_id, roots).map(Some)
+    }
+
+    /// Remembers the data path address of the engine whose node ID is `former_id`, in case it must
+    /// join again. Returns the address that it advertises.
+    ///
+    /// # Errors
+    /// Fails if this host's engine doesn't respond or is a different node.
+    pub async fn inherit_addresses(
+        &self,
+        former_id: &str,
+    ) -> Result<IpAddr, Box<dyn std::error::Error + Send + Sync>> {
+        let info = self.context.docker.info().await?;
+        if info.swarm.node_id != former_id {
+            return Err(format!("this host's Docker Engine is not node {former_id}").into());
+        }
+        // The engine's API doesn't report this address.
+        let state = read_state(&Path::new(&info.docker_root_dir).join("swarm")).unwrap_or_default();
+        if let Some(address) = state["DataPathAddr"].as_str().filter(|it| !it.is_empty()) {
+            self.set_data_path(address);
+        }
+        Ok(info.swarm.node_addr.parse()?)
     }
 
     /// Sets the description of an expected engine, until the engine sends its own. A node that
@@ -167,11 +190,15 @@ pub(crate) fn correct_addresses(
     gate: &str,
 ) -> io::Result<()> {
     let swarm = root.join("swarm");
-    let state: Value = serde_json::from_slice(&fs::read(swarm.join(STATE_FILE))?)?;
+    let state = read_state(&swarm)?;
     let port = |key: &str| state[key].as_str()?.rsplit_once(':')?.1.parse().ok();
     let listen = SocketAddr::new(listen, port("ListenAddr").unwrap_or(2377));
     let advertise = SocketAddr::new(advertise, port("AdvertiseAddr").unwrap_or(listen.port()));
     write_engine_addresses(&swarm, &listen.to_string(), &advertise.to_string(), gate)
+}
+
+fn read_state(swarm: &Path) -> io::Result<Value> {
+    Ok(serde_json::from_slice(&fs::read(swarm.join(STATE_FILE))?)?)
 }
 
 /// Sets the addresses that an engine reads from its `swarm` directory at its next start.
@@ -185,7 +212,7 @@ pub fn write_engine_addresses(
     manager: &str,
 ) -> io::Result<()> {
     let path = swarm.join(STATE_FILE);
-    let former: Value = serde_json::from_slice(&fs::read(&path)?)?;
+    let former = read_state(swarm)?;
     let mut state = former.clone();
     state["RemoteAddr"] = Value::from(manager);
     state["ListenAddr"] = Value::from(listen);
@@ -197,13 +224,18 @@ pub fn write_engine_addresses(
     if state == former {
         return Ok(());
     }
-    let temporary = path.with_extension("json.waxseal");
-    fs::write(&temporary, serde_json::to_vec(&state)?)?;
-    fs::rename(temporary, path)
+    let permissions = fs::metadata(&path)?.permissions();
+    write_atomically(&OsDisk, &path, &serde_json::to_vec(&state)?)?;
+    // Until here, the file has mode 0600, which is also Docker's default.
+    let file = File::open(&path)?;
+    file.set_permissions(permissions)?;
+    file.sync_all()
 }
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
     use super::*;
 
     #[test]
@@ -219,7 +251,13 @@ mod tests {
             r#"{"ListenAddr":"0.0.0.0:4000","DataPathPort":4789}"#,
         )
         .unwrap();
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o640)).unwrap();
         correct().unwrap();
+        assert_eq!(
+            fs::metadata(&path).unwrap().permissions().mode() & 0o777,
+            0o640
+        );
+        assert_eq!(fs::read_dir(dir.path().join("swarm")).unwrap().count(), 1);
         let state: Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
         assert_eq!(state["ListenAddr"], "192.0.2.1:4000");
         assert_eq!(state["AdvertiseAddr"], "198.51.100.1:4000");

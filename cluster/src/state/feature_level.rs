@@ -117,6 +117,9 @@ pub const TRUST_LEVEL: u32 = 14;
 /// Minimum level for safe rollouts, store revisions, and protection of all generated versions.
 pub const SAFE_SECRETS_LEVEL: u32 = 15;
 
+/// Minimum level at which an adopted engine's node keeps all of its settings.
+pub(crate) const FULL_ADOPTION_LEVEL: u32 = 15;
+
 /// The level assumed for Waxseal nodes that don't report one.
 const DEFAULT_LEVEL: u32 = 1;
 /// Prefix of the plugin name that reports a node's feature level.

@@ -51,6 +51,8 @@ pub(crate) struct LocalManager {
     turn: Mutex<()>,
     /// The error from the last start attempt.
     trouble: SyncMutex<Option<String>>,
+    /// The advertised address, if this worker got it from its engine after it started.
+    pub(crate) adopted_address: SyncMutex<Option<String>>,
     /// True if the cluster was recreated without this manager.
     pub(super) left_behind: AtomicBool,
     /// Set once if the manager stops unexpectedly, after which the node can't continue.
@@ -94,6 +96,7 @@ impl LocalManager {
             started: Notify::new(),
             turn: Mutex::default(),
             trouble: SyncMutex::default(),
+            adopted_address: SyncMutex::default(),
             left_behind: AtomicBool::new(false),
             failed: watch::Sender::new(None),
             stopped: CancellationToken::new(),

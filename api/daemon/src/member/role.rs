@@ -1,7 +1,7 @@
 //! Handles role changes. The agent saves each new certificate through this module, and the
 //! certificate's role becomes the node's role.
 
-use std::{io, sync::Arc};
+use std::{io, net::IpAddr, sync::Arc};
 
 use futures::future::BoxFuture;
 use waxseal_agent::{IdentityStore, ManagerAddress, issuer_rules_for};
@@ -9,10 +9,13 @@ use waxseal_ca::{Checkpoint, IssuerRules, NodeCredentials, Role, TrustBundle};
 use waxseal_cluster::chain_text;
 
 use crate::{
-    address::manager::{is_local, manager_addresses},
+    address::{
+        host_of,
+        manager::{is_local, manager_addresses},
+    },
     error::MemberError,
     files::{keys::new_raft_keys, node_file::Phase},
-    member::local_manager::LocalManager,
+    member::{engine::engine_address, local_manager::LocalManager},
     unlock::cluster_key::fetch_unlock_key,
 };
 
@@ -150,6 +153,25 @@ impl IdentityStore for LocalManager {
             let keys = self.keys.lock().await;
             keys.save_checkpoint(checkpoint).map_err(io::Error::other)
         })
+    }
+
+    fn save_engine_address(&self, address: IpAddr) -> io::Result<()> {
+        let (context, text) = (&self.context, address.to_string());
+        let mut file = context.node_file().map_err(io::Error::other)?;
+        // Other nodes look for a manager and its engine at the manager's address.
+        if file.manager || host_of(&file.advertise_addr) == text {
+            return Ok(());
+        }
+        let saved = context.change_node_file(|file| {
+            (file.advertise_addr, file.advertise_asked) = (text.clone(), text.clone());
+        });
+        saved.map_err(io::Error::other)?;
+        file.advertise_addr.clone_from(&text);
+        if let (Some(gate), Some(listen)) = (&context.gate, engine_address(&file)) {
+            gate.change_address(listen);
+        }
+        *self.adopted_address.lock() = Some(text);
+        Ok(())
     }
 
     fn save_managers<'a>(

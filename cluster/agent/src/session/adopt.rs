@@ -60,6 +60,11 @@ async fn adopt(
     channel: &ManagerChannel,
     engine: &str,
 ) -> Result<(), Box<dyn Error + Send + Sync>> {
+    if engine != context.node_id {
+        // Do this first. Otherwise, the gate would move the engine to this node's address.
+        let address = gate.inherit_addresses(engine).await?;
+        context.store.save_engine_address(address)?;
+    }
     let mut engines = channel.engines();
     let offer = gate.expect_unless_adopted(engine, &context.node_id, context.tls.trust().pem())?;
     if let Some(offer) = offer {

@@ -23,6 +23,9 @@ pub(super) async fn run(client: &Client, args: &Args) -> Result<(), Failure> {
     let node: Node = client.get_one("/nodes", &args.node).await?;
     let path = format!("/waxseal/v1/nodes/{}/adopt", segment(&node.id));
     let host: EngineHost = client.post_for(&path).await?;
+    for warning in &host.warnings {
+        output::note(format!("warning: {}", output::shown(warning)));
+    }
     let deadline = Instant::now() + ADOPT_TIMEOUT;
     loop {
         let nodes: Vec<Node> = client.get("/nodes").await?;

@@ -95,7 +95,11 @@ impl Daemon {
             node_id: view.node_id.clone(),
             // A manager's address changes when its host's address does.
             node_addr: manager.as_ref().map_or_else(
-                || view.node_addr.clone(),
+                || {
+                    let local = view.local_manager.as_ref();
+                    let adopted = local.and_then(|it| it.adopted_address.lock().clone());
+                    adopted.unwrap_or_else(|| view.node_addr.clone())
+                },
                 |manager| host_of(manager.advertise_addr()),
             ),
             control_available: manager.is_some(),
