@@ -87,6 +87,8 @@ pub(crate) struct GateContext {
 pub(crate) struct ClusterUpdates {
     pub(crate) node: Option<Arc<Node>>,
     pub(crate) keys: KeySets,
+    /// The IP addresses of the managers.
+    pub(crate) managers: Vec<IpAddr>,
     pub(crate) assigned: Option<Arc<AssignedSet>>,
 }
 

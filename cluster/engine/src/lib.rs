@@ -40,7 +40,7 @@ use waxseal_wire::{
     assignments::AssignedSet,
     limits,
     swarmkit::{
-        EncryptionKey, SubscriptionMessage, ca_server::CaServer,
+        EncryptionKey, SubscriptionMessage, WeightedPeer, ca_server::CaServer,
         dispatcher_server::DispatcherServer, log_broker_server::LogBrokerServer,
         node_ca_server::NodeCaServer, resource_allocator_server::ResourceAllocatorServer,
     },
@@ -213,18 +213,22 @@ impl Gate {
     /// Waits until the engine has left, which stops its service tasks, or is asked to join again.
     pub async fn left(&self) {
         let mut status = self.context.status.subscribe();
-        let is_gone = |_: &EngineStatus| {
-            self.context.node_id().is_empty() || *self.context.wanted.borrow() != Wanted::Nothing
-        };
-        // This can't fail because the gate holds the sender.
-        let _ = status.wait_for(is_gone).await;
+        // Don't hold the status while reading the record, because writers lock the record first.
+        while !self.context.node_id().is_empty() && *self.context.wanted.borrow() == Wanted::Nothing
+        {
+            // This can't fail because the gate holds the sender.
+            let _ = status.changed().await;
+        }
     }
 
-    /// Applies the cluster's latest node object and network keys.
-    pub fn follow_node(&self, node: &Node, keys: Vec<EncryptionKey>) {
+    /// Applies the cluster's latest node object, network keys, and managers.
+    pub fn follow_node(&self, node: &Node, keys: Vec<EncryptionKey>, managers: &[WeightedPeer]) {
+        let peers = managers.iter().filter_map(|it| it.peer.as_ref());
+        let addresses = peers.filter_map(|it| it.addr.parse::<SocketAddr>().ok());
         self.context.cluster.send_modify(|cluster| {
             cluster.node = Some(Arc::new(node.clone()));
             cluster.keys.record(keys);
+            cluster.managers = addresses.map(|it| it.ip()).collect();
         });
     }
 

@@ -10,7 +10,7 @@ use tokio::{
     task::JoinSet,
     time::{Instant, sleep, timeout_at},
 };
-use tonic::Status;
+use tonic::{Code, Status};
 use waxseal_wire::{GOSSIP_PORT, connect_engine, introduce, waxseal::OtherEnginesRequest};
 
 use crate::{context::GateContext, services::local_peer};
@@ -113,7 +113,13 @@ async fn other_engine_addresses(context: &GateContext) -> Result<Vec<IpAddr>, St
     let Some(manager) = manager else {
         return Ok(Vec::new());
     };
-    let others = manager.engines().others(OtherEnginesRequest {}).await?;
+    let others = match manager.engines().others(OtherEnginesRequest {}).await {
+        // Docker's managers don't offer this call, but each of them is an engine.
+        Err(status) if status.code() == Code::Unimplemented => {
+            return Ok(context.cluster.borrow().managers.clone());
+        }
+        others => others?,
+    };
     let addresses = others.into_inner().addresses.into_iter();
     Ok(addresses
         .filter_map(|address| address.parse().ok())

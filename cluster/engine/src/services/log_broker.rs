@@ -42,8 +42,12 @@ impl log_broker_server::LogBroker for LogBroker {
     ) -> Result<Response<PublishLogsResponse>, Status> {
         self.0.check_engine(&request)?;
         let mut batches = LogBatches::new(request.into_inner());
-        let mut call = None;
-        while let Some(batch) = batches.next().await? {
+        let (mut call, node_id) = (None, self.0.node_id());
+        while let Some(mut batch) = batches.next().await? {
+            // An adopted engine still uses its previous ID, which Docker's managers reject.
+            for context in batch.messages.iter_mut().flat_map(|it| &mut it.context) {
+                context.node_id.clone_from(&node_id);
+            }
             let call = call.get_or_insert_with(|| Call {
                 id: batch.subscription_id.clone(),
                 subscriptions: &self.0.logs,

@@ -10,6 +10,7 @@ mod recorded;
 mod roles;
 mod snapshot;
 mod stack;
+mod workers;
 
 use std::{
     collections::BTreeMap,
