@@ -191,7 +191,8 @@ impl AgentContext {
     /// Returns this node's description, including the details from its Docker Engine.
     pub(crate) fn describe(&self) -> NodeDescription {
         let engine = self.containers.description();
-        self.facts.describe(&self.tls, engine.as_deref())
+        let has_gate = self.containers.gate.is_some();
+        self.facts.describe(&self.tls, engine.as_deref(), has_gate)
     }
 
     /// Returns the cluster ID in this node's certificate.

@@ -53,6 +53,8 @@ pub(crate) struct GateContext {
     pub(crate) manager_overdue: AtomicBool,
     /// Signals that standalone containers may have failed to attach to their networks.
     pub(crate) restart_due: Notify,
+    /// Signals that the engine has described itself in a new session.
+    pub(crate) described: Notify,
     pub(crate) wanted: watch::Sender<Wanted>,
     pub(crate) status: watch::Sender<EngineStatus>,
     pub(crate) statuses: Statuses,
@@ -170,6 +172,7 @@ impl GateContext {
             manager: watch::Sender::default(),
             manager_overdue: AtomicBool::new(false),
             restart_due: Notify::new(),
+            described: Notify::new(),
             wanted: watch::Sender::default(),
             status: watch::Sender::new(status),
             statuses: Statuses::default(),
@@ -312,11 +315,8 @@ impl GateContext {
             session.end();
         }
         self.logs.disconnect();
-        self.change_record(|record| record.description = None);
-        self.status.send_modify(|status| {
-            status.connected = false;
-            status.description = None;
-        });
+        self.change_description(|description| *description = None);
+        self.status.send_modify(|status| status.connected = false);
     }
 
     pub(crate) fn set_authorization_plugins(&self, plugins: Vec<String>) {

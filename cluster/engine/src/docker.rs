@@ -105,8 +105,9 @@ impl SwarmInfo {
     #[must_use]
     pub fn degradation(&self) -> Option<&'static str> {
         self.is_degraded.then_some(
-            "this host's Docker Engine can't connect to new overlay networks, because its swarm \
-             component restarted after an error. Drain this node, and restart the engine",
+            "this host's Docker Engine can't start tasks on new or existing overlay networks, \
+             because its swarm component restarted after an error. Running containers aren't \
+             affected. Drain this node, and restart the engine",
         )
     }
 }

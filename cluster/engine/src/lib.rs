@@ -10,6 +10,7 @@
 mod adopt;
 mod certificates;
 mod context;
+mod description;
 mod dispatcher;
 mod docker;
 #[doc(hidden)]

@@ -8,6 +8,7 @@ use std::{
 };
 
 use tokio::time::sleep;
+use waxseal_cluster::plan::{PLUGIN_ISOLATED, PLUGIN_NO_OVERLAY};
 
 use crate::{
     adopt::correct_addresses,
@@ -19,6 +20,8 @@ use crate::{
 const INTERVAL: Duration = Duration::from_secs(30);
 /// Interval between attempts to reach the desired state.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// Time for an engine to update the state that it reports after it has connected.
+const SETTLE_DELAY: Duration = Duration::from_millis(500);
 /// The first major engine version that supports overlay networks between IPv6 addresses.
 const OVERLAY_OVER_IPV6: u32 = 29;
 
@@ -67,20 +70,9 @@ pub(crate) async fn keep(context: Arc<GateContext>, docker: DockerSocket) {
         tokio::select! {
             () = sleep(pause) => {}
             // A restarted engine may have different settings.
-            () = reconnected(&context), if pause == INTERVAL => {}
+            () = context.described.notified(), if pause == INTERVAL => sleep(SETTLE_DELAY).await,
             changed = wanted.changed() => if changed.is_err() { return },
         }
-    }
-}
-
-/// Waits until the engine has disconnected and then reconnected.
-async fn reconnected(context: &GateContext) {
-    let mut status = context.status.subscribe();
-    for connected in [false, true] {
-        // This can't fail because the gate holds the sender.
-        let _ = status
-            .wait_for(|status| status.connected == connected)
-            .await;
     }
 }
 
@@ -111,9 +103,16 @@ async fn step(context: &GateContext, docker: &DockerSocket) -> Result<StepOutcom
         // During a takeover, the managers redirect the engine to this gate.
         Step::Wait
     };
+    let address = wanted.address();
+    let limitation = address.and_then(|it| version_limitation(&info.server_version, it));
+    let has_moved = matches!(next, Step::Moved { .. });
+    context.set_limitation(PLUGIN_ISOLATED, has_moved || limitation.is_some());
+    // An engine creates overlay networks only in the `active` state.
+    let has_failed = info.swarm.is_degraded || info.swarm.local_node_state == "error";
+    context.set_limitation(PLUGIN_NO_OVERLAY, has_failed);
     match next {
         Step::Stay => {
-            let Some(address) = wanted.address() else {
+            let Some(address) = address else {
                 return Ok(StepOutcome::Reached { limit: None });
             };
             // An engine that was taken over reports its previous ID until it restarts. A stock
@@ -123,7 +122,7 @@ async fn step(context: &GateContext, docker: &DockerSocket) -> Result<StepOutcom
             }
             let degraded = info.swarm.degradation().map(str::to_owned);
             return Ok(StepOutcome::Reached {
-                limit: degraded.or_else(|| version_limitation(&info.server_version, address)),
+                limit: degraded.or(limitation),
             });
         }
         Step::Wait => {}
@@ -320,8 +319,19 @@ impl GateContext {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+    use tokio::{
+        io::{AsyncReadExt, AsyncWriteExt},
+        net::UnixListener,
+    };
+    use waxseal_cluster::objects::NodeDescription;
+
     use super::*;
-    use crate::docker::RemoteManager;
+    use crate::{
+        GateStore,
+        certificates::{Certificates, new_record},
+        docker::RemoteManager,
+    };
 
     const GATE: &str = "127.0.0.2:237";
 
@@ -398,6 +408,51 @@ mod tests {
                 None,
                 "{version} {address}"
             );
+        }
+    }
+
+    struct NoStore;
+
+    impl GateStore for NoStore {
+        fn load(&self) -> std::io::Result<Option<Vec<u8>>> {
+            Ok(None)
+        }
+
+        fn save(&self, _: &[u8]) -> std::io::Result<()> {
+            Ok(())
+        }
+    }
+
+    #[tokio::test]
+    async fn the_description_shows_whether_overlay_networks_work() {
+        let dir = tempfile::tempdir().unwrap();
+        let docker = DockerSocket::new(&dir.path().join("docker.sock"));
+        let listener = UnixListener::bind(docker.path()).unwrap();
+        let mut record = new_record([127, 0, 0, 2].into()).unwrap();
+        (record.node_id, record.engine_address) = ("n".into(), "192.0.2.1".into());
+        let certificates = Certificates::load(&record, Arc::new(waxseal_ca::SystemClock)).unwrap();
+        let context = GateContext::new(record, certificates, Arc::new(NoStore), docker.clone());
+        context.wanted.send_replace(Wanted::Member(member("n")));
+        context.set_description(NodeDescription::default());
+        for (state, address, expected) in [
+            ("error", "192.0.2.1", &[PLUGIN_NO_OVERLAY][..]),
+            ("active", "192.0.2.9", &[PLUGIN_ISOLATED]),
+            ("active", "192.0.2.1", &[]),
+        ] {
+            let respond = async {
+                let (mut stream, _) = listener.accept().await.unwrap();
+                assert_ne!(stream.read(&mut [0; 4096]).await.unwrap(), 0);
+                let swarm = json!({"NodeID": "n", "LocalNodeState": state, "NodeAddr": address});
+                let response = format!("HTTP/1.1 200 OK\r\n\r\n{}", json!({"Swarm": swarm}));
+                stream.write_all(response.as_bytes()).await.unwrap();
+            };
+            let _ = tokio::join!(step(&context, &docker), respond);
+            // A limitation outlasts the engine's session.
+            context.set_description(NodeDescription::default());
+            let description = context.status.borrow().description.clone().unwrap();
+            let plugins = &description.engine.as_ref().unwrap().plugins;
+            let names: Vec<&str> = plugins.iter().map(|it| &*it.name).collect();
+            assert_eq!(names, expected, "{state} at {address}");
         }
     }
 

@@ -1,12 +1,17 @@
 //! Detects when the engine is offline and reports its tasks as failed. Nothing else would, because
 //! the node itself is still healthy.
 
-use std::{mem, sync::Arc, time::Duration};
+use std::{
+    mem,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use tokio::time::{Instant, sleep};
 use waxseal_ca::Clock;
 use waxseal_cluster::{
     objects::{TaskState, TaskStatus},
+    plan::PLUGIN_ENGINE_OFFLINE,
     timestamp,
 };
 
@@ -15,6 +20,9 @@ use crate::context::{GateContext, START_TIMEOUT};
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The engine is considered offline after this much silence (three heartbeats).
 const TIMEOUT: Duration = Duration::from_secs(16);
+/// The engine gets no new tasks once its session has been closed for this many checks. A running
+/// engine opens a new session sooner.
+const CLOSED_CHECKS: u32 = 3;
 /// Time for the engine of a stock manager to find the gate. It may have to restart its swarm
 /// component first, which it tries only every 30 s.
 const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(5 * 60);
@@ -25,8 +33,14 @@ const PAUSE_THRESHOLD: Duration = Duration::from_secs(5);
 /// Watches the engine. Never returns.
 pub(crate) async fn watch(context: Arc<GateContext>, clock: Arc<dyn Clock>) {
     let (mut checked, mut is_first_check) = (Instant::now(), true);
+    let mut closed_checks = 0;
     loop {
         sleep(INTERVAL).await;
+        let session = context.session.lock().clone();
+        let is_closed = session.is_some_and(|it| it.is_closed.load(Ordering::Relaxed))
+            && context.former_roots().is_empty();
+        closed_checks = if is_closed { closed_checks + 1 } else { 0 };
+        context.set_limitation(PLUGIN_ENGINE_OFFLINE, closed_checks >= CLOSED_CHECKS);
         let now = Instant::now();
         if now - mem::replace(&mut checked, now) > PAUSE_THRESHOLD {
             // Heartbeats were missed during the pause, so let the engine reconnect as after a

@@ -14,6 +14,14 @@ pub const PLUGIN_ENGINE: &str = "engine";
 pub const PLUGIN_VERSIONS: &str = "contents";
 /// Plugin name advertised by nodes that can deliver identities to their tasks.
 pub const PLUGIN_IDENTITY: &str = "identity";
+/// Plugin name advertised by nodes whose Docker Engine is stopped or hasn't joined the gate.
+pub const PLUGIN_ENGINE_OFFLINE: &str = "engine-offline";
+/// Plugin name advertised by nodes whose Docker Engine can't create overlay networks.
+pub const PLUGIN_NO_OVERLAY: &str = "no-overlay";
+/// Plugin name advertised by nodes whose overlay networks can't reach other hosts.
+pub const PLUGIN_ISOLATED: &str = "isolated-overlay";
+/// Plugin name advertised by nodes whose daemon doesn't run as root.
+pub const PLUGIN_ROOTLESS: &str = "rootless";
 /// Engine label that holds the native task policy: `off`, `nonroot`, or `any` (the default).
 pub const LABEL_NATIVE_TASKS: &str = "waxseal.native-tasks";
 

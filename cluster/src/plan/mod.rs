@@ -62,8 +62,9 @@ pub use versions::{
 pub use crate::{
     objects::{
         nodes::{
-            LABEL_NATIVE_TASKS, PLUGIN_ENGINE, PLUGIN_HOST, PLUGIN_IDENTITY, PLUGIN_LIMITS,
-            PLUGIN_TYPE, PLUGIN_VERSIONS, is_uncertified,
+            LABEL_NATIVE_TASKS, PLUGIN_ENGINE, PLUGIN_ENGINE_OFFLINE, PLUGIN_HOST, PLUGIN_IDENTITY,
+            PLUGIN_ISOLATED, PLUGIN_LIMITS, PLUGIN_NO_OVERLAY, PLUGIN_ROOTLESS, PLUGIN_TYPE,
+            PLUGIN_VERSIONS, is_uncertified,
         },
         tasks::{is_attachment, is_host_image, is_job, is_wanted},
     },

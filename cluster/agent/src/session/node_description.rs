@@ -11,11 +11,11 @@ use waxseal_cluster::{
     FEATURE_LEVEL, feature_level_plugin,
     objects::{
         EngineDescription, GenericResource, NodeDescription, NodeTlsInfo, Platform,
-        PluginDescription, Resources, generic_resource::Resource,
+        PluginDescription, Resources, generic_resources,
     },
     plan::{
-        LABEL_NATIVE_TASKS, PLUGIN_ENGINE, PLUGIN_HOST, PLUGIN_IDENTITY, PLUGIN_LIMITS,
-        PLUGIN_TYPE, PLUGIN_VERSIONS,
+        LABEL_NATIVE_TASKS, PLUGIN_ENGINE, PLUGIN_ENGINE_OFFLINE, PLUGIN_HOST, PLUGIN_IDENTITY,
+        PLUGIN_LIMITS, PLUGIN_NO_OVERLAY, PLUGIN_ROOTLESS, PLUGIN_TYPE, PLUGIN_VERSIONS,
     },
     sources::PLUGIN_SOURCE_PREFIX,
 };
@@ -106,10 +106,13 @@ impl HostFacts {
         &self,
         tls: &LiveTls,
         engine: Option<&NodeDescription>,
+        has_gate: bool,
     ) -> NodeDescription {
         let declared = self.declared.borrow().clone();
         let dockerd = engine.and_then(|description| description.engine.as_ref());
         let mut labels = dockerd.map_or_else(BTreeMap::new, |dockerd| dockerd.labels.clone());
+        let resources = engine.and_then(|description| description.resources.as_ref());
+        let of_engine = resources.map_or(&[][..], |resources| &resources.generic);
         labels.extend(declared.labels);
         labels.insert(LABEL_NATIVE_TASKS.to_owned(), self.native_tasks.to_string());
         NodeDescription {
@@ -121,14 +124,14 @@ impl HostFacts {
             resources: Some(Resources {
                 nano_cpus: self.nano_cpus,
                 memory_bytes: self.memory_bytes,
-                generic: merge_generic_resources(engine, declared.generic_resources),
+                generic: generic_resources::merge(declared.generic_resources, of_engine),
             }),
             engine: Some(EngineDescription {
                 engine_version: dockerd
                     .map_or(&self.engine_version, |dockerd| &dockerd.engine_version)
                     .clone(),
                 labels,
-                plugins: self.plugins(dockerd, &declared.source_programs),
+                plugins: self.plugins(dockerd, has_gate, &declared.source_programs),
             }),
             tls_info: tls.credentials().map(|credentials| NodeTlsInfo {
                 trust_root: tls.trust().pem().to_vec(),
@@ -143,6 +146,7 @@ impl HostFacts {
     fn plugins(
         &self,
         dockerd: Option<&EngineDescription>,
+        has_gate: bool,
         source_programs: &[String],
     ) -> Vec<PluginDescription> {
         let sources = source_programs
@@ -150,53 +154,40 @@ impl HostFacts {
             .map(|name| format!("{PLUGIN_SOURCE_PREFIX}{name}"));
         let sources: Vec<String> = sources.collect();
         let limits = self.limits.then_some((PLUGIN_TYPE, PLUGIN_LIMITS));
-        let versions = self.is_root.then_some((PLUGIN_TYPE, PLUGIN_VERSIONS));
+        let user = if self.is_root {
+            PLUGIN_VERSIONS
+        } else {
+            PLUGIN_ROOTLESS
+        };
         let identities = self.identities.then_some((PLUGIN_TYPE, PLUGIN_IDENTITY));
         let level = feature_level_plugin(self.feature_level);
-        let engine = dockerd.map(|_| (PLUGIN_TYPE, PLUGIN_ENGINE));
+        let engine = match dockerd {
+            Some(_) => Some((PLUGIN_TYPE, PLUGIN_ENGINE)),
+            None => has_gate.then_some((PLUGIN_TYPE, PLUGIN_ENGINE_OFFLINE)),
+        };
         let of_dockerd = dockerd.iter().flat_map(|dockerd| &dockerd.plugins);
         let of_dockerd = of_dockerd.map(|plugin| (plugin.r#type.as_str(), plugin.name.as_str()));
-        let all: BTreeSet<(&str, &str)> = STOCK_PLUGINS
+        let mut all: BTreeSet<(&str, &str)> = STOCK_PLUGINS
             .iter()
             .copied()
             .chain([(PLUGIN_TYPE, PLUGIN_HOST), (PLUGIN_TYPE, level.as_str())])
             .chain(limits)
-            .chain(versions)
+            .chain([(PLUGIN_TYPE, user)])
             .chain(identities)
             .chain(sources.iter().map(|name| (PLUGIN_TYPE, name.as_str())))
             .chain(engine)
             .chain(of_dockerd)
             .collect();
+        if all.contains(&(PLUGIN_TYPE, PLUGIN_NO_OVERLAY)) {
+            // Docker's managers and older Waxseal managers check only for the driver.
+            all.remove(&("Network", "overlay"));
+        }
         all.into_iter()
             .map(|(r#type, name)| PluginDescription {
                 r#type: r#type.to_owned(),
                 name: name.to_owned(),
             })
             .collect()
-    }
-}
-
-/// Merges the daemon's generic resources with the engine's. If both declare the same kind, the
-/// engine's are ignored so that they aren't counted twice.
-fn merge_generic_resources(
-    engine: Option<&NodeDescription>,
-    declared: Vec<GenericResource>,
-) -> Vec<GenericResource> {
-    let resources = engine.and_then(|description| description.resources.as_ref());
-    let of_engine = resources
-        .into_iter()
-        .flat_map(|resources| &resources.generic);
-    let kinds: BTreeSet<String> = declared.iter().map(|one| kind(one).to_owned()).collect();
-    let added = of_engine.filter(|one| !kinds.contains(kind(one))).cloned();
-    let added: Vec<_> = added.collect();
-    declared.into_iter().chain(added).collect()
-}
-
-fn kind(resource: &GenericResource) -> &str {
-    match &resource.resource {
-        Some(Resource::NamedResourceSpec(named)) => &named.kind,
-        Some(Resource::DiscreteResourceSpec(discrete)) => &discrete.kind,
-        None => "",
     }
 }
 
@@ -237,7 +228,7 @@ mod tests {
         facts.is_root = true;
         let names = |facts: &HostFacts| {
             facts
-                .plugins(None, &[])
+                .plugins(None, false, &[])
                 .iter()
                 .map(|plugin| format!("{}/{}", plugin.r#type, plugin.name))
                 .collect::<Vec<_>>()
@@ -260,6 +251,31 @@ mod tests {
             names(&facts)[5..],
             ["Waxseal/contents", "Waxseal/host", &level]
         );
+    }
+
+    #[test]
+    fn a_node_reports_the_tasks_that_it_cannot_run() {
+        let (_, declared) = watch::channel(NodeSettings::default());
+        let mut facts = HostFacts::read("0", declared, UserPolicy::Any, true);
+        facts.is_root = false;
+        let has = |engine, has_gate, name: &str| {
+            let plugins = facts.plugins(engine, has_gate, &[]);
+            plugins.iter().any(|plugin| plugin.name == name)
+        };
+        assert!(has(None, false, PLUGIN_ROOTLESS));
+        assert!(has(None, true, PLUGIN_ENGINE_OFFLINE) && !has(None, false, PLUGIN_ENGINE_OFFLINE));
+        let plugins = [("Network", "overlay"), (PLUGIN_TYPE, PLUGIN_NO_OVERLAY)];
+        let degraded = EngineDescription {
+            plugins: plugins
+                .map(|(kind, name)| PluginDescription {
+                    r#type: kind.to_owned(),
+                    name: name.to_owned(),
+                })
+                .into(),
+            ..EngineDescription::default()
+        };
+        assert!(has(Some(&degraded), true, PLUGIN_ENGINE));
+        assert!(!has(Some(&degraded), true, "overlay"));
     }
 
     #[test]
@@ -290,7 +306,7 @@ mod tests {
             ..NodeDescription::default()
         };
         let tls = test_tls();
-        let merged = facts.describe(&tls, Some(&dockerd));
+        let merged = facts.describe(&tls, Some(&dockerd), true);
         assert_eq!(merged.hostname, facts.hostname);
         let resources = merged.resources.unwrap();
         assert_eq!(resources.nano_cpus, facts.nano_cpus);

@@ -93,20 +93,13 @@ impl Dispatcher {
 }
 
 impl GateContext {
-    pub(crate) fn set_description(&self, mut description: NodeDescription) {
-        // The TLS info refers to the gate's root, which is meaningless to the cluster.
-        description.tls_info = None;
-        self.change_record(|record| record.description = Some(description.clone()));
-        self.status
-            .send_modify(|status| status.description = Some(Arc::new(description)));
-    }
-
     fn describe(&self, description: NodeDescription) {
         self.set_description(description);
         self.status.send_modify(|status| {
             status.connected = true;
             status.problem = None;
         });
+        self.described.notify_one();
     }
 }
 
@@ -136,6 +129,7 @@ impl dispatcher_server::Dispatcher for Dispatcher {
             if ended.run_until_cancelled(sending).await.is_none() {
                 let _ = sender.try_send(Err(Status::aborted("node must disconnect")));
             }
+            session.is_closed.store(true, Ordering::Relaxed);
         });
         Ok(Response::new(ReceiverStream::new(receiver)))
     }

@@ -47,8 +47,18 @@ pub(super) fn plan(view: &View<'_>, service: &Service, draft: &mut Draft<'_>) {
             },
         }
     }
+    // An update skips a node that couldn't start the new task, as it skips a paused node.
+    let spec = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
+    let engine = spec.map(|spec| filter::EngineRequirements::from_spec(spec, view.state));
+    let is_skipped = |node: &Node| {
+        engine.as_ref().is_some_and(|it| !it.are_met_by(node))
+            && (view.state.tasks_of_node(&node.id))
+                .any(|it| it.service_id == service.id && is_wanted(it))
+    };
     let takes_new = |place: &Place| match place {
-        Place::Node(id) => view.node(id).is_some_and(takes_new_tasks),
+        Place::Node(id) => view
+            .node(id)
+            .is_some_and(|it| takes_new_tasks(it) && !is_skipped(it)),
         Place::Slot(_) => false,
     };
     for node in view.state.nodes() {

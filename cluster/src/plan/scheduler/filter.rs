@@ -9,18 +9,19 @@ use super::{
 use crate::{
     counted,
     objects::{
-        Mount, Network, Node, NodeDescription, NodeRole, Platform, Resources, Task, TaskSpec,
-        mount,
+        ContainerSpec, Mount, Network, Node, NodeDescription, NodeRole, Platform, Resources, Task,
+        TaskSpec, config_reference, mount,
         nodes::{
-            LABEL_NATIVE_TASKS, PLUGIN_ENGINE, PLUGIN_HOST, PLUGIN_IDENTITY, PLUGIN_LIMITS,
-            PLUGIN_TYPE, has_plugin, is_member, plugins, takes_new_tasks,
+            LABEL_NATIVE_TASKS, PLUGIN_ENGINE, PLUGIN_ENGINE_OFFLINE, PLUGIN_HOST, PLUGIN_IDENTITY,
+            PLUGIN_ISOLATED, PLUGIN_LIMITS, PLUGIN_NO_OVERLAY, PLUGIN_ROOTLESS, PLUGIN_TYPE,
+            awaits_own_engine, has_plugin, is_member, plugins, takes_new_tasks,
         },
         tasks::is_host_image,
         templates::fields,
     },
     state::{
         State,
-        feature_level::{TEMPLATES_LEVEL, reported_feature_level},
+        feature_level::{TEMPLATES_LEVEL, reported_feature_level, runs_containers},
     },
     versions::objects_of,
 };
@@ -30,10 +31,18 @@ use crate::{
 pub(super) enum Unfit {
     /// The node is not ready, not active, or not an accepted member.
     NotAvailable,
+    /// The node's Docker Engine is stopped, or hasn't joined the gate.
+    EngineOffline,
+    /// The node's Docker Engine can't create overlay networks until it restarts.
+    NoOverlay,
+    /// The node's overlay networks can't reach other hosts.
+    Isolated,
     /// The node runs only containers.
     NoNativeTasks,
     /// The node runs native tasks, but not as this user.
     NativeUser,
+    /// The native task needs another user or file owner, but the node's daemon isn't root.
+    Rootless,
     /// The node runs only native tasks.
     NativeOnly,
     /// The node can't enforce resource limits on native tasks.
@@ -63,6 +72,10 @@ impl Unfit {
         let what = match self {
             Unfit::NotAvailable => return format!("{nodes} not available for new tasks"),
             Unfit::MaxReplicas => return "max replicas per node limit exceed".to_owned(),
+            Unfit::EngineOffline => "Docker Engine not connected",
+            Unfit::NoOverlay => "Docker Engine needs a restart to use overlay networks",
+            Unfit::Isolated => "overlay networks can't reach other hosts",
+            Unfit::Rootless => "daemon must run as root for this user or file owner",
             Unfit::NoNativeTasks => "native tasks (image host) not supported",
             Unfit::NativeUser => "native tasks not allowed for this user",
             Unfit::NativeOnly => "only native tasks (image host) supported",
@@ -93,6 +106,7 @@ pub(super) struct TaskRequirements<'a> {
     nodes_in_former_networks: BTreeSet<&'a str>,
     /// True if the task needs a manager that runs containers, but the cluster has none.
     lacks_manager: bool,
+    engine: EngineRequirements,
 }
 
 impl<'a> TaskRequirements<'a> {
@@ -104,6 +118,7 @@ impl<'a> TaskRequirements<'a> {
         let asked = spec.networks.iter();
         let networks: Vec<_> = asked.filter_map(|of| state.network(&of.target)).collect();
         Some(TaskRequirements {
+            engine: EngineRequirements::from_spec(spec, state),
             nodes_in_former_networks: state.nodes_with_predecessors(&networks),
             networks,
             task,
@@ -139,7 +154,11 @@ impl<'a> TaskRequirements<'a> {
         if !takes_new_tasks(node) || !is_member(node) {
             return Some(Unfit::NotAvailable);
         }
-        if let Some(unfit) = unfit_for_image(self.spec, node) {
+        if let Some(unfit) = self
+            .engine
+            .unfit(node)
+            .or_else(|| unfit_for_image(self.spec, node))
+        {
             return Some(unfit);
         }
         // Docker Engines always expand templates. Waxseal nodes need a high enough feature level.
@@ -219,6 +238,48 @@ impl<'a> TaskRequirements<'a> {
     }
 }
 
+/// What a task needs from a node's Docker Engine. A node that lacks it keeps its running tasks.
+pub(crate) struct EngineRequirements {
+    is_container: bool,
+    /// The ingress network doesn't count, because an engine creates it only once.
+    creates_overlays: bool,
+    /// False if no node's overlay networks reach other hosts, so that no node is a better choice.
+    avoids_isolated: bool,
+}
+
+impl EngineRequirements {
+    pub(crate) fn from_spec(spec: &TaskSpec, state: &State) -> EngineRequirements {
+        let creates_overlays = state.overlays(spec, &[]).next().is_some();
+        let is_connected = |node: &Node| {
+            node.description.is_some()
+                && runs_containers(node)
+                && !has_plugin(node, PLUGIN_TYPE, PLUGIN_ISOLATED)
+        };
+        EngineRequirements {
+            is_container: is_container(spec),
+            creates_overlays,
+            avoids_isolated: creates_overlays && state.nodes().any(|node| is_connected(node)),
+        }
+    }
+
+    pub(crate) fn are_met_by(&self, node: &Node) -> bool {
+        self.unfit(node).is_none()
+    }
+
+    fn unfit(&self, node: &Node) -> Option<Unfit> {
+        let reports = |name| has_plugin(node, PLUGIN_TYPE, name);
+        if !self.is_container {
+            None
+        } else if reports(PLUGIN_ENGINE_OFFLINE) || awaits_own_engine(node) {
+            Some(Unfit::EngineOffline)
+        } else if self.creates_overlays && reports(PLUGIN_NO_OVERLAY) {
+            Some(Unfit::NoOverlay)
+        } else {
+            (self.avoids_isolated && reports(PLUGIN_ISOLATED)).then_some(Unfit::Isolated)
+        }
+    }
+}
+
 fn is_container(spec: &TaskSpec) -> bool {
     let container = spec.container.as_ref();
     container.is_none_or(|container| !is_host_image(&container.image))
@@ -252,6 +313,9 @@ fn unfit_for_image(spec: &TaskSpec, node: &Node) -> Option<Unfit> {
         "off" => return Some(Unfit::NoNativeTasks),
         _ => return Some(Unfit::NativeUser),
     }
+    if container.is_some_and(needs_root) && has_plugin(node, PLUGIN_TYPE, PLUGIN_ROOTLESS) {
+        return Some(Unfit::Rootless);
+    }
     if has_limits(spec) && !has_plugin(node, PLUGIN_TYPE, PLUGIN_LIMITS) {
         return Some(Unfit::NoLimits);
     }
@@ -269,6 +333,18 @@ fn native_policy(node: &Node) -> &str {
 fn is_root(user: &str) -> bool {
     let user = user.split_once(':').map_or(user, |(user, _)| user);
     matches!(user, "" | "root") || user.parse::<u64>() == Ok(0)
+}
+
+/// Returns true if a native task has a user or a file owner other than root. A daemon that isn't
+/// root runs its tasks in a user namespace that has only that one user.
+fn needs_root(container: &ContainerSpec) -> bool {
+    let secrets = container.secrets.iter().filter_map(|it| it.file.as_ref());
+    let configs = container.configs.iter().filter_map(|it| match &it.target {
+        Some(config_reference::Target::File(file)) => Some(file),
+        _ => None,
+    });
+    let owners = secrets.chain(configs).flat_map(|it| [&*it.uid, &*it.gid]);
+    !container.user.split(':').chain(owners).all(is_root)
 }
 
 fn has_limits(spec: &TaskSpec) -> bool {

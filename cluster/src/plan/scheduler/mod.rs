@@ -254,6 +254,10 @@ fn reasons(unfit: &BTreeMap<Unfit, usize>, needs: &TaskRequirements<'_>) -> Stri
                 .filter(|_| !unfit.is_empty())
                 .map(str::to_owned),
         )
+        .chain(
+            (unfit.contains_key(&Unfit::EngineOffline) || unfit.contains_key(&Unfit::Isolated))
+                .then(|| "run `waxseal status` on such a node to see the fix".to_owned()),
+        )
         .chain(unfit.contains_key(&Unfit::NoIdentities).then(|| {
             "identities need an up-to-date Waxseal daemon that runs as root; to put one in front \
              of a Docker Engine, use `waxseal engine adopt`"

@@ -1,6 +1,7 @@
 //! Tests task placement, and the reasons given when no node fits.
 
 mod generic;
+mod limitations;
 
 use std::collections::BTreeMap;
 

@@ -50,8 +50,25 @@ fn the_tasks_of_an_engine_come_back_or_move_and_finished_ones_stay_so() -> Resul
             } else {
                 swarm.engines[1].stop()?
             }
+            if !kill {
+                // New tasks avoid the node well before its running tasks count as failed.
+                let pinned = "--constraint node.role==worker --network host";
+                let plugins = "node inspect --format {{.Description.Engine.Plugins}} e1";
+                eventually("the worker reports its stopped engine", SOON, || {
+                    let said = say(&docker, plugins)?;
+                    ensure!(said.contains("engine-offline"), "{said}");
+                    Ok(())
+                })?;
+                create(&docker, "waits", pinned, &WAIT)?;
+                eventually("the task explains why it waits", SOON, || {
+                    let said = say(&docker, "service ps --no-trunc waits")?;
+                    ensure!(said.contains("Docker Engine not connected"), "{said}");
+                    Ok(())
+                })?;
+            }
             swarm.engines[1].up()?;
             swarm.runs_containers(1)?;
+            swarm.containers("waits", 1)?;
             eventually("another task runs", SOON, || {
                 let now = swarm.containers("web", 2)?;
                 let is_left = |old: &&Container| now.iter().any(|new| new.id == old.id);
