@@ -41,7 +41,7 @@ pub use objects::{
     names::{config_name, hostname, network_name, node_name, secret_name, service_name, task_name},
     nodes::{awaits_approval, awaits_own_engine},
     references::{config_ids, is_final, observed_state, secret_ids},
-    text::{counted, is_safe_to_display},
+    text::{counted, escape_for_display, is_safe_to_display, shell_word},
     timestamps::{date_time, timestamp},
 };
 pub use refusal::Refusal;

@@ -10,7 +10,8 @@ use std::{
 use serde::de::IgnoredAny;
 use tempfile::NamedTempFile;
 use waxseal_client::{Client, Error, Socket};
-use waxseal_console::{Console, Options, quote};
+use waxseal_cluster::shell_word;
+use waxseal_console::{Console, Options};
 
 use crate::{context, demo::Stop, failure::Failure, flags, output};
 
@@ -43,7 +44,7 @@ pub(crate) async fn run(
         Err(error) => return Err(error.into()),
     }
     let command = match context {
-        Some(name) => format!("waxseal --context {}", quote(&name)),
+        Some(name) => format!("waxseal --context {}", shell_word(name)),
         None => flags::socket(hosts)?
             .as_ref()
             .map_or("waxseal".to_owned(), command_for),
@@ -53,7 +54,7 @@ pub(crate) async fn run(
 
 /// Returns the start of a command that reaches this socket from any terminal.
 pub(crate) fn command_for(socket: &Socket) -> String {
-    format!("waxseal -H {}", quote(&socket.to_string()))
+    format!("waxseal -H {}", shell_word(socket.to_string()))
 }
 
 /// Serves the console until a signal arrives. `command` is the start of every suggested command.

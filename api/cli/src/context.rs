@@ -17,6 +17,7 @@ use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 use waxseal_client::{Client, DEFAULT_SOCKET, Socket};
+use waxseal_cluster::shell_word;
 use zeroize::Zeroizing;
 
 use crate::{commands::backup::hex, failure::Failure, flags, output};
@@ -117,7 +118,10 @@ async fn if_applicable(
             return applies.then_some(client);
         }
         Ok(_) if is_for_this_host => {
-            format!("this command acts on one host; to override, use `waxseal --context {name}`")
+            format!(
+                "this command acts on one host; to override, use `waxseal --context {}`",
+                shell_word(name)
+            )
         }
         // If the daemon doesn't respond, the command must fail instead of changing another cluster.
         Ok(found) if found.is_waxseal || is_waxseal(&found.client).await != Some(false) => {

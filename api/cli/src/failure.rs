@@ -5,6 +5,7 @@ use std::io;
 use waxseal_api_types::ErrorReason;
 use waxseal_client::{AddressError, Error, Socket, without_rpc_prefix};
 pub(crate) use waxseal_cluster::chain_text as chain;
+use waxseal_cluster::shell_word;
 
 /// Exit codes, as listed in `waxseal --help`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -148,7 +149,7 @@ fn unreachable(socket: &Socket, error: &io::Error) -> Failure {
     let start = if socket.is_default() {
         "waxseal daemon".to_owned()
     } else {
-        format!("waxseal daemon -H {socket}")
+        format!("waxseal daemon -H {}", shell_word(socket.to_string()))
     };
     let (message, hint) = match error.kind() {
         io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => (

@@ -303,15 +303,6 @@ pub(crate) fn format_exact_duration(span: std::time::Duration) -> String {
     }
 }
 
-/// Quotes text if necessary, so that it is safe to paste into a shell.
-pub(crate) fn quoted(text: &str) -> String {
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_./:".contains(&byte);
-    if text.bytes().all(is_plain) {
-        return text.to_owned();
-    }
-    format!("'{}'", shown(text).replace('\'', "'\\''"))
-}
-
 /// Prints PEM keys with a comma on its own line between them. Vault requires the commas, and PEM
 /// parsers skip them.
 pub(crate) fn public_keys(pem: &str) -> Result<(), Failure> {

@@ -17,5 +17,4 @@ mod pages;
 mod server;
 mod session;
 
-pub use html::quote;
 pub use server::{Console, Options};

@@ -8,7 +8,10 @@ use std::{
 };
 
 use tokio::time::sleep;
-use waxseal_cluster::plan::{PLUGIN_ISOLATED, PLUGIN_NO_OVERLAY};
+use waxseal_cluster::{
+    plan::{PLUGIN_ISOLATED, PLUGIN_NO_OVERLAY},
+    shell_word,
+};
 
 use crate::{
     adopt::correct_addresses,
@@ -134,10 +137,10 @@ async fn step(context: &GateContext, docker: &DockerSocket) -> Result<StepOutcom
             update_engine_address(context, &info, to);
             return Err(format!(
                 "this host's Docker Engine will use the previous address {} for overlay networks \
-                 until it restarts. To make it join again immediately, run `docker -H unix://{} \
+                 until it restarts. To make it join again immediately, run `docker -H {} \
                  swarm leave --force`, which stops its service tasks",
                 info.swarm.node_addr,
-                docker.path().display()
+                shell_word(format!("unix://{}", docker.path().display()))
             ));
         }
         Step::Join(membership) => join(context, docker, membership).await?,
@@ -154,8 +157,8 @@ async fn step(context: &GateContext, docker: &DockerSocket) -> Result<StepOutcom
             };
             return Err(format!(
                 "this host's Docker Engine {what}. To remove it from its swarm, run `docker -H \
-                 unix://{} swarm leave --force`, which stops its service tasks",
-                docker.path().display()
+                 {} swarm leave --force`, which stops its service tasks",
+                shell_word(format!("unix://{}", docker.path().display()))
             ));
         }
     }

@@ -4,6 +4,7 @@ use crate::{
     Refusal, State,
     access::{Grant, Owned, owner_of, role_name},
     objects::{Actor, Role, command::Op, names},
+    shell_word,
 };
 
 impl State {
@@ -113,12 +114,14 @@ impl Grant {
         Err(Refusal::denied(match owner_of(name) {
             Some(stack) if is_own(stack) => format!(
                 "stack {stack} isn't confined, so a deployer can't change it; ask an administrator \
-                 to run `waxseal stack confine {stack}`"
+                 to run `waxseal stack confine {}`",
+                shell_word(stack)
             ),
             Some(stack) => format!(
                 "{kind} {name:?} doesn't belong to one of your stacks; ask an administrator to make \
-                 this change, or, if {stack} is a stack that you should manage, to run `waxseal \
-                 user update USER --stack-add {stack}`"
+                 this change, or, if {0} is a stack that you should manage, to run `waxseal \
+                 user update USER --stack-add {0}`",
+                shell_word(stack)
             ),
             None => format!(
                 "{kind} {name:?} doesn't belong to one of your stacks; its name must start with \

@@ -5,6 +5,7 @@ use crate::{
     access::Scope,
     date_time,
     objects::{ApiClient, Role, UserCredential, api_client::Credential},
+    shell_word,
 };
 
 /// What a client may do.
@@ -78,7 +79,8 @@ impl State {
             let name = &user.name;
             Err(Refusal::denied(format!(
                 "this certificate for user {name} {problem}; ask an administrator to run `waxseal \
-                 user context {name} --output {name}.tar`"
+                 user context {0} --output {0}.tar`",
+                shell_word(name)
             )))
         };
         let mut certificates = user.certificates.iter();

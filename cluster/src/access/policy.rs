@@ -18,6 +18,7 @@ use crate::{
         names::{name_of, service_name},
         references::{is_final, payloads_of, task_specs},
     },
+    shell_word,
     versions::stack_of,
 };
 
@@ -144,14 +145,15 @@ impl Check<'_> {
         if is_allowed {
             return;
         }
+        let service = format!("--service {}", shell_word(self.name));
         let flags = match (stack, owner) {
-            (Some(stack), Some(owner)) if stack == owner => format!("--service {}", self.name),
-            (Some(stack), _) => format!("--stack {stack}"),
+            (Some(stack), Some(owner)) if stack == owner => service,
+            (Some(stack), _) => format!("--stack {}", shell_word(stack)),
             // The owner must keep its access if this runs before the owner is confined.
             (None, Some(owner)) if policy.is_none() => {
-                format!("--stack {owner} --service {}", self.name)
+                format!("--stack {} {service}", shell_word(owner))
             }
-            (None, _) => format!("--service {}", self.name),
+            (None, _) => service,
         };
         let is_valid = |name: &str| check_name(name).is_ok();
         let field = match kind {
@@ -159,7 +161,7 @@ impl Check<'_> {
             Kind::Config => "Configs",
         };
         let command = (is_valid(name) && is_valid(self.name))
-            .then(|| format!("waxseal {kind} allow {name} {flags}"));
+            .then(|| format!("waxseal {kind} allow {} {flags}", shell_word(name)));
         let name = quoted(name);
         let problem = format!("ContainerSpec.{field}: this service may not use {kind} {name}");
         self.suggest_command(command, problem);

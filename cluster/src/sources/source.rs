@@ -10,6 +10,7 @@ use crate::{
         Node, SecretOrigin, SecretSource, SourceGrant, SourcedValue,
         nodes::{PLUGIN_TYPE, has_plugin, is_manager},
     },
+    shell_word,
 };
 
 /// How often a source's secrets are read again, unless it sets another interval.
@@ -113,8 +114,11 @@ impl State {
         }
         Err(Refusal::denied(format!(
             "secret {name} isn't allowed: stack {stack} may not read {reference} from source \
-             {driver}; an administrator can allow it with `waxseal source allow {driver} --stack \
-             {stack} --prefix {reference}`"
+             {driver}; an administrator can allow it with `waxseal source allow {} --stack \
+             {} --prefix {}`",
+            shell_word(driver),
+            shell_word(stack),
+            shell_word(reference)
         )))
     }
 

@@ -2,6 +2,8 @@
 
 use std::{io, path::Path};
 
+use waxseal_cluster::shell_word;
+
 use super::{
     DIR_PREFIX,
     leftovers::Leftovers,
@@ -17,9 +19,12 @@ pub(super) fn leave_running(mut demo: DemoCluster) -> Result<(), Failure> {
     output::line(
         "The cluster is still running. To try `docker node ls` or `waxseal status`, run:",
     )?;
-    output::line(format!("  export DOCKER_HOST={}", demo.manager.socket()))?;
+    output::line(format!(
+        "  export DOCKER_HOST={}",
+        shell_word(demo.manager.socket().to_string())
+    ))?;
     output::line("To remove the cluster, run:")?;
-    output::line(format!("  waxseal demo --remove {}", dir.display()))
+    output::line(format!("  waxseal demo --remove {}", shell_word(dir)))
 }
 
 /// Stops the nodes and tasks that `--keep` left running, and deletes the demo's directory.

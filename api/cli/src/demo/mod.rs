@@ -19,6 +19,7 @@ use std::path::{Path, PathBuf};
 
 use tempfile::TempDir;
 use tokio::signal::unix::{SignalKind, signal};
+use waxseal_cluster::shell_word;
 
 use crate::{
     failure::{Exit, Failure, runtime_failure},
@@ -209,7 +210,7 @@ fn remove(dir: TempDir, keep_logs: bool) -> Result<Option<PathBuf>, Failure> {
     let path = dir.path().to_owned();
     let failed = |error: std::io::Error| {
         Failure::refused(format!("cannot remove {}: {error}", path.display()))
-            .hint(format!("remove it with `rm -r {}`", path.display()))
+            .hint(format!("remove it with `rm -r {}`", shell_word(&path)))
     };
     if !keep_logs {
         dir.close().map_err(failed)?;

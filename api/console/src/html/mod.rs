@@ -5,10 +5,9 @@ pub(crate) mod layout;
 pub(crate) mod list;
 pub(crate) mod timeline;
 
-use std::borrow::Cow;
-
 use maud::{Markup, Render, html};
 use waxseal_client::segment;
+use waxseal_cluster::{is_safe_to_display, shell_word};
 
 use crate::{context::Context, docker::Labels};
 
@@ -117,7 +116,7 @@ pub(crate) fn progress(done: usize, total: usize, label: &str) -> Markup {
 
 /// Returns a `waxseal` command for the console's daemon, with a copy button.
 pub(crate) fn command(cx: &Context, words: &[&str]) -> Markup {
-    let words: Vec<_> = words.iter().map(|word| quote(word)).collect();
+    let words: Vec<_> = words.iter().map(shell_word).collect();
     shell(&format!("{} {}", cx.options.command, words.join(" ")))
 }
 
@@ -137,22 +136,12 @@ pub(crate) fn shell(line: &str) -> Markup {
     }
 }
 
-/// Quotes a word for a POSIX shell, if it needs quoting.
-pub fn quote(word: &str) -> Cow<'_, str> {
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_./:@,+".contains(&byte);
-    if !word.is_empty() && word.bytes().all(is_plain) {
-        return word.into();
-    }
-    format!("'{}'", word.replace('\'', r"'\''")).into()
-}
-
 /// Shortens text, and replaces the characters that could hide or reorder it.
 pub(crate) fn clip(text: &str, max_chars: usize) -> String {
     let visible = |letter: char| match letter {
         '\t' | '\n' => ' ',
-        '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}' => char::REPLACEMENT_CHARACTER,
-        _ if letter.is_control() => char::REPLACEMENT_CHARACTER,
-        _ => letter,
+        _ if is_safe_to_display(letter) => letter,
+        _ => char::REPLACEMENT_CHARACTER,
     };
     let mut letters = text.chars();
     let mut shown: String = letters.by_ref().take(max_chars).map(visible).collect();
@@ -204,14 +193,6 @@ pub(crate) fn number(count: usize) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn words_survive_the_shell() {
-        assert_eq!(quote("unix:///run/a.sock"), "unix:///run/a.sock");
-        assert_eq!(quote(""), "''");
-        assert_eq!(quote("~/$(id) x"), "'~/$(id) x'");
-        assert_eq!(quote("it's"), r"'it'\''s'");
-    }
 
     #[test]
     fn untrusted_text_stays_text() {

@@ -10,6 +10,7 @@ use waxseal_api_types::{
     versions::{Rollout, TaskVersion, Unused, Versions},
 };
 use waxseal_client::{Error, segment};
+use waxseal_cluster::shell_word;
 
 use super::STACK_READERS;
 use crate::{
@@ -20,7 +21,7 @@ use crate::{
         layout::{Page, Refresh},
         link,
         list::{no_match, paged, table, toolbar},
-        note, number, progress, quote, sentence, text,
+        note, number, progress, sentence, text,
     },
 };
 
@@ -150,7 +151,7 @@ fn source(cx: &Context, secret: &Secret, origin: Option<&SecretOrigin>) -> Marku
             " " (Tone::Warn.badge("overridden"))
             (note(&format!(
                 "To use the store's value, run `waxseal secret refresh --force {}`",
-                quote(&secret.spec.name),
+                shell_word(&secret.spec.name),
             )))
         }
         @if let Some(at) = &status.last_success {

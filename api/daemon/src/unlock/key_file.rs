@@ -9,6 +9,7 @@ use std::{
 };
 
 use waxseal_autolock::{MAX_SAVED_KEYS_BYTES, SavedKeys, SavedKeysError, UnlockKey};
+use waxseal_cluster::shell_word;
 use waxseal_raft_store::{Disk, write_atomically};
 use zeroize::Zeroizing;
 
@@ -38,7 +39,7 @@ pub(crate) enum KeyFileError {
     #[error(
         "{} does not exist; create it with the key from an unlocked manager: (umask 077; waxseal \
          swarm unlock-key -q >{})",
-        path.display(), shell_quote_path(path)
+        path.display(), shell_word(path)
     )]
     Missing { path: PathBuf },
     #[error(
@@ -51,13 +52,13 @@ pub(crate) enum KeyFileError {
     #[error(
         "ignoring the key in {} because other users can read or modify the file (mode \
          {mode:04o}); run chmod 600 {}, and rotate the key if someone may have read it",
-        path.display(), shell_quote_path(path)
+        path.display(), shell_word(path)
     )]
     Permissions { path: PathBuf, mode: u32 },
     #[error(
         "ignoring the key in {} because the file is owned by user {owner}, who can read it; run \
          chown root {}",
-        path.display(), shell_quote_path(path)
+        path.display(), shell_word(path)
     )]
     Owner { path: PathBuf, owner: u32 },
     #[error("failed to access {}", path.display())]
@@ -190,18 +191,6 @@ fn check_access(path: &Path, metadata: &Metadata, forbidden: u32) -> Result<(), 
         return Err(KeyFileError::Owner { path, owner });
     }
     Ok(())
-}
-
-pub(super) fn shell_quote_path(path: &Path) -> String {
-    let text = path.display().to_string();
-    let is_plain = |character: char| {
-        character.is_ascii_alphanumeric() || matches!(character, '/' | '.' | '-' | '_' | '+' | ',')
-    };
-    if text.chars().all(is_plain) {
-        text
-    } else {
-        format!("'{}'", text.replace('\'', "'\\''"))
-    }
 }
 
 #[cfg(test)]

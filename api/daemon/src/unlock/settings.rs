@@ -1,13 +1,9 @@
 //! The unlock methods that the operator configured.
 
 use waxseal_autolock::{SavedKeys, UnlockKey};
-use waxseal_cluster::chain_text;
+use waxseal_cluster::{chain_text, shell_word};
 
-use super::{
-    CommandLine, command,
-    key_file::{KeyLocation, shell_quote_path},
-    ways::UnlockMethod,
-};
+use super::{CommandLine, command, key_file::KeyLocation, ways::UnlockMethod};
 
 const PEERS_PROTECTION: &str = "this protects a disk that is booted at a different address, on different hardware, or while \
      this manager is running, but not a disk that takes this manager's place soon after it goes \
@@ -100,7 +96,7 @@ impl UnlockSettings {
             (UnlockMethod::KeyFile, Some(KeyLocation::File(path))) => format!(
                 "the daemon updates the file if it contains only keys; otherwise, run (umask 077; \
                  waxseal swarm unlock-key -q >{})",
-                shell_quote_path(path)
+                shell_word(path)
             ),
             (UnlockMethod::KeyFile, Some(KeyLocation::Credential { name, .. })) => format!(
                 "run waxseal swarm unlock-key -q | systemd-creds encrypt --name={name} - FILE, \

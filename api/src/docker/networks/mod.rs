@@ -20,6 +20,7 @@ use waxseal_cluster::{
     access::Scope,
     network_name,
     objects::{Network, RemoveNetwork, ServiceSpec, command::Op},
+    shell_word,
 };
 
 use self::json::{Details, NetworkJson, STATUS_SINCE};
@@ -85,7 +86,8 @@ fn lookup_network(state: &State, scope: &Scope, input: &str) -> Result<Arc<Netwo
             StatusCode::NOT_FOUND,
             format!(
                 "network {input} not found; to use a network outside your stack, ask an \
-                 administrator to run `waxseal stack confine STACK --network {input}`"
+                 administrator to run `waxseal stack confine STACK --network {}`",
+                shell_word(input)
             ),
         )),
         Lookup::NotFound => Err(ApiError::not_found("network", input)),

@@ -8,7 +8,7 @@ use waxseal_cluster::{
         ChangeVersions, ImportSecrets, Secret, SecretSpec, VersionChange, command::Op,
         version_change::Change,
     },
-    secret_name,
+    secret_name, shell_word,
 };
 use waxseal_secrets::Kind;
 
@@ -79,7 +79,7 @@ fn plan(
                 return Err(ApiError::bad_request(format!(
                     "secret {0} gets its value from driver {1}, so it can't be imported; remove \
                      it from the file, or replace its value with `waxseal secret update {0}`",
-                    outcome.name,
+                    shell_word(&outcome.name),
                     origin.driver_name()
                 )));
             }

@@ -13,6 +13,7 @@ use waxseal_api_types::sources::{self as json, Source, SourceRequest};
 use waxseal_cluster::{
     State as ClusterState, node_name,
     objects::{RemoveSource, SecretSource, SetSource, SourceGrant, VaultSource, command::Op},
+    shell_word,
     sources::{DEFAULT_REFRESH_SECS, Reports, SourceHealth, login_issuer},
     version_of,
 };
@@ -143,7 +144,7 @@ fn changed(
             return Err(ApiError::bad_request(format!(
                 "stack {stack:?} has no such grant; run `waxseal source allow {}` to list the \
                  grants",
-                source.name
+                shell_word(&source.name)
             )));
         }
     }

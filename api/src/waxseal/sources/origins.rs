@@ -17,7 +17,7 @@ use waxseal_cluster::{
     objects::{
         Actor, PurgeSecret, RefreshReport, Role, Secret, command::Op, refresh_report::Outcome,
     },
-    secret_name,
+    secret_name, shell_word,
     sources::{RefreshOptions, Reports},
 };
 
@@ -155,7 +155,8 @@ async fn refresh(
         };
         Err(ApiError::bad_request(format!(
             "secret {name} doesn't come from a source; to change its value, run `waxseal secret \
-             {instead} {name}`"
+             {instead} {}`",
+            shell_word(name)
         )))
     };
     let secrets = api.read(|state| {

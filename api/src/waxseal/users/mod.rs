@@ -15,7 +15,7 @@ use waxseal_cluster::{
     objects::{
         self, CreateUser, RemoveUser, Role, UpdateUser, api_client::Credential, command::Op,
     },
-    version_of,
+    shell_word, version_of,
 };
 
 use crate::{
@@ -170,8 +170,9 @@ fn update_command(user: &objects::User, body: UserUpdateRequest) -> Result<Updat
     let has = |stack: &&String| user.stacks.contains(&stack.to_ascii_lowercase());
     if let Some(stack) = body.remove_stacks.iter().find(|stack| !has(stack)) {
         return Err(ApiError::bad_request(format!(
-            "user {name} doesn't have the stack {stack:?}; run `waxseal user inspect {name}` to \
-             list the user's stacks"
+            "user {name} doesn't have the stack {stack:?}; run `waxseal user inspect {}` to \
+             list the user's stacks",
+            shell_word(name)
         )));
     }
     let is_removed = |stack: &String| {
@@ -185,7 +186,8 @@ fn update_command(user: &objects::User, body: UserUpdateRequest) -> Result<Updat
     if sees_more && body.role.is_empty() {
         return Err(ApiError::bad_request(format!(
             "removing the last stack would let viewer {name} see all stacks; add `--role viewer` \
-             if you want that, or remove the user with `waxseal user rm {name}`"
+             if you want that, or remove the user with `waxseal user rm {}`",
+            shell_word(name)
         )));
     }
     Ok(UpdateUser {

@@ -17,6 +17,7 @@ use waxseal_cluster::{
         version_change::Change, version_record,
     },
     plan::{monitored_failure, pending_rejection, restarting_tasks},
+    shell_word,
 };
 use waxseal_secrets::Kind;
 
@@ -266,7 +267,8 @@ async fn regenerate(api: &ApiState, kind: Kind, id: &str, name: &str) -> Result<
     supply::generate(&settings.ok_or_else(|| {
         ApiError::bad_request(format!(
             "{kind} {name} doesn't use the generate driver; to change its value, run `waxseal \
-             {kind} update {name}`"
+             {kind} update {}`",
+            shell_word(name)
         ))
     })?)
 }

@@ -8,7 +8,7 @@ use waxseal_cluster::{
     awaits_approval, held_version, node_name,
     objects::{Secret, Task},
     plan::{Outlook, image_check_problem, monitoring_left, outlook},
-    service_name, task_name,
+    service_name, shell_word, task_name,
     versions::{Doubt, is_confirmed, objects_of, order_problem, report_of},
 };
 use waxseal_secrets::Kind;
@@ -83,8 +83,9 @@ fn explain(state: &State, task: &Task, id: &str, outlook: Outlook) -> String {
                 Some((kind, other, _)) => {
                     let name = name_of(state, *kind, other);
                     return format!(
-                        "it holds newer data for {kind} {name}; run `waxseal {kind} ps {name}` \
-                         and resolve that first"
+                        "it holds newer data for {kind} {name}; run `waxseal {kind} ps {}` \
+                         and resolve that first",
+                        shell_word(&name)
                     );
                 }
             }
@@ -115,7 +116,8 @@ fn explain_pause(state: &State, task: &Task) -> String {
         (!current.problem.is_empty() && held_version(task, id) != version).then(|| {
             format!(
                 "paused because a task failed after {kind} {name} changed; update it, or resume \
-                 with `waxseal {kind} rollback {name} --to {version}`"
+                 with `waxseal {kind} rollback {} --to {version}`",
+                shell_word(&name)
             )
         })
     });

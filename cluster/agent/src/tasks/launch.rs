@@ -2,8 +2,9 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use waxseal_cluster::objects::{
-    ContainerSpec, FileTarget, NetworkAttachment, Task, config_reference,
+use waxseal_cluster::{
+    objects::{ContainerSpec, FileTarget, NetworkAttachment, Task, config_reference},
+    shell_word,
 };
 use waxseal_mount::{FileOrigin, NewContent};
 use waxseal_native::{Network, TaskFile, TaskLaunch};
@@ -153,7 +154,8 @@ fn task_network(attachments: &[NetworkAttachment]) -> Result<Network, SpecError>
             _ => {
                 return Err(SpecError::Rejected(format!(
                     "native tasks support only the `host` and `none` networks, not `{name}`; \
-                     update the service with `--network-rm {name} --network-add host`"
+                     update the service with `--network-rm {} --network-add host`",
+                    shell_word(name)
                 )));
             }
         };

@@ -10,6 +10,7 @@ use crate::{
     Refusal,
     access::owner_of,
     objects::{Annotations, Confinement, StackGrant},
+    shell_word,
     state::index::Names,
     versions::STACK_LABEL,
 };
@@ -243,6 +244,7 @@ pub(super) fn commands(violations: &[Violation], base: Option<Confinement>) -> V
     let last = last.and_then(|stack| stacks.remove_entry(&stack));
     let confines = stacks.into_iter().chain(last).map(|(stack, needed)| {
         let flags = needed.grants.iter().map(|it| format!(" {}", it.flag()));
+        let stack = shell_word(stack);
         format!("waxseal stack confine {stack}{}", String::from_iter(flags))
     });
     let allows = allows.into_iter().take(MAX_GRANTS);

@@ -8,6 +8,7 @@ use super::{GrantKind, container::PRIVILEGES, image};
 use crate::{
     Refusal,
     objects::{Confinement, StackGrant},
+    shell_word,
 };
 
 /// Maximum number of grants per stack. Every check of a service searches them.
@@ -171,13 +172,7 @@ impl StackGrant {
 
     /// Returns the flag for this grant, quoted for a shell if necessary.
     pub fn flag(&self) -> String {
-        let is_plain = |it: char| it.is_ascii_alphanumeric() || "_-./:=".contains(it);
-        let (name, value) = (self.kind().name(), &self.value);
-        if value.chars().all(is_plain) {
-            format!("--{name} {value}")
-        } else {
-            format!("--{name} '{value}'")
-        }
+        format!("--{} {}", self.kind().name(), shell_word(&self.value))
     }
 }
 
@@ -203,7 +198,7 @@ impl Confinement {
             Refusal::invalid(format!(
                 "stack {0} doesn't have the grant {1}; run `waxseal stack inspect {0}` to list its \
                  grants",
-                self.stack,
+                shell_word(&self.stack),
                 grant.flag()
             ))
         })?;

@@ -12,6 +12,7 @@ use crate::{
         AccessAuthority, CreateUser, IssueUserCertificate, RemoveUser, RevokeUserCertificates,
         Role, RotateAccessAuthority, StartAccessAuthority, UpdateUser, User, UserCertificate,
     },
+    shell_word,
     state::meta::{Stamp, check_version_if_given},
 };
 
@@ -248,7 +249,8 @@ fn make_room(user: &mut User, now: i64) -> Result<(), Refusal> {
         let name = &user.name;
         return Err(Refusal::precondition(format!(
             "user {name} has reached the limit of {MAX_CERTIFICATES} valid certificates; list them \
-             with `waxseal user inspect {name}`, and revoke some with `waxseal user revoke`"
+             with `waxseal user inspect {}`, and revoke some with `waxseal user revoke`",
+            shell_word(name)
         )));
     };
     certificates.remove(oldest);

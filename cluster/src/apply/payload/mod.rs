@@ -22,6 +22,7 @@ use crate::{
         UpdateConfigObject, UpdateSecret, VersionHistory, VersionRecord, names,
         templates::is_template,
     },
+    shell_word,
     state::{
         history::FIRST_VERSION,
         index::User,
@@ -224,7 +225,8 @@ impl State {
                     return Err(Refusal::precondition(format!(
                         "secret {name} can't become a generated secret, because an earlier value \
                          is retained under its name; to use that value, remove the secret and \
-                         deploy again, or to erase it, run `waxseal secret rm --retained {name}`"
+                         deploy again, or to erase it, run `waxseal secret rm --retained {}`",
+                        shell_word(name)
                     )));
                 }
                 let checked =

@@ -12,6 +12,7 @@ use crate::{
         GeneratedValue, PurgeSecret, RemoveSource, Secret, SetSecretKeys, SetSource,
         names::secret_name,
     },
+    shell_word,
     state::{
         meta::{Stamp, check_version},
         secrecy::sources::Retained,
@@ -46,7 +47,7 @@ impl State {
             (Some(_), 0) => {
                 return Err(Refusal::invalid(format!(
                     "source {0} already exists; change it with `waxseal source update {0}`",
-                    source.name
+                    shell_word(&source.name)
                 )));
             }
             (Some(old), expected) => {

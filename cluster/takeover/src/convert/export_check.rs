@@ -6,7 +6,7 @@ use waxseal_cluster::{
     identity::{settings_of, uses_identity},
     objects::{Cluster, Node, NodeRole, Service},
     plan::{is_host_image, is_revoked},
-    runs_containers, secret_name, service_name,
+    runs_containers, secret_name, service_name, shell_word,
     trust::unlock_key,
 };
 
@@ -85,8 +85,9 @@ fn check_origins(state: &State, findings: &mut Findings) {
         let problem = "Docker can't keep the retained value of a removed secret";
         let fix = format!(
             "save it with `waxseal backup create` and then erase it with `waxseal secret rm \
-             --retained {name}`. If no secret has its name, you can instead keep it with `waxseal \
-             secret create {name} --driver generate`"
+             --retained {0}`. If no secret has its name, you can instead keep it with `waxseal \
+             secret create {0} --driver generate`",
+            shell_word(name)
         );
         findings.block("retained-value", &format!("secret {name}"), problem, &fix);
     }
@@ -226,7 +227,11 @@ fn check_service(state: &State, service: &Service, findings: &mut Findings) {
     for target in spec.networks.iter().map(|it| it.target.as_str()) {
         if ["none", "default"].contains(&target) {
             let problem = format!("Docker's managers can't attach services to network {target}");
-            let fix = format!("run `docker service update --network-rm {target} {name}`");
+            let fix = format!(
+                "run `docker service update --network-rm {} {}`",
+                shell_word(target),
+                shell_word(name)
+            );
             findings.block("network-none", &label, &problem, &fix);
         }
     }
@@ -234,8 +239,9 @@ fn check_service(state: &State, service: &Service, findings: &mut Findings) {
     if service.spec.as_ref().and_then(settings_of).is_some() || tasks.any(|it| uses_identity(it)) {
         let problem = "Docker can't issue or renew identities, so the service's TLS would fail";
         let fix = format!(
-            "run `docker service update --label-add waxseal.identity=false {name}` and wait for \
-             its tasks to be replaced, or remove the service"
+            "run `docker service update --label-add waxseal.identity=false {}` and wait for \
+             its tasks to be replaced, or remove the service",
+            shell_word(name)
         );
         findings.block("identity", &label, problem, &fix);
     }

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use waxseal_cluster::is_safe_to_display;
+
 use super::{Finding, Severity};
 
 /// Findings, most severe first and without duplicates.
@@ -66,5 +68,5 @@ pub(super) fn finding(
 
 /// Replaces control characters, because names come from untrusted files and reach a terminal.
 pub(super) fn printable(text: &str) -> String {
-    text.replace(char::is_control, "?")
+    text.replace(|it| !is_safe_to_display(it), "?")
 }

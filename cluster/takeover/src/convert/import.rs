@@ -7,7 +7,7 @@ use time::OffsetDateTime;
 use waxseal_cluster::{
     Restorer, SNAPSHOT_FORMAT, State, Vault, config_name,
     objects::{Cluster, Config, Meta, Network, Node, Secret, Service, StateSnapshot, Task},
-    secret_name, timestamp, version_of,
+    secret_name, shell_word, timestamp, version_of,
 };
 
 use super::{
@@ -147,7 +147,8 @@ impl Importer {
             let problem = "Waxseal doesn't support cluster volumes";
             let fix = format!(
                 "move its data to another kind of volume, and then run `docker volume update \
-                 --availability drain {name}` and `docker volume rm {name}`"
+                 --availability drain {0}` and `docker volume rm {0}`",
+                shell_word(name)
             );
             let label = format!("volume {name}");
             self.findings.block("cluster-volume", &label, problem, &fix);
@@ -211,8 +212,9 @@ impl Importer {
                 let problem = format!("Waxseal doesn't support secret driver {}", driver.name);
                 let fix = format!(
                     "create an ordinary secret with the value, switch services to it with `docker \
-                     service update --secret-rm {name} --secret-add`, and run `docker secret rm \
-                     {name}`"
+                     service update --secret-rm {0} --secret-add`, and run `docker secret rm \
+                     {0}`",
+                    shell_word(name)
                 );
                 self.findings.block("secret-driver", &label, &problem, &fix);
             }

@@ -11,6 +11,7 @@ use waxseal_cluster::{
         Annotations, Cluster, Driver, IpamConfig, IpamOptions, Network, NetworkAddress,
         NetworkAttachment, NetworkCursors, NetworkSpec,
     },
+    shell_word,
 };
 
 use super::findings::Findings;
@@ -158,7 +159,7 @@ pub(super) fn address_of(text: &str) -> Option<u32> {
 
 /// Returns instructions for recreating a network. `difference` describes the required change.
 pub(super) fn replace_fix(network: &Network, difference: &str) -> String {
-    let name = network_name(network);
+    let name = shell_word(network_name(network));
     let detach = if is_ingress(network) {
         "unpublish all ingress ports with `docker service update --publish-rm`".to_owned()
     } else {

@@ -14,7 +14,7 @@ use waxseal_cluster::{
         check_outgoing_task, is_attachment, is_current, is_host_image, is_wanted, orchestrate,
         schedule,
     },
-    secret_ids, service_name, task_name, timestamp, validate_service_spec,
+    secret_ids, service_name, shell_word, task_name, timestamp, validate_service_spec,
 };
 
 use super::{
@@ -123,7 +123,10 @@ fn check_addresses(state: &State, findings: &mut Findings) {
     }
     for task in state.tasks().filter(|task| !is_final(task)) {
         let fix = match state.service(&task.service_id).filter(|_| is_wanted(task)) {
-            Some(it) => format!("run `docker service update --force {}`", service_name(it)),
+            Some(it) => format!(
+                "run `docker service update --force {}`",
+                shell_word(service_name(it))
+            ),
             None if is_attachment(task) => "restart the container".to_owned(),
             None => "wait for the task to stop, or remove its node if that is down".to_owned(),
         };
@@ -150,8 +153,9 @@ fn check_service(state: &State, service: &Service, findings: &mut Findings) {
     if is_host_image(&container.image) && !tasks.any(|task| is_native(task)) {
         let problem = "Waxseal would run the image named `host` as a process outside a container";
         let fix = format!(
-            "give the image another name and run `docker service update --image NEW {name}`, or \
-             remove the service"
+            "give the image another name and run `docker service update --image NEW {}`, or \
+             remove the service",
+            shell_word(name)
         );
         findings.block("host-image", &label, problem, &fix);
     } else if let Err(refusal) = validate_service_spec(spec) {
@@ -166,7 +170,10 @@ fn check_service(state: &State, service: &Service, findings: &mut Findings) {
     let ports = spec.endpoint.as_ref().map_or(0, |it| it.ports.len());
     if lacks_address || allocated.ports.len() < ports {
         let problem = "Docker hasn't allocated the service's virtual IPs or published ports";
-        let fix = format!("after the move, run `docker service update --force {name}`");
+        let fix = format!(
+            "after the move, run `docker service update --force {}`",
+            shell_word(name)
+        );
         findings.notice("service-unallocated", &label, problem, &fix);
     }
 }

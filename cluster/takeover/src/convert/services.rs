@@ -8,7 +8,7 @@ use waxseal_cluster::{
         Network, Service, ServiceSpec, Version, endpoint::VirtualIp, endpoint_spec::ResolutionMode,
         mount,
     },
-    service_name, version_of,
+    service_name, shell_word, version_of,
 };
 use zeroize::Zeroizing;
 
@@ -55,8 +55,9 @@ pub(super) fn check(service: &Service, networks: &Networks, findings: &mut Findi
         let problem = "the service uses a plugin runtime, or another runtime or mode that Waxseal \
                        doesn't support";
         let fix = format!(
-            "run `docker service rm {name}`; if it installed a plugin, run `docker plugin install` \
-             on each node instead"
+            "run `docker service rm {}`; if it installed a plugin, run `docker plugin install` \
+             on each node instead",
+            shell_word(name)
         );
         return findings.block("service-runtime", &label, problem, &fix);
     };
@@ -64,14 +65,22 @@ pub(super) fn check(service: &Service, networks: &Networks, findings: &mut Findi
     for mount in mounts.filter(|it| it.r#type() == mount::Type::Cluster) {
         let problem = "Waxseal doesn't support cluster volumes";
         let target = &mount.target;
-        let fix = format!("run `docker service update --mount-rm {target} {name}`");
+        let fix = format!(
+            "run `docker service update --mount-rm {} {}`",
+            shell_word(target),
+            shell_word(name)
+        );
         findings.block("cluster-volume", &label, problem, &fix);
     }
     for asked in &task.networks {
         if let Some(network) = networks.unallocated.get(&asked.target) {
             let problem =
                 format!("the service uses network {network}, which Docker never allocated");
-            let fix = format!("run `docker service update --network-rm {network} {name}`");
+            let fix = format!(
+                "run `docker service update --network-rm {} {}`",
+                shell_word(network),
+                shell_word(name)
+            );
             findings.block("network-unallocated", &label, &problem, &fix);
         }
     }

@@ -10,7 +10,7 @@ use serde_json::Value;
 use tokio::time::{Instant, sleep};
 use waxseal_api_types::identity::{IdentityStatus, IdentityUpdateRequest, TaskIdentity};
 use waxseal_client::{Client, segment};
-use waxseal_cluster::counted;
+use waxseal_cluster::{counted, shell_word};
 
 use crate::{
     commands::ca::duration,
@@ -205,7 +205,7 @@ async fn renew(client: &Client, service: &str, wait: &Wait) -> Result<(), Failur
     client.post_empty(&format!("{route}/renew")).await?;
     let check = format!(
         "run `waxseal identity ps {}` to follow its progress",
-        shown(service)
+        shell_word(service)
     );
     if wait.detach {
         return output::line(format!("the renewal has started; {check}"));

@@ -7,6 +7,7 @@ pub(crate) mod unsaved;
 use clap::Subcommand;
 use serde_json::{Value, json};
 use waxseal_client::{Client, filters, segment};
+use waxseal_cluster::shell_word;
 
 use crate::{
     commands::{
@@ -315,7 +316,7 @@ async fn update(client: &Client, args: UpdateArgs) -> Result<(), Failure> {
             return Err(
                 Failure::usage(format!("the node has no label {key}")).hint(format!(
                     "run `waxseal node inspect {}` to list its labels",
-                    args.node
+                    shell_word(&args.node)
                 )),
             );
         }

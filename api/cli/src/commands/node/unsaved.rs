@@ -10,12 +10,13 @@ use serde_json::Value;
 use tokio::time::{Instant, sleep};
 use waxseal_api_types::nodes::{Returns, UnsavedValue};
 use waxseal_client::{Client, segment};
+use waxseal_cluster::shell_word;
 
 use super::returns::ROUTE;
 use crate::{
     failure::Failure,
     input,
-    output::{self, quoted, shown},
+    output::{self, shown},
 };
 
 /// How long to wait for approved nodes, which try to connect at least every 8 seconds.
@@ -65,7 +66,7 @@ pub(crate) async fn confirm_approval(
     }
     if warn_unreported(&returns) && io::stdin().is_terminal() {
         input::confirm("Approve now?", is_confirmed).map_err(|_| {
-            let nodes = node.map_or("--restored".to_owned(), quoted);
+            let nodes = node.map_or("--restored".to_owned(), shell_word);
             Failure::refused("the cluster is restored, but no nodes were approved").hint(format!(
                 "run `waxseal node approve {nodes}` once you've saved the secrets"
             ))
@@ -133,7 +134,7 @@ pub(super) fn explain(returns: &Returns) -> Result<(), Failure> {
         output::line(format!(
             "\nThe tasks on {host} keep running. {next}\n\n    \
              waxseal node approve --discard-generated {}",
-            quoted(&node.node_id)
+            shell_word(&node.node_id)
         ))?;
     }
     Ok(())
@@ -141,19 +142,22 @@ pub(super) fn explain(returns: &Returns) -> Result<(), Failure> {
 
 fn steps(host: &str, value: &UnsavedValue, must_create: bool) -> String {
     // These strings come from the node, so they must not be interpreted as options or paths.
-    let name = |text: &str| quoted(&text.trim_start_matches(['-', '.']).replace('/', "_"));
+    let name = |text: &str| shell_word(text.trim_start_matches(['-', '.']).replace('/', "_"));
     let (secret, task) = (name(&value.secret), name(&value.task));
     let read = match value.pid {
         // Many images don't have `cat`, and `docker exec` would write that error to the file.
         0 => format!(
             "cat /proc/$(docker inspect -f '{{{{.State.Pid}}}}' {task})/root{}",
-            quoted(&value.path)
+            shell_word(&value.path)
         ),
-        pid => format!("cat {}", quoted(&format!("/proc/{pid}/root{}", value.path))),
+        pid => format!(
+            "cat {}",
+            shell_word(format!("/proc/{pid}/root{}", value.path))
+        ),
     };
     let label = match value.stack.as_str() {
         "" => String::new(),
-        stack => format!(" --label com.docker.stack.namespace={}", quoted(stack)),
+        stack => format!(" --label com.docker.stack.namespace={}", shell_word(stack)),
     };
     let file = format!("{secret}.{}.value", value.version);
     let mut save = format!("    waxseal secret update {secret} {file}");

@@ -6,7 +6,7 @@ use http::StatusCode;
 use serde_json::{Value, json};
 use waxseal_api_types::sources::{Origins, PurgeRequest, RetainedValue, SecretOrigin};
 use waxseal_client::{Client, Error};
-use waxseal_cluster::counted;
+use waxseal_cluster::{counted, shell_word};
 
 use super::{Kind, SECRET};
 use crate::{
@@ -106,7 +106,7 @@ pub(super) async fn remove(client: &Client, names: &[String]) -> Result<(), Fail
         .retained
     {
         if is_given(&value.name) || before.retained.iter().all(|it| it.name != value.name) {
-            let name = shown(&value.name);
+            let name = shell_word(&value.name);
             output::note(format!(
                 "{name}: the generated value is retained until {}; to erase it now, run `waxseal \
                  secret rm --retained {name}`",

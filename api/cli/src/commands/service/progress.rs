@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use tokio::time::{Instant, sleep};
 use waxseal_client::{Client, filters};
-use waxseal_cluster::counted;
+use waxseal_cluster::{counted, shell_word};
 
 use super::{Service, WaitArgs, tasks::Task};
 use crate::{
@@ -58,7 +58,7 @@ pub(super) async fn wait(client: &Client, id: &str, args: &WaitArgs) -> Result<(
                         format!(
                             "run `waxseal service ps {0}` to see the tasks, or `waxseal service \
                              update --rollback {0}` to restore the previous settings",
-                            shown(service.name())
+                            shell_word(service.name())
                         ),
                     ),
                 );
@@ -94,7 +94,7 @@ pub(super) async fn wait(client: &Client, id: &str, args: &WaitArgs) -> Result<(
             )
             .hint(format!(
                 "run `waxseal service ps {}` to see the tasks",
-                shown(service.name())
+                shell_word(service.name())
             )));
         }
         tokio::select! {
@@ -112,7 +112,8 @@ fn ended_tasks_result(service: &Service, error: Option<String>) -> Result<(), Fa
     let name = shown(service.name());
     Err(
         Failure::refused(format!("the tasks of {name} failed: {}", shown(&error))).hint(format!(
-            "run `waxseal service logs {name}` to see their output"
+            "run `waxseal service logs {}` to see their output",
+            shell_word(service.name())
         )),
     )
 }

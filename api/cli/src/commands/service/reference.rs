@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 use waxseal_client::{Client, filters};
+use waxseal_cluster::shell_word;
 
 use crate::{commands::secret::Kind, failure::Failure, objects::Named};
 
@@ -119,7 +120,8 @@ pub(super) async fn resolve(
                         .hint(format!(
                             "create it with `waxseal {0} create {1} -`, or run `waxseal {0} ls` \
                              to list the existing ones",
-                            kind.noun, reference.source
+                            kind.noun,
+                            shell_word(&reference.source)
                         ))
                 })
         })

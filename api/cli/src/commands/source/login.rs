@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 
 use waxseal_api_types::sources::{KeyChange, SecretKeys, Source, VaultSource};
 use waxseal_client::Client;
+use waxseal_cluster::shell_word;
 
 use crate::{
     failure::Failure,
-    output::{self, quoted, shown},
+    output::{self, shown},
 };
 
 /// The route for the login key and the sealing keys.
@@ -69,8 +70,8 @@ pub(super) async fn explain_setup(client: &Client, source: &Source) {
         return output::note(format!(
             "warning: can't show the Vault commands; to try again, run `waxseal source update {} \
              --jwt-role {}`",
-            quoted(&source.name),
-            quoted(&vault.role)
+            shell_word(&source.name),
+            shell_word(&vault.role)
         ));
     };
     // Two addresses can lead to the same Vault cluster, so addresses aren't compared.
@@ -82,11 +83,10 @@ pub(super) async fn explain_setup(client: &Client, source: &Source) {
         .chain([vault.jwt_audience.as_str()])
         .collect();
     let is_shared = audiences.len() > 1;
-    let audiences: Vec<String> = audiences.into_iter().map(quoted).collect();
+    let audiences: Vec<String> = audiences.into_iter().map(shell_word).collect();
     let audiences = audiences.join(",");
     let namespace = namespace_flag(vault);
-    let [path, role, mount] =
-        [&vault.auth_mount, &vault.role, &vault.mount].map(|text| quoted(text));
+    let [path, role, mount] = [&vault.auth_mount, &vault.role, &vault.mount].map(shell_word);
     output::note(format!(
         "
 To let the cluster log in, run these commands as a Vault administrator. They replace the auth
@@ -129,8 +129,8 @@ fn trust_command(vault: &VaultSource, keys: &SecretKeys) -> String {
     let mut command = format!(
         "vault write{} auth/{}/config bound_issuer={}",
         namespace_flag(vault),
-        quoted(&vault.auth_mount),
-        quoted(&vault.jwt_issuer)
+        shell_word(&vault.auth_mount),
+        shell_word(&vault.jwt_issuer)
     );
     for key in [&keys.login_key, &keys.next_login_key] {
         if !key.is_empty() {
@@ -151,6 +151,6 @@ fn jwt_settings(source: &Source) -> Option<&VaultSource> {
 fn namespace_flag(vault: &VaultSource) -> String {
     match vault.namespace.as_str() {
         "" => String::new(),
-        namespace => format!(" -namespace={}", quoted(namespace)),
+        namespace => format!(" -namespace={}", shell_word(namespace)),
     }
 }

@@ -9,6 +9,7 @@ use clap::{ArgGroup, Subcommand, builder::NonEmptyStringValueParser};
 use serde_json::Value;
 use waxseal_api_types::sources::{RefreshStatus, Source, SourceGrant, SourceRequest};
 use waxseal_client::{Client, segment};
+use waxseal_cluster::shell_word;
 
 use self::settings::SettingFlags;
 use crate::{
@@ -195,7 +196,8 @@ async fn update(client: &Client, args: UpdateArgs) -> Result<(), Failure> {
     }
     if source.secrets > 0 {
         output::note(format!(
-            "To test the new settings, run `waxseal secret refresh --source {name}`."
+            "To test the new settings, run `waxseal secret refresh --source {}`.",
+            shell_word(name)
         ));
     }
     Ok(())

@@ -4,6 +4,7 @@ use clap::ValueEnum;
 use serde::Deserialize;
 use waxseal_api_types::{WarningCode, status::NodeStatus};
 use waxseal_client::Client;
+use waxseal_cluster::shell_word;
 use zeroize::Zeroizing;
 
 use super::{Rotate, Swarm, init::manager_address, replace};
@@ -87,21 +88,13 @@ pub(crate) fn join_commands(token: &str, address: &str) -> String {
         "{}\n\nor, on a Docker Engine:\n\n    docker swarm join --token {} {}",
         waxseal_join_command(token, address),
         shown(token),
-        quote_address(address)
+        shell_word(address)
     )
 }
 
 pub(crate) fn waxseal_join_command(token: &str, address: &str) -> String {
-    let (token, address) = (shown(token), quote_address(address));
+    let (token, address) = (shown(token), shell_word(address));
     format!("    waxseal swarm join --token {token} {address}")
-}
-
-/// Quotes a bracketed address, which some shells would expand as a glob.
-fn quote_address(address: &str) -> String {
-    match shown(address) {
-        address if address.starts_with('[') => format!("'{address}'"),
-        address => address,
-    }
 }
 
 pub(crate) async fn unlock_key(client: &Client, args: UnlockKeyArgs) -> Result<(), Failure> {

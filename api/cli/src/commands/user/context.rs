@@ -12,6 +12,7 @@ use serde_json::json;
 use waxseal_api_types::users::{NewUserCertificate, UserCertificateRequest};
 use waxseal_ca::{Csr, NodeKey, x509::csr::MAX_CSR_PEM_BYTES};
 use waxseal_client::{Client, Socket, TcpAddress, segment};
+use waxseal_cluster::shell_word;
 use zeroize::Zeroizing;
 
 use super::ROUTE;
@@ -189,7 +190,7 @@ fn archive(issued: &NewUserCertificate, key: Option<&str>) -> io::Result<Zeroizi
 
 /// Prints the next steps to standard error, because standard output may contain the archive.
 fn explain(issued: &NewUserCertificate, has_key: bool, path: Option<&Path>) {
-    let file = path.map_or_else(|| "FILE".to_owned(), |path| path.display().to_string());
+    let file = shell_word(path.unwrap_or(Path::new("FILE")));
     output::note(shown(&format!(
         "issued certificate {} for user {} at {}, valid until {}",
         issued.serial,

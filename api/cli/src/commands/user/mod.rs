@@ -8,6 +8,7 @@ use waxseal_api_types::users::{
     User, UserCertificate, UserRequest, UserRevokeRequest, UserUpdateRequest,
 };
 use waxseal_client::{Client, segment};
+use waxseal_cluster::shell_word;
 
 use crate::{
     commands::batch::{inspect_each, remove_each},
@@ -168,7 +169,7 @@ async fn update(client: &Client, args: UpdateArgs) -> Result<(), Failure> {
 fn print_change(raw: Value, format: Format) -> Result<(), Failure> {
     let user: User = decode_response(raw.clone())?;
     let name = shown(&user.name);
-    for stack in user.unconfined_stacks.iter().map(|stack| shown(stack)) {
+    for stack in user.unconfined_stacks.iter().map(shell_word) {
         output::note(format!(
             "warning: {name} can't use stack {stack} until it is confined; run `waxseal stack \
              confine {stack}`"

@@ -9,6 +9,7 @@ use std::{
 use tokio::time::{Instant, sleep};
 use waxseal_api_types::versions::{CurrentVersion, TaskVersion, Versions};
 use waxseal_client::Client;
+use waxseal_cluster::shell_word;
 
 use super::{read, shown_version, task_note};
 use crate::{
@@ -75,7 +76,7 @@ pub(super) async fn for_tasks(
                 Failure::refused(message).hint(format!(
                     "run `waxseal {} ps {}` to see which version each task has",
                     kind.noun,
-                    shown(&object.name)
+                    shell_word(&object.name)
                 ))
             };
             let versions = match read(client, kind, &object.id)
