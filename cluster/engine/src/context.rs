@@ -51,7 +51,7 @@ pub(crate) struct GateContext {
     pub(crate) manager: watch::Sender<Option<ManagerChannel>>,
     /// True if a request has already timed out waiting for a manager connection.
     pub(crate) manager_overdue: AtomicBool,
-    /// Signals that standalone containers may have failed to attach to their networks.
+    /// Signals that standalone containers may need to be restarted.
     pub(crate) restart_due: Notify,
     /// Signals that the engine has described itself in a new session.
     pub(crate) described: Notify,
@@ -242,6 +242,10 @@ impl GateContext {
 
     pub(crate) fn engine_address(&self) -> String {
         self.record.lock().engine_address.clone()
+    }
+
+    pub(crate) fn restarts_checked(&self) -> i64 {
+        self.record.lock().restarts_checked
     }
 
     pub(crate) fn public_address(&self) -> String {

@@ -58,6 +58,10 @@ pub(crate) struct GateRecord {
     /// address, for example behind NAT. The engine keeps advertising it.
     #[prost(string, tag = "13")]
     pub(crate) public_address: String,
+    /// Start time of the last engine process that was checked for skipped restarts, in nanoseconds
+    /// since the Unix epoch.
+    #[prost(int64, tag = "14")]
+    pub(crate) restarts_checked: i64,
     /// CRC-32 of the encoding without this field.
     #[prost(fixed32, tag = "15")]
     pub(crate) checksum: u32,

@@ -1,13 +1,26 @@
-//! Starts standalone containers whose restart policy failed because the cluster was unavailable.
+//! Applies the restart policies of standalone containers in cluster networks when the engine
+//! doesn't.
 //!
-//! A container needs a manager to attach to a cluster network. If no manager responds, for example
-//! because the managers are locked or still booting, the engine gives up and never retries. The
-//! engine's own record of the failure identifies these containers, so the gate stores nothing.
+//! The engine leaves such a container stopped in two cases, and never retries:
+//!
+//! - No manager responds when the container attaches to its network, for example because the
+//!   managers are locked or still booting. The engine records the error.
+//! - A starting engine evaluates each policy when it loads the container, and again when it has
+//!   joined the cluster. If less than 100 ms pass in between, it skips the container without an
+//!   error (`ShouldRestart` in Moby's `restartmanager`).
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    fs::{self, File},
+    io::{self, BufReader},
+    path::Path,
+    sync::Arc,
+    time::Duration,
+};
 
 use serde::Deserialize;
-use tokio::time::sleep;
+use time::{OffsetDateTime, format_description::well_known::Rfc3339};
+use tokio::{task::spawn_blocking, time::sleep};
 
 use crate::{
     context::GateContext,
@@ -46,32 +59,115 @@ pub(crate) async fn keep(context: Arc<GateContext>, docker: DockerSocket) {
             }
         }
         let is_connected = context.manager.borrow().is_some() && context.status.borrow().connected;
-        if is_connected && let Err(error) = restart_all(&docker).await {
-            // This is expected while the engine shuts down.
+        let outcome = if is_connected {
+            restart_all(&context, &docker).await
+        } else {
+            Ok(())
+        };
+        if let Err(error) = &outcome {
+            // This is expected while the engine starts or shuts down.
             tracing::info!(%error, "can't check for containers that failed to restart");
+        }
+        // An engine can take any amount of time to serve its API, so repeat the last attempt.
+        if (!is_connected || outcome.is_err()) && delays.len() == 0 {
+            delays = DELAYS[DELAYS.len() - 1..].iter();
         }
     }
 }
 
-async fn restart_all(docker: &DockerSocket) -> Result<(), DockerError> {
+async fn restart_all(context: &GateContext, docker: &DockerSocket) -> Result<(), DockerError> {
+    let root = docker.info().await?.docker_root_dir;
+    let started_at = engine_start(docker, &root).await?;
+    let engine = EngineProcess {
+        started_at,
+        is_new: started_at.is_some_and(|at| at != context.restarts_checked()),
+    };
     let exited: Vec<Listed> = docker.get(LIST_EXITED).await?;
     for Listed { id, .. } in exited
         .iter()
         .filter(|listed| listed.is_standalone_in_cluster())
     {
         // Inspect right before starting, in case a user has removed or started the container.
-        let inspected = docker.get(&format!("/containers/{id}/json")).await;
-        if !inspected.is_ok_and(|inspected: Inspected| inspected.failed_to_restart()) {
+        let inspected: Inspected = match docker.get(&format!("/containers/{id}/json")).await {
+            Err(DockerError::Refused { .. }) => continue,
+            inspected => inspected?,
+        };
+        if !inspected.must_restart(engine, false) {
+            continue;
+        }
+        let was_stopped = was_stopped_by_user(&root, id).await.unwrap_or_else(|error| {
+            tracing::warn!(container = %id, %error, "can't check whether a user stopped a container");
+            !inspected.failed_to_attach()
+        });
+        if !inspected.must_restart(engine, was_stopped) {
             continue;
         }
         match docker.start_container(id).await {
             Ok(()) => tracing::info!(container = %id, "restarted a container in a cluster network"),
+            Err(error @ DockerError::Unreachable { .. }) => return Err(error),
             Err(error) => {
                 tracing::warn!(container = %id, %error, "can't restart a container in a cluster network");
             }
         }
     }
+    if let Some(started_at) = started_at {
+        context.change_record(|record| record.restarts_checked = started_at);
+    }
     Ok(())
+}
+
+#[derive(Clone, Copy)]
+struct EngineProcess {
+    /// In nanoseconds since the Unix epoch.
+    started_at: Option<i64>,
+    /// True until the gate has checked for containers that this process skipped.
+    is_new: bool,
+}
+
+/// Returns when the engine's process started. The API doesn't report that, and a new session
+/// doesn't imply a new process. However, each process recreates the default bridge network, unless
+/// it is disabled, and the `tmp` directory in the data root.
+async fn engine_start(docker: &DockerSocket, root: &str) -> Result<Option<i64>, DockerError> {
+    let networks: Vec<ListedNetwork> = docker.get("/networks").await?;
+    let bridge = networks.iter().find(|network| network.name == "bridge");
+    if let Some(bridge) = bridge {
+        return Ok(parse_nanos(&bridge.created));
+    }
+    let path = Path::new(root).join("tmp");
+    let created = spawn_blocking(|| fs::metadata(path)?.created()).await;
+    let created = created.ok().and_then(Result::ok);
+    Ok(created.and_then(|at| nanos(at.into())))
+}
+
+fn parse_nanos(time: &str) -> Option<i64> {
+    nanos(OffsetDateTime::parse(time, &Rfc3339).ok()?)
+}
+
+fn nanos(time: OffsetDateTime) -> Option<i64> {
+    time.unix_timestamp_nanos().try_into().ok()
+}
+
+/// Reads the engine's own record, because the API doesn't report why a container stopped.
+async fn was_stopped_by_user(root: &str, id: &str) -> io::Result<bool> {
+    #[derive(Deserialize)]
+    #[serde(rename_all = "PascalCase")]
+    struct Stored {
+        has_been_manually_stopped: bool,
+    }
+    let path = Path::new(root).join(format!("containers/{id}/config.v2.json"));
+    let read = || {
+        let stored: Stored = serde_json::from_reader(BufReader::new(File::open(path)?))?;
+        Ok(stored.has_been_manually_stopped)
+    };
+    spawn_blocking(read).await?
+}
+
+/// An entry in the response to `GET /networks`.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct ListedNetwork {
+    name: String,
+    created: String,
 }
 
 /// An entry in the response to `GET /containers/json`.
@@ -112,6 +208,7 @@ impl Listed {
 struct Inspected {
     state: State,
     host_config: HostConfig,
+    restart_count: i64,
 }
 
 #[derive(Default, Deserialize)]
@@ -120,6 +217,8 @@ struct State {
     status: String,
     /// The error from the last start. A successful start clears it.
     error: String,
+    exit_code: i64,
+    started_at: String,
 }
 
 #[derive(Default, Deserialize)]
@@ -132,16 +231,36 @@ struct HostConfig {
 #[serde(rename_all = "PascalCase", default)]
 struct RestartPolicy {
     name: String,
+    /// 0 means no limit.
+    maximum_retry_count: i64,
 }
 
 impl Inspected {
-    /// Returns true if the container has a restart policy and its last start failed with a network
-    /// error. A container that a user stopped has no error.
-    fn failed_to_restart(&self) -> bool {
-        let policy = self.host_config.restart_policy.name.as_str();
-        self.state.status == "exited"
-            && self.state.error.contains("network")
-            && !matches!(policy, "" | "no")
+    fn failed_to_attach(&self) -> bool {
+        self.state.error.contains("network")
+    }
+
+    /// Returns true if the engine would have started the container, had it not skipped it or failed
+    /// to attach it. As in Docker, only `unless-stopped` remembers a stop across an engine restart.
+    fn must_restart(&self, engine: EngineProcess, was_stopped_by_user: bool) -> bool {
+        let has_run = engine.started_at.is_some_and(|engine_start| {
+            parse_nanos(&self.state.started_at).is_some_and(|at| at >= engine_start)
+        });
+        let stays_stopped = was_stopped_by_user && has_run;
+        let policy = &self.host_config.restart_policy;
+        let is_wanted = match policy.name.as_str() {
+            "always" => !stays_stopped,
+            "unless-stopped" => !was_stopped_by_user,
+            "on-failure" => {
+                // The engine has already counted an attempt that failed to attach.
+                let attempts = self.restart_count - i64::from(self.failed_to_attach());
+                let limit = policy.maximum_retry_count;
+                !stays_stopped && self.state.exit_code != 0 && (limit == 0 || attempts < limit)
+            }
+            _ => false,
+        };
+        let was_skipped = engine.is_new && !has_run;
+        self.state.status == "exited" && is_wanted && (was_skipped || self.failed_to_attach())
     }
 }
 
@@ -165,29 +284,69 @@ mod tests {
         assert!(!is_standalone_in_cluster(json!({TASK_LABEL: "t1"}), 25));
     }
 
+    const BEFORE: &str = "2026-01-01T11:59:59.999Z";
+    const ENGINE_START: &str = "2026-01-01T13:00:00+01:00";
+    const AFTER: &str = "2026-01-01T12:00:00.001Z";
+    const DETACHED: &str = "Could not attach to network home: rpc error: code = Unavailable";
+
+    fn engine(is_new: bool) -> EngineProcess {
+        let started_at = parse_nanos(ENGINE_START);
+        EngineProcess { started_at, is_new }
+    }
+
+    fn exited(policy: &str, started_at: &str, error: &str) -> Inspected {
+        let state =
+            json!({"Status": "exited", "Error": error, "ExitCode": 137, "StartedAt": started_at});
+        let host_config = json!({"RestartPolicy": {"Name": policy, "MaximumRetryCount": 3}});
+        from_value(json!({"State": state, "HostConfig": host_config, "RestartCount": 2})).unwrap()
+    }
+
     #[test]
-    fn only_restarts_that_failed_on_a_network_are_repeated() {
-        let detached = "Could not attach to network home: rpc error: code = Unavailable";
-        for (status, error, policy, expected) in [
-            ("exited", detached, "always", true),
-            ("exited", detached, "unless-stopped", true),
-            ("exited", detached, "on-failure", true),
-            ("exited", detached, "no", false),
-            ("exited", detached, "", false),
-            ("created", detached, "always", false),
-            ("exited", "", "always", false),
-            ("exited", "executable file not found", "always", false),
+    fn containers_are_restarted_where_docker_would_restart_them() {
+        let all = "always unless-stopped on-failure";
+        for (is_new, started_at, error, was_stopped, expected) in [
+            // A user stopped the container after the engine had started it.
+            (true, AFTER, "", true, ""),
+            (true, AFTER, DETACHED, true, ""),
+            // The policy was set after the container had exited.
+            (true, AFTER, "", false, ""),
+            (false, BEFORE, "", false, ""),
+            (false, BEFORE, "executable file not found", false, ""),
+            // The engine skipped the container.
+            (true, BEFORE, "", false, all),
+            (true, BEFORE, "", true, "always on-failure"),
+            // No manager was available.
+            (false, BEFORE, DETACHED, false, all),
+            (false, AFTER, DETACHED, false, all),
+            (false, BEFORE, DETACHED, true, "always on-failure"),
         ] {
-            let inspected = json!({
-                "State": {"Status": status, "Error": error},
-                "HostConfig": {"RestartPolicy": {"Name": policy}},
+            let mut policies = vec!["", "no", "always", "unless-stopped", "on-failure"];
+            policies.retain(|policy| {
+                exited(policy, started_at, error).must_restart(engine(is_new), was_stopped)
             });
-            let inspected: Inspected = from_value(inspected).unwrap();
-            assert_eq!(
-                inspected.failed_to_restart(),
-                expected,
-                "{status} {error} {policy}"
-            );
+            let case = format!("{is_new} {started_at} {error:?} {was_stopped}");
+            assert_eq!(policies.join(" "), expected, "{case}");
+        }
+        let mut running = exited("always", BEFORE, DETACHED);
+        running.state.status = "running".to_owned();
+        assert!(!running.must_restart(engine(true), false));
+    }
+
+    #[test]
+    fn on_failure_needs_a_failure_and_a_remaining_attempt() {
+        for (exit_code, restart_count, limit, error, expected) in [
+            (0, 0, 0, "", false),
+            (1, 3, 3, "", false),
+            (1, 2, 3, "", true),
+            (1, 9, 0, "", true),
+            (1, 3, 3, DETACHED, true),
+        ] {
+            let mut container = exited("on-failure", BEFORE, error);
+            container.state.exit_code = exit_code;
+            container.restart_count = restart_count;
+            container.host_config.restart_policy.maximum_retry_count = limit;
+            let restarts = container.must_restart(engine(true), false);
+            assert_eq!(restarts, expected, "{exit_code} {restart_count} {limit}");
         }
     }
 }

@@ -1,5 +1,7 @@
 //! Tests standalone containers on the cluster's attachable networks.
 
+use std::fs;
+
 use anyhow::{Result, ensure};
 use waxseal_tests::{EngineSwarm, eventually, scenario};
 
@@ -25,14 +27,16 @@ fn containers_with_a_restart_policy_come_back_after_a_reboot_and_an_unlock() -> 
         ] {
             say(&engine, &format!("{run} {container} bb:1 sleep 1000"))?;
         }
+        let run = "run -d --stop-signal KILL --network home --restart always --name skipped";
+        say(&engine, &format!("{run} bb:1 sleep 1000"))?;
         say(&engine, "stop stopped")?;
         let are_back = || {
             eventually("the containers run again", SOON, || {
                 let states = say(
                     &engine,
-                    "inspect -f {{.State.Status}} fixed bridged stopped",
+                    "inspect -f {{.State.Status}} fixed bridged skipped stopped",
                 )?;
-                ensure!(states == "running\nrunning\nexited", "{states}");
+                ensure!(states == "running\nrunning\nrunning\nexited", "{states}");
                 let address = say(&engine, "exec fixed busybox ip -o -4 addr show eth0")?;
                 ensure!(address.contains("10.62.0.53/24"), "{address}");
                 Ok(())
@@ -41,7 +45,15 @@ fn containers_with_a_restart_policy_come_back_after_a_reboot_and_an_unlock() -> 
         are_back()?;
         say(&docker, "swarm update --autolock=true")?;
         let key = swarm.managers.nodes[0].unlock_key()?;
+        let root = say(&engine, "info -f {{.DockerRootDir}}")?;
+        let id = say(&engine, "inspect -f {{.Id}} skipped")?;
+        say(&engine, "stop skipped")?;
         swarm.engines[0].stop()?;
+        // Make the engine skip this container without an error, as it does when it starts quickly.
+        let path = format!("{root}/containers/{id}/config.v2.json");
+        let mut config: serde_json::Value = serde_json::from_slice(&fs::read(&path)?)?;
+        config["HasBeenStartedBefore"] = false.into();
+        fs::write(&path, config.to_string())?;
         swarm.managers.nodes[0].restart()?;
         swarm.managers.nodes[0].reaches("locked")?;
         // The engine serves its API only after its own attempts have failed.
