@@ -27,6 +27,7 @@ use crate::{
         version::ApiVersion,
     },
     json::{
+        address::{address, subnet},
         common::{Driver, Labels, Meta, Time, is_default},
         enums::JsonName,
         node::node_generic,
@@ -199,12 +200,12 @@ struct IpamConfigJson {
     gateway: String,
 }
 
-fn ipam_options(ipam: Option<&IpamOptions>) -> Option<IpamOptionsJson> {
+fn ipam_options(ipam: Option<&IpamOptions>, version: ApiVersion) -> Option<IpamOptionsJson> {
     let ipam = ipam?;
     let configs = ipam.configs.iter().map(|config| IpamConfigJson {
-        subnet: config.subnet.clone(),
-        range: config.range.clone(),
-        gateway: config.gateway.clone(),
+        subnet: subnet(&config.subnet, version),
+        range: subnet(&config.range, version),
+        gateway: address(&config.gateway),
     });
     Some(IpamOptionsJson {
         driver: ipam.driver.as_ref()?.into(),
@@ -229,7 +230,7 @@ fn task_json(networks: &NetworkTable, task: &Task, version: ApiVersion) -> TaskJ
         desired_state: task.desired_state().json_name(),
         networks_attachments: attachments_of(networks, task)
             .iter()
-            .filter_map(attachment)
+            .filter_map(|it| attachment(it, version))
             .collect(),
         generic_resources: task
             .assigned_generic_resources
@@ -267,7 +268,10 @@ fn status_json(status: &TaskStatus) -> TaskStatusJson {
 }
 
 /// Returns `None` while the task is waiting for an address.
-fn attachment(attachment: &NetworkAttachment) -> Option<NetworkAttachmentJson> {
+fn attachment(
+    attachment: &NetworkAttachment,
+    version: ApiVersion,
+) -> Option<NetworkAttachmentJson> {
     let network = attachment.network.as_ref()?;
     let has_subnets = network
         .ipam
@@ -277,10 +281,11 @@ fn attachment(attachment: &NetworkAttachment) -> Option<NetworkAttachmentJson> {
         return None;
     }
     let mut spec = network.spec.clone().unwrap_or_default();
-    // Docker Engine also copies the allocated gateways into the spec.
+    // Docker Engine also copies the allocated subnets and gateways into the spec.
     let asked = spec.ipam.iter_mut().flat_map(|ipam| &mut ipam.configs);
     let given = network.ipam.iter().flat_map(|ipam| &ipam.configs);
     for (asked, given) in asked.zip(given) {
+        asked.subnet.clone_from(&given.subnet);
         asked.gateway.clone_from(&given.gateway);
     }
     let annotations = spec.annotations.unwrap_or_default();
@@ -297,11 +302,11 @@ fn attachment(attachment: &NetworkAttachment) -> Option<NetworkAttachmentJson> {
                 internal: spec.internal,
                 attachable: spec.attachable,
                 ingress: spec.ingress,
-                ipam: ipam_options(spec.ipam.as_ref()),
+                ipam: ipam_options(spec.ipam.as_ref(), version),
                 scope: "swarm",
             },
             driver_state: driver(network.driver_state.as_ref()),
-            ipam: ipam_options(network.ipam.as_ref()),
+            ipam: ipam_options(network.ipam.as_ref(), version),
         },
         addresses: attachment.addresses.clone(),
     })

@@ -28,7 +28,10 @@ use super::{
 use crate::{
     docker::networks::{CompleteList, name_conflict},
     http::{error::ApiError, extract::Params, respond, state::MAX_BODY_BYTES},
-    json::decode::{TrailingBytes, decode},
+    json::{
+        address::address,
+        decode::{TrailingBytes, decode},
+    },
 };
 
 /// The scope of the engine's own networks.
@@ -180,12 +183,19 @@ pub(super) async fn inspect(
         return Ok(api.swarm.answer(question.request()).await);
     }
     let answer = api.pass(question.request()).await.into_response();
-    if !named.is_in_cluster {
+    if !named.is_in_cluster && !params.lenient_bool("verbose") {
         return Ok(answer);
     }
-    // Only the managers track how many addresses are in use.
     let mut answer = BufferedJson::read(answer).await?;
-    if let Ok(swarm) = timeout(CLUSTER_TIMEOUT, api.swarm.answer(question.request())).await
+    // Before version 29, the engine reports a missing virtual IP as `<nil>`.
+    if let Some(Value::Object(services)) = answer.value.get_mut("Services") {
+        for vip in services.values_mut().filter_map(|it| it.get_mut("VIP")) {
+            *vip = address(vip.as_str().unwrap_or_default()).into();
+        }
+    }
+    // Only the managers track how many addresses are in use.
+    if named.is_in_cluster
+        && let Ok(swarm) = timeout(CLUSTER_TIMEOUT, api.swarm.answer(question.request())).await
         && let Ok(mut swarm) = BufferedJson::read(swarm).await
         && let Some(status) = swarm.value.get_mut("Status")
         && let Value::Object(fields) = &mut answer.value

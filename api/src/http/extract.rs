@@ -206,9 +206,8 @@ impl Params {
     /// Returns the invalid value, so that the caller can build its own error.
     pub(crate) fn strict(&self, key: &str) -> Result<bool, &str> {
         match self.text(key) {
-            "1" | "t" | "T" | "TRUE" | "true" | "True" => Ok(true),
-            "" | "0" | "f" | "F" | "FALSE" | "false" | "False" => Ok(false),
-            other => Err(other),
+            "" => Ok(false),
+            text => parse_bool(text).ok_or(text),
         }
     }
 
@@ -262,6 +261,15 @@ impl Params {
             accepted,
             self.version.unwrap_or(ApiVersion::MAX),
         )
+    }
+}
+
+/// Parses a boolean like Go's `strconv.ParseBool`.
+pub(crate) fn parse_bool(text: &str) -> Option<bool> {
+    match text {
+        "1" | "t" | "T" | "TRUE" | "true" | "True" => Some(true),
+        "0" | "f" | "F" | "FALSE" | "false" | "False" => Some(false),
+        _ => None,
     }
 }
 

@@ -37,6 +37,11 @@ impl ApiVersion {
     pub(crate) fn is_modern(self) -> bool {
         self >= ApiVersion::new(42)
     }
+
+    /// Returns true for 1.52 and later, which only Docker 29 and later use.
+    pub(crate) fn is_engine_29(self) -> bool {
+        self >= ApiVersion::new(52)
+    }
 }
 
 impl fmt::Display for ApiVersion {

@@ -1,5 +1,6 @@
 //! Engine API JSON types, and conversions to and from cluster objects.
 
+pub(crate) mod address;
 pub(crate) mod common;
 pub(crate) mod decode;
 pub(crate) mod enums;

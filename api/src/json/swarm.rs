@@ -7,9 +7,13 @@ use serde::{Deserialize, Serialize};
 use time::OffsetDateTime;
 use waxseal_cluster::{objects, signing_issuer, url_without_credentials};
 
-use super::common::{
-    Base64, Driver, Labels, Meta, Time, annotations, duration_unless_zero, is_default, nanos,
+use super::{
+    address::subnet,
+    common::{
+        Base64, Driver, Labels, Meta, Time, annotations, duration_unless_zero, is_default, nanos,
+    },
 };
+use crate::http::version::ApiVersion;
 
 pub(crate) use waxseal_api_types::Concealed;
 
@@ -28,7 +32,7 @@ pub(crate) struct Swarm<'a> {
     #[serde(rename = "TLSInfo")]
     tls_info: ClusterTlsInfo<'a>,
     root_rotation_in_progress: bool,
-    default_addr_pool: Option<&'a [String]>,
+    default_addr_pool: Option<Vec<String>>,
     subnet_size: u32,
     data_path_port: u32,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -58,7 +62,8 @@ impl<'a> Swarm<'a> {
     /// external CA URLs.
     pub(crate) fn without_tokens(cluster: &'a objects::Cluster, now: OffsetDateTime) -> Swarm<'a> {
         let root_ca = cluster.root_ca.as_ref();
-        let pool = &cluster.default_addr_pool;
+        let pools = cluster.default_addr_pool.iter();
+        let pool: Vec<_> = pools.map(|pool| subnet(pool, ApiVersion::MIN)).collect();
         let mut spec = spec_of(cluster);
         for ca in &mut spec.ca_config.external_cas {
             ca.url = url_without_credentials(&ca.url);

@@ -12,7 +12,7 @@ use super::container::{
     SeLinuxContextJson, SeccompJson, SecretReferenceJson, TmpfsOptionsJson, UlimitJson,
     VolumeOptionsJson,
 };
-use crate::json::{common::nanos, enums::JsonName};
+use crate::json::{address::address, common::nanos, enums::JsonName};
 
 /// Converts a container spec to JSON. Omits the pull options, which contain credentials, and the
 /// process limit, which is shown under resources.
@@ -41,7 +41,7 @@ pub(super) fn container_spec(spec: &ContainerSpec) -> ContainerSpecJson {
         healthcheck: spec.healthcheck.as_ref().map(healthcheck),
         hosts: spec.hosts.clone(),
         dns_config: spec.dns_config.as_ref().map(|dns| DnsConfigJson {
-            nameservers: dns.nameservers.clone(),
+            nameservers: dns.nameservers.iter().map(|it| address(it)).collect(),
             search: dns.search.clone(),
             options: dns.options.clone(),
         }),

@@ -249,7 +249,9 @@ fn placement(placement: PlacementJson) -> Placement {
 }
 
 /// Keeps targets as the client wrote them. `docker::networks::resolve` converts them to IDs.
-fn attachments(networks: Vec<NetworkAttachmentConfigJson>) -> Vec<NetworkAttachmentConfig> {
+pub(super) fn attachments(
+    networks: Vec<NetworkAttachmentConfigJson>,
+) -> Vec<NetworkAttachmentConfig> {
     let networks = networks.into_iter().map(|network| NetworkAttachmentConfig {
         target: network.target,
         aliases: network.aliases,

@@ -10,6 +10,7 @@ mod into_object;
 mod names;
 mod native;
 mod refuse;
+mod round_trip;
 mod spec;
 #[cfg(test)]
 mod tests;
@@ -30,8 +31,8 @@ use waxseal_cluster::{
     State,
     access::Scope,
     objects::{
-        CreateService, RemoveService, Service, ServiceSpec, UpdateService, command::Op,
-        container_spec::PullOptions, service_spec::Mode,
+        CreateService, NetworkAttachmentConfig, RemoveService, Service, ServiceSpec, UpdateService,
+        command::Op, container_spec::PullOptions, service_spec::Mode,
     },
     plan::{check_version_labels, is_host_image},
     service_name, validate_service_spec,
@@ -289,8 +290,9 @@ fn stored_registry_auth(state: &State, spec: Option<&ServiceSpec>) -> Option<Zer
 
 /// How an update request changes a service's spec.
 enum Change {
-    /// Replaces the spec, using credentials from the request or from a stored spec.
-    Replace(Box<ServiceSpec>, Auth),
+    /// Replaces the spec, using credentials from the request or from a stored spec. The list has
+    /// the request's top-level networks.
+    Replace(Box<ServiceSpec>, Vec<NetworkAttachmentConfig>, Auth),
     /// Restores the previous spec, ignoring the request body.
     Rollback,
 }
@@ -303,13 +305,20 @@ enum Auth {
 }
 
 impl Auth {
-    fn from_request(sent: Option<Zeroizing<String>>, params: &Params) -> Result<Auth, ApiError> {
+    fn from_request(
+        sent: Option<Zeroizing<String>>,
+        params: &Params,
+        version: ApiVersion,
+    ) -> Result<Auth, ApiError> {
         if let Some(auth) = sent {
             return Ok(Auth::Header(auth));
         }
         match params.text("registryAuthFrom") {
             "" | "spec" => Ok(Auth::CurrentSpec),
             "previous-spec" => Ok(Auth::PreviousSpec),
+            other if version.is_engine_29() => Err(ApiError::bad_request(format!(
+                "invalid registryAuthFrom '{other}'"
+            ))),
             _ => Err(ApiError::internal("unsupported registryAuthFrom value")),
         }
     }
@@ -345,11 +354,16 @@ async fn update(
     let mut unpinned = None;
     let change = match params.text("rollback") {
         "" | "none" => {
+            let top_level = into_object::attachments(spec.networks.clone());
             let mut spec = into_object::service_spec(spec)?;
             check_native(&*api.node, &spec)?;
             let sent = auth.as_ref().map(|auth| auth.as_str());
             unpinned = pin_image(&api, &scope, version, &mut spec, sent).await;
-            Change::Replace(Box::new(spec), Auth::from_request(auth, &params)?)
+            Change::Replace(
+                Box::new(spec),
+                top_level,
+                Auth::from_request(auth, &params, version)?,
+            )
         }
         "previous" => Change::Rollback,
         other => {
@@ -398,7 +412,10 @@ fn plan_update(
             let warnings = previous.map_or_else(Vec::new, warnings);
             Ok((update, warnings))
         }
-        Change::Replace(mut spec, auth) => {
+        Change::Replace(mut spec, top_level, auth) => {
+            if let Some(stored) = &service.spec {
+                round_trip::reconcile(&mut spec, top_level, stored);
+            }
             networks::resolve(state, scope, &mut spec)?;
             validate_service_spec(&spec)?;
             check_version_labels(&spec)?;

@@ -173,12 +173,16 @@ pub(crate) fn service(
     }
 }
 
-/// Returns networks in the field where the client put them, if the API version still has that
-/// field. Newer clients would otherwise drop the networks in their next update.
+/// Returns networks in the field where the client put them, as Docker Engine 28 does. Docker 29's
+/// client doesn't have that field and would drop the networks in its next update. It negotiates API
+/// 1.44 to 1.51 with older engines, so those versions get the networks in both places.
 fn spec_for_version(spec: &ServiceSpec, version: ApiVersion) -> ServiceSpecJson {
     let mut json = from_object::service_spec(spec);
-    if spec.networks_beside_task && version < ApiVersion::new(44) {
-        json.networks = std::mem::take(&mut json.task_template.networks);
+    if spec.networks_beside_task && !version.is_engine_29() {
+        json.networks.clone_from(&json.task_template.networks);
+        if version < ApiVersion::new(44) {
+            json.task_template.networks.clear();
+        }
     }
     json
 }

@@ -5,8 +5,10 @@ use waxseal_cluster::{
     State,
     identity::{LABEL as IDENTITY_LABEL, is_identity_label},
     objects::{Service, ServiceSpec, config_reference::Target, generic_resource::Resource},
-    plan::{is_host_image, unplaceable},
+    plan::{is_host_image, is_job, unplaceable},
 };
+
+use crate::json::address::is_address;
 
 /// Prefixes of constraint keys whose values nodes report themselves.
 const SELF_ASSERTED: [&str; 3] = ["node.hostname", "node.platform.", "engine.labels."];
@@ -35,6 +37,11 @@ pub(super) fn warnings(
     let warnings = [
         self_asserted(spec),
         named_resource(spec),
+        name_server(spec),
+        swap_without_limit(spec),
+        (is_job(&service) && spec.rollback.is_some()).then(|| {
+            "the rollback config has no effect, because jobs don't have rolling updates".to_owned()
+        }),
         state.dropped_names_warning(spec),
         unschedulable_warning(state, &service, now),
     ];
@@ -99,6 +106,31 @@ fn unused_labels(spec: &ServiceSpec) -> Vec<String> {
         )
     });
     unknown.chain(misplaced).collect()
+}
+
+/// Warns about a name server that Docker Engine 29 rejects.
+fn name_server(spec: &ServiceSpec) -> Option<String> {
+    let dns = spec
+        .task
+        .as_ref()?
+        .container
+        .as_ref()?
+        .dns_config
+        .as_ref()?;
+    let server = dns.nameservers.iter().find(|server| !is_address(server))?;
+    Some(format!(
+        "the name server {server:?} is not an IP address, so tasks can't use it and may fail to \
+         start; replace it with an IP address"
+    ))
+}
+
+/// Warns about a swap limit that Docker Engine 29 rejects.
+fn swap_without_limit(spec: &ServiceSpec) -> Option<String> {
+    let resources = spec.task.as_ref()?.resources.as_ref()?;
+    let has_limit = resources.limits.iter().any(|it| it.memory_bytes != 0);
+    (resources.swap_bytes.is_some() && !has_limit).then(|| {
+        "the swap limit has no effect without a memory limit; add --limit-memory".to_owned()
+    })
 }
 
 /// Warns about a generic resource that is requested by name. The Docker CLI never does this.

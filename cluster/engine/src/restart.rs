@@ -95,10 +95,12 @@ async fn restart_all(context: &GateContext, docker: &DockerSocket) -> Result<(),
         if !inspected.must_restart(engine, false) {
             continue;
         }
-        let was_stopped = was_stopped_by_user(&root, id).await.unwrap_or_else(|error| {
-            tracing::warn!(container = %id, %error, "can't check whether a user stopped a container");
-            !inspected.failed_to_attach()
-        });
+        let was_stopped = was_stopped_by_user(&root, id)
+            .await
+            .unwrap_or_else(|error| {
+                tracing::warn!(container = %id, %error, "can't read why a container stopped");
+                !inspected.failed_to_attach()
+            });
         if !inspected.must_restart(engine, was_stopped) {
             continue;
         }

@@ -8,12 +8,14 @@ use crate::{
     networks::{allocation::check_single_ingress, attachment::attached_container},
     objects::{
         Cluster, CreateNetwork, Network, RemoveNetwork, RotateNetworkKeys, SetNetworkMtu,
-        StartNetworks, Task, TaskState, names, networks::is_ingress, references,
+        StartNetworks, Task, TaskState, names,
+        networks::{automatic_size, is_ingress},
+        references,
     },
     state::{
         State,
         change::Change,
-        feature_level::{NETWORKS_LEVEL, RETIRED_KEYS_LEVEL},
+        feature_level::{NETWORKS_LEVEL, RETIRED_KEYS_LEVEL, SUBNET_SIZE_LEVEL},
         meta::Stamp,
     },
     validate::validate_network_spec,
@@ -87,6 +89,10 @@ impl State {
             .as_ref()
             .ok_or(Refusal::missing("network spec"))?;
         validate_network_spec(spec)?;
+        let mut configs = spec.ipam.iter().flat_map(|ipam| &ipam.configs);
+        if configs.any(|config| !config.subnet.is_empty() && automatic_size(config).is_some()) {
+            self.require_level(SUBNET_SIZE_LEVEL, "requesting a subnet by its size")?;
+        }
         self.check_network_rules(spec)?;
         let name = names::network_name(network);
         if self.is_network_name_taken(name) {

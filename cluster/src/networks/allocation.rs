@@ -14,7 +14,7 @@ use crate::{
         Driver, IpamConfig, IpamOptions, Network, NetworkCursors, Node,
         ipam_config::AddressFamily,
         names,
-        networks::{OVERLAY, VXLAN_IDS, is_ingress, requested_driver},
+        networks::{OVERLAY, VXLAN_IDS, automatic_size, is_ingress, requested_driver},
     },
     state::{
         State,
@@ -67,8 +67,8 @@ impl State {
         let mut chosen = Ranges::new();
         let mut configs = Vec::with_capacity(asked_subnets.len());
         for config in asked_subnets {
-            let net = if config.subnet.is_empty() {
-                let free = self.next_subnet(&chosen, cursors.subnet)?;
+            let net = if let Some(size) = automatic_size(&config) {
+                let free = self.next_subnet(&chosen, cursors.subnet, size)?;
                 cursors.subnet = free.network().to_bits();
                 free
             } else {
@@ -144,8 +144,8 @@ impl State {
 
     /// Returns the next free subnet in the cluster's pools after the most recently allocated one.
     /// Skips subnets that contain a node's address, because tasks couldn't reach that node, and
-    /// subnets of removed networks that still have tasks.
-    fn next_subnet(&self, chosen: &Ranges, last: u32) -> Result<Ipv4Net, Refusal> {
+    /// subnets of removed networks that still have tasks. A `length` of 0 means the default size.
+    fn next_subnet(&self, chosen: &Ranges, last: u32, length: u8) -> Result<Ipv4Net, Refusal> {
         let cluster = self.cluster.as_deref();
         let asked = cluster.map_or(&[][..], |cluster| &cluster.default_addr_pool);
         let mut pools: Vec<Ipv4Net> = asked.iter().filter_map(|pool| pool.parse().ok()).collect();
@@ -153,9 +153,20 @@ impl State {
             pools.extend(DEFAULT_POOL.parse::<Ipv4Net>().ok());
         }
         let size = cluster.and_then(|cluster| u8::try_from(cluster.subnet_size).ok());
-        let size = size
+        let mut size = size
             .filter(|size| *size != 0)
             .unwrap_or(DEFAULT_SUBNET_SIZE);
+        if length != 0 {
+            size = length;
+            let largest = pools.iter().map(Ipv4Net::prefix_len).min().unwrap_or(0);
+            if !(largest..=MAX_SUBNET_PREFIX).contains(&size) {
+                return Err(Refusal::invalid(format!(
+                    "can't allocate a /{size} subnet from the address pools; specify a size from \
+                     /{largest} to /{MAX_SUBNET_PREFIX}"
+                )));
+            }
+            pools.retain(|pool| pool.prefix_len() <= size);
+        }
         let mut avoided = chosen.clone();
         let of_nodes = self.nodes.values().filter_map(|node| node_address(node));
         let of_nodes = of_nodes.map(|address| (address, address));
@@ -286,12 +297,12 @@ fn first_free(taken: [&Ranges; 2], pool: Ipv4Net, size: u8, from: u64) -> Option
     None
 }
 
-/// Fills in the fields that the user left unset. The subnet is kept exactly as written.
+/// Fills in the fields that the user left unset. A specific subnet is kept exactly as written.
 fn complete(asked: IpamConfig, net: Ipv4Net) -> IpamConfig {
     let first = Ipv4Addr::from_bits(net.network().to_bits().saturating_add(1));
     IpamConfig {
         family: AddressFamily::Ipv4.into(),
-        subnet: if asked.subnet.is_empty() {
+        subnet: if automatic_size(&asked).is_some() {
             net.to_string()
         } else {
             asked.subnet

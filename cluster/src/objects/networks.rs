@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::objects::{Network, NetworkSpec, Shared};
+use ipnet::Ipv4Net;
+
+use crate::objects::{IpamConfig, Network, NetworkSpec, Shared};
 
 /// The driver for networks that span nodes.
 pub(crate) const OVERLAY: &str = "overlay";
@@ -33,4 +35,14 @@ pub(crate) fn requested_driver(spec: &NetworkSpec) -> &str {
         Some(driver) if !driver.name.is_empty() => &driver.name,
         _ => OVERLAY,
     }
+}
+
+/// Returns the prefix length if the config leaves the choice of the subnet to the managers. It is 0
+/// for the cluster's default. As in Docker Engine 29, `0.0.0.0/26` requests any free `/26`.
+pub(crate) fn automatic_size(config: &IpamConfig) -> Option<u8> {
+    if config.subnet.is_empty() {
+        return Some(0);
+    }
+    let net: Ipv4Net = config.subnet.parse().ok()?;
+    net.addr().is_unspecified().then(|| net.prefix_len())
 }

@@ -120,6 +120,9 @@ pub const SAFE_SECRETS_LEVEL: u32 = 15;
 /// Minimum level at which an adopted engine's node keeps all of its settings.
 pub(crate) const FULL_ADOPTION_LEVEL: u32 = 15;
 
+/// Minimum level for requesting a subnet by its size alone, as in `0.0.0.0/26`.
+pub(crate) const SUBNET_SIZE_LEVEL: u32 = 15;
+
 /// The level assumed for Waxseal nodes that don't report one.
 const DEFAULT_LEVEL: u32 = 1;
 /// Prefix of the plugin name that reports a node's feature level.

@@ -11,7 +11,7 @@ use crate::{
     objects::{
         IpamConfig, NetworkSpec,
         names::name_of,
-        networks::{OVERLAY, requested_driver},
+        networks::{OVERLAY, automatic_size, requested_driver},
     },
 };
 
@@ -67,7 +67,7 @@ pub fn validate_network_spec(spec: &NetworkSpec) -> Result<(), Refusal> {
 
 fn check_ipam(config: &IpamConfig) -> Result<(), Refusal> {
     let invalid = |fault: String| Refusal::invalid(format!("ipam configuration: {fault}"));
-    if config.subnet.is_empty() {
+    if automatic_size(config).is_some() {
         return if config.range.is_empty() && config.gateway.is_empty() {
             Ok(())
         } else {
@@ -121,7 +121,7 @@ mod tests {
                 ..IpamConfig::default()
             })
         };
-        for subnet in ["127.0.0.0/24", "224.1.0.0/16", "0.0.0.0/8"] {
+        for subnet in ["127.0.0.0/24", "224.1.0.0/16", "0.1.0.0/16", "0.0.0.1/24"] {
             assert!(check(subnet).is_err(), "{subnet}");
         }
         assert_eq!(check("192.168.1.0/24"), Ok(()));

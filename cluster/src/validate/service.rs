@@ -291,10 +291,8 @@ fn check_replica_limit(what: &str, count: u64) -> Result<(), Refusal> {
 
 /// Jobs don't have rolling updates. Changing a job runs the entire job again.
 fn check_job(spec: &ServiceSpec) -> Result<(), Refusal> {
-    for (config, what) in [(&spec.update, "an update"), (&spec.rollback, "a rollback")] {
-        if config.is_some() {
-            return Err(Refusal::invalid(format!("Jobs may not have {what} config")));
-        }
+    if spec.update.is_some() {
+        return Err(Refusal::invalid("Jobs may not have an update config"));
     }
     Ok(())
 }
@@ -711,12 +709,12 @@ mod tests {
                 spec.update = Some(UpdateConfig::default());
             });
             assert_eq!(update, "Jobs may not have an update config");
-            let rollback = refused(|spec| {
-                spec.mode = mode;
-                spec.rollback = Some(UpdateConfig::default());
-            });
-            assert_eq!(rollback, "Jobs may not have a rollback config");
-            let job = ServiceSpec { mode, ..spec() };
+            let rollback = Some(UpdateConfig::default());
+            let job = ServiceSpec {
+                mode,
+                rollback,
+                ..spec()
+            };
             assert_eq!(validate_service_spec(&job), Ok(()));
         }
     }

@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, net::IpAddr};
 
 use axum::{extract::State as AppState, response::Response};
 use http::StatusCode;
+use ipnet::IpNet;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use waxseal_cluster::{
@@ -21,18 +22,23 @@ use crate::{
     cluster::LocalNodeState,
     http::{
         error::{ApiError, Code, NOT_A_MANAGER},
-        extract::{Caller, Granted, Json},
+        extract::{Caller, Granted, Json, parse_bool},
         respond,
         state::ApiState,
         version::ApiVersion,
     },
-    json::common::{Labels, new_id},
+    json::{
+        address,
+        common::{Labels, new_id},
+    },
 };
 
 /// The driver for networks that span nodes.
 const OVERLAY: &str = "overlay";
 /// The bridge that each engine creates for its overlay networks.
 const GATEWAY_BRIDGE: &str = "docker_gwbridge";
+/// The driver option that applies if a request doesn't set `EnableIPv4`.
+const IPV4_OPTION: &str = "com.docker.network.enable_ipv4";
 /// Node-local drivers whose networks services can use in the swarm scope.
 const LOCAL_DRIVERS: [&str; 3] = ["bridge", "ipvlan", "macvlan"];
 
@@ -50,10 +56,19 @@ pub(super) struct CreateJson {
     config_from: Option<ConfigFromJson>,
     #[serde(rename = "IPAM")]
     ipam: Option<IpamJson>,
+    #[serde(rename = "EnableIPv4")]
+    enable_ipv4: Option<bool>,
     #[serde(rename = "EnableIPv6")]
     enable_ipv6: Option<bool>,
     options: Option<BTreeMap<String, String>>,
     labels: Option<Labels>,
+}
+
+impl CreateJson {
+    fn ipam_configs(&self) -> &[IpamConfigJson] {
+        let configs = self.ipam.as_ref().and_then(|ipam| ipam.config.as_deref());
+        configs.unwrap_or_default()
+    }
 }
 
 /// `ConfigReference`.
@@ -115,7 +130,9 @@ pub(super) async fn create(
             .await??;
     }
     check(&request, version)?;
-    check_role(&api)?;
+    check_ipv4(&request)?;
+    check_role(&api, version)?;
+    let mut warnings = tolerated(&request);
     let id = new_id()?;
     let network = network(id.clone(), request);
     api.read(|state| check_conflicts(state, &network)).await??;
@@ -123,10 +140,11 @@ pub(super) async fn create(
         network: Some(network),
     });
     api.propose(actor, op).await?;
-    let warning = api.read(|state| warnings(state, &id)).await;
+    let of_cluster = api.read(|state| cluster_warnings(state, &id)).await;
+    warnings.extend(of_cluster.unwrap_or_default());
     let created = CreatedJson {
         id,
-        warning: warning.unwrap_or_default(),
+        warning: warnings.join("; "),
     };
     respond::json(StatusCode::CREATED, &created)
 }
@@ -135,12 +153,13 @@ fn forbidden(text: impl Into<String>) -> ApiError {
     ApiError::new(StatusCode::FORBIDDEN, text)
 }
 
-/// Builds an invalid input error. Docker Engine 24 and earlier return 500, and later ones 400.
-fn invalid(version: ApiVersion, text: String) -> ApiError {
+/// Builds an invalid input error. Docker Engine 24 and earlier return 500, and later ones return
+/// 400 with a different message.
+fn invalid(version: ApiVersion, old: &str, modern: &str) -> ApiError {
     if version.is_modern() {
-        ApiError::bad_request(text)
+        ApiError::bad_request(modern)
     } else {
-        ApiError::internal(text)
+        ApiError::internal(old)
     }
 }
 
@@ -154,7 +173,11 @@ pub(crate) fn name_conflict(name: &str) -> ApiError {
 /// Rejects an empty name and the names of Docker Engine's built-in networks.
 fn check_name(name: &str, version: ApiVersion) -> Result<(), ApiError> {
     if name.is_empty() {
-        return Err(invalid(version, "invalid name: ".to_owned()));
+        return Err(invalid(
+            version,
+            "invalid name: ",
+            "invalid name: name is empty",
+        ));
     }
     if ["none", "default"].contains(&name) {
         return Err(forbidden(format!(
@@ -193,14 +216,16 @@ fn check_conflicts(state: &State, network: &Network) -> Result<(), ApiError> {
 /// Rejects requests that are invalid in any cluster, with Docker Engine's order and messages.
 fn check(request: &CreateJson, version: ApiVersion) -> Result<(), ApiError> {
     let name = request.name.as_str();
-    let configs = request.ipam.as_ref().and_then(|ipam| ipam.config.as_ref());
-    for config in configs.into_iter().flatten() {
+    for config in request.ipam_configs() {
         let subnet = &config.subnet;
         let address = subnet.split_once('/').map(|(address, _)| address);
         if address.is_none_or(|address| address.parse::<IpAddr>().is_err()) {
             return Err(invalid(
                 version,
-                format!("Invalid subnet {subnet} : invalid CIDR address: {subnet}"),
+                &format!("Invalid subnet {subnet} : invalid CIDR address: {subnet}"),
+                &format!(
+                    "invalid network config:\ninvalid subnet {subnet}: invalid CIDR block notation"
+                ),
             ));
         }
     }
@@ -246,6 +271,64 @@ fn check(request: &CreateJson, version: ApiVersion) -> Result<(), ApiError> {
     check_labels(request)
 }
 
+/// Engines always enable IPv4 on a cluster network. A warning wouldn't be enough, because the
+/// Docker CLI doesn't print the warnings from this route.
+fn check_ipv4(request: &CreateJson) -> Result<(), ApiError> {
+    let option = request
+        .options
+        .as_ref()
+        .and_then(|all| all.get(IPV4_OPTION));
+    let option = option.and_then(|text| parse_bool(text));
+    if request.enable_ipv4.or(option) == Some(false) {
+        return Err(ApiError::bad_request(
+            "IPv4 cannot be disabled in a Swarm scoped network",
+        ));
+    }
+    Ok(())
+}
+
+/// Returns warnings about values that Waxseal accepts but current Docker Engines reject.
+fn tolerated(request: &CreateJson) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for config in request.ipam_configs() {
+        for (what, text) in [("subnet", &config.subnet), ("ip-range", &config.range)] {
+            let canonical = address::subnet(text, ApiVersion::MAX);
+            if canonical != *text {
+                warnings.push(format!("{what} {text} is treated as {canonical}"));
+            }
+        }
+        let net = config.subnet.parse::<IpNet>().ok();
+        for (name, text) in config.auxiliary_addresses.iter().flatten() {
+            let parsed = net.zip(text.parse::<IpAddr>().ok());
+            if !parsed.is_some_and(|(net, address)| net.contains(&address)) {
+                warnings.push(format!(
+                    "auxiliary address {name:?} has no effect, because {text:?} is not an address \
+                     in subnet {}",
+                    config.subnet
+                ));
+            }
+        }
+    }
+    let options = request.options.as_ref().filter(|all| !all.is_empty());
+    let ipv4 = options.and_then(|all| all.get(IPV4_OPTION));
+    if ipv4.is_some_and(|text| parse_bool(text).is_none()) {
+        warnings.push(format!(
+            "option {IPV4_OPTION} has no effect, because it is not true or false"
+        ));
+    }
+    let from = request.config_from.as_ref();
+    if from.is_some_and(|from| !from.network.is_empty())
+        && (options.is_some() || !request.ipam_configs().is_empty())
+    {
+        warnings.push(
+            "a network with --config-from can't have its own subnets or driver options; set them \
+             on the configuration network"
+                .to_owned(),
+        );
+    }
+    warnings
+}
+
 fn check_labels(request: &CreateJson) -> Result<(), ApiError> {
     let mut labels = request.labels.iter().flat_map(|labels| labels.keys());
     if labels.any(|label| label == LABEL_PREDEFINED) {
@@ -262,9 +345,10 @@ fn check_labels(request: &CreateJson) -> Result<(), ApiError> {
 }
 
 /// Fails if this node is not a manager, as Docker Engine does.
-fn check_role(api: &ApiState) -> Result<(), ApiError> {
+fn check_role(api: &ApiState, version: ApiVersion) -> Result<(), ApiError> {
     let local = api.node.local();
     match local.state {
+        LocalNodeState::Inactive if version.is_modern() => Err(forbidden(NOT_A_MANAGER)),
         LocalNodeState::Inactive => Err(ApiError::internal(NOT_A_MANAGER)),
         LocalNodeState::Active if !local.control_available => Err(forbidden(
             "Cannot create a multi-host network from a worker node. Please create the network \
@@ -275,9 +359,11 @@ fn check_role(api: &ApiState) -> Result<(), ApiError> {
 }
 
 fn network(id: String, request: CreateJson) -> Network {
+    // Engines can't parse leading zeros. Text that isn't a subnet is rejected later.
+    let plain = |text: String| text.parse::<IpNet>().map_or(text, |net| net.to_string());
     let config = |config: IpamConfigJson| IpamConfig {
-        subnet: config.subnet,
-        range: config.range,
+        subnet: plain(config.subnet),
+        range: plain(config.range),
         gateway: config.gateway,
         reserved: config.auxiliary_addresses.unwrap_or_default(),
         ..IpamConfig::default()
@@ -316,9 +402,9 @@ fn network(id: String, request: CreateJson) -> Network {
 }
 
 /// Returns warnings about problems that would surface only when services use the new network.
-fn warnings(state: &State, id: &str) -> String {
+fn cluster_warnings(state: &State, id: &str) -> Vec<String> {
     let Some(network) = state.network(id) else {
-        return String::new();
+        return Vec::new();
     };
     let mut warnings = Vec::new();
     let within = state.nodes_within(network);
@@ -331,5 +417,5 @@ fn warnings(state: &State, id: &str) -> String {
         ));
     }
     warnings.extend(encryption::warning(state, network));
-    warnings.join("; ")
+    warnings
 }

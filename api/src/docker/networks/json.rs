@@ -17,7 +17,10 @@ use waxseal_cluster::{
 use super::predefined::{LOCAL, Predefined};
 use crate::{
     http::version::ApiVersion,
-    json::common::{Labels, Time},
+    json::{
+        address,
+        common::{Labels, Time},
+    },
 };
 
 /// The label that marks predefined networks.
@@ -50,7 +53,7 @@ pub(super) struct NetworkJson {
     ingress: bool,
     config_from: ConfigFromJson,
     config_only: bool,
-    /// Always `null` in the swarm scope, because only engines track containers.
+    /// Always `null` or empty, because only engines track containers.
     #[schemars(with = "Option<BTreeMap<String, serde_json::Value>>")]
     containers: Option<BTreeMap<String, ()>>,
     options: Option<BTreeMap<String, String>>,
@@ -185,7 +188,11 @@ impl NetworkJson {
             ipam: IpamJson {
                 driver: ipam_driver.name,
                 options: some(ipam_driver.options),
-                config: ipam.configs.iter().map(ipam_config).collect(),
+                config: ipam
+                    .configs
+                    .iter()
+                    .map(|it| ipam_config(it, version))
+                    .collect(),
             },
             internal: spec.internal,
             attachable: spec.attachable,
@@ -194,7 +201,7 @@ impl NetworkJson {
                 network: spec.config_from,
             },
             config_only: false,
-            containers: None,
+            containers: (details.is_some() && version.is_engine_29()).then(BTreeMap::new),
             options: some(driver.options),
             labels: some(annotations.labels),
             details,
@@ -240,11 +247,11 @@ impl NetworkJson {
     }
 }
 
-fn ipam_config(config: &IpamConfig) -> IpamConfigJson {
+fn ipam_config(config: &IpamConfig, version: ApiVersion) -> IpamConfigJson {
     IpamConfigJson {
-        subnet: config.subnet.clone(),
-        range: config.range.clone(),
-        gateway: config.gateway.clone(),
+        subnet: address::subnet(&config.subnet, version),
+        range: address::subnet(&config.range, version),
+        gateway: address::address(&config.gateway),
     }
 }
 
@@ -263,7 +270,7 @@ impl Details {
             .filter(|node| runs_containers(node) && node.addresses.iter().any(|one| is_in(&one)));
         let peer = |node: &Node| PeerJson {
             name: node.id.chars().take(PEER_NAME_LEN).collect(),
-            ip: address_of(Some(node)),
+            ip: address::address(&address_of(Some(node))),
         };
         let usage = || state.subnet_usage(network);
         Details {
@@ -280,7 +287,7 @@ fn status(usage: Vec<SubnetUsage>) -> StatusJson {
             in_use: subnet.in_use,
             available: subnet.free,
         };
-        (subnet.subnet, counts)
+        (address::subnet(&subnet.subnet, STATUS_SINCE), counts)
     });
     StatusJson {
         ipam: IpamStatusJson {

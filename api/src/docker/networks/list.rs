@@ -43,7 +43,7 @@ pub(super) async fn list(
     params: Params,
 ) -> Result<Response, ApiError> {
     let filters = params.filters(&FILTERS)?;
-    check_filters(&filters, version)?;
+    check_filters(&filters)?;
     // Predefined networks belong to the node, whether or not it is in a swarm.
     let created = created(&api).await.unwrap_or_default();
     let predefined = PREDEFINED
@@ -67,36 +67,32 @@ pub(super) async fn list(
     Ok(response)
 }
 
-fn check_filters(filters: &Filters, version: ApiVersion) -> Result<(), ApiError> {
+fn check_filters(filters: &Filters) -> Result<(), ApiError> {
     let mut dangling = filters.values("dangling").iter();
-    if let Some(other) =
-        dangling.find(|value| !["true", "1", "false", "0"].contains(&value.as_str()))
-    {
-        return Err(ApiError::bad_request(if version.is_modern() {
-            format!("invalid filter 'dangling={other}'")
-        } else {
+    if dangling.any(|value| !["true", "1", "false", "0"].contains(&value.as_str())) {
+        return Err(ApiError::bad_request(
             "invalid value for filter 'dangling', must be \"true\" (or \"1\"), or \"false\" (or \
-             \"0\")"
-                .to_owned()
-        }));
+             \"0\")",
+        ));
     }
-    let types = filters.values("type");
-    let Some(unknown) = types
-        .iter()
-        .find(|value| !["builtin", "custom"].contains(&value.as_str()))
-    else {
-        return Ok(());
-    };
-    Err(if version.is_modern() {
-        ApiError::bad_request(format!("invalid filter 'type={unknown}'"))
-    } else {
-        ApiError::internal(format!("invalid filter: 'type'='{unknown}'"))
-    })
+    let mut types = filters.values("type").iter();
+    match types.find(|value| !["builtin", "custom"].contains(&value.as_str())) {
+        Some(unknown) => Err(ApiError::internal(format!(
+            "invalid filter: 'type'='{unknown}'"
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// Matches any part of `text`. Of Docker Engine's regular expressions, only `^` and `$` are
+/// supported.
+fn matches(pattern: &str, text: &str) -> bool {
+    format!("^{text}$").contains(pattern)
 }
 
 fn is_predefined_listed(network: Predefined, filters: &Filters) -> bool {
-    filters.any("name", |part| network.name.contains(part))
-        && filters.any("id", |part| network.name.contains(part))
+    filters.any("name", |part| matches(part, network.name))
+        && filters.any("id", |part| matches(part, network.name))
         && filters.any("driver", |driver| driver == network.driver)
         && filters.any("scope", |scope| scope == LOCAL)
         && filters.any("type", |kind| kind == "builtin")
@@ -105,11 +101,10 @@ fn is_predefined_listed(network: Predefined, filters: &Filters) -> bool {
         && filters.labels("label", &Labels::new())
 }
 
-/// Names match by substring, as clients expect from Docker Engine's local networks.
 fn is_listed(state: &State, network: &Network, filters: &Filters) -> bool {
     let driver = network.driver_state.as_ref();
-    filters.any("name", |part| network_name(network).contains(part))
-        && filters.prefix("id", &network.id)
+    filters.any("name", |part| matches(part, network_name(network)))
+        && filters.any("id", |part| matches(part, &network.id))
         && filters.any("driver", |name| {
             driver.is_some_and(|driver| driver.name == name)
         })
@@ -211,7 +206,7 @@ mod tests {
 
     fn listed(filters: &str, version: ApiVersion) -> Result<Vec<&'static str>, ApiError> {
         let filters = Filters::parse(filters, &FILTERS, version)?;
-        check_filters(&filters, version)?;
+        check_filters(&filters)?;
         Ok(PREDEFINED
             .into_iter()
             .filter(|network| is_predefined_listed(*network, &filters))
@@ -229,7 +224,7 @@ mod tests {
         );
         assert_eq!(
             error(r#"{"type":["x"]}"#, ApiVersion::MAX),
-            ApiError::bad_request("invalid filter 'type=x'")
+            ApiError::internal("invalid filter: 'type'='x'")
         );
         assert_eq!(
             error(r#"{"dangling":[""]}"#, old),
@@ -253,10 +248,12 @@ mod tests {
     #[test]
     fn networks_are_listed_by_filters() {
         let all = vec!["host", "none", "bridge"];
-        let cases: [(&str, &[&str]); 11] = [
+        let cases: [(&str, &[&str]); 13] = [
             ("", &all),
             (r#"{"name":["ho"]}"#, &["host"]),
             (r#"{"name":{"host":true,"none":true}}"#, &["host", "none"]),
+            (r#"{"name":["^host$","ge$"]}"#, &["host", "bridge"]),
+            (r#"{"name":["^ost","hos$"]}"#, &[]),
             (r#"{"driver":["null"]}"#, &["none"]),
             (r#"{"scope":["swarm"]}"#, &[]),
             (r#"{"scope":["local"]}"#, &all),

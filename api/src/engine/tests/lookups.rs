@@ -170,3 +170,17 @@ async fn a_prune_that_the_engine_rejects_names_what_was_removed() {
     server.stop().await;
     engine.stop().await;
 }
+
+#[tokio::test]
+async fn an_old_engines_missing_virtual_ip_is_readable_by_current_clients() {
+    let network = || json!({"Id": "n1", "Name": "front", "Scope": "swarm"});
+    let services = |vip| json!({"a": {"VIP": vip}, "b": {"VIP": "10.0.1.2"}});
+    let inspect = async move || Json(json!({"Services": services("<nil>")}));
+    let routes = Router::new()
+        .route("/networks", get(async move || Json([network()])))
+        .route("/networks/{id}", get(inspect));
+    let engine = FakeEngine::start("nil-vip", routes);
+    let server = before(&engine).await;
+    let (head, network) = asked(&server, "GET", "/networks/n1?verbose=true", "").await;
+    assert_eq!(network["Services"], services(""), "{head}");
+}

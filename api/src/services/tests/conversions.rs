@@ -152,11 +152,6 @@ fn unsupported_options_are_refused_by_name() {
             "Jobs may not have an update config",
         ),
         (
-            json!({"Mode": {"GlobalJob": {}}, "RollbackConfig": {"Parallelism": 1}}),
-            400,
-            "Jobs may not have a rollback config",
-        ),
-        (
             container(json!({"Privileges": {"CredentialSpec": {"Config": "c"}}})),
             501,
             "(ContainerSpec.Privileges.CredentialSpec): remove --credential-spec",

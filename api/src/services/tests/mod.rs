@@ -2,6 +2,7 @@
 
 mod client;
 mod conversions;
+mod current_engines;
 mod logs;
 mod networks;
 mod routes;

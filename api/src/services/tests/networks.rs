@@ -39,7 +39,8 @@ async fn a_node_in_no_swarm_has_networks_of_its_own() {
     assert_eq!(client.delete("/networks/x").await, missing("x"));
     assert_eq!(client.delete("/networks/host").await.0, 403);
     let body = json!({"Name": "x", "Driver": "overlay"});
-    assert_eq!(client.post("/networks/create", &body).await.0, 500);
+    assert_eq!(client.post("/networks/create", &body).await.0, 403);
+    assert_eq!(client.post("/v1.41/networks/create", &body).await.0, 500);
     assert_eq!(client.post("/networks/prune", &Value::Null).await.0, 200);
 }
 
@@ -143,14 +144,29 @@ async fn networks_beside_the_task_are_read_back_there_by_clients_that_know_the_p
     let client = Client::of(&FakeCluster::manager().await);
     client.create(&spec).await;
     assert_eq!(places(&client, "1.43").await, [host.clone(), Value::Null]);
-    assert_eq!(places(&client, "1.44").await, [Value::Null, host]);
-    // A client reads the spec, changes the networks, and sends it back.
-    let mut spec = client.get("/v1.43/services/web").await.1["Spec"].take();
-    spec["Networks"] = none.clone();
-    let version = client.version("web").await;
-    let path = format!("/v1.43/services/web/update?version={version}");
-    assert_eq!(client.post(&path, &spec).await.0, 200);
-    assert_eq!(places(&client, "1.44").await, [Value::Null, none]);
+    for version in ["1.44", "1.51"] {
+        assert_eq!(places(&client, version).await, [host.clone(), host.clone()]);
+    }
+    assert_eq!(places(&client, "1.52").await, [Value::Null, host.clone()]);
+    // A client reads the spec, changes one of the lists, and sends the spec back.
+    let edit = async |api: &str, list: &str, networks: &Value| {
+        let mut spec = client.get(&format!("/v{api}/services/web")).await.1["Spec"].take();
+        *spec.pointer_mut(list).unwrap() = networks.clone();
+        let version = client.version("web").await;
+        let path = format!("/v{api}/services/web/update?version={version}");
+        assert_eq!(client.post(&path, &spec).await.0, 200);
+        places(&client, "1.44").await
+    };
+    for (api, networks) in [("1.43", &none), ("1.44", &host), ("1.44", &host)] {
+        let expected = [networks.clone(), networks.clone()];
+        assert_eq!(edit(api, "/Networks", networks).await, expected);
+    }
+    let edited = edit("1.44", "/TaskTemplate/Networks", &none).await;
+    assert_eq!(edited, [Value::Null, none]);
+    // Docker 29's client drops the top-level list.
+    edit("1.44", "", &spec).await;
+    let edited = edit("1.44", "/Networks", &Value::Null).await;
+    assert_eq!(edited, [Value::Null, host]);
 }
 
 #[tokio::test]

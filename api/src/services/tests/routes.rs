@@ -197,7 +197,7 @@ async fn invalid_updates_are_refused_with_the_engines_text() {
     );
     assert_eq!(
         update(&at("&registryAuthFrom=bogus"), service("web")).await,
-        error(500, "unsupported registryAuthFrom value")
+        error(400, "invalid registryAuthFrom 'bogus'")
     );
     assert_eq!(
         update(&at("&registryAuthFrom=previous-spec"), service("web")).await,

@@ -25,10 +25,13 @@ fn model(state: &State, subnet: Option<Ipv4Net>, id: Option<u32>) -> Option<(Ipv
     let all: Vec<_> = state.networks.values().map(|of| allocated(of)).collect();
     let cursors = state.address_book.cursors;
     let subnet = match subnet {
-        Some(net) => (!live.iter().any(|(other, _)| overlap(&net, other))).then_some(net),
-        None => {
+        Some(net) if !net.addr().is_unspecified() => {
+            (!live.iter().any(|(other, _)| overlap(&net, other))).then_some(net)
+        }
+        _ => {
+            let size = subnet.map_or(24, |net| net.prefix_len());
             let pool: Ipv4Net = POOL.parse().unwrap();
-            let mut nets: Vec<_> = pool.subnets(24).unwrap().collect();
+            let mut nets: Vec<_> = pool.subnets(size).ok()?.collect();
             nets.sort_by_key(|net| net.network().to_bits() <= cursors.subnet);
             nets.retain(|net| !overlap(net, &NODE.parse().unwrap()));
             nets.into_iter()
@@ -53,7 +56,8 @@ enum Step {
 fn step() -> impl Strategy<Value = Step> {
     let subnet = (0..4096u32, 22..27u8)
         .prop_map(|(offset, length)| Ipv4Net::new((0x0a00_0000 + offset).into(), length).unwrap());
-    let subnet = proptest::option::weighted(0.4, subnet);
+    let size = (19..28u8).prop_map(|length| Ipv4Net::new(0.into(), length).unwrap());
+    let subnet = proptest::option::weighted(0.6, prop_oneof![2 => subnet, 1 => size]);
     let id = proptest::option::weighted(0.3, 4096..4130u32);
     prop_oneof![
         6 => (subnet, id).prop_map(|(subnet, id)| Step::Create(subnet, id)),

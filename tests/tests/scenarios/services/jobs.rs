@@ -38,27 +38,19 @@ fn jobs_complete_and_run_anew() -> Result<()> {
     })
 }
 
-/// Checks that the API rejects these settings. The CLI rejects the flags itself, but other clients
-/// don't.
+/// Checks that the API rejects an update config. The CLI rejects the flags itself, but other
+/// clients don't.
 fn refusals(manager: &Waxseal) -> Result<()> {
-    for (field, what) in [
-        ("UpdateConfig", "an update"),
-        ("RollbackConfig", "a rollback"),
-    ] {
-        let container = json!({"Image": "host", "Command": ["true"]});
-        let mut spec = json!({
-            "Name": "refused", "Mode": {"GlobalJob": {}},
-            "TaskTemplate": {"ContainerSpec": container},
-        });
-        spec[field] = json!({"Parallelism": 2});
-        let answer = manager
-            .engine
-            .call("POST", "/services/create", Some(&spec))?
-            .expect(400)?;
-        let message =
-            format!("rpc error: code = InvalidArgument desc = Jobs may not have {what} config");
-        ensure!(answer.message()? == message, "{}", answer.message()?);
-    }
+    let spec = json!({
+        "Name": "refused", "Mode": {"GlobalJob": {}}, "UpdateConfig": {"Parallelism": 2},
+        "TaskTemplate": {"ContainerSpec": {"Image": "host", "Command": ["true"]}},
+    });
+    let answer = manager
+        .engine
+        .call("POST", "/services/create", Some(&spec))?
+        .expect(400)?;
+    let message = "rpc error: code = InvalidArgument desc = Jobs may not have an update config";
+    ensure!(answer.message()? == message, "{}", answer.message()?);
     Ok(())
 }
 
