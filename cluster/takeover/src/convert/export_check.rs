@@ -2,7 +2,7 @@
 
 use time::OffsetDateTime;
 use waxseal_cluster::{
-    CertificateStatus, State, awaits_approval, config_name, counted,
+    CertificateStatus, State, awaits_approval,
     identity::{settings_of, uses_identity},
     objects::{Cluster, Node, NodeRole, Service},
     plan::{is_host_image, is_revoked},
@@ -13,7 +13,9 @@ use waxseal_cluster::{
 use super::{
     Finding, Severity,
     cluster::has_external_ca,
+    export,
     findings::Findings,
+    losses,
     nodes::{self, is_changing_role, is_ready},
     review, services,
     tasks::is_running,
@@ -33,24 +35,10 @@ pub fn check_export(state: &State, now: OffsetDateTime) -> Vec<Finding> {
     for service in state.services() {
         check_service(state, service, &mut findings);
     }
-    let secrets = state.secrets().filter(|it| it.history.is_some());
-    let configs = state.configs().filter(|it| it.history.is_some());
-    let secrets = secrets.map(|it| format!("secret {}", secret_name(it)));
-    for label in secrets.chain(configs.map(|it| format!("config {}", config_name(it)))) {
-        let problem = "Docker keeps only the current version, and won't update tasks that still \
-                       have an earlier one";
-        findings.notice("versions-lost", &label, problem, "");
+    match export(state) {
+        Ok(after) => losses::find(state, &after.store, &mut findings),
+        Err(it) => findings.block(it.code, &it.object, &it.problem, &it.fix),
     }
-    let tokens = state.join_tokens().count();
-    if tokens > 0 {
-        let problem = format!(
-            "Docker won't accept {}",
-            counted(tokens, "limited join token")
-        );
-        let fix = "use the tokens from `docker swarm join-token` instead";
-        findings.notice("limited-tokens", "", &problem, fix);
-    }
-    check_access(state, &mut findings);
     check_origins(state, &mut findings);
     findings.into_list()
 }
@@ -75,11 +63,6 @@ fn check_origins(state: &State, findings: &mut Findings) {
                    before you deploy its stack again, or `docker stack rm` will erase it";
         findings.notice("only-copy", &label, problem, fix);
     }
-    if state.secret_keys().is_ok() && state.secrets().next().is_some() {
-        let problem = "Docker can't open sealed files, and would store one as the secret's value";
-        let fix = "if a stack file uses a sealed file, declare that secret as external";
-        findings.notice("sealed-files", "", problem, fix);
-    }
     for value in state.retained_values() {
         let name = value.name;
         let problem = "Docker can't keep the retained value of a removed secret";
@@ -90,28 +73,6 @@ fn check_origins(state: &State, findings: &mut Findings) {
             shell_word(name)
         );
         findings.block("retained-value", &format!("secret {name}"), problem, &fix);
-    }
-}
-
-fn check_access(state: &State, findings: &mut Findings) {
-    let users = state.users().count();
-    if users > 0 {
-        let problem = format!(
-            "Docker has no users, so the contexts of {} will stop working",
-            counted(users, "user")
-        );
-        findings.notice("users-lost", "", &problem, "");
-    }
-    for confinement in state.confinements() {
-        let label = format!("stack {}", confinement.stack);
-        let problem = "Docker won't keep the stack confined";
-        findings.notice("confinement-lost", &label, problem, "");
-    }
-    let secrets = state.secrets().filter(|it| it.policy.is_some());
-    let configs = state.configs().filter(|it| it.policy.is_some());
-    let secrets = secrets.map(|it| format!("secret {}", secret_name(it)));
-    for label in secrets.chain(configs.map(|it| format!("config {}", config_name(it)))) {
-        findings.notice("policy-lost", &label, "Docker lets any service use it", "");
     }
 }
 
@@ -141,11 +102,6 @@ fn check_settings(cluster: &Cluster, findings: &mut Findings) {
         let problem = "Docker can't be unlocked with shares of the unlock key";
         let fix = "save the key that `waxseal swarm unlock-key` prints";
         findings.notice("unlock-shares", "", problem, fix);
-    }
-    if cluster.peer_unlock.is_some() {
-        let problem = "Docker's managers don't unlock each other";
-        let fix = "run `docker swarm unlock` on a manager after each restart";
-        findings.notice("peer-unlock", "", problem, fix);
     }
     if let mtu @ 1.. = cluster.network_mtu {
         let problem = "Docker has no default MTU for new networks; existing networks keep theirs";

@@ -10,6 +10,7 @@ mod export;
 mod export_check;
 mod findings;
 mod import;
+mod losses;
 mod networks;
 mod nodes;
 mod review;

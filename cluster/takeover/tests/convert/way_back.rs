@@ -7,7 +7,7 @@ use waxseal_cluster::{
     objects::{
         Annotations, Cluster, Config, ConfigSpec, CreateConfig, EngineMove, LimitedToken,
         ManagerStatus, Node, NodeRole, NodeState, PluginDescription, RemoveService, RestoredNode,
-        Secret, StateSnapshot, UpdateService, command::Op,
+        Secret, SecretSource, StateSnapshot, UpdateService, command::Op,
     },
     plan::{PLUGIN_ENGINE, PLUGIN_HOST, PLUGIN_TYPE},
     service_name,
@@ -104,7 +104,22 @@ fn losses_are_listed() {
         }
     });
     reports(Severity::Notice, "versions-lost", |it| {
-        it.secrets[0].history = Some(Box::default());
+        it.secrets[0].history.get_or_insert_default().present = 2;
+    });
+    reports(Severity::Notice, "source-lost", |it| {
+        it.secret_sources.push(SecretSource {
+            name: "corp".into(),
+            ..SecretSource::default()
+        });
+    });
+    reports(Severity::Notice, "policy-lost", |it| {
+        it.secrets[0].policy.get_or_insert_default();
+    });
+    reports(Severity::Notice, "safe-rollouts", |it| {
+        it.cluster.as_mut().unwrap().safe_rollouts = true;
+    });
+    reports(Severity::Notice, "clone-warning", |it| {
+        it.nodes[0].possible_clone.get_or_insert_default();
     });
     reports(Severity::Notice, "limited-tokens", |it| {
         it.join_tokens.push(LimitedToken {
@@ -125,6 +140,12 @@ fn losses_are_listed() {
     reports(Severity::Notice, "network-mtu", |it| {
         it.cluster.as_mut().unwrap().network_mtu = 1400;
     });
+}
+
+#[test]
+fn a_secret_with_one_version_loses_nothing() {
+    let state = taken_over(|it| it.secrets[0].history.get_or_insert_default().present = 1);
+    assert_eq!(check_export(&state, Swarm::new().now), []);
 }
 
 #[test]

@@ -58,6 +58,7 @@ pub(super) async fn plan(
     if let Some(progress) = &progress {
         findings.extend(check_join_address(context, progress, taken_at).await?);
     }
+    findings.extend(check_listeners(context));
     let mut changes = Vec::new();
     if let Some(copy) = copy {
         let key = unlock_key(state);
@@ -109,6 +110,27 @@ pub(super) async fn plan(
         ..takeover_plan(counts, findings.clone())
     };
     Ok((plan, findings))
+}
+
+/// Lists where this host's daemon serves the swarm, other than on its main sockets.
+fn check_listeners(context: &DaemonContext) -> Vec<Finding> {
+    let config = &context.config;
+    let sockets = (config.sockets.iter()).map(|it| format!("socket {}", it.path.display()));
+    let tcp = config.tcp.iter().flat_map(|(addresses, _)| addresses);
+    let users = config
+        .user_api
+        .iter()
+        .map(|(_, port)| format!("user API port {port}"));
+    let metrics = config.metrics_addr.iter().map(|_| "metrics".to_owned());
+    let notice = |object: String| Finding {
+        severity: Severity::Notice,
+        code: "listener-lost",
+        object,
+        problem: "Waxseal stops serving the swarm's data there".to_owned(),
+        fix: "reconfigure the programs that use it".to_owned(),
+    };
+    let listeners = sockets.chain(tcp.map(|it| format!("address {it}")));
+    listeners.chain(users).chain(metrics).map(notice).collect()
 }
 
 /// Returns the address at which this host's engine joined the stock swarm, if it still uses it.
