@@ -38,6 +38,7 @@ use crate::{
         Daemon,
         demotion::{check_demotions, demoted_by},
         status::host::with_live_config,
+        takeover::check_takeover_quorum,
     },
     error::internal,
 };
@@ -255,6 +256,7 @@ impl Store for DaemonCluster {
         {
             manager.node_id().clone_into(&mut client.node_id);
         }
+        check_takeover_quorum(&manager, &op, self.0.now()).await?;
         check_demotions(&manager, &op).await?;
         let demoted = manager.read(|state| demoted_by(state, &op));
         let applied = manager.propose(actor, op).await.map_err(cluster_error)?;

@@ -2,8 +2,8 @@
 
 use async_trait::async_trait;
 use waxseal_api_types::takeover::{
-    CancelRequest, Finding, FinishRequest, Finished, ObjectCounts, RunRequest, TakeoverPlan,
-    TakeoverStatus,
+    CancelRequest, Finding, FinishRequest, Finished, ObjectCounts, RecoverRequest, RunRequest,
+    TakeoverPlan, TakeoverStatus,
 };
 use waxseal_cluster::objects::Actor;
 use waxseal_takeover::convert::{self, Counts, Severity};
@@ -26,6 +26,8 @@ pub trait Takeover: Send + Sync {
     async fn back(&self, actor: Actor) -> Result<(), ClusterError>;
     /// Withdraws this host from a move that is still waiting.
     async fn cancel(&self, actor: Actor, request: CancelRequest) -> Result<(), ClusterError>;
+    /// Removes managers whose hosts are permanently lost, so that the move can continue.
+    async fn recover(&self, actor: Actor, request: RecoverRequest) -> Result<(), ClusterError>;
     /// Closes the way back, if it is still open, and deletes leftover directories on request.
     async fn finish(&self, actor: Actor, request: FinishRequest) -> Result<Finished, ClusterError>;
 }

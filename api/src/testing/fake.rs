@@ -8,7 +8,8 @@ use time::OffsetDateTime;
 use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
 use waxseal_api_types::takeover::{
-    CancelRequest, FinishRequest, Finished, RunRequest, TakeoverPlan, TakeoverStatus,
+    CancelRequest, FinishRequest, Finished, RecoverRequest, RunRequest, TakeoverPlan,
+    TakeoverStatus,
 };
 use waxseal_async_impl::async_impl;
 use waxseal_autolock::UnlockKey;
@@ -757,6 +758,10 @@ impl Takeover for FakeCluster {
     }
 
     async fn cancel(&self, _: Actor, _: CancelRequest) -> Result<(), ClusterError> {
+        Err(no_engine())
+    }
+
+    async fn recover(&self, _: Actor, _: RecoverRequest) -> Result<(), ClusterError> {
         Err(no_engine())
     }
 

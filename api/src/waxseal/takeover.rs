@@ -8,8 +8,8 @@ use http::{Request, StatusCode};
 use waxseal_api_types::{
     backup::Restored,
     takeover::{
-        CancelRequest, FinishRequest, Finished, ImportOptions, RunRequest, TakeoverPlan,
-        TakeoverStatus,
+        CancelRequest, FinishRequest, Finished, ImportOptions, RecoverRequest, RunRequest,
+        TakeoverPlan, TakeoverStatus,
     },
 };
 
@@ -65,6 +65,12 @@ pub(crate) fn routes() -> Routes {
             cancel,
         )
         .post(
+            "/waxseal/v1/takeover/recover",
+            Permission::Audited("takeover.recover"),
+            doc("Continue a move without managers whose hosts are lost").empty(),
+            recover,
+        )
+        .post(
             "/waxseal/v1/takeover/finish",
             Permission::Audited("takeover.finish"),
             doc("Close the way back to Docker").returns::<Finished>(),
@@ -113,6 +119,16 @@ async fn cancel(
 ) -> Result<Response, Problem> {
     let canceled = api.takeover.cancel(actor, body).await;
     canceled.map_err(ApiError::from)?;
+    Ok(respond::empty(StatusCode::OK))
+}
+
+async fn recover(
+    State(api): State<ApiState>,
+    Caller(actor): Caller,
+    Json(body): Json<RecoverRequest>,
+) -> Result<Response, Problem> {
+    let recovered = api.takeover.recover(actor, body).await;
+    recovered.map_err(ApiError::from)?;
     Ok(respond::empty(StatusCode::OK))
 }
 

@@ -105,8 +105,17 @@ pub struct RunRequest {
 #[serde(default, deny_unknown_fields)]
 pub struct CancelRequest {
     /// Whether to also cancel the way back after the state was frozen. This is safe only if no
-    /// Docker Engine has become a manager yet.
+    /// Docker Engine has become a manager yet. For a takeover, whether to cancel even if Docker
+    /// doesn't respond, in which case this host's copies of the state are kept.
     pub force: bool,
+}
+
+/// Continues a move without managers whose hosts are permanently lost.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct RecoverRequest {
+    /// The hostname or node ID of each lost manager.
+    pub lost: Vec<String>,
 }
 
 /// Closes the way back.

@@ -251,7 +251,11 @@ impl DockerSocket {
         Ok(())
     }
 
-    pub(crate) async fn leave(&self) -> Result<(), DockerError> {
+    /// Makes the engine leave its swarm, even if it is a manager.
+    ///
+    /// # Errors
+    /// See [`DockerError`].
+    pub async fn leave(&self) -> Result<(), DockerError> {
         self.call(Method::POST, "/swarm/leave?force=true", Bytes::new())
             .await?;
         Ok(())

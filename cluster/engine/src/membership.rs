@@ -106,6 +106,14 @@ async fn step(context: &GateContext, docker: &DockerSocket) -> Result<StepOutcom
         // During a takeover, the managers redirect the engine to this gate.
         Step::Wait
     };
+    // A manager that is locked or can't start looks like an engine that has lost the gate, but
+    // leaving would erase its swarm's state.
+    let log = Path::new(&info.docker_root_dir).join("swarm/raft/wal-v3-encrypted");
+    let next = match next {
+        Step::Leave | Step::Moved { .. } if log.exists() && wanted == Wanted::Nothing => Step::Stay,
+        Step::Leave | Step::Moved { .. } if log.exists() => Step::Foreign { is_manager: true },
+        next => next,
+    };
     let address = wanted.address();
     let limitation = address.and_then(|it| version_limitation(&info.server_version, it));
     let has_moved = matches!(next, Step::Moved { .. });

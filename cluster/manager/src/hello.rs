@@ -28,6 +28,10 @@ impl hello_server::Hello for HelloService {
             features: FEATURES.iter().map(|name| (*name).to_owned()).collect(),
             server_time: Some(timestamp(self.0.clock.now())),
             incarnation: (self.0).read(|state| state.cluster().map_or(0, |c| c.incarnation)),
+            joining: (self.0).read(|state| {
+                let node = state.node(&self.0.node_id);
+                node.is_none_or(|node| node.manager_status.is_none())
+            }),
         }))
     }
 }

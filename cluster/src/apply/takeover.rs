@@ -92,6 +92,17 @@ impl State {
         Ok(())
     }
 
+    /// Separates a takeover from an earlier attempt on a host that was lost. Managers that have
+    /// part of that attempt's log are rejected until they discard it.
+    pub fn skip_incarnation(&mut self) {
+        if let Some(old) = self.cluster.as_deref() {
+            self.set_cluster(Cluster {
+                incarnation: old.incarnation + 1,
+                ..old.clone()
+            });
+        }
+    }
+
     /// Invalidates the certificates with which a Docker Engine could act as a manager.
     fn supersede_stock_certificates(
         &mut self,

@@ -15,7 +15,8 @@ use waxseal_api::{
     Store, Takeover, Unlocked,
 };
 use waxseal_api_types::takeover::{
-    CancelRequest, FinishRequest, Finished, RunRequest, TakeoverPlan, TakeoverStatus,
+    CancelRequest, FinishRequest, Finished, RecoverRequest, RunRequest, TakeoverPlan,
+    TakeoverStatus,
 };
 use waxseal_ca::{JoinToken, JoinTokens, RootAuthority, rotation::UnsignedRoot};
 use waxseal_cluster::{
@@ -333,6 +334,10 @@ impl Takeover for InMemory {
     }
 
     async fn cancel(&self, _: Actor, _: CancelRequest) -> Result<(), ClusterError> {
+        Err(no_engine())
+    }
+
+    async fn recover(&self, _: Actor, _: RecoverRequest) -> Result<(), ClusterError> {
         Err(no_engine())
     }
 

@@ -141,6 +141,19 @@ impl Switch {
         inside(&self.host(host).space, &words)
     }
 
+    /// Sends a host's connections to the manager on `old` to the manager on `new` instead.
+    ///
+    /// # Errors
+    /// Fails if the rule can't be added.
+    pub fn redirect_manager(&self, host: u8, old: u8, new: u8) -> Result<()> {
+        let (old, new) = (self.host(old).address, self.host(new).address);
+        let rule = format!("-p tcp -d {old} --dport 2377 -j DNAT --to-destination {new}");
+        inside(
+            &self.host(host).space,
+            &format!("iptables -t nat -A OUTPUT {rule}"),
+        )
+    }
+
     /// Limits the traffic to a host, in megabits per second.
     ///
     /// # Errors

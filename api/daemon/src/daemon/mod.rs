@@ -8,7 +8,7 @@ mod leave;
 mod restore;
 mod start;
 pub(crate) mod status;
-mod takeover;
+pub(crate) mod takeover;
 mod unlock;
 
 use std::{collections::BTreeMap, sync::Arc};
@@ -175,7 +175,9 @@ impl Daemon {
             Control::Member(ref mut member)
                 if request.force_new_cluster && member.local_manager.is_manager() =>
             {
-                let node_id = member.force_new_cluster(&self.context, &request).await?;
+                let node_id = member
+                    .force_new_cluster(&self.context, Some(&request))
+                    .await?;
                 self.set_view(View {
                     node_addr: host_of(&member.node_file.advertise_addr),
                     ..self.view().as_ref().clone()

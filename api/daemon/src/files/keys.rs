@@ -489,6 +489,11 @@ impl Keys {
         )
     }
 
+    /// Forgets a trust history that no manager will continue.
+    pub(crate) fn forget_checkpoint(&self) -> Result<(), KeysError> {
+        super::data_root::remove_durably(&self.dir, CHECKPOINT).map_err(io_error(&self.dir))
+    }
+
     pub(crate) fn save_checkpoint(&self, checkpoint: &Checkpoint) -> Result<(), KeysError> {
         let (path, text) = (
             self.dir.join(CHECKPOINT),

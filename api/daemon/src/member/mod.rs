@@ -95,7 +95,7 @@ impl Member {
     pub(crate) async fn force_new_cluster(
         &mut self,
         context: &Arc<DaemonContext>,
-        request: &InitRequest,
+        request: Option<&InitRequest>,
     ) -> Result<String, ClusterError> {
         let internal = |error: &(dyn std::error::Error + 'static)| {
             ClusterError::Internal(format!(
@@ -103,7 +103,7 @@ impl Member {
                 chain_text(error)
             ))
         };
-        if !request.data_path_addr.is_empty() {
+        if request.is_some_and(|it| !it.data_path_addr.is_empty()) {
             return Err(ClusterError::InvalidArgument(
                 "--data-path-addr cannot be changed with --force-new-cluster, because this node's \
                  containers keep running: omit the flag"
@@ -112,7 +112,9 @@ impl Member {
         }
         let former = context.node_file().map_err(|error| internal(&error))?;
         let mut file = former.clone();
-        apply_requested_addresses(context, &mut file, request)?;
+        if let Some(request) = request {
+            apply_requested_addresses(context, &mut file, request)?;
+        }
         file.phase = Phase::ForcingNewCluster.into();
         // This log now defines the cluster, even if it was about to be discarded for a new join.
         file.log_void = false;

@@ -42,6 +42,10 @@ impl DaemonContext {
         self.root.swarm().join(VOTE_REQUESTED).exists()
     }
 
+    pub(crate) fn forget_vote_request(&self) -> io::Result<()> {
+        remove_durably(&self.root.swarm(), VOTE_REQUESTED)
+    }
+
     fn record_vote_request(&self) -> io::Result<()> {
         let leaving = self.raft_join.leaving.try_lock();
         if leaving.is_err() && !self.has_vote_request() {
@@ -88,8 +92,7 @@ impl LocalManager {
             }
             None => !self.is_manager(),
         };
-        if is_certain && let Err(error) = remove_durably(&self.context.root.swarm(), VOTE_REQUESTED)
-        {
+        if is_certain && let Err(error) = self.context.forget_vote_request() {
             tracing::debug!(%error, "failed to record that the join is complete; retrying");
         }
     }

@@ -39,6 +39,7 @@ const COMMITTED_BY_DAEMON: &[&str] = &[
     "POST /waxseal/v1/takeover/back",
     "POST /waxseal/v1/takeover/cancel",
     "POST /waxseal/v1/takeover/finish",
+    "POST /waxseal/v1/takeover/recover",
 ];
 
 fn service(name: &str) -> Value {

@@ -447,6 +447,7 @@ impl Hello for Services {
             nanos: 0,
         });
         Ok(Response::new(HelloResponse {
+            joining: false,
             server_time,
             ..Default::default()
         }))

@@ -66,6 +66,8 @@ pub(super) struct Replay<'a> {
     commit: u64,
     /// The number of entries that conflict with the state before them.
     conflicts: u64,
+    /// True if the log records that its own manager was removed from the Raft group.
+    is_removed: bool,
 }
 
 impl<'a> Replay<'a> {
@@ -82,6 +84,7 @@ impl<'a> Replay<'a> {
             term: 0,
             commit: 0,
             conflicts: 0,
+            is_removed: false,
         }
     }
 
@@ -214,6 +217,9 @@ impl<'a> Replay<'a> {
         // The changes are add, remove, and update. Raft ID 0 marks a canceled change.
         match change.number()? {
             0 if raft_id != 0 => self.state.put_member(member.bytes()?)?,
+            1 if self.own.as_ref().is_some_and(|own| own.raft_id == raft_id) => {
+                self.is_removed = true;
+            }
             1 => drop(self.state.members.remove(&raft_id)),
             2 if self.state.members.contains_key(&raft_id) => {
                 self.state.put_member(member.bytes()?)?;
@@ -255,6 +261,11 @@ impl<'a> Replay<'a> {
         if clusters != 1 {
             let cause = format!("it has {clusters} cluster objects instead of one");
             return Err(damaged(cause));
+        }
+        if self.is_removed {
+            let note =
+                "this manager was removed from the Raft group, so it lacks any later changes";
+            notes.push(note.to_owned());
         }
         if self.conflicts > 0 {
             notes.push(format!(

@@ -129,7 +129,7 @@ impl Log {
 #[test]
 fn an_inconsistent_log_is_rejected() {
     type Change = fn(&mut Log);
-    let cases: [(Change, &str); 11] = [
+    let cases: [(Change, &str); 10] = [
         (|log| log.entry(4, 1, &[]), "between 2 and 4 are missing"),
         (
             |log| log.entry(2, 2, &[]),
@@ -153,7 +153,6 @@ fn an_inconsistent_log_is_rejected() {
             |log| log.entry(3, 1, &action(CREATE, 6, "a")),
             "2 cluster objects",
         ),
-        (|log| log.change(3, 1, &own()), "removed from the swarm"),
         (
             |log| drop(log.snapshot(2, 1, "a")),
             "doesn't record the snapshot",
@@ -165,6 +164,15 @@ fn an_inconsistent_log_is_rejected() {
         change(&mut log);
         assert_rejected(log.files().read(), &["raft/wal-v3-encrypted", cause]);
     }
+}
+
+#[test]
+fn the_log_of_a_removed_manager_is_read_with_a_note() {
+    let mut log = Log::new();
+    log.change(3, 1, &own());
+    let state = log.state();
+    assert!(state.own == own());
+    assert!(state.notes.concat().contains("lacks any later changes"));
 }
 
 #[test]

@@ -5,6 +5,7 @@ mod guest;
 mod import;
 mod kills;
 pub(crate) mod live;
+mod lost_hosts;
 mod preflight;
 mod recorded;
 mod roles;

@@ -75,6 +75,13 @@ pub(super) async fn run(client: &Client, args: &Args) -> Result<(), Failure> {
     if args.wipe {
         print_list("These directories will be deleted:", &status.leftovers)?;
     }
+    if args.wipe && !is_manager && status.phase != "returned" && !status.leftovers.is_empty() {
+        output::line(
+            "\nWarning: this host isn't a manager. Make sure that the swarm has a working manager \
+             elsewhere, because\notherwise these directories may be the last copies of its secrets \
+             and its root key.",
+        )?;
+    }
     confirm("Continue?", args.yes)?;
     let body = FinishRequest { wipe: args.wipe };
     let finished: Finished = client.post(&format!("{ROUTE}/finish"), &body).await?;
@@ -128,7 +135,7 @@ async fn rotate(client: &Client) -> Result<(), Failure> {
     network_keys::rotate(client, args).await
 }
 
-fn print_list(heading: &str, items: &[String]) -> Result<(), Failure> {
+pub(super) fn print_list(heading: &str, items: &[String]) -> Result<(), Failure> {
     if !items.is_empty() {
         output::line(format!("\n{heading}"))?;
     }

@@ -6,6 +6,7 @@
 mod finish;
 mod import;
 mod plan;
+mod recover;
 mod watch;
 
 use clap::Subcommand;
@@ -53,6 +54,7 @@ pub(crate) enum Command {
     Back(BackArgs),
     /// Cancel a takeover or a return to Docker that is still waiting for other managers
     Cancel(CancelArgs),
+    Recover(recover::Args),
     /// Show the progress of the current or last move
     Status(FormatArgs),
     Finish(finish::Args),
@@ -85,7 +87,8 @@ pub(crate) struct BackArgs {
 #[derive(Debug, clap::Args)]
 pub(crate) struct CancelArgs {
     /// Cancel `back` even after all managers have confirmed; this is safe only if no Docker Engine
-    /// has become a manager yet
+    /// has become a manager yet. Cancel `run` even if Docker doesn't respond, and keep this host's
+    /// copies of the state
     #[arg(long)]
     force: bool,
 }
@@ -96,6 +99,7 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure
         Command::Run(args) => take_over(client, &args).await,
         Command::Back(args) => give_back(client, &args).await,
         Command::Cancel(args) => cancel(client, &args).await,
+        Command::Recover(args) => recover::run(client, args).await,
         Command::Status(args) => status(client, args.format).await,
         Command::Finish(args) => finish::run(client, &args).await,
         Command::Import(args) => import::run(client, args).await,
@@ -174,7 +178,20 @@ async fn cancel(client: &Client, args: &CancelArgs) -> Result<(), Failure> {
         CancelRequest { force: args.force },
     );
     client.post_ignoring_response(&path, &body).await?;
-    output::line("the move was canceled")
+    output::line("the move was canceled")?;
+    let status = client
+        .get::<TakeoverStatus>(ROUTE)
+        .await
+        .unwrap_or_default();
+    if !args.force || status.phase != "none" {
+        return Ok(());
+    }
+    finish::print_list(
+        "These directories may be the last copies of the swarm's state, so they were kept. To start \
+         a cluster from\nthe newest one, run `waxseal takeover import DIRECTORY`. To delete them, \
+         run `waxseal takeover finish --wipe`.",
+        &status.leftovers,
+    )
 }
 
 async fn status(client: &Client, format: Format) -> Result<(), Failure> {

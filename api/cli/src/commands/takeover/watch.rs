@@ -72,7 +72,7 @@ impl Move {
         self.covers(&status.phase) && !status.nodes.iter().any(is_unconfirmed)
     }
 
-    fn covers(&self, phase: &str) -> bool {
+    pub(super) fn covers(&self, phase: &str) -> bool {
         phase == self.goal || self.phases.contains(&phase)
     }
 
@@ -97,6 +97,11 @@ impl Move {
                  takeover cancel`.\n"
             )
         })?;
+        self.follow(client).await
+    }
+
+    /// Prints the progress until the move is complete.
+    pub(super) async fn follow(&self, client: &Client) -> Result<(), Failure> {
         let mut report = Report::default();
         let mut keys = Vec::new();
         let mut since = (discriminant(&Progress::Managers), Instant::now());

@@ -7,8 +7,12 @@ mod activity;
 mod arrival;
 mod back;
 mod check;
+mod last_log;
 mod offer;
+mod peers;
 mod progress;
+mod quorum;
+mod recover;
 mod release;
 mod requests;
 mod run;
@@ -24,8 +28,10 @@ use waxseal_api::ClusterError;
 use waxseal_autolock::{LocalNodeState, UnlockKey};
 use waxseal_engine::{Gate, Renewal};
 
-pub(crate) use self::activity::Activity;
+pub(crate) use self::{activity::Activity, quorum::check_takeover_quorum};
 use self::{
+    last_log::LastLog,
+    peers::Peer,
     progress::{Progress, Step},
     run::Run,
     stock_files::StockFiles,
@@ -96,12 +102,31 @@ impl Daemon {
         });
     }
 
-    fn begin_run(self: &Arc<Daemon>, control: &mut Control, gate: Arc<Gate>, progress: Progress) {
-        let run = Run {
+    /// Returns false if `progress` is left over from an earlier membership.
+    fn is_part_of(&self, progress: &Progress) -> bool {
+        let view = self.view();
+        view.is_moving
+            || (view.is_manager() && progress.node_id == view.node_id)
+            || (view.node_id.is_empty() && progress.step() == Step::Returned)
+    }
+
+    fn peers(&self, progress: &Progress) -> Vec<Peer> {
+        match self.view().manager() {
+            Some(manager) => manager.read(|state| peers::from_state(state, &progress.peers)),
+            None => progress.peers.clone(),
+        }
+    }
+
+    fn new_run(&self, gate: Arc<Gate>) -> Run {
+        Run {
             context: Arc::clone(&self.context),
             gate,
             activity: Arc::clone(&self.activity),
-        };
+        }
+    }
+
+    fn begin_run(self: &Arc<Daemon>, control: &mut Control, gate: Arc<Gate>, progress: Progress) {
+        let run = self.new_run(gate);
         let (daemon, cancel) = (Arc::clone(self), self.stopped.child_token());
         let canceled = cancel.clone();
         let task = tokio::spawn(async move {
@@ -183,14 +208,21 @@ impl Daemon {
                 return Ok(());
             }
             self.activity.switching("joining the other managers");
-            return local_manager
-                .start_error()
-                .map_or(Ok(()), |it| Err(it.into()));
+            let Some(error) = local_manager.start_error() else {
+                return Ok(());
+            };
+            if self.new_run(Arc::clone(gate)).has_lost_leader().await {
+                // Stopping the member cancels this task.
+                tokio::spawn(Arc::clone(self).look_for_leader(Arc::clone(local_manager)));
+            }
+            return Err(error.into());
         };
         let goes_back = manager.read(|state| {
             let mut confirmed = state.takeover().into_iter().flat_map(|it| &it.returning);
             confirmed.any(|it| it.node_id == progress.node_id)
         });
+        // This manager has the state now.
+        LastLog::new(&StockFiles::new(&progress.engine_dir)).remove()?;
         if !goes_back && gate.is_engine_moving() {
             self.activity
                 .switching("connecting this host's Docker Engine to Waxseal");
@@ -206,6 +238,7 @@ impl Daemon {
         };
         (progress.first_id, progress.first_addr) = first;
         let state = manager.read(Clone::clone);
+        progress.peers = peers::from_state(&state, &[]);
         let renewal =
             block_in_place(|| release::prepare(&self.context, &self.activity, &state, &progress))?;
         let mut control = self.control.lock().await;
@@ -222,6 +255,17 @@ impl Daemon {
             }
         }
         Ok(())
+    }
+
+    /// Gives up joining a manager that no longer responds, and waits for any other manager.
+    async fn look_for_leader(self: Arc<Daemon>, local_manager: Arc<LocalManager>) {
+        let mut control = self.control.lock().await;
+        if matches!(&*control, Control::Member(it) if Arc::ptr_eq(&it.local_manager, &local_manager))
+            && let Ok(gate) = self.gate()
+            && let Some(progress) = self.interrupt_run(&mut control).await
+        {
+            self.begin_run(&mut control, gate, progress);
+        }
     }
 
     /// Returns true if a takeover is waiting for the unlock key.

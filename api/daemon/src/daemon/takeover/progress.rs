@@ -10,13 +10,14 @@ use std::{
 use prost::Message;
 use waxseal_raft_store::write_atomically;
 
+use super::{last_log, peers::Peer};
 use crate::{context::DaemonContext, files::data_root::make_dir};
 
 const FILE: &str = "progress.pb";
 /// The format that this binary writes.
 const FORMAT: u32 = 1;
-/// Parts of a `swarm` directory that aren't copied: the local agent's tasks, and `lost+found`.
-const SKIPPED: [&str; 2] = ["worker", "lost+found"];
+/// Parts of a `swarm` directory that aren't copied, such as the local agent's tasks.
+const SKIPPED: [&str; 3] = ["worker", "lost+found", last_log::DIRECTORY];
 
 /// The contents of `progress.pb`.
 #[derive(Clone, PartialEq, Message)]
@@ -38,6 +39,12 @@ pub(super) struct Progress {
     pub(super) first_id: String,
     #[prost(string, tag = "7")]
     pub(super) first_addr: String,
+    /// All managers, including this one.
+    #[prost(message, repeated, tag = "8")]
+    pub(super) peers: Vec<Peer>,
+    /// True if this host starts the Raft group in place of a host that was lost.
+    #[prost(bool, tag = "9")]
+    pub(super) replaces_leader: bool,
 }
 
 /// How far a move has come on this host.
@@ -120,11 +127,8 @@ impl Progress {
         Ok(())
     }
 
-    /// Removes the record and its copy, for a takeover that never began.
+    /// Removes the record of a takeover that was canceled, but not its copy.
     pub(super) fn discard(self, context: &DaemonContext) -> io::Result<()> {
-        if let Some(copy) = self.copy_path(context) {
-            remove_tree(&copy)?;
-        }
         fs::remove_file(directory(context).join(FILE))?;
         File::open(directory(context))?.sync_all()
     }

@@ -1,11 +1,12 @@
 //! Serves the API's takeover requests.
 
-use std::{path::PathBuf, sync::Arc};
+use std::{io, path::PathBuf, sync::Arc};
 
 use tokio::task::block_in_place;
 use waxseal_api::{ClusterError, Store, Takeover};
 use waxseal_api_types::takeover::{
-    CancelRequest, FinishRequest, Finished, RunRequest, TakeoverPlan, TakeoverStatus,
+    CancelRequest, FinishRequest, Finished, RecoverRequest, RunRequest, TakeoverPlan,
+    TakeoverStatus,
 };
 use waxseal_async_impl::async_impl;
 use waxseal_autolock::LocalNodeState;
@@ -20,7 +21,9 @@ use super::{
     activity::Report,
     back,
     check::{self, local_stock, refuse_blockers},
-    progress::{self, Progress, Step},
+    last_log::LastLog,
+    peers::{Peer, describe_silent},
+    progress::{self, PendingCopy, Progress, Step, remove_tree},
     run::was_demoted,
     status,
     stock_api::StockApi,
@@ -32,12 +35,23 @@ use crate::{
     error::{AnyError, internal},
 };
 
-fn refused(error: impl Into<AnyError>) -> ClusterError {
+pub(super) fn refused(error: impl Into<AnyError>) -> ClusterError {
     ClusterError::InvalidArgument(chain_text(&*error.into()))
 }
 
 fn texts(paths: Vec<PathBuf>) -> Vec<String> {
     paths.iter().map(|it| it.display().to_string()).collect()
+}
+
+/// Returns the managers that the move still needs.
+fn awaited(mut peers: Vec<Peer>, status: &TakeoverStatus) -> Vec<Peer> {
+    let has_moved = ["taken", "returned"].contains(&&*status.phase);
+    let managers = status.nodes.iter().filter(|it| it.role == "manager");
+    let pending = managers.filter(|it| !has_moved || it.progress != "done");
+    let pending: Vec<_> = pending.map(|it| &it.id).collect();
+    let is_unknown = status.nodes.is_empty() && status.phase != "none";
+    peers.retain(|peer| is_unknown || pending.contains(&&peer.node_id));
+    peers
 }
 
 #[async_impl]
@@ -48,19 +62,15 @@ impl Takeover for DaemonCluster {
         let (view, report) = (daemon.view(), daemon.activity.report());
         let progress = Progress::read(&daemon.context).map_err(internal)?;
         let gate = daemon.context.gate.as_ref();
-        let status = match (view.manager(), progress.zip(gate)) {
+        let status = match (view.manager(), progress.as_ref().zip(gate)) {
             (Some(manager), _) => manager.read(|state| {
                 let is_moving = gate.is_some_and(|gate| gate.is_engine_moving());
                 status::of_manager(state, &view.node_id, is_moving)
             }),
             _ if view.state == LocalNodeState::Locked => return Err(ClusterError::Locked),
             _ if let Some(error) = view.not_running() => return Err(error),
-            (None, Some((progress, gate)))
-                if daemon.is_moving()
-                    || (view.is_manager() && progress.node_id == view.node_id)
-                    || (view.node_id.is_empty() && progress.step() == Step::Returned) =>
-            {
-                Some(status::of_stock(&progress, gate, &report).await)
+            (None, Some((progress, gate))) if daemon.is_part_of(progress) => {
+                Some(status::of_stock(progress, gate, &report).await)
             }
             _ => None,
         };
@@ -77,9 +87,11 @@ impl Takeover for DaemonCluster {
             }
             _ => None,
         };
+        let peers = progress.map(|it| daemon.peers(&it)).unwrap_or_default();
+        let silent = describe_silent(&awaited(peers, &status)).await;
         Ok(TakeoverStatus {
             activity: report.text.to_owned(),
-            problem: report.problem,
+            problem: silent.or(report.problem),
             warning: warning.map(str::to_owned).or(status.warning),
             leftovers: texts(progress::leftovers(&daemon.context)),
             ..status
@@ -134,6 +146,11 @@ impl Takeover for DaemonCluster {
             give_back::Step::Cancel
         };
         self.propose(actor, back::step(step)).await.map(drop)
+    }
+
+    async fn recover(&self, actor: Actor, request: RecoverRequest) -> Result<(), ClusterError> {
+        let recover = async |daemon: Arc<Daemon>| daemon.recover_move(actor, request.lost).await;
+        detached(&self.0, recover).await
     }
 
     async fn finish(&self, actor: Actor, request: FinishRequest) -> Result<Finished, ClusterError> {
@@ -232,19 +249,28 @@ impl Daemon {
         }
         let withdrawn = async {
             let progress = waiting()?;
-            let force = force || was_demoted(&self.context, &StockFiles::new(&progress.engine_dir));
-            match StockApi::new(&gate).withdraw_offer(&progress.node_id).await {
-                Err(error) if !force => Err(refused(format!(
+            let (api, files) = (StockApi::new(&gate), StockFiles::new(&progress.engine_dir));
+            let is_demoted = was_demoted(&self.context, &files);
+            match api.withdraw_offer(&progress.node_id).await {
+                Err(error) if !force && !is_demoted => Err(refused(format!(
                     "can't withdraw this host's confirmation: {}. The takeover may have already \
-                     started. If this host has left its swarm, add --force",
+                     started, so run `waxseal takeover status`. If this host has left its swarm, \
+                     add --force",
                     chain_text(&*error)
                 ))),
-                _ => Ok(progress),
+                withdrawn => {
+                    // The engine may now manage a different swarm.
+                    let info = api.info().await;
+                    let is_same = info.is_ok_and(|it| it.swarm.node_id == progress.node_id);
+                    Ok((progress, is_demoted || (withdrawn.is_ok() && is_same)))
+                }
             }
         };
         let withdrawn = withdrawn.await;
         self.activity.clear();
-        let canceled = withdrawn.and_then(|progress| {
+        let canceled = withdrawn.and_then(|(progress, has_other_copy)| {
+            block_in_place(|| self.dispose_of_copies(&progress, has_other_copy))
+                .map_err(internal)?;
             gate.forget();
             self.context.root.clear_swarm().map_err(internal)?;
             progress.discard(&self.context).map_err(internal)
@@ -252,5 +278,23 @@ impl Daemon {
         // On success or failure, the files on disk determine how to continue.
         self.restart_from_files(&mut control).await;
         canceled
+    }
+
+    /// Deletes a canceled takeover's copies if Docker is known to have the state. Otherwise, moves
+    /// them all to the `takeover` directory.
+    fn dispose_of_copies(&self, progress: &Progress, has_other_copy: bool) -> io::Result<()> {
+        let last_log = LastLog::new(&StockFiles::new(&progress.engine_dir));
+        match (
+            has_other_copy,
+            progress.copy_path(&self.context),
+            last_log.path(),
+        ) {
+            (true, Some(copy), _) => remove_tree(&copy)?,
+            (false, _, Some(log)) => {
+                PendingCopy::new(&self.context, log)?.keep(&self.context, "docker")?;
+            }
+            _ => {}
+        }
+        last_log.remove()
     }
 }

@@ -25,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 use waxseal_autolock::UnlockKey;
 use waxseal_ca::{LiveTls, Role, TrustBundle};
 use waxseal_cluster::{
-    State, Successor, hostname,
+    State, Successor, chain_text, hostname,
     objects::{ManagerStatus, NodeRole, Reachability},
     timestamp,
 };
@@ -36,7 +36,9 @@ use waxseal_takeover::stock::{self, RaftMember, StockState};
 use super::{
     activity::Activity,
     check::{as_error, import, local_stock, unblocked},
+    last_log::LastLog,
     offer::{Offer, addresses, write_node_files},
+    peers::{self, Peer},
     progress::{PendingCopy, Progress, Step},
     stock_api::{StockApi, StockNode},
     stock_files::StockFiles,
@@ -57,6 +59,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a stock manager may take to record a pause, or to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const MANAGERS_CHANGED: &str = "Docker's managers changed during the takeover";
 
 /// One host's part in a takeover.
 pub(super) struct Run {
@@ -81,9 +84,10 @@ impl Run {
         cancel: &CancellationToken,
     ) -> Option<Member> {
         let files = StockFiles::new(&progress.engine_dir);
+        let peers = progress.peers.clone();
         let decided = async {
             tokio::select! {
-                manager = self.find_waxseal_manager(&files) => Beginning::Join(manager),
+                manager = self.find_waxseal_manager(&files, &peers) => Beginning::Join(manager),
                 state = self.offer_until_stopped(&mut progress) => Beginning::Lead(state),
             }
         };
@@ -99,12 +103,17 @@ impl Run {
         }
     }
 
-    /// Returns the kind of manager at each of the other managers' addresses.
-    async fn probe_others(&self) -> Result<Vec<(ManagerAddress, Controller)>, AnyError> {
+    /// Returns the kind of manager at each of the other managers' addresses, and at those of `peers`.
+    async fn probe_others(
+        &self,
+        peers: &[Peer],
+    ) -> Result<Vec<(ManagerAddress, Controller)>, AnyError> {
         let context = &self.context;
         let file = context.node_file()?;
         let trust = Arc::new(Keys::public_trust(&context.root.swarm(), context.clock.now())?.0);
-        let others = file.managers.iter().filter(|it| it.node_id != file.node_id);
+        let mut others = file.managers.clone();
+        add_addresses(&mut others, peers);
+        let others = others.iter().filter(|it| it.node_id != file.node_id);
         let probes = others.map(async |other| {
             let found = probe(&other.addr, &file.cluster_id, &trust, &context.clock).await;
             Some((other.clone(), found?))
@@ -112,9 +121,21 @@ impl Run {
         Ok(join_all(probes).await.into_iter().flatten().collect())
     }
 
-    async fn find_waxseal_manager(&self, files: &StockFiles) -> ManagerAddress {
+    /// Returns true if the manager that this host is joining no longer responds, and its Raft group
+    /// can't depend on this host's log.
+    pub(super) async fn has_lost_leader(&self) -> bool {
+        self.has_node_files()
+            && self.probe_others(&[]).await.is_ok_and(|it| it.is_empty())
+            && !self.context.has_vote_request()
+    }
+
+    async fn find_waxseal_manager(&self, files: &StockFiles, peers: &[Peer]) -> ManagerAddress {
         loop {
-            let mut others = self.probe_others().await.unwrap_or_default().into_iter();
+            let mut others = self
+                .probe_others(peers)
+                .await
+                .unwrap_or_default()
+                .into_iter();
             if let Some((manager, _)) = others.find(|(_, kind)| *kind == Controller::Waxseal)
                 && !was_demoted(&self.context, files)
             {
@@ -147,7 +168,10 @@ impl Run {
         // removed this manager later.
         progress.step() == Step::Stopping
             && matches!(has_log, Ok(false))
-            && self.probe_others().await.is_ok_and(|it| it.is_empty())
+            && self
+                .probe_others(&progress.peers)
+                .await
+                .is_ok_and(|it| it.is_empty())
     }
 
     async fn offer_or_stop(&self, progress: &mut Progress) -> Result<Option<State>, AnyError> {
@@ -179,10 +203,13 @@ impl Run {
                     .into(),
             );
         }
+        let outdated = block_in_place(|| LastLog::new(&files).update())?;
         let nodes = api.nodes().await?;
+        outdated.remove()?;
         if progress.step() == Step::Stopping {
             // Docker has a leader again, so the earlier attempt can no longer take effect.
             files.unblock_new_swarm()?;
+            progress.replaces_leader = false;
             progress.save(&self.context, Step::Waiting)?;
         }
         self.activity.set_key(api.unlock_key().await?);
@@ -255,7 +282,7 @@ impl Run {
         let credentials = tls.credentials().ok_or("this node has no certificate")?;
         // Record the other managers first, because publishing the offer lets one of them start
         // the switch.
-        self.remember_managers(nodes)?;
+        self.remember_managers(nodes, progress)?;
         let (chain, stock_chain) = (credentials.chain_pem(), files.certificate_pem()?);
         let offer = Offer::new(&self.gate, &node_id, &tls.trust(), chain, stock_chain)?;
         let (offer, mut offers) = (offer.encode_to_vec(), api.offers().await?);
@@ -287,20 +314,21 @@ impl Run {
         write_node_files(context, &state, id, &addresses, key)
     }
 
-    fn remember_managers(&self, nodes: &[StockNode]) -> Result<(), AnyError> {
+    fn remember_managers(
+        &self,
+        nodes: &[StockNode],
+        progress: &mut Progress,
+    ) -> Result<(), AnyError> {
+        let peers = peers::from_stock(nodes, &progress.peers);
+        if peers != progress.peers {
+            let mut next = progress.clone();
+            next.peers = peers;
+            next.save(&self.context, progress.step())?;
+            *progress = next;
+        }
         let mut known = self.context.node_file()?.managers;
         let before = known.clone();
-        for node in nodes {
-            // A manager that was removed from the Raft group has no status, but keeps its address.
-            if let Some(status) = &node.manager_status {
-                let manager = ManagerAddress {
-                    node_id: node.id.clone(),
-                    addr: status.addr.clone(),
-                    weight: 1,
-                };
-                known.extend((!known.contains(&manager)).then_some(manager));
-            }
-        }
+        add_addresses(&mut known, &progress.peers);
         if known != before {
             self.context
                 .change_node_file(|file| file.managers = known)?;
@@ -325,7 +353,7 @@ impl Run {
     }
 
     /// Converts a stock swarm into the state that this host's manager starts with.
-    fn initial_state(&self, stock: StockState) -> Result<State, AnyError> {
+    fn initial_state(&self, stock: StockState, progress: &Progress) -> Result<State, AnyError> {
         let (keys, file, now) = (
             self.open_keys()?,
             self.context.node_file()?,
@@ -334,6 +362,9 @@ impl Run {
         let (imported, offers) = import(stock, now)?;
         let mut state = unblocked(imported)?;
         let managers = state.nodes().filter(|it| it.role() == NodeRole::Manager);
+        // A lost host may never have confirmed.
+        let managers =
+            managers.filter(|it| !progress.replaces_leader || offers.contains_key(&it.id));
         let names = managers.map(|node| (&*node.id, hostname(node)));
         let mut successors = self.successors(names, &offers, &keys.trust(now)?)?;
         let raft = keys.file().raft.as_ref().ok_or(MemberError::NoRaftKeys)?;
@@ -346,6 +377,9 @@ impl Run {
             reachability: Reachability::Reachable.into(),
         });
         state.take_over(successors, timestamp(now))?;
+        if progress.replaces_leader {
+            state.skip_incarnation();
+        }
         Ok(state)
     }
 
@@ -358,19 +392,31 @@ impl Run {
     ) -> Result<State, AnyError> {
         // 1. Make sure that the swarm can be converted before disturbing it.
         let stock = block_in_place(|| files.read(self.activity.key().as_ref()))?;
-        let (own, members, term) = (stock.own.clone(), stock.members.clone(), stock.log.term);
-        block_in_place(|| self.initial_state(stock))?;
+        let (own, mut others, term) = (stock.own.clone(), stock.members.clone(), stock.log.term);
+        block_in_place(|| self.initial_state(stock, progress))?;
+        // If this host is lost, the others rely on this order to find the most recent log.
+        others.retain(|member| *member != own && !progress.replaces_leader);
+        others.sort_by(|a, b| a.node_id.cmp(&b.node_id));
+        // With fewer managers, one that is offline would cost Docker its quorum.
+        let running = self.probe_others(&progress.peers).await?;
+        let is_running = |id: &str| running.iter().any(|(it, _)| it.node_id == id);
+        if let Some(offline) = others.iter().find(|it| !is_running(&it.node_id)) {
+            return Err(format!("Docker's manager at {} doesn't respond", offline.addr).into());
+        }
         self.activity.switching("stopping Docker's managers");
         // 2. Leave this manager as the only one, so that its log has every change.
         let manager = connect_locally(&self.context.node_file()?, &own, tls).await?;
-        for other in members.iter().filter(|member| **member != own) {
+        for other in &others {
             manager.remove(other).await?;
         }
         // 3. Pause it, and store a copy of its files.
         let pause = manager.pause(term).await?;
         let (copy, stock) = self.copy_paused(files, &pause).await?;
+        if stock.members.len() > 1 && !progress.replaces_leader {
+            return Err(MANAGERS_CHANGED.into());
+        }
         let log = stock.log;
-        let state = block_in_place(|| self.initial_state(stock))?;
+        let state = block_in_place(|| self.initial_state(stock, progress))?;
         progress.replace_copy(&self.context, copy, Step::Stopping)?;
         // 4. Remove it. This is the point of no return.
         files.block_new_swarm()?;
@@ -383,6 +429,43 @@ impl Run {
             sleep(STOP_POLL_INTERVAL).await;
         }
         Ok(state)
+    }
+
+    /// Makes this host's Docker log the swarm's final state, after the host that would have started
+    /// the Raft group was lost. [`Run::complete`] then continues from that state.
+    pub(super) async fn replace_leader(&self, progress: &mut Progress) -> Result<(), AnyError> {
+        let (files, now) = (
+            StockFiles::new(&progress.engine_dir),
+            self.context.clock.now(),
+        );
+        let keys = self.open_keys()?;
+        progress.replaces_leader = true;
+        let stopped = async {
+            if files.has_log()? {
+                let trust = keys.trust(now)?;
+                let credentials = Some(keys.credentials(&trust, now)?);
+                let tls = LiveTls::new(Arc::new(trust), credentials, self.context.clock.clone());
+                return self.stop_managers(&files, &tls, progress).await.map(drop);
+            }
+            block_in_place(|| {
+                let last_log = LastLog::new(&files);
+                let log = last_log.path().ok_or("Docker's log is missing")?;
+                let copy = PendingCopy::new(&self.context, log)?;
+                self.initial_state(stock::read(copy.path(), keys.unlock_key())?, progress)?;
+                files.block_new_swarm()?;
+                Ok(progress.replace_copy(&self.context, copy, Step::Stopping)?)
+            })
+        };
+        let stopped: Result<(), AnyError> = stopped.await;
+        progress.replaces_leader = progress.step() == Step::Stopping;
+        stopped.map_err(|error| {
+            let cause = chain_text(&*error);
+            format!(
+                "this host can't continue the takeover: {cause}. If this persists, run `waxseal \
+                 takeover cancel --force`, which lists the copies that you can import"
+            )
+            .into()
+        })
     }
 
     async fn copy_paused(
@@ -400,8 +483,8 @@ impl Run {
             sleep(STOP_POLL_INTERVAL).await;
             let error = match block_in_place(copy) {
                 Ok((_, stock)) if stock.log.term < pause.term => "Docker didn't pause".into(),
-                Ok((_, stock)) if stock.log.term > pause.term || stock.members.len() > 1 => {
-                    return Err("Docker's managers changed during the takeover".into());
+                Ok((_, stock)) if stock.log.term > pause.term => {
+                    return Err(MANAGERS_CHANGED.into());
                 }
                 Ok(copied) => return Ok(copied),
                 // The manager may still be finishing a snapshot.
@@ -425,6 +508,14 @@ impl Run {
         let is_member = context.node_file()?.phase() == Phase::Member;
         let state = match beginning {
             Beginning::Join(manager) => {
+                // An earlier attempt may have received part of a lost manager's log.
+                let starts_over = !context.has_vote_request();
+                if starts_over && context.raft_dir().exists() {
+                    context.change_node_file(|file| file.log_void = true)?;
+                }
+                if starts_over {
+                    keys.forget_checkpoint()?;
+                }
                 context.change_node_file(|file| file.managers = vec![manager.clone()])?;
                 None
             }
@@ -435,16 +526,18 @@ impl Run {
                     // An earlier attempt may have written part of a log with the current keys.
                     keys.renew_raft_keys(new_raft_keys()?)?;
                     context.clear_raft_dir()?;
+                    keys.forget_checkpoint()?;
                     let copy = progress.copy_path(context).ok_or("the copy is missing")?;
                     let key = keys.unlock_key().map(UnlockKey::duplicate);
-                    let read = || self.initial_state(stock::read(&copy, key.as_ref())?);
+                    let read = || self.initial_state(stock::read(&copy, key.as_ref())?, progress);
                     Some(Box::new(block_in_place(read)?))
                 }
             },
         };
         let local_manager = LocalManager::new(context, keys, trust, credentials)?;
         if let Some(state) = state {
-            context.change_node_file(|file| file.managers.clear())?;
+            context
+                .change_node_file(|file| (file.managers, file.log_void) = (Vec::new(), false))?;
             local_manager.start_first(Start::Restore(state)).await?;
         }
         let started = async {
@@ -456,6 +549,17 @@ impl Run {
             local_manager.stop().await;
         }
         member
+    }
+}
+
+fn add_addresses(known: &mut Vec<ManagerAddress>, peers: &[Peer]) {
+    for peer in peers {
+        let manager = ManagerAddress {
+            node_id: peer.node_id.clone(),
+            addr: peer.addr.clone(),
+            weight: 1,
+        };
+        known.extend((!known.contains(&manager)).then_some(manager));
     }
 }
 

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use http::Method;
 use serde::{Deserialize, de::DeserializeOwned};
-use serde_json::json;
+use serde_json::{Value, json};
 use waxseal_api_types::{Base64, Concealed};
 use waxseal_autolock::UnlockKey;
 use waxseal_engine::{DockerSocket, EngineInfo, Gate};
@@ -157,6 +157,39 @@ impl StockApi {
         let body = config.to_string().into();
         limited(self.0.call(Method::POST, "/configs/create", body)).await?;
         Ok(())
+    }
+
+    /// Demotes and removes a manager, unless it was already removed. This fails until Docker has
+    /// completed the demotion.
+    pub(super) async fn remove_manager(&self, node_id: &str) -> Result<(), AnyError> {
+        let mut nodes: Vec<Value> = self.get("/nodes").await?;
+        let Some(node) = nodes.iter_mut().find(|node| node["ID"] == node_id) else {
+            return Ok(());
+        };
+        let is_reachable = node["ManagerStatus"]["Reachability"] == "reachable";
+        if is_reachable && node["Status"]["State"] == "ready" {
+            return Err(format!("node {node_id} isn't lost: Docker reports it as ready").into());
+        }
+        if node["Spec"]["Role"] == "manager" && node["ManagerStatus"].is_object() {
+            node["Spec"]["Role"] = "worker".into();
+            let path = format!(
+                "/nodes/{node_id}/update?version={}",
+                node["Version"]["Index"]
+            );
+            limited(
+                self.0
+                    .call(Method::POST, &path, node["Spec"].to_string().into()),
+            )
+            .await?;
+        }
+        let path = format!("/nodes/{node_id}?force=true");
+        limited(self.0.call(Method::DELETE, &path, Default::default())).await?;
+        Ok(())
+    }
+
+    /// Makes the engine leave its swarm, which stops its tasks and erases its `swarm` directory.
+    pub(super) async fn leave(&self) -> Result<(), AnyError> {
+        Ok(self.0.leave().await?)
     }
 
     /// Removes a node's offer if it has one. After that, no host can take over the swarm.

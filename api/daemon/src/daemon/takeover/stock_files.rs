@@ -47,6 +47,13 @@ impl StockFiles {
         self.0.join("raft/wal-v3-encrypted").try_exists()
     }
 
+    /// Returns true if the engine has received the state on the way back. A manager that is still
+    /// joining has a log, but no snapshot.
+    pub(super) fn has_snapshot(&self) -> bool {
+        let files = fs::read_dir(self.0.join("raft/snap-v3-encrypted"));
+        files.is_ok_and(|mut files| files.next().is_some())
+    }
+
     fn certificate_path(&self) -> PathBuf {
         self.0.join("certificates/swarm-node.crt")
     }

@@ -159,31 +159,47 @@ impl Pause {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Controller {
     Docker,
+    LeaderlessDocker,
     Waxseal,
 }
 
 /// Returns the kind of manager at `address`. Returns `None` if there is no manager of this cluster,
-/// or only a stock manager without a leader.
+/// or only a stock manager without a leader or a Waxseal manager that is still joining.
 pub(super) async fn probe(
     address: &str,
     cluster_id: &str,
     trust: &Arc<TrustBundle>,
     clock: &Arc<dyn Clock>,
 ) -> Option<Controller> {
+    let (kind, _) = identify(address, cluster_id, trust, clock).await?;
+    (kind != Controller::LeaderlessDocker).then_some(kind)
+}
+
+/// Like [`probe`], but also reports a stock manager without a leader, and returns the node ID.
+pub(super) async fn identify(
+    address: &str,
+    cluster_id: &str,
+    trust: &Arc<TrustBundle>,
+    clock: &Arc<dyn Clock>,
+) -> Option<(Controller, String)> {
+    let mut leaderless = None;
     let asking = async {
         let credentials = Credentials::Join { trust, clock };
         let channel = ManagerChannel::dial(address, credentials).await.ok()?;
-        channel.server().filter(|it| it.cluster_id == cluster_id)?;
+        let server = channel.server().filter(|it| it.cluster_id == cluster_id)?;
+        let id = server.node_id.clone();
         match channel.hello().greet(HelloRequest::default()).await {
-            Ok(_) => Some(Controller::Waxseal),
+            Ok(hello) => (!hello.get_ref().joining).then_some((Controller::Waxseal, id)),
             Err(status) if status.code() == Code::Unimplemented => {
+                leaderless = Some((Controller::LeaderlessDocker, id.clone()));
                 // A stock manager forwards this call to its leader.
                 let request = GetRootCaCertificateRequest {};
                 channel.ca().get_root_ca_certificate(request).await.ok()?;
-                Some(Controller::Docker)
+                Some((Controller::Docker, id))
             }
             Err(_) => None,
         }
     };
-    timeout(PROBE_TIMEOUT, asking).await.ok().flatten()
+    let answer = timeout(PROBE_TIMEOUT, asking).await;
+    answer.ok().flatten().or(leaderless)
 }

@@ -1,0 +1,68 @@
+//! `waxseal takeover recover`: continues a move without managers whose hosts are lost.
+
+use waxseal_api_types::takeover::{RecoverRequest, TakeoverStatus};
+use waxseal_client::Client;
+
+use super::{
+    ROUTE,
+    watch::{BACK, RUN},
+};
+use crate::{failure::Failure, input::confirm, output};
+
+const WARNING: &str = "\
+The lost managers will be removed from the swarm, and their tasks will start on other nodes. Make
+sure that those hosts never start again with their current disks, or they may run a second copy of
+the swarm. If a lost host was the only manager for a moment, any change that it accepted then is
+lost.
+
+Other nodes may know only a lost manager's address. To keep their containers running, redirect that
+address to this host first. On each of those nodes, run:
+
+    iptables -t nat -A OUTPUT -p tcp -d LOST_IP --dport 2377 -j DNAT --to-destination THIS_IP";
+
+/// Continue a move without managers whose hosts are permanently lost
+///
+/// Run this on a surviving manager's host. If another host has a more recent state, the command
+/// changes nothing and tells you which host to use. The lost nodes are removed from the swarm.
+///
+/// A takeover then completes. The way back completes if a Docker manager survives. Otherwise,
+/// Waxseal stays in control, and the containers restart on hosts that had begun to move.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Example: waxseal takeover recover --lost manager1")]
+pub(crate) struct Args {
+    /// Hostname or node ID of a lost manager; repeat for each one
+    #[arg(long, value_name = "NODE", required = true)]
+    lost: Vec<String>,
+    /// Don't ask for confirmation; required without a terminal
+    #[arg(short, long)]
+    yes: bool,
+}
+
+pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
+    let before: TakeoverStatus = client.get(ROUTE).await?;
+    if before.phase == "none" {
+        return Err(Failure::refused("no move is in progress on this host")
+            .hint("run this command on a host where `waxseal takeover status` shows a move"));
+    }
+    output::line(WARNING)?;
+    confirm("Continue without these managers?", args.yes)?;
+    output::line("\nLooking for the most recent state. This can take a minute.")?;
+    let (path, body) = (
+        format!("{ROUTE}/recover"),
+        RecoverRequest { lost: args.lost },
+    );
+    client.post_ignoring_response(&path, &body).await?;
+    output::line("The lost managers were removed.\n")?;
+    let status: TakeoverStatus = client.get(ROUTE).await?;
+    if BACK.covers(&status.phase) {
+        BACK.follow(client).await?;
+        return output::line("\nDocker controls the swarm.");
+    }
+    RUN.follow(client).await?;
+    output::line(if BACK.covers(&before.phase) {
+        "\nWaxseal still controls the swarm. To give it back, run `waxseal takeover back` on every \
+         manager's host."
+    } else {
+        "\nWaxseal controls the swarm."
+    })
+}

@@ -1,0 +1,393 @@
+//! Continues a move without managers whose hosts are permanently lost.
+//!
+//! Only the operator can know that a host won't return, so this never starts automatically. It gets
+//! one working manager from the most recent state that survives, and then removes the lost nodes:
+//!
+//! | What survives | What continues |
+//! |---|---|
+//! | A Docker manager with a quorum | That manager |
+//! | A Waxseal manager, even without a quorum | That manager; the way back is canceled |
+//! | The logs of Docker's removed managers | A new Waxseal manager, from the most recent log |
+//! | Waxseal managers that stopped for the way back | Those managers; the way back is canceled |
+
+use std::{sync::Arc, time::Duration};
+
+use futures::future::join_all;
+use tokio::time::{Instant, sleep};
+use waxseal_api::{ClusterError, Store};
+use waxseal_autolock::{LocalNodeState, UnlockKey};
+use waxseal_cluster::{
+    chain_text,
+    objects::{Actor, NodeRole, RemoveNode, UpdateNode, command::Op, give_back},
+    version_of,
+};
+use waxseal_engine::Gate;
+use waxseal_manager::Manager;
+
+use super::{
+    back,
+    peers::{self, Peer},
+    progress::{Progress, Step},
+    requests::refused,
+    stock_api::StockApi,
+    stock_files::StockFiles,
+    stock_raft::{Controller, identify},
+};
+use crate::{
+    cluster::DaemonCluster,
+    daemon::{Control, Daemon, join::cancel_join},
+    error::{AnyError, internal},
+    files::{keys::Keys, node_file::Phase},
+};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// No step starts after this, which leaves time to respond before the client gives up.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// Docker's managers elect a leader within this time if they have a quorum.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(25);
+
+const STOCK_MANAGER: [Controller; 2] = [Controller::Docker, Controller::LeaderlessDocker];
+const ANY_MANAGER: [Controller; 3] = [STOCK_MANAGER[0], STOCK_MANAGER[1], Controller::Waxseal];
+
+/// The result of one step.
+enum Outcome {
+    Done,
+    /// The next step follows. If time runs out, this text is the error.
+    Pending(String),
+}
+
+/// One `waxseal takeover recover` request.
+struct Recovery {
+    daemon: Arc<Daemon>,
+    gate: Arc<Gate>,
+    actor: Actor,
+    lost: Vec<Peer>,
+    /// The other managers, including this one.
+    survivors: Vec<Peer>,
+    began: Instant,
+}
+
+impl Daemon {
+    /// Removes the managers that `names` identifies, so that the move can continue.
+    pub(super) async fn recover_move(
+        self: Arc<Daemon>,
+        actor: Actor,
+        names: Vec<String>,
+    ) -> Result<(), ClusterError> {
+        self.settled.cancelled().await;
+        let (view, progress) = (
+            self.view(),
+            Progress::read(&self.context).map_err(internal)?,
+        );
+        if view.state == LocalNodeState::Locked {
+            return Err(ClusterError::Locked);
+        }
+        let progress = progress.filter(|it| self.is_part_of(it));
+        let progress = progress.ok_or_else(|| refused("no move is in progress on this host"))?;
+        let (lost, survivors) = peers::split(self.peers(&progress), &names).map_err(refused)?;
+        if lost.is_empty() || lost.iter().any(|it| it.node_id == progress.node_id) {
+            return Err(refused("name at least one lost manager, and not this host"));
+        }
+        let recovery = Recovery {
+            gate: self.gate()?,
+            daemon: self,
+            actor,
+            lost,
+            survivors,
+            began: Instant::now(),
+        };
+        if let Ok(Some(peer)) = recovery.find_among(&recovery.lost, &ANY_MANAGER).await {
+            let name = &peer.hostname;
+            return Err(refused(format!("{name} isn't lost: its manager responds")));
+        }
+        loop {
+            match recovery.step().await.map_err(refused)? {
+                Outcome::Done => return Ok(()),
+                Outcome::Pending(why) if recovery.began.elapsed() > TIMEOUT => {
+                    return Err(ClusterError::Unavailable(why));
+                }
+                Outcome::Pending(_) => sleep(POLL_INTERVAL).await,
+            }
+        }
+    }
+
+    /// Stops the takeover's task, or a member that hasn't joined the Raft group. Returns the
+    /// progress to continue with, or `None` if this manager has joined in the meantime.
+    pub(super) async fn interrupt_run(
+        self: &Arc<Daemon>,
+        control: &mut Control,
+    ) -> Option<Progress> {
+        if self.view().manager().is_some() {
+            return None;
+        }
+        self.set_moving();
+        match std::mem::replace(control, Control::Inactive) {
+            Control::Joining { cancel, task } => cancel_join(cancel, task).await,
+            Control::Member(member) => {
+                let keys = member.local_manager.keys.lock().await;
+                self.activity
+                    .set_key(keys.unlock_key().map(UnlockKey::duplicate));
+                drop(keys);
+                member.stop(false).await;
+            }
+            Control::Inactive | Control::Locked { .. } | Control::Error => {}
+        }
+        let is_joining = (self.context.node_file()).is_ok_and(|it| it.phase() != Phase::Member);
+        match Progress::read(&self.context) {
+            Ok(Some(progress)) if is_joining => Some(progress),
+            _ => {
+                self.restart_from_files(control).await;
+                None
+            }
+        }
+    }
+}
+
+impl Recovery {
+    async fn step(&self) -> Result<Outcome, AnyError> {
+        let daemon = &self.daemon;
+        let progress = Progress::read(&daemon.context)?.ok_or("the move was canceled")?;
+        let view = daemon.view();
+        if view.state == LocalNodeState::Locked || daemon.is_move_locked() {
+            return Err(
+                "this host is locked; run `waxseal unlock`, then this command again".into(),
+            );
+        }
+        if let Some(manager) = view.manager() {
+            return self.continue_waxseal(&manager, &progress).await;
+        }
+        let files = StockFiles::new(&progress.engine_dir);
+        let is_way_back = matches!(progress.step(), Step::Returning | Step::Returned);
+        let has_state = match is_way_back {
+            true => files.has_snapshot(),
+            false => files.has_log()?,
+        };
+        if has_state {
+            let api = StockApi::new(&self.gate);
+            match api.nodes().await {
+                Ok(_) => return self.continue_docker(&api).await,
+                Err(error) if self.began.elapsed() < ELECTION_TIMEOUT => return pending(&*error),
+                Err(error) if is_way_back => {
+                    return Err(format!(
+                        "Docker controls the swarm, but has no leader: {}. If no other manager \
+                         survives, run `docker -H unix://{} swarm init --force-new-cluster`, then \
+                         this command again",
+                        chain_text(&*error),
+                        self.gate.socket().display()
+                    )
+                    .into());
+                }
+                Err(_) => {}
+            }
+        }
+        match progress.step() {
+            Step::Returned => Err("this host's Docker Engine is no longer a manager".into()),
+            Step::Returning => self.cancel_release(&progress).await,
+            _ => self.lead(&progress, has_state).await,
+        }
+    }
+
+    fn is_lost(&self, node_id: &str) -> bool {
+        self.lost.iter().any(|it| it.node_id == node_id)
+    }
+
+    /// Returns one of `peers`, other than this host, that runs one of these kinds of manager.
+    async fn find_among<'a>(
+        &self,
+        peers: &'a [Peer],
+        kinds: &[Controller],
+    ) -> Result<Option<&'a Peer>, AnyError> {
+        let (context, file) = (&self.daemon.context, self.daemon.context.node_file()?);
+        let trust = Arc::new(Keys::public_trust(&context.root.swarm(), context.clock.now())?.0);
+        let others = peers.iter().filter(|it| it.node_id != file.node_id);
+        let probes = others.map(async |peer| {
+            let (kind, id) = identify(&peer.addr, &file.cluster_id, &trust, &context.clock).await?;
+            // A lost manager's address may have been redirected to another manager.
+            (kinds.contains(&kind) && id == peer.node_id).then_some(peer)
+        });
+        Ok(join_all(probes).await.into_iter().flatten().next())
+    }
+
+    async fn continue_docker(&self, api: &StockApi) -> Result<Outcome, AnyError> {
+        for peer in &self.lost {
+            if let Err(error) = api.remove_manager(&peer.node_id).await {
+                return pending(&*error);
+            }
+        }
+        Ok(Outcome::Done)
+    }
+
+    async fn continue_waxseal(
+        &self,
+        manager: &Manager,
+        progress: &Progress,
+    ) -> Result<Outcome, AnyError> {
+        let takeover = manager.read(|state| state.takeover().cloned());
+        let (takeover, own_id) = (takeover.unwrap_or_default(), &progress.node_id);
+        let first = &takeover.first_to_return;
+        // 1. Once another host may have started Docker's manager, Waxseal must not continue.
+        if takeover.is_frozen() {
+            if let Some(peer) = self.find_among(&self.survivors, &STOCK_MANAGER).await? {
+                return Ok(Outcome::Pending(run_there(peer)));
+            }
+            let mut others = self.survivors.iter().filter(|it| it.node_id != *own_id);
+            if let Some(peer) = others.find(|it| it.node_id == *first) {
+                return Ok(Outcome::Pending(run_there(peer)));
+            }
+        }
+        // 2. Restore the quorum if the lost managers were the only other voters.
+        let mut voters = manager.raft.members();
+        voters.retain(|it| it.voter && it.node_id != *own_id);
+        if !voters.is_empty() && voters.iter().all(|it| self.is_lost(&it.node_id)) {
+            if let Control::Member(member) = &mut *self.daemon.control.lock().await {
+                member.force_new_cluster(&self.daemon.context, None).await?;
+            }
+            return Ok(Outcome::Pending("the manager has restarted".to_owned()));
+        }
+        if manager.linearize().await.is_err() {
+            return Ok(Outcome::Pending(
+                "the surviving managers have no leader; run this command on each of their hosts. If \
+                 half of the managers or more are lost, run `waxseal swarm init \
+                 --force-new-cluster` on one host first"
+                    .to_owned(),
+            ));
+        }
+        // The quorum may have confirmed a freeze, or may be all that this host was waiting for.
+        if manager.read(|state| state.takeover().is_some_and(|it| *it != takeover)) {
+            return Ok(Outcome::Pending("the move has advanced".to_owned()));
+        } else if first == own_id {
+            let text = "this host's Docker Engine is becoming a manager; try again afterward";
+            return Ok(Outcome::Pending(text.to_owned()));
+        }
+        // 3. Cancel the way back, whose plan has changed, and remove the lost nodes.
+        let cancel = match takeover.is_frozen() {
+            true => give_back::Step::ForceCancel,
+            false => give_back::Step::Cancel,
+        };
+        let cancel = (!takeover.returning.is_empty()).then(|| back::step(cancel));
+        let Some(op) = cancel.or_else(|| self.next_removal(manager)) else {
+            return Ok(Outcome::Done);
+        };
+        let cluster = DaemonCluster(Arc::clone(&self.daemon));
+        match cluster.propose(self.actor.clone(), op).await {
+            Ok(_) => Ok(Outcome::Pending("a lost node is being removed".to_owned())),
+            Err(error) => pending(&error),
+        }
+    }
+
+    fn next_removal(&self, manager: &Manager) -> Option<Op> {
+        let mut lost = self.lost.iter();
+        let node = manager.read(|state| lost.find_map(|it| state.node(&it.node_id).cloned()))?;
+        let (node_id, mut spec) = (node.id.clone(), node.spec.clone().unwrap_or_default());
+        if spec.desired_role() == NodeRole::Worker {
+            return Some(Op::RemoveNode(RemoveNode {
+                node_id,
+                force: true,
+                ..RemoveNode::default()
+            }));
+        }
+        spec.set_desired_role(NodeRole::Worker);
+        Some(Op::UpdateNode(UpdateNode {
+            node_id,
+            expected_version: version_of(node.meta.as_ref()),
+            spec: Some(spec),
+            ..UpdateNode::default()
+        }))
+    }
+
+    /// Starts Waxseal's first manager from this host's Docker log, unless another host has a more
+    /// recent state.
+    async fn lead(&self, progress: &Progress, has_log: bool) -> Result<Outcome, AnyError> {
+        let (daemon, own_id) = (&self.daemon, &progress.node_id);
+        let starting = || {
+            let problem = daemon.activity.report().problem;
+            Outcome::Pending(problem.unwrap_or_else(|| "the manager is still starting".to_owned()))
+        };
+        let file = daemon.context.node_file()?;
+        let is_joining = !daemon.is_moving();
+        let has_leader_left = file.managers.iter().all(|it| self.is_lost(&it.node_id));
+        let has_final_copy = progress.step() == Step::Stopping && !has_log;
+        if file.phase() == Phase::Member || has_final_copy || (is_joining && !has_leader_left) {
+            return Ok(starting());
+        }
+        let running = [Controller::Docker, Controller::Waxseal];
+        let running = self.find_among(&self.survivors, &running).await?;
+        let last = peers::last_removed(&self.survivors).filter(|it| it.node_id != *own_id);
+        if is_joining || running.or(last).is_none() {
+            let mut control = daemon.control.lock().await;
+            let Some(mut progress) = daemon.interrupt_run(&mut control).await else {
+                return Ok(starting());
+            };
+            // The Raft group that this manager asked to join no longer exists.
+            let mut led = daemon.context.forget_vote_request().map_err(Into::into);
+            if led.is_ok() && running.or(last).is_none() {
+                let run = daemon.new_run(Arc::clone(&self.gate));
+                led = run.replace_leader(&mut progress).await;
+            }
+            daemon.begin_run(&mut control, Arc::clone(&self.gate), progress);
+            led?;
+        }
+        match (running, last) {
+            // This host joins that manager automatically.
+            (Some(peer), _) => Ok(Outcome::Pending(run_there(peer))),
+            (None, Some(peer)) => Err(run_there(peer).into()),
+            (None, None) => Ok(starting()),
+        }
+    }
+
+    /// Starts this host's Waxseal manager again, after Docker's only manager was lost.
+    async fn cancel_release(&self, progress: &Progress) -> Result<Outcome, AnyError> {
+        let first = self
+            .survivors
+            .iter()
+            .find(|it| it.node_id == progress.first_id);
+        if let Some(peer) = self
+            .find_among(&self.survivors, &STOCK_MANAGER)
+            .await?
+            .or(first)
+        {
+            return Ok(Outcome::Pending(match peer.node_id == progress.node_id {
+                true => "this host's Docker Engine isn't a manager yet; run `waxseal takeover \
+                         status`"
+                    .to_owned(),
+                false => run_there(peer),
+            }));
+        }
+        let daemon = &self.daemon;
+        let mut control = daemon.control.lock().await;
+        if let Control::Joining { cancel, task } =
+            std::mem::replace(&mut *control, Control::Inactive)
+        {
+            cancel_join(cancel, task).await;
+        }
+        let canceled = async {
+            let progress = Progress::read(&daemon.context)?;
+            let files = |it: &Progress| StockFiles::new(&it.engine_dir);
+            let is_stuck =
+                |it: &Progress| it.step() == Step::Returning && !files(it).has_snapshot();
+            if let Some(mut progress) = progress.filter(is_stuck) {
+                self.gate.forget();
+                progress.save(&daemon.context, Step::Taken)?;
+                // The engine knows only the lost manager, so it has to join the gate again.
+                StockApi::new(&self.gate).leave().await?;
+            }
+            Ok::<_, AnyError>(())
+        };
+        let canceled = canceled.await;
+        daemon.activity.clear();
+        daemon.restart_from_files(&mut control).await;
+        canceled.map(|()| Outcome::Pending("the manager is still starting".to_owned()))
+    }
+}
+
+fn pending(error: &(dyn std::error::Error + 'static)) -> Result<Outcome, AnyError> {
+    Ok(Outcome::Pending(chain_text(error)))
+}
+
+fn run_there(peer: &Peer) -> String {
+    format!(
+        "{} has the most recent state, so run this command on that host. If it is lost too, add \
+         `--lost {}`",
+        peer.hostname, peer.node_id
+    )
+}

@@ -1,0 +1,289 @@
+//! Loses one of three managers' hosts permanently, at each step of a move.
+//!
+//! A long run plays every step with both kinds of host. `WAXSEAL_CASE` selects the cases whose
+//! names contain its value, such as `FirstLeads/Key`.
+
+use std::{
+    env, fs,
+    path::{Path, PathBuf},
+    thread::sleep,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, Result, ensure};
+use waxseal_tests::{Move, Running, Scene, StockSwarm, eventually, long_run, scenario, stretched};
+
+use super::{SOON, create, runs, say};
+
+const MANAGERS: [usize; 3] = [0, 1, 2];
+const WORKER: usize = 3;
+const LOG: &str = "raft/wal-v3-encrypted";
+/// Timeout for the survivors to finish, including an engine's restart of its swarm component.
+const RECOVERY: Duration = Duration::from_secs(240);
+
+/// The step of a move that has just happened when the host is lost.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Moment {
+    ConfirmedRun,
+    OneRemoved,
+    FollowersRemoved,
+    LeaderRemoved,
+    OneJoining,
+    ConfirmedBack,
+    Frozen,
+    FirstLeads,
+    SecondJoined,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Host {
+    /// Docker's leader, or on the way back, the host whose engine becomes the first manager.
+    Key,
+    Other,
+}
+
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
+fn the_survivors_finish_a_takeover() -> Result<()> {
+    use Moment::{ConfirmedRun, FollowersRemoved, LeaderRemoved, OneJoining, OneRemoved};
+    let all = [
+        ConfirmedRun,
+        OneRemoved,
+        FollowersRemoved,
+        LeaderRemoved,
+        OneJoining,
+    ];
+    play_all(Move::Run, &all, FollowersRemoved)
+}
+
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
+fn the_survivors_finish_or_cancel_the_way_back() -> Result<()> {
+    use Moment::{ConfirmedBack, FirstLeads, Frozen, SecondJoined};
+    play_all(
+        Move::Back,
+        &[ConfirmedBack, Frozen, FirstLeads, SecondJoined],
+        FirstLeads,
+    )
+}
+
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
+fn a_forced_cancel_keeps_the_last_copies() -> Result<()> {
+    scenario("takeover-last-copy", |scene| {
+        let mut swarm = StockSwarm::start(scene, 3, 1, false)?;
+        let _commands = lose(&mut swarm, Move::Run, Moment::FollowersRemoved, 0)?;
+        for daemon in &swarm.daemons[1..] {
+            ensure!(daemon.cli.run(&["takeover", "cancel"])?.code == 1);
+            let output = say(&daemon.cli, "takeover cancel --force")?;
+            ensure!(output.contains("last copies"), "{output}");
+            let newest = output.rsplit_once("  - ").context("no directory")?.1;
+            let plan = say(&daemon.cli, &format!("takeover import --dry-run {newest}"))?;
+            ensure!(plan.contains("1 secret"), "{plan}");
+        }
+        Ok(())
+    })
+}
+
+fn play_all(direction: Move, moments: &[Moment], usual: Moment) -> Result<()> {
+    let cases = moments
+        .iter()
+        .flat_map(|&it| [(it, Host::Key), (it, Host::Other)]);
+    for (index, (moment, host)) in cases.enumerate() {
+        let name = format!("{moment:?}/{host:?}");
+        let is_selected = match env::var("WAXSEAL_CASE") {
+            Ok(part) => name.contains(&part),
+            Err(_) => long_run() || (moment, host) == (usual, Host::Key),
+        };
+        if is_selected {
+            println!("{name}");
+            let autolock = index % 4 == 0;
+            scenario("takeover-lost", |scene| {
+                play(scene, direction, moment, host, autolock)
+            })
+            .with_context(|| format!("repeat with WAXSEAL_CASE={name}"))?;
+        }
+    }
+    Ok(())
+}
+
+fn play(scene: &Scene, direction: Move, moment: Moment, host: Host, autolock: bool) -> Result<()> {
+    let mut swarm = StockSwarm::start(scene, 3, 1, autolock)?;
+    create(swarm.docker(), "app", "--constraint node.role==worker", ":")?;
+    runs(swarm.docker(), "app", 1)?;
+    let containers = swarm.engines[WORKER].containers()?;
+    if direction == Move::Back {
+        swarm.perform(Move::Run)?;
+    }
+    // The first host created the swarm, so it leads, and it is the first to return.
+    let lost = usize::from(host == Host::Other);
+    let _commands = lose(&mut swarm, direction, moment, lost)?;
+    let survivors: Vec<_> = MANAGERS.into_iter().filter(|it| *it != lost).collect();
+    // 1. The survivors report the problem.
+    eventually("the survivors report the lost host", SOON, || {
+        for &host in &survivors {
+            let status = say(&swarm.daemons[host].cli, "takeover status")?;
+            let is_named = status.contains(&format!("no response from e{lost}"));
+            ensure!(
+                is_named && status.contains("takeover recover --lost"),
+                "{status}"
+            );
+        }
+        Ok(())
+    })?;
+    // 2. The operator follows the instructions, and the survivors agree on who is in control.
+    let (old, [first, second]) = (u8::try_from(lost)?, [0, 1].map(|it| survivors[it] as u8));
+    for (host, target) in [(first, second), (second, first), (WORKER as u8, first)] {
+        swarm.switch.redirect_manager(host, old, target)?;
+    }
+    let phase = recover(&swarm, &survivors, lost)?;
+    println!("  the survivors are in the phase {phase}");
+    ensure!(direction == Move::Back || phase == "taken");
+    // 3. They have the state, and accept changes.
+    for &host in &survivors {
+        let docker = match phase.as_str() {
+            "taken" => &swarm.daemons[host].docker,
+            _ => &swarm.engines[host].docker,
+        };
+        eventually("all other nodes are ready", SOON, || {
+            let nodes = say(docker, "node ls --format {{.Status}}{{.ManagerStatus}}")?;
+            let mut nodes: Vec<_> = nodes.lines().collect();
+            nodes.sort_unstable();
+            ensure!(
+                nodes == ["Ready", "ReadyLeader", "ReadyReachable"],
+                "{nodes:?}"
+            );
+            Ok(())
+        })?;
+        let (name, flags) = (format!("on-e{host}"), "--secret precious --constraint");
+        let script = "grep -qx last /run/secrets/precious || exit";
+        create(
+            docker,
+            &name,
+            &format!("{flags} node.hostname==e{host}"),
+            script,
+        )?;
+        runs(docker, &name, 1)?;
+    }
+    ensure!(
+        swarm.engines[WORKER].containers()? == containers,
+        "the worker's task was replaced"
+    );
+    Ok(())
+}
+
+/// Starts a move, and kills a host at this moment. The secret `precious` is created just before the
+/// last confirmation, so a copy from the start of the move doesn't have it.
+fn lose(
+    swarm: &mut StockSwarm,
+    direction: Move,
+    moment: Moment,
+    lost: usize,
+) -> Result<Vec<Running>> {
+    let mut commands = vec![swarm.begin_on(0, direction)?, swarm.begin_on(1, direction)?];
+    eventually("two hosts have confirmed", SOON, || {
+        for host in [0, 1] {
+            let status = swarm.daemons[host].engine.get("/waxseal/v1/takeover")?;
+            ensure!(
+                status["activity"] == "waiting for the other managers",
+                "{status}"
+            );
+        }
+        Ok(())
+    })?;
+    (swarm.docker()).ok_with_input(&["secret", "create", "precious", "-"], b"last")?;
+    commands.push(swarm.begin_on(2, direction)?);
+    if [Moment::ConfirmedRun, Moment::ConfirmedBack].contains(&moment) {
+        // The host is lost before it can act on the last confirmation.
+        swarm.daemons[lost].kill()?;
+    }
+    let deadline = Instant::now() + stretched(SOON);
+    while !moment.has_come(swarm) {
+        ensure!(Instant::now() < deadline, "{moment:?} never came");
+        sleep(Duration::from_millis(1));
+    }
+    if ![Moment::ConfirmedRun, Moment::ConfirmedBack].contains(&moment) {
+        swarm.daemons[lost].kill()?;
+    }
+    swarm.engines[lost].kill_with_containerd()?;
+    swarm.switch.isolate(u8::try_from(lost)?)?;
+    Ok(commands)
+}
+
+impl Moment {
+    fn has_come(self, swarm: &StockSwarm) -> bool {
+        let lacks_log = |host: &usize| !swarm.state_dir(*host).join(LOG).exists();
+        let has_files = |path: PathBuf| fs::read_dir(path).is_ok_and(|mut it| it.next().is_some());
+        let has_state = |host| has_files(swarm.state_dir(host).join("raft/snap-v3-encrypted"));
+        let data = |host: usize, path| swarm.daemons[host].data_root().join(path);
+        let has_confirmed = |idle| swarm.phase(2).is_ok_and(|phase| phase != idle);
+        match self {
+            Moment::ConfirmedRun => has_confirmed("none"),
+            Moment::OneRemoved => [1, 2].iter().any(lacks_log),
+            Moment::FollowersRemoved => [1, 2].iter().all(lacks_log),
+            Moment::LeaderRemoved => lacks_log(&0),
+            Moment::OneJoining => [1, 2].iter().any(|&it| has_files(data(it, "swarm/raft"))),
+            Moment::ConfirmedBack => has_confirmed("taken"),
+            Moment::Frozen => data(0, "takeover/final-state").exists(),
+            Moment::FirstLeads => {
+                has_state(0)
+                    && [1, 2]
+                        .iter()
+                        .any(|&it| is_returning(&data(it, "takeover/progress.pb")))
+            }
+            Moment::SecondJoined => has_state(1) || has_state(2),
+        }
+    }
+}
+
+/// Reads the step from `progress.pb`, whose first two fields are the format and the step.
+fn is_returning(progress: &Path) -> bool {
+    fs::read(progress).is_ok_and(|bytes| bytes.starts_with(&[8, 1, 16, 3]))
+}
+
+/// Runs `takeover recover` on each survivor until it succeeds there, and does what its errors say.
+/// Returns the phase that the survivors end in.
+fn recover(swarm: &StockSwarm, survivors: &[usize], lost: usize) -> Result<String> {
+    let name = format!("e{lost}");
+    let key = swarm.unlock_key.as_ref().map(|key| format!("{key}\n"));
+    let begin = |host: usize| {
+        let (daemon, words) = (
+            &swarm.daemons[host],
+            ["takeover", "recover", "-y", "--lost", &name],
+        );
+        daemon
+            .cli
+            .start(&words, b"", &daemon.dir().join("recover.log"))
+    };
+    let mut commands = survivors
+        .iter()
+        .map(|&it| begin(it))
+        .collect::<Result<Vec<_>>>()?;
+    eventually("the recovery succeeds on both hosts", RECOVERY, || {
+        let mut waiting = Vec::new();
+        for (&host, command) in survivors.iter().zip(&mut commands) {
+            let (ended, output) = (command.ended()?, command.tail());
+            if ended.is_some_and(|status| status.success()) {
+                continue;
+            } else if ended.is_some() {
+                let error = output.rsplit_once("error: ").unwrap_or_default().1;
+                println!("  e{host}: {error}");
+                if let Some(key) = key.as_ref().filter(|_| error.contains("unlock")) {
+                    swarm.daemons[host].unlock(key.trim())?;
+                } else if error.contains("Docker controls the swarm, but has no leader") {
+                    let init = "swarm init --force-new-cluster --advertise-addr";
+                    let engine = &swarm.engines[host];
+                    say(&engine.docker, &format!("{init} {}", engine.address))?;
+                }
+                sleep(Duration::from_secs(2));
+                *command = begin(host)?;
+            }
+            waiting.push(format!("e{host}: {output}"));
+        }
+        ensure!(waiting.is_empty(), "{}", waiting.join("\n"));
+        Ok(())
+    })?;
+    let phases = [swarm.phase(survivors[0])?, swarm.phase(survivors[1])?];
+    ensure!(phases[0] == phases[1], "{phases:?}");
+    Ok(phases[0].clone())
+}
