@@ -4,11 +4,12 @@ use std::{env, error::Error, fs, path::Path};
 
 const PACKAGE: &str = ".waxseal.objects.v1";
 /// Fields that many objects share or that are large and rarely change, as (message, field, type).
-const SHARED: [(&str, &str, &str); 5] = [
+const SHARED: [(&str, &str, &str); 6] = [
     ("Node", "description", "NodeDescription"),
     ("NodeObservation", "description", "NodeDescription"),
     ("Task", "spec", "TaskSpec"),
     ("ServiceSpec", "task", "TaskSpec"),
+    ("SpecRequest", "task", "TaskSpec"),
     ("NetworkAttachment", "network", "Network"),
 ];
 
@@ -95,6 +96,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .boxed(".waxseal.objects.v1.SecretSpec.templating")
         .boxed(".waxseal.objects.v1.SecretSpec.driver")
         .boxed(".waxseal.objects.v1.ConfigSpec.templating")
+        .boxed(".waxseal.objects.v1.ServiceSpec.request")
         .boxed(".waxseal.objects.v1.Secret.history")
         .boxed(".waxseal.objects.v1.Config.history")
         .boxed(".waxseal.objects.v1.Secret.policy")

@@ -284,6 +284,7 @@ impl Extracted for Visible {}
 impl Extracted for Granted {}
 impl Extracted for Id {}
 impl Extracted for Uri {}
+impl Extracted for http::HeaderMap {}
 /// A streaming body.
 impl Extracted for Request {}
 
@@ -319,3 +320,4 @@ extracted!(A B D E F);
 extracted!(A B D E F G);
 extracted!(A B D E F G H);
 extracted!(A B D E F G H I);
+extracted!(A B D E F G H I J);

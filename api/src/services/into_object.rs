@@ -62,6 +62,7 @@ pub(crate) fn service_spec(spec: ServiceSpecJson) -> Result<ServiceSpec, ApiErro
         rollback: spec.rollback_config.map(update_config).transpose()?,
         endpoint: spec.endpoint_spec.map(endpoint).transpose()?,
         networks_beside_task,
+        request: None,
     })
 }
 

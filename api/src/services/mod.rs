@@ -19,7 +19,7 @@ mod warnings;
 
 use axum::{extract::State as AppState, response::Response};
 pub(crate) use from_object::{generic, port, task_spec};
-use http::StatusCode;
+use http::{HeaderMap, StatusCode, header::USER_AGENT};
 #[cfg(test)]
 pub(crate) use into_object::service_spec;
 use schemars::JsonSchema;
@@ -348,6 +348,7 @@ async fn update(
     params: Params,
     version: ApiVersion,
     RegistryAuth(auth): RegistryAuth,
+    headers: HeaderMap,
     Json(spec): Json<ServiceSpecJson>,
 ) -> Result<Response, ApiError> {
     let read = params.version("service")?;
@@ -357,6 +358,13 @@ async fn update(
             let top_level = into_object::attachments(spec.networks.clone());
             let mut spec = into_object::service_spec(spec)?;
             check_native(&*api.node, &spec)?;
+            // Of the Docker CLI's commands, only `docker service update` sends this parameter.
+            let client = headers.get(USER_AGENT).map(|it| it.as_bytes());
+            if client.is_some_and(|it| it.starts_with(b"Docker-Client/"))
+                && params.text("registryAuthFrom") == "spec"
+            {
+                api.read(|state| state.complete_cap_add(&mut spec)).await?;
+            }
             let sent = auth.as_ref().map(|auth| auth.as_str());
             unpinned = pin_image(&api, &scope, version, &mut spec, sent).await;
             Change::Replace(

@@ -29,9 +29,11 @@ pub(super) fn warnings(
     spec: &ServiceSpec,
     now: OffsetDateTime,
 ) -> Vec<String> {
+    let mut effective = spec.clone();
+    state.restrict_spec(&mut effective);
     let service = Service {
         id: id.to_owned(),
-        spec: Some(spec.clone()),
+        spec: Some(effective),
         ..Service::default()
     };
     let warnings = [

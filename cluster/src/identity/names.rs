@@ -10,7 +10,7 @@ use crate::{
     Refusal, State,
     access::owner_of,
     network_name,
-    objects::{IdentitySettings, ServiceSpec, Task, TaskSpec, names::name_of},
+    objects::{Annotations, IdentitySettings, ServiceSpec, Task, TaskSpec, names::name_of},
     versions::STACK_LABEL,
 };
 
@@ -34,7 +34,8 @@ pub(super) fn dns_name(name: &str) -> Option<String> {
 pub(super) struct NameRules<'a> {
     state: &'a State,
     service: &'a str,
-    /// The service's stack, in lowercase, if it's confined.
+    /// The service's stack, in lowercase, if it's confined or the spec is left from its
+    /// confinement.
     confined: Option<&'a str>,
 }
 
@@ -68,6 +69,32 @@ impl<'a> NameRules<'a> {
             service,
             confined: confinement.map(|it| it.stack.as_str()),
         }
+    }
+
+    fn for_spec(state: &'a State, spec: &'a ServiceSpec) -> NameRules<'a> {
+        NameRules {
+            state,
+            service: name_of(spec.annotations.as_ref()),
+            confined: state.confining_stack(spec),
+        }
+    }
+
+    fn for_task(state: &'a State, task: &'a Task) -> NameRules<'a> {
+        let service = state.service(&task.service_id);
+        match service.and_then(|it| it.spec.as_ref()) {
+            Some(spec) => NameRules::for_spec(state, spec),
+            None => NameRules::new(state, name_of(task.service_annotations.as_ref())),
+        }
+    }
+
+    /// The stack label is free text, so it's used only if the service's name starts with the label
+    /// and an underscore.
+    fn stack_claim(&self, annotations: Option<&'a Annotations>) -> Option<&'a str> {
+        self.confined.or_else(|| {
+            let label = annotations?.labels.get(STACK_LABEL)?;
+            let rest = self.service.strip_prefix(label)?;
+            rest.starts_with('_').then_some(label.as_str())
+        })
     }
 
     /// Checks that a lowercase name with dots is below an allowed suffix.
@@ -147,21 +174,26 @@ impl State {
         let (Some(spec), Some(settings)) = (&task.spec, &task.identity) else {
             return Vec::new();
         };
-        let rules = NameRules::new(self, name_of(task.service_annotations.as_ref()));
+        let rules = NameRules::for_task(self, task);
         rules.names(spec, settings).included
     }
 
-    /// Returns the `stack` claim for a task's tokens. The stack label is free text, so it's used
-    /// only if the service's name starts with the label and an underscore.
+    /// Returns the `stack` claim for a task's tokens.
     pub(super) fn identity_stack<'a>(&'a self, task: &'a Task) -> Option<&'a str> {
-        let annotations = task.service_annotations.as_ref()?;
-        NameRules::new(self, &annotations.name)
-            .confined
-            .or_else(|| {
-                let label = annotations.labels.get(STACK_LABEL)?;
-                let rest = annotations.name.strip_prefix(label)?;
-                rest.starts_with('_').then_some(label.as_str())
-            })
+        NameRules::for_task(self, task).stack_claim(task.service_annotations.as_ref())
+    }
+
+    /// Describes the DNS names and the `stack` claim that a service's identities have.
+    pub(crate) fn identity_claims(&self, spec: &ServiceSpec) -> Vec<String> {
+        let (Some(task), Some(settings)) = (&spec.task, settings_of(spec)) else {
+            return Vec::new();
+        };
+        let rules = NameRules::for_spec(self, spec);
+        let names = rules.names(task, &settings).included.into_iter();
+        let stack = rules.stack_claim(spec.annotations.as_ref());
+        let names = names.map(|it| format!("the DNS name {it}"));
+        let stack = stack.map(|it| format!("the stack claim {it}"));
+        names.chain(stack).collect()
     }
 
     /// Returns warnings about names that a service's certificates will lack, or will share with
@@ -176,7 +208,9 @@ impl State {
             return Vec::new();
         };
         let mut warnings = Vec::new();
-        let left_out = NameRules::new(self, name).names(task, &settings).left_out;
+        let left_out = NameRules::for_spec(self, &spec)
+            .names(task, &settings)
+            .left_out;
         if !left_out.is_empty() {
             warnings.push(format!(
                 "this service's certificates won't include {}; a name must be valid in DNS, a name \

@@ -71,8 +71,7 @@ pub fn take_origin(spec: &mut SecretSpec) -> Result<Option<SecretOrigin>, Refusa
         ))),
         None => Ok(Some(SecretOrigin {
             from: Some(from),
-            changed_at: None,
-            revision: None,
+            ..SecretOrigin::default()
         })),
     }
 }

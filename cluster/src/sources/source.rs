@@ -86,7 +86,7 @@ impl State {
     ///
     /// # Errors
     /// Returns [`Refusal::Denied`], with the command that grants access, if the secret belongs to a
-    /// confined stack that may not read the reference.
+    /// confined stack that may not read the reference, or did when the stack was released.
     pub fn check_origin(&self, name: &str, origin: &SecretOrigin) -> Result<(), Refusal> {
         self.require_level(SOURCES_LEVEL, "a secret with a driver")?;
         let Some(sourced) = origin.sourced() else {
@@ -99,7 +99,8 @@ impl State {
         } = sourced;
         let source = self.source_for_driver(driver)?;
         sourced.check()?;
-        let Some(stack) = self.confined_owner(name) else {
+        let released = origin.needs_grant.then_some(origin.released_stack.as_str());
+        let Some(stack) = self.confined_owner(name).or(released) else {
             return Ok(());
         };
         if !is_plain_path(reference) || !(field.is_empty() || is_plain_path(field)) {

@@ -121,7 +121,7 @@ impl State {
         Some(Group {
             driver: origin.driver_name().to_owned(),
             reference: reference.clone(),
-            subject: self.subject_of(secret.spec.as_ref()?.annotations.as_ref()),
+            subject: self.subject_of(secret.spec.as_ref()?.annotations.as_ref(), origin),
         })
     }
 
@@ -151,7 +151,7 @@ impl State {
             Some(Fetch {
                 source: Arc::clone(self.source(&sourced.source)?),
                 reference: sourced.reference.clone(),
-                subject: self.subject_of(annotations),
+                subject: self.subject_of(annotations, origin),
                 known: Vec::from_iter(origin.revision.clone()),
                 accepts_older: false,
                 members: vec![Member {
@@ -221,8 +221,9 @@ impl State {
 
     /// A deployer can set labels, so a confined stack is determined by the name. Only
     /// administrators can create other secrets.
-    fn subject_of(&self, annotations: Option<&Annotations>) -> String {
-        let confined = self.confined_owner(name_of(annotations));
+    fn subject_of(&self, annotations: Option<&Annotations>, origin: &SecretOrigin) -> String {
+        let released = Some(origin.released_stack.as_str()).filter(|it| !it.is_empty());
+        let confined = self.confined_owner(name_of(annotations)).or(released);
         let stack = confined.or(stack_of(annotations).map(String::as_str));
         let stack = stack.filter(|it| !it.is_empty());
         stack.unwrap_or(CLUSTER_SUBJECT).to_ascii_lowercase()

@@ -506,6 +506,10 @@ fn a_retained_value_that_two_stacks_could_own_blocks_confinement_until_it_has_a_
     let violations = state.review_confinement(&web).unwrap().violations;
     let fix = "waxseal secret create web_eu_pw --driver generate --label";
     assert!(violations[0].problem.contains(fix));
+    let mut shadowed = state.clone();
+    run(&mut shadowed, create_secret("u", "web_eu_pw", b"z")).unwrap();
+    let problem = &shadowed.review_confinement(&web).unwrap().violations[0].problem;
+    assert!(!problem.contains(fix) && problem.contains("now has this name"));
     let mut secret = secret("t", "web_eu_pw", b"y");
     secret.origin = Some(Box::new(generated()));
     let annotations = secret.spec.as_mut().unwrap().annotations.as_mut().unwrap();

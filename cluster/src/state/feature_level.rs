@@ -123,6 +123,10 @@ pub(crate) const FULL_ADOPTION_LEVEL: u32 = 15;
 /// Minimum level for requesting a subnet by its size alone, as in `0.0.0.0/26`.
 pub(crate) const SUBNET_SIZE_LEVEL: u32 = 15;
 
+/// Minimum level for storing what clients asked for apart from what confinement overrides, and for
+/// keeping restrictions when a stack is released.
+pub(crate) const REQUESTS_LEVEL: u32 = 15;
+
 /// The level assumed for Waxseal nodes that don't report one.
 const DEFAULT_LEVEL: u32 = 1;
 /// Prefix of the plugin name that reports a node's feature level.
@@ -225,6 +229,10 @@ impl State {
     /// earlier releases apply them.
     pub fn has_safe_secrets(&self) -> bool {
         self.feature_level() >= SAFE_SECRETS_LEVEL
+    }
+
+    pub(crate) fn stores_requests(&self) -> bool {
+        self.feature_level() >= REQUESTS_LEVEL
     }
 
     /// Like [`runs_containers`], but also checks the feature level, so that all managers agree.

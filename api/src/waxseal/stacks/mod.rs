@@ -4,10 +4,13 @@ mod policy;
 
 use axum::{extract::State, response::Response};
 use http::StatusCode;
-use waxseal_api_types::stacks::{ConfineRequest, ConfineResult, ConfinedStack, Grants, Violation};
+use time::OffsetDateTime;
+use waxseal_api_types::stacks::{
+    ConfineRequest, ConfineResult, ConfinedStack, Grants, ReleasePreview, Violation,
+};
 use waxseal_cluster::{
     State as ClusterState,
-    access::Scope,
+    access::{Preview, Review, Scope},
     objects::{ConfineStack, Confinement, ReleaseStack, StackGrant, command::Op},
 };
 
@@ -44,6 +47,12 @@ pub(crate) fn routes() -> Routes {
             doc("Confine a stack, or change its grants").returns::<ConfineResult>(),
             confine,
         )
+        .get(
+            "/waxseal/v1/stacks/{id}/release",
+            Permission::Admin,
+            doc("Show what releasing a stack would change").returns::<ReleasePreview>(),
+            preview_release,
+        )
         .delete(
             "/waxseal/v1/stacks/{id}",
             Permission::Admin,
@@ -78,7 +87,8 @@ async fn confine(
     Caller(actor): Caller,
     Json(request): Json<ConfineRequest>,
 ) -> Result<Response, Problem> {
-    let planned = api.read(|state| plan_confinement(state, &name, &request));
+    let now = api.node.now();
+    let planned = api.read(|state| plan_confinement(state, &name, &request, now));
     let (op, result) = planned.await??;
     if !request.dry_run {
         api.propose(actor, Op::ConfineStack(op)).await?;
@@ -86,11 +96,24 @@ async fn confine(
     Ok(respond::ok(&result)?)
 }
 
+async fn preview_release(State(api): State<ApiState>, Id(stack): Id) -> Result<Response, Problem> {
+    let consequences = plan_release(&api, &stack).await?.consequences;
+    Ok(respond::ok(&ReleasePreview { consequences })?)
+}
+
+async fn plan_release(api: &ApiState, stack: &str) -> Result<Preview, ApiError> {
+    let now = api.node.now();
+    Ok(api
+        .read(|state| state.preview_release(stack, now))
+        .await??)
+}
+
 async fn release(
     State(api): State<ApiState>,
     Id(stack): Id,
     Caller(actor): Caller,
 ) -> Result<Response, Problem> {
+    plan_release(&api, &stack).await?;
     let op = Op::ReleaseStack(ReleaseStack { stack });
     api.propose(actor, op).await?;
     Ok(respond::empty(StatusCode::NO_CONTENT))
@@ -132,6 +155,7 @@ fn plan_confinement(
     state: &ClusterState,
     name: &str,
     request: &ConfineRequest,
+    now: OffsetDateTime,
 ) -> Result<(ConfineStack, ConfineResult), ApiError> {
     let mut added = Confinement {
         stack: name.to_ascii_lowercase(),
@@ -142,14 +166,16 @@ fn plan_confinement(
         None if request.remove.is_empty() => added.clone(),
         None => return Err(ApiError::not_found(KIND, name)),
     };
-    for grant in parse_grants(&request.remove)? {
-        new.remove(&grant)?;
-    }
-    for grant in parse_grants(&request.add)? {
-        added.add(grant.clone());
-        new.add(grant);
-    }
+    let (removals, additions) = (parse_grants(&request.remove)?, parse_grants(&request.add)?);
+    new.edit(&removals, &additions)?;
+    additions.into_iter().for_each(|grant| added.add(grant));
     let review = state.review_confinement(&new)?;
+    // A blocked removal changes nothing, and no command is suggested for it.
+    let is_blocked = !removals.is_empty() && !review.violations.is_empty();
+    let preview = match state.confinement(name).filter(|_| is_blocked) {
+        Some(old) => state.preview_confinement(old, &Review::default(), now),
+        None => state.preview_confinement(&new, &review, now),
+    };
     let violations = review.violations.iter().map(|violation| Violation {
         object: violation.object.clone(),
         problem: violation.problem.clone(),
@@ -158,8 +184,9 @@ fn plan_confinement(
     let mut result = ConfineResult {
         name: new.stack.clone(),
         grants: grants_of(&new),
-        updated_services: review.updated_services().map(str::to_owned).collect(),
-        services_without_rollback: review.services_without_rollback().map(Into::into).collect(),
+        updated_services: preview.updated_services,
+        services_without_rollback: preview.services_without_rollback,
+        consequences: preview.consequences,
         ..ConfineResult::default()
     };
     if state.confinement(name).is_none() {

@@ -44,13 +44,24 @@ pub struct ConfineResult {
     pub violations: Vec<Violation>,
     /// For a dry run, the commands that add the requested grants and all missing ones, in order.
     pub commands: Vec<String>,
-    /// Services whose specs get overrides, which can replace their tasks.
+    /// Services whose effective specs change, which can replace their tasks.
     pub updated_services: Vec<String>,
     /// Services whose previous spec is discarded.
     pub services_without_rollback: Vec<String>,
     /// When a stack is first confined, the objects that weren't deployed with it but belong to it
     /// because of their names, such as `secret shop_key`.
     pub adopted: Vec<String>,
+    /// One sentence for each other consequence. A dry run assumes that the stack also gets the
+    /// grants that it lacks. The wording can change.
+    pub consequences: Vec<String>,
+}
+
+/// The consequences of releasing a stack.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct ReleasePreview {
+    /// One sentence for each consequence. The wording can change.
+    pub consequences: Vec<String>,
 }
 
 /// A setting that a stack's confinement or a use policy forbids.

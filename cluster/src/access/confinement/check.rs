@@ -225,22 +225,12 @@ pub(super) fn describe(violations: &[Violation], text: impl Fn(&Violation) -> St
 /// part of its stack's command, which then comes last.
 pub(super) fn commands(violations: &[Violation], base: Option<Confinement>) -> Vec<String> {
     let last = base.as_ref().map(|it| it.stack.clone());
-    let mut stacks: BTreeMap<_, _> = base.into_iter().map(|it| (it.stack.clone(), it)).collect();
-    let mut allows = BTreeSet::new();
-    for fix in violations.iter().filter_map(|it| it.fix.as_ref()) {
-        match fix {
-            Fix::Allow(command) => drop(allows.insert(command.clone())),
-            Fix::Grant { stack, grant } => {
-                let needed = stacks.entry(stack.clone()).or_default();
-                let kind = grant.kind();
-                let highest = needed.values(kind).find_map(|text| kind.amount(text));
-                let is_covered = kind.is_limit() && highest >= kind.amount(&grant.value);
-                if !is_covered && needed.grants.len() < MAX_GRANTS {
-                    needed.add(grant.clone());
-                }
-            }
-        }
-    }
+    let mut stacks = needed_grants(violations, base);
+    let allows = violations.iter().filter_map(|it| match &it.fix {
+        Some(Fix::Allow(command)) => Some(command.clone()),
+        Some(Fix::Grant { .. }) | None => None,
+    });
+    let allows = BTreeSet::from_iter(allows);
     let last = last.and_then(|stack| stacks.remove_entry(&stack));
     let confines = stacks.into_iter().chain(last).map(|(stack, needed)| {
         let flags = needed.grants.iter().map(|it| format!(" {}", it.flag()));
@@ -249,4 +239,25 @@ pub(super) fn commands(violations: &[Violation], base: Option<Confinement>) -> V
     });
     let allows = allows.into_iter().take(MAX_GRANTS);
     allows.chain(confines).collect()
+}
+
+/// Returns the grants that each stack lacks, together with the grants in `base`.
+pub(super) fn needed_grants(
+    violations: &[Violation],
+    base: Option<Confinement>,
+) -> BTreeMap<String, Confinement> {
+    let mut stacks: BTreeMap<_, _> = base.into_iter().map(|it| (it.stack.clone(), it)).collect();
+    for violation in violations {
+        let Some(Fix::Grant { stack, grant }) = &violation.fix else {
+            continue;
+        };
+        let needed = stacks.entry(stack.clone()).or_default();
+        let kind = grant.kind();
+        let highest = needed.values(kind).find_map(|text| kind.amount(text));
+        let is_covered = kind.is_limit() && highest >= kind.amount(&grant.value);
+        if !is_covered && needed.grants.len() < MAX_GRANTS {
+            needed.add(grant.clone());
+        }
+    }
+    stacks
 }

@@ -188,11 +188,30 @@ impl Confinement {
         }
     }
 
-    /// Removes a grant.
+    /// Removes some grants and then adds others.
     ///
     /// # Errors
-    /// Returns [`Refusal::Invalid`] if the stack doesn't have exactly this grant.
-    pub fn remove(&mut self, grant: &StackGrant) -> Result<(), Refusal> {
+    /// Returns [`Refusal::Invalid`] if the stack lacks a grant in `removed`, or if the removal
+    /// would allow more than before.
+    pub fn edit(&mut self, removed: &[StackGrant], added: &[StackGrant]) -> Result<(), Refusal> {
+        let has_images = |it: &Confinement| it.values(GrantKind::Image).next().is_some();
+        let had_images = has_images(self);
+        removed.iter().try_for_each(|grant| self.remove(grant))?;
+        added.iter().for_each(|grant| self.add(grant.clone()));
+        if self.has(GrantKind::Image, image::ALL_IMAGES) {
+            self.grants.retain(|it| it.kind() != GrantKind::Image);
+        } else if had_images && !has_images(self) {
+            return Err(Refusal::invalid(format!(
+                "removing the last --image would let stack {0} use every repository; add another \
+                 repository first, or allow all of them with `waxseal stack confine {0} --image \
+                 '*'`",
+                shell_word(&self.stack)
+            )));
+        }
+        Ok(())
+    }
+
+    fn remove(&mut self, grant: &StackGrant) -> Result<(), Refusal> {
         let index = self.grants.iter().position(|it| it == grant);
         let index = index.ok_or_else(|| {
             Refusal::invalid(format!(

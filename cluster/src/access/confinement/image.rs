@@ -3,6 +3,8 @@
 use super::{Check, GrantKind, grants::quoted};
 use crate::objects::{Confinement, image::ImageReference, tasks::is_host_image};
 
+/// The value of `--image` that empties the list of repositories. It is never stored.
+pub(super) const ALL_IMAGES: &str = "*";
 const FIELD: &str = "ContainerSpec.Image";
 /// The engine shortens these repositories to `sha256:...`, which it then treats as an image ID.
 const DIGEST_REPOSITORIES: [&str; 3] = [
@@ -52,6 +54,7 @@ pub(super) fn pattern(text: &str) -> Option<String> {
         (reference.tag.is_none() && reference.digest.is_none()).then(|| repository(reference))
     };
     match text.strip_suffix("/*") {
+        None if text == ALL_IMAGES => Some(text.to_owned()),
         // With two more components, the prefix never gets Docker Hub's implicit `library/`.
         Some(prefix) => {
             let example = untagged(&format!("{prefix}/x/x"))?;

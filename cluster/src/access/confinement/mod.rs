@@ -6,7 +6,8 @@
 //! destructured without `..`, so a new field doesn't compile until it has a rule.
 //!
 //! A few settings are overridden instead of rejected, because the Docker CLI sends them in every
-//! deploy. The stored spec has the overridden values, so that it shows what tasks really get.
+//! deploy. The stored spec has the overridden values, so that it shows what tasks really get,
+//! and it keeps the request that they are derived from.
 
 mod check;
 mod container;
@@ -14,6 +15,8 @@ mod grants;
 mod image;
 mod network;
 mod overrides;
+mod preview;
+mod request;
 mod review;
 mod service;
 #[cfg(test)]
@@ -26,6 +29,7 @@ use waxseal_secrets::Kind;
 pub(super) use check::Check;
 pub use check::Violation;
 pub(super) use grants::quoted;
+pub use preview::Preview;
 pub use review::Review;
 
 pub use crate::objects::stack_grant::Kind as GrantKind;
@@ -164,6 +168,12 @@ impl State {
         let spec = task.spec.as_deref();
         let overridden = spec.and_then(|spec| self.rules().overridden(name, spec));
         check.violations.is_empty() && overridden.is_none()
+    }
+
+    /// Returns true if a deployer may have written `spec`, and `other` belongs to another stack.
+    pub(crate) fn is_foreign_to(&self, spec: &ServiceSpec, other: &str) -> bool {
+        let stack = self.confining_stack(spec);
+        stack.is_some_and(|stack| !belongs_to(other, stack))
     }
 
     /// Returns true if `object` belongs to a confined stack and `other` doesn't belong to the same

@@ -6,17 +6,16 @@
 use super::{GrantKind, Rules, grants::capability};
 use crate::{
     State,
-    objects::{Confinement, ServiceSpec, TaskSpec, names::name_of},
+    objects::{Confinement, ContainerSpec, ServiceSpec, TaskSpec, names::name_of},
 };
 
-impl State {
-    /// Applies the overrides of the service's stack, if it is confined.
-    pub(crate) fn restrict_spec(&self, spec: &mut ServiceSpec) {
-        if let Some(task) = self.rules().overridden_service(spec) {
-            spec.task = Some(task.into());
-        }
-    }
+/// The capability that every confined service drops, as the Docker CLI spells it.
+pub(super) const NET_RAW: &str = "CAP_NET_RAW";
+/// The maximums that a task gets as its limits, in the order of [`limits_of`].
+pub(super) const LIMITS: [GrantKind; 3] =
+    [GrantKind::MaxCpus, GrantKind::MaxMemory, GrantKind::MaxPids];
 
+impl State {
     /// Returns a warning if confinement drops a hostname or an alias that the user chose. The alias
     /// that `docker stack deploy` always adds doesn't cause a warning.
     pub fn dropped_names_warning(&self, spec: &ServiceSpec) -> Option<String> {
@@ -71,31 +70,41 @@ impl Rules<'_> {
             container.hostname.clear();
         }
         // Even a task on its own overlay network shares the gateway bridge with other stacks.
-        let drops =
-            |name: &String| name.eq_ignore_ascii_case("ALL") || capability(name) == "NET_RAW";
-        if !container.capability_drop.iter().any(drops) {
-            container.capability_drop.push("CAP_NET_RAW".to_owned());
+        if !drops_raw_sockets(container) {
+            container.capability_drop.push(NET_RAW.to_owned());
         }
     }
 }
 
+pub(super) fn drops_raw_sockets(container: &ContainerSpec) -> bool {
+    let drops = |name: &String| name.eq_ignore_ascii_case("ALL") || capability(name) == "NET_RAW";
+    container.capability_drop.iter().any(drops)
+}
+
 /// Gives a task the stack's maximum for each resource that it doesn't limit.
 fn fill_in_limits(stack: &Confinement, spec: &mut TaskSpec) {
-    let maximums = [GrantKind::MaxCpus, GrantKind::MaxMemory, GrantKind::MaxPids]
-        .map(|kind| stack.limit(kind).and_then(|it| i64::try_from(it).ok()));
-    let Some(container) = spec.container.as_mut().filter(|_| maximums != [None; 3]) else {
+    let maximums = LIMITS.map(|kind| stack.limit(kind).and_then(|it| i64::try_from(it).ok()));
+    if maximums == [None; 3] {
         return;
-    };
-    let resources = spec.resources.get_or_insert_default();
-    let limits = resources.limits.get_or_insert_default();
-    let values = [
-        &mut limits.nano_cpus,
-        &mut limits.memory_bytes,
-        &mut container.pids_limit,
-    ];
-    for (value, maximum) in values.into_iter().zip(maximums) {
+    }
+    for (value, maximum) in limits_mut(spec).into_iter().flatten().zip(maximums) {
         if let Some(maximum) = maximum.filter(|_| *value <= 0) {
             *value = maximum;
         }
     }
+}
+
+/// Returns a task's CPU, memory, and process limits. A value of 0 or less means no limit.
+pub(super) fn limits_of(spec: &TaskSpec) -> [i64; 3] {
+    let limits = spec.resources.as_ref().and_then(|it| it.limits.as_ref());
+    let (cpus, memory) = limits.map_or((0, 0), |it| (it.nano_cpus, it.memory_bytes));
+    let pids = spec.container.as_ref().map_or(0, |it| it.pids_limit);
+    [cpus, memory, pids]
+}
+
+pub(super) fn limits_mut(spec: &mut TaskSpec) -> Option<[&mut i64; 3]> {
+    let pids = &mut spec.container.as_mut()?.pids_limit;
+    let resources = spec.resources.get_or_insert_default();
+    let limits = resources.limits.get_or_insert_default();
+    Some([&mut limits.nano_cpus, &mut limits.memory_bytes, pids])
 }

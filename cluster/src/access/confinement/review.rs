@@ -6,7 +6,7 @@ use waxseal_secrets::Kind;
 
 use super::{
     Check, GrantKind, Rules, Violation,
-    check::{Fix, commands, describe},
+    check::{Fix, commands, describe, needed_grants},
     grants::MAX_GRANTS,
 };
 use crate::{
@@ -14,10 +14,11 @@ use crate::{
     access::visibility::belongs_to,
     networks::attachment::attached_container,
     objects::{
-        Confinement, Service, StackGrant, Task, TaskSpec,
+        Confinement, Service, ServiceSpec, StackGrant, Task,
         names::{name_of, service_name},
         references::is_final,
     },
+    shell_word,
     versions::STACK_LABEL,
 };
 
@@ -26,31 +27,16 @@ use crate::{
 pub struct Review {
     /// The settings that prevent the change.
     pub violations: Vec<Violation>,
-    /// The services that the change affects.
-    pub(crate) services: Vec<AffectedService>,
-}
-
-/// A service that gets overrides or loses its previous spec. Overrides always discard that spec.
-#[derive(Debug)]
-pub(crate) struct AffectedService {
-    pub(crate) id: String,
-    name: String,
-    has_previous_spec: bool,
-    /// The new task spec, if the change overrides some of its settings.
-    pub(crate) task: Option<TaskSpec>,
+    /// The services that the change affects, with their new specs and previous specs.
+    pub(crate) services: Vec<Service>,
 }
 
 impl Review {
-    /// Returns the names of the services whose specs get overrides, which can replace their tasks.
-    pub fn updated_services(&self) -> impl Iterator<Item = &str> {
-        let updated = self.services.iter().filter(|it| it.task.is_some());
-        updated.map(|it| it.name.as_str())
-    }
-
-    /// Returns the names of the services that can no longer be rolled back.
-    pub fn services_without_rollback(&self) -> impl Iterator<Item = &str> {
-        let affected = self.services.iter().filter(|it| it.has_previous_spec);
-        affected.map(|it| it.name.as_str())
+    /// Returns a confinement with the grants that it lacks.
+    pub(crate) fn completed(&self, confinement: Confinement) -> Confinement {
+        let stack = confinement.stack.clone();
+        let mut needed = needed_grants(&self.violations, Some(confinement));
+        needed.remove(&stack).unwrap_or_default()
     }
 
     /// Returns the commands that confine a stack with the `requested` grants and all missing ones,
@@ -94,18 +80,22 @@ impl<'a> Rules<'a> {
         };
         for service in state.services() {
             let mut check = self.stored("service", service_name(service));
-            if let Some(spec) = &service.spec {
+            let changed = self.effect_on(service);
+            if let Some(spec) = &changed.as_ref().unwrap_or(service).spec {
                 check.service(spec);
             }
             check.allocated_ports(service.endpoint.as_ref());
             report(check, None);
+            review.services.extend(changed);
         }
         for task in state.tasks().filter(|task| !is_final(task)) {
             let mut check = match attached_container(task) {
                 Some(id) => Check::for_container(self, id),
                 None => self.stored("service", name_of(task.service_annotations.as_ref())),
             };
-            check.task(task);
+            let is_reviewed = self.is_reviewed(check.name);
+            let asked = is_reviewed.then(|| self.without_filled_limits(task));
+            check.task(asked.flatten().as_ref().unwrap_or(task));
             report(check, Some(task));
         }
         for spec in state.networks().filter_map(|it| it.spec.as_ref()) {
@@ -127,8 +117,6 @@ impl<'a> Rules<'a> {
                 .extend(self.foreign_retained_values(stack));
             review.violations.extend(self.nested_binds(stack, &review));
         }
-        let services = state.services();
-        review.services = services.filter_map(|it| self.effect_on(it)).collect();
         review
     }
 
@@ -153,7 +141,7 @@ impl<'a> Rules<'a> {
                  it with `waxseal backup create FILE`, and then erase it with `waxseal secret rm \
                  --retained {}`)",
                 value.stack.escape_debug(),
-                value.name
+                shell_word(&value.name)
             ));
             check.violations
         })
@@ -171,11 +159,17 @@ impl<'a> Rules<'a> {
         let violations = ambiguous.flat_map(|value| {
             let name = &value.name;
             let mut check = self.stored("removed secret", name);
+            let (word, own) = (shell_word(name), shell_word(stack));
+            let claim = match self.state.secret_names.get(name) {
+                Some(_) => "it can't be claimed, because a secret now has this name, so".to_owned(),
+                None => format!(
+                    "if it belongs to {stack}, claim it with `waxseal secret create {word} \
+                     --driver generate --label {STACK_LABEL}={own}`; otherwise,"
+                ),
+            };
             check.forbid(format!(
-                "its retained value may belong to another stack (if it belongs to {stack}, claim \
-                 it with `waxseal secret create {name} --driver generate --label \
-                 {STACK_LABEL}={stack}`; otherwise, back it up with `waxseal backup create FILE`, \
-                 and then erase it with `waxseal secret rm --retained {name}`)"
+                "its retained value may belong to another stack ({claim} back it up with `waxseal \
+                 backup create FILE`, and then erase it with `waxseal secret rm --retained {word}`)"
             ));
             check.violations
         });
@@ -248,20 +242,41 @@ impl<'a> Rules<'a> {
         check.violations
     }
 
-    /// A previous spec is discarded if a rollback to it would break the rules or undo an override.
-    fn effect_on(self, service: &'a Service) -> Option<AffectedService> {
+    /// Returns true if an object belongs to the stack whose confinement is changing.
+    fn is_reviewed(self, name: &str) -> bool {
+        self.new_confinement
+            .is_some_and(|it| belongs_to(name, &it.stack))
+    }
+
+    /// Returns a service with the specs that it has under these rules, or `None` if they are the
+    /// same.
+    ///
+    /// The previous spec is discarded if it breaks the rules or if either effective spec changes.
+    /// Otherwise, a failed rollout of new overrides could roll back the user's last update.
+    fn effect_on(self, service: &'a Service) -> Option<Service> {
         let name = service_name(service);
-        let task = self.overridden_service(service.spec.as_ref()?);
-        let is_forbidden = service.previous_spec.as_ref().is_some_and(|previous| {
-            let mut check = self.stored("service", name);
-            check.service(previous);
-            !check.violations.is_empty() || self.overridden_service(previous).is_some()
+        let derive = |spec: &ServiceSpec| {
+            if self.is_reviewed(name) {
+                return self.derived(spec);
+            }
+            let task = self.overridden_service(spec).map(Into::into);
+            ServiceSpec {
+                task: task.or_else(|| spec.task.clone()),
+                ..spec.clone()
+            }
+        };
+        let old = service.spec.as_ref()?;
+        let spec = derive(old);
+        let previous_spec = service.previous_spec.as_ref().and_then(|previous| {
+            let (new, mut check) = (derive(previous), self.stored("service", name));
+            check.service(&new);
+            let is_same = spec.task == old.task && new.task == previous.task;
+            (is_same && check.violations.is_empty()).then_some(new)
         });
-        (task.is_some() || is_forbidden).then(|| AffectedService {
-            id: service.id.clone(),
-            name: name.to_owned(),
-            has_previous_spec: service.previous_spec.is_some(),
-            task,
+        (spec != *old || previous_spec != service.previous_spec).then(|| Service {
+            spec: Some(spec),
+            previous_spec,
+            ..service.clone()
         })
     }
 }

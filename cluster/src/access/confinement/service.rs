@@ -41,6 +41,8 @@ impl Check<'_> {
             rollback: _,
             // The networks are stored in `task`, wherever the client put them.
             networks_beside_task: _,
+            // Tasks get only the effective spec.
+            request: _,
         } = spec;
         let ports = ports_of(endpoint.as_ref());
         self.annotations(annotations.as_ref());

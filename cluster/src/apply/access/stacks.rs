@@ -1,17 +1,25 @@
 //! Commands for confined stacks and use policies.
 
+use std::sync::Arc;
+
+use time::OffsetDateTime;
 use waxseal_secrets::Kind;
 
 use crate::{
     ACCESS_LEVEL, Change, Refusal, State,
-    access::{GrantKind, Review, check_stack_name, confinement::Rules, owner_of},
+    access::{GrantKind, Preview, Review, check_stack_name, confinement::Rules, owner_of},
     apply::effect::Effect,
     objects::{
         Config, ConfineStack, Confinement, Meta, ReleaseStack, Secret, Service, SetUsePolicy,
-        UsePolicy, names::name_of,
+        StackGrant, UsePolicy,
+        names::{name_of, secret_name},
     },
     plan::parse_constraints,
-    state::meta::{Stamp, version_of},
+    state::{
+        feature_level::REQUESTS_LEVEL,
+        meta::{Stamp, version_of},
+    },
+    timestamp,
 };
 
 /// Maximum number of confined stacks. With their grants, they take at most 128 MiB.
@@ -32,6 +40,55 @@ impl State {
         Ok(review)
     }
 
+    /// Describes what changes if a stack gets this confinement and the grants that it lacks.
+    /// `review` must come from [`State::review_confinement`].
+    pub fn preview_confinement(
+        &self,
+        confinement: &Confinement,
+        review: &Review,
+        now: OffsetDateTime,
+    ) -> Preview {
+        let new = review.completed(confinement.clone());
+        let rules = Rules {
+            new_confinement: Some(&new),
+            ..self.rules()
+        };
+        let (mut after, review) = (self.clone(), rules.review());
+        after.store_confinement(new, review, &self.next_stamp(now));
+        Preview::new(self, &after, &confinement.stack, now)
+    }
+
+    /// Describes what changes if a stack is released.
+    ///
+    /// # Errors
+    /// Returns a [`Refusal`] if the stack isn't confined, or if older managers would resume the
+    /// refreshes of a secret that the stack may not read.
+    pub fn preview_release(&self, stack: &str, now: OffsetDateTime) -> Result<Preview, Refusal> {
+        let (mut after, op) = (
+            self.clone(),
+            ReleaseStack {
+                stack: stack.into(),
+            },
+        );
+        after.release_stack(&op, &self.next_stamp(now))?;
+        for (secret, origin) in after.secrets_with_origin() {
+            let name = secret_name(secret);
+            if self.check_origin(name, origin).is_err() && after.check_origin(name, origin).is_ok()
+            {
+                let what = format!("releasing a stack that may not refresh its secret {name}");
+                self.require_level(REQUESTS_LEVEL, &what)?;
+            }
+        }
+        Ok(Preview::new(self, &after, &stack.to_ascii_lowercase(), now))
+    }
+
+    fn next_stamp(&self, now: OffsetDateTime) -> Stamp {
+        Stamp {
+            version: self.version + 1,
+            time: timestamp(now),
+        }
+    }
+
     pub(in crate::apply) fn confine_stack(
         &mut self,
         op: ConfineStack,
@@ -40,15 +97,24 @@ impl State {
         let requested = op.confinement.ok_or(Refusal::missing("confinement"))?;
         let old = self.confinement(&requested.stack).and_then(|it| it.meta);
         check_unchanged_since(op.expected_version, old.as_ref())?;
-        let (mut new, review) = self.check_confinement(&requested)?;
+        let (new, review) = self.check_confinement(&requested)?;
         review.check(&format!("confine stack {} with these grants", new.stack))?;
-        new.meta = match &old {
+        Ok(self.store_confinement(new, review, stamp).into())
+    }
+
+    fn store_confinement(
+        &mut self,
+        mut new: Confinement,
+        review: Review,
+        stamp: &Stamp,
+    ) -> Vec<Change> {
+        new.meta = match self.confinement(&new.stack).and_then(|it| it.meta.as_ref()) {
             Some(old) => stamp.updated(Some(old)),
             None => stamp.created(),
         };
         let confinements = &mut self.access.confinements;
         confinements.insert(new.stack.clone(), new.into());
-        Ok(self.update_affected_services(review, stamp).into())
+        self.update_affected_services(review, stamp)
     }
 
     /// The default policy would now offer the stack's secrets and configs to every unconfined
@@ -60,9 +126,12 @@ impl State {
     ) -> Result<Effect, Refusal> {
         self.require_level(ACCESS_LEVEL, "releasing a stack")?;
         let stack = op.stack.to_ascii_lowercase();
-        if self.access.confinements.remove(&stack).is_none() {
-            return Err(Refusal::not_found("confined stack", &op.stack));
+        let old = self.confinement(&stack).cloned();
+        let old = old.ok_or_else(|| Refusal::not_found("confined stack", &op.stack))?;
+        if self.stores_requests() {
+            self.keep_restrictions(&old, stamp);
         }
+        self.access.confinements.remove(&stack);
         let secrets = self.secret_names.in_stack(&stack);
         let configs = self.config_names.in_stack(&stack);
         let unprotected: Vec<_> = secrets
@@ -84,7 +153,7 @@ impl State {
         // A later stack with the same name must not inherit access to the sources.
         for source in self.sources.sources.values_mut() {
             if source.grants.iter().any(|it| it.stack == stack) {
-                let source = std::sync::Arc::make_mut(source);
+                let source = Arc::make_mut(source);
                 source.grants.retain(|it| it.stack != stack);
                 source.meta = stamp.updated(source.meta.as_ref());
             }
@@ -93,6 +162,42 @@ impl State {
             .iter()
             .filter_map(|(kind, id)| self.store_policy(*kind, id, Some(policy.clone()), stamp));
         Ok(changes.collect::<Vec<_>>().into())
+    }
+
+    /// Records what a stack's confinement denies, before it is released. Otherwise, what the
+    /// deployers left behind would gain access without any action by an administrator.
+    fn keep_restrictions(&mut self, confinement: &Confinement, stamp: &Stamp) {
+        let stack = &confinement.stack;
+        let services: Vec<_> = self.service_names.in_stack(stack).cloned().collect();
+        for old in services {
+            let mut new = Service::clone(&old);
+            for spec in new.spec.iter_mut().chain(&mut new.previous_spec) {
+                spec.request = self.request_of(spec).map(Box::new);
+            }
+            self.set_service(&old.id, Some(new));
+        }
+        let secrets: Vec<_> = self.secret_names.in_stack(stack).cloned().collect();
+        for old in secrets {
+            let mut new = Secret::clone(&old);
+            if let Some(origin) = new.origin.as_mut().filter(|it| it.sourced().is_some()) {
+                origin.needs_grant = self.check_origin(secret_name(&old), origin).is_err();
+                origin.released_stack.clone_from(stack);
+                self.set_secret(new, None);
+            }
+        }
+        // Only the missing `--share` keeps another stack from using such a grant.
+        let is_unshared = |grant: &StackGrant| {
+            grant.kind() == GrantKind::Network
+                && owner_of(&grant.value).is_some_and(|it| it.eq_ignore_ascii_case(stack))
+                && !confinement.has(GrantKind::Share, &grant.value)
+        };
+        for other in self.access.confinements.values_mut() {
+            if other.grants.iter().any(is_unshared) {
+                let other = Arc::make_mut(other);
+                other.grants.retain(|it| !is_unshared(it));
+                other.meta = stamp.updated(other.meta.as_ref());
+            }
+        }
     }
 
     pub(in crate::apply) fn set_use_policy(
@@ -153,18 +258,23 @@ impl State {
 
     /// Discards previous specs and stores overrides. A job doesn't start a new iteration for this.
     fn update_affected_services(&mut self, review: Review, stamp: &Stamp) -> Vec<Change> {
-        let changes = review.services.into_iter().filter_map(|affected| {
-            let mut service = Service::clone(self.service(&affected.id)?);
-            service.meta = stamp.updated(service.meta.as_ref());
-            service.previous_spec = None;
-            service.previous_spec_version = None;
-            if let Some(task) = affected.task {
-                service.spec.as_mut()?.task = Some(task.into());
-                service.spec_version = stamp.as_version();
-                service.spec_changed = self.version_of_spec(stamp);
-                service.update_status = None;
+        let changes = review.services.into_iter().filter_map(|mut new| {
+            let old = Arc::clone(self.service(&new.id)?);
+            let is_updated = new.spec.as_ref()?.task != old.spec.as_ref()?.task;
+            // Clients don't see a change that only records the request.
+            let is_visible =
+                is_updated || new.previous_spec.is_some() != old.previous_spec.is_some();
+            if is_visible {
+                new.meta = stamp.updated(old.meta.as_ref());
+                new.previous_spec_version = None;
             }
-            Some(self.set_service(&affected.id, Some(service)))
+            if is_updated {
+                new.spec_version = stamp.as_version();
+                new.spec_changed = self.version_of_spec(stamp);
+                new.update_status = None;
+            }
+            let change = self.set_service(&old.id, Some(new));
+            is_visible.then_some(change)
         });
         changes.collect()
     }

@@ -28,7 +28,6 @@ use crate::{
         task::{created_at, exited_on_its_own, running_since, status_time},
         times::{after, clamped_duration, opt_date_time},
     },
-    service_name,
     state::history::FIRST_VERSION,
     task_name, version_of,
     versions::{UNKNOWN_VERSION, is_confirmed, objects_of, report_of},
@@ -425,7 +424,7 @@ impl<'a> ServiceView<'a> {
     pub(super) fn history_to_judge(&self, kind: Kind, id: &str) -> Option<&'a VersionHistory> {
         let history = self.state.history(kind, id)?;
         let name = &self.state.payload_annotations(kind, id)?.name;
-        (!self.state.is_outsider(service_name(self.service), name)).then_some(history)
+        (!self.state.is_foreign_to(self.service.spec.as_ref()?, name)).then_some(history)
     }
 
     /// Blames the version that a failed task holds, if the task had just received it.

@@ -101,7 +101,9 @@ pub(super) fn export(
     }
     let mut virtual_ips = state.virtual_ips(&service);
     let specs = [&mut service.spec, &mut service.previous_spec];
-    for task in specs.into_iter().flatten().flat_map(|it| &mut it.task) {
+    for spec in specs.into_iter().flatten() {
+        spec.request = None;
+        let Some(task) = &mut spec.task else { continue };
         defaults::export(task, engine);
         for asked in &mut task.networks {
             if let Some(network) = predefined.get(asked.target.as_str()) {

@@ -166,6 +166,9 @@ fn check_changes(alice: &Cli, admin: &Cli) -> Result<()> {
     };
     alice.ok(&words("service scale shop_web=2"))?;
     ensure!(inspect("Mode.Replicated.Replicas")? == "2");
+    // The Docker CLI expresses this flag only by removing the entry that confinement added.
+    let error = alice.fails(&words("service update --cap-add NET_RAW shop_web"))?;
+    ensure!(error.contains("--cap NET_RAW"), "{error}");
     let add_capability = words("service update --cap-add NET_ADMIN shop_web");
     let error = alice.fails(&add_capability)?;
     ensure!(error.contains("ContainerSpec.CapabilityAdd"), "{error}");
@@ -239,6 +242,7 @@ fn an_existing_stack_is_confined_with_the_commands_from_a_dry_run() -> Result<()
             "{}",
             report.out()
         );
+        ensure!(!report.out().contains("To confine"), "{}", report.out());
         run("service rm shop_tool")?;
         fails("stack confine shop", "nothing was changed")?;
         let report = node.cli.ok(&dry_run)?;
@@ -248,7 +252,11 @@ fn an_existing_stack_is_confined_with_the_commands_from_a_dry_run() -> Result<()
             node.cli.ok(&words(command.trim())[1..])?;
         }
 
-        run("stack confine shop --max-memory 1g")?;
+        run("stack confine shop --max-memory 2g")?;
+        run("service scale --detach shop_web=0")?;
+        let lowered = run("stack confine shop --max-memory 1g")?;
+        let expected = "service shop_web will have the memory limit 1g";
+        ensure!(lowered.contains(expected), "{lowered}");
         run("stack confine shop --remove --port 80")?;
         let listed = run("stack ls")?;
         ensure!(
@@ -259,7 +267,9 @@ fn an_existing_stack_is_confined_with_the_commands_from_a_dry_run() -> Result<()
         ensure!(policy.contains("Stacks:   shop"), "{policy}");
         fails("secret allow pw --reset", "service shop_web")?;
         fails("secret allow pw --remove --stack a", "doesn't list")?;
-        run("stack release shop")?;
+        let preview = run("stack release --dry-run shop")?;
+        ensure!(preview.contains("shop_web will keep"), "{preview}");
+        ensure!(run("stack release shop")? == "shop");
         fails("stack inspect shop", "not found")?;
         let policy = run("secret allow pw --reset")?;
         ensure!(policy.contains("all services outside"), "{policy}");

@@ -52,8 +52,8 @@ pub(super) struct GrantFlags {
     /// Reserve generic resources of this kind, such as gpu
     #[arg(long, value_name = "KIND")]
     generic_resource: Vec<String>,
-    /// Allow only the listed repositories, such as nginx or example.com/shop/* (repeatable)
-    /// [default: all repositories]
+    /// Allow only the listed repositories, such as nginx or example.com/shop/* (repeatable);
+    /// '*' allows all of them again [default: all repositories]
     #[arg(long, value_name = "REPOSITORY", help_heading = LIMITS)]
     image: Vec<String>,
     /// Add this placement constraint to every service (repeatable)

@@ -4,13 +4,15 @@ mod grants;
 
 use clap::Subcommand;
 use serde_json::Value;
-use waxseal_api_types::stacks::{ConfineRequest, ConfineResult, ConfinedStack, Grants, Violation};
+use waxseal_api_types::stacks::{
+    ConfineRequest, ConfineResult, ConfinedStack, Grants, ReleasePreview, Violation,
+};
 use waxseal_client::{Client, segment};
 use waxseal_cluster::counted;
 
 use self::grants::GrantFlags;
 use crate::{
-    commands::batch::{inspect_each, remove_each},
+    commands::batch::{inspect_each, keep_last, remove_each},
     failure::Failure,
     output::{self, Format, ListFormat, Pairs, Table, ago, decode_response, shown},
 };
@@ -29,7 +31,7 @@ pub(crate) enum Command {
     Inspect(InspectArgs),
     /// Release stacks from confinement; their services keep running
     #[command(after_help = "\
-Deployers lose access to a released stack, and its grants are deleted. Its secrets and configs stay limited to its own services until you change that with `waxseal secret allow` or `waxseal config allow`.")]
+Deployers lose access to a released stack, and its grants are deleted. Each service keeps its restrictions until its next deploy. Its secrets and configs stay limited to its own services until you change that with `waxseal secret allow` or `waxseal config allow`.")]
     Release(ReleaseArgs),
 }
 
@@ -74,6 +76,9 @@ pub(crate) struct ReleaseArgs {
     /// Names of confined stacks
     #[arg(required = true, value_name = "NAME")]
     names: Vec<String>,
+    /// Show the consequences, without changing anything
+    #[arg(long)]
+    dry_run: bool,
 }
 
 pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure> {
@@ -90,8 +95,31 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure
             })
             .await
         }
-        Command::Release(args) => remove_each(client, ROUTE, &args.names, "").await,
+        Command::Release(args) => {
+            let mut outcome = Ok(());
+            for name in &args.names {
+                if let Err(failure) = release(client, name, args.dry_run).await {
+                    keep_last(&mut outcome, failure);
+                }
+            }
+            outcome
+        }
     }
+}
+
+async fn release(client: &Client, name: &str, dry_run: bool) -> Result<(), Failure> {
+    let path = format!("{ROUTE}/{}/release", segment(name));
+    let preview: Result<ReleasePreview, _> = client.get(&path).await;
+    if dry_run {
+        let mut lines = preview?.consequences.into_iter();
+        return lines.try_for_each(|it| output::line(shown(&it)));
+    }
+    // An older daemon has no preview, and the removal reports any other error itself.
+    remove_each(client, ROUTE, &[name.to_owned()], "").await?;
+    for consequence in preview.unwrap_or_default().consequences {
+        output::note(shown(&consequence));
+    }
+    Ok(())
 }
 
 async fn confine(client: &Client, args: ConfineArgs) -> Result<(), Failure> {
@@ -125,6 +153,7 @@ async fn confine(client: &Client, args: ConfineArgs) -> Result<(), Failure> {
             .add_all("Also owns", &result.adopted)
             .add_all("Updated services", &result.updated_services)
             .add_all("Rollback discarded", &result.services_without_rollback)
+            .add_all("Consequences", &result.consequences)
             .print()?,
     }
     let is_fixable = |it: &&Violation| args.dry_run && !args.remove && it.command.is_some();
@@ -153,7 +182,9 @@ fn print_review(result: &ConfineResult, is_removal: bool) -> Result<(), Failure>
     };
     let names = |names: &[String]| names.iter().map(|name| shown(name)).collect::<Vec<_>>();
     // A command can be longer than `shown` allows, and a shortened command would be wrong.
-    let commands = result.commands.iter();
+    // The commands would fail while a setting remains that no grant can allow.
+    let is_possible = result.violations.iter().all(|it| it.command.is_some());
+    let commands = result.commands.iter().filter(|_| is_possible);
     let commands = commands.map(|command| command.replace(char::is_control, " "));
     let sections = [
         ("These settings need a grant:", violations(true)),
@@ -166,13 +197,14 @@ fn print_review(result: &ConfineResult, is_removal: bool) -> Result<(), Failure>
             names(&result.adopted),
         ),
         (
-            "These services will be updated, which can replace their tasks:",
+            "These services will be updated:",
             names(&result.updated_services),
         ),
         (
             "These services will lose the spec that a rollback would restore:",
             names(&result.services_without_rollback),
         ),
+        ("Consequences:", names(&result.consequences)),
         ("To confine the stack, run:", commands.collect()),
     ];
     let mut sections = sections.into_iter().filter(|(_, lines)| !lines.is_empty());

@@ -2,23 +2,28 @@
 
 mod model;
 mod policies;
+mod removals;
+mod requests;
 mod stacks;
 mod table;
 
+use time::OffsetDateTime;
 use waxseal_secrets::Kind;
 
 use crate::{
     Applied, Refusal, State,
     objects::{
         ConfineStack, Confinement, ContainerSpec, CreateNetwork, Network, NetworkAttachmentConfig,
-        NetworkKey, NetworkKeys, NetworkSpec, PortConfig, ServiceSpec, SetUsePolicy, StackGrant,
-        StartNetworks, TaskSpec, UpdateService, UpdateStatus, command::Op, task_change,
+        NetworkKey, NetworkKeys, NetworkSpec, PortConfig, ReleaseStack, ServiceSpec, SetUsePolicy,
+        StackGrant, StartNetworks, TaskSpec, UpdateService, UpdateStatus, command::Op, task_change,
     },
     testing::{
         annotations, bootstrapped, change_tasks, create_config, create_secret, create_service,
         create_worker, run, service_spec, task_of,
     },
 };
+
+const NOW: OffsetDateTime = OffsetDateTime::UNIX_EPOCH;
 
 /// Returns a cluster with networks, secrets, and configs, but without confined stacks. In these
 /// tests, an object's ID is its name.
@@ -164,8 +169,17 @@ fn start_task(state: &State, service: &str, id: &str) -> Op {
     change_tasks([task_change::Change::Create(task)])
 }
 
+fn release(stack: &str) -> Op {
+    let stack = stack.into();
+    Op::ReleaseStack(ReleaseStack { stack })
+}
+
+/// Returns the spec that a client sees.
 fn stored(state: &State, service: &str) -> ServiceSpec {
-    state.service(service).unwrap().spec.clone().unwrap()
+    ServiceSpec {
+        request: None,
+        ..state.service(service).unwrap().spec.clone().unwrap()
+    }
 }
 
 /// Applies a command that must be rejected without changing anything.
@@ -235,13 +249,12 @@ fn confine<'a>(
 ) -> Result<Op, Refusal> {
     let old = state.confinement(stack).map(|it| Confinement::clone(it));
     let mut confinement = old.unwrap_or_else(|| without_grants(stack));
-    for (kind, value) in flags {
-        let grant = StackGrant::parse(kind, value)?;
-        if is_removal {
-            confinement.remove(&grant)?;
-        } else {
-            confinement.add(grant);
-        }
+    let grants = flags.map(|(kind, value)| StackGrant::parse(kind, value));
+    let grants = grants.collect::<Result<Vec<_>, _>>()?;
+    if is_removal {
+        confinement.edit(&grants, &[])?;
+    } else {
+        confinement.edit(&[], &grants)?;
     }
     Ok(Op::ConfineStack(ConfineStack {
         confinement: Some(confinement),

@@ -2,6 +2,7 @@
 //! or a live task that wasn't granted it.
 //!
 //! The model only records what administrators granted. It shares no code with the rules.
+//! `removals.rs` checks the rest of the model.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,8 +11,8 @@ use proptest::{collection::vec, prelude::*, sample::select, test_runner::RngSeed
 use super::*;
 use crate::{
     objects::{
-        ApiClient, ReleaseStack, RemoveConfig, RemoveSecret, RemoveService, Role, SocketCredential,
-        TaskState, UsePolicy, api_client::Credential, references,
+        ApiClient, RemoveConfig, RemoveSecret, RemoveService, Role, SocketCredential, TaskState,
+        UsePolicy, api_client::Credential, references,
     },
     testing::{command, report},
 };
@@ -163,9 +164,7 @@ fn op(step: &Step, state: &State, planned: &mut Vec<Op>) -> Option<Op> {
             expected_version: 0,
         }),
         Step::Confine(stack) => confine(state, stack, std::iter::empty(), false).unwrap(),
-        Step::Release(stack) => Op::ReleaseStack(ReleaseStack {
-            stack: stack.into(),
-        }),
+        Step::Release(stack) => release(stack),
         Step::PlanTask(name) => {
             state.service(name)?;
             planned.push(start_task(state, name, &format!("t{}", state.version())));

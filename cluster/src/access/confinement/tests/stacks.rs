@@ -147,7 +147,8 @@ fn a_review_lists_the_commands_that_an_existing_stack_needs() {
             "waxseal stack confine shop --port 8080/tcp --network proxy --share shop_net",
         ]
     );
-    assert!(review.updated_services().eq(["shop_web"]));
+    let preview = state.preview_confinement(&without_grants("shop"), &review, NOW);
+    assert_eq!(preview.updated_services, ["shop_web"]);
     follow(&mut state, &commands.join(" && ")).unwrap();
 }
 

@@ -1,0 +1,271 @@
+//! Describes a change to a stack's confinement by comparing the state before and after it.
+//!
+//! Each state is reduced to facts about what it stores and serves, and the preview lists the facts
+//! that differ. The state and its objects are destructured without `..`, so a new field doesn't
+//! compile until it has a fact or a reason not to have one.
+
+use std::collections::BTreeSet;
+
+use time::OffsetDateTime;
+
+use super::{
+    GrantKind,
+    request::{constraints_of, settings},
+};
+use crate::{
+    State, counted,
+    objects::{
+        Config, Confinement, Role, Secret, SecretOrigin, SecretSource, Service, ServiceSpec,
+        SourceGrant, Task, UsePolicy,
+        names::{config_name, name_of, network_name, secret_name, service_name},
+        references::is_final,
+        tasks::is_wanted,
+    },
+    plan::{is_current, unplaceable},
+    shell_word,
+    state::{access::AccessTables, secrecy::sources::SourceTables},
+};
+
+/// What a command would change.
+#[derive(Debug, Default)]
+pub struct Preview {
+    /// The names of the services whose effective specs change.
+    pub updated_services: Vec<String>,
+    /// The names of the services that can no longer be rolled back.
+    pub services_without_rollback: Vec<String>,
+    /// One sentence for each other consequence, sorted by object.
+    pub consequences: Vec<String>,
+}
+
+/// Pairs of an object and a phrase that can follow "will" or "will no longer".
+#[derive(Default)]
+struct Facts(BTreeSet<(String, String)>);
+
+impl Preview {
+    /// Compares two states. The preview also names the ambiguous settings of `stack`'s services.
+    pub(crate) fn new(before: &State, after: &State, stack: &str, now: OffsetDateTime) -> Preview {
+        let (mut preview, mut notices) = (Preview::default(), Facts::default());
+        for old in before.services() {
+            let (name, Some(new)) = (service_name(old), after.service(&old.id)) else {
+                continue;
+            };
+            let [old_task, new_task] = [old, new].map(|it| it.spec.as_ref().map(|it| &it.task));
+            if old_task != new_task {
+                preview.updated_services.push(name.to_owned());
+                notices.rollout(after, (old, new), now);
+            }
+            if old.previous_spec.is_some() && new.previous_spec.is_none() {
+                preview.services_without_rollback.push(name.to_owned());
+            }
+        }
+        for service in before.service_names.in_stack(stack) {
+            let request = service.spec.as_ref().and_then(|it| before.request_of(it));
+            if let Some(request) = request.filter(|it| !it.ambiguous.is_empty()) {
+                let text = format!(
+                    "keep these settings as its own until its next deploy, although confinement \
+                     may have added them: {}",
+                    request.ambiguous.join(", ")
+                );
+                notices.add("service", service_name(service), text);
+            }
+        }
+        let [Facts(old), Facts(new)] = [before, after].map(Facts::from_state);
+        let lost = old.difference(&new).map(|it| (it, "will no longer"));
+        let gained = new.difference(&old).chain(&notices.0);
+        let mut all: Vec<_> = lost.chain(gained.map(|it| (it, "will"))).collect();
+        all.sort_by_key(|((object, _), _)| object);
+        for ((object, text), verb) in all {
+            preview.consequences.push(format!("{object} {verb} {text}"));
+        }
+        preview
+    }
+}
+
+impl Facts {
+    fn add(&mut self, kind: &str, name: &str, text: impl Into<String>) {
+        self.0.insert((format!("{kind} {name}"), text.into()));
+    }
+
+    #[rustfmt::skip]
+    fn from_state(state: &State) -> Facts {
+        let State {
+            services, secrets, configs, network_names, access, sources,
+            // These change only later, when the leader acts on a new spec. See `Facts::rollout`.
+            tasks: _, address_book: _,
+            // Confinement neither changes these nor affects how they are served.
+            vault: _, cluster: _, nodes: _, bans: _, certificates: _, join_tokens: _, identity: _,
+            earlier_versions: _,
+            // Every command can change these.
+            version: _, last_time: _, audit: _, last_uses: _,
+            // These are derived from objects that have facts.
+            versioned: _, networks: _, outgoing_networks: _, removed_networks: _, reserving: _,
+            secret_names: _, config_names: _, service_names: _, hostnames: _, node_keys: _,
+            tasks_by_node: _, tasks_by_service: _, secret_users: _, config_users: _,
+            credentials: _, with_origin: _,
+        } = state;
+        let AccessTables { users, confinements, authority: _ } = access;
+        let SourceTables { sources, retained, keys: _ } = sources;
+        let mut facts = Facts::default();
+        for service in services.values() {
+            let Service {
+                spec,
+                // `Preview::new` compares these.
+                previous_spec: _, previous_spec_version: _, spec_version: _,
+                // These identify the service or track its progress.
+                id: _, meta: _, endpoint: _, update_status: _, pending_delete: _, job_status: _,
+                spec_changed: _, previous_spec_changed: _, known_checks: _,
+            } = &**service;
+            spec.iter().for_each(|spec| facts.service(state, spec));
+        }
+        for secret in secrets.iter().map(|it| &*it.object) {
+            let Secret {
+                policy, origin,
+                id: _, meta: _, spec: _, internal: _, history: _, created_by: _, generated_in: _,
+                is_generated: _,
+            } = secret;
+            facts.policy(state, "secret", secret_name(secret), policy.as_deref());
+            origin.iter().for_each(|origin| facts.origin(state, secret, origin));
+        }
+        for config in configs.values() {
+            let Config { policy, id: _, meta: _, spec: _, history: _, created_by: _ } = &**config;
+            facts.policy(state, "config", config_name(config), policy.as_deref());
+        }
+        for value in retained.values() {
+            facts.policy(state, "removed secret", &value.name, value.policy.as_deref());
+        }
+        for source in sources.values() {
+            let SecretSource { name, grants, meta: _, refresh_secs: _, vault: _ } = &**source;
+            for SourceGrant { stack, prefix } in grants {
+                facts.add("source", name, format!("let stack {stack} read {prefix}"));
+            }
+        }
+        for user in users.values().filter(|it| it.role() == Role::Deployer) {
+            for stack in user.stacks.iter().filter(|it| state.confinement(it).is_some()) {
+                facts.add("user", &user.name, format!("manage stack {stack}"));
+            }
+        }
+        for confinement in confinements.values() {
+            let Confinement { stack, grants, meta: _ } = &**confinement;
+            facts.add("stack", stack, "be confined and open to its deployers");
+            for grant in grants {
+                facts.add("stack", stack, format!("have {}", grant.flag()));
+            }
+            let names = network_names.in_stack(stack).map(|it| network_name(it));
+            for name in names.filter(|it| !confinement.has(GrantKind::Share, it)) {
+                facts.add("network", name, "reject other services and standalone containers");
+            }
+        }
+        facts
+    }
+
+    fn service(&mut self, state: &State, spec: &ServiceSpec) {
+        let (name, Some(task)) = (name_of(spec.annotations.as_ref()), &spec.task) else {
+            return;
+        };
+        let mut add = |text: String| self.add("service", name, text);
+        for setting in settings(task) {
+            add(format!("have the {setting}"));
+        }
+        for attachment in &task.networks {
+            let network = state.network(&attachment.target);
+            let network = network.map_or(&*attachment.target, |it| network_name(it));
+            for alias in &attachment.aliases {
+                add(format!(
+                    "be reachable by the alias {alias} on network {network}, in addition to its \
+                     full name"
+                ));
+            }
+        }
+        for claim in state.identity_claims(spec) {
+            add(format!("get identities with {claim}"));
+        }
+        if spec.request.is_some() && state.confined_owner(name).is_none() {
+            add("keep the restrictions of its confinement until its next deploy".to_owned());
+        }
+        let referenced = task.container.iter().flat_map(|it| {
+            let secrets = it.secrets.iter().map(|it| ("secret", &it.secret_name));
+            secrets.chain(it.configs.iter().map(|it| ("config", &it.config_name)))
+        });
+        for (kind, used) in referenced.filter(|(_, used)| state.is_foreign_to(spec, used)) {
+            add(format!("be unable to pause or roll back {kind} {used}"));
+        }
+    }
+
+    fn policy(&mut self, state: &State, kind: &str, name: &str, policy: Option<&UsePolicy>) {
+        let users = match (policy, state.confined_owner(name)) {
+            (None, None) => return,
+            (None, Some(stack)) => vec![format!("stack {stack}")],
+            (Some(UsePolicy { stacks, services }), _) => {
+                self.add(
+                    kind,
+                    name,
+                    "have its own policy, so that its users stay the same",
+                );
+                let stacks = stacks.iter().map(|it| format!("stack {it}"));
+                let services = services.iter().map(|it| format!("service {it}"));
+                stacks.chain(services).collect()
+            }
+        };
+        self.add(kind, name, format!("be limited to {}", users.join(", ")));
+    }
+
+    fn origin(&mut self, state: &State, secret: &Secret, origin: &SecretOrigin) {
+        let (name, Some(group)) = (secret_name(secret), state.group_of(secret)) else {
+            return;
+        };
+        let SecretOrigin {
+            released_stack,
+            needs_grant,
+            // This determines the group.
+            from: _,
+            changed_at: _,
+            revision: _,
+        } = origin;
+        if origin.sourced().is_none() {
+            return;
+        }
+        let (source, subject) = (&group.driver, &group.subject);
+        let text = match state.check_origin(name, origin) {
+            Ok(()) => format!("be refreshed from source {source} on behalf of {subject}"),
+            Err(_) => format!(
+                "need a grant to be refreshed: `waxseal source allow {} --stack {} --prefix {}`",
+                shell_word(source),
+                shell_word(subject),
+                shell_word(&group.reference)
+            ),
+        };
+        self.add("secret", name, text);
+        if !released_stack.is_empty() && state.confined_owner(name).is_none() {
+            let text = match needs_grant {
+                true => format!("keep its value, because it has no grant for source {source}"),
+                false => format!("keep its access to source {source} without a grant"),
+            };
+            self.add("secret", name, text);
+        }
+    }
+
+    /// Adds what the leader will do about a service's new spec.
+    fn rollout(&mut self, state: &State, (old, new): (&Service, &Service), now: OffsetDateTime) {
+        let name = service_name(new);
+        let is_outdated = |task: &Task| {
+            let node = state.node(&task.node_id).map(|it| &**it);
+            is_current(old, task, node) && !is_current(new, task, node)
+        };
+        let tasks = state.tasks_of_service(&new.id);
+        let live = tasks.filter(|it| is_wanted(it) && !is_final(it));
+        match live.filter(|it| is_outdated(it)).count() {
+            0 => {}
+            count => self.add(
+                "service",
+                name,
+                format!("replace {}", counted(count, "task")),
+            ),
+        }
+        if let Some(why) = unplaceable(state, new, now) {
+            let task = new.spec.as_ref().and_then(|it| it.task.as_deref());
+            let constraints = task.map(constraints_of).unwrap_or_default().join(", ");
+            let text = format!("have no suitable node with the constraints [{constraints}]: {why}");
+            self.add("service", name, text);
+        }
+    }
+}

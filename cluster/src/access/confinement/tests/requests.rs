@@ -1,0 +1,274 @@
+//! Tests that effective specs follow the requests and the current rules, and tests the previews.
+
+use std::sync::Arc;
+
+use proptest::{collection::vec, prelude::*, sample::select, test_runner::RngSeed};
+
+use super::*;
+use crate::{
+    access::confinement::request::settings,
+    objects::{Cluster, container_spec::PullOptions},
+    testing::FlippingVault,
+};
+
+const WEB: &str = "shop_web";
+const ZONE_A: &str = "node.labels.zone==a";
+const RULES: [&str; 6] = [
+    "--constraint node.labels.zone==a",
+    "--constraint node.labels.zone==b",
+    "--max-memory 64m",
+    "--max-memory 128m",
+    "--max-pids 50",
+    "--share shop_net",
+];
+
+/// Returns a service as `docker stack deploy` sends it.
+fn from_file() -> ServiceSpec {
+    spec(WEB, |it| {
+        container(it).capability_drop.clear();
+        join(it, "shop_net").aliases = vec!["web".into()];
+    })
+}
+
+fn constrain(spec: &mut ServiceSpec, constraint: &str) {
+    let placement = task(spec).placement.get_or_insert_default();
+    placement.constraints.push(constraint.into());
+}
+
+fn limit_memory(spec: &mut ServiceSpec, mebibytes: i64) {
+    let resources = task(spec).resources.get_or_insert_default();
+    resources.limits.get_or_insert_default().memory_bytes = mebibytes << 20;
+}
+
+fn effective(state: &State) -> Vec<String> {
+    Vec::from_iter(settings(task(&mut stored(state, WEB))))
+}
+
+fn change_rules(state: &mut State, flags: &str) -> Result<Applied, Refusal> {
+    follow(state, &format!("waxseal stack confine shop {flags}"))
+}
+
+fn set_level(state: &mut State, level: u32) {
+    let mut cluster = Cluster::clone(state.cluster().unwrap());
+    cluster.feature_level = level;
+    state.set_cluster(cluster);
+}
+
+/// Returns a cluster in which `shop` has these rules, and its service has a task.
+fn deployed(level: u32, flags: &str) -> State {
+    let mut state = confined();
+    set_level(&mut state, level);
+    change_rules(&mut state, flags).unwrap();
+    run(&mut state, create(from_file())).unwrap();
+    let op = start_task(&state, WEB, "t1");
+    run(&mut state, op).unwrap();
+    state
+}
+
+fn edit(state: &mut State, change: impl FnOnce(&mut ServiceSpec)) -> Result<Applied, Refusal> {
+    let mut inspected = stored(state, WEB);
+    change(&mut inspected);
+    run(state, update(inspected))
+}
+
+fn consequences(state: &State, flags: &[(&str, &str)], is_removal: bool) -> String {
+    let Ok(Op::ConfineStack(op)) = confine(state, "shop", flags.iter().copied(), is_removal) else {
+        panic!("{flags:?} is invalid");
+    };
+    let new = op.confinement.unwrap();
+    let review = state.review_confinement(&new).unwrap();
+    let preview = state.preview_confinement(&new, &review, NOW);
+    preview.consequences.join("\n")
+}
+
+#[test]
+fn a_maximum_can_be_lowered_unless_a_service_asks_for_more() {
+    let mut state = deployed(15, "--max-memory 128m");
+    change_rules(&mut state, "--max-memory 64m").unwrap();
+    assert!(effective(&state).contains(&"memory limit 64m".into()));
+    edit(&mut state, |it| limit_memory(it, 48)).unwrap();
+    let error = change_rules(&mut state, "--max-memory 32m").unwrap_err();
+    assert!(error.to_string().contains("48m exceeds"), "{error}");
+}
+
+#[test]
+fn a_setting_from_an_earlier_level_is_kept_and_named_until_the_next_deploy() {
+    let mut state = deployed(13, "--constraint node.labels.zone==a --max-pids 9");
+    let old = Arc::clone(state.service(WEB).unwrap());
+    assert_eq!(old.spec.as_ref().unwrap().request, None);
+    set_level(&mut state, 15);
+    let named = "may have added them: constraint node.labels.zone==a, dropped capability \
+                 CAP_NET_RAW, process limit 9";
+    assert!(consequences(&state, &[("constraint", ZONE_A)], true).contains(named));
+    let applied = change_rules(&mut state, "--remove --constraint node.labels.zone==a").unwrap();
+    assert!(applied.changes.is_empty());
+    let new = state.service(WEB).unwrap();
+    assert_eq!((new.meta, new.spec_version), (old.meta, old.spec_version));
+    assert_eq!(Some(stored(&state, WEB)), old.spec);
+
+    edit(&mut state, |it| task(it).force_update += 1).unwrap();
+    let preview = consequences(&state, &[("constraint", "node.labels.zone==b")], false);
+    assert!(preview.contains(named), "{preview}");
+    let stuck = "no suitable node with the constraints [node.labels.zone==a, node.labels.zone==b]";
+    assert!(preview.contains(stuck), "{preview}");
+    run(&mut state, update(from_file())).unwrap();
+    assert_eq!(consequences(&state, &[], false), "");
+}
+
+#[test]
+fn a_release_keeps_the_effective_spec_until_the_next_deploy() {
+    let mut state = deployed(15, "--constraint node.labels.zone==a --share shop_net");
+    let (before, version) = (effective(&state), state.service(WEB).unwrap().spec_version);
+    run(&mut state, release("shop")).unwrap();
+    assert_eq!(state.service(WEB).unwrap().spec_version, version);
+    edit(&mut state, |it| task(it).force_update += 1).unwrap();
+    assert_eq!(effective(&state), before);
+
+    let mut again = state.clone();
+    change_rules(&mut again, "--constraint node.labels.zone==b").unwrap();
+    assert_eq!(effective(&again)[0], "constraint node.labels.zone==b");
+    run(&mut state, update(from_file())).unwrap();
+    assert_eq!(state.service(WEB).unwrap().spec, Some(from_file()));
+}
+
+#[test]
+fn credentials_stay_in_the_effective_spec_only() {
+    let mut state = deployed(15, "--max-pids 9");
+    let registry_auth = "token".to_owned();
+    let options = Some(PullOptions { registry_auth });
+    edit(&mut state, |it| container(it).pull_options = options).unwrap();
+    change_rules(&mut state, "--max-pids 8").unwrap();
+    let spec = state.service(WEB).unwrap().spec.as_ref().unwrap();
+    let auth = state.registry_auth(spec.task.as_ref().unwrap());
+    assert_eq!(*auth.unwrap(), "token");
+    let asked = spec.request.as_ref().unwrap().task.as_ref().unwrap();
+    assert!(asked.container.as_ref().unwrap().pull_options.is_none());
+}
+
+#[test]
+fn cap_add_net_raw_needs_the_grant_and_then_takes_effect() {
+    let mut state = deployed(15, "--max-pids 9");
+    let mut sent = stored(&state, WEB);
+    container(&mut sent).capability_drop.clear();
+    state.complete_cap_add(&mut sent);
+    let message = denied(&mut state, update(sent.clone()));
+    follow(&mut state, hint(&message)).unwrap();
+    run(&mut state, update(sent)).unwrap();
+    change_rules(&mut state, "--remove --max-pids 9").unwrap();
+    let mut web = stored(&state, WEB);
+    assert_eq!(container(&mut web).capability_add, ["CAP_NET_RAW"]);
+    assert_eq!(container(&mut web).pids_limit, 0);
+}
+
+#[test]
+fn a_preview_includes_the_suggested_grants_and_nothing_that_does_not_apply() {
+    let mut state = cluster();
+    run(&mut state, create(from_file())).unwrap();
+    let op = start_task(&state, WEB, "t1");
+    run(&mut state, op).unwrap();
+    let alias = "service shop_web will no longer be reachable by the alias web on network shop_net";
+    let preview = consequences(&state, &[], false);
+    assert!(
+        preview.contains("shop_web will replace 1 task"),
+        "{preview}"
+    );
+    assert!(!preview.contains(alias) && !preview.contains("bank"));
+    run(
+        &mut state,
+        create(spec("proxy", |it| _ = join(it, "shop_net"))),
+    )
+    .unwrap();
+    assert!(consequences(&state, &[], false).contains(alias));
+    change_rules(&mut state, "--share shop_net").unwrap();
+    assert_eq!(consequences(&state, &[("share", "shop_net")], false), "");
+    let preview = consequences(&state, &[("port", "80")], false);
+    assert_eq!(preview, "stack shop will have --port 80/tcp");
+}
+
+#[derive(Clone, Debug)]
+enum Step {
+    /// Deploys a file with these of the [`FILE_SETTINGS`].
+    Deploy([bool; 3]),
+    /// Sends the inspected spec back with one of the [`EDITS`].
+    Edit(usize),
+    Rollback,
+    Rules(&'static str, bool),
+    Restore,
+}
+
+/// The first two equal rules, and must survive the removal of those rules.
+const FILE_SETTINGS: [fn(&mut ServiceSpec); 3] = [
+    |it| constrain(it, ZONE_A),
+    |it| limit_memory(it, 64),
+    |it| container(it).hostname = "web".into(),
+];
+const EDITS: [fn(&mut ServiceSpec); 4] = [
+    |it| task(it).force_update += 1,
+    |it| constrain(it, "node.role==worker"),
+    |it| limit_memory(it, 32),
+    |it| container(it).pids_limit = 7,
+];
+
+/// The model applies deploys and edits to the request directly. The stored spec must always be
+/// what a new service with that request would get.
+fn play(steps: &[Step]) -> Result<(), TestCaseError> {
+    let mut state = deployed(15, "--port 80");
+    let (mut asked, mut previous) = (from_file(), from_file());
+    for step in steps {
+        let mut next = asked.clone();
+        let outcome = match *step {
+            Step::Deploy(chosen) => {
+                next = from_file();
+                let all = FILE_SETTINGS.iter().zip(chosen);
+                all.filter(|it| it.1).for_each(|(set, _)| set(&mut next));
+                run(&mut state, update(next.clone()))
+            }
+            Step::Edit(index) => {
+                EDITS[index](&mut next);
+                edit(&mut state, EDITS[index])
+            }
+            Step::Rollback => {
+                next = previous.clone();
+                run(&mut state, rollback(WEB, false))
+            }
+            Step::Rules(flags, is_removal) => {
+                let remove = if is_removal { " --remove" } else { "" };
+                change_rules(&mut state, &format!("{flags}{remove}")).and(Err(Refusal::Stale))
+            }
+            Step::Restore => {
+                state = State::restore(state.snapshot(), Arc::new(FlippingVault)).unwrap();
+                continue;
+            }
+        };
+        if outcome.is_ok() {
+            previous = std::mem::replace(&mut asked, next);
+        }
+        let mut fresh = state.clone();
+        fresh.set_service(WEB, None);
+        run(&mut fresh, create(asked.clone())).unwrap();
+        prop_assert_eq!(effective(&state), effective(&fresh), "{:?}", step);
+        prop_assert!(stored(&state, WEB) == stored(&fresh, WEB), "{:?}", step);
+    }
+    Ok(())
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig {
+        cases: 100,
+        rng_seed: RngSeed::Fixed(48),
+        ..ProptestConfig::default()
+    })]
+
+    #[test]
+    fn the_effective_spec_depends_only_on_the_request_and_the_current_rules(
+        steps in vec(prop_oneof![
+            2 => any::<[bool; 3]>().prop_map(Step::Deploy),
+            3 => (0..EDITS.len()).prop_map(Step::Edit),
+            2 => Just(Step::Rollback),
+            6 => (select(&RULES[..]), any::<bool>()).prop_map(|(a, b)| Step::Rules(a, b)),
+            1 => Just(Step::Restore),
+        ], 20..60),
+    ) {
+        play(&steps)?;
+    }
+}
