@@ -92,7 +92,7 @@ fn an_adopted_worker_keeps_its_settings_and_works_under_dockers_managers() -> Re
         reaches_peer(&swarm)?;
         say(
             &swarm.engines[1].docker,
-            "run --rm --network net bb:1 ping -c 1 -w 30 peer",
+            "run --rm --network net bb:1 busybox ping -c 1 -w 30 peer",
         )?;
         advertises(&swarm, &worker)?;
         say(&worker.docker, "swarm leave").map(drop)
@@ -105,7 +105,10 @@ fn placed_container(swarm: &StockSwarm) -> Result<String> {
 
 fn reaches_peer(swarm: &StockSwarm) -> Result<()> {
     eventually("the worker's task reaches the manager's", SOON, || {
-        let ping = format!("exec {} ping -c 1 -w 3 peer", placed_container(swarm)?);
+        let ping = format!(
+            "exec {} busybox ping -c 1 -w 3 peer",
+            placed_container(swarm)?
+        );
         say(&swarm.engines[1].docker, &ping).map(drop)
     })
 }
