@@ -1,7 +1,7 @@
 //! The `user-api` and `sockets` settings.
 
 use std::{
-    fmt,
+    fmt, fs,
     net::IpAddr,
     path::{Component, Path, PathBuf},
     str::FromStr,
@@ -17,6 +17,11 @@ use waxseal_daemon::{DaemonConfig, ENGINE_SOCKET_USUAL, RestrictedSocket};
 
 use super::engine::without_var_run;
 use crate::failure::Failure;
+
+/// The directories with keys and state, any of which can be a link to another disk.
+const DATA_PARTS: [&str; 3] = ["swarm", "swarm/certificates", "swarm/raft"];
+/// Linux follows this many links in a path.
+const MAX_LINKS: usize = 40;
 
 /// A restricted socket, as written in the file or given to `--socket`.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -69,8 +74,8 @@ pub(super) fn sockets(
             failure.message = format!("restricted socket {:?}: {}", setting.path, failure.message);
             failure
         })?;
-        let path = without_var_run(&socket.path);
-        if sockets.iter().any(|it| without_var_run(&it.path) == path) {
+        let path = resolved(&socket.path);
+        if sockets.iter().any(|it| resolved(&it.path) == path) {
             return Err(Failure::usage(format!(
                 "restricted socket {:?} is specified more than once",
                 setting.path
@@ -116,13 +121,41 @@ fn socket(setting: &SocketSetting, daemon: &DaemonConfig) -> Result<RestrictedSo
 }
 
 /// Returns a socket or directory that gives root access and is below the directory of `path`.
-fn exposed_path<'a>(path: &Path, daemon: &'a DaemonConfig) -> Option<&'a Path> {
-    let directory = without_var_run(path.parent().unwrap_or(path));
+fn exposed_path(path: &Path, daemon: &DaemonConfig) -> Option<PathBuf> {
     let own = daemon.hosts.iter().chain(&daemon.engine);
-    own.chain([&daemon.data_root, &daemon.exec_root])
-        .map(PathBuf::as_path)
-        .chain([Path::new(ENGINE_SOCKET_USUAL)])
-        .find(|other| without_var_run(other).starts_with(&directory))
+    let own = own.chain([&daemon.data_root, &daemon.exec_root]).cloned();
+    let parts = DATA_PARTS.map(|part| daemon.data_root.join(part));
+    let mut guarded = own.chain(parts).chain([ENGINE_SOCKET_USUAL.into()]);
+    guarded.find(|other| is_below(other, path.parent().unwrap_or(path)))
+}
+
+/// Returns true if `path` leads below `directory`, or is a link there that could be replaced.
+fn is_below(path: &Path, directory: &Path) -> bool {
+    let directory = resolved(directory);
+    let mut places = path.parent().into_iter().chain([path]);
+    places.any(|place| resolved(place).starts_with(&directory))
+}
+
+/// Resolves the links in an absolute path. Its end, and a link's target, may not exist yet.
+fn resolved(path: &Path) -> PathBuf {
+    let mut path = path.to_owned();
+    for _ in 0..MAX_LINKS {
+        let (mut done, mut parts) = (PathBuf::new(), path.components());
+        let target = parts.by_ref().find_map(|part| {
+            if part == Component::ParentDir {
+                done.pop();
+                return None;
+            }
+            done.push(part);
+            fs::read_link(&done).ok()
+        });
+        let Some(target) = target else {
+            return without_var_run(&done);
+        };
+        done.pop();
+        path = done.join(target).join(parts.as_path());
+    }
+    path
 }
 
 /// Parses `user-api` into a host and port.
@@ -156,5 +189,46 @@ fn tcp_address(text: &str) -> Option<TcpAddress> {
     match Socket::parse(text, "") {
         Ok(Socket::Tcp(address)) if address.port != 0 => Some(address),
         _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    #[test]
+    fn links_do_not_hide_what_a_directory_contains() {
+        let root = tempfile::tempdir().unwrap();
+        let at = |name: &str| root.path().join(name);
+        for directory in ["disk/data", "srv", "own"] {
+            fs::create_dir_all(at(directory)).unwrap();
+        }
+        for (link, target) in [
+            ("srv/data", at("disk/data")),
+            ("srv/relative", "../disk".into()),
+            ("srv/later", at("run/main")),
+            ("srv/chain", "relative/data/..".into()),
+            ("srv/loop", "loop".into()),
+        ] {
+            symlink(target, at(link)).unwrap();
+        }
+        for (path, directory, expected) in [
+            ("srv/data", "disk", true),
+            ("srv/data", "srv", true),
+            ("disk/data", "srv/relative", true),
+            ("disk/data", "srv/chain", true),
+            ("run/main/api.sock", "srv/later", true),
+            ("srv/later/api.sock", "run", true),
+            ("srv/data", "own", false),
+            ("srv/data", "srv/loop", false),
+        ] {
+            assert_eq!(
+                is_below(&at(path), &at(directory)),
+                expected,
+                "{path} {directory}"
+            );
+        }
     }
 }
