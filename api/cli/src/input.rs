@@ -236,6 +236,7 @@ pub(crate) fn confirm(question: &str, is_confirmed: bool) -> Result<(), Failure>
         )
         .hint("nothing was changed; add --yes to go ahead"));
     }
+    let question = crate::output::escape_lines(question);
     let _ = write!(io::stderr(), "\n{question} [y/N] ");
     let mut response = String::new();
     let read = io::stdin().read_line(&mut response);

@@ -1,6 +1,7 @@
 //! Prints tables, JSON, and times, and sanitizes untrusted text for the terminal.
 
 use std::{
+    borrow::Cow,
     io::{self, Write},
     process::ExitCode,
 };
@@ -10,7 +11,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 use waxseal_ca::{Clock, SystemClock};
-use waxseal_cluster::counted;
+use waxseal_cluster::{counted, escape_for_display, is_safe_to_display};
 
 use crate::failure::{Exit, Failure};
 
@@ -76,8 +77,8 @@ fn remove_null_fields(value: &mut Value) {
 /// Maximum length of untrusted text in a table cell, so that it can't flood the terminal.
 const MAX_SHOWN_BYTES: usize = 256;
 
-/// Truncates untrusted text and escapes control characters, which could move the cursor or set
-/// colors.
+/// Truncates untrusted text and escapes the characters that could move the cursor, set colors, or
+/// reorder the text.
 pub(crate) fn shown(text: &str) -> String {
     let mut safe = String::with_capacity(text.len().min(MAX_SHOWN_BYTES));
     for character in text.chars() {
@@ -89,8 +90,8 @@ pub(crate) fn shown(text: &str) -> String {
         }
         match character {
             '\n' => safe.push(' '),
-            character if character.is_control() => safe.extend(character.escape_default()),
-            character => safe.push(character),
+            character if is_safe_to_display(character) => safe.push(character),
+            character => safe.extend(character.escape_default()),
         }
     }
     safe
@@ -104,14 +105,32 @@ fn cell(text: &str) -> String {
     }
 }
 
+/// Escapes the characters that aren't safe to display, except for line breaks and tabs.
+pub(crate) fn escape_lines(text: &str) -> Cow<'_, str> {
+    escape_for_display(text, &['\n', '\t'])
+}
+
+/// Escapes the unsafe characters that JSON allows in strings. The JSON keeps its meaning.
+pub(crate) fn escape_json(json: &str) -> String {
+    let mut safe = String::with_capacity(json.len());
+    for character in json.chars() {
+        if character < ' ' || is_safe_to_display(character) {
+            safe.push(character);
+        } else {
+            safe.push_str(&format!("\\u{:04x}", u32::from(character)));
+        }
+    }
+    safe
+}
+
 pub(crate) fn line(text: impl AsRef<str>) -> Result<(), Failure> {
     let mut out = io::stdout().lock();
-    writeln!(out, "{}", text.as_ref()).map_err(|error| Failure::output(&error))
+    writeln!(out, "{}", escape_lines(text.as_ref())).map_err(|error| Failure::output(&error))
 }
 
 /// Prints a line to standard error. Errors are ignored because they can't be reported.
 pub(crate) fn note(text: impl AsRef<str>) {
-    let _ = writeln!(io::stderr().lock(), "{}", text.as_ref());
+    let _ = writeln!(io::stderr().lock(), "{}", escape_lines(text.as_ref()));
 }
 
 /// Prints the failure and returns its exit code.
@@ -136,7 +155,7 @@ pub(crate) fn raw(bytes: &[u8]) -> Result<(), Failure> {
 pub(crate) fn json<T: Serialize + ?Sized>(value: &T) -> Result<(), Failure> {
     let text = serde_json::to_string_pretty(value)
         .map_err(|error| Failure::refused(format!("cannot format the response: {error}")))?;
-    line(text)
+    line(escape_json(&text))
 }
 
 /// A table with aligned columns.
@@ -325,6 +344,16 @@ mod tests {
         assert_eq!(shown("Grüße ✓"), "Grüße ✓");
         assert!(cell(&"x".repeat(10_000)).chars().count() <= MAX_SHOWN_BYTES + 1);
         assert!(shown(&"x".repeat(10_000)).len() < 5 * MAX_SHOWN_BYTES);
+    }
+
+    #[test]
+    fn text_cannot_be_reordered_and_json_keeps_its_meaning() {
+        let text = "a\u{202e}b\u{9b}\u{7f}é";
+        assert_eq!(shown(text), r"a\u{202e}b\u{9b}\u{7f}é");
+        assert_eq!(escape_lines("a\u{2066}\r\n"), "a\\u{2066}\\r\n");
+        let json = escape_json(&serde_json::to_string_pretty(&[text]).unwrap());
+        assert_eq!(escape_lines(&json), json);
+        assert_eq!(serde_json::from_str::<[String; 1]>(&json).unwrap(), [text]);
     }
 
     #[test]

@@ -20,6 +20,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 use waxseal_client::{Client, filters, next_body_chunk};
+use waxseal_cluster::escape_for_display;
 use zeroize::Zeroizing;
 
 use crate::{
@@ -192,6 +193,7 @@ impl Site {
         }
         let query = request.uri().query().unwrap_or_default();
         let (status, page) = pages::render(&self.options, path, query).await;
+        let page = escape_for_display(&page, &['\n', '\t']).into_owned();
         full(status, HTML, page)
     }
 

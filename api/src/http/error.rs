@@ -12,7 +12,7 @@ use http::{HeaderValue, StatusCode, header::CONTENT_TYPE};
 use serde::Serialize;
 use serde_json::{Value, json};
 use waxseal_api_types::{ErrorReason, ProblemDetails};
-use waxseal_cluster::{Lookup, Refusal};
+use waxseal_cluster::{Lookup, Refusal, escape_for_display};
 
 use crate::{
     cluster::ClusterError,
@@ -290,7 +290,8 @@ impl IntoResponse for ApiError {
             message: &'a str,
         }
         let mut body = serde_json::to_vec(&Message {
-            message: &self.message,
+            // Docker clients print this unchanged, and it can quote another client's text.
+            message: &escape_for_display(&self.message, &['\n', '\t']),
         })
         .unwrap_or_default();
         body.push(b'\n');

@@ -5,7 +5,7 @@
 
 use std::borrow::Cow;
 
-use waxseal_cluster::is_safe_to_display;
+use waxseal_cluster::{escape_for_display, is_safe_to_display};
 
 use super::common::Labels;
 
@@ -20,15 +20,8 @@ pub(crate) fn node_text(text: &str) -> Cow<'_, str> {
     if text.chars().all(is_safe_to_display) {
         return Cow::Borrowed(text);
     }
-    let mut shown = String::with_capacity(text.len());
-    for character in text.chars() {
-        match character {
-            '\n' | '\r' | '\t' => shown.push(' '),
-            character if is_safe_to_display(character) => shown.push(character),
-            character => shown.extend(character.escape_default()),
-        }
-    }
-    Cow::Owned(shown)
+    let line = text.replace(['\n', '\r', '\t'], " ");
+    Cow::Owned(escape_for_display(&line, &[]).into_owned())
 }
 
 /// Like [`node_text`], but truncates to the maximum name length.

@@ -184,6 +184,8 @@ impl State {
                  declare it as a secret"
             )));
         }
+        // The errors below put the name in a suggested command.
+        waxseal_secrets::check_name(name).map_err(|error| Refusal::invalid(error.to_string()))?;
         let keys = self.secret_keys()?.sealing_keys.iter();
         let keys: Vec<_> = keys.filter_map(|it| it.secret.as_array()).collect();
         let mut value = sealed_file::open(data, name, &keys)

@@ -1,6 +1,8 @@
 //! Sanitizes text from peers for use in logs, errors, and tables.
 
-use waxseal_cluster::is_safe_to_display;
+use std::borrow::Cow;
+
+use waxseal_cluster::{escape_for_display, is_safe_to_display};
 
 /// Maximum number of bytes of a peer's text to display.
 pub const PEER_TEXT_LIMIT: usize = 256;
@@ -28,29 +30,18 @@ pub fn peer_text(text: &str) -> String {
 
 /// Escapes, in place, any characters in a name that a terminal would interpret or hide.
 pub fn clean_name(name: &mut String) {
-    clean(name, is_safe_to_display);
+    clean(name, &[]);
 }
 
 /// Like [`clean_name`], but allows line breaks and tabs.
 pub fn clean_text(text: &mut String) {
-    clean(text, |character| {
-        is_safe_to_display(character) || matches!(character, '\n' | '\r' | '\t')
-    });
+    clean(text, &['\n', '\r', '\t']);
 }
 
-fn clean(text: &mut String, is_allowed: impl Fn(char) -> bool) {
-    if text.chars().all(&is_allowed) {
-        return;
+fn clean(text: &mut String, kept: &[char]) {
+    if let Cow::Owned(cleaned) = escape_for_display(text, kept) {
+        *text = cleaned;
     }
-    let mut cleaned = String::with_capacity(text.len());
-    for character in text.chars() {
-        if is_allowed(character) {
-            cleaned.push(character);
-        } else {
-            cleaned.extend(character.escape_default());
-        }
-    }
-    *text = cleaned;
 }
 
 #[cfg(test)]

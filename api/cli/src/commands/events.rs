@@ -90,7 +90,7 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
 
 fn show(format: Format, line: &[u8]) -> Result<(), Failure> {
     if format == Format::Json {
-        return output::raw(line);
+        return output::raw(output::escape_json(&String::from_utf8_lossy(line)).as_bytes());
     }
     let Ok(event) = serde_json::from_slice::<Event>(line) else {
         return match serde_json::from_slice::<StreamErrorLine>(line) {

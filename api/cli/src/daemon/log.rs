@@ -8,8 +8,14 @@ use std::{fmt::Display, io::IsTerminal};
 use clap::ValueEnum;
 use serde::Deserialize;
 use tracing_subscriber::{
-    EnvFilter, Registry, layer::SubscriberExt as _, reload, util::SubscriberInitExt as _,
+    EnvFilter, Registry,
+    field::RecordFields,
+    fmt::format::{DefaultFields, FormatFields, Writer},
+    layer::SubscriberExt as _,
+    reload,
+    util::SubscriberInitExt as _,
 };
+use waxseal_cluster::escape_for_display;
 
 use self::rate_limit::RateLimited;
 use crate::failure::Failure;
@@ -104,6 +110,17 @@ impl Filter {
     }
 }
 
+/// Formats a line's message and fields so that their text can't forge a line or control a terminal.
+struct EscapedFields;
+
+impl<'a> FormatFields<'a> for EscapedFields {
+    fn format_fields<R: RecordFields>(&self, mut to: Writer<'a>, fields: R) -> std::fmt::Result {
+        let mut text = String::new();
+        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+        to.write_str(&escape_for_display(&text, &[]))
+    }
+}
+
 /// Starts logging, which continues until the returned thread is dropped.
 pub(super) fn start(log: &Log) -> Result<(Filter, LogThread), Failure> {
     let failed =
@@ -118,7 +135,7 @@ pub(super) fn start(log: &Log) -> Result<(Filter, LogThread), Failure> {
         .with_ansi(std::io::stderr().is_terminal());
     let log_to = tracing_subscriber::registry().with(filter);
     let started = match log.format {
-        LogFormat::Text => log_to.with(lines).try_init(),
+        LogFormat::Text => log_to.with(lines.fmt_fields(EscapedFields)).try_init(),
         LogFormat::Json => log_to.with(lines.json()).try_init(),
     };
     started.map_err(|error| failed(&error))?;

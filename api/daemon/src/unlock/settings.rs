@@ -99,8 +99,9 @@ impl UnlockSettings {
                 shell_word(path)
             ),
             (UnlockMethod::KeyFile, Some(KeyLocation::Credential { name, .. })) => format!(
-                "run waxseal swarm unlock-key -q | systemd-creds encrypt --name={name} - FILE, \
-                 where FILE is the path in the daemon's unit, and restart the daemon"
+                "run waxseal swarm unlock-key -q | systemd-creds encrypt --name={} - FILE, \
+                 where FILE is the path in the daemon's unit, and restart the daemon",
+                shell_word(name)
             ),
             _ => "store the output of waxseal swarm unlock-key -q where the command can find it, \
                  or set --unlock-key-save-command to do that automatically"

@@ -15,6 +15,7 @@ use waxseal_cluster::{
         Annotations, CreateNetwork, Driver, IpamConfig, IpamOptions, Network, NetworkSpec,
         command::Op,
     },
+    shell_word,
 };
 
 use super::{encryption, has_networks, json::LABEL_PREDEFINED, predefined};
@@ -265,7 +266,8 @@ fn check(request: &CreateJson, version: ApiVersion) -> Result<(), ApiError> {
         return Err(ApiError::not_implemented(format!(
             "network {name} was not created, because {driver} networks belong to a single Docker \
              Engine and this node doesn't run containers; to create a cluster network, run docker \
-             network create --driver overlay {name}"
+             network create --driver overlay {}",
+            shell_word(name)
         )));
     }
     check_labels(request)

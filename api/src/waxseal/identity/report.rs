@@ -16,7 +16,7 @@ use waxseal_cluster::{
     objects::{IdentityAuthority, NodeState, Task, TaskState},
     observed_state,
     plan::is_wanted,
-    task_name,
+    shell_word, task_name,
 };
 
 use crate::json::common::{hex, time_text};
@@ -168,6 +168,7 @@ impl<'a> Report<'a> {
         });
         let overdue: Vec<_> = overdue.collect();
         let (not_after, service) = overdue.iter().min()?;
+        let service = shell_word(service);
         Some(WarningCode::IdentitiesExpiring.warning(format!(
             "run waxseal identity ps {service}, because the renewal of {} is overdue; the \
              earliest expiration is {}",
@@ -207,7 +208,7 @@ impl<'a> Report<'a> {
 
     fn clock_warning(&self, tasks: &[&Task]) -> Option<Warning> {
         let task = tasks.iter().find(|task| self.is_from_the_future(task))?;
-        let service = &task.service_annotations.as_ref()?.name;
+        let service = shell_word(&task.service_annotations.as_ref()?.name);
         Some(WarningCode::IdentitiesNotYetValid.warning(format!(
             "check the managers' clocks, and then run waxseal identity renew {service}, because \
              that service has a certificate that isn't valid yet"

@@ -191,15 +191,7 @@ fn print(is_stderr: bool, text: &[u8]) -> Result<(), Failure> {
 }
 
 pub(crate) fn escape_control_chars(text: &[u8]) -> String {
-    let mut safe = String::with_capacity(text.len());
-    for character in String::from_utf8_lossy(text).chars() {
-        match character {
-            '\n' | '\t' => safe.push(character),
-            character if character.is_control() => safe.extend(character.escape_default()),
-            character => safe.push(character),
-        }
-    }
-    safe
+    output::escape_lines(&String::from_utf8_lossy(text)).into_owned()
 }
 
 /// Replaces the log attributes at the start of each line with the task's name.

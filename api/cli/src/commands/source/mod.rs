@@ -173,6 +173,7 @@ async fn add(client: &Client, args: AddArgs) -> Result<(), Failure> {
     } else {
         ""
     };
+    let name = shell_word(name);
     output::note(format!(
         "\nThe store hasn't been contacted yet. To test the source, create a secret:\n\n    \
          waxseal secret create NAME --driver {name} --opt ref=PATH --opt field=FIELD{label}\n\n\

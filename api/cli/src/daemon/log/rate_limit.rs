@@ -19,6 +19,7 @@ use tracing_subscriber::fmt::{
 use waxseal_cluster::counted;
 
 use super::LogFormat;
+use crate::output::escape_json;
 
 /// Burst size per call site. When many nodes join or reconnect, each of them logs a line.
 const BURST: u32 = 1000;
@@ -97,10 +98,11 @@ pub(super) struct Line<W>(Option<W>);
 
 impl<W: Write> Write for Line<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        match &mut self.0 {
-            Some(writer) => writer.write(bytes),
-            None => Ok(bytes.len()),
+        if let Some(writer) = &mut self.0 {
+            // In the text format, the fields are already escaped.
+            writer.write_all(escape_json(&String::from_utf8_lossy(bytes)).as_bytes())?;
         }
+        Ok(bytes.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -190,6 +192,33 @@ mod tests {
         assert_eq!(count("again"), BURST as usize);
         assert_eq!(count("asked for"), 2 * BURST as usize);
         assert_eq!(count("another"), 1);
+    }
+
+    #[test]
+    fn logged_text_cannot_forge_or_reorder_lines() {
+        let lines = Lines::default();
+        let subscriber = || {
+            let written = lines.clone();
+            let limited = RateLimited::new(move || written.clone(), LogFormat::Text);
+            tracing_subscriber::fmt()
+                .with_ansi(false)
+                .with_writer(limited)
+        };
+        let text = "a\nb\u{202e}\u{1b}";
+        let log = || tracing::warn!(name = %text, "{text}");
+        let plain = subscriber().fmt_fields(super::super::EscapedFields);
+        tracing::subscriber::with_default(plain.finish(), log);
+        tracing::subscriber::with_default(subscriber().json().finish(), log);
+        let logged = String::from_utf8(lines.0.lock().clone()).unwrap();
+        let (plain, json) = logged.trim_end().split_once('\n').unwrap();
+        assert!(
+            plain
+                .chars()
+                .chain(json.chars())
+                .all(waxseal_cluster::is_safe_to_display)
+        );
+        let json: serde_json::Value = serde_json::from_str(json).unwrap();
+        assert_eq!(json["fields"]["name"], text);
     }
 
     #[test]

@@ -16,7 +16,7 @@ use waxseal_autolock::LocalNodeState;
 use waxseal_cluster::{
     State, hostname,
     objects::Node,
-    timestamp,
+    shell_word, timestamp,
     trust::{reclaim, unlock_key},
 };
 use waxseal_engine::Gate;
@@ -373,7 +373,8 @@ fn next_steps(view: &View, problems: &Problems) -> Vec<String> {
                 format!(
                     "a manager came back after the return window, and there is no leader to \
                      approve it; start the other managers, or if you trust node {id}, run waxseal \
-                     manager peer {addr}"
+                     manager peer {}",
+                    shell_word(addr)
                 )
             })
             .collect(),

@@ -5,6 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 use tokio::time::{Instant, sleep};
 use waxseal_api_types::versions::RestoredTask;
 use waxseal_client::Client;
+use waxseal_cluster::shell_word;
 
 use crate::{
     failure::Failure,
@@ -93,7 +94,7 @@ fn list(heading: &str, tasks: &[&RestoredTask]) -> Result<(), Failure> {
 
 /// Explains how to keep or overwrite a task's newer data. `version` is the managers' version.
 pub(super) fn explain(kind: &str, name: &str, version: u64) {
-    let (kind, name) = (shown(kind), shown(name));
+    let (kind, name) = (shown(kind), shell_word(name));
     output::note(format!(
         "\nA task may have the only copy of the newest data for {kind} {name}. To keep that data, copy \
          the file\non the task's node by reading /proc/PID/root/PATH as root. `docker inspect TASK` \
