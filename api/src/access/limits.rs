@@ -1,7 +1,7 @@
 //! Limits on clients that aren't administrators, so that one of them can't lock out the others or
 //! push history out of the audit log.
 
-use std::{collections::HashMap, sync::Arc};
+use std::{cell::Cell, collections::HashMap, sync::Arc};
 
 use axum::{body::Body, response::Response};
 use http::StatusCode;
@@ -11,15 +11,18 @@ use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
     time::Instant,
 };
-use waxseal_cluster::objects::{Actor, api_client::Credential};
+use waxseal_cluster::{
+    counted,
+    objects::{Actor, api_client::Credential, command::Op},
+};
 
 use super::permission::Permission;
 use crate::http::error::ApiError;
 
-/// Audited requests that a client may send without waiting. Enough to deploy a large stack.
+/// Audit records that a client may add without waiting. Enough to deploy a large stack.
 const WRITE_BURST: f64 = 2000.0;
-/// Sustained rate of audited requests per second. At this rate, one client needs about a week to
-/// replace the audit log's contents.
+/// Sustained rate of records per second. At this rate, one client needs about a week to replace the
+/// audit log's contents.
 const WRITE_RATE: f64 = 5.0;
 /// Maximum number of open event, log, and audit streams per client.
 const MAX_STREAMS_PER_CLIENT: usize = 64;
@@ -49,14 +52,15 @@ impl Bucket {
         }
     }
 
-    /// Takes a token, or returns false if there is none.
-    pub(super) fn take(&mut self) -> bool {
+    /// Takes `count` tokens, or returns false if there are too few. A bucket that only lacks the
+    /// request's own token allows any count, and then takes longer to fill again.
+    pub(super) fn take(&mut self, count: f64) -> bool {
         self.refill();
-        let has_token = self.tokens >= 1.0;
-        if has_token {
-            self.tokens -= 1.0;
+        let has_tokens = self.tokens >= count.min(self.burst - 1.0).max(1.0);
+        if has_tokens {
+            self.tokens -= count;
         }
-        has_token
+        has_tokens
     }
 
     pub(super) fn is_full(&mut self) -> bool {
@@ -83,14 +87,14 @@ pub(super) fn client_key(actor: &Actor) -> &str {
 }
 
 struct Usage {
-    writes: Bucket,
+    writes: Arc<Mutex<Bucket>>,
     streams: Arc<Semaphore>,
     connections: Arc<Semaphore>,
 }
 
 impl Usage {
     fn is_idle(&mut self) -> bool {
-        self.writes.is_full()
+        self.writes.lock().is_full()
             && self.streams.available_permits() == MAX_STREAMS_PER_CLIENT
             && self.connections.available_permits() == MAX_CONNECTIONS_PER_USER
     }
@@ -109,6 +113,54 @@ impl Default for Limits {
             streams: Arc::new(Semaphore::new(MAX_STREAMS)),
         }
     }
+}
+
+struct Meter {
+    writes: Arc<Mutex<Bucket>>,
+    /// Records that were counted when the request was admitted.
+    paid: Cell<usize>,
+}
+
+tokio::task_local! {
+    /// Set while a request from a limited client is being handled.
+    static METER: Meter;
+}
+
+/// Counts the records of a command that the current request is about to propose. The cluster limits
+/// the records of the deliveries that follow from it.
+///
+/// # Errors
+/// Returns 429 if the client has reached its limit.
+pub(crate) fn count_records(op: &Op) -> Result<(), ApiError> {
+    let records = match op {
+        Op::ImportSecrets(op) => {
+            op.created.len() + op.updated.as_ref().map_or(0, |it| it.changes.len())
+        }
+        Op::ChangeVersions(op) => op.changes.len(),
+        _ => 1,
+    };
+    let taken = METER.try_with(|meter| match records.saturating_sub(meter.paid.take()) {
+        0 => Ok(()),
+        unpaid => take_records(&meter.writes, unpaid),
+    });
+    taken.unwrap_or(Ok(()))
+}
+
+fn take_records(writes: &Mutex<Bucket>, count: usize) -> Result<(), ApiError> {
+    let mut writes = writes.lock();
+    if writes.take(count as f64) {
+        return Ok(());
+    }
+    let seconds = (((count as f64).min(WRITE_BURST) + 1.0 - writes.tokens) / WRITE_RATE).ceil();
+    Err(too_many(format!(
+        "too many changes and log requests; the limit is {WRITE_RATE} per second after the first \
+         {WRITE_BURST}, and each changed object counts, so try again in {}",
+        counted(seconds, "second")
+    )))
+}
+
+fn too_many(text: String) -> ApiError {
+    ApiError::new(StatusCode::TOO_MANY_REQUESTS, text)
 }
 
 /// Permission to keep a stream open.
@@ -138,12 +190,8 @@ impl Limits {
         permission: Permission,
     ) -> Result<Option<StreamPermit>, ApiError> {
         use Permission::{Deploy, ReadAudit, ReadEvents, ReadLogs};
-        let too_many = |text: String| ApiError::new(StatusCode::TOO_MANY_REQUESTS, text);
-        if matches!(permission, Deploy | ReadLogs) && !self.with(actor, |it| it.writes.take()) {
-            return Err(too_many(format!(
-                "too many changes and log requests; the limit is {WRITE_RATE} per second after the \
-                 first {WRITE_BURST}, so wait a moment and try again"
-            )));
+        if matches!(permission, Deploy | ReadLogs) {
+            self.with(actor, |it| take_records(&it.writes, 1))?;
         }
         if !matches!(permission, ReadEvents | ReadLogs | ReadAudit) {
             return Ok(None);
@@ -157,6 +205,17 @@ impl Limits {
                  one and try again"
             ))),
         }
+    }
+
+    /// Runs an admitted request's handler. The records of its commands count toward the limit.
+    pub(super) fn meter<F: Future>(
+        &self,
+        actor: &Actor,
+        handler: F,
+    ) -> impl Future<Output = F::Output> + use<F> {
+        let writes = self.with(actor, |it| Arc::clone(&it.writes));
+        let paid = Cell::new(1);
+        METER.scope(Meter { writes, paid }, handler)
     }
 
     /// Reserves one of a user's connections. Returns `None` if the user has too many.
@@ -175,7 +234,7 @@ impl Limits {
             clients.retain(|_, usage| !usage.is_idle());
         }
         change(clients.entry(key.to_owned()).or_insert(Usage {
-            writes: Bucket::new(WRITE_BURST, WRITE_RATE),
+            writes: Arc::new(Mutex::new(Bucket::new(WRITE_BURST, WRITE_RATE))),
             streams: Arc::new(Semaphore::new(MAX_STREAMS_PER_CLIENT)),
             connections: Arc::new(Semaphore::new(MAX_CONNECTIONS_PER_USER)),
         }))

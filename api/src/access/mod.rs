@@ -6,6 +6,7 @@
 //! `waxseal_cluster::access`.
 
 mod fields;
+mod hidden;
 pub(crate) mod limits;
 pub(crate) mod notes;
 pub(crate) mod peer;
@@ -178,16 +179,15 @@ impl Guard {
         };
         let answer = self.admit(peer, &principal, backend, request, (&call, permission));
         let response = answer.await.unwrap_or_else(|error| call.fail(error));
-        // An object outside the client's scope looks like a missing one.
-        let is_hidden = matches!(permission, Some(Permission::Deploy | Permission::ReadLogs))
-            && response.status() == StatusCode::NOT_FOUND
-            && !principal.is_admin();
-        let reason = match response.extensions().get() {
-            Some(Denial(reason)) => Some(reason.as_str()),
-            None => is_hidden.then_some("the object doesn't exist or belongs to another stack"),
+        let reason = match (response.extensions().get(), principal.grant()) {
+            (Some(Denial(reason)), _) => Some(reason.clone()),
+            (None, Ok(grant)) if grant.role != Role::Admin => {
+                self.hidden_denial(grant, (&call, permission), response.status())
+            }
+            (None, _) => None,
         };
         if let Some(reason) = reason {
-            self.notes.add(self.denial(&principal, &call, reason));
+            self.notes.add(self.denial(&principal, &call, &reason));
         }
         response
     }
@@ -233,10 +233,17 @@ impl Guard {
             strip(&mut request);
         }
         request.extensions_mut().insert(Arc::clone(principal));
-        let response = if needed.reaches_engine(grant.role) {
-            backend.answer(request).await
+        let answering = async {
+            if needed.reaches_engine(grant.role) {
+                backend.answer(request).await
+            } else {
+                backend.swarm.answer(request).await
+            }
+        };
+        let response = if !is_admin && needed == Permission::Deploy {
+            self.limits.meter(&principal.actor, answering).await
         } else {
-            backend.swarm.answer(request).await
+            answering.await
         };
         if response.extensions().get::<Streamed>().is_some() {
             peer.watch(grant);

@@ -92,7 +92,7 @@ impl Queue {
         };
         let bucket = self.denials.entry(client_key(actor).to_owned());
         let bucket = bucket.or_insert_with(|| Bucket::new(DENIAL_BURST, DENIAL_RATE));
-        bucket.take()
+        bucket.take(1.0)
     }
 
     fn push(&mut self, note: AccessNote) {

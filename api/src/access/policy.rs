@@ -37,6 +37,11 @@ impl Policy {
         Policy(router)
     }
 
+    /// Returns the name or ID in an unversioned path, if its route has one.
+    pub(super) fn object<'a>(&self, path: &'a str) -> Option<&'a str> {
+        Some(self.0.at(path).ok()?.params.iter().next()?.1)
+    }
+
     /// Returns the permission for an unversioned path, or `None` if the route isn't listed.
     pub(super) fn permission(&self, method: &Method, path: &str) -> Option<Permission> {
         let methods = self.0.at(path).ok()?.value;

@@ -344,6 +344,14 @@ async fn another_stacks_objects_look_like_missing_ones() {
                 assert_eq!(hidden.text.replace(input, "nothing"), missing.text);
             }
         }
+        let notes = world.notes();
+        for input in ["bank_x", id, &id[..5]] {
+            assert!(
+                notes.contains(&format!("request.deny GET /{kind}/{input} x1")),
+                "{notes:?}"
+            );
+        }
+        assert!(!notes.concat().contains("nothing"), "{notes:?}");
         if kind != "tasks" {
             let removal = deployer.send("DELETE", &format!("/{kind}/{id}"), "").await;
             assert_eq!(removal.status, 404, "{kind}");
@@ -392,6 +400,60 @@ async fn another_stacks_objects_look_like_missing_ones() {
 }
 
 #[tokio::test]
+async fn attempts_on_hidden_objects_are_recorded_but_ordinary_lookups_are_not() {
+    let world = World::new().await;
+    let deployer = world.user(Role::Deployer);
+    let filtered =
+        |key: &str, value: &str| format!("/services?filters=%7B%22{key}%22:%5B%22{value}%22%5D%7D");
+    for (path, status, is_recorded) in [
+        ("/containers/0123abcd/json".into(), 404, true),
+        ("/waxseal/v1/secrets/bank_x/versions".into(), 404, true),
+        (filtered("name", "bank_x"), 200, true),
+        (
+            filtered("label", "com.docker.stack.namespace%3Dbank"),
+            200,
+            true,
+        ),
+        ("/containers/shop_x/json".into(), 404, false),
+        ("/secrets/shop_new".into(), 404, false),
+        (filtered("name", "shop_x"), 200, false),
+        (
+            filtered("label", "com.docker.stack.namespace%3Dshop"),
+            200,
+            false,
+        ),
+    ] {
+        assert_eq!(deployer.get(&path).await.status, status, "{path}");
+        assert_eq!(world.notes().len(), usize::from(is_recorded), "{path}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_record_of_a_request_counts_toward_the_limit() {
+    let world = World::new().await;
+    let secrets = (0..300).map(|it| json!({"name": format!("shop_{it}"), "data": "eA=="}));
+    let body = json!({"secrets": Vec::from_iter(secrets)});
+    let import = async |role| {
+        world
+            .user(role)
+            .post("/waxseal/v1/secrets/import", &body)
+            .await
+    };
+    for _ in 0..2000 / 300 {
+        let answer = import(Role::Deployer).await;
+        assert_eq!(answer.status, 200, "{}", answer.text);
+    }
+    let commands = world.cluster.actors().len();
+    assert_eq!(import(Role::Deployer).await.status, 429);
+    assert_eq!(world.cluster.actors().len(), commands);
+    for _ in 0..=2000 / 300 {
+        assert_eq!(import(Role::Admin).await.status, 200);
+    }
+    tokio::time::advance(Duration::from_secs(21)).await;
+    assert_eq!(import(Role::Deployer).await.status, 200);
+}
+
+#[tokio::test]
 async fn confining_a_stack_lists_the_objects_that_its_name_claims() {
     let admin = World::new().await.user(Role::Admin);
     let secret = json!({"Name": "db_pw", "Data": "eA=="});
@@ -400,6 +462,18 @@ async fn confining_a_stack_lists_the_objects_that_its_name_claims() {
         let answer = admin.post("/waxseal/v1/stacks/db", &json!({})).await;
         assert_eq!(answer.json()["adopted"], adopted, "{}", answer.text);
     }
+}
+
+#[tokio::test]
+async fn a_denial_quotes_the_clients_text_in_its_command() {
+    let world = World::new().await;
+    let body = service("a; id\u{202e}_web");
+    let answer = world
+        .user(Role::Deployer)
+        .post("/services/create", &body)
+        .await;
+    let expected = r"--stack-add 'a; id'$'\xe2\x80\xae'''`";
+    assert!(answer.message().ends_with(expected), "{}", answer.text);
 }
 
 #[tokio::test]

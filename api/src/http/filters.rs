@@ -49,6 +49,11 @@ impl Filters {
         }
     }
 
+    /// Parses filters with any keys. Returns `None` for malformed input.
+    pub(crate) fn parse_any(text: &str) -> Option<Filters> {
+        read(text).ok()
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

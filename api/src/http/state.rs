@@ -10,6 +10,7 @@ use waxseal_cluster::{
 };
 
 use crate::{
+    access::limits,
     cluster::{Cluster, ClusterError, NodeControl, Registry, StateReader, Store, Takeover},
     http::{
         commit,
@@ -153,6 +154,9 @@ impl Api {
 
     /// Commits a command, with the control API timeout.
     pub(crate) async fn propose(&self, actor: Actor, op: Op) -> Result<Applied, ApiError> {
+        if let Err(error) = limits::count_records(&op) {
+            return commit::record(Err(error));
+        }
         let proposing = self.store.propose(actor, op);
         commit::record(with_timeout(proposing, PROPOSAL_TIMED_OUT).await)
     }

@@ -11,16 +11,19 @@ use waxseal_api_types::audit::{AuditPage, AuditStatus};
 use waxseal_cluster::{
     ACCESS_LEVEL, State as ClusterState,
     audit::{Excerpt, ExportLine, Filter, Log, Stored, Tree},
-    timestamp,
+    hostname, node_name, timestamp,
 };
 
-use crate::http::{
-    bounded_stream::{ChunkSender, queue},
-    error::{ApiError, Problem},
-    extract::Params,
-    respond,
-    routes::{Permission, Routes, doc},
-    state::ApiState,
+use crate::{
+    http::{
+        bounded_stream::{ChunkSender, queue},
+        error::{ApiError, Problem},
+        extract::Params,
+        respond,
+        routes::{Permission, Routes, doc},
+        state::ApiState,
+    },
+    json::common::timestamp_text,
 };
 
 const JSON_LINES: &str = "application/x-ndjson";
@@ -46,8 +49,8 @@ pub(crate) fn routes() -> Routes {
             Permission::ReadAudit,
             doc("Search the audit log, starting with the newest records")
                 .query(&[
-                    "user", "secret", "config", "service", "network", "node", "action", "denied",
-                    "since", "until", "before", "limit",
+                    "user", "secret", "config", "service", "network", "node", "node_ids", "action",
+                    "denied", "since", "until", "before", "limit",
                 ])
                 .returns::<AuditPage>(),
             search,
@@ -74,17 +77,30 @@ async fn current_log(api: &ApiState) -> Result<Log, ApiError> {
 
 async fn status(State(api): State<ApiState>) -> Result<Response, Problem> {
     let log = current_log(&api).await?;
+    let recovered_at = api.read(ClusterState::recovered_at).await?;
     Ok(respond::ok(&AuditStatus {
         origin: log.origin().to_owned(),
         key: log.verifier_key().to_string(),
         first: log.retained().start,
         size: log.retained().end,
         checkpoint: log.checkpoint(),
+        recovered_at: recovered_at.map(|at| timestamp_text(Some(&at))),
     })?)
 }
 
 async fn search(State(api): State<ApiState>, params: Params) -> Result<Response, Problem> {
-    let filter = filter(&params)?;
+    let mut filter = filter(&params)?;
+    if let Some(name) = params.get("node") {
+        let ids = api.read(|state| {
+            let named = state
+                .nodes()
+                .filter(|it| [node_name(it), hostname(it)].contains(&name));
+            named.map(|it| it.id.clone()).collect::<Vec<_>>()
+        });
+        let (ids, removed) = (ids.await?, params.text("node_ids").split(','));
+        let ids = ids.iter().map(String::as_str).chain(removed);
+        filter.node(name, ids.filter(|id| !id.is_empty()));
+    }
     let before = number(&params, "before")?.unwrap_or(u64::MAX);
     let limit = number(&params, "limit")?.unwrap_or(DEFAULT_PAGE_RECORDS);
     if !(1..=MAX_PAGE_RECORDS).contains(&limit) {
@@ -122,7 +138,7 @@ async fn search(State(api): State<ApiState>, params: Params) -> Result<Response,
 
 fn filter(params: &Params) -> Result<Filter, ApiError> {
     let mut filter = Filter::default();
-    for kind in ["user", "secret", "config", "service", "network", "node"] {
+    for kind in ["user", "secret", "config", "service", "network"] {
         if let Some(name) = params.get(kind) {
             filter.object(kind, name);
         }

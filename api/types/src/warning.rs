@@ -100,6 +100,8 @@ pub enum WarningCode {
     UserCaExpiring,
     /// Nodes are waiting for approval after a restore.
     NodesAwaitApproval,
+    /// A recovery may have undone revocations, and nobody has reviewed the credentials yet.
+    CredentialsMayBeStale,
     /// A task holds a newer secret or config than the managers do.
     TaskHasNewerData,
     /// A root rotation is waiting for nodes to renew their certificates.
@@ -201,6 +203,10 @@ mod tests {
         (WarningCode::NodeCaExpiring, "node_ca_expiring"),
         (WarningCode::UserCaExpiring, "user_ca_expiring"),
         (WarningCode::NodesAwaitApproval, "nodes_await_approval"),
+        (
+            WarningCode::CredentialsMayBeStale,
+            "credentials_may_be_stale",
+        ),
         (WarningCode::TaskHasNewerData, "task_has_newer_data"),
         (WarningCode::RootRotationWaiting, "root_rotation_waiting"),
         (WarningCode::IdentitiesExpiring, "identities_expiring"),

@@ -26,6 +26,7 @@ mod log_broker;
 mod log_content;
 mod manager;
 mod memory_vault;
+mod recovery;
 mod server;
 mod sources;
 #[cfg(test)]

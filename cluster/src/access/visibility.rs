@@ -51,6 +51,50 @@ impl Scope {
     pub fn find<T: Owned>(&self, state: &State, input: &str) -> Lookup<T> {
         T::find(state, input, &|object| self.sees(state, object))
     }
+
+    /// Returns true if `input` refers to a visible object of any kind.
+    pub fn sees_any(&self, state: &State, input: &str) -> bool {
+        let is_node = matches!(state.find_node(input), Lookup::Found(_));
+        is_node || self.describe(state, input, true).is_some()
+    }
+
+    /// Returns the kind and name of an object or stack that `input` refers to and the client can't
+    /// see. Only the audit log may get the result.
+    pub fn hidden(&self, state: &State, input: &str) -> Option<String> {
+        let object = self.describe(state, input, false);
+        object.or_else(|| {
+            state
+                .confinement(input)
+                .and_then(|_| self.hidden_stack(state, input))
+        })
+    }
+
+    /// Like [`Scope::hidden`], for a stack's name.
+    pub fn hidden_stack(&self, state: &State, stack: &str) -> Option<String> {
+        let has_service = || {
+            state
+                .services()
+                .any(|it| belongs_to(it.owning_name(), stack))
+        };
+        let exists = || state.confinement(stack).is_some() || has_service();
+        (!self.owns(&format!("{stack}_")) && exists()).then(|| format!("stack {stack}"))
+    }
+
+    fn describe(&self, state: &State, input: &str, is_visible: bool) -> Option<String> {
+        macro_rules! find {
+            ($kind:ty, $noun:literal) => {
+                match <$kind>::find(state, input, &|it| self.sees(state, it) == is_visible) {
+                    Lookup::Found(it) => Some(format!("{} {}", $noun, it.owning_name())),
+                    Lookup::NotFound | Lookup::Ambiguous(_) => None,
+                }
+            };
+        }
+        find!(Service, "service")
+            .or_else(|| find!(Secret, "secret"))
+            .or_else(|| find!(Config, "config"))
+            .or_else(|| find!(Network, "network"))
+            .or_else(|| find!(Task, "a task of service"))
+    }
 }
 
 impl State {

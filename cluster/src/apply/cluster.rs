@@ -53,6 +53,7 @@ impl State {
         new.network_keys.clone_from(&old.network_keys);
         new.network_mtu = old.network_mtu;
         new.restoration = old.restoration;
+        new.recovery = old.recovery;
         new.last_backup_at = old.last_backup_at;
         new.backup_version = old.backup_version;
         new.safe_rollouts = old.safe_rollouts;

@@ -16,6 +16,7 @@ mod node;
 mod payload;
 #[cfg(test)]
 mod properties;
+mod recovery;
 mod restored;
 mod rollout;
 mod service;
@@ -151,6 +152,7 @@ impl State {
             Op::ApproveRestored(op) => self.approve_restored(&op, stamp),
             Op::GiveBack(op) => self.give_back(op),
             Op::FinishTakeover(_) => self.finish_takeover(),
+            Op::SetRecovery(op) => self.set_recovery(op, stamp),
             Op::RecordBackup(op) => self.record_backup(op, stamp),
             Op::SetSecretRollout(op) => self.set_secret_rollout(op),
             Op::EndTrials(op) => self.end_trials(&op),

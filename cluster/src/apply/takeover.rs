@@ -156,6 +156,8 @@ impl State {
             Op::GiveBack(_) => true,
             // These change only the audit log, which Docker doesn't get.
             Op::NoteAccess(_) | Op::NoteIdentities(_) | Op::StartAudit(_) => true,
+            // Docker doesn't get this either.
+            Op::SetRecovery(_) => true,
             // `--force-new-cluster` restores the quorum that canceling needs.
             Op::UpdateCluster(op) => {
                 let new = op.cluster.as_ref();

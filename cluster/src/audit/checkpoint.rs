@@ -81,7 +81,8 @@ impl Checkpoint {
             .ok_or(CheckpointError::Unsigned)
     }
 
-    fn parse(text: &str) -> Option<Checkpoint> {
+    /// Parses a checkpoint without verifying its signature.
+    pub fn parse(text: &str) -> Option<Checkpoint> {
         let mut lines = text.split('\n');
         Some(Checkpoint {
             origin: lines.next().filter(|it| is_key_name(it))?.to_owned(),

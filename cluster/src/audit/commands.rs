@@ -1,13 +1,15 @@
 //! Decides which records a command produces.
 //!
 //! A command is described before it is applied, while the objects that it removes still have names.
-//! What it changed is added afterward. Records never contain the values of a spec, except for a
-//! service's image.
+//! What it changed is added afterward. Records never contain data, environments, or label values.
 
 use prost_types::Timestamp;
 use waxseal_secrets::Kind;
 
-use super::{Run, fields, identities::describe_authority, line::Fields, sources::describe_origin};
+use super::{
+    Run, deliveries::receiving_stack, details, fields, identities::describe_authority,
+    line::Fields, sources::describe_origin,
+};
 use crate::{
     Change, State,
     access::role_name,
@@ -17,6 +19,7 @@ use crate::{
         give_back::Step, names, version_change::Change as Wanted,
     },
     present_version,
+    state::feature_level::AUDIT_DETAILS_LEVEL,
 };
 
 /// The records of one command, before they get their sequence numbers.
@@ -25,12 +28,16 @@ pub(crate) struct Entries {
     actor: Fields,
     list: Vec<Entry>,
     is_report: bool,
+    /// True if the cluster had reached [`AUDIT_DETAILS_LEVEL`] before the command.
+    has_details: bool,
 }
 
 struct Entry {
     fields: Fields,
     /// The object whose change completes the record.
     changed: Option<(Object, String)>,
+    /// The confined stack whose allowance the record counts toward.
+    stack: Option<String>,
 }
 
 /// The kinds of objects that a record can name.
@@ -93,9 +100,16 @@ impl Entries {
             actor: Fields::new(),
             list: Vec::new(),
             is_report: matches!(op, Op::ReportTasks(_)),
+            has_details: state.feature_level() >= AUDIT_DETAILS_LEVEL,
         };
         entries.actor.actor(actor);
         entries.add_command(state, op, actor.client.is_some());
+        if entries.has_details && !entries.list.is_empty() {
+            let details = details::of_command(state, op);
+            for entry in &mut entries.list {
+                entry.fields.0.push_str(&details.0);
+            }
+        }
         Some(entries)
     }
 
@@ -110,15 +124,15 @@ impl Entries {
             entry.complete(state, changes);
         }
         for change in changes {
+            let first = self.list.len();
             self.add_deliveries(state, change, self.is_report);
-        }
-        let mut runs = Vec::new();
-        if let Some(log) = &mut state.audit {
-            for entry in &self.list {
-                log.append(time, &entry.fields, &mut runs);
+            for entry in self.list[first..].iter_mut().filter(|_| self.has_details) {
+                entry.stack = receiving_stack(state, change).map(str::to_owned);
             }
         }
-        runs
+        let records = self.list.iter().map(|it| (&it.fields, it.stack.as_deref()));
+        let log = state.audit.as_mut();
+        log.map_or_else(Vec::new, |log| log.append_all(time, records))
     }
 
     /// The match has no wildcard, so that every new command needs a decision.
@@ -178,6 +192,8 @@ impl Entries {
             Op::NoteUnlockShares(_) => _ = self.add("unlock_key.split"),
             Op::EnrolMachine(op) => self.nodes(state, "manager.enroll", [&op.node_id]),
             Op::UnlockMachine(op) => _ = self.about(state, "manager.unlock", Node, &op.node_id).text("address", &op.addr),
+            Op::SetRecovery(op) if op.cause.is_none() => _ = self.add("recovery.dismiss"),
+            Op::SetRecovery(op) => _ = self.add("recovery.start").text("cause", &details::word(op.cause().as_str_name())),
             Op::RecordBackup(_) => _ = self.add("backup.store"),
             Op::GiveBack(op) => _ = self.about(state, takeover_action(op.step()), Node, &op.node_id),
             Op::FinishTakeover(_) => _ = self.add("takeover.finish"),
@@ -224,7 +240,11 @@ impl Entries {
     }
 
     fn push(&mut self, fields: Fields, changed: Option<(Object, String)>) -> &mut Fields {
-        let entry = self.list.push_mut(Entry { fields, changed });
+        let entry = self.list.push_mut(Entry {
+            fields,
+            changed,
+            stack: None,
+        });
         &mut entry.fields
     }
 
@@ -291,14 +311,14 @@ impl Entries {
                 }
             };
             let action = format!("{}.{verb}", object.keys().0);
-            match rejected {
-                Some(version) => {
-                    _ = self
-                        .about(state, &action, object, id)
-                        .number("version", version)
-                }
-                None => _ = self.change(state, &action, object, id),
-            }
+            let details = self.has_details.then(|| details::of_version_change(change));
+            let fields = match rejected {
+                Some(version) => self
+                    .about(state, &action, object, id)
+                    .number("version", version),
+                None => self.change(state, &action, object, id),
+            };
+            fields.0.push_str(&details.unwrap_or_default().0);
         }
     }
 
@@ -367,7 +387,7 @@ impl Entries {
             .map_or(&[][..], |it| &it.grants);
         let only_in = |these: &[StackGrant], others: &[StackGrant]| -> Vec<String> {
             let grants = these.iter().filter(|grant| !others.contains(grant));
-            let kind = |it: &StackGrant| it.kind().as_str_name().to_lowercase().replace('_', "-");
+            let kind = |it: &StackGrant| details::word(it.kind().as_str_name());
             grants
                 .map(|it| format!("{}={}", kind(it), it.value))
                 .collect()
@@ -393,14 +413,8 @@ impl Entries {
     fn add_start(&mut self, state: &State, origin: &str) {
         let fields = self.add("audit.start").text("origin", origin);
         if let Some(old) = state.audit_log() {
-            let is_restored = old.retained().is_empty();
-            let cause = if is_restored {
-                "restore"
-            } else {
-                "force-new-cluster"
-            };
             fields.text("previous_origin", old.origin());
-            fields.text("cause", cause);
+            fields.text("cause", old.restart_cause());
         }
     }
 }

@@ -11,7 +11,9 @@ use super::{
     line::Fields,
 };
 use crate::{
-    Change, State, held_version, is_final,
+    Change, State,
+    access::Owned,
+    held_version, is_final,
     objects::{Secret, Task, TaskState, names::name_of},
     observed_state, present_version, secret_ids, wanted_version,
 };
@@ -89,6 +91,15 @@ impl Entries {
         let fields = self.about(state, action, Object::Secret, secret_id);
         Object::Node.name(state, node_id, fields.number("version", version))
     }
+}
+
+/// Returns the confined stack that the deliveries of a change belong to.
+pub(super) fn receiving_stack<'a>(state: &'a State, change: &Change) -> Option<&'a str> {
+    state.confined_owner(match change {
+        Change::Task { new, .. } => new.as_ref()?.owning_name(),
+        Change::Secret { new, .. } => new.as_ref()?.owning_name(),
+        _ => return None,
+    })
 }
 
 fn add_task(fields: &mut Fields, task: &Task) {

@@ -25,6 +25,13 @@ impl Filter {
         self.conditions.push(fields.into());
     }
 
+    /// Requires a node's name or one of its IDs. A node has no name yet when it joins.
+    pub fn node<'a>(&mut self, name: &'a str, ids: impl IntoIterator<Item = &'a str>) {
+        let ids = ids.into_iter().chain([name]).map(|id| field("node_id", id));
+        self.conditions
+            .push(ids.chain([field("node", name)]).collect());
+    }
+
     /// Requires an action such as `secret.update`, or a group of actions such as `secret`.
     pub fn action(&mut self, action: &str) {
         let exact = field("action", action);

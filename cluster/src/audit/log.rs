@@ -6,13 +6,14 @@ use prost_types::Timestamp;
 use zeroize::Zeroizing;
 
 use super::{
-    Checkpoint, SealingKey, Tree, VerifierKey, checkpoint::is_key_name, line::Fields,
-    segment::CHUNK_OVERHEAD,
+    Checkpoint, SealingKey, Tree, VerifierKey, allowance::Allowances, checkpoint::is_key_name,
+    line::Fields, segment::CHUNK_OVERHEAD,
 };
 use crate::{
     ACCESS_LEVEL, Refusal, State,
     objects::{
         Actor, AuditLog, StartAudit, actor::Who, api_client::Credential, command::Op, names,
+        timestamps::micros,
     },
 };
 
@@ -22,6 +23,8 @@ pub const SEGMENT_BYTES: u64 = 8 << 20;
 pub const MAX_SEGMENTS: u32 = 128;
 /// Smallest segment size. A segment must hold more than the record of a deletion.
 const MIN_SEGMENT_BYTES: u64 = 1024;
+/// Replaces the incarnation of an origin that must not sign anymore.
+const RETIRED: u64 = u64::MAX;
 
 /// The audit log's keys, tree, and segment boundaries.
 #[derive(Clone)]
@@ -38,6 +41,7 @@ pub struct Log {
     last_segment_bytes: u64,
     segment_bytes: u64,
     max_segments: u32,
+    allowances: Allowances,
 }
 
 /// Consecutive records that one command added to one segment.
@@ -105,8 +109,42 @@ impl Log {
         self.segments.clear();
     }
 
+    /// Makes the log wait for a new origin, although the cluster's incarnation is the same.
+    pub(crate) fn retire_origin(&mut self) {
+        self.incarnation = RETIRED;
+    }
+
+    /// Returns the kind of recovery that makes this log need a new origin.
+    pub(super) fn restart_cause(&self) -> &'static str {
+        match self.incarnation {
+            _ if self.retained().is_empty() => "restore",
+            RETIRED => "copy",
+            _ => "force-new-cluster",
+        }
+    }
+
+    /// Adds a command's records. Those that name a stack count toward its allowance.
+    pub(super) fn append_all<'a>(
+        &mut self,
+        time: &Timestamp,
+        records: impl Iterator<Item = (&'a Fields, Option<&'a str>)>,
+    ) -> Vec<Run> {
+        let (mut runs, now) = (Vec::new(), micros(time));
+        for (record, stack) in records {
+            if stack.is_none_or(|stack| self.allowances.take(stack, now)) {
+                self.append(time, record, &mut runs);
+            }
+        }
+        for (stack, count) in self.allowances.take_reports(now) {
+            let mut record = own_record("secret.overflow");
+            record.text("stack", &stack).number("count", count);
+            self.append(time, &record, &mut runs);
+        }
+        runs
+    }
+
     /// Adds a record, and deletes the oldest segment if there are too many.
-    pub(super) fn append(&mut self, time: &Timestamp, record: &Fields, runs: &mut Vec<Run>) {
+    fn append(&mut self, time: &Timestamp, record: &Fields, runs: &mut Vec<Run>) {
         let mut line = Fields(String::with_capacity(record.0.len() + 64));
         // Writing to a string can't fail.
         let _ = write!(line.0, "{{\"seq\":{}", self.tree.size());
@@ -141,12 +179,7 @@ impl Log {
 
     fn delete_oldest(&mut self, time: &Timestamp, runs: &mut Vec<Run>) {
         let first = self.segments.pop_front().unwrap_or_default();
-        let actor = Actor {
-            who: Some(Who::Component("audit".to_owned())),
-            client: None,
-        };
-        let mut record = Fields::new();
-        record.text("action", "audit.delete").actor(&actor);
+        let mut record = own_record("audit.delete");
         record.number("first", first);
         record.number("count", self.retained().start - first);
         self.append(time, &record, runs);
@@ -166,6 +199,7 @@ impl Log {
             edge: self.tree.edge().to_vec(),
             segments: self.segments.iter().copied().collect(),
             last_segment_bytes: self.last_segment_bytes,
+            deliveries: self.allowances.0.clone(),
         }
     }
 
@@ -177,6 +211,7 @@ impl Log {
             tree: Tree::from_edge(object.size, &object.edge)?,
             segments: object.segments.iter().copied().collect(),
             last_segment_bytes: object.last_segment_bytes,
+            allowances: Allowances(object.deliveries.clone()),
             ..Log::new(object.settings.as_ref()?, object.incarnation)?
         })
     }
@@ -197,8 +232,20 @@ impl Log {
             last_segment_bytes: 0,
             segment_bytes: settings.segment_bytes,
             max_segments: settings.max_segments,
+            allowances: Allowances::default(),
         })
     }
+}
+
+/// Begins a record of something that the log itself did.
+fn own_record(action: &str) -> Fields {
+    let actor = Actor {
+        who: Some(Who::Component("audit".to_owned())),
+        client: None,
+    };
+    let mut record = Fields::new();
+    record.text("action", action).actor(&actor);
+    record
 }
 
 /// Builds the command that gives the audit log a new origin and new keys.

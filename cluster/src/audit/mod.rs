@@ -7,9 +7,13 @@
 //! Every replica must produce the same bytes. Changing which records a command produces, or how
 //! they are written, therefore requires a new feature level.
 
+mod allowance;
 mod checkpoint;
 mod commands;
 mod deliveries;
+mod details;
+#[cfg(test)]
+mod details_tests;
 mod export;
 mod fields;
 mod filter;

@@ -10,10 +10,11 @@ use super::*;
 use crate::{
     FirstManager, Refusal, RestoredRoot, State,
     objects::{
-        AccessNote, Actor, ApiClient, ChangeVersions, Cluster, Command, JoinTokens, NodeRole,
-        NoteAccess, OrderVersions, ReportTasks, StartAudit, Takeover, TaskReport, TaskState,
-        UpdateCluster, UpdateService, UserCredential, VersionChange, VersionReport, actor::Who,
-        api_client::Credential, command::Op, task_change, version_change,
+        AccessNote, Actor, ApiClient, ChangeVersions, Cluster, Command, Confinement, DeliveryUsage,
+        JoinTokens, NodeRole, NoteAccess, OrderVersions, ReportTasks, SetRecovery, StartAudit,
+        Takeover, TaskReport, TaskState, UpdateCluster, UpdateService, UserCredential,
+        VersionChange, VersionReport, actor::Who, api_client::Credential, command::Op,
+        recovery::Cause, task_change, version_change,
     },
     testing::*,
 };
@@ -358,6 +359,75 @@ fn a_forced_cluster_keeps_its_records_under_a_new_origin() {
     assert_ne!(recorded.log().origin(), old_key.origin());
     assert_eq!(*recorded.log().next_start().key.0, [1; 32]);
     assert_eq!(recorded.verify(&recorded.export(0), None), Ok(6));
+}
+
+#[test]
+fn a_copy_never_signs_under_the_origin_of_its_original() {
+    let mut recorded = Recorded::with_secrets(3);
+    let cause = Some(Cause::Copy.into());
+    recorded.run(Op::SetRecovery(SetRecovery { cause }));
+    recorded.state = State::restore(recorded.state.snapshot(), Arc::new(FlippingVault)).unwrap();
+    assert!(recorded.state.signing_audit_log().is_none());
+    assert_eq!(
+        recorded.run(Op::StartAudit(settings(2)))[0]["cause"],
+        "copy"
+    );
+    assert_eq!(recorded.verify(&recorded.export(0), None), Ok(6));
+}
+
+#[test]
+fn only_a_confined_stacks_deliveries_are_limited_and_only_from_level_15() {
+    for (level, stack, is_limited) in [(15, "shop", true), (15, "bank", false), (14, "shop", false)]
+    {
+        let mut state = with_running_service();
+        run(&mut state, Op::StartAudit(settings(1))).unwrap();
+        let mut snapshot = state.snapshot();
+        snapshot.cluster.as_mut().unwrap().feature_level = level;
+        snapshot.confinements.push(Confinement {
+            stack: "shop".into(),
+            ..Confinement::default()
+        });
+        let spec = snapshot.services[0].spec.as_mut().unwrap();
+        spec.annotations = annotations(&format!("{stack}_web"));
+        if level == 15 {
+            // The stack has used its whole allowance.
+            let usage = DeliveryUsage {
+                full_at: u64::MAX,
+                ..DeliveryUsage::default()
+            };
+            snapshot
+                .audit_log
+                .as_mut()
+                .unwrap()
+                .deliveries
+                .insert(stack.into(), usage);
+        }
+        let state = State::restore(snapshot, Arc::new(FlippingVault)).unwrap();
+        let create = |id| task_change::Change::Create(task_of(&state, "svc1", id, "w1"));
+        let create = change_tasks(["t2", "t3"].map(create));
+        let mut recorded = Recorded {
+            state,
+            lines: Vec::new(),
+        };
+        let records = recorded.run(create);
+        if is_limited {
+            assert_eq!(
+                [&records[0]["action"], &records[0]["stack"]],
+                ["secret.overflow", "shop"]
+            );
+            assert!(records.len() == 1 && records[0]["count"] == 2);
+        } else {
+            assert_eq!(records.len(), 2);
+        }
+        let usage = recorded
+            .state
+            .snapshot()
+            .audit_log
+            .clone()
+            .unwrap()
+            .deliveries;
+        assert_eq!(usage.is_empty(), level == 14);
+    }
 }
 
 #[test]

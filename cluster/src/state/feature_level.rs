@@ -127,6 +127,10 @@ pub(crate) const SUBNET_SIZE_LEVEL: u32 = 15;
 /// keeping restrictions when a stack is released.
 pub(crate) const REQUESTS_LEVEL: u32 = 15;
 
+/// Minimum level for recording recoveries, for settings in audit records, and for limiting a
+/// stack's delivery records.
+pub(crate) const AUDIT_DETAILS_LEVEL: u32 = 15;
+
 /// The level assumed for Waxseal nodes that don't report one.
 const DEFAULT_LEVEL: u32 = 1;
 /// Prefix of the plugin name that reports a node's feature level.
@@ -194,6 +198,7 @@ impl Op {
                 (UNLOCK_ROTATION_LEVEL, "confirming an unlock key")
             }
             Op::GiveBack(_) | Op::FinishTakeover(_) => (TAKEOVER_LEVEL, "a takeover"),
+            Op::SetRecovery(_) => (AUDIT_DETAILS_LEVEL, "recording a recovery"),
             Op::RecordBackup(_) => (LAST_BACKUP_LEVEL, "recording a backup"),
             Op::RetireNetworkKeys(_) => (RETIRED_KEYS_LEVEL, "replacing all network keys"),
             Op::StartAccessAuthority(_)

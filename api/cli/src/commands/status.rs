@@ -25,6 +25,16 @@ pub(crate) struct Args {
     format: Format,
 }
 
+/// Prints the warning about credentials after a recovery, if there is one.
+pub(crate) async fn warn_about_recovery(client: &Client) {
+    let status = client.get::<NodeStatus>("/waxseal/v1/status").await;
+    for concern in status.map(|it| it.concerns).unwrap_or_default() {
+        if concern.code == WarningCode::CredentialsMayBeStale {
+            output::note(format!("warning: {}", shown(&concern.message)));
+        }
+    }
+}
+
 pub(crate) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     let raw: serde_json::Value = client.get("/waxseal/v1/status").await?;
     let is_locked = raw["state"] == "locked";

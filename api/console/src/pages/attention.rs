@@ -64,6 +64,7 @@ fn describe(code: Code) -> (Tone, &'static str, &'static str) {
             "Nodes are waiting to rejoin",
             "node approve --restored",
         ),
+        Code::CredentialsMayBeStale => (Warn, "Revoked access may work again", "status"),
         Code::PossibleClone => (Bad, "A node may have been copied", "node returns"),
         Code::TwoManagers => (
             Warn,

@@ -4,11 +4,11 @@ use time::OffsetDateTime;
 use waxseal_api_types::{DateTime, Warning, WarningCode};
 use waxseal_cluster::{
     State, awaits_approval, counted, date_time, held_version, is_final, node_name,
-    objects::Reachability, plan::outlook, secret_name, task_name, versions::Doubt,
+    objects::Reachability, plan::outlook, secret_name, shell_word, task_name, versions::Doubt,
 };
 use waxseal_secrets::Kind;
 
-use super::absent;
+use super::{absent, recovery};
 use crate::{json::common::timestamp_text, waxseal::root_ca::rotation_wait_reason};
 
 pub(super) struct Health {
@@ -41,7 +41,7 @@ fn newer_data(state: &State) -> Option<String> {
     let live = state.tasks().filter(|task| !is_final(task));
     let mut doubts = live.flat_map(|task| state.doubts(task));
     let (kind, id, _) = doubts.find(|(.., doubt)| *doubt == Doubt::Newer)?;
-    let name = &state.payload_annotations(kind, id)?.name;
+    let name = shell_word(&state.payload_annotations(kind, id)?.name);
     Some(format!(
         "run waxseal {kind} ps {name}, because a task holds newer data than the managers and will \
          lose it when it restarts"
@@ -68,7 +68,7 @@ fn invalid_value(state: &State) -> Option<String> {
         Some(format!(
             "run waxseal secret ps {}, because task {} keeps a value that its store \
              has invalidated",
-            secret_name(secret),
+            shell_word(secret_name(secret)),
             task_name(task)
         ))
     })
@@ -84,7 +84,7 @@ fn rolled_back(state: &State) -> Option<String> {
             .find(|it| it.number == history.requested())
             .filter(|it| it.number != history.present && !it.problem.is_empty())?;
         let is_supplied = last.deployed || state.secret(id).is_some_and(|it| it.origin.is_some());
-        let name = &state.payload_annotations(kind, id)?.name;
+        let name = shell_word(&state.payload_annotations(kind, id)?.name);
         let [decided, created] =
             [history.decided_at, last.created_at].map(|it| it.as_ref().and_then(date_time));
         (is_supplied && decided < created).then(|| {
@@ -131,6 +131,7 @@ impl Health {
                     trouble.error
                 ))
             }),
+            recovery::warning(state),
             restored_nodes(state).map(|step| WarningCode::NodesAwaitApproval.warning(step)),
             values_at_risk(state).map(|step| WarningCode::TaskHasNewerData.warning(step)),
             invalid_value(state).map(|step| WarningCode::TaskHasInvalidValue.warning(step)),

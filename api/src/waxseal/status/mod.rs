@@ -4,6 +4,7 @@
 
 mod absent;
 mod concerns;
+mod recovery;
 
 use std::time::Duration;
 
@@ -31,12 +32,19 @@ use crate::{
 const STATE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) fn routes() -> Routes {
-    Routes::new().get(
-        "/waxseal/v1/status",
-        Permission::Admin,
-        doc("Show this node's status and suggested next steps").returns::<NodeStatus>(),
-        status,
-    )
+    Routes::new()
+        .get(
+            "/waxseal/v1/status",
+            Permission::Admin,
+            doc("Show this node's status and suggested next steps").returns::<NodeStatus>(),
+            status,
+        )
+        .post(
+            "/waxseal/v1/recovery/dismiss",
+            Permission::Admin,
+            doc("End the warning about credentials after a recovery").empty(),
+            recovery::dismiss,
+        )
 }
 
 async fn status(State(api): State<ApiState>) -> Result<Response, Problem> {

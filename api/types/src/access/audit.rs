@@ -6,11 +6,13 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::DateTime;
+
 /// The current size of the audit log, and the key that verifies it.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct AuditStatus {
-    /// The log's name. It changes after a restore or a forced new cluster.
+    /// The log's name. It changes after a restore or another recovery.
     pub origin: String,
     /// The public key that verifies checkpoints, as a C2SP verifier key.
     pub key: String,
@@ -20,6 +22,10 @@ pub struct AuditStatus {
     pub size: u64,
     /// A signed C2SP checkpoint that covers all records.
     pub checkpoint: String,
+    /// When the cluster was last restored or recovered. Sequence numbers from before that time may
+    /// have been used again for other records.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub recovered_at: Option<DateTime>,
 }
 
 /// One page of a query.

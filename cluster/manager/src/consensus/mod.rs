@@ -116,6 +116,8 @@ pub(crate) struct Identity {
     pub(crate) addr: String,
     /// Random number generated at startup, so it differs even between copies of a disk.
     pub(crate) process: u64,
+    /// True if this process started from a copy of the data directory, or from a shortened log.
+    pub(crate) is_copy: bool,
     /// 0 until the state is loaded.
     incarnation: AtomicU64,
 }
@@ -131,6 +133,7 @@ impl Identity {
             raft_id: owner.raft_id,
             addr: addr.to_owned(),
             process: u64::from_be_bytes(process),
+            is_copy: false,
             incarnation: AtomicU64::new(0),
         }
     }

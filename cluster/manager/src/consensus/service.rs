@@ -559,6 +559,7 @@ impl raft_server::Raft for RaftService {
             led: leads || raft_node.lease.leader(Instant::now()).is_some(),
             process: raft_node.me.process,
             audit_gap_end: raft_node.audit_gap_end(&self.core),
+            is_copy: raft_node.me.is_copy,
         }))
     }
 

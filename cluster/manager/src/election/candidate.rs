@@ -214,7 +214,9 @@ impl RaftNode {
 
     /// Asks the other managers which entries this manager's log used to have. It doesn't vote until
     /// it has the responses, and then votes as if it still had those entries.
-    pub(crate) async fn ask_former_log(self, stopped: CancellationToken) {
+    ///
+    /// Returns true if a quorum started from copies, so that no manager may have the last changes.
+    pub(crate) async fn ask_former_log(self, stopped: CancellationToken) -> bool {
         let asking = async {
             let mut answers: BTreeMap<RaftId, ProbeResponse> = BTreeMap::new();
             // Keep trying. No leader can be elected without a quorum anyway, and a host restored
@@ -249,6 +251,10 @@ impl RaftNode {
                     time::sleep(REFUSED_RETRY_INTERVAL).await;
                 }
             }
+            let is_copy = |id: &RaftId| answers.get(id).is_some_and(|it| it.is_copy);
+            let may_be_behind = self.me.is_copy
+                && !answers.values().any(|answer| answer.led)
+                && self.with_newest_quorum(|it| it.is_reached(|id| *id == it.me || is_copy(id)));
             let mut former_log = PreviousLog::default();
             let mut had = None;
             for answer in answers.into_values() {
@@ -276,8 +282,9 @@ impl RaftNode {
             if let Err(error) = self.log.trust().await {
                 tracing::debug!(%error, "the log can no longer be written");
             }
+            may_be_behind
         };
-        stopped.run_until_cancelled(asking).await;
+        stopped.run_until_cancelled(asking).await == Some(true)
     }
 
     fn is_unverified(&self) -> bool {

@@ -10,7 +10,8 @@ use waxseal_autolock::scrub_registers;
 use waxseal_cluster::{
     NETWORKS_LEVEL, State, Vault,
     objects::{
-        Bootstrap, Cluster, Node, NodeObservation, ObserveNodes, UpdateCluster, command::Op,
+        Bootstrap, Cluster, Node, NodeObservation, NodeRole, ObserveNodes, UpdateCluster,
+        command::Op, recovery::Cause,
     },
     trust::history,
 };
@@ -40,6 +41,7 @@ use crate::{
     leader::{LeaderSlot, LeaderTasks},
     manager::Manager,
     memory_vault::PageVault,
+    recovery,
     server::{member_connections, serve},
     sources,
     trust::Trust,
@@ -50,6 +52,8 @@ use crate::{
 const SERVICES_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Timeout for creating a new cluster's first networks, which takes one log write.
 const NETWORKS_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the start waits for a recovery to be recorded. The attempts continue afterward.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Manager {
     /// Starts a manager whose directory is on `disk`. The leader's services start once every
@@ -200,7 +204,12 @@ impl Manager {
         // Also check the log when joining, since an earlier attempt may have acknowledged entries.
         if !raft_node.lease.has_former_log() {
             let asking = raft_node.clone().ask_former_log(self.stopped.clone());
-            self.tasks.spawn(asking);
+            let recording = self.record_recovery(Cause::Copy);
+            self.tasks.spawn(async move {
+                if asking.await {
+                    recording.await;
+                }
+            });
         }
         if let Start::Join(cluster) = &start {
             self.tasks.spawn(leader_tasks.run());
@@ -214,6 +223,7 @@ impl Manager {
             raft_node.catch_up().await?;
             raft_node.monitor.go_live();
         }
+        let recovery = self.recovery_cause(&start);
         if let Start::Bootstrap(new) = start {
             let NewCluster { cluster, node } = *new;
             let bootstrap = Bootstrap {
@@ -224,6 +234,10 @@ impl Manager {
                 .propose(component("bootstrap"), Op::Bootstrap(bootstrap))
                 .await
                 .map_err(StartError::Bootstrap)?;
+        }
+        if let Some(cause) = recovery {
+            let recording = self.tasks.spawn(self.record_recovery(cause));
+            let _ = tokio::time::timeout(RECOVERY_TIMEOUT, recording).await;
         }
         // Start the audit log before any client can make a change.
         audit::start_if_due(&self.core).await;
@@ -248,6 +262,23 @@ impl Manager {
             self.wait_for_networks().await;
         }
         Ok(())
+    }
+
+    /// Returns why the only manager's state may lack changes that were acknowledged.
+    fn recovery_cause(&self, start: &Start) -> Option<Cause> {
+        let is_copy = self.raft.me.is_copy;
+        let is_other = |it: &Node| it.role() == NodeRole::Manager && it.id != self.core.node_id;
+        let had_others = || self.core.read(|state| state.nodes().any(|it| is_other(it)));
+        match start {
+            Start::ForceNew if is_copy || had_others() => Some(Cause::ForceNewCluster),
+            Start::Resume if is_copy => Some(Cause::Copy),
+            _ => None,
+        }
+    }
+
+    fn record_recovery(&self, cause: Cause) -> impl Future<Output = Option<()>> + use<> {
+        let recording = recovery::record(Arc::clone(&self.core), cause);
+        self.stopped.clone().run_until_cancelled_owned(recording)
     }
 
     /// Waits for a new cluster's ingress network, because a stack that publishes ports may be
@@ -289,7 +320,7 @@ async fn open_raft_node(
     let monitor = Monitor::default();
     let (changes, watched) = (config.changes.clone(), monitor.clone());
     let level = config.feature_level();
-    let me = Identity::new(&config.owner, &config.advertise_addr);
+    let mut me = Identity::new(&config.owner, &config.advertise_addr);
     let member = (me.raft_id, me.member());
     let audit_dir = config.dir.join(AUDIT_DIR);
     let opening = move || {
@@ -311,6 +342,7 @@ async fn open_raft_node(
     let (opened, machine, audit) = tokio::task::spawn_blocking(opening)
         .await
         .map_err(|_| StoreError::Stopped)??;
+    me.is_copy = opened.recovery.doubted;
     let state = machine.state();
     if let Some(index) = opened.recovery.cut_after {
         tracing::warn!(

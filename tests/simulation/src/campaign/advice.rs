@@ -77,6 +77,7 @@ const ACTIONS: &[(&str, Action)] = &[
     ("or run the waxseal swarm join command", Action::Nothing),
     ("run waxseal swarm join-token manager", Action::Nothing),
     ("run waxseal secret ps", Action::Nothing),
+    ("review the credentials", Action::Nothing),
     ("keep this node running", Action::Nothing),
     ("wait while the node retries", Action::Nothing),
 ];

@@ -4,7 +4,7 @@ use std::fs;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use waxseal_tests::{Markers, Waxseal, eventually, local_scenario};
+use waxseal_tests::{Markers, Waxseal, eventually, local_scenario, node_id};
 
 use super::{SOON, list, save};
 
@@ -128,6 +128,18 @@ fn a_forced_cluster_and_a_restore_start_new_origins() -> Result<()> {
         fs::write(&checkpoint, saved.replace('\n', "\r\n"))?;
         let key = node.cli.ok(&["audit", "key"])?;
         verify(&node, &["--key", &key, "--checkpoint", &checkpoint])?;
+        node.cli.ok(&["secret", "rm", "other"])?;
+        let collected = path("collected");
+        fs::write(&collected, node.cli.ok(&["audit", "export"])?)?;
+        let next = (list(&node, &[])?.len()).to_string();
+        let resumed = node.cli.run(&["audit", "export", "--from", &next])?;
+        ensure!(
+            resumed.code == 0 && resumed.err().is_empty(),
+            "{}",
+            resumed.err()
+        );
+        let resumed = node.cli.ok(&["audit", "export", "--after", &collected])?;
+        ensure!(resumed.contains(&format!("\"size\":{next},")), "{resumed}");
         // 3. A restored cluster has none of the records, and continues after that checkpoint.
         let mut restored = scene.waxseal("restored")?;
         let own = restored.remote();
@@ -147,6 +159,49 @@ fn a_forced_cluster_and_a_restore_start_new_origins() -> Result<()> {
         ensure!(note.contains(&format!("\n{}\n", records[0]["seq"])));
         let new_key = restored.cli.ok(&["audit", "key"])?;
         ensure!(new_key != key);
-        verify(&restored, &["--key", &new_key]).map(drop)
+        verify(&restored, &["--key", &new_key])?;
+        // 4. An export that resumes notices that the numbers were used again.
+        for name in ["a", "b", "c", "d"] {
+            restored
+                .cli
+                .ok_with_input(&["secret", "create", name, "-"], VALUE)?;
+        }
+        let said = restored
+            .cli
+            .fails(&["audit", "export", "--after", &collected])?;
+        ensure!(said.contains("doesn't continue"), "{said}");
+        let said = restored
+            .cli
+            .run(&["audit", "export", "--from", &next])?
+            .err();
+        ensure!(said.contains("was restored or recovered"), "{said}");
+        restored
+            .cli
+            .ok(&["audit", "export", "--after", &checkpoint])
+            .map(drop)
+    })
+}
+
+#[test]
+fn a_nodes_name_finds_its_join_even_after_its_removal() -> Result<()> {
+    local_scenario("audit-node", |scene| {
+        let manager = scene.waxseal("manager")?;
+        manager.init(&[])?;
+        let worker = scene.waxseal("worker")?;
+        worker.join(&manager.worker_token()?, &manager.remote())?;
+        let id = node_id(&worker.engine)?;
+        let path = format!("/nodes/{id}");
+        let name = eventually("the worker has a name", SOON, || {
+            let name = manager.engine.get(&path)?["Description"]["Hostname"].take();
+            name.as_str().map(str::to_owned).context("no hostname")
+        })?;
+        for _ in 0..2 {
+            let joins = list(&manager, &["--node", &name, "--action", "node.join"])?;
+            ensure!(joins.len() == 1 && joins[0]["node_id"] == id, "{joins:?}");
+            manager.cli.run(&["node", "rm", "--force", &id])?;
+            manager.engine.call("GET", &path, None)?.expect(404)?;
+        }
+        ensure!(list(&manager, &["--node", "another"])?.is_empty());
+        Ok(())
     })
 }

@@ -1,6 +1,7 @@
 //! Tests the audit log on real managers.
 
 mod commands;
+mod recovery;
 mod replicas;
 
 use std::{fs, path::Path, time::Duration};

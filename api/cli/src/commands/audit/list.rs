@@ -20,6 +20,8 @@ use crate::{
 
 /// Maximum number of records that the daemon returns per request.
 const PAGE_RECORDS: usize = 1000;
+/// Maximum number of removed nodes with one name whose joins are found. Their IDs go into a URL.
+const MAX_REMOVED_NODES: usize = 100;
 /// The kinds of objects that a record can be about, starting with the most specific.
 const OBJECTS: [&str; 8] = [
     "secret", "config", "service", "network", "user", "stack", "node", "request",
@@ -78,7 +80,13 @@ pub(crate) struct Args {
 }
 
 pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
-    let (query, limit) = (query(&args)?, args.limit as usize);
+    let (mut query, limit) = (query(&args)?, args.limit as usize);
+    if let Some(name) = &args.node {
+        query += &format!(
+            "&node_ids={}",
+            segment(&removed_node_ids(client, name).await?)
+        );
+    }
     let (mut records, mut before, mut missing) = (Vec::new(), args.before, 0);
     loop {
         let wanted = (limit - records.len()).min(PAGE_RECORDS);
@@ -108,6 +116,27 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         output::note(format!("to search older records, add --before {before}"));
     }
     Ok(())
+}
+
+/// Returns the IDs of the latest removed nodes with this name, separated by commas.
+async fn removed_node_ids(client: &Client, name: &str) -> Result<String, Failure> {
+    let query = format!(
+        "limit={MAX_REMOVED_NODES}&action=node.remove&node={}",
+        segment(name)
+    );
+    let (mut ids, mut before) = (Vec::new(), Some(u64::MAX));
+    while let Some(end) = before.filter(|_| ids.len() < MAX_REMOVED_NODES) {
+        let page: AuditPage = client
+            .get(&format!("{ROUTE}/records?{query}&before={end}"))
+            .await?;
+        let records = page
+            .records
+            .iter()
+            .filter(|it| it.details.get("node").is_some_and(|it| it == name));
+        ids.extend(records.filter_map(|it| it.details.get("node_id").map(text)));
+        before = page.before;
+    }
+    Ok(ids.join(","))
 }
 
 fn query(args: &Args) -> Result<String, Failure> {
@@ -146,7 +175,8 @@ fn print(args: &Args, records: Vec<AuditRecord>) -> Result<(), Failure> {
     if args.format == Format::Json {
         return records.iter().try_for_each(|record| {
             let line = serde_json::to_string(record);
-            output::line(line.map_err(|error| Failure::refused(error.to_string()))?)
+            let line = line.map_err(|error| Failure::refused(error.to_string()))?;
+            output::line(output::escape_json(&line))
         });
     }
     let mut table = Table::new(&["SEQ", "TIME", "ACTOR", "ACTION", "OBJECT", "DETAILS"]);

@@ -3,10 +3,15 @@
 mod list;
 pub(crate) mod verify;
 
+use std::path::PathBuf;
+
 use clap::Subcommand;
-use waxseal_api_types::audit::AuditStatus;
+use waxseal_api_types::{DateTime, audit::AuditStatus};
 use waxseal_client::{Client, next_body_chunk};
-use waxseal_cluster::audit::{ExportLine, MAX_LINE_BYTES};
+use waxseal_cluster::{
+    audit::{Checkpoint, ExportLine, MAX_LINE_BYTES},
+    counted,
+};
 
 use crate::{
     failure::Failure,
@@ -35,6 +40,10 @@ pub(crate) struct ExportArgs {
     /// Start at this record instead of the oldest
     #[arg(long, value_name = "SEQ")]
     from: Option<u64>,
+    /// Resume after the last checkpoint in this earlier export or checkpoint file, and fail if the
+    /// log no longer continues it
+    #[arg(long, value_name = "FILE", conflicts_with = "from")]
+    after: Option<PathBuf>,
     /// Keep printing new records, with a checkpoint after each batch
     #[arg(short, long)]
     follow: bool,
@@ -69,8 +78,14 @@ async fn show(
 }
 
 async fn export(client: &Client, args: ExportArgs) -> Result<(), Failure> {
+    let after = args.after.as_deref().map(verify::last_checkpoint);
+    let mut after = after.transpose()?;
+    let from = args.from.or(after.as_ref().map(|it| it.size));
+    if let Some(from) = from {
+        check_resumption(&client.get(ROUTE).await?, from, after.as_ref())?;
+    }
     let mut path = format!("{ROUTE}/export?follow={}", args.follow);
-    path.extend(args.from.map(|from| format!("&from={from}")));
+    path.extend(from.map(|from| format!("&from={from}")));
     let mut body = client.stream(&path).await?;
     let mut pending = Vec::new();
     while let Some(data) = next_body_chunk(&mut body, "audit records").await? {
@@ -80,6 +95,13 @@ async fn export(client: &Client, args: ExportArgs) -> Result<(), Failure> {
             end.map_or(0, |end| end + 1)
         };
         let lines: Vec<u8> = pending.drain(..after_last_line(&pending)).collect();
+        if let Some(earlier) = after.take_if(|_| !lines.is_empty()) {
+            let first = lines.split(|byte| *byte == b'\n').next();
+            match first.and_then(ExportLine::parse) {
+                Some(ExportLine::Start(tree)) if tree.root() == earlier.root => {}
+                _ => return Err(other_history(&earlier)),
+            }
+        }
         // The daemon sends nothing after an error, so only the last line can be one.
         let text = lines.trim_ascii_end();
         let (earlier, last) = text.split_at(after_last_line(text));
@@ -95,4 +117,35 @@ async fn export(client: &Client, args: ExportArgs) -> Result<(), Failure> {
         }
     }
     Ok(())
+}
+
+/// A recovery can lose records, and their sequence numbers are then used again.
+fn check_resumption(
+    status: &AuditStatus,
+    from: u64,
+    after: Option<&Checkpoint>,
+) -> Result<(), Failure> {
+    match (after, &status.recovered_at) {
+        (Some(earlier), _) if from > status.size => return Err(other_history(earlier)),
+        (Some(earlier), _) if earlier.origin != status.origin => {
+            output::note("warning: the log has a new origin; save its key with `waxseal audit key`")
+        }
+        (None, Some(DateTime(time))) if from > status.first => output::note(format!(
+            "warning: the cluster was restored or recovered at {time}. If the number {from} is from \
+             before then, this export skips records; export again without --from. To resume \
+             without this risk, use --after FILE"
+        )),
+        _ => {}
+    }
+    Ok(())
+}
+
+fn other_history(earlier: &Checkpoint) -> Failure {
+    Failure::refused(format!(
+        "the log doesn't continue the {} of {}; the cluster was restored or recovered, or the log \
+         was rewritten",
+        counted(earlier.size, "record"),
+        earlier.origin
+    ))
+    .hint("keep your earlier exports, and export again without --after")
 }

@@ -8,7 +8,7 @@ use std::{
 
 use serde_json::json;
 use waxseal_cluster::{
-    audit::{Checkpoint, MAX_LINE_BYTES, Verifier, VerifierKey},
+    audit::{Checkpoint, ExportLine, MAX_LINE_BYTES, Verifier, VerifierKey},
     counted,
 };
 
@@ -89,6 +89,23 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
             counted(size, "record")
         ),
         None => "to detect a truncated or rewritten log, add --checkpoint".to_owned(),
+    })
+}
+
+/// Returns the last checkpoint in an export, or the content of a checkpoint file.
+pub(super) fn last_checkpoint(path: &Path) -> Result<Checkpoint, Failure> {
+    let file = File::open(path).map_err(|error| unreadable(path, &error))?;
+    let mut last = None;
+    for line in BufReader::new(file).split(b'\n') {
+        let line = line.map_err(|error| unreadable(path, &error))?;
+        if let Some(ExportLine::Checkpoint(note)) = ExportLine::parse(without_framing(&line)) {
+            last = Some(note);
+        }
+    }
+    let note = last.map_or_else(|| read_small(path), Ok)?;
+    Checkpoint::parse(&note).ok_or_else(|| {
+        Failure::usage(format!("{} doesn't contain a checkpoint", path.display()))
+            .hint("specify the last export that has one, or omit --after")
     })
 }
 

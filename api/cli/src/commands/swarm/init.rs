@@ -8,6 +8,7 @@ use waxseal_client::Client;
 
 use super::{AddressFlags, Swarm, settings::SettingFlags};
 use crate::{
+    commands::status::warn_about_recovery,
     commands::swarm::keys,
     failure::Failure,
     input::signing_pair,
@@ -96,6 +97,9 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         "first manager of a new cluster"
     };
     output::line(format!("this node ({}) is now the {what}", shown(&node_id)))?;
+    if init.force_new_cluster {
+        warn_about_recovery(client).await;
+    }
     let swarm = Swarm::read(client).await?;
     let address = manager_address(client, &node_id).await?;
     output::line("\nto add a worker, run this command on it:\n")?;

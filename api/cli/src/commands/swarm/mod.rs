@@ -29,6 +29,8 @@ pub(crate) enum Command {
     UnlockKey(keys::UnlockKeyArgs),
     Leave(LeaveArgs),
     Inspect(inspect::Args),
+    /// End the warning about credentials after a recovery, once you have reviewed them
+    DismissRecovery,
 }
 
 /// Flags for this node's listen and advertised addresses.
@@ -70,6 +72,10 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure
             output::line("this node has left the cluster")
         }
         Command::Inspect(args) => inspect::run(client, args).await,
+        Command::DismissRecovery => {
+            client.post_empty("/waxseal/v1/recovery/dismiss").await?;
+            output::line("dismissed the warning about credentials")
+        }
     }
 }
 

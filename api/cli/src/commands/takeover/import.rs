@@ -40,6 +40,7 @@ use zeroize::Zeroizing;
 use super::{ROUTE, plan};
 use crate::{
     commands::backup::{hex, streamed_body},
+    commands::status::warn_about_recovery,
     failure::{Exit, Failure, chain},
     input::{KeyFile, confirm},
     memory,
@@ -107,7 +108,9 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     };
     confirm("Import this swarm?", args.yes)?;
     let restored = send(client, options, state).await?;
-    print_summary(&restored, plan.autolock)
+    print_summary(&restored, plan.autolock)?;
+    warn_about_recovery(client).await;
+    Ok(())
 }
 
 /// Fails if an engine is using the directory. A running manager locks its Raft log's files.

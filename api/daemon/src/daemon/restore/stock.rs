@@ -68,6 +68,7 @@ pub(super) async fn import(
     };
     let taken = state.take_over(vec![successor], timestamp(now));
     taken.map_err(|error| refused(&chain_text(&error)))?;
+    state.mark_imported(timestamp(now));
     let restored = Restored {
         node_id: stock.node_id,
         backup_at: None,

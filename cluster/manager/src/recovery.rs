@@ -1,0 +1,34 @@
+//! Records that this manager continued the cluster from a state that may lack later changes.
+
+use std::{sync::Arc, time::Duration};
+
+use tokio::time::sleep;
+use waxseal_cluster::objects::{SetRecovery, command::Op, recovery::Cause};
+
+use crate::{
+    audit,
+    context::{Core, component},
+};
+
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Returns once the recovery is recorded, which needs a leader, disk space, and a feature level.
+pub(crate) async fn record(core: Arc<Core>, cause: Cause) {
+    tracing::warn!(
+        cause = cause.as_str_name(),
+        "the cluster may have lost changes that revoked access; run `waxseal status` to see which \
+         credentials to review"
+    );
+    loop {
+        let op = Op::SetRecovery(SetRecovery {
+            cause: Some(cause.into()),
+        });
+        let (level, what) = op.required_level().unwrap_or_default();
+        if core.read(|state| state.require_level(level, what).is_ok())
+            && core.propose(component("recovery"), op).await.is_ok()
+        {
+            return audit::start_if_due(&core).await;
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+}

@@ -1,0 +1,110 @@
+//! Records the recoveries that keep the cluster's credentials.
+//!
+//! Like a restore, they can undo a revocation. Unlike a restore, they must not disconnect the nodes
+//! and users, so the cluster warns until an operator has reviewed its credentials.
+
+use prost_types::Timestamp;
+
+use super::effect::Effect;
+use crate::{
+    Change, Refusal,
+    objects::{Cluster, Recovery, SetRecovery, recovery::Cause, timestamps::later},
+    state::{State, feature_level::AUDIT_DETAILS_LEVEL, meta::Stamp},
+};
+
+impl State {
+    /// Returns when the cluster last continued from a state that may lack later changes.
+    pub fn recovered_at(&self) -> Option<Timestamp> {
+        let cluster = self.cluster()?;
+        let restored_at = cluster.restoration.and_then(|it| it.at);
+        let recovered_at = cluster.recovery.and_then(|it| it.at);
+        let times = [restored_at, cluster.history_gap, recovered_at];
+        times.into_iter().flatten().reduce(later)
+    }
+
+    /// Marks a state that isn't replicated yet as imported from a Docker manager's files.
+    pub fn mark_imported(&mut self, now: Timestamp) {
+        self.store_recovery(unreviewed(Cause::Import, now));
+    }
+
+    pub(super) fn set_recovery(
+        &mut self,
+        op: SetRecovery,
+        stamp: &Stamp,
+    ) -> Result<Effect, Refusal> {
+        self.require_level(AUDIT_DETAILS_LEVEL, "recording a recovery")?;
+        let recovery = if op.cause.is_some() {
+            // The original of a copy may have signed records that the copy lacks.
+            if let Some(log) = self.audit.as_mut().filter(|_| op.cause() == Cause::Copy) {
+                log.retire_origin();
+            }
+            unreviewed(op.cause(), stamp.time)
+        } else {
+            let last = self.cluster().and_then(|it| it.recovery);
+            let last = last.filter(|it| !it.reviewed).ok_or(Refusal::precondition(
+                "there is no recovery warning to dismiss",
+            ))?;
+            Recovery {
+                reviewed: true,
+                ..last
+            }
+        };
+        Ok(self.store_recovery(recovery).ok_or(Refusal::Stale)?.into())
+    }
+
+    fn store_recovery(&mut self, recovery: Recovery) -> Option<Change> {
+        let mut cluster = Cluster::clone(self.cluster()?);
+        cluster.recovery = Some(recovery);
+        Some(self.set_cluster(cluster))
+    }
+}
+
+fn unreviewed(cause: Cause, at: Timestamp) -> Recovery {
+    Recovery {
+        at: Some(at),
+        cause: cause.into(),
+        reviewed: false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        objects::{UpdateCluster, command::Op},
+        testing::{bootstrapped, run},
+    };
+
+    fn set(cause: Option<Cause>) -> Op {
+        let cause = cause.map(Into::into);
+        Op::SetRecovery(SetRecovery { cause })
+    }
+
+    #[test]
+    fn a_recovery_is_not_recorded_while_older_managers_run() {
+        let mut state = bootstrapped();
+        let mut cluster = Cluster::clone(state.cluster().unwrap());
+        cluster.feature_level = AUDIT_DETAILS_LEVEL - 1;
+        state.set_cluster(cluster);
+        run(&mut state, set(Some(Cause::Copy))).unwrap_err();
+        assert_eq!(state.recovered_at(), None);
+    }
+
+    #[test]
+    fn only_an_operator_ends_the_warning_and_only_until_the_next_recovery() {
+        let mut state = bootstrapped();
+        let is_reviewed = |state: &State| state.cluster().unwrap().recovery.unwrap().reviewed;
+        run(&mut state, set(None)).unwrap_err();
+        let update = UpdateCluster {
+            cluster: Some(Cluster::clone(state.cluster().unwrap())),
+            expected_version: 0,
+        };
+        run(&mut state, set(Some(Cause::ForceNewCluster))).unwrap();
+        run(&mut state, Op::UpdateCluster(update)).unwrap();
+        assert!(!is_reviewed(&state));
+        run(&mut state, set(None)).unwrap();
+        assert!(is_reviewed(&state) && state.recovered_at().is_some());
+        run(&mut state, set(Some(Cause::Copy))).unwrap();
+        assert!(!is_reviewed(&state));
+    }
+}

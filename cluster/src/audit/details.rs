@@ -1,0 +1,270 @@
+//! Adds the settings that tell one change from another with the same action, as `name=value`.
+//!
+//! `after` lists the settings that a command adds or changes, and `before` lists those that it
+//! replaces or removes. The names and values are part of feature level 15. Nothing that can hold a
+//! password belongs here.
+
+use std::{collections::BTreeSet, fmt::Display};
+
+use waxseal_ca::BundleDigest;
+
+use super::{fields::container_of, line::Fields};
+use crate::{
+    State,
+    objects::{
+        Cluster, IdentityAuthority, NetworkSpec, NodeSpec, PeerUnlockPolicy, SecretOrigin,
+        SecretSource, ServiceSpec, VersionChange, command::Op, give_back::Step, names::digest_hex,
+        secret_origin::From as Origin, service_spec::Mode, version_change::Change,
+    },
+    trust::external_ca::url_without_credentials,
+};
+
+#[derive(Default)]
+struct Settings(Vec<String>);
+
+impl Settings {
+    /// Adds a setting, unless it is empty, 0, or `false`.
+    fn set(&mut self, name: &str, value: impl Display) -> &mut Settings {
+        let value = value.to_string();
+        if !["", "0", "false"].contains(&value.as_str()) {
+            self.0.push(format!("{name}={value}"));
+        }
+        self
+    }
+
+    /// Adds a setting for each value, even for 0 or `false`.
+    fn each(&mut self, name: &str, values: impl IntoIterator<Item: Display>) -> &mut Settings {
+        (self.0).extend(values.into_iter().map(|value| format!("{name}={value}")));
+        self
+    }
+
+    fn span(&mut self, name: &str, span: Option<prost_types::Duration>) -> &mut Settings {
+        self.each(name, span.map(|it| format!("{}s", it.seconds)))
+    }
+}
+
+/// Converts the name of an enum's value to the form that flags use.
+pub(super) fn word(name: &str) -> String {
+    name.to_lowercase().replace('_', "-")
+}
+
+/// Describes a command that is about to be applied.
+#[rustfmt::skip]
+pub(super) fn of_command(state: &State, op: &Op) -> Fields {
+    let (mut old, mut new) = (Settings::default(), Settings::default());
+    // Describes the object before and after the command, if the command has one.
+    macro_rules! both { ($describe:ident, $old:expr, $new:expr) => {
+        if let Some(it) = $new {
+            $describe(&mut new, it);
+            if let Some(it) = $old { $describe(&mut old, it); }
+        }
+    } }
+    match op {
+        Op::UpdateCluster(op) => both!(cluster, state.cluster(), &op.cluster),
+        Op::CreateService(op) => both!(service, None, op.service.as_ref().and_then(|it| it.spec.as_ref())),
+        Op::UpdateService(op) if !op.rollback => both!(service, state.service(&op.service_id).and_then(|it| it.spec.as_ref()), &op.spec),
+        Op::CreateNetwork(op) => both!(network, None, op.network.as_ref().and_then(|it| it.spec.as_ref())),
+        Op::CreateSecret(op) => both!(origin, None, op.secret.as_ref().and_then(|it| it.origin.as_ref())),
+        Op::UpdateSecret(op) => both!(origin, None, op.origin_change.as_ref().and_then(|it| it.origin.as_ref())),
+        Op::SetSource(op) => both!(source, op.source.as_ref().and_then(|it| state.source(&it.name)), &op.source),
+        Op::SetIdentityAuthority(op) => both!(identities, state.identity_authority(), &op.authority),
+        Op::UpdateNode(op) => node(&mut old, &mut new, state.node(&op.node_id).and_then(|it| it.spec.as_ref()).zip(op.spec.as_ref())),
+        Op::RemoveNode(op) => _ = new.set("force", op.force),
+        Op::RevokeCertificates(op) => _ = new.set("reason", &op.reason).set("force", op.force),
+        Op::ApproveReturn(op) => _ = new.set("key", digest_hex(&op.public_key_digest)),
+        Op::ApproveRestored(_) => _ = new.set("restored", true),
+        Op::SetUnsavedValues(_) => _ = new.set("discard-generated", true),
+        Op::MoveEngine(op) => _ = new.set("host", &op.host_node_id),
+        Op::CreateJoinToken(op) => if let Some(token) = &op.token {
+            new.set("uses", token.uses).each("cidr", &token.cidrs).each("label", token.labels.keys());
+        },
+        Op::SetReturnWindow(op) => _ = new.span("return-window", op.window),
+        Op::SetSecretRollout(op) => _ = new.each("safe", [op.safe]),
+        Op::SetNetworkMtu(op) => _ = new.each("mtu", [op.mtu]),
+        Op::SetPeerUnlock(op) => peer_unlock(&mut new, op.policy.as_ref()),
+        Op::RetireNetworkKeys(_) => _ = new.set("all-keys", true),
+        Op::NoteUnlockShares(op) => _ = new.set("shares", op.shares).set("threshold", op.threshold),
+        Op::GiveBack(op) => _ = new.set("force", op.step() == Step::ForceCancel).set("can-start-alone", op.can_start_alone),
+        Op::IssueUserCertificate(op) => _ = new.set("host", &op.host),
+        Op::SetUsePolicy(op) => _ = new.set("default", op.policy.is_none()),
+        _ => {}
+    }
+    difference(&old, &new)
+}
+
+pub(super) fn of_version_change(change: &VersionChange) -> Fields {
+    let mut new = Settings::default();
+    new.set("safe", change.safe);
+    match &change.change {
+        Some(Change::Keep(count)) => new.each("keep", [count]),
+        Some(Change::Pause(_)) => new.set("paused", true),
+        Some(Change::Supplied(supplied)) => new.set("force", supplied.force),
+        _ => &mut new,
+    };
+    difference(&Settings::default(), &new)
+}
+
+fn difference(old: &Settings, new: &Settings) -> Fields {
+    let mut fields = Fields::default();
+    for (key, these, others) in [("before", old, new), ("after", new, old)] {
+        let others = BTreeSet::from_iter(&others.0);
+        let only = these.0.iter().filter(|it| !others.contains(it));
+        fields.list(key, &Vec::from_iter(only));
+    }
+    fields
+}
+
+fn digest(pem: &[u8]) -> Option<String> {
+    (!pem.is_empty()).then(|| BundleDigest::of(pem).hex())
+}
+
+fn cluster(to: &mut Settings, cluster: &Cluster) {
+    to.set("feature-level", cluster.feature_level);
+    if let Some(root) = &cluster.root_ca {
+        to.each("root", digest(&root.ca_cert));
+        if let Some(rotation) = &root.root_rotation {
+            to.each("next-root", digest(&rotation.ca_cert));
+            to.set("compromised", rotation.compromised)
+                .set("pace", rotation.pace);
+            to.set("laggards", word(rotation.laggards().as_str_name()));
+            to.each("deadline", rotation.deadline.map(|it| it.seconds));
+        }
+    }
+    let Some(spec) = &cluster.spec else { return };
+    to.each(
+        "autolock",
+        spec.encryption_config.map(|it| it.auto_lock_managers),
+    );
+    to.each(
+        "task-history-limit",
+        spec.orchestration.map(|it| it.task_history_retention_limit),
+    );
+    to.each(
+        "snapshot-interval",
+        spec.raft.map(|it| it.snapshot_interval),
+    );
+    to.each("max-snapshots", spec.raft.map(|it| it.keep_old_snapshots));
+    to.span(
+        "dispatcher-heartbeat",
+        spec.dispatcher.and_then(|it| it.heartbeat_period),
+    );
+    let driver = spec.task_defaults.iter().flat_map(|it| &it.log_driver);
+    to.each("log-driver", driver.map(|it| &it.name));
+    if let Some(ca) = &spec.ca_config {
+        to.span("cert-expiry", ca.node_cert_expiry);
+        let urls = ca
+            .external_cas
+            .iter()
+            .map(|it| url_without_credentials(&it.url));
+        // A query can hold a token.
+        to.each(
+            "external-ca",
+            urls.filter_map(|it| Some(it.split('?').next()?.to_owned())),
+        );
+    }
+}
+
+fn service(to: &mut Settings, spec: &ServiceSpec) {
+    match &spec.mode {
+        Some(Mode::Replicated(it)) => to.each("replicas", [it.replicas]),
+        Some(Mode::ReplicatedJob(it)) => to
+            .each("replicas", [it.total_completions])
+            .set("max-concurrent", it.max_concurrent),
+        Some(Mode::Global(_)) => to.set("mode", "global"),
+        Some(Mode::GlobalJob(_)) => to.set("mode", "global-job"),
+        None => to,
+    };
+    for port in spec.endpoint.iter().flat_map(|it| &it.ports) {
+        let [protocol, mode] = [
+            port.protocol().as_str_name(),
+            port.publish_mode().as_str_name(),
+        ]
+        .map(word);
+        to.set(
+            "port",
+            format!(
+                "{}:{}/{protocol}/{mode}",
+                port.published_port, port.target_port
+            ),
+        );
+    }
+    let networks = spec.task.iter().flat_map(|it| &it.networks);
+    to.each("network", networks.map(|it| &it.target));
+    let Some(container) = container_of(spec) else {
+        return;
+    };
+    to.each("secret", container.secrets.iter().map(|it| &it.secret_name));
+    to.each("config", container.configs.iter().map(|it| &it.config_name));
+    to.each("cap-add", &container.capability_add)
+        .set("user", &container.user);
+    for mount in &container.mounts {
+        let access = if mount.readonly { "ro" } else { "rw" };
+        let kind = word(mount.r#type().as_str_name());
+        to.set(&kind, format!("{}:{}:{access}", mount.source, mount.target));
+    }
+}
+
+fn network(to: &mut Settings, spec: &NetworkSpec) {
+    if let Some(driver) = &spec.driver_config {
+        to.set("driver", &driver.name)
+            .each("opt", driver.options.keys());
+    }
+    let configs = spec.ipam.iter().flat_map(|it| &it.configs);
+    to.each("subnet", configs.map(|it| &it.subnet));
+    to.set("attachable", spec.attachable)
+        .set("internal", spec.internal)
+        .set("ingress", spec.ingress);
+}
+
+/// Lists the keys of the labels that change, without their values.
+fn node(old: &mut Settings, new: &mut Settings, specs: Option<(&NodeSpec, &NodeSpec)>) {
+    let Some((before, after)) = specs else { return };
+    let [from, to] = [before, after].map(|it| it.annotations.clone().unwrap_or_default());
+    old.set("availability", word(before.availability().as_str_name()));
+    new.set("availability", word(after.availability().as_str_name()));
+    old.set("name", &from.name);
+    new.set("name", &to.name);
+    old.each(
+        "label",
+        from.labels
+            .keys()
+            .filter(|key| !to.labels.contains_key(*key)),
+    );
+    let is_changed = |key: &&String| from.labels.get(*key) != to.labels.get(*key);
+    new.each("label", to.labels.keys().filter(is_changed));
+}
+
+fn origin(to: &mut Settings, origin: &SecretOrigin) {
+    if let Some(Origin::Generated(value)) = &origin.from {
+        to.set("format", word(value.format().as_str_name()));
+        to.set("length", value.length)
+            .set("rotate-secs", value.rotate_secs);
+    }
+}
+
+fn source(to: &mut Settings, source: &SecretSource) {
+    to.set("refresh-secs", source.refresh_secs);
+    if let Some(vault) = &source.vault {
+        to.set("namespace", &vault.namespace)
+            .set("auth-mount", &vault.auth_mount);
+        to.set("role", &vault.role)
+            .each("ca-cert", digest(vault.ca_cert.as_bytes()));
+    }
+}
+
+fn identities(to: &mut Settings, authority: &IdentityAuthority) {
+    to.set("lifetime-secs", authority.lifetime_secs);
+    to.set("jwt-lifetime-secs", authority.jwt_lifetime_secs);
+    to.set("issuer", &authority.issuer)
+        .each("dns-suffix", &authority.dns_suffixes);
+    to.set("compromised-keys", authority.compromised_keys.len());
+}
+
+fn peer_unlock(to: &mut Settings, policy: Option<&PeerUnlockPolicy>) {
+    to.each("peer-unlock", [policy.is_some()]);
+    if let Some(policy) = policy {
+        to.span("max-absence", policy.max_absence)
+            .set("per-day", policy.per_day);
+        to.each("cidr", &policy.cidrs);
+    }
+}
