@@ -21,6 +21,7 @@ use crate::{
         reclaim::{ReclaimError, Reclaimed, issuer_rules_for, reclaim_from_any},
     },
     random::random,
+    session::is_stock,
     status::AgentStatus,
     store::SelfIssuedChain,
 };
@@ -56,6 +57,11 @@ enum RenewError {
          this node; check the manager's address"
     )]
     OtherNode { node_id: String, cluster_id: String },
+    #[error(
+        "Docker promoted this node, which can't be a Docker manager; run `docker swarm leave` here, \
+         remove the node with `docker node rm --force`, and join again as a worker"
+    )]
+    PromotedByDocker,
     #[error("cannot save the new certificate: {0}; free up disk space or repair the disk")]
     Store(#[source] io::Error),
     #[error("this node's current certificate does not chain to the manager's roots: {0}")]
@@ -444,6 +450,13 @@ async fn renew(context: &AgentContext) -> Result<(), RenewError> {
     let (channel, chain) = request_from_any(context, &prepared).await?;
     // 2. Verify the certificate. The roots may have changed.
     let (credentials, trust) = check(context, &channel, chain, prepared).await?;
+    let is_worker = context
+        .tls
+        .identity()
+        .is_some_and(|it| it.role == Role::Worker);
+    if is_worker && credentials.identity().role == Role::Manager && is_stock(&channel).await {
+        return Err(RenewError::PromotedByDocker);
+    }
     install_identity(context, credentials, trust).await
 }
 

@@ -53,8 +53,8 @@ const DESCRIPTION_CHECK_INTERVAL: Duration = Duration::from_secs(20);
 
 const IGNORED_KEYS: &str =
     "network keys: this node has no Docker Engine, so it has no overlay networks";
-const IGNORED_ROLE: &str = "promotion to manager by a Docker Engine: this node remains a worker; if the manager cannot \
-     demote it, remove it with `docker node rm --force` and join again";
+const IGNORED_ROLE: &str = "promotion to manager by a Docker Engine: this node remains a worker; Docker cannot \
+     demote it or renew its certificate, so remove it with `docker node rm --force` and join again";
 const IGNORED_ISSUERS: &str =
     "invalid certificate issuer rules: the previous rules still apply; upgrade the managers";
 const IGNORED_ROOT: &str = "a root certificate that this node's certificate does not chain to: check the root rotation \
@@ -569,7 +569,7 @@ async fn follow_role(context: &AgentContext, channel: &ManagerChannel, node: &No
 }
 
 /// Returns true for a stock manager, which doesn't implement Waxseal's `Hello`.
-async fn is_stock(channel: &ManagerChannel) -> bool {
+pub(crate) async fn is_stock(channel: &ManagerChannel) -> bool {
     let mut hello = channel.hello();
     let answer = call_with_timeout(HelloRequest::default(), |request| hello.greet(request)).await;
     matches!(answer, Err(status) if status.code() == Code::Unimplemented)

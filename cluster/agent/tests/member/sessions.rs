@@ -184,6 +184,22 @@ async fn network_keys_and_promotion_by_an_engine_are_reported_as_ignored() {
 }
 
 #[tokio::test]
+async fn a_worker_rejects_a_manager_certificate_from_docker() {
+    let (manager, host) = (Manager::start_as(false).await, Host::default());
+    let agent = host.agent(&manager);
+    manager.with(|behaviour| behaviour.role = Role::Manager);
+    wait_for_status(&agent, |status| status.session.is_registered()).await;
+    let node = crate::manager::node_in(waxseal_cluster::objects::IssuanceState::Rotate);
+    manager.say(|message| message.node = Some(node)).await;
+    let is_promoted = |error: &String| error.starts_with("Docker promoted this node");
+    wait_for_status(&agent, |status| {
+        status.renewal.error.as_ref().is_some_and(is_promoted)
+    })
+    .await;
+    assert!(host.with(|kept| kept.identities.is_empty()));
+}
+
+#[tokio::test]
 async fn a_changed_role_renews_the_certificate() {
     let (manager, host) = (Manager::start().await, Host::default());
     let agent = host.agent(&manager);
