@@ -6,6 +6,7 @@ mod import;
 mod kills;
 pub(crate) mod live;
 mod lost_hosts;
+mod port;
 mod preflight;
 mod recorded;
 mod roles;

@@ -134,6 +134,8 @@ impl Daemon {
                 );
                 self.start_auto_unlock();
             }
+            Err(MemberError::Manager(waxseal_manager::StartError::Listen { .. }))
+                if self.await_manager_port(control) => {}
             Err(error) => self.handle_start_error(control, &error, &addr),
         }
     }

@@ -79,6 +79,20 @@ impl Daemon {
         Ok(true)
     }
 
+    /// Keeps trying to start a manager whose port is in use, if its engine hasn't moved yet. Such
+    /// an engine briefly opens the port whenever it restarts its swarm component. Returns false if
+    /// no takeover is in progress.
+    pub(super) fn await_manager_port(self: &Arc<Daemon>, control: &mut Control) -> bool {
+        let (Ok(gate), Ok(Some(progress))) = (self.gate(), Progress::read(&self.context)) else {
+            return false;
+        };
+        let is_arriving = progress.step() == Step::Taken && gate.is_engine_moving();
+        if is_arriving {
+            self.begin_run(control, gate, progress);
+        }
+        is_arriving
+    }
+
     fn gate(&self) -> Result<Arc<Gate>, ClusterError> {
         self.context.gate.clone().ok_or_else(|| {
             ClusterError::InvalidArgument(

@@ -74,6 +74,8 @@ enum Beginning {
     Lead(Option<Box<State>>),
     /// It joins the Waxseal manager at this address.
     Join(ManagerAddress),
+    /// It has already run, and starts from its own log.
+    Resume,
 }
 
 impl Run {
@@ -86,6 +88,14 @@ impl Run {
         let files = StockFiles::new(&progress.engine_dir);
         let peers = progress.peers.clone();
         let decided = async {
+            if progress.step() == Step::Taken
+                && self
+                    .context
+                    .node_file()
+                    .is_ok_and(|it| it.phase() == Phase::Member)
+            {
+                return Beginning::Resume;
+            }
             tokio::select! {
                 manager = self.find_waxseal_manager(&files, &peers) => Beginning::Join(manager),
                 state = self.offer_until_stopped(&mut progress) => Beginning::Lead(state),
@@ -519,6 +529,7 @@ impl Run {
                 context.change_node_file(|file| file.managers = vec![manager.clone()])?;
                 None
             }
+            Beginning::Resume => None,
             Beginning::Lead(_) if is_member => None,
             Beginning::Lead(state) => match state.take() {
                 Some(state) => Some(state),
