@@ -53,9 +53,9 @@ fn the_tasks_of_an_engine_come_back_or_move_and_finished_ones_stay_so() -> Resul
             if !kill {
                 // New tasks avoid the node well before its running tasks count as failed.
                 let pinned = "--constraint node.role==worker --network host";
-                let plugins = "node inspect --format {{.Description.Engine.Plugins}} e1";
+                let id = node_id(&swarm.managers.nodes[1].engine)?;
                 eventually("the worker reports its stopped engine", SOON, || {
-                    let said = say(&docker, plugins)?;
+                    let said = docker.ok(&["node", "inspect", &id])?;
                     ensure!(said.contains("engine-offline"), "{said}");
                     Ok(())
                 })?;
