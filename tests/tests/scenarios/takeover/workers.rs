@@ -21,7 +21,12 @@ fn an_adopted_worker_keeps_its_settings_and_works_under_dockers_managers() -> Re
         let enter = swarm.switch.space(1).enter();
         let mut add = Command::new(&enter[0]);
         add.args(&enter[1..]);
-        add.args(["ip", "address", "add", ADVERTISED, "dev", "eth0"]);
+        // Overlay traffic must leave from the advertised address, with or without Waxseal.
+        let manager = swarm.switch.address(0);
+        add.args(["sh", "-c"]).arg(format!(
+            "ip address add {ADVERTISED} dev eth0 && \
+             ip route add {manager} dev eth0 src {ADVERTISED}"
+        ));
         ensure!(run(&mut add, SOON)?.code == 0, "{add:?} failed");
         let (token, remote) = (
             say(swarm.docker(), "swarm join-token -q worker")?,
