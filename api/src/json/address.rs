@@ -22,7 +22,7 @@ pub(crate) fn address(text: &str) -> String {
     if is_address(text) { text } else { "" }.to_owned()
 }
 
-/// Removes leading zeros. Docker Engine 29 also removes host bits.
+/// Removes a leading zero from the prefix length. Docker Engine 29 also removes host bits.
 pub(crate) fn subnet(text: &str, version: ApiVersion) -> String {
     match text.parse::<IpNet>() {
         Ok(net) if version.is_engine_29() => net.trunc().to_string(),
@@ -51,10 +51,12 @@ mod tests {
         for text in ["192.0.2.53", "2001:DB8::1", "fe80::1%eth0"] {
             assert_eq!(address(text), text);
         }
-        for text in ["010.0.0.0/8", "10.0.0.0/08", "10.1.2.3/8"] {
+        for text in ["10.0.0.0/08", "10.1.2.3/8"] {
             assert_eq!(subnet(text, ApiVersion::MAX), "10.0.0.0/8", "{text}");
         }
-        assert_eq!(subnet("010.1.2.3/8", ApiVersion::MIN), "10.1.2.3/8");
-        assert_eq!(subnet("10.0.0.0", ApiVersion::MIN), "");
+        assert_eq!(subnet("10.1.2.3/08", ApiVersion::MIN), "10.1.2.3/8");
+        for text in ["10.0.0.0", "010.0.0.0/8"] {
+            assert_eq!(subnet(text, ApiVersion::MIN), "", "{text}");
+        }
     }
 }

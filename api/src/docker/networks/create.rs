@@ -361,7 +361,7 @@ fn check_role(api: &ApiState, version: ApiVersion) -> Result<(), ApiError> {
 }
 
 fn network(id: String, request: CreateJson) -> Network {
-    // Engines can't parse leading zeros. Text that isn't a subnet is rejected later.
+    // Engines can't parse a prefix length like `/08`. Text that isn't a subnet is rejected later.
     let plain = |text: String| text.parse::<IpNet>().map_or(text, |net| net.to_string());
     let config = |config: IpamConfigJson| IpamConfig {
         subnet: plain(config.subnet),

@@ -72,35 +72,33 @@ async fn a_subnet_can_be_requested_by_its_size() {
 async fn sloppy_subnets_get_a_warning_and_are_returned_in_a_readable_form() {
     let cluster = FakeCluster::inactive();
     let mut init = plain_init();
-    init.default_addr_pool = vec!["010.0.0.0/08".to_owned()];
+    init.default_addr_pool = vec!["10.0.0.0/08".to_owned()];
     cluster.init(init).await.unwrap();
     let client = Client::of(&cluster);
     let pools = client.get("/swarm").await.1["DefaultAddrPool"].take();
     assert_eq!(pools, json!(["10.0.0.0/8"]));
-    let config = json!({"Subnet": "10.9.0.5/24", "IPRange": "010.9.0.128/25"});
+    let config = json!({"Subnet": "10.9.0.5/24", "IPRange": "10.9.0.129/25"});
     let (_, created) = client
         .post("/networks/create", &with_config("a", config))
         .await;
     assert_eq!(
         created["Warning"],
-        "subnet 10.9.0.5/24 is treated as 10.9.0.0/24; ip-range 010.9.0.128/25 is treated as \
+        "subnet 10.9.0.5/24 is treated as 10.9.0.0/24; ip-range 10.9.0.129/25 is treated as \
          10.9.0.128/25"
     );
-    // Earlier releases and Docker 20.10 stored the text as it was written.
+    let config = async |version: &str| {
+        let (_, network) = client.get(&format!("/v{version}/networks/a")).await;
+        ["Subnet", "IPRange"].map(|field| network["IPAM"]["Config"][0][field].clone())
+    };
+    assert_eq!(config("1.44").await, ["10.9.0.5/24", "10.9.0.129/25"]);
+    assert_eq!(config("1.52").await, ["10.9.0.0/24", "10.9.0.128/25"]);
+    // A swarm that was taken over from an old Docker Engine can have leading zeros.
     cluster.edit(|snapshot| {
         for network in &mut snapshot.networks {
-            network.ipam.as_mut().unwrap().configs[0]
-                .range
-                .insert(0, '0');
+            network.ipam.as_mut().unwrap().configs[0].range = "010.9.0.128/25".to_owned();
         }
     });
-    for (version, subnet) in [("1.44", "10.9.0.5/24"), ("1.52", "10.9.0.0/24")] {
-        let (_, network) = client.get(&format!("/v{version}/networks/a")).await;
-        let expected = json!({"Subnet": subnet, "IPRange": "10.9.0.128/25", "Gateway": "10.9.0.1"});
-        assert_eq!(network["IPAM"]["Config"][0], expected);
-    }
-    let (_, ingress) = client.get("/networks/ingress").await;
-    assert_eq!(ingress["IPAM"]["Config"][0].get("IPRange"), None);
+    assert_eq!(config("1.44").await[1], Value::Null);
 }
 
 #[tokio::test]

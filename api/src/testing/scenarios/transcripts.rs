@@ -32,7 +32,7 @@ recordings! {
     join_timeout_pending "join-timeout-pending" 11 0 2;
     misc_raw "misc-raw" 65 1 3;
     network_attach "network-attach" 9 4 0;
-    network_create "network-create" 100 21 0;
+    network_create "network-create" 99 22 0;
     network_exhausted "network-exhausted" 30 6 0;
     network_ingress "network-ingress" 22 1 0;
     network_prune "network-prune" 13 1 0;
