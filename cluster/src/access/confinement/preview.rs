@@ -41,6 +41,10 @@ pub struct Preview {
 #[derive(Default)]
 struct Facts(BTreeSet<(String, String)>);
 
+/// The start of a phrase about something that stays the same. The end of such a fact isn't listed,
+/// because other facts describe what changes then.
+const KEEP: &str = "keep";
+
 impl Preview {
     /// Compares two states. The preview also names the ambiguous settings of `stack`'s services.
     pub(crate) fn new(before: &State, after: &State, stack: &str, now: OffsetDateTime) -> Preview {
@@ -62,7 +66,7 @@ impl Preview {
             let request = service.spec.as_ref().and_then(|it| before.request_of(it));
             if let Some(request) = request.filter(|it| !it.ambiguous.is_empty()) {
                 let text = format!(
-                    "keep these settings as its own until its next deploy, although confinement \
+                    "{KEEP} these settings as its own until its next deploy, although confinement \
                      may have added them: {}",
                     request.ambiguous.join(", ")
                 );
@@ -70,7 +74,8 @@ impl Preview {
             }
         }
         let [Facts(old), Facts(new)] = [before, after].map(Facts::from_state);
-        let lost = old.difference(&new).map(|it| (it, "will no longer"));
+        let lost = old.difference(&new).filter(|it| !it.1.starts_with(KEEP));
+        let lost = lost.map(|it| (it, "will no longer"));
         let gained = new.difference(&old).chain(&notices.0);
         let mut all: Vec<_> = lost.chain(gained.map(|it| (it, "will"))).collect();
         all.sort_by_key(|((object, _), _)| object);
@@ -171,8 +176,7 @@ impl Facts {
             let network = network.map_or(&*attachment.target, |it| network_name(it));
             for alias in &attachment.aliases {
                 add(format!(
-                    "be reachable by the alias {alias} on network {network}, in addition to its \
-                     full name"
+                    "be reachable by the alias {alias} on network {network}"
                 ));
             }
         }
@@ -180,7 +184,9 @@ impl Facts {
             add(format!("get identities with {claim}"));
         }
         if spec.request.is_some() && state.confined_owner(name).is_none() {
-            add("keep the restrictions of its confinement until its next deploy".to_owned());
+            add(format!(
+                "{KEEP} the restrictions of its confinement until its next deploy"
+            ));
         }
         let referenced = task.container.iter().flat_map(|it| {
             let secrets = it.secrets.iter().map(|it| ("secret", &it.secret_name));
@@ -237,8 +243,8 @@ impl Facts {
         self.add("secret", name, text);
         if !released_stack.is_empty() && state.confined_owner(name).is_none() {
             let text = match needs_grant {
-                true => format!("keep its value, because it has no grant for source {source}"),
-                false => format!("keep its access to source {source} without a grant"),
+                true => format!("{KEEP} its value, because it has no grant for source {source}"),
+                false => format!("{KEEP} its access to source {source} without a grant"),
             };
             self.add("secret", name, text);
         }

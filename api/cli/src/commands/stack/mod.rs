@@ -148,7 +148,7 @@ async fn confine(client: &Client, args: ConfineArgs) -> Result<(), Failure> {
     }
     match args.format {
         Format::Json => output::json(&raw)?,
-        Format::Table if request.dry_run => print_review(&result, args.remove)?,
+        Format::Table if request.dry_run => print_review(&result, args.remove, args.dry_run)?,
         Format::Table => grant_pairs(result.name.clone(), &result.grants)
             .add_all("Also owns", &result.adopted)
             .add_all("Updated services", &result.updated_services)
@@ -173,7 +173,7 @@ async fn confine(client: &Client, args: ConfineArgs) -> Result<(), Failure> {
     }
 }
 
-fn print_review(result: &ConfineResult, is_removal: bool) -> Result<(), Failure> {
+fn print_review(result: &ConfineResult, is_removal: bool, is_dry_run: bool) -> Result<(), Failure> {
     let violations = |has_command: bool| {
         let all = result.violations.iter();
         let chosen = all.filter(|it| it.command.is_some() == has_command);
@@ -186,6 +186,11 @@ fn print_review(result: &ConfineResult, is_removal: bool) -> Result<(), Failure>
     let is_possible = result.violations.iter().all(|it| it.command.is_some());
     let commands = result.commands.iter().filter(|_| is_possible);
     let commands = commands.map(|command| command.replace(char::is_control, " "));
+    let next_step = if is_dry_run {
+        "To confine the stack, run:"
+    } else {
+        "To try again with the missing grants, run:"
+    };
     let sections = [
         ("These settings need a grant:", violations(true)),
         (
@@ -205,7 +210,7 @@ fn print_review(result: &ConfineResult, is_removal: bool) -> Result<(), Failure>
             names(&result.services_without_rollback),
         ),
         ("Consequences:", names(&result.consequences)),
-        ("To confine the stack, run:", commands.collect()),
+        (next_step, commands.collect()),
     ];
     let mut sections = sections.into_iter().filter(|(_, lines)| !lines.is_empty());
     let mut separator = "";

@@ -169,6 +169,12 @@ fn start_task(state: &State, service: &str, id: &str) -> Op {
     change_tasks([task_change::Change::Create(task)])
 }
 
+fn set_level(state: &mut State, level: u32) {
+    let mut cluster = crate::objects::Cluster::clone(state.cluster().unwrap());
+    cluster.feature_level = level;
+    state.set_cluster(cluster);
+}
+
 fn release(stack: &str) -> Op {
     let stack = stack.into();
     Op::ReleaseStack(ReleaseStack { stack })

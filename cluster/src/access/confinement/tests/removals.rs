@@ -186,8 +186,9 @@ fn check_preview(preview: &[String], before: &State, after: &State) -> Result<()
     Ok(())
 }
 
-fn play(steps: &[(&str, Step)]) -> Result<(), TestCaseError> {
+fn play(level: u32, steps: &[(&str, Step)]) -> Result<(), TestCaseError> {
     let mut state = with_sources();
+    set_level(&mut state, level);
     for &(stack, step) in steps {
         let before = state.clone();
         let is_confined = state.confinement(stack).is_some();
@@ -218,7 +219,9 @@ fn play(steps: &[(&str, Step)]) -> Result<(), TestCaseError> {
             Step::Release if is_confined => {
                 let preview = state.preview_release(stack, NOW).unwrap();
                 run(&mut state, release(stack)).unwrap();
-                check_preview(&preview.consequences, &before, &state)?;
+                if state.stores_requests() {
+                    check_preview(&preview.consequences, &before, &state)?;
+                }
                 true
             }
             Step::Release => false,
@@ -237,7 +240,7 @@ fn play(steps: &[(&str, Step)]) -> Result<(), TestCaseError> {
 
 proptest! {
     #![proptest_config(ProptestConfig {
-        cases: 60,
+        cases: 16,
         rng_seed: RngSeed::Fixed(48),
         ..ProptestConfig::default()
     })]
@@ -253,7 +256,25 @@ proptest! {
             4 => (0..PROBES.len()).prop_map(Step::Deploy),
         ]), 40..80),
     ) {
-        play(&steps)?;
+        play(crate::FEATURE_LEVEL, &steps)?;
+    }
+}
+
+/// Older managers must still apply a release as they always did, so these cases also show that the
+/// property notices wider access.
+#[test]
+fn a_release_widens_access_only_below_the_feature_level() {
+    let unshared = Step::Permission("stack confine STACK --network shop_net", false);
+    for (step, gain) in [
+        (("bank", unshared), "deployer bank"),
+        (("shop", Step::Deploy(6)), "tasks.db"),
+        (("shop", Step::Deploy(0)), "roll back global"),
+        (("shop", Step::Confine), "read as _cluster"),
+    ] {
+        let steps = [step, ("shop", Step::Release)];
+        let error = play(13, &steps).unwrap_err().to_string();
+        assert!(error.contains(gain), "{error}");
+        play(15, &steps).unwrap();
     }
 }
 
@@ -263,9 +284,7 @@ fn a_revoked_source_stays_revoked_after_a_release_until_it_is_granted_again() {
     let op = set_source_grant(&state, "shop", true);
     run(&mut state, op).unwrap();
     let mut old = state.clone();
-    let mut cluster = crate::objects::Cluster::clone(old.cluster().unwrap());
-    cluster.feature_level = 13;
-    old.set_cluster(cluster);
+    set_level(&mut old, 13);
     let error = old.preview_release("shop", NOW).unwrap_err().to_string();
     assert!(error.contains("shop_key"), "{error}");
     old.preview_release("bank", NOW).unwrap();

@@ -6,8 +6,7 @@ use proptest::{collection::vec, prelude::*, sample::select, test_runner::RngSeed
 
 use super::*;
 use crate::{
-    access::confinement::request::settings,
-    objects::{Cluster, container_spec::PullOptions},
+    access::confinement::request::settings, objects::container_spec::PullOptions,
     testing::FlippingVault,
 };
 
@@ -46,12 +45,6 @@ fn effective(state: &State) -> Vec<String> {
 
 fn change_rules(state: &mut State, flags: &str) -> Result<Applied, Refusal> {
     follow(state, &format!("waxseal stack confine shop {flags}"))
-}
-
-fn set_level(state: &mut State, level: u32) {
-    let mut cluster = Cluster::clone(state.cluster().unwrap());
-    cluster.feature_level = level;
-    state.set_cluster(cluster);
 }
 
 /// Returns a cluster in which `shop` has these rules, and its service has a task.
