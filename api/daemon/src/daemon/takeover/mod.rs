@@ -216,10 +216,11 @@ impl Daemon {
         gate: &Arc<Gate>,
         mut progress: Progress,
     ) -> Result<(), AnyError> {
+        let last_log = LastLog::new(&StockFiles::new(&progress.engine_dir));
         let Some(manager) = local_manager.manager() else {
             if !local_manager.is_manager() {
                 self.activity.clear();
-                return Ok(());
+                return Ok(last_log.remove()?);
             }
             self.activity.switching("joining the other managers");
             let Some(error) = local_manager.start_error() else {
@@ -236,7 +237,7 @@ impl Daemon {
             confirmed.any(|it| it.node_id == progress.node_id)
         });
         // This manager has the state now.
-        LastLog::new(&StockFiles::new(&progress.engine_dir)).remove()?;
+        last_log.remove()?;
         if !goes_back && gate.is_engine_moving() {
             self.activity
                 .switching("connecting this host's Docker Engine to Waxseal");

@@ -108,8 +108,8 @@ pub(super) async fn describe_silent(peers: &[Peer]) -> Option<String> {
         .unzip();
     (!hosts.is_empty()).then(|| {
         format!(
-            "no response from {}. The move continues when every manager's host is back. To continue \
-             without a host that is permanently lost, run `waxseal takeover recover{flags}`",
+            "no response from {}. Start each of those hosts, or if they are permanently lost, run \
+             `waxseal takeover recover{flags}`",
             hosts.join(", ")
         )
     })

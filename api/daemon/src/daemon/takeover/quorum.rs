@@ -29,7 +29,7 @@ pub(crate) async fn check_takeover_quorum(
 ) -> Result<(), ClusterError> {
     if matches!(
         op,
-        Op::UpdateNode(_) | Op::RemoveNode(_) | Op::NoteAccess(_)
+        Op::UpdateNode(_) | Op::RemoveNode(_) | Op::GiveBack(_) | Op::NoteAccess(_)
     ) {
         return Ok(());
     }
