@@ -132,18 +132,30 @@ tokio::task_local! {
 /// # Errors
 /// Returns 429 if the client has reached its limit.
 pub(crate) fn count_records(op: &Op) -> Result<(), ApiError> {
-    let records = match op {
+    reserve_records(match op {
         Op::ImportSecrets(op) => {
             op.created.len() + op.updated.as_ref().map_or(0, |it| it.changes.len())
         }
         Op::ChangeVersions(op) => op.changes.len(),
         _ => 1,
-    };
+    })
+}
+
+/// Counts records that the current request is about to cause.
+///
+/// # Errors
+/// Returns 429 if the client has reached its limit.
+pub(crate) fn reserve_records(records: usize) -> Result<(), ApiError> {
     let taken = METER.try_with(|meter| match records.saturating_sub(meter.paid.take()) {
         0 => Ok(()),
         unpaid => take_records(&meter.writes, unpaid),
     });
     taken.unwrap_or(Ok(()))
+}
+
+/// Gives back reserved records that the current request didn't cause.
+pub(crate) fn refund_records(records: usize) {
+    let _ = METER.try_with(|meter| meter.writes.lock().tokens += records as f64);
 }
 
 fn take_records(writes: &Mutex<Bucket>, count: usize) -> Result<(), ApiError> {

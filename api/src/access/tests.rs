@@ -6,8 +6,11 @@ use axum::body::Body;
 use futures::{FutureExt, StreamExt};
 use serde_json::{Value, json};
 use waxseal_cluster::{
-    access::role_name,
-    objects::{Confinement, Role, SocketCredential, StateSnapshot, Task, User, UserCertificate},
+    access::{EFFECTIVE_LABEL, role_name},
+    objects::{
+        Confinement, Role, SecretOrigin, SocketCredential, SourcedValue, StateSnapshot, Task, User,
+        UserCertificate, secret_origin,
+    },
     timestamp,
 };
 
@@ -451,6 +454,74 @@ async fn each_record_of_a_request_counts_toward_the_limit() {
     }
     tokio::time::advance(Duration::from_secs(21)).await;
     assert_eq!(import(Role::Deployer).await.status, 200);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_refresh_counts_every_secret_that_it_can_change() {
+    let world = World::new().await;
+    world.cluster.edit(|snapshot| {
+        let template = snapshot.secrets[0].clone();
+        snapshot.secrets.extend((0..300).map(|number| {
+            let mut secret = template.clone();
+            secret.id = format!("shop_{number}");
+            let spec = secret.spec.as_mut().unwrap();
+            spec.annotations.as_mut().unwrap().name = secret.id.clone();
+            let sourced = SourcedValue {
+                source: "vault".into(),
+                reference: "db".into(),
+                field: number.to_string(),
+            };
+            secret.origin = Some(Box::new(SecretOrigin {
+                from: Some(secret_origin::From::Sourced(sourced)),
+                ..SecretOrigin::default()
+            }));
+            secret
+        }));
+    });
+    let body = json!({"names": ["shop_0"], "force": true});
+    let refresh = async |role| {
+        world
+            .user(role)
+            .post("/waxseal/v1/secrets/refresh", &body)
+            .await
+    };
+    // The fake cluster doesn't report outcomes, so a refresh that reaches it returns 503.
+    for _ in 0..2000 / 300 {
+        let answer = refresh(Role::Deployer).await;
+        assert_eq!(answer.status, 503, "{}", answer.text);
+    }
+    assert_eq!(refresh(Role::Deployer).await.status, 429);
+    assert_eq!(refresh(Role::Admin).await.status, 503);
+}
+
+#[tokio::test]
+async fn only_a_confined_spec_is_labeled_and_the_label_is_not_stored() {
+    let world = World::new().await;
+    let admin = world.user(Role::Admin);
+    let inspect = async |name: &str| -> Value {
+        serde_json::from_str(&admin.get(&format!("/services/{name}")).await.text).unwrap()
+    };
+    assert!(inspect("bank_x").await["Spec"]["Labels"][EFFECTIVE_LABEL].is_null());
+    let mut shown = inspect("shop_x").await;
+    assert_eq!(shown["Spec"]["Labels"][EFFECTIVE_LABEL], "shop");
+    shown["Spec"]["TaskTemplate"] =
+        json!({"ContainerSpec": {"Image": "bb:1"}, "Networks": [{"Target": "none"}]});
+    let path = format!(
+        "/services/shop_x/update?version={}",
+        shown["Version"]["Index"]
+    );
+    let updated = admin.post(&path, &shown["Spec"]).await;
+    assert!(
+        updated.status == 200 && !updated.text.contains(EFFECTIVE_LABEL),
+        "{}",
+        updated.text
+    );
+    world.cluster.edit(|snapshot| {
+        for spec in snapshot.services.iter().flat_map(|it| &it.spec) {
+            let labels = &spec.annotations.as_ref().unwrap().labels;
+            assert!(!labels.contains_key(EFFECTIVE_LABEL));
+        }
+    });
 }
 
 #[tokio::test]

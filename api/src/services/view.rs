@@ -130,16 +130,29 @@ pub(crate) struct JobStatusJson {
 }
 
 /// Returns the service with an update status that includes the safe rollout of its stack's files.
-pub(crate) fn as_reported(
-    state: &State,
-    service: &Arc<Service>,
-    now: OffsetDateTime,
-) -> Arc<Service> {
+fn with_update_status(state: &State, service: &Arc<Service>, now: OffsetDateTime) -> Arc<Service> {
     let mut service = Arc::clone(service);
     if let Some(status) = reported_update_status(state, &service, now) {
         Arc::make_mut(&mut service).update_status = Some(status);
     }
     service
+}
+
+/// Returns a service as clients see it, with its update status and a label on its effective specs.
+pub(crate) fn as_reported(
+    state: &State,
+    service: &Arc<Service>,
+    now: OffsetDateTime,
+) -> Arc<Service> {
+    let mut reported = with_update_status(state, service, now);
+    let labeled = |spec: &Option<ServiceSpec>| state.labeled_spec(spec.as_ref()?);
+    if let Some(spec) = labeled(&service.spec) {
+        Arc::make_mut(&mut reported).spec = Some(spec);
+    }
+    if let Some(spec) = labeled(&service.previous_spec) {
+        Arc::make_mut(&mut reported).previous_spec = Some(spec);
+    }
+    reported
 }
 
 /// Converts `service` to JSON. If `fill` is set, missing spec fields get their defaults.

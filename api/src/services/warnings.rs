@@ -3,6 +3,7 @@
 use time::OffsetDateTime;
 use waxseal_cluster::{
     State,
+    access::EFFECTIVE_LABEL,
     identity::{LABEL as IDENTITY_LABEL, is_identity_label},
     objects::{Service, ServiceSpec, config_reference::Target, generic_resource::Resource},
     plan::{is_host_image, is_job, unplaceable},
@@ -92,6 +93,7 @@ fn unused_labels(spec: &ServiceSpec) -> Vec<String> {
     let of_service = spec.annotations.iter().flat_map(|of| of.labels.keys());
     let unknown = of_service
         .filter(is_ours)
+        .filter(|label| *label != EFFECTIVE_LABEL)
         .filter(|label| !label.starts_with(SECRETS_LABEL) && !is_identity_label(label))
         .map(|label| {
             format!(

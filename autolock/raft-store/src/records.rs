@@ -95,6 +95,9 @@ pub(crate) struct DiskState {
     /// The first entry from each recent leader, oldest first.
     #[prost(message, repeated, tag = "11")]
     pub(crate) leaders: Vec<DiskLogId>,
+    /// The cause of a recovery that the cluster hasn't recorded yet.
+    #[prost(int32, optional, tag = "380")]
+    pub(crate) unrecorded: Option<i32>,
 }
 
 /// The end of the log at the time the vote file was written.

@@ -4,16 +4,19 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::time::sleep;
 use waxseal_cluster::objects::{SetRecovery, command::Op, recovery::Cause};
+use waxseal_raft_store::LogStore;
 
 use crate::{
     audit,
+    consensus::TypeConfig,
     context::{Core, component},
 };
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns once the recovery is recorded, which needs a leader, disk space, and a feature level.
-pub(crate) async fn record(core: Arc<Core>, cause: Cause) {
+/// Until then, the vote file keeps the cause, so that the next process continues after a restart.
+pub(crate) async fn record(core: Arc<Core>, log: LogStore<TypeConfig>, cause: Cause) {
     tracing::warn!(
         cause = cause.as_str_name(),
         "the cluster may have lost changes that revoked access; run `waxseal status` to see which \
@@ -27,7 +30,10 @@ pub(crate) async fn record(core: Arc<Core>, cause: Cause) {
         if core.read(|state| state.require_level(level, what).is_ok())
             && core.propose(component("recovery"), op).await.is_ok()
         {
-            return audit::start_if_due(&core).await;
+            audit::start_if_due(&core).await;
+            // After a failure, the next process records the recovery again.
+            let _ = log.set_unrecorded(None).await;
+            return;
         }
         sleep(RETRY_INTERVAL).await;
     }

@@ -9,7 +9,7 @@ use crate::{
     Refusal, State,
     access::{
         check_stack_name,
-        confinement::{Check, Rules, quoted},
+        confinement::{Allow, Check, Rules, quoted},
         owner_of,
         visibility::belongs_to,
     },
@@ -18,7 +18,6 @@ use crate::{
         names::{name_of, service_name},
         references::{is_final, payloads_of, task_specs},
     },
-    shell_word,
     versions::stack_of,
 };
 
@@ -145,23 +144,25 @@ impl Check<'_> {
         if is_allowed {
             return;
         }
-        let service = format!("--service {}", shell_word(self.name));
-        let flags = match (stack, owner) {
-            (Some(stack), Some(owner)) if stack == owner => service,
-            (Some(stack), _) => format!("--stack {}", shell_word(stack)),
+        let (stack, service) = match (stack, owner) {
+            (Some(stack), Some(owner)) if stack == owner => (None, Some(self.name)),
+            (Some(stack), _) => (Some(stack), None),
             // The owner must keep its access if this runs before the owner is confined.
-            (None, Some(owner)) if policy.is_none() => {
-                format!("--stack {} {service}", shell_word(owner))
-            }
-            (None, _) => service,
+            (None, Some(owner)) if policy.is_none() => (Some(owner), Some(self.name)),
+            (None, _) => (None, Some(self.name)),
         };
         let is_valid = |name: &str| check_name(name).is_ok();
         let field = match kind {
             Kind::Secret => "Secrets",
             Kind::Config => "Configs",
         };
-        let command = (is_valid(name) && is_valid(self.name))
-            .then(|| format!("waxseal {kind} allow {} {flags}", shell_word(name)));
+        let command = (is_valid(name) && is_valid(self.name)).then(|| Allow {
+            kind,
+            id: id.to_owned(),
+            name: name.to_owned(),
+            stack: stack.map(str::to_owned),
+            service: service.map(str::to_owned),
+        });
         let name = quoted(name);
         let problem = format!("ContainerSpec.{field}: this service may not use {kind} {name}");
         self.suggest_command(command, problem);

@@ -1,8 +1,8 @@
-//! Limits how many delivery records a confined stack adds to the log.
+//! Limits how many records the managers add to the log for a confined stack.
 //!
-//! The managers produce these records whenever a task starts, so no limit on requests covers them.
-//! Without this one, a deployer's failing service could push all history out of the log. The
-//! numbers are part of feature level 15.
+//! They produce these records whenever a task starts or a secret rotates, so no limit on requests
+//! covers them. Without this one, a deployer's failing service could push all history out of the
+//! log. The numbers are part of feature level 15.
 
 use std::collections::BTreeMap;
 

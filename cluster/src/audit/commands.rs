@@ -28,6 +28,8 @@ pub(crate) struct Entries {
     actor: Fields,
     list: Vec<Entry>,
     is_report: bool,
+    /// True if a client sent the command. The API limits those records for each client.
+    is_from_api: bool,
     /// True if the cluster had reached [`AUDIT_DETAILS_LEVEL`] before the command.
     has_details: bool,
 }
@@ -81,6 +83,21 @@ impl Object {
         to.text(name_key, name.unwrap_or_default()).text(id_key, id)
     }
 
+    /// Returns the stack whose deployers may have written an object, even if it was released since.
+    pub(super) fn stack<'a>(self, state: &'a State, id: &str) -> Option<&'a str> {
+        match self {
+            Object::Service => state.confining_stack(state.service(id)?.spec.as_ref()?),
+            Object::Config => state.confined_owner(names::config_name(state.config(id)?)),
+            Object::Secret => {
+                let secret = state.secret(id)?;
+                let released = secret.origin.as_ref().map(|it| it.released_stack.as_str());
+                let owner = state.confined_owner(names::secret_name(secret));
+                owner.or(released.filter(|it| !it.is_empty()))
+            }
+            Object::Cluster | Object::Network | Object::Node | Object::User => None,
+        }
+    }
+
     fn of_payload(is_config: bool) -> Object {
         if is_config {
             Object::Config
@@ -100,10 +117,11 @@ impl Entries {
             actor: Fields::new(),
             list: Vec::new(),
             is_report: matches!(op, Op::ReportTasks(_)),
+            is_from_api: actor.client.is_some(),
             has_details: state.feature_level() >= AUDIT_DETAILS_LEVEL,
         };
         entries.actor.actor(actor);
-        entries.add_command(state, op, actor.client.is_some());
+        entries.add_command(state, op);
         if entries.has_details && !entries.list.is_empty() {
             let details = details::of_command(state, op);
             for entry in &mut entries.list {
@@ -137,9 +155,10 @@ impl Entries {
 
     /// The match has no wildcard, so that every new command needs a decision.
     #[rustfmt::skip]
-    fn add_command(&mut self, state: &State, op: &Op, is_from_api: bool) {
+    fn add_command(&mut self, state: &State, op: &Op) {
         use Object::{Cluster, Config, Network, Node, Secret, Service, User};
         let cluster_id = state.cluster().map_or("", |it| &it.id);
+        let is_from_api = self.is_from_api;
         let mut change = |action, object, id: &str| _ = self.change(state, action, object, id);
         macro_rules! id { ($object:expr) => { $object.as_ref().map_or("", |it| &it.id) } }
         match op {
@@ -239,13 +258,24 @@ impl Entries {
         }
     }
 
-    fn push(&mut self, fields: Fields, changed: Option<(Object, String)>) -> &mut Fields {
-        let entry = self.list.push_mut(Entry {
+    fn push(&mut self, fields: Fields) -> &mut Entry {
+        self.list.push_mut(Entry {
             fields,
-            changed,
+            changed: None,
             stack: None,
-        });
-        &mut entry.fields
+        })
+    }
+
+    /// Adds a record that names an object. What the managers do for a stack counts toward its
+    /// allowance, because its deployers decide how often that happens.
+    fn push_about(&mut self, state: &State, action: &str, object: Object, id: &str) -> &mut Entry {
+        let is_limited = self.has_details && !self.is_from_api;
+        let entry = self.push(self.begin(action));
+        object.name(state, id, &mut entry.fields);
+        if is_limited {
+            entry.stack = object.stack(state, id).map(str::to_owned);
+        }
+        entry
     }
 
     fn begin(&self, action: &str) -> Fields {
@@ -255,7 +285,7 @@ impl Entries {
     }
 
     pub(super) fn add(&mut self, action: &str) -> &mut Fields {
-        self.push(self.begin(action), None)
+        &mut self.push(self.begin(action)).fields
     }
 
     /// Adds a record that names an object.
@@ -266,7 +296,7 @@ impl Entries {
         object: Object,
         id: &str,
     ) -> &mut Fields {
-        object.name(state, id, self.add(action))
+        &mut self.push_about(state, action, object, id).fields
     }
 
     /// Adds a record that names an object and lists what the command changed in it.
@@ -277,8 +307,9 @@ impl Entries {
         object: Object,
         id: &str,
     ) -> &mut Fields {
-        let fields = self.push(self.begin(action), Some((object, id.to_owned())));
-        object.name(state, id, fields)
+        let entry = self.push_about(state, action, object, id);
+        entry.changed = Some((object, id.to_owned()));
+        &mut entry.fields
     }
 
     fn nodes<'a>(
@@ -407,7 +438,7 @@ impl Entries {
         if note.count > 1 {
             fields.number("count", note.count.into());
         }
-        self.push(fields, None);
+        self.push(fields);
     }
 
     fn add_start(&mut self, state: &State, origin: &str) {

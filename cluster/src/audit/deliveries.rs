@@ -93,13 +93,16 @@ impl Entries {
     }
 }
 
-/// Returns the confined stack that the deliveries of a change belong to.
+/// Returns the confined or released stack that the deliveries of a change belong to.
 pub(super) fn receiving_stack<'a>(state: &'a State, change: &Change) -> Option<&'a str> {
-    state.confined_owner(match change {
-        Change::Task { new, .. } => new.as_ref()?.owning_name(),
-        Change::Secret { new, .. } => new.as_ref()?.owning_name(),
-        _ => return None,
-    })
+    match change {
+        Change::Task { new: Some(new), .. } => {
+            let stack = Object::Service.stack(state, &new.service_id);
+            stack.or_else(|| state.confined_owner(new.owning_name()))
+        }
+        Change::Secret { new: Some(new), .. } => Object::Secret.stack(state, &new.id),
+        _ => None,
+    }
 }
 
 fn add_task(fields: &mut Fields, task: &Task) {

@@ -11,10 +11,11 @@ use crate::{
     FirstManager, Refusal, RestoredRoot, State,
     objects::{
         AccessNote, Actor, ApiClient, ChangeVersions, Cluster, Command, Confinement, DeliveryUsage,
-        JoinTokens, NodeRole, NoteAccess, OrderVersions, ReportTasks, SetRecovery, StartAudit,
-        Takeover, TaskReport, TaskState, UpdateCluster, UpdateService, UserCredential,
-        VersionChange, VersionReport, actor::Who, api_client::Credential, command::Op,
-        recovery::Cause, task_change, version_change,
+        IssuedIdentities, JoinTokens, NodeRole, NoteAccess, NoteIdentities, OrderVersions,
+        ReleaseStack, ReportTasks, SecretOrigin, SetRecovery, StartAudit, Takeover, TaskReport,
+        TaskState, UpdateCluster, UpdateService, UserCredential, VersionChange, VersionReport,
+        actor::Who, api_client::Credential, command::Op, recovery::Cause, secret_origin,
+        task_change, version_change,
     },
     testing::*,
 };
@@ -427,6 +428,71 @@ fn only_a_confined_stacks_deliveries_are_limited_and_only_from_level_15() {
             .unwrap()
             .deliveries;
         assert_eq!(usage.is_empty(), level == 14);
+    }
+}
+
+#[test]
+fn the_managers_records_about_a_stack_are_limited_even_after_its_release() {
+    for is_released in [false, true] {
+        let mut state = with_running_service();
+        run(&mut state, Op::StartAudit(settings(1))).unwrap();
+        let mut snapshot = state.snapshot();
+        let stack = || "shop".to_owned();
+        snapshot.confinements.push(Confinement {
+            stack: stack(),
+            ..Confinement::default()
+        });
+        snapshot.services[0].spec.as_mut().unwrap().annotations = annotations("shop_web");
+        let secret = &mut snapshot.secrets[0];
+        secret.spec.as_mut().unwrap().annotations = annotations("shop_db");
+        secret.origin = Some(Box::new(SecretOrigin {
+            from: Some(secret_origin::From::Generated(Default::default())),
+            ..SecretOrigin::default()
+        }));
+        let usage = DeliveryUsage {
+            full_at: u64::MAX,
+            ..DeliveryUsage::default()
+        };
+        snapshot
+            .audit_log
+            .as_mut()
+            .unwrap()
+            .deliveries
+            .insert(stack(), usage);
+        let mut state = State::restore(snapshot, Arc::new(FlippingVault)).unwrap();
+        if is_released {
+            let release = Op::ReleaseStack(ReleaseStack { stack: stack() });
+            state
+                .apply(Command::new(operator(), at(1000), release))
+                .unwrap();
+        }
+        let services = vec![IssuedIdentities {
+            service_id: "svc1".into(),
+            ..IssuedIdentities::default()
+        }];
+        let issue = Op::NoteIdentities(NoteIdentities { services });
+        let rotate = change_version(version_change::Change::Data(b"new".to_vec()));
+        let task = task_change::Change::Create(task_of(&state, "svc1", "t2", "w1"));
+        let actions = |actor: &Actor, op: &Op| {
+            let mut state = state.clone();
+            let entries = commands::Entries::describe(&state, actor, op).unwrap();
+            let runs = entries.commit(&mut state, &[], &at(1000));
+            String::from_iter(runs.iter().map(|it| it.lines.as_str()))
+        };
+        for (op, action) in [(issue, "identity.issue"), (rotate, "secret.update")] {
+            let own = actions(&Actor::default(), &op);
+            assert!(
+                own.contains("secret.overflow") && !own.contains(action),
+                "{own}"
+            );
+            assert!(actions(&operator(), &op).contains(action));
+        }
+        let records = Recorded {
+            state,
+            lines: Vec::new(),
+        }
+        .run(change_tasks([task]));
+        assert!(records.len() == 1 && records[0]["action"] == "secret.overflow");
     }
 }
 

@@ -1,5 +1,7 @@
 //! Shows where secrets come from, refreshes them, and purges retained values.
 
+use std::collections::BTreeSet;
+
 use axum::{extract::State, response::Response};
 use http::StatusCode;
 use prost_types::Timestamp;
@@ -22,6 +24,7 @@ use waxseal_cluster::{
 };
 
 use crate::{
+    access::limits,
     cluster::ClusterError,
     http::{
         error::{ApiError, Problem, found},
@@ -169,14 +172,7 @@ async fn refresh(
         force: request.force,
         accept_older: request.accept_older,
     };
-    let reports = api.store.refresh_secrets(actor, ids, options).await;
-    let reports = reports.map_err(|error| match error {
-        ClusterError::NoLeader => ApiError::unavailable(
-            "the leader changed during the refresh, so some secrets may already have their new \
-             values; run the command again",
-        ),
-        other => other.into(),
-    })?;
+    let reports = refresh_groups(&api, actor, ids, options).await?;
     // This manager's own state has the names, so losing the leader now doesn't hide the outcomes.
     let mut outcomes = Vec::new();
     api.store.with_applied_state(0, &mut |state| {
@@ -195,6 +191,44 @@ async fn refresh(
     }
     outcomes.sort_by(|one, other| one.name.cmp(&other.name));
     Ok(respond::ok(&outcomes)?)
+}
+
+/// Refreshes secrets together with the other members of their groups. Each member counts toward the
+/// client's limit on audit records, unless it turns out to be unchanged.
+pub(super) async fn refresh_groups(
+    api: &ApiState,
+    actor: Actor,
+    ids: Vec<String>,
+    options: RefreshOptions,
+) -> Result<Vec<RefreshReport>, ApiError> {
+    let members = api.read(|state| {
+        let wanted = ids
+            .iter()
+            .filter_map(|id| state.group_of(state.secret(id)?));
+        let wanted: BTreeSet<_> = wanted.collect();
+        let groups = state
+            .secrets_with_origin()
+            .filter_map(|(it, _)| state.group_of(it));
+        groups.filter(|it| wanted.contains(it)).count()
+    });
+    let (members, is_forced) = (members.await?, options.force);
+    limits::reserve_records(members)?;
+    let reports = api.store.refresh_secrets(actor, ids, options).await;
+    let reports = reports.map_err(|error| match error {
+        ClusterError::NoLeader => ApiError::unavailable(
+            "the leader changed during the refresh, so some secrets may already have their new \
+             values; run the command again",
+        ),
+        other => other.into(),
+    })?;
+    if !is_forced {
+        let unchanged = reports
+            .iter()
+            .filter(|it| matches!(it.outcome(), Outcome::Unchanged | Outcome::Overridden));
+        // The request itself always counts.
+        limits::refund_records(unchanged.count().min(members.saturating_sub(1)));
+    }
+    Ok(reports)
 }
 
 fn mismatch(secret: &Secret, report: &RefreshReport) -> Option<String> {

@@ -17,7 +17,7 @@ use waxseal_cluster::{
 };
 use waxseal_secrets::Kind;
 
-use super::origins::error_text;
+use super::origins::{error_text, refresh_groups};
 use crate::http::{error::ApiError, state::ApiState};
 
 /// Gives a new secret its origin and its data. A plain secret doesn't need to read the state.
@@ -126,11 +126,9 @@ async fn align_fields(api: &ApiState, actor: Actor, id: String) {
         Some(others.any(|(other, _)| state.group_of(other) == group))
     });
     if let Ok(Some(true)) = has_other_fields.await
-        && let Err(error) = api
-            .store
-            .refresh_secrets(actor, vec![id], RefreshOptions::default())
-            .await
+        && let Err(error) = refresh_groups(api, actor, vec![id], RefreshOptions::default()).await
     {
+        let error = error.message;
         tracing::warn!(%error, "failed to refresh the other fields of a secret's reference");
     }
 }

@@ -307,6 +307,10 @@ impl Core {
         self.send(Op::Trust { done })
     }
 
+    pub(crate) fn set_unrecorded(&self, cause: Option<i32>, done: Done) -> Result<(), StoreError> {
+        self.send(Op::Unrecorded { cause, done })
+    }
+
     /// See [`LogStore::contradiction`](super::LogStore::contradiction).
     pub(crate) fn find_conflict(
         &self,

@@ -117,6 +117,15 @@ impl<C: StoreConfig> LogStore<C> {
         self.wait(|done| self.core.trust(done)).await
     }
 
+    /// Saves or clears the cause of a recovery that the cluster hasn't recorded yet.
+    ///
+    /// # Errors
+    /// Returns [`StoreError::Stopped`] if the log has stopped.
+    pub async fn set_unrecorded(&self, cause: Option<i32>) -> Result<(), StoreError> {
+        self.wait(|done| self.core.set_unrecorded(cause, done))
+            .await
+    }
+
     /// Returns the first entry from each recent leader, oldest first.
     pub fn leaders(&self) -> Vec<LogId<u64>> {
         self.core.lock().leaders.iter().collect()

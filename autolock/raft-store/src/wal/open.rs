@@ -84,6 +84,7 @@ fn open_all(options: StoreOptions) -> Result<(Core, SnapshotStore, Recovery), St
     state.closed = false;
     let mut recovery = found.recovery.clone();
     recovery.doubted = state.doubted;
+    recovery.unrecorded = state.unrecorded;
     let core = start(options, keys, retired, vote_file, state, found)?;
     Ok((core, snapshots, recovery))
 }

@@ -37,6 +37,8 @@ pub struct Recovery {
     /// The manager must not vote until it has caught up and called
     /// [`LogStore::trust`](crate::LogStore::trust).
     pub doubted: bool,
+    /// The last value of [`LogStore::set_unrecorded`](crate::LogStore::set_unrecorded).
+    pub unrecorded: Option<i32>,
 }
 
 /// A torn write that was dropped from the end of the last segment.

@@ -62,6 +62,8 @@ pub(crate) enum Op {
     Leaders(Vec<DiskLogId>),
     /// Record that the log contains every entry that this manager has acknowledged.
     Trust { done: Done },
+    /// Save or clear the cause of a recovery that the cluster hasn't recorded yet.
+    Unrecorded { cause: Option<i32>, done: Done },
     /// Wait for all earlier operations. If `note` is set, save the log's head in the vote file.
     Flush { note: bool, done: Done },
     /// Record a clean shutdown. This is always the last operation.
@@ -209,6 +211,10 @@ impl Writer {
                 writer.save_state()
             })),
             Op::Leaders(leaders) => self.state.leaders = leaders,
+            Op::Unrecorded { cause, done } => done(self.run_unless_failed(|writer| {
+                writer.state.unrecorded = cause;
+                writer.save_state()
+            })),
             Op::Trust { done } => done(self.run_unless_failed(|writer| {
                 writer.state.doubted = false;
                 writer.save_state()

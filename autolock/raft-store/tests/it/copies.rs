@@ -106,9 +106,12 @@ fn a_copy_made_during_writes_opens_whatever_the_order_of_its_files() {
         assert!(last >= begun_with, "{turn}: {last} of {begun_with}");
         // From here on, the copy works like any other log.
         run(append(&mut opened.log, [last + 1], 500)).unwrap();
+        let cause = turn.is_multiple_of(2).then_some(0);
+        run(opened.log.set_unrecorded(cause)).unwrap();
         run(opened.log.trust()).unwrap();
         drop(opened);
         let mut opened = open_in(copy.path()).unwrap();
+        assert_eq!(opened.recovery.unrecorded, cause);
         assert_eq!(last_of(&mut opened), last + 1);
         assert_eq!(opened.recovery.cut_after, None);
         assert!(!opened.recovery.doubted);

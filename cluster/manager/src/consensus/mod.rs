@@ -25,7 +25,7 @@ use std::{
 };
 
 use waxseal_autolock::Owner;
-use waxseal_cluster::{Applied, Refusal, Wiped};
+use waxseal_cluster::{Applied, Refusal, Wiped, objects::recovery::Cause};
 use waxseal_raft_store::{Member, PayloadError, SnapshotData, WeakPayload};
 use waxseal_wire::waxseal::RaftHeader;
 
@@ -118,6 +118,8 @@ pub(crate) struct Identity {
     pub(crate) process: u64,
     /// True if this process started from a copy of the data directory, or from a shortened log.
     pub(crate) is_copy: bool,
+    /// A recovery that an earlier process stopped before it could record.
+    pub(crate) unrecorded: Option<Cause>,
     /// 0 until the state is loaded.
     incarnation: AtomicU64,
 }
@@ -134,6 +136,7 @@ impl Identity {
             addr: addr.to_owned(),
             process: u64::from_be_bytes(process),
             is_copy: false,
+            unrecorded: None,
             incarnation: AtomicU64::new(0),
         }
     }

@@ -17,6 +17,7 @@ use openraft::{
 use tokio::sync::{Mutex, watch};
 use waxseal_autolock::Dek;
 use waxseal_cluster::MAX_COMMAND_BYTES;
+use waxseal_cluster::objects::recovery::Cause;
 use waxseal_raft_store::{LogLimits, LogStore, SnapshotStore, StoreError};
 
 use crate::{
@@ -161,6 +162,7 @@ impl RaftNode {
     /// had acknowledged. A single manager trusts its log, since entries can't exist anywhere else.
     pub(crate) async fn mark_incomplete(&self) -> Result<(), StoreError> {
         if self.is_alone() {
+            self.log.set_unrecorded(Some(Cause::Copy.into())).await?;
             self.log.trust().await
         } else {
             self.conditions.begin(Condition::Unverified);

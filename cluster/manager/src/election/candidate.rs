@@ -17,6 +17,7 @@ use openraft::{LogId, Membership, ServerState, Vote};
 use tokio::time;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
+use waxseal_cluster::objects::recovery::Cause;
 use waxseal_raft_store::Member;
 use waxseal_wire::{
     ManagerChannel,
@@ -255,6 +256,12 @@ impl RaftNode {
             let may_be_behind = self.me.is_copy
                 && !answers.values().any(|answer| answer.led)
                 && self.with_newest_quorum(|it| it.is_reached(|id| *id == it.me || is_copy(id)));
+            // Save this before voting, because the check has another result once there is a leader.
+            if may_be_behind
+                && let Err(error) = self.log.set_unrecorded(Some(Cause::Copy.into())).await
+            {
+                tracing::debug!(%error, "the log can no longer be written");
+            }
             let mut former_log = PreviousLog::default();
             let mut had = None;
             for answer in answers.into_values() {

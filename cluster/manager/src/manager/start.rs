@@ -216,6 +216,9 @@ impl Manager {
             return raft_node.join(cluster, &self.core).await;
         }
         if !is_bootstrap && !raft_node.is_alone() {
+            if let Some(cause) = raft_node.me.unrecorded {
+                self.tasks.spawn(self.record_recovery(cause));
+            }
             self.tasks.spawn(leader_tasks.run());
             return Ok(());
         }
@@ -224,6 +227,9 @@ impl Manager {
             raft_node.monitor.go_live();
         }
         let recovery = self.recovery_cause(&start);
+        if recovery.is_none() && matches!(start, Start::ForceNew) {
+            raft_node.log.set_unrecorded(None).await?;
+        }
         if let Start::Bootstrap(new) = start {
             let NewCluster { cluster, node } = *new;
             let bootstrap = Bootstrap {
@@ -272,12 +278,12 @@ impl Manager {
         match start {
             Start::ForceNew if is_copy || had_others() => Some(Cause::ForceNewCluster),
             Start::Resume if is_copy => Some(Cause::Copy),
-            _ => None,
+            _ => self.raft.me.unrecorded,
         }
     }
 
     fn record_recovery(&self, cause: Cause) -> impl Future<Output = Option<()>> + use<> {
-        let recording = recovery::record(Arc::clone(&self.core), cause);
+        let recording = recovery::record(Arc::clone(&self.core), self.raft.log.clone(), cause);
         self.stopped.clone().run_until_cancelled_owned(recording)
     }
 
@@ -317,6 +323,7 @@ async fn open_raft_node(
         recover: config.recover_log,
         ..StoreOptions::new(&config.dir, config.owner.clone(), config.deks.clone())
     };
+    let is_force_new = forced && restored.is_none();
     let monitor = Monitor::default();
     let (changes, watched) = (config.changes.clone(), monitor.clone());
     let level = config.feature_level();
@@ -343,6 +350,22 @@ async fn open_raft_node(
         .await
         .map_err(|_| StoreError::Stopped)??;
     me.is_copy = opened.recovery.doubted;
+    me.unrecorded = opened
+        .recovery
+        .unrecorded
+        .map(|it| Cause::try_from(it).unwrap_or(Cause::Copy));
+    // Save this before the membership changes. It is cleared if there were no other managers.
+    if is_force_new && me.unrecorded.is_none() {
+        let cause = if me.is_copy {
+            Cause::Copy
+        } else {
+            Cause::ForceNewCluster
+        };
+        if let Err(error) = opened.log.set_unrecorded(Some(cause.into())).await {
+            let _ = opened.log.close().await;
+            return Err(error.into());
+        }
+    }
     let state = machine.state();
     if let Some(index) = opened.recovery.cut_after {
         tracing::warn!(

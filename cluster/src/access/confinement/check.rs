@@ -1,6 +1,8 @@
 //! Collects one object's violations, and turns them into a message with the commands that fix them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+
+use waxseal_secrets::Kind;
 
 use super::{
     GrantKind, Rules,
@@ -33,12 +35,32 @@ pub struct Violation {
 /// A change to the rules that would allow a setting.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Fix {
-    Grant {
-        stack: String,
-        grant: StackGrant,
-    },
-    /// A `waxseal secret allow` or `waxseal config allow` command.
-    Allow(String),
+    Grant { stack: String, grant: StackGrant },
+    Allow(Allow),
+}
+
+/// A `waxseal secret allow` or `waxseal config allow` command.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Allow {
+    pub(crate) kind: Kind,
+    pub(crate) id: String,
+    pub(crate) name: String,
+    pub(crate) stack: Option<String>,
+    pub(crate) service: Option<String>,
+}
+
+impl Allow {
+    fn command(&self) -> String {
+        let mut command = format!("waxseal {} allow {}", self.kind, shell_word(&self.name));
+        for (flag, value) in [("stack", &self.stack), ("service", &self.service)] {
+            command.extend(
+                value
+                    .as_deref()
+                    .map(|it| format!(" --{flag} {}", shell_word(it))),
+            );
+        }
+        command
+    }
 }
 
 impl Violation {
@@ -100,7 +122,7 @@ impl<'a> Check<'a> {
     }
 
     /// Records a violation of a use policy.
-    pub(crate) fn suggest_command(&mut self, command: Option<String>, problem: String) {
+    pub(crate) fn suggest_command(&mut self, command: Option<Allow>, problem: String) {
         self.record(problem, command.map(Fix::Allow));
     }
 
@@ -226,19 +248,23 @@ pub(super) fn describe(violations: &[Violation], text: impl Fn(&Violation) -> St
 pub(super) fn commands(violations: &[Violation], base: Option<Confinement>) -> Vec<String> {
     let last = base.as_ref().map(|it| it.stack.clone());
     let mut stacks = needed_grants(violations, base);
-    let allows = violations.iter().filter_map(|it| match &it.fix {
-        Some(Fix::Allow(command)) => Some(command.clone()),
-        Some(Fix::Grant { .. }) | None => None,
-    });
-    let allows = BTreeSet::from_iter(allows);
     let last = last.and_then(|stack| stacks.remove_entry(&stack));
     let confines = stacks.into_iter().chain(last).map(|(stack, needed)| {
         let flags = needed.grants.iter().map(|it| format!(" {}", it.flag()));
         let stack = shell_word(stack);
         format!("waxseal stack confine {stack}{}", String::from_iter(flags))
     });
-    let allows = allows.into_iter().take(MAX_GRANTS);
+    let allows = needed_allows(violations).map(|(command, _)| command);
     allows.chain(confines).collect()
+}
+
+/// Returns the suggested changes to use policies with their commands, in the order of [`commands`].
+pub(super) fn needed_allows(violations: &[Violation]) -> impl Iterator<Item = (String, &Allow)> {
+    let allows = violations.iter().filter_map(|it| match &it.fix {
+        Some(Fix::Allow(allow)) => Some((allow.command(), allow)),
+        Some(Fix::Grant { .. }) | None => None,
+    });
+    BTreeMap::from_iter(allows).into_iter().take(MAX_GRANTS)
 }
 
 /// Returns the grants that each stack lacks, together with the grants in `base`.

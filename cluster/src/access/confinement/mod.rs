@@ -26,10 +26,11 @@ use std::collections::BTreeMap;
 
 use waxseal_secrets::Kind;
 
-pub(super) use check::Check;
 pub use check::Violation;
+pub(super) use check::{Allow, Check};
 pub(super) use grants::quoted;
 pub use preview::Preview;
+pub use request::EFFECTIVE_LABEL;
 pub use review::Review;
 
 pub use crate::objects::stack_grant::Kind as GrantKind;

@@ -199,7 +199,13 @@ impl Facts {
 
     fn policy(&mut self, state: &State, kind: &str, name: &str, policy: Option<&UsePolicy>) {
         let users = match (policy, state.confined_owner(name)) {
-            (None, None) => return,
+            (None, None) => {
+                return self.add(
+                    kind,
+                    name,
+                    "be available to new services that aren't confined",
+                );
+            }
             (None, Some(stack)) => vec![format!("stack {stack}")],
             (Some(UsePolicy { stacks, services }), _) => {
                 self.add(

@@ -2,6 +2,9 @@
 //!
 //! A stored spec's task is the effective one, which nodes run and `docker service inspect` shows.
 //! Its [`SpecRequest`] is the input that the effective task is derived from when the rules change.
+//!
+//! A client sends either a complete request or an edited copy of the effective spec. Their settings
+//! can be identical, so only [`EFFECTIVE_LABEL`] tells them apart.
 
 use std::collections::BTreeSet;
 
@@ -17,13 +20,34 @@ use crate::{
     },
 };
 
+/// Marks an effective spec in responses, and names its stack. It is never stored. `docker service
+/// update` and `docker service scale` send it back, but `docker stack deploy` doesn't.
+pub const EFFECTIVE_LABEL: &str = "waxseal.effective-spec";
+
 impl State {
+    /// Returns a stored spec with [`EFFECTIVE_LABEL`], or `None` if it is unrestricted.
+    pub fn labeled_spec(&self, spec: &ServiceSpec) -> Option<ServiceSpec> {
+        let stack = self
+            .confining_stack(spec)
+            .filter(|_| self.stores_requests())?;
+        let mut spec = spec.clone();
+        let labels = &mut spec.annotations.as_mut()?.labels;
+        labels.insert(EFFECTIVE_LABEL.to_owned(), stack.to_owned());
+        Some(spec)
+    }
+
     /// Turns a spec from a client into the spec to store, which has the overrides of its stack.
     pub fn restrict_spec(&self, spec: &mut ServiceSpec) {
-        let name = name_of(spec.annotations.as_ref());
         if let Some(sent) = spec.task.as_deref().filter(|_| self.stores_requests()) {
-            let old = self.spec_named(name);
-            let edited = old.and_then(|old| self.edited_request(old, sent));
+            let labels = spec.annotations.as_mut().map(|it| &mut it.labels);
+            let is_copy = labels.and_then(|it| it.remove(EFFECTIVE_LABEL)).is_some();
+            let name = name_of(spec.annotations.as_ref());
+            let old = self.service_names.get(name).filter(|_| is_copy);
+            // A client can also roll back by sending a copy of the previous spec.
+            let mut old = old
+                .into_iter()
+                .flat_map(|it| it.spec.iter().chain(&it.previous_spec));
+            let edited = old.find_map(|old| self.edited_request(old, sent));
             let request = edited.or_else(|| Some(new_request(self.rules().owner(name)?, sent)));
             spec.request = request.map(Box::new);
         }
@@ -81,24 +105,11 @@ impl State {
         self.service_names.get(name)?.spec.as_ref()
     }
 
-    /// Returns the new request if `sent` is an edited copy of the effective spec, as from `docker
-    /// service update`. Returns `None` if it is a complete request, as from `docker stack deploy`.
+    /// Returns the request for `sent`, which is an edited copy of `old`'s effective task.
     fn edited_request(&self, old: &ServiceSpec, sent: &TaskSpec) -> Option<SpecRequest> {
         let mut request = self.request_of(old)?;
-        let name = name_of(old.annotations.as_ref());
         let (shown, asked) = (old.task.as_deref()?, request.task.as_deref()?);
-        let [in_sent, in_shown, in_asked] = [sent, shown, asked].map(settings);
-        // Nearly every spec gets this override, so it is the best sign of a copy.
-        let raw = dropped_capability(NET_RAW);
-        let is_added = !in_asked.contains(&raw) || request.ambiguous.contains(&raw);
-        let repeats_override = is_added && in_shown.contains(&raw) && in_sent.contains(&raw);
-        let has_all_overrides = match self.rules().owner(name) {
-            Some(_) => self.rules().overridden(name, sent).is_none(),
-            None => in_sent == in_shown && in_shown != in_asked,
-        };
-        if !repeats_override && !has_all_overrides {
-            return None;
-        }
+        let in_sent = settings(sent);
         let mut task = without_credentials(sent);
         undo_overrides(&mut task, shown, asked);
         request.ambiguous.retain(|it| in_sent.contains(it));
@@ -229,12 +240,8 @@ pub(super) fn settings(task: &TaskSpec) -> BTreeSet<String> {
     }
     if let Some(container) = &task.container {
         let (dropped, hostname) = (container.capability_drop.iter(), &container.hostname);
-        all.extend(dropped.map(|it| dropped_capability(it)));
+        all.extend(dropped.map(|it| format!("dropped capability {it}")));
         all.extend((!hostname.is_empty()).then(|| format!("hostname {hostname}")));
     }
     all
-}
-
-fn dropped_capability(name: &str) -> String {
-    format!("dropped capability {name}")
 }

@@ -6,11 +6,11 @@ use waxseal_secrets::Kind;
 
 use super::{
     Check, GrantKind, Rules, Violation,
-    check::{Fix, commands, describe, needed_grants},
+    check::{Allow, Fix, commands, describe, needed_allows, needed_grants},
     grants::MAX_GRANTS,
 };
 use crate::{
-    Refusal,
+    Refusal, State,
     access::visibility::belongs_to,
     networks::attachment::attached_container,
     objects::{
@@ -32,11 +32,23 @@ pub struct Review {
 }
 
 impl Review {
-    /// Returns a confinement with the grants that it lacks.
-    pub(crate) fn completed(&self, confinement: Confinement) -> Confinement {
-        let stack = confinement.stack.clone();
-        let mut needed = needed_grants(&self.violations, Some(confinement));
-        needed.remove(&stack).unwrap_or_default()
+    /// Returns the suggested changes to use policies.
+    pub(crate) fn allows(&self) -> impl Iterator<Item = &Allow> {
+        needed_allows(&self.violations).map(|(_, allow)| allow)
+    }
+
+    /// Returns each confinement that the suggested commands change, with the grants that it lacks.
+    /// `requested` comes last, as in [`Review::commands`].
+    pub(crate) fn completed(&self, state: &State, requested: Confinement) -> Vec<Confinement> {
+        let stack = requested.stack.clone();
+        let mut needed = needed_grants(&self.violations, Some(requested));
+        let last = needed.remove(&stack);
+        let others = needed.into_iter().filter_map(|(stack, needed)| {
+            let mut other = Confinement::clone(state.confinement(&stack)?);
+            needed.grants.into_iter().for_each(|it| other.add(it));
+            Some(other)
+        });
+        others.chain(last).collect()
     }
 
     /// Returns the commands that confine a stack with the `requested` grants and all missing ones,

@@ -40,7 +40,7 @@ impl State {
         Ok(review)
     }
 
-    /// Describes what changes if a stack gets this confinement and the grants that it lacks.
+    /// Describes what changes if a stack gets this confinement and the suggested commands run.
     /// `review` must come from [`State::review_confinement`].
     pub fn preview_confinement(
         &self,
@@ -48,13 +48,23 @@ impl State {
         review: &Review,
         now: OffsetDateTime,
     ) -> Preview {
-        let new = review.completed(confinement.clone());
-        let rules = Rules {
-            new_confinement: Some(&new),
-            ..self.rules()
-        };
-        let (mut after, review) = (self.clone(), rules.review());
-        after.store_confinement(new, review, &self.next_stamp(now));
+        let (mut after, stamp) = (self.clone(), self.next_stamp(now));
+        for allow in review.allows() {
+            let mut policy = after.editable_policy(allow.kind, &allow.id);
+            policy.stacks.extend(allow.stack.clone());
+            policy.services.extend(allow.service.clone());
+            if let Ok(policy) = policy.normalized() {
+                after.store_policy(allow.kind, &allow.id, Some(policy), &stamp);
+            }
+        }
+        for new in review.completed(self, confinement.clone()) {
+            let rules = Rules {
+                new_confinement: Some(&new),
+                ..after.rules()
+            };
+            let review = rules.review();
+            after.store_confinement(new, review, &stamp);
+        }
         Preview::new(self, &after, &confinement.stack, now)
     }
 
@@ -179,7 +189,7 @@ impl State {
         let secrets: Vec<_> = self.secret_names.in_stack(stack).cloned().collect();
         for old in secrets {
             let mut new = Secret::clone(&old);
-            if let Some(origin) = new.origin.as_mut().filter(|it| it.sourced().is_some()) {
+            if let Some(origin) = &mut new.origin {
                 origin.needs_grant = self.check_origin(secret_name(&old), origin).is_err();
                 origin.released_stack.clone_from(stack);
                 self.set_secret(new, None);

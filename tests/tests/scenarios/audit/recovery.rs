@@ -3,7 +3,10 @@
 use std::{fs, process::Command};
 
 use anyhow::{Result, ensure};
-use waxseal_tests::{Managers, Waxseal, eventually, local_scenario, run};
+use waxseal_cluster::FEATURE_LEVEL;
+use waxseal_tests::{
+    DaemonOptions, Managers, Waxseal, eventually, fault::LEVEL_VARIABLE, local_scenario, run,
+};
 
 use super::{SOON, list};
 
@@ -46,6 +49,30 @@ fn a_manager_that_starts_from_a_copy_warns_until_an_operator_dismisses_it() -> R
         node.cli.ok(&["swarm", "dismiss-recovery"])?;
         ensure!(!warns(&node)? && list(&node, &["--action", "recovery"])?.len() == 2);
         Ok(())
+    })
+}
+
+#[test]
+fn a_recovery_is_recorded_after_a_restart_that_interrupted_it() -> Result<()> {
+    local_scenario("audit-late", |scene| {
+        // At this level, the command can't commit.
+        let options = DaemonOptions {
+            faults: true,
+            environment: vec![(LEVEL_VARIABLE, "13".to_owned())],
+            ..DaemonOptions::default()
+        };
+        let mut node = Waxseal::start(scene, "node", &options)?;
+        node.init(&[])?;
+        replace_with_copy(&mut node)?;
+        node.up()?;
+        eventually("the manager is back", SOON, || list(&node, &[]))?;
+        ensure!(!warns(&node)?);
+        node.set_variable(LEVEL_VARIABLE, FEATURE_LEVEL.to_string());
+        node.restart()?;
+        eventually("the manager warns", SOON, || {
+            ensure!(warns(&node)?);
+            Ok(())
+        })
     })
 }
 

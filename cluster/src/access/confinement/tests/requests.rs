@@ -58,8 +58,21 @@ fn deployed(level: u32, flags: &str) -> State {
     state
 }
 
+/// Returns the spec that `docker service inspect` shows.
+fn inspected(state: &State) -> ServiceSpec {
+    let spec = state.service(WEB).unwrap().spec.as_ref().unwrap();
+    ServiceSpec {
+        request: None,
+        ..state.labeled_spec(spec).unwrap_or_else(|| spec.clone())
+    }
+}
+
+fn drop_capability(spec: &mut ServiceSpec, name: &str) {
+    container(spec).capability_drop.push(name.into());
+}
+
 fn edit(state: &mut State, change: impl FnOnce(&mut ServiceSpec)) -> Result<Applied, Refusal> {
-    let mut inspected = stored(state, WEB);
+    let mut inspected = inspected(state);
     change(&mut inspected);
     run(state, update(inspected))
 }
@@ -125,6 +138,36 @@ fn a_release_keeps_the_effective_spec_until_the_next_deploy() {
 }
 
 #[test]
+fn only_a_deploy_ends_the_restrictions_of_a_release() {
+    let is_restricted = |state: &State| {
+        state.is_foreign_to(
+            state.service(WEB).unwrap().spec.as_ref().unwrap(),
+            "bank_pw",
+        )
+    };
+    for level in [13, 15] {
+        for dropped in ["ALL", "CAP_NET_RAW"] {
+            let mut state = deployed(level, "--port 80");
+            set_level(&mut state, 15);
+            let mut file = from_file();
+            drop_capability(&mut file, dropped);
+            run(&mut state, update(file.clone())).unwrap();
+            assert_eq!(consequences(&state, &[], false), "", "nothing is ambiguous");
+            run(&mut state, release("shop")).unwrap();
+            edit(&mut state, |_| {}).unwrap();
+            assert!(is_restricted(&state));
+            assert_eq!(stored(&state, WEB), file);
+            let copy = inspected(&state);
+            run(&mut state, update(file.clone())).unwrap();
+            assert!(!is_restricted(&state));
+            assert_eq!(inspected(&state), file);
+            run(&mut state, update(copy)).unwrap();
+            assert!(is_restricted(&state), "a client rolled back");
+        }
+    }
+}
+
+#[test]
 fn credentials_stay_in_the_effective_spec_only() {
     let mut state = deployed(15, "--max-pids 9");
     let registry_auth = "token".to_owned();
@@ -141,7 +184,7 @@ fn credentials_stay_in_the_effective_spec_only() {
 #[test]
 fn cap_add_net_raw_needs_the_grant_and_then_takes_effect() {
     let mut state = deployed(15, "--max-pids 9");
-    let mut sent = stored(&state, WEB);
+    let mut sent = inspected(&state);
     container(&mut sent).capability_drop.clear();
     state.complete_cap_add(&mut sent);
     let message = denied(&mut state, update(sent.clone()));
@@ -181,7 +224,7 @@ fn a_preview_includes_the_suggested_grants_and_nothing_that_does_not_apply() {
 #[derive(Clone, Debug)]
 enum Step {
     /// Deploys a file with these of the [`FILE_SETTINGS`].
-    Deploy([bool; 3]),
+    Deploy([bool; 5]),
     /// Sends the inspected spec back with one of the [`EDITS`].
     Edit(usize),
     Rollback,
@@ -190,10 +233,12 @@ enum Step {
 }
 
 /// The first two equal rules, and must survive the removal of those rules.
-const FILE_SETTINGS: [fn(&mut ServiceSpec); 3] = [
+const FILE_SETTINGS: [fn(&mut ServiceSpec); 5] = [
     |it| constrain(it, ZONE_A),
     |it| limit_memory(it, 64),
     |it| container(it).hostname = "web".into(),
+    |it| drop_capability(it, "ALL"),
+    |it| drop_capability(it, "CAP_NET_RAW"),
 ];
 const EDITS: [fn(&mut ServiceSpec); 4] = [
     |it| task(it).force_update += 1,
@@ -255,7 +300,7 @@ proptest! {
     #[test]
     fn the_effective_spec_depends_only_on_the_request_and_the_current_rules(
         steps in vec(prop_oneof![
-            2 => any::<[bool; 3]>().prop_map(Step::Deploy),
+            2 => any::<[bool; 5]>().prop_map(Step::Deploy),
             3 => (0..EDITS.len()).prop_map(Step::Edit),
             2 => Just(Step::Rollback),
             6 => (select(&RULES[..]), any::<bool>()).prop_map(|(a, b)| Step::Rules(a, b)),

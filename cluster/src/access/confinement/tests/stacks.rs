@@ -149,7 +149,12 @@ fn a_review_lists_the_commands_that_an_existing_stack_needs() {
     );
     let preview = state.preview_confinement(&without_grants("shop"), &review, NOW);
     assert_eq!(preview.updated_services, ["shop_web"]);
+    let closed = "secret global will no longer be available to new services that aren't confined";
+    assert!(preview.consequences.iter().any(|it| it == closed));
+    let before = state.clone();
     follow(&mut state, &commands.join(" && ")).unwrap();
+    let actual = crate::access::Preview::new(&before, &state, "shop", NOW);
+    assert_eq!(preview.consequences, actual.consequences);
 }
 
 #[test]
