@@ -97,7 +97,7 @@ fn play_all(direction: Move, moments: &[Moment], usual: Moment) -> Result<()> {
         };
         if is_selected {
             println!("{name}");
-            let autolock = index % 4 == 0;
+            let autolock = index % 4 == 0 || moment == Moment::SecondJoined;
             scenario("takeover-lost", |scene| {
                 play(scene, direction, moment, host, autolock)
             })
@@ -155,6 +155,12 @@ fn play(scene: &Scene, direction: Move, moment: Moment, host: Host, autolock: bo
             );
             Ok(())
         })?;
+        if let Some(key) = &swarm.unlock_key {
+            ensure!(
+                say(docker, "swarm unlock-key -q")? == *key,
+                "the unlock key changed"
+            );
+        }
         let (name, flags) = (format!("on-e{host}"), "--secret precious --constraint");
         let script = "grep -qx last /run/secrets/precious || exit";
         create(
@@ -216,14 +222,14 @@ impl Moment {
         let has_files = |path: PathBuf| fs::read_dir(path).is_ok_and(|mut it| it.next().is_some());
         let has_state = |host| has_files(swarm.state_dir(host).join("raft/snap-v3-encrypted"));
         let data = |host: usize, path| swarm.daemons[host].data_root().join(path);
-        let has_confirmed = |idle| swarm.phase(2).is_ok_and(|phase| phase != idle);
         match self {
-            Moment::ConfirmedRun => has_confirmed("none"),
+            Moment::ConfirmedRun => swarm.phase(2).is_ok_and(|phase| phase != "none"),
             Moment::OneRemoved => [1, 2].iter().any(lacks_log),
             Moment::FollowersRemoved => [1, 2].iter().all(lacks_log),
             Moment::LeaderRemoved => lacks_log(&0),
             Moment::OneJoining => [1, 2].iter().any(|&it| has_files(data(it, "swarm/raft"))),
-            Moment::ConfirmedBack => has_confirmed("taken"),
+            // The last host can't confirm while a manager is down.
+            Moment::ConfirmedBack => true,
             Moment::Frozen => data(0, "takeover/final-state").exists(),
             Moment::FirstLeads => {
                 has_state(0)
@@ -266,14 +272,14 @@ fn recover(swarm: &StockSwarm, survivors: &[usize], lost: usize) -> Result<Strin
             if ended.is_some_and(|status| status.success()) {
                 continue;
             } else if ended.is_some() {
-                let error = output.rsplit_once("error: ").unwrap_or_default().1;
+                let error = output.rsplit_once("\nerror: ").unwrap_or_default().1;
                 println!("  e{host}: {error}");
                 if let Some(key) = key.as_ref().filter(|_| error.contains("unlock")) {
                     swarm.daemons[host].unlock(key.trim())?;
                 } else if error.contains("Docker controls the swarm, but has no leader") {
-                    let init = "swarm init --force-new-cluster --advertise-addr";
-                    let engine = &swarm.engines[host];
-                    say(&engine.docker, &format!("{init} {}", engine.address))?;
+                    let printed = error.split('`').nth(1).context("no command")?;
+                    let words = printed.split_once(" swarm ").context("no command")?.1;
+                    say(&swarm.engines[host].docker, &format!("swarm {words}"))?;
                 }
                 sleep(Duration::from_secs(2));
                 *command = begin(host)?;

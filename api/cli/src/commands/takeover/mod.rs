@@ -187,9 +187,9 @@ async fn cancel(client: &Client, args: &CancelArgs) -> Result<(), Failure> {
         return Ok(());
     }
     finish::print_list(
-        "These directories may be the last copies of the swarm's state, so they were kept. To start \
-         a cluster from\nthe newest one, run `waxseal takeover import DIRECTORY`. To delete them, \
-         run `waxseal takeover finish --wipe`.",
+        "These directories may be the last copies of the swarm's state, so they were kept. If no \
+         manager\nsurvives, run `waxseal takeover import DIRECTORY` with the last directory, on one \
+         host only. To delete\nthem, run `waxseal takeover finish --wipe`.",
         &status.leftovers,
     )
 }

@@ -162,7 +162,7 @@ async fn check_join_address(
     };
     let trust = Arc::new(Keys::public_trust(&context.root.swarm(), context.clock.now())?.0);
     let found = probe(
-        &address,
+        (&address, None),
         &context.node_file()?.cluster_id,
         &trust,
         &context.clock,
@@ -204,9 +204,14 @@ pub(super) async fn await_turn(
         others.filter_map(|node| address(node)).collect()
     });
     let trust = local_manager.tls.trust();
-    let probes = others
-        .iter()
-        .map(|it| probe(&it.1, &file.cluster_id, &trust, &context.clock));
+    let probes = others.iter().map(|it| {
+        probe(
+            (&it.1, Some(&it.0)),
+            &file.cluster_id,
+            &trust,
+            &context.clock,
+        )
+    });
     let found = join_all(probes).await;
     if let Some(index) = found.iter().position(|it| *it == Some(Controller::Docker)) {
         await_join_address(local_manager, &file.cluster_id).await?;
@@ -237,7 +242,8 @@ async fn await_join_address(local_manager: &LocalManager, cluster_id: &str) -> i
         return Ok(());
     };
     let returned = async {
-        while probe(&address, cluster_id, &trust, &context.clock).await != Some(Controller::Docker)
+        while probe((&address, None), cluster_id, &trust, &context.clock).await
+            != Some(Controller::Docker)
         {
             sleep(POLL_INTERVAL).await;
         }

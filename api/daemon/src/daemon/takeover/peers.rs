@@ -29,7 +29,7 @@ pub(super) struct Peer {
 
 impl Peer {
     /// Returns true if the host itself doesn't respond, as opposed to only its manager.
-    async fn is_silent(&self) -> bool {
+    pub(super) async fn is_silent(&self) -> bool {
         match timeout(CONNECT_TIMEOUT, TcpStream::connect(&self.addr)).await {
             Ok(result) => result.is_err_and(|it| it.kind() != io::ErrorKind::ConnectionRefused),
             Err(_) => true,

@@ -10,7 +10,11 @@ use std::{
 use prost::Message;
 use waxseal_raft_store::write_atomically;
 
-use super::{last_log, peers::Peer};
+use super::{
+    last_log::{self, LastLog},
+    peers::Peer,
+    stock_files::StockFiles,
+};
 use crate::{context::DaemonContext, files::data_root::make_dir};
 
 const FILE: &str = "progress.pb";
@@ -201,11 +205,18 @@ pub(super) fn leftovers(context: &DaemonContext) -> Vec<PathBuf> {
     let paths = entries.flatten().map(|entry| entry.path());
     let mut copies: Vec<_> = paths.filter(|path| path.is_dir()).collect();
     copies.sort();
+    copies.extend(last_log(context).and_then(|it| it.path().map(Path::to_owned)));
     copies
+}
+
+fn last_log(context: &DaemonContext) -> Option<LastLog> {
+    let progress = Progress::read(context).ok()??;
+    Some(LastLog::new(&StockFiles::new(progress.engine_dir)))
 }
 
 /// Removes all copies and the progress record.
 pub(super) fn wipe(context: &DaemonContext) -> io::Result<()> {
+    last_log(context).map_or(Ok(()), |it| it.remove())?;
     remove_tree(&directory(context))?;
     File::open(context.root.path())?.sync_all()
 }

@@ -19,7 +19,7 @@ use waxseal_autolock::{LocalNodeState, UnlockKey};
 use waxseal_cluster::{
     chain_text,
     objects::{Actor, NodeRole, RemoveNode, UpdateNode, command::Op, give_back},
-    version_of,
+    shell_word, version_of,
 };
 use waxseal_engine::Gate;
 use waxseal_manager::Manager;
@@ -167,13 +167,13 @@ impl Recovery {
             match api.nodes().await {
                 Ok(_) => return self.continue_docker(&api).await,
                 Err(error) if self.began.elapsed() < ELECTION_TIMEOUT => return pending(&*error),
-                Err(error) if is_way_back => {
+                Err(_) if is_way_back => {
                     return Err(format!(
-                        "Docker controls the swarm, but has no leader: {}. If no other manager \
-                         survives, run `docker -H unix://{} swarm init --force-new-cluster`, then \
-                         this command again",
-                        chain_text(&*error),
-                        self.gate.socket().display()
+                        "Docker controls the swarm, but has no leader. If no other Docker \
+                         manager survives, run `docker -H unix://{} swarm init \
+                         --force-new-cluster{}`, then this command again",
+                        shell_word(&self.gate.socket().to_string_lossy()),
+                        files.init_flags()?
                     )
                     .into());
                 }
@@ -201,9 +201,9 @@ impl Recovery {
         let trust = Arc::new(Keys::public_trust(&context.root.swarm(), context.clock.now())?.0);
         let others = peers.iter().filter(|it| it.node_id != file.node_id);
         let probes = others.map(async |peer| {
-            let (kind, id) = identify(&peer.addr, &file.cluster_id, &trust, &context.clock).await?;
-            // A lost manager's address may have been redirected to another manager.
-            (kinds.contains(&kind) && id == peer.node_id).then_some(peer)
+            let node = (&*peer.addr, Some(&*peer.node_id));
+            let kind = identify(node, &file.cluster_id, &trust, &context.clock).await?;
+            kinds.contains(&kind).then_some(peer)
         });
         Ok(join_all(probes).await.into_iter().flatten().next())
     }
@@ -239,6 +239,16 @@ impl Recovery {
         let mut voters = manager.raft.members();
         voters.retain(|it| it.voter && it.node_id != *own_id);
         if !voters.is_empty() && voters.iter().all(|it| self.is_lost(&it.node_id)) {
+            if let Some(peer) = self
+                .find_among(&self.survivors, &[Controller::Waxseal])
+                .await?
+            {
+                return Ok(Outcome::Pending(format!(
+                    "{0} has started a separate cluster from an older state; run `waxseal swarm \
+                     leave --force` on {0}, then this command again with `--lost {1}` added",
+                    peer.hostname, peer.node_id
+                )));
+            }
             if let Control::Member(member) = &mut *self.daemon.control.lock().await {
                 member.force_new_cluster(&self.daemon.context, None).await?;
             }
@@ -259,7 +269,18 @@ impl Recovery {
             let text = "this host's Docker Engine is becoming a manager; try again afterward";
             return Ok(Outcome::Pending(text.to_owned()));
         }
-        // 3. Cancel the way back, whose plan has changed, and remove the lost nodes.
+        // 3. A manager that hasn't resumed may have given its engine a more recent state.
+        let voters = self
+            .survivors
+            .iter()
+            .filter(|peer| voters.iter().any(|it| it.node_id == peer.node_id));
+        for peer in voters.filter(|_| takeover.is_frozen()) {
+            let found = self.find_among(std::slice::from_ref(peer), &[Controller::Waxseal]);
+            if found.await?.is_none() {
+                return Ok(Outcome::Pending(run_there(peer)));
+            }
+        }
+        // 4. Cancel the way back, whose plan has changed, and remove the lost nodes.
         let cancel = match takeover.is_frozen() {
             true => give_back::Step::ForceCancel,
             false => give_back::Step::Cancel,
@@ -305,7 +326,10 @@ impl Recovery {
         };
         let file = daemon.context.node_file()?;
         let is_joining = !daemon.is_moving();
-        let has_leader_left = file.managers.iter().all(|it| self.is_lost(&it.node_id));
+        // A lost manager's address may have been redirected, so let the first attempt finish.
+        let local = daemon.view().local_manager.clone();
+        let has_leader_left = file.managers.iter().all(|it| self.is_lost(&it.node_id))
+            && local.is_some_and(|it| it.start_error().is_some());
         let has_final_copy = progress.step() == Step::Stopping && !has_log;
         if file.phase() == Phase::Member || has_final_copy || (is_joining && !has_leader_left) {
             return Ok(starting());
@@ -313,6 +337,11 @@ impl Recovery {
         let running = [Controller::Docker, Controller::Waxseal];
         let running = self.find_among(&self.survivors, &running).await?;
         let last = peers::last_removed(&self.survivors).filter(|it| it.node_id != *own_id);
+        for peer in &self.survivors {
+            if running.is_none() && peer.is_silent().await {
+                return Ok(Outcome::Pending(run_there(peer)));
+            }
+        }
         if is_joining || running.or(last).is_none() {
             let mut control = daemon.control.lock().await;
             let Some(mut progress) = daemon.interrupt_run(&mut control).await else {
@@ -386,7 +415,7 @@ fn pending(error: &(dyn std::error::Error + 'static)) -> Result<Outcome, AnyErro
 
 fn run_there(peer: &Peer) -> String {
     format!(
-        "{} has the most recent state, so run this command on that host. If it is lost too, add \
+        "{} may have a more recent state, so run this command on that host. If it is lost too, add \
          `--lost {}`",
         peer.hostname, peer.node_id
     )

@@ -33,6 +33,7 @@ use crate::{
     cluster::{DaemonCluster, detached},
     daemon::{Control, Daemon, join::cancel_join},
     error::{AnyError, internal},
+    files::node_file::Phase,
 };
 
 pub(super) fn refused(error: impl Into<AnyError>) -> ClusterError {
@@ -235,9 +236,20 @@ impl Daemon {
     /// Withdraws this host from a takeover that is still waiting.
     async fn cancel_run(self: Arc<Daemon>, force: bool) -> Result<(), ClusterError> {
         let (gate, mut control) = (self.gate()?, self.control.lock().await);
+        let has_failed = self.activity.report().problem.is_some();
         let waiting = || {
+            // With `force`, this host can also give up as long as it has no part in a Raft group.
+            let is_outside = force
+                && !self.context.has_vote_request()
+                && (self.context.node_file()).is_ok_and(|it| it.phase() == Phase::JoiningRaft);
+            let can_cancel = |progress: &Progress| match progress.step() {
+                Step::Waiting => true,
+                Step::Stopping => is_outside && has_failed,
+                Step::Taken => is_outside,
+                Step::Returning | Step::Returned => false,
+            };
             let progress = Progress::read(&self.context).map_err(internal)?;
-            let progress = progress.filter(|it| it.step() == Step::Waiting && self.is_moving());
+            let progress = progress.filter(|it| can_cancel(it) && self.is_moving());
             progress
                 .ok_or_else(|| refused("it's too late to cancel; run `waxseal takeover status`"))
         };
@@ -283,7 +295,11 @@ impl Daemon {
     /// Deletes a canceled takeover's copies if Docker is known to have the state. Otherwise, moves
     /// them all to the `takeover` directory.
     fn dispose_of_copies(&self, progress: &Progress, has_other_copy: bool) -> io::Result<()> {
-        let last_log = LastLog::new(&StockFiles::new(&progress.engine_dir));
+        let files = StockFiles::new(&progress.engine_dir);
+        let last_log = LastLog::new(&files);
+        if has_other_copy {
+            files.unblock_new_swarm()?;
+        }
         match (
             has_other_copy,
             progress.copy_path(&self.context),

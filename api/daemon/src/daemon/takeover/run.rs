@@ -125,7 +125,8 @@ impl Run {
         add_addresses(&mut others, peers);
         let others = others.iter().filter(|it| it.node_id != file.node_id);
         let probes = others.map(async |other| {
-            let found = probe(&other.addr, &file.cluster_id, &trust, &context.clock).await;
+            let node = (&*other.addr, Some(&*other.node_id));
+            let found = probe(node, &file.cluster_id, &trust, &context.clock).await;
             Some((other.clone(), found?))
         });
         Ok(join_all(probes).await.into_iter().flatten().collect())

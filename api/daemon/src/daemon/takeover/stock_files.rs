@@ -9,8 +9,10 @@ use std::{
 
 use waxseal_autolock::UnlockKey;
 use waxseal_ca::{NodeIdentity, chain_from_pem, peer_identity};
+use waxseal_cluster::shell_word;
 use waxseal_raft_store::{OsDisk, write_atomically};
 use waxseal_takeover::stock::{self, Handover, ReadError, StockState};
+use zeroize::Zeroizing;
 
 use super::progress::remove_tree;
 use crate::error::AnyError;
@@ -93,6 +95,21 @@ impl StockFiles {
     /// Returns the address of the manager through which this engine joined its swarm.
     pub(super) fn join_address(&self) -> Option<String> {
         self.address("RemoteAddr")
+    }
+
+    /// Returns the flags without which `docker swarm init --force-new-cluster` would change this
+    /// manager's addresses or turn off autolock.
+    pub(super) fn init_flags(&self) -> io::Result<String> {
+        let mut flags = String::new();
+        for (flag, key) in [("advertise", "AdvertiseAddr"), ("listen", "ListenAddr")] {
+            flags.extend(
+                self.address(key)
+                    .map(|it| format!(" --{flag}-addr {}", shell_word(&it))),
+            );
+        }
+        let key = Zeroizing::new(fs::read_to_string(self.key_path())?);
+        flags.extend(key.contains("ENCRYPTED").then_some(" --autolock"));
+        Ok(flags)
     }
 
     fn address(&self, key: &str) -> Option<String> {

@@ -163,39 +163,44 @@ pub(super) enum Controller {
     Waxseal,
 }
 
-/// Returns the kind of manager at `address`. Returns `None` if there is no manager of this cluster,
+/// Returns the kind of manager at an address. Returns `None` if there is no manager of this cluster,
 /// or only a stock manager without a leader or a Waxseal manager that is still joining.
+///
+/// A lost manager's address may have been redirected to another manager, so the address comes with
+/// a node ID if it matters which manager responds.
 pub(super) async fn probe(
-    address: &str,
+    manager: (&str, Option<&str>),
     cluster_id: &str,
     trust: &Arc<TrustBundle>,
     clock: &Arc<dyn Clock>,
 ) -> Option<Controller> {
-    let (kind, _) = identify(address, cluster_id, trust, clock).await?;
+    let kind = identify(manager, cluster_id, trust, clock).await?;
     (kind != Controller::LeaderlessDocker).then_some(kind)
 }
 
-/// Like [`probe`], but also reports a stock manager without a leader, and returns the node ID.
+/// Like [`probe`], but also reports a stock manager without a leader.
 pub(super) async fn identify(
-    address: &str,
+    (address, node_id): (&str, Option<&str>),
     cluster_id: &str,
     trust: &Arc<TrustBundle>,
     clock: &Arc<dyn Clock>,
-) -> Option<(Controller, String)> {
+) -> Option<Controller> {
     let mut leaderless = None;
     let asking = async {
         let credentials = Credentials::Join { trust, clock };
         let channel = ManagerChannel::dial(address, credentials).await.ok()?;
         let server = channel.server().filter(|it| it.cluster_id == cluster_id)?;
-        let id = server.node_id.clone();
+        node_id
+            .is_none_or(|id| id == server.node_id)
+            .then_some(())?;
         match channel.hello().greet(HelloRequest::default()).await {
-            Ok(hello) => (!hello.get_ref().joining).then_some((Controller::Waxseal, id)),
+            Ok(hello) => (!hello.get_ref().joining).then_some(Controller::Waxseal),
             Err(status) if status.code() == Code::Unimplemented => {
-                leaderless = Some((Controller::LeaderlessDocker, id.clone()));
+                leaderless = Some(Controller::LeaderlessDocker);
                 // A stock manager forwards this call to its leader.
                 let request = GetRootCaCertificateRequest {};
                 channel.ca().get_root_ca_certificate(request).await.ok()?;
-                Some((Controller::Docker, id))
+                Some(Controller::Docker)
             }
             Err(_) => None,
         }
