@@ -112,7 +112,7 @@ fn effect(kind: Option<Kind>, field: u32) -> Option<Effect> {
         (Some(Cluster), 100..=102 | 110 | 111 | 130 | 195 | 200 | 201 | 210 | 220 | 250 | 321) => {
             Effect::None
         }
-        (Some(Cluster), 131 | 150 | 170 | 171 | 190) => Effect::Checked,
+        (Some(Cluster), 131 | 150 | 170 | 171 | 190 | 340) => Effect::Checked,
         (Some(Cluster), 140) => Effect::Lost(
             "return-window",
             "Docker doesn't let nodes rejoin automatically, so the return window is dropped",
@@ -180,6 +180,12 @@ fn check_values(state: &State, findings: &mut Findings) {
             &format!("Docker won't accept {tokens}"),
             fix,
         );
+    }
+    let recovery = state.cluster().and_then(|it| it.recovery);
+    if recovery.is_some_and(|it| !it.reviewed) {
+        let problem = "Docker won't warn that a recovery may have undone revocations";
+        let fix = "review the credentials that `waxseal status` lists";
+        findings.notice("recovery-warning", "", problem, fix);
     }
     if let users @ 1.. = state.users().count() {
         let users = counted(users, "user");

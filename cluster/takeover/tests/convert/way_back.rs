@@ -118,6 +118,13 @@ fn losses_are_listed() {
     reports(Severity::Notice, "safe-rollouts", |it| {
         it.cluster.as_mut().unwrap().safe_rollouts = true;
     });
+    reports(Severity::Notice, "recovery-warning", |it| {
+        it.cluster
+            .as_mut()
+            .unwrap()
+            .recovery
+            .get_or_insert_default();
+    });
     reports(Severity::Notice, "clone-warning", |it| {
         it.nodes[0].possible_clone.get_or_insert_default();
     });

@@ -390,6 +390,8 @@ impl Run {
         state.take_over(successors, timestamp(now))?;
         if progress.replaces_leader {
             state.skip_incarnation();
+            // The lost managers may have accepted changes that Docker's log lacks.
+            state.mark_imported(timestamp(now));
         }
         Ok(state)
     }
