@@ -172,7 +172,7 @@ impl Recovery {
                         "Docker controls the swarm, but has no leader. If no other Docker \
                          manager survives, run `docker -H unix://{} swarm init \
                          --force-new-cluster{}`, then this command again",
-                        shell_word(&self.gate.socket().to_string_lossy()),
+                        shell_word(self.gate.socket()),
                         files.init_flags()?
                     )
                     .into());
