@@ -10,7 +10,10 @@ use crate::{
     Refusal, State,
     access::owner_of,
     network_name,
-    objects::{Annotations, IdentitySettings, ServiceSpec, Task, TaskSpec, names::name_of},
+    objects::{
+        Annotations, IdentityAuthority, IdentitySettings, ServiceSpec, Task, TaskSpec,
+        names::name_of,
+    },
     versions::STACK_LABEL,
 };
 
@@ -28,6 +31,44 @@ pub(super) fn is_reserved(name: &str) -> bool {
 /// Returns a DNS name in lowercase, or `None` if it's invalid or an IP address.
 pub(super) fn dns_name(name: &str) -> Option<String> {
     canonical_host(name).filter(|name| name.parse::<IpAddr>().is_err())
+}
+
+impl State {
+    /// Rejects new settings that remove a nested DNS suffix, if the names below it would then
+    /// belong to a confined stack.
+    ///
+    /// # Errors
+    /// Returns [`Refusal::Precondition`] with the suffix and the stack.
+    pub fn check_removed_suffixes(&self, new: &IdentityAuthority) -> Result<(), Refusal> {
+        let old = self.identity_authority().into_iter();
+        let removed = old.flat_map(|it| &it.dns_suffixes);
+        for suffix in removed.filter(|it| !new.dns_suffixes.contains(it)) {
+            let Some((stack, parent)) = owner_below(&new.dns_suffixes, suffix) else {
+                continue;
+            };
+            let mut specs = self.services().filter_map(|it| it.spec.as_ref());
+            if self.confinements().any(|it| it.stack == stack)
+                || specs.any(|spec| self.confining_stack(spec) == Some(stack))
+            {
+                return Err(Refusal::precondition(format!(
+                    "without the DNS suffix {suffix}, the stack {stack} could use every name below \
+                     it; keep that suffix, or remove {parent} too"
+                )));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the label that precedes the allowed suffix of `name`, and that suffix. If suffixes are
+/// nested, the longest one decides which stack a name belongs to.
+fn owner_below<'a>(suffixes: &'a [String], name: &'a str) -> Option<(&'a str, &'a str)> {
+    let split = |suffix: &'a String| Some((name.strip_suffix(suffix)?.strip_suffix('.')?, suffix));
+    let (rest, suffix) = suffixes
+        .iter()
+        .filter_map(split)
+        .min_by_key(|it| it.0.len())?;
+    Some((rest.rsplit('.').next()?, suffix))
 }
 
 /// Decides which names one service may have.
@@ -100,18 +141,15 @@ impl<'a> NameRules<'a> {
     /// Checks that a lowercase name with dots is below an allowed suffix.
     pub(super) fn check_extra_name(&self, name: &str) -> Result<(), Refusal> {
         let authority = self.state.identity_authority();
-        let suffixes = authority.into_iter().flat_map(|it| &it.dns_suffixes);
-        let matches =
-            suffixes.filter_map(|it| Some((name.strip_suffix(it)?.strip_suffix('.')?, it)));
-        // If suffixes are nested, the longest one decides which stack a name belongs to.
-        let Some((rest, suffix)) = matches.min_by_key(|(rest, _)| rest.len()) else {
+        let suffixes = authority.map_or(&[][..], |it| &it.dns_suffixes);
+        let Some((owner, suffix)) = owner_below(suffixes, name) else {
             return Err(Refusal::invalid(format!(
                 "the DNS name {name} isn't a subdomain of an allowed suffix; an administrator can \
                  allow a parent domain with `waxseal identity update --dns-suffix DOMAIN`"
             )));
         };
         match self.confined {
-            Some(stack) if rest.rsplit('.').next() != Some(stack) => Err(Refusal::denied(format!(
+            Some(stack) if owner != stack => Err(Refusal::denied(format!(
                 "the DNS name {name} is outside the confined stack {stack}; use {stack}.{suffix} \
                  or a name below it"
             ))),

@@ -266,6 +266,31 @@ fn a_confined_stack_gets_only_its_own_names() {
 }
 
 #[test]
+fn removing_a_nested_suffix_never_gives_its_names_to_a_confined_stack() {
+    let mut state = cluster();
+    let nested = ["shop.svc.test", "eu.shop.svc.test"];
+    configure(&mut state, |it| {
+        it.added_suffixes = nested.map(Into::into).into()
+    })
+    .unwrap();
+    for (removed, is_allowed) in [
+        (&["shop.svc.test"][..], false),
+        (&["shop.svc.test", "svc.test"], true),
+        (&["eu.shop.svc.test"], true),
+        (&["a.svc.test"], true),
+    ] {
+        let mut new = state.identity_settings();
+        new.dns_suffixes
+            .retain(|it| !removed.contains(&it.as_str()));
+        assert_eq!(
+            state.check_removed_suffixes(&new).is_ok(),
+            is_allowed,
+            "{removed:?}"
+        );
+    }
+}
+
+#[test]
 fn only_a_tasks_own_node_gets_its_identity_and_only_until_it_stops() {
     let mut state = with_task();
     assert!(state.identity_subject("w2", "t1").is_err());

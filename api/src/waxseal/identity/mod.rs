@@ -133,7 +133,11 @@ async fn update(
         added_suffixes: body.add_dns_suffixes,
         removed_suffixes: body.remove_dns_suffixes,
     };
-    change(&api, actor, |_, it, now| it.change(&settings, now)).await
+    let update = |state: &ClusterState, authority: &mut IdentityAuthority, now| {
+        authority.change(&settings, now)?;
+        state.check_removed_suffixes(authority)
+    };
+    change(&api, actor, update).await
 }
 
 async fn rotate(
