@@ -35,7 +35,7 @@ use crate::{
 /// | 12 | Identities for services |
 /// | 13 | Generated secrets, sources, sealed files, and imports |
 /// | 14 | The signed trust history |
-/// | 15 | Safe rollouts, store revisions, and protection of all generated versions |
+/// | 15 | Safe rollouts, store revisions, protection of all generated versions, requested specs, subnets by size, and records of recoveries |
 pub const FEATURE_LEVEL: u32 = 15;
 
 /// Minimum level for certificate records and limited join tokens.
