@@ -158,9 +158,10 @@ impl Recovery {
         }
         let files = StockFiles::new(&progress.engine_dir);
         let is_way_back = matches!(progress.step(), Step::Returning | Step::Returned);
-        let has_state = match is_way_back {
-            true => files.has_snapshot(),
-            false => files.has_log()?,
+        let has_state = if is_way_back {
+            files.has_snapshot()
+        } else {
+            files.has_log()?
         };
         if has_state {
             let api = StockApi::new(&self.gate);
@@ -262,7 +263,7 @@ impl Recovery {
                     .to_owned(),
             ));
         }
-        // The quorum may have confirmed a freeze, or may be all that this host was waiting for.
+        // With a quorum, this host may have learned of a freeze, or may start Docker's manager.
         if manager.read(|state| state.takeover().is_some_and(|it| *it != takeover)) {
             return Ok(Outcome::Pending("the move has advanced".to_owned()));
         } else if first == own_id {
@@ -281,9 +282,10 @@ impl Recovery {
             }
         }
         // 4. Cancel the way back, whose plan has changed, and remove the lost nodes.
-        let cancel = match takeover.is_frozen() {
-            true => give_back::Step::ForceCancel,
-            false => give_back::Step::Cancel,
+        let cancel = if takeover.is_frozen() {
+            give_back::Step::ForceCancel
+        } else {
+            give_back::Step::Cancel
         };
         let cancel = (!takeover.returning.is_empty()).then(|| back::step(cancel));
         let Some(op) = cancel.or_else(|| self.next_removal(manager)) else {
@@ -375,11 +377,12 @@ impl Recovery {
             .await?
             .or(first)
         {
-            return Ok(Outcome::Pending(match peer.node_id == progress.node_id {
-                true => "this host's Docker Engine isn't a manager yet; run `waxseal takeover \
+            return Ok(Outcome::Pending(if peer.node_id == progress.node_id {
+                "this host's Docker Engine isn't a manager yet; run `waxseal takeover \
                          status`"
-                    .to_owned(),
-                false => run_there(peer),
+                    .to_owned()
+            } else {
+                run_there(peer)
             }));
         }
         let daemon = &self.daemon;

@@ -113,7 +113,7 @@ impl Run {
         }
     }
 
-    /// Returns the kind of manager at each of the other managers' addresses, and at those of `peers`.
+    /// Probes the other managers in `node.pb` and in `peers`, and returns each manager's kind.
     async fn probe_others(
         &self,
         peers: &[Peer],
@@ -410,7 +410,7 @@ impl Run {
         // If this host is lost, the others rely on this order to find the most recent log.
         others.retain(|member| *member != own && !progress.replaces_leader);
         others.sort_by(|a, b| a.node_id.cmp(&b.node_id));
-        // With fewer managers, one that is offline would cost Docker its quorum.
+        // As the group shrinks, an offline manager would cost Docker its quorum.
         let running = self.probe_others(&progress.peers).await?;
         let is_running = |id: &str| running.iter().any(|(it, _)| it.node_id == id);
         if let Some(offline) = others.iter().find(|it| !is_running(&it.node_id)) {

@@ -197,7 +197,9 @@ fn play(level: u32, steps: &[(&str, Step)]) -> Result<(), TestCaseError> {
                 let remove = if is_removal { " --remove" } else { "" };
                 let command = format!("waxseal {command}{remove}").replace("STACK", stack);
                 // The API doesn't confine a stack in order to remove a grant.
-                (is_confined || !is_removal) && follow(&mut state, &command).is_ok() && is_removal
+                let can_run = is_confined || !is_removal;
+                let has_run = can_run && follow(&mut state, &command).is_ok();
+                has_run && is_removal
             }
             Step::SourceGrant(is_removal) => {
                 run(&mut state, set_source_grant(&before, stack, is_removal)).unwrap();
