@@ -4,6 +4,7 @@ use time::OffsetDateTime;
 use waxseal_cluster::{
     CertificateStatus, State, awaits_approval,
     identity::{settings_of, uses_identity},
+    is_waxseal_node,
     objects::{Cluster, Node, NodeRole, Service},
     plan::{is_host_image, is_revoked},
     runs_containers, secret_name, service_name, shell_word,
@@ -25,7 +26,7 @@ use super::{
 pub fn check_export(state: &State, now: OffsetDateTime) -> Vec<Finding> {
     let mut findings = Findings::default();
     if let Some(cluster) = state.cluster() {
-        check_ca(cluster, &mut findings);
+        check_ca(state, cluster, &mut findings);
         check_settings(cluster, &mut findings);
     }
     for node in state.nodes() {
@@ -76,7 +77,7 @@ fn check_origins(state: &State, findings: &mut Findings) {
     }
 }
 
-fn check_ca(cluster: &Cluster, findings: &mut Findings) {
+fn check_ca(state: &State, cluster: &Cluster, findings: &mut Findings) {
     let Some(root) = &cluster.root_ca else { return };
     let rotate = "run `waxseal ca rotate` and wait for it to finish";
     if root.root_rotation.is_some() {
@@ -89,7 +90,12 @@ fn check_ca(cluster: &Cluster, findings: &mut Findings) {
         let problem = "an intermediate CA signs the swarm's certificates";
         findings.block("intermediate-ca", "", problem, rotate);
     }
-    if !cluster.past_issuers.is_empty() {
+    let mut workers = state.nodes().filter(|it| it.role() == NodeRole::Worker);
+    if cluster.past_issuers.iter().any(|it| !it.target) && workers.any(|it| is_waxseal_node(it)) {
+        let problem = "Waxseal's workers accept only the CAs that have signed so far, so they would \
+                       reject Docker's managers after `docker swarm ca --rotate`";
+        findings.block("retired-issuers", "", problem, rotate);
+    } else if !cluster.past_issuers.is_empty() {
         let problem = "Docker accepts certificates from any CA under the root CA, even CAs that \
                        were retired";
         findings.notice("retired-issuers", "", problem, rotate);

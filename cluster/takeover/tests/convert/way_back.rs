@@ -64,6 +64,26 @@ fn a_ca_that_docker_cannot_use_blocks_the_way_back() {
 }
 
 #[test]
+fn a_workers_issuer_allowlist_blocks_the_way_back() {
+    let retire = |it: &mut StateSnapshot| {
+        let cluster = it.cluster.as_mut().unwrap();
+        cluster.past_issuers.push(Default::default());
+    };
+    reports(Severity::Notice, "retired-issuers", retire);
+    reports(Severity::Blocker, "retired-issuers", |it| {
+        retire(it);
+        let worker = &mut it.nodes[0];
+        worker.manager_status = None;
+        worker.set_role(NodeRole::Worker);
+        worker
+            .spec
+            .as_mut()
+            .unwrap()
+            .set_desired_role(NodeRole::Worker);
+    });
+}
+
+#[test]
 fn unsettled_nodes_block_the_way_back() {
     let blocks = |code, change: fn(&mut Node)| {
         reports(Severity::Blocker, code, |it| change(&mut it.nodes[0]));
