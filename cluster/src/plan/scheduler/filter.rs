@@ -21,7 +21,7 @@ use crate::{
     },
     state::{
         State,
-        feature_level::{TEMPLATES_LEVEL, reported_feature_level, runs_containers},
+        feature_level::{TEMPLATES_LEVEL, reported_feature_level},
     },
     versions::objects_of,
 };
@@ -35,8 +35,6 @@ pub(super) enum Unfit {
     EngineOffline,
     /// The node's Docker Engine can't create overlay networks until it restarts.
     NoOverlay,
-    /// The node's overlay networks can't reach other hosts.
-    Isolated,
     /// The node runs only containers.
     NoNativeTasks,
     /// The node runs native tasks, but not as this user.
@@ -74,7 +72,6 @@ impl Unfit {
             Unfit::MaxReplicas => return "max replicas per node limit exceed".to_owned(),
             Unfit::EngineOffline => "Docker Engine not connected",
             Unfit::NoOverlay => "Docker Engine needs a restart to use overlay networks",
-            Unfit::Isolated => "overlay networks can't reach other hosts",
             Unfit::Rootless => "daemon must run as root for this user or file owner",
             Unfit::NoNativeTasks => "native tasks (image host) not supported",
             Unfit::NativeUser => "native tasks not allowed for this user",
@@ -110,6 +107,11 @@ pub(super) struct TaskRequirements<'a> {
 }
 
 impl<'a> TaskRequirements<'a> {
+    /// Returns true if the task would run on the node, but couldn't reach other hosts from there.
+    pub(super) fn is_isolated_on(&self, node: &Node) -> bool {
+        self.engine.creates_overlays && has_plugin(node, PLUGIN_TYPE, PLUGIN_ISOLATED)
+    }
+
     /// Returns `None` if the task has no spec.
     pub(super) fn from_task(task: &'a Task, state: &'a State) -> Option<TaskRequirements<'a>> {
         let spec = task.spec.as_ref()?;
@@ -243,22 +245,13 @@ pub(crate) struct EngineRequirements {
     is_container: bool,
     /// The ingress network doesn't count, because an engine creates it only once.
     creates_overlays: bool,
-    /// False if no node's overlay networks reach other hosts, so that no node is a better choice.
-    avoids_isolated: bool,
 }
 
 impl EngineRequirements {
     pub(crate) fn from_spec(spec: &TaskSpec, state: &State) -> EngineRequirements {
-        let creates_overlays = state.overlays(spec, &[]).next().is_some();
-        let is_connected = |node: &Node| {
-            node.description.is_some()
-                && runs_containers(node)
-                && !has_plugin(node, PLUGIN_TYPE, PLUGIN_ISOLATED)
-        };
         EngineRequirements {
             is_container: is_container(spec),
-            creates_overlays,
-            avoids_isolated: creates_overlays && state.nodes().any(|node| is_connected(node)),
+            creates_overlays: state.overlays(spec, &[]).next().is_some(),
         }
     }
 
@@ -272,10 +265,8 @@ impl EngineRequirements {
             None
         } else if reports(PLUGIN_ENGINE_OFFLINE) || awaits_own_engine(node) {
             Some(Unfit::EngineOffline)
-        } else if self.creates_overlays && reports(PLUGIN_NO_OVERLAY) {
-            Some(Unfit::NoOverlay)
         } else {
-            (self.avoids_isolated && reports(PLUGIN_ISOLATED)).then_some(Unfit::Isolated)
+            (self.creates_overlays && reports(PLUGIN_NO_OVERLAY)).then_some(Unfit::NoOverlay)
         }
     }
 }

@@ -149,11 +149,20 @@ fn place_group<'a>(
     let descriptors = descriptors(placement);
     let mut spread = Spread::default();
     let mut unfit: BTreeMap<Unfit, usize> = BTreeMap::new();
+    let (mut isolated, mut has_connected) = (Vec::new(), false);
     for (position, load) in fleet.loads.iter().enumerate() {
         match needs.unfit(load) {
             Some(reason) => *unfit.entry(reason).or_default() += 1,
-            None => spread.add(load, position, &first.service_id, &descriptors),
+            None if needs.is_isolated_on(load.node) => isolated.push((position, load)),
+            None => {
+                has_connected = true;
+                spread.add(load, position, &first.service_id, &descriptors);
+            }
         }
+    }
+    // Running without other hosts is better than not running.
+    for (position, load) in isolated.into_iter().filter(|_| !has_connected) {
+        spread.add(load, position, &first.service_id, &descriptors);
     }
     let networks = addresses.networks_of(first);
     let mut full = None;
@@ -255,7 +264,8 @@ fn reasons(unfit: &BTreeMap<Unfit, usize>, needs: &TaskRequirements<'_>) -> Stri
                 .map(str::to_owned),
         )
         .chain(
-            (unfit.contains_key(&Unfit::EngineOffline) || unfit.contains_key(&Unfit::Isolated))
+            unfit
+                .contains_key(&Unfit::EngineOffline)
                 .then(|| "run `waxseal status` on such a node to see the fix".to_owned()),
         )
         .chain(unfit.contains_key(&Unfit::NoIdentities).then(|| {

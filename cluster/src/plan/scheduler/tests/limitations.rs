@@ -124,11 +124,23 @@ fn an_update_moves_overlay_tasks_away_from_a_limited_node() {
 
 #[test]
 fn an_isolated_node_is_used_if_no_node_is_better() {
-    let mut world = with_overlay(&["n1"]);
+    let mut world = with_overlay(&["n1", "n2"]);
     report(&mut world, "n1", &[PLUGIN_ENGINE, PLUGIN_ISOLATED]);
-    let service = world.add_service(on_overlay(replicated("web", 1)));
-    world.run();
-    assert_eq!(world.running(&service), 1);
+    let mut pinned = on_overlay(replicated("db", 1));
+    task_spec(&mut pinned)
+        .placement
+        .get_or_insert_default()
+        .constraints = vec!["node.id==n1".to_owned()];
+    let mut spread = on_overlay(replicated("web", 2));
+    task_spec(&mut spread)
+        .placement
+        .get_or_insert_default()
+        .max_replicas = 1;
+    for (spec, count) in [(pinned, 1), (spread, 2), (on_overlay(global("all")), 2)] {
+        let service = world.add_service(spec);
+        world.run();
+        assert_eq!(world.running(&service), count);
+    }
 }
 
 #[test]
