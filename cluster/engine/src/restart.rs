@@ -75,12 +75,18 @@ pub(crate) async fn keep(context: Arc<GateContext>, docker: DockerSocket) {
     }
 }
 
+/// The gate's first check, after an upgrade or an adoption, ignores an engine that is older than
+/// this. Users may rely on its containers staying stopped until it restarts.
+const FIRST_CHECK_PERIOD: time::Duration = time::Duration::minutes(10);
+
 async fn restart_all(context: &GateContext, docker: &DockerSocket) -> Result<(), DockerError> {
     let root = docker.info().await?.docker_root_dir;
     let started_at = engine_start(docker, &root).await?;
+    let checked = context.restarts_checked();
+    let recently = nanos(context.certificates.tls.clock().now() - FIRST_CHECK_PERIOD);
     let engine = EngineProcess {
         started_at,
-        is_new: started_at.is_some_and(|at| at != context.restarts_checked()),
+        is_new: started_at.is_some_and(|at| at != checked && (checked != 0 || Some(at) > recently)),
     };
     let exited: Vec<Listed> = docker.get(LIST_EXITED).await?;
     for Listed { id, .. } in exited
