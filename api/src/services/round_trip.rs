@@ -30,13 +30,14 @@ pub(super) fn reconcile(
         .container
         .as_ref()
         .and_then(|it| it.dns_config.as_ref());
-    if let (Some(dns), Some(stored)) = (dns, stored_dns)
-        && stored
-            .nameservers
-            .iter()
-            .map(|it| address(it))
-            .eq(dns.nameservers.iter().cloned())
-    {
+    let (Some(dns), Some(stored)) = (dns, stored_dns) else {
+        return;
+    };
+    let returned = stored.nameservers.iter().map(|it| address(it));
+    if returned.eq(dns.nameservers.iter().cloned()) {
         dns.nameservers.clone_from(&stored.nameservers);
+    } else {
+        // The CLI can't remove an empty string, and an engine can't start a task with one.
+        dns.nameservers.retain(|it| !it.is_empty());
     }
 }

@@ -124,11 +124,15 @@ async fn a_malformed_name_server_is_hidden_and_survives_an_unrelated_update() {
     spec["Mode"]["Replicated"]["Replicas"] = json!(2);
     assert!(update(&spec).await.contains("pihole"));
     assert_eq!(task(), before);
-    *spec.pointer_mut(servers).unwrap() = json!(["192.0.2.53"]);
+    *spec.pointer_mut(servers).unwrap() = json!(["", "192.0.2.54"]);
     assert!(!update(&spec).await.contains(warning));
     assert_ne!(task(), before);
     let (_, service) = client.get("/services/web").await;
     assert!(!service.to_string().contains("pihole"), "{service}");
+    assert_eq!(
+        service["Spec"].pointer(servers).unwrap(),
+        &json!(["192.0.2.54"])
+    );
 }
 
 #[tokio::test]
