@@ -83,7 +83,9 @@ impl GrantKind {
         match self {
             GrantKind::Port => "a port or a range, such as 8080, 53/udp, or 8000-8010",
             GrantKind::Subnet => "an IPv4 subnet, such as 10.8.0.0/24",
-            GrantKind::Bind => "an absolute path without `..`, optionally followed by :ro",
+            GrantKind::Bind => {
+                "an absolute path without `..` or special characters, optionally followed by :ro"
+            }
             GrantKind::Privilege => {
                 "seccomp, apparmor, selinux, isolation, oom-score-adj, or slow-stop"
             }

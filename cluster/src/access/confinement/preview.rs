@@ -10,6 +10,7 @@ use time::OffsetDateTime;
 
 use super::{
     GrantKind,
+    overrides::limits_of,
     request::{constraints_of, settings},
 };
 use crate::{
@@ -17,7 +18,7 @@ use crate::{
     objects::{
         Config, Confinement, Role, Secret, SecretOrigin, SecretSource, Service, ServiceSpec,
         SourceGrant, Task, UsePolicy,
-        names::{config_name, name_of, network_name, secret_name, service_name},
+        names::{config_name, name_of, network_name, node_name, secret_name, service_name},
         references::is_final,
         tasks::is_wanted,
     },
@@ -44,6 +45,9 @@ struct Facts(BTreeSet<(String, String)>);
 /// The start of a phrase about something that stays the same. The end of such a fact isn't listed,
 /// because other facts describe what changes then.
 const KEEP: &str = "keep";
+/// The lowest limits that a Docker Engine accepts, in billionths of a CPU and in bytes.
+const MIN_ENGINE_CPUS: i64 = 10_000_000;
+const MIN_ENGINE_MEMORY: i64 = 6 << 20;
 
 impl Preview {
     /// Compares two states. The preview also names the ambiguous settings of `stack`'s services.
@@ -256,6 +260,29 @@ impl Facts {
         }
     }
 
+    /// Adds the limits that Docker Engines reject when they create a container.
+    fn rejected_limits(&mut self, state: &State, name: &str, [cpus, memory, _]: [i64; 3]) {
+        if (1..MIN_ENGINE_CPUS).contains(&cpus) || (1..MIN_ENGINE_MEMORY).contains(&memory) {
+            let text = "fail to start containers, which need at least 0.01 CPUs and 6m of memory";
+            self.add("service", name, text);
+        }
+        let small = state.nodes().filter(|node| {
+            let resources = node
+                .description
+                .as_ref()
+                .and_then(|it| it.resources.as_ref());
+            resources.is_some_and(|it| (1..cpus).contains(&it.nano_cpus))
+        });
+        let small: Vec<_> = small.map(|node| node_name(node)).collect();
+        if !small.is_empty() {
+            let nodes = small.join(", ");
+            let text = format!(
+                "fail to start containers on nodes with fewer CPUs than its limit: {nodes}"
+            );
+            self.add("service", name, text);
+        }
+    }
+
     /// Adds what the leader will do about a service's new spec.
     fn rollout(&mut self, state: &State, (old, new): (&Service, &Service), now: OffsetDateTime) {
         let name = service_name(new);
@@ -272,6 +299,20 @@ impl Facts {
                 name,
                 format!("replace {}", counted(count, "task")),
             ),
+        }
+        // A service that isn't a job starts a task in every slot whose task has an outdated spec.
+        let place = |task: &Task| (task.slot, (task.slot == 0).then(|| task.node_id.clone()));
+        let tasks = || state.tasks_of_service(&new.id);
+        let busy: BTreeSet<_> = tasks()
+            .filter(|it| !is_final(it))
+            .map(|it| place(it))
+            .collect();
+        let mut finished = tasks().filter(|it| it.job_iteration.is_none() && is_outdated(it));
+        if finished.any(|it| !busy.contains(&place(it))) {
+            self.add("service", name, "run its finished tasks again");
+        }
+        if let Some(task) = new.spec.as_ref().and_then(|it| it.task.as_deref()) {
+            self.rejected_limits(state, name, limits_of(task));
         }
         if let Some(why) = unplaceable(state, new, now) {
             let task = new.spec.as_ref().and_then(|it| it.task.as_deref());

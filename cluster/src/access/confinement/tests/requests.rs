@@ -88,6 +88,34 @@ fn consequences(state: &State, flags: &[(&str, &str)], is_removal: bool) -> Stri
 }
 
 #[test]
+fn a_preview_names_limits_that_engines_reject_and_tasks_that_run_again() {
+    let mut state = deployed(15, "--max-pids 50");
+    for node in state.nodes.values_mut() {
+        let description = Arc::make_mut(node).description.get_or_insert_default();
+        description.resources.get_or_insert_default().nano_cpus = 2_000_000_000;
+    }
+    for (flag, value, is_rejected) in [
+        ("max-cpus", "2", false),
+        ("max-cpus", "4", true),
+        ("max-cpus", "0.001", true),
+        ("max-memory", "6m", false),
+        ("max-memory", "4m", true),
+    ] {
+        let preview = consequences(&state, &[(flag, value)], false);
+        assert_eq!(preview.contains("fail to start"), is_rejected, "{preview}");
+        assert!(!preview.contains("finished"), "{preview}");
+    }
+    let finished = Arc::make_mut(state.tasks.get_mut("t1").unwrap());
+    let status = finished.status.get_or_insert_default();
+    status.set_state(crate::objects::TaskState::Complete);
+    let preview = consequences(&state, &[("max-pids", "60")], false);
+    assert!(
+        preview.contains("run its finished tasks again"),
+        "{preview}"
+    );
+}
+
+#[test]
 fn a_maximum_can_be_lowered_unless_a_service_asks_for_more() {
     let mut state = deployed(15, "--max-memory 128m");
     change_rules(&mut state, "--max-memory 64m").unwrap();
