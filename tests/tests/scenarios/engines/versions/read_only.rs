@@ -113,8 +113,8 @@ const OTHERS: &[(&str, &str)] = &[
     ("service", "create rm scale update"),
     ("source", "add rm update"),
     ("stack", "release"),
-    ("swarm", "init join leave unlock update"),
-    ("takeover", "back cancel finish import run"),
+    ("swarm", "dismiss-recovery init join leave unlock update"),
+    ("takeover", "back cancel finish import recover run"),
     ("unlock-key", "split"),
     ("user", "add context revoke rm rotate-ca update"),
 ];
