@@ -104,6 +104,7 @@ fn requests() -> Vec<(&'static str, &'static str, Value)> {
         ("DELETE /waxseal/v1/users/{id}", "alice", none()),
         ("POST /waxseal/v1/returns/window", "", json!({"secs": 60})),
         ("POST /waxseal/v1/backup/stored", "", none()),
+        ("POST /waxseal/v1/recovery/dismiss", "", none()),
         ("POST /waxseal/v1/nodes/{id}/approve", "first", none()),
         ("POST /waxseal/v1/returns/approve-restored", "", none()),
         ("POST /waxseal/v1/nodes/{id}/adopt", "engine", none()),
@@ -146,6 +147,7 @@ async fn cluster() -> Arc<FakeCluster> {
         cluster.propose(Actor::default(), op).await.unwrap();
     }
     cluster.edit(|snapshot| {
+        snapshot.cluster.as_mut().unwrap().recovery = Some(Default::default());
         for node in &mut snapshot.nodes {
             node.network_keys_seen = u64::MAX;
             if restored.contains(&node.id) {
