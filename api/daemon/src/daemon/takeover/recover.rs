@@ -168,13 +168,24 @@ impl Recovery {
             match api.nodes().await {
                 Ok(_) => return self.continue_docker(&api).await,
                 Err(error) if self.began.elapsed() < ELECTION_TIMEOUT => return pending(&*error),
+                Err(_) if is_way_back && files.has_autolock()? => {
+                    return Err(format!(
+                        "Docker controls the swarm, but has no leader, and can't force a new \
+                         cluster while autolock is on. If no other Docker manager survives, stop \
+                         Docker Engine and Waxseal on all managers, move Waxseal's data \
+                         directories aside, start Waxseal here, and run `waxseal takeover import \
+                         {}`",
+                        shell_word(&progress.engine_dir)
+                    )
+                    .into());
+                }
                 Err(_) if is_way_back => {
                     return Err(format!(
                         "Docker controls the swarm, but has no leader. If no other Docker \
                          manager survives, run `docker -H unix://{} swarm init \
                          --force-new-cluster{}`, then this command again",
                         shell_word(self.gate.socket()),
-                        files.init_flags()?
+                        files.init_flags()
                     )
                     .into());
                 }

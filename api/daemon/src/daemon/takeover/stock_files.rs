@@ -98,8 +98,8 @@ impl StockFiles {
     }
 
     /// Returns the flags without which `docker swarm init --force-new-cluster` would change this
-    /// manager's addresses or turn off autolock.
-    pub(super) fn init_flags(&self) -> io::Result<String> {
+    /// manager's addresses.
+    pub(super) fn init_flags(&self) -> String {
         let mut flags = String::new();
         for (flag, key) in [("advertise", "AdvertiseAddr"), ("listen", "ListenAddr")] {
             flags.extend(
@@ -107,9 +107,12 @@ impl StockFiles {
                     .map(|it| format!(" --{flag}-addr {}", shell_word(&it))),
             );
         }
+        flags
+    }
+
+    pub(super) fn has_autolock(&self) -> io::Result<bool> {
         let key = Zeroizing::new(fs::read_to_string(self.key_path())?);
-        flags.extend(key.contains("ENCRYPTED").then_some(" --autolock"));
-        Ok(flags)
+        Ok(key.contains("ENCRYPTED"))
     }
 
     fn address(&self, key: &str) -> Option<String> {
