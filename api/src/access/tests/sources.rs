@@ -1,0 +1,125 @@
+//! Tests a deployer's access to secret sources.
+
+use super::*;
+
+#[tokio::test]
+async fn a_deployer_reads_only_granted_paths_and_never_sees_standard_error() {
+    let world = World::new().await;
+    let (admin, deployer) = (world.user(Role::Admin), world.user(Role::Deployer));
+    let grant = json!({"stack": "shop", "prefix": "shop/"});
+    let source = json!({"name": "corp", "exec": true, "grants_add": [grant]});
+    assert_eq!(admin.post("/waxseal/v1/sources", &source).await.status, 200);
+    let secret = |name: &str, path: &str| json!({"Name": name, "Driver": {"Name": "corp", "Options": {"ref": path}}});
+    // The fake store fails for `broken`, so a 403 also shows that it wasn't contacted.
+    for (name, path, status) in [
+        ("shop_a", "bank/broken", 403),
+        ("bank_a", "shop/broken", 403),
+        ("shop_x", "shop/broken", 409),
+        ("shop_a", "shop/broken", 400),
+        ("shop_a", "shop/db", 201),
+    ] {
+        let answer = deployer.post("/secrets/create", &secret(name, path)).await;
+        assert_eq!(answer.status, status, "{name} {path}: {}", answer.text);
+        assert!(!answer.text.contains("standard error"), "{}", answer.text);
+    }
+    let answer = admin
+        .post("/secrets/create", &secret("bank_a", "broken"))
+        .await;
+    assert!(
+        answer.text.contains("its standard error"),
+        "{}",
+        answer.text
+    );
+    let generated = json!({"Name": "bank_b", "Driver": {"Name": "generate"}});
+    assert_eq!(admin.post("/secrets/create", &generated).await.status, 201);
+    assert_eq!(
+        admin.send("DELETE", "/secrets/bank_b", "").await.status,
+        204
+    );
+    assert_eq!(
+        admin
+            .post("/secrets/create", &secret("bank_a", "bank/db"))
+            .await
+            .status,
+        201
+    );
+    let origins = deployer.get("/waxseal/v1/secrets/origins").await.text;
+    assert!(
+        origins.contains("shop/db") && !origins.contains("bank"),
+        "{origins}"
+    );
+    let import = json!({"dry_run": true, "secrets": [{"name": "bank_x", "data": ENCODED_MARKER}]});
+    for (route, body, status) in [
+        ("purge", json!({"name": "bank_b"}), 404),
+        ("refresh", json!({"names": ["bank_a"]}), 404),
+        ("import", import, 403),
+        (
+            "import",
+            json!({"secrets": [{"name": "shop_A", "data": "eA=="}]}),
+            400,
+        ),
+    ] {
+        let answer = deployer
+            .post(&format!("/waxseal/v1/secrets/{route}"), &body)
+            .await;
+        assert_eq!(answer.status, status, "{route}: {}", answer.text);
+    }
+}
+
+#[tokio::test]
+async fn only_a_deploy_of_its_own_stack_changes_where_a_secret_comes_from() {
+    let world = World::new().await;
+    let admin = world.user(Role::Admin);
+    let source = json!({"name": "corp", "exec": true});
+    assert_eq!(admin.post("/waxseal/v1/sources", &source).await.status, 200);
+    let spec = |stack: Option<&str>, driver: Value, data: &str| {
+        let labels = stack.map(|it| json!({"com.docker.stack.namespace": it}));
+        json!({"Name": "blog_a", "Labels": labels, "Driver": driver, "Data": data})
+    };
+    let stored = |path: &str| json!({"Name": "corp", "Options": {"ref": path}});
+    let (blog, none) = (Some("blog"), || Value::Null);
+    let created = admin
+        .post("/secrets/create", &spec(blog, none(), "eA=="))
+        .await;
+    let id = created.json()["ID"].as_str().unwrap().to_owned();
+    for (spec, status, value, driver) in [
+        (spec(Some("wiki"), stored("one"), ""), 400, "x", none()),
+        (spec(blog, stored("broken"), ""), 400, "x", none()),
+        (spec(blog, stored("one"), ""), 200, "one", json!("corp")),
+        (
+            spec(Some("wiki"), stored("one"), ""),
+            200,
+            "one",
+            json!("corp"),
+        ),
+        (
+            spec(Some("wiki"), stored("two"), ""),
+            400,
+            "one",
+            json!("corp"),
+        ),
+        (spec(None, stored("two"), ""), 400, "one", json!("corp")),
+        (spec(blog, none(), ""), 200, "one", json!("corp")),
+        (spec(blog, stored("two"), ""), 200, "two", json!("corp")),
+        (
+            spec(blog, json!({"Name": "generate"}), ""),
+            200,
+            "two",
+            json!("generate"),
+        ),
+        (spec(blog, none(), "eA=="), 200, "x", none()),
+    ] {
+        let version = admin.get("/secrets/blog_a").await.json()["Version"]["Index"].take();
+        let answer = admin
+            .post(&format!("/secrets/{id}/update?version={version}"), &spec)
+            .await;
+        assert_eq!(answer.status, status, "{spec}: {}", answer.text);
+        let data = world
+            .cluster
+            .look(|state| state.secret_payload(&id))
+            .unwrap();
+        assert_eq!(*data, value.as_bytes(), "{spec}");
+        let shown = admin.get("/secrets/blog_a").await.json();
+        assert_eq!(shown["Spec"]["Driver"]["Name"], driver, "{spec}");
+    }
+}
