@@ -42,6 +42,11 @@ enum Host {
     Other,
 }
 
+enum Recovered {
+    InPhase(String),
+    ByImportOn(usize),
+}
+
 #[test]
 #[ignore = "needs root and Docker Engine; run tests/run"]
 fn the_survivors_finish_a_takeover() -> Result<()> {
@@ -136,7 +141,10 @@ fn play(scene: &Scene, direction: Move, moment: Moment, host: Host, autolock: bo
     for (host, target) in [(first, second), (second, first), (WORKER as u8, first)] {
         swarm.switch.redirect_manager(host, old, target)?;
     }
-    let phase = recover(&swarm, &survivors, lost)?;
+    let phase = match recover(&swarm, &survivors, lost)? {
+        Recovered::InPhase(phase) => phase,
+        Recovered::ByImportOn(host) => return import(&mut swarm, &survivors, host),
+    };
     println!("  the survivors are in the phase {phase}");
     ensure!(direction == Move::Back || phase == "taken");
     // 3. They have the state, and accept changes.
@@ -248,8 +256,7 @@ fn is_returning(progress: &Path) -> bool {
 }
 
 /// Runs `takeover recover` on each survivor until it succeeds there, and does what its errors say.
-/// Returns the phase that the survivors end in.
-fn recover(swarm: &StockSwarm, survivors: &[usize], lost: usize) -> Result<String> {
+fn recover(swarm: &StockSwarm, survivors: &[usize], lost: usize) -> Result<Recovered> {
     let name = format!("e{lost}");
     let key = swarm.unlock_key.as_ref().map(|key| format!("{key}\n"));
     let begin = |host: usize| {
@@ -265,7 +272,7 @@ fn recover(swarm: &StockSwarm, survivors: &[usize], lost: usize) -> Result<Strin
         .iter()
         .map(|&it| begin(it))
         .collect::<Result<Vec<_>>>()?;
-    eventually("the recovery succeeds on both hosts", RECOVERY, || {
+    let importer = eventually("the recovery succeeds on both hosts", RECOVERY, || {
         let mut waiting = Vec::new();
         for (&host, command) in survivors.iter().zip(&mut commands) {
             let (ended, output) = (command.ended()?, command.tail());
@@ -274,7 +281,9 @@ fn recover(swarm: &StockSwarm, survivors: &[usize], lost: usize) -> Result<Strin
             } else if ended.is_some() {
                 let error = output.rsplit_once("\nerror: ").unwrap_or_default().1;
                 println!("  e{host}: {error}");
-                if let Some(key) = key.as_ref().filter(|_| error.contains("unlock")) {
+                if error.contains("waxseal takeover import") {
+                    return Ok(Some(host));
+                } else if let Some(key) = key.as_ref().filter(|_| error.contains("unlock")) {
                     swarm.daemons[host].unlock(key.trim())?;
                 } else if error.contains("Docker controls the swarm, but has no leader") {
                     let printed = error.split('`').nth(1).context("no command")?;
@@ -287,9 +296,29 @@ fn recover(swarm: &StockSwarm, survivors: &[usize], lost: usize) -> Result<Strin
             waiting.push(format!("e{host}: {output}"));
         }
         ensure!(waiting.is_empty(), "{}", waiting.join("\n"));
-        Ok(())
+        Ok(None)
     })?;
+    if let Some(host) = importer {
+        return Ok(Recovered::ByImportOn(host));
+    }
     let phases = [swarm.phase(survivors[0])?, swarm.phase(survivors[1])?];
     ensure!(phases[0] == phases[1], "{phases:?}");
-    Ok(phases[0].clone())
+    Ok(Recovered::InPhase(phases[0].clone()))
+}
+
+/// Imports the state of a Docker manager that has autolock but no quorum, as the error says to.
+fn import(swarm: &mut StockSwarm, survivors: &[usize], host: usize) -> Result<()> {
+    let key = swarm.unlock_key.clone().context("autolock is off")?;
+    for &survivor in survivors {
+        swarm.daemons[survivor].stop()?;
+        swarm.engines[survivor].stop()?;
+    }
+    let directory = swarm.state_dir(host).display().to_string();
+    let daemon = &mut swarm.daemons[host];
+    fs::rename(daemon.data_root(), daemon.dir().join("old-data"))?;
+    daemon.up()?;
+    let words = ["takeover", "import", "--yes", &directory];
+    daemon.cli.ok_with_input(&words, key.as_bytes())?;
+    ensure!(daemon.secret_names()? == ["precious"] && daemon.unlock_key()? == key);
+    Ok(())
 }
