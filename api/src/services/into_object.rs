@@ -32,7 +32,7 @@ use crate::{
     },
 };
 
-/// The replica count for a replicated service that doesn't specify one.
+/// The default number of replicas for a replicated service.
 const DEFAULT_REPLICAS: u64 = 1;
 
 /// Validates and converts `spec`.

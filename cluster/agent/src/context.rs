@@ -150,7 +150,7 @@ impl AgentContext {
         Ok(())
     }
 
-    /// Returns true if this node trusts a newer root than the one that its certificate chains to.
+    /// Returns true if this node's certificate doesn't chain to the newer root that it now trusts.
     pub(crate) fn has_missed_root(&self) -> bool {
         matches!(
             self.check_own_certificate(&self.tls.trust()),
