@@ -31,8 +31,8 @@ use waxseal_cluster::{
     State,
     access::Scope,
     objects::{
-        CreateService, NetworkAttachmentConfig, RemoveService, Service, ServiceSpec, UpdateService,
-        command::Op, container_spec::PullOptions, service_spec::Mode,
+        CreateService, RemoveService, Service, ServiceSpec, UpdateService, command::Op,
+        container_spec::PullOptions, service_spec::Mode,
     },
     plan::{check_version_labels, is_host_image},
     service_name, validate_service_spec,
@@ -290,9 +290,8 @@ fn stored_registry_auth(state: &State, spec: Option<&ServiceSpec>) -> Option<Zer
 
 /// How an update request changes a service's spec.
 enum Change {
-    /// Replaces the spec, using credentials from the request or from a stored spec. The list has
-    /// the request's top-level networks.
-    Replace(Box<ServiceSpec>, Vec<NetworkAttachmentConfig>, Auth),
+    /// Replaces the spec, using credentials from the request or from a stored spec.
+    Replace(Box<ServiceSpec>, round_trip::TopLevel, Auth),
     /// Restores the previous spec, ignoring the request body.
     Rollback,
 }
@@ -355,14 +354,19 @@ async fn update(
     let mut unpinned = None;
     let change = match params.text("rollback") {
         "" | "none" => {
-            let top_level = into_object::attachments(spec.networks.clone());
+            let client = headers.get(USER_AGENT).map(|it| it.as_bytes());
+            let is_cli = client.is_some_and(|it| it.starts_with(b"Docker-Client/"));
+            let top_level = round_trip::TopLevel {
+                networks: into_object::attachments(spec.networks.clone()),
+                // Responses have a runtime, but new specs rarely do. The CLI handles both lists.
+                was_read_twice: view::has_networks_in_both_places(version)
+                    && !spec.task_template.runtime.is_empty()
+                    && !is_cli,
+            };
             let mut spec = into_object::service_spec(spec)?;
             check_native(&*api.node, &spec)?;
             // Of the Docker CLI's commands, only `docker service update` sends this parameter.
-            let client = headers.get(USER_AGENT).map(|it| it.as_bytes());
-            if client.is_some_and(|it| it.starts_with(b"Docker-Client/"))
-                && params.text("registryAuthFrom") == "spec"
-            {
+            if is_cli && params.text("registryAuthFrom") == "spec" {
                 api.read(|state| state.complete_cap_add(&mut spec)).await?;
             }
             let sent = auth.as_ref().map(|auth| auth.as_str());
@@ -421,9 +425,8 @@ fn plan_update(
             Ok((update, warnings))
         }
         Change::Replace(mut spec, top_level, auth) => {
-            if let Some(stored) = &service.spec {
-                round_trip::reconcile(&mut spec, top_level, stored);
-            }
+            let stored = service.spec.as_ref();
+            let ambiguity = stored.and_then(|it| round_trip::reconcile(&mut spec, top_level, it));
             networks::resolve(state, scope, &mut spec)?;
             validate_service_spec(&spec)?;
             check_version_labels(&spec)?;
@@ -431,7 +434,8 @@ fn plan_update(
             state.check_identity_labels(&spec, service.spec.as_ref())?;
             files::check_files(state, &spec, service.spec.as_ref())?;
             set_registry_auth(&mut spec, auth.resolve(state, &service)?);
-            let warnings = warnings(&spec);
+            let mut warnings = warnings(&spec);
+            warnings.extend(ambiguity);
             update.spec = Some(*spec);
             Ok((update, warnings))
         }

@@ -2,26 +2,43 @@
 //!
 //! Responses differ from the stored spec in two ways, and neither may count as an edit.
 
-use waxseal_cluster::objects::{NetworkAttachmentConfig, ServiceSpec};
+use waxseal_cluster::objects::{NetworkAttachmentConfig, ServiceSpec, TaskSpec};
 
 use crate::json::address::address;
 
-/// Reconciles `sent` with `stored`. `top_level` is the request's top-level list of networks.
+/// A client that removes its networks from one list sends the same request as one that moves them
+/// into the other list. Removing them by mistake would cut the service off.
+const NETWORKS_KEPT: &str = "the service keeps its networks, because the request still lists them \
+    once; to detach the service, clear both Networks and TaskTemplate.Networks";
+
+/// The request's top-level list of networks.
+pub(super) struct TopLevel {
+    pub(super) networks: Vec<NetworkAttachmentConfig>,
+    /// True if the client may have read the networks in both places, and edited only one.
+    pub(super) was_read_twice: bool,
+}
+
+/// Reconciles `sent` with `stored`. Returns a warning if the client may have meant something else.
 pub(super) fn reconcile(
     sent: &mut ServiceSpec,
-    top_level: Vec<NetworkAttachmentConfig>,
+    top_level: TopLevel,
     stored: &ServiceSpec,
-) {
-    let (Some(task), Some(stored_task)) = (&mut sent.task, &stored.task) else {
-        return;
-    };
-    // The client got the networks in both places, and didn't edit the task template's.
-    if stored.networks_beside_task && !top_level.is_empty() && task.networks == stored_task.networks
-    {
-        task.networks = top_level;
-        sent.networks_beside_task = true;
+) -> Option<String> {
+    let (task, stored_task) = (sent.task.as_mut()?, stored.task.as_ref()?);
+    keep_name_servers(task, stored_task);
+    if !stored.networks_beside_task || task.networks != stored_task.networks {
+        return None;
     }
-    // Malformed name servers were returned as empty strings. Storing those would replace the tasks.
+    if top_level.networks.is_empty() || sent.networks_beside_task {
+        return top_level.was_read_twice.then(|| NETWORKS_KEPT.to_owned());
+    }
+    task.networks = top_level.networks;
+    sent.networks_beside_task = true;
+    None
+}
+
+/// Malformed name servers were returned as empty strings. Storing those would replace the tasks.
+fn keep_name_servers(task: &mut TaskSpec, stored_task: &TaskSpec) {
     let dns = task
         .container
         .as_mut()

@@ -193,11 +193,15 @@ fn spec_for_version(spec: &ServiceSpec, version: ApiVersion) -> ServiceSpecJson 
     let mut json = from_object::service_spec(spec);
     if spec.networks_beside_task && !version.is_engine_29() {
         json.networks.clone_from(&json.task_template.networks);
-        if version < ApiVersion::new(44) {
+        if !has_networks_in_both_places(version) {
             json.task_template.networks.clear();
         }
     }
     json
+}
+
+pub(super) fn has_networks_in_both_places(version: ApiVersion) -> bool {
+    version >= ApiVersion::new(44) && !version.is_engine_29()
 }
 
 /// As in Docker Engine, the endpoint is empty if the service has no ports or networks.

@@ -154,19 +154,37 @@ async fn networks_beside_the_task_are_read_back_there_by_clients_that_know_the_p
         *spec.pointer_mut(list).unwrap() = networks.clone();
         let version = client.version("web").await;
         let path = format!("/v{api}/services/web/update?version={version}");
-        assert_eq!(client.post(&path, &spec).await.0, 200);
-        places(&client, "1.44").await
+        let (status, answer) = client.post(&path, &spec).await;
+        assert_eq!(status, 200);
+        (places(&client, "1.44").await, answer["Warnings"].clone())
     };
     for (api, networks) in [("1.43", &none), ("1.44", &host), ("1.44", &host)] {
         let expected = [networks.clone(), networks.clone()];
-        assert_eq!(edit(api, "/Networks", networks).await, expected);
+        assert_eq!(
+            edit(api, "/Networks", networks).await,
+            (expected, Value::Null)
+        );
     }
     let edited = edit("1.44", "/TaskTemplate/Networks", &none).await;
-    assert_eq!(edited, [Value::Null, none]);
-    // Docker 29's client drops the top-level list.
-    edit("1.44", "", &spec).await;
-    let edited = edit("1.44", "/Networks", &Value::Null).await;
-    assert_eq!(edited, [Value::Null, host]);
+    assert_eq!(edited, ([Value::Null, none], Value::Null));
+    // Docker 29's client drops the top-level list, but another client may mean to detach.
+    for (list, cleared, top_level) in [
+        ("/Networks", Value::Null, Value::Null),
+        ("/Networks", json!([]), Value::Null),
+        ("/TaskTemplate/Networks", json!([]), host.clone()),
+    ] {
+        assert_eq!(edit("1.44", "", &spec).await.1, Value::Null);
+        let (edited, warnings) = edit("1.44", list, &cleared).await;
+        assert_eq!(edited, [top_level, host.clone()]);
+        let warnings = warnings.to_string();
+        assert!(warnings.contains("keeps its networks"), "{warnings}");
+    }
+    // API 1.43 has only the top-level list, and API 1.52 has only the task template's.
+    for (api, list) in [("1.43", "/Networks"), ("1.52", "/TaskTemplate/Networks")] {
+        edit("1.44", "", &spec).await;
+        let edited = edit(api, list, &json!([])).await;
+        assert_eq!(edited, ([Value::Null, Value::Null], Value::Null));
+    }
 }
 
 #[tokio::test]
