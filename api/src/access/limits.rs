@@ -21,7 +21,7 @@ use crate::http::error::ApiError;
 
 /// Audit records that a client may add without waiting. Enough to deploy a large stack.
 const WRITE_BURST: f64 = 2000.0;
-/// Sustained rate of records per second. At this rate, one client needs about a week to replace the
+/// Sustained rate of records per second. At this rate, one client needs several days to replace the
 /// audit log's contents.
 const WRITE_RATE: f64 = 5.0;
 /// Maximum number of open event, log, and audit streams per client.
@@ -151,6 +151,16 @@ pub(crate) fn reserve_records(records: usize) -> Result<(), ApiError> {
         unpaid => take_records(&meter.writes, unpaid),
     });
     taken.unwrap_or(Ok(()))
+}
+
+/// Returns true if the current request is from a limited client.
+pub(crate) fn is_metered() -> bool {
+    METER.try_with(|_| ()).is_ok()
+}
+
+/// Counts records after they were added. The client's next request may have to wait for them.
+pub(crate) fn charge_records(records: usize) {
+    let _ = METER.try_with(|meter| meter.writes.lock().tokens -= records as f64);
 }
 
 /// Gives back reserved records that the current request didn't cause.

@@ -459,6 +459,27 @@ async fn each_record_of_a_request_counts_toward_the_limit() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_long_record_counts_several_times() {
+    let world = World::new().await;
+    let deployer = world.user(Role::Deployer);
+    let spec = json!({"Name": "shop_long", "Data": "eA=="});
+    assert_eq!(deployer.post("/configs/create", &spec).await.status, 201);
+    let path = "/configs/shop_long";
+    let relabel = async |round: usize| {
+        let mut config = deployer.get(path).await.json();
+        let labels = ["a", "b", "c", "d"].map(|key| (key.repeat(500), json!(round.to_string())));
+        config["Spec"]["Labels"] = Value::from_iter(labels);
+        let update = format!("{path}/update?version={}", config["Version"]["Index"]);
+        deployer.post(&update, &config["Spec"]).await.status
+    };
+    // Each record has about 4,000 bytes of details, so it counts eight times.
+    for round in 0..=2000 / 8 {
+        assert_eq!(relabel(round).await, 200, "{round}");
+    }
+    assert_eq!(relabel(0).await, 429);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_refresh_counts_every_secret_that_it_can_change() {
     let world = World::new().await;
     world.cluster.edit(|snapshot| {

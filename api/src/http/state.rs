@@ -157,8 +157,19 @@ impl Api {
         if let Err(error) = limits::count_records(&op) {
             return commit::record(Err(error));
         }
-        let proposing = self.store.propose(actor, op);
+        let proposing = self.propose_metered(actor, op);
         commit::record(with_timeout(proposing, PROPOSAL_TIMED_OUT).await)
+    }
+
+    /// Proposes a command. If its audit record is long, it counts as several for a limited client.
+    async fn propose_metered(&self, actor: Actor, op: Op) -> Result<Applied, ClusterError> {
+        let mut extra = 0;
+        if limits::is_metered() {
+            extra = self.store.read(|state| state.extra_records(&op)).await?;
+        }
+        let applied = self.store.propose(actor, op).await?;
+        limits::charge_records(extra);
+        Ok(applied)
     }
 
     /// Replaces the cluster object, as [`Store::update_cluster`] does.
@@ -187,7 +198,7 @@ impl Api {
                 let version = self.store.read(|state| present(state, read)).await?;
                 // The spec changed. Propose anyway, so that the state machine reports the error.
                 let Some(version) = version else { break };
-                match self.store.propose(actor.clone(), op(version)).await {
+                match self.propose_metered(actor.clone(), op(version)).await {
                     // Another part of the object changed in the meantime, so retry.
                     Err(ClusterError::Refused(Refusal::Stale)) => {}
                     outcome => return outcome,
@@ -195,7 +206,7 @@ impl Api {
             }
             // In a command, 0 would match any version.
             let read = if read == 0 { u64::MAX } else { read };
-            self.store.propose(actor, op(read)).await
+            self.propose_metered(actor, op(read)).await
         };
         commit::record(with_timeout(replacing, PROPOSAL_TIMED_OUT).await).map(drop)
     }

@@ -20,15 +20,16 @@ const REPORT_INTERVAL_MICROS: u64 = 10_000_000;
 pub(super) struct Allowances(pub(super) BTreeMap<String, DeliveryUsage>);
 
 impl Allowances {
-    /// Returns true if the stack may add a record. Otherwise, counts the record as omitted.
-    pub(super) fn take(&mut self, stack: &str, now: u64) -> bool {
+    /// Returns true if the stack may add a record that counts as `count` records. Otherwise, counts
+    /// the record as omitted.
+    pub(super) fn take(&mut self, stack: &str, count: u64, now: u64) -> bool {
         let usage = self.0.entry(stack.to_owned()).or_default();
         let limit = now.saturating_add(BURST * MICROS_PER_RECORD);
         // The upper bound applies after an earlier leader's clock was ahead.
         usage.full_at = usage.full_at.clamp(now, limit);
-        let is_allowed = limit - usage.full_at >= MICROS_PER_RECORD;
+        let is_allowed = limit - usage.full_at >= count * MICROS_PER_RECORD;
         if is_allowed {
-            usage.full_at += MICROS_PER_RECORD;
+            usage.full_at += count * MICROS_PER_RECORD;
         } else {
             usage.omitted += 1;
         }
@@ -61,17 +62,18 @@ mod tests {
         #[test]
         fn records_stay_within_the_limit_and_the_rest_are_counted(
             steps in prop::collection::vec((0..30_000_000u64, 0..9_000u64), 1..12),
+            count in 1..12u64,
         ) {
             let (mut allowances, start) = (Allowances::default(), 1 << 50);
             let (mut now, mut sent, mut kept, mut counted) = (start, 0, 0, 0);
             for (pause, records) in steps {
                 now += pause;
                 sent += records;
-                kept += (0..records).filter(|_| allowances.take("shop", now)).count() as u64;
+                kept += (0..records).filter(|_| allowances.take("shop", count, now)).count() as u64;
                 counted += allowances.take_reports(now).iter().map(|it| it.1).sum::<u64>();
-                prop_assert!(kept <= BURST + (now - start) / MICROS_PER_RECORD);
-                prop_assert!(kept >= sent.min(BURST));
-                prop_assert!(allowances.take("bank", now));
+                prop_assert!(kept * count <= BURST + (now - start) / MICROS_PER_RECORD);
+                prop_assert!(kept >= sent.min(BURST / count));
+                prop_assert!(allowances.take("bank", count, now));
             }
             let last = allowances.take_reports(now + BURST * MICROS_PER_RECORD);
             prop_assert_eq!(kept + counted + last.iter().map(|it| it.1).sum::<u64>(), sent);

@@ -8,44 +8,85 @@ use std::{collections::BTreeSet, fmt::Display};
 
 use waxseal_ca::BundleDigest;
 
-use super::{fields::container_of, line::Fields};
+use super::{line::Fields, service_details::service};
 use crate::{
     State,
     objects::{
-        Cluster, IdentityAuthority, NetworkSpec, NodeSpec, PeerUnlockPolicy, SecretOrigin,
-        SecretSource, ServiceSpec, VersionChange, command::Op, give_back::Step, names::digest_hex,
-        secret_origin::From as Origin, service_spec::Mode, version_change::Change,
+        Annotations, Cluster, IdentityAuthority, NetworkSpec, NodeSpec, PeerUnlockPolicy,
+        SecretOrigin, SecretSource, ServiceSpec, VersionChange, command::Op, give_back::Step,
+        names::digest_hex, secret_origin::From as Origin, version_change::Change,
     },
+    state::feature_level::AUDIT_DETAILS_LEVEL,
     trust::external_ca::url_without_credentials,
 };
 
+/// The text of each setting, and a value that is compared but never recorded.
 #[derive(Default)]
-struct Settings(Vec<String>);
+pub(super) struct Settings(Vec<(String, String)>);
 
 impl Settings {
     /// Adds a setting, unless it is empty, 0, or `false`.
-    fn set(&mut self, name: &str, value: impl Display) -> &mut Settings {
-        let value = value.to_string();
-        if !["", "0", "false"].contains(&value.as_str()) {
-            self.0.push(format!("{name}={value}"));
-        }
-        self
+    pub(super) fn set(&mut self, name: &str, value: impl Display) -> &mut Settings {
+        let value = Some(value.to_string());
+        self.each(
+            name,
+            value.filter(|it| !["", "0", "false"].contains(&it.as_str())),
+        )
     }
 
     /// Adds a setting for each value, even for 0 or `false`.
-    fn each(&mut self, name: &str, values: impl IntoIterator<Item: Display>) -> &mut Settings {
-        (self.0).extend(values.into_iter().map(|value| format!("{name}={value}")));
+    pub(super) fn each(
+        &mut self,
+        name: &str,
+        values: impl IntoIterator<Item: Display>,
+    ) -> &mut Settings {
+        self.keys(name, values.into_iter().map(|it| (it, "")))
+    }
+
+    /// Adds a setting for each key. Its value isn't recorded, but a change of the value puts the
+    /// key in both lists.
+    pub(super) fn keys(
+        &mut self,
+        name: &str,
+        pairs: impl IntoIterator<Item = (impl Display, impl Display)>,
+    ) -> &mut Settings {
+        let pairs = pairs.into_iter();
+        (self.0).extend(pairs.map(|(key, value)| (format!("{name}={key}"), value.to_string())));
         self
     }
 
-    fn span(&mut self, name: &str, span: Option<prost_types::Duration>) -> &mut Settings {
-        self.each(name, span.map(|it| format!("{}s", it.seconds)))
+    pub(super) fn span(
+        &mut self,
+        name: &str,
+        span: Option<prost_types::Duration>,
+    ) -> &mut Settings {
+        self.each(
+            name,
+            span.map(|it| match it.nanos {
+                0 => format!("{}s", it.seconds),
+                nanos => format!(
+                    "{}ns",
+                    i128::from(it.seconds) * 1_000_000_000 + i128::from(nanos)
+                ),
+            }),
+        )
     }
 }
 
 /// Converts the name of an enum's value to the form that flags use.
 pub(super) fn word(name: &str) -> String {
     name.to_lowercase().replace('_', "-")
+}
+
+impl State {
+    /// Returns how many more records a command's record counts as, because of its details.
+    #[must_use]
+    pub fn extra_records(&self, op: &Op) -> usize {
+        if self.feature_level() < AUDIT_DETAILS_LEVEL {
+            return 0;
+        }
+        of_command(self, op).extra_records()
+    }
 }
 
 /// Describes a command that is about to be applied.
@@ -59,16 +100,25 @@ pub(super) fn of_command(state: &State, op: &Op) -> Fields {
             if let Some(it) = $old { $describe(&mut old, it); }
         }
     } }
+    // The stored spec has the overrides of its stack.
+    let effective = |spec: Option<&ServiceSpec>| spec.cloned().map(|mut spec| {
+        state.restrict_spec(&mut spec);
+        spec
+    });
     match op {
         Op::UpdateCluster(op) => both!(cluster, state.cluster(), &op.cluster),
-        Op::CreateService(op) => both!(service, None, op.service.as_ref().and_then(|it| it.spec.as_ref())),
-        Op::UpdateService(op) if !op.rollback => both!(service, state.service(&op.service_id).and_then(|it| it.spec.as_ref()), &op.spec),
+        Op::CreateService(op) => both!(service, None, &effective(op.service.as_ref().and_then(|it| it.spec.as_ref()))),
+        Op::UpdateService(op) if !op.rollback => both!(service, state.service(&op.service_id).and_then(|it| it.spec.as_ref()), &effective(op.spec.as_ref())),
         Op::CreateNetwork(op) => both!(network, None, op.network.as_ref().and_then(|it| it.spec.as_ref())),
         Op::CreateSecret(op) => both!(origin, None, op.secret.as_ref().and_then(|it| it.origin.as_ref())),
-        Op::UpdateSecret(op) => both!(origin, None, op.origin_change.as_ref().and_then(|it| it.origin.as_ref())),
+        Op::UpdateSecret(op) => {
+            both!(origin, None, op.origin_change.as_ref().and_then(|it| it.origin.as_ref()));
+            both!(labels, state.secret(&op.secret_id).and_then(|it| it.spec.as_ref()).map(|it| it.annotations.as_ref()), op.spec.as_ref().map(|it| it.annotations.as_ref()));
+        }
+        Op::UpdateConfig(op) => both!(labels, state.config(&op.config_id).and_then(|it| it.spec.as_ref()).map(|it| it.annotations.as_ref()), op.spec.as_ref().map(|it| it.annotations.as_ref())),
         Op::SetSource(op) => both!(source, op.source.as_ref().and_then(|it| state.source(&it.name)), &op.source),
         Op::SetIdentityAuthority(op) => both!(identities, state.identity_authority(), &op.authority),
-        Op::UpdateNode(op) => node(&mut old, &mut new, state.node(&op.node_id).and_then(|it| it.spec.as_ref()).zip(op.spec.as_ref())),
+        Op::UpdateNode(op) => both!(node, state.node(&op.node_id).and_then(|it| it.spec.as_ref()), &op.spec),
         Op::RemoveNode(op) => _ = new.set("force", op.force),
         Op::RevokeCertificates(op) => _ = new.set("reason", &op.reason).set("force", op.force),
         Op::ApproveReturn(op) => _ = new.set("key", digest_hex(&op.public_key_digest)),
@@ -109,12 +159,13 @@ fn difference(old: &Settings, new: &Settings) -> Fields {
     for (key, these, others) in [("before", old, new), ("after", new, old)] {
         let others = BTreeSet::from_iter(&others.0);
         let only = these.0.iter().filter(|it| !others.contains(it));
+        let only = only.map(|(text, _)| text);
         fields.list(key, &Vec::from_iter(only));
     }
     fields
 }
 
-fn digest(pem: &[u8]) -> Option<String> {
+pub(super) fn digest(pem: &[u8]) -> Option<String> {
     (!pem.is_empty()).then(|| BundleDigest::of(pem).hex())
 }
 
@@ -131,6 +182,7 @@ fn cluster(to: &mut Settings, cluster: &Cluster) {
         }
     }
     let Some(spec) = &cluster.spec else { return };
+    labels(to, spec.annotations.as_ref());
     to.each(
         "autolock",
         spec.encryption_config.map(|it| it.auto_lock_managers),
@@ -148,8 +200,10 @@ fn cluster(to: &mut Settings, cluster: &Cluster) {
         "dispatcher-heartbeat",
         spec.dispatcher.and_then(|it| it.heartbeat_period),
     );
-    let driver = spec.task_defaults.iter().flat_map(|it| &it.log_driver);
-    to.each("log-driver", driver.map(|it| &it.name));
+    for driver in spec.task_defaults.iter().flat_map(|it| &it.log_driver) {
+        to.set("log-driver", &driver.name)
+            .keys("log-opt", &driver.options);
+    }
     if let Some(ca) = &spec.ca_config {
         to.span("cert-expiry", ca.node_cert_expiry);
         let urls = ca
@@ -161,46 +215,6 @@ fn cluster(to: &mut Settings, cluster: &Cluster) {
             "external-ca",
             urls.filter_map(|it| Some(it.split('?').next()?.to_owned())),
         );
-    }
-}
-
-fn service(to: &mut Settings, spec: &ServiceSpec) {
-    match &spec.mode {
-        Some(Mode::Replicated(it)) => to.each("replicas", [it.replicas]),
-        Some(Mode::ReplicatedJob(it)) => to
-            .each("replicas", [it.total_completions])
-            .set("max-concurrent", it.max_concurrent),
-        Some(Mode::Global(_)) => to.set("mode", "global"),
-        Some(Mode::GlobalJob(_)) => to.set("mode", "global-job"),
-        None => to,
-    };
-    for port in spec.endpoint.iter().flat_map(|it| &it.ports) {
-        let [protocol, mode] = [
-            port.protocol().as_str_name(),
-            port.publish_mode().as_str_name(),
-        ]
-        .map(word);
-        to.set(
-            "port",
-            format!(
-                "{}:{}/{protocol}/{mode}",
-                port.published_port, port.target_port
-            ),
-        );
-    }
-    let networks = spec.task.iter().flat_map(|it| &it.networks);
-    to.each("network", networks.map(|it| &it.target));
-    let Some(container) = container_of(spec) else {
-        return;
-    };
-    to.each("secret", container.secrets.iter().map(|it| &it.secret_name));
-    to.each("config", container.configs.iter().map(|it| &it.config_name));
-    to.each("cap-add", &container.capability_add)
-        .set("user", &container.user);
-    for mount in &container.mounts {
-        let access = if mount.readonly { "ro" } else { "rw" };
-        let kind = word(mount.r#type().as_str_name());
-        to.set(&kind, format!("{}:{}:{access}", mount.source, mount.target));
     }
 }
 
@@ -216,22 +230,16 @@ fn network(to: &mut Settings, spec: &NetworkSpec) {
         .set("ingress", spec.ingress);
 }
 
-/// Lists the keys of the labels that change, without their values.
-fn node(old: &mut Settings, new: &mut Settings, specs: Option<(&NodeSpec, &NodeSpec)>) {
-    let Some((before, after)) = specs else { return };
-    let [from, to] = [before, after].map(|it| it.annotations.clone().unwrap_or_default());
-    old.set("availability", word(before.availability().as_str_name()));
-    new.set("availability", word(after.availability().as_str_name()));
-    old.set("name", &from.name);
-    new.set("name", &to.name);
-    old.each(
-        "label",
-        from.labels
-            .keys()
-            .filter(|key| !to.labels.contains_key(*key)),
-    );
-    let is_changed = |key: &&String| from.labels.get(*key) != to.labels.get(*key);
-    new.each("label", to.labels.keys().filter(is_changed));
+fn node(to: &mut Settings, spec: &NodeSpec) {
+    to.set("availability", word(spec.availability().as_str_name()));
+    if let Some(annotations) = &spec.annotations {
+        to.set("name", &annotations.name);
+    }
+    labels(to, spec.annotations.as_ref());
+}
+
+pub(super) fn labels(to: &mut Settings, annotations: Option<&Annotations>) {
+    to.keys("label", annotations.iter().flat_map(|it| &it.labels));
 }
 
 fn origin(to: &mut Settings, origin: &SecretOrigin) {

@@ -114,7 +114,10 @@ fn changes(state: &State) -> Vec<Op> {
     ops.extend([Step::Confirm, Step::Freeze, Step::Cancel, Step::ForceCancel].map(|it| op!(GiveBack, step: it)));
     for (is_on, number, name) in [(false, 1u8, "a"), (true, 2, "b")] {
         let names = || vec![name.to_owned()];
-        let labels = || BTreeMap::from([(name.to_owned(), "value".to_owned())]);
+        let labels = || BTreeMap::from([(name.to_owned(), "MARKER".to_owned())]);
+        let annotations = || with(|it: &mut Annotations| it.labels = labels());
+        let task = |edit: &dyn Fn(&mut TaskSpec)| service(&|it| edit(it.task.as_mut().unwrap()));
+        let driver = || with(|it: &mut Driver| it.options = labels());
         let network = |edit: &dyn Fn(&mut NetworkSpec)| {
             op!(CreateNetwork, network: with(|it: &mut Network| it.spec = Some(with(edit))))
         };
@@ -140,6 +143,31 @@ fn changes(state: &State) -> Vec<Op> {
             container(&|it| it.secrets[0].secret_name = name.into()),
             container(&|it| it.configs[0].config_name = name.into()),
             container(&|it| it.mounts = vec![with(|mount: &mut Mount| mount.readonly = is_on)]),
+            container(&|it| it.mounts = vec![with(|mount: &mut Mount| mount.volume_options.get_or_insert_default().driver_config = Some(driver()))]),
+            container(&|it| it.env = [&format!("{name}=MARKER"), "MARKER", "MARKER==", "pg://u:MARKER@db?ssl=on"].map(str::to_owned).into()),
+            container(&|it| it.labels = labels()),
+            container(&|it| it.secrets[0].file.get_or_insert_default().uid = name.into()),
+            container(&|it| it.capability_drop = names()),
+            container(&|it| it.groups = names()),
+            container(&|it| it.hosts = names()),
+            container(&|it| it.hostname = name.into()),
+            container(&|it| it.init = Some(is_on)),
+            container(&|it| it.pids_limit = number.into()),
+            container(&|it| it.sysctls = BTreeMap::from([("net.core.somaxconn".into(), number.to_string())])),
+            container(&|it| it.dns_config.get_or_insert_default().nameservers = names()),
+            container(&|it| it.privileges.get_or_insert_default().seccomp.get_or_insert_default().mode = number.into()),
+            container(&|it| it.healthcheck = Some(with(|check: &mut HealthConfig| (check.test, check.retries) = (vec!["MARKER".into()], number.into())))),
+            container(&|it| it.stop_grace_period = Some(Duration { seconds: 1, nanos: number.into() })),
+            task(&|it| it.placement.get_or_insert_default().constraints = vec![format!("node.hostname=={name}")]),
+            task(&|it| it.resources.get_or_insert_default().limits.get_or_insert_default().memory_bytes = i64::from(number) << 30),
+            task(&|it| it.restart.get_or_insert_default().max_attempts = number.into()),
+            task(&|it| it.log_driver = Some(driver())),
+            service(&|it| it.update.get_or_insert_default().parallelism = number.into()),
+            service(&|it| it.rollback.get_or_insert_default().parallelism = number.into()),
+            service(&|it| it.annotations.as_mut().unwrap().labels = labels()),
+            cluster(&|it| it.annotations.get_or_insert_default().labels = labels()),
+            op!(UpdateSecret, secret_id: "s1", spec: with(|it: &mut SecretSpec| it.annotations = Some(annotations()))),
+            op!(UpdateConfig as UpdateConfigObject, config_id: "c1", spec: with(|it: &mut ConfigSpec| it.annotations = Some(annotations()))),
             create_service(name, service_spec(name, &[], &[])),
             create_secret(name, name, b"x"),
             create_config(name, name, b"x"),
@@ -230,6 +258,59 @@ fn different_changes_give_different_records() {
     let covered = seen.into_values().chain(NOT_LISTED.split_whitespace());
     let (all, covered) = (BTreeSet::from_iter(all), BTreeSet::from_iter(covered));
     assert_eq!(Vec::from_iter(all.symmetric_difference(&covered)), [&""; 0]);
+}
+
+#[test]
+fn a_record_names_only_the_variables_that_changed() {
+    let mut state = fixture(AUDIT_DETAILS_LEVEL);
+    let with_env = |state: &State, env: [&str; 3]| {
+        let service = state.service("svc1").unwrap();
+        let mut spec = service.spec.clone().unwrap();
+        let container = spec.task.as_mut().unwrap().container.as_mut().unwrap();
+        container.env = env.map(str::to_owned).into();
+        let version = service.meta.unwrap().version.unwrap().index;
+        op!(UpdateService, service_id: "svc1", spec: spec, expected_version: version)
+    };
+    let first = with_env(&state, ["KEPT=1", "CHANGED=1", "REMOVED=1"]);
+    run(&mut state, first).unwrap();
+    let records = records(
+        &state,
+        &with_env(&state, ["KEPT=1", "CHANGED=2", "ADDED=1"]),
+    );
+    let lists = r#""before":["env=CHANGED","env=REMOVED"],"after":["env=CHANGED","env=ADDED"]"#;
+    assert!(records.contains(lists), "{records}");
+}
+
+#[test]
+fn a_confined_service_is_described_as_it_is_stored() {
+    let mut state = fixture(AUDIT_DETAILS_LEVEL);
+    let rule = StackGrant::parse("constraint", "node.role==worker").unwrap();
+    let confinement = with(|it: &mut Confinement| {
+        it.stack = "shop".into();
+        it.add(rule);
+    });
+    run(&mut state, op!(ConfineStack, confinement: confinement)).unwrap();
+    let mut spec = service_spec("shop_web", &[], &[]);
+    let task = spec.task.as_mut().unwrap();
+    task.container.as_mut().unwrap().image = "nginx".into();
+    task.networks = vec![with(|it: &mut NetworkAttachmentConfig| {
+        it.target = "none".into()
+    })];
+    let create = create_service("shop_web", spec.clone());
+    let created = records(&state, &create);
+    assert!(
+        created.contains("constraint=node.role==worker"),
+        "{created}"
+    );
+    run(&mut state, create).unwrap();
+    let deployed = records(
+        &state,
+        &op!(UpdateService, service_id: "shop_web", spec: spec),
+    );
+    assert!(
+        !deployed.contains("\"before\":") && !deployed.contains("\"after\":"),
+        "{deployed}"
+    );
 }
 
 /// If this fails, managers of different versions would build different trees.

@@ -19,6 +19,8 @@ pub const MAX_LINE_BYTES: usize = 32 * 1024;
 const MAX_TEXT_BYTES: usize = 512;
 /// A list is cut off at this many bytes of output. The longest list of field names is shorter.
 const MAX_LIST_BYTES: usize = 2048;
+/// The log is limited in bytes, so a record counts again toward a limit for each such part.
+const BYTES_PER_COUNT: usize = 512;
 /// Marks text or a list that was cut off.
 const ELLIPSIS: &str = "...";
 
@@ -30,6 +32,11 @@ impl Fields {
     /// Returns an empty list with space for a typical record's fields.
     pub(super) fn new() -> Fields {
         Fields(String::with_capacity(160))
+    }
+
+    /// Returns how many more records these fields count as.
+    pub(super) fn extra_records(&self) -> usize {
+        self.0.len() / BYTES_PER_COUNT
     }
 
     /// Adds a string, unless it is empty.

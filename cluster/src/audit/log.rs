@@ -131,7 +131,8 @@ impl Log {
     ) -> Vec<Run> {
         let (mut runs, now) = (Vec::new(), micros(time));
         for (record, stack) in records {
-            if stack.is_none_or(|stack| self.allowances.take(stack, now)) {
+            let count = 1 + record.extra_records() as u64;
+            if stack.is_none_or(|stack| self.allowances.take(stack, count, now)) {
                 self.append(time, record, &mut runs);
             }
         }

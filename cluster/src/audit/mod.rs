@@ -21,6 +21,7 @@ mod identities;
 mod line;
 mod log;
 mod segment;
+mod service_details;
 mod sources;
 #[cfg(test)]
 mod tests;

@@ -219,9 +219,9 @@ fn records_name_changed_fields_but_never_their_values() {
     recorded.run(change_version(version_change::Change::Data(MARKER.into())));
     let mut spec = service_spec("web", &[("s1", "db")], &[("c1", "app")]);
     let labels = &mut spec.annotations.as_mut().unwrap().labels;
-    labels.insert(MARKER.into(), MARKER.into());
+    labels.insert("team".into(), MARKER.into());
     let container = spec.task.as_mut().unwrap().container.as_mut().unwrap();
-    container.env.push(format!("{MARKER}={MARKER}"));
+    container.env = vec![format!("PASSWORD={MARKER}"), MARKER.into()];
     container.args.push(MARKER.into());
     container.image = "nginx:1".into();
     container.pull_options.get_or_insert_default().registry_auth = MARKER.into();
