@@ -113,6 +113,12 @@ impl State {
         if is_new_spec {
             new.spec_changed = self.version_of_spec(stamp);
         }
+        if let Some(request) = old.spec.as_ref().and_then(|it| it.request.as_ref())
+            && new.spec.as_ref().is_some_and(|it| it.request.is_none())
+        {
+            new.former_stack.clone_from(&request.stack);
+            new.former_stack_until = stamp.as_version().map_or(0, |it| it.index);
+        }
         if is_replaced {
             let task = new.spec.as_mut().and_then(|spec| spec.task.as_mut());
             self.seal_credentials(task, Some(&old));

@@ -122,10 +122,16 @@ impl<'a> NameRules<'a> {
 
     fn for_task(state: &'a State, task: &'a Task) -> NameRules<'a> {
         let service = state.service(&task.service_id);
-        match service.and_then(|it| it.spec.as_ref()) {
-            Some(spec) => NameRules::for_spec(state, spec),
-            None => NameRules::new(state, name_of(task.service_annotations.as_ref())),
+        let Some((service, spec)) = service.and_then(|it| Some((it, it.spec.as_ref()?))) else {
+            return NameRules::new(state, name_of(task.service_annotations.as_ref()));
+        };
+        let mut rules = NameRules::for_spec(state, spec);
+        // The first deploy after a release may not have replaced this task yet.
+        let version = task.spec_version.map_or(0, |it| it.index);
+        if version < service.former_stack_until && task.spec != spec.task {
+            rules.confined = Some(&service.former_stack);
         }
+        rules
     }
 
     /// The stack label is free text, so it's used only if the service's name starts with the label

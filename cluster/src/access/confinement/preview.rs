@@ -123,6 +123,8 @@ impl Facts {
                 // These identify the service or track its progress.
                 id: _, meta: _, endpoint: _, update_status: _, pending_delete: _, job_status: _,
                 spec_changed: _, previous_spec_changed: _, known_checks: _,
+                // Only a deploy sets these.
+                former_stack: _, former_stack_until: _,
             } = &**service;
             spec.iter().for_each(|spec| facts.service(state, spec));
         }

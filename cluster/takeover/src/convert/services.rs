@@ -95,6 +95,7 @@ pub(super) fn export(
 ) -> Zeroizing<Vec<u8>> {
     service.spec_version = stock_spec_version(&service, state);
     (service.spec_changed, service.previous_spec_changed) = (0, 0);
+    (service.former_stack, service.former_stack_until) = (String::new(), 0);
     service.known_checks.clear();
     if let Some(status) = &mut service.update_status {
         status.versions_only = false;

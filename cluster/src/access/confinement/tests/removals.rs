@@ -308,3 +308,27 @@ fn all_images_must_be_allowed_explicitly() {
     follow(&mut state, hint(&error.to_string())).unwrap();
     assert_eq!(state.confinement("shop").unwrap().grants, []);
 }
+
+#[test]
+fn a_deployers_task_keeps_its_names_until_it_is_replaced() {
+    let mut state = with_sources();
+    assert!(deploy_as_deployer(&mut state, "shop", "app", 6));
+    let task_now = |state: &State| {
+        let mut task = task_of(state, "shop_app", "t", "w1");
+        let spec = state.service("shop_app").unwrap().spec.as_ref();
+        task.identity = crate::identity::settings_of(spec.unwrap());
+        task
+    };
+    let has_alias = |state: &State, task| state.identity_names(task).contains(&"db".to_owned());
+    let old = task_now(&state);
+    run(&mut state, release("shop")).unwrap();
+    let mut administrators = Vec::new();
+    for image in ["nginx:2", "nginx:3"] {
+        let mut spec = state.service("shop_app").unwrap().spec.clone().unwrap();
+        (spec.request, container(&mut spec).image) = (None, image.into());
+        run(&mut state, update(spec)).unwrap();
+        administrators.push(task_now(&state));
+    }
+    assert!(!has_alias(&state, &old));
+    assert!(administrators.iter().all(|task| has_alias(&state, task)));
+}
