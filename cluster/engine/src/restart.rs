@@ -83,7 +83,8 @@ async fn restart_all(context: &GateContext, docker: &DockerSocket) -> Result<(),
     let root = docker.info().await?.docker_root_dir;
     let started_at = engine_start(docker, &root).await?;
     let checked = context.restarts_checked();
-    let recently = nanos(context.certificates.tls.clock().now() - FIRST_CHECK_PERIOD);
+    let clock = context.certificates.tls.clock();
+    let recently = nanos(clock.now() - FIRST_CHECK_PERIOD);
     let engine = EngineProcess {
         started_at,
         is_new: started_at.is_some_and(|at| at != checked && (checked != 0 || Some(at) > recently)),
@@ -94,10 +95,11 @@ async fn restart_all(context: &GateContext, docker: &DockerSocket) -> Result<(),
         .filter(|listed| listed.is_standalone_in_cluster())
     {
         // Inspect right before starting, in case a user has removed or started the container.
-        let inspected: Inspected = match docker.get(&format!("/containers/{id}/json")).await {
+        let mut inspected: Inspected = match docker.get(&format!("/containers/{id}/json")).await {
             Err(DockerError::Refused { .. }) => continue,
             inspected => inspected?,
         };
+        inspected.forget_start_in_future(engine, nanos(clock.now()));
         if !inspected.must_restart(engine, false) {
             continue;
         }
@@ -248,6 +250,13 @@ impl Inspected {
         self.state.error.contains("network")
     }
 
+    /// If the clock went backward across a reboot, a start from before the reboot looks recent.
+    fn forget_start_in_future(&mut self, engine: EngineProcess, now: Option<i64>) {
+        if engine.started_at <= now && now < parse_nanos(&self.state.started_at) {
+            self.state.started_at.clear();
+        }
+    }
+
     /// Returns true if the engine would have started the container, had it not skipped it or failed
     /// to attach it. As in Docker, only `unless-stopped` remembers a stop across an engine restart.
     fn must_restart(&self, engine: EngineProcess, was_stopped_by_user: bool) -> bool {
@@ -307,6 +316,19 @@ mod tests {
             json!({"Status": "exited", "Error": error, "ExitCode": 137, "StartedAt": started_at});
         let host_config = json!({"RestartPolicy": {"Name": policy, "MaximumRetryCount": 3}});
         from_value(json!({"State": state, "HostConfig": host_config, "RestartCount": 2})).unwrap()
+    }
+
+    #[test]
+    fn a_skipped_container_is_restarted_after_the_clock_went_backward() {
+        for (now, expected) in [(ENGINE_START, true), (AFTER, false), (BEFORE, false)] {
+            let mut container = exited("always", AFTER, "");
+            container.forget_start_in_future(engine(true), parse_nanos(now));
+            assert_eq!(
+                container.must_restart(engine(true), true),
+                expected,
+                "{now}"
+            );
+        }
     }
 
     #[test]
