@@ -9,7 +9,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use serde_json::Value;
+use serde_json::{Value, json};
 use waxseal_cluster::{ACCESS_LEVEL, FEATURE_LEVEL, IDENTITY_LEVEL, feature_level_plugin};
 use waxseal_tests::{
     Engine, EngineSwarm, GatedLayout, Scene, Waxseal, Workload, Writer, eventually, leader,
@@ -26,6 +26,9 @@ const NODES: usize = MANAGERS + 1;
 const UNUSED: &str = "shop_unused";
 /// Number of writes that the clients must get acknowledged after each step.
 const WRITES: usize = 50;
+/// The arguments that create the service of the confined stack `zone`.
+const CONFINED: &str = "--detach --no-resolve-image --mode global --stop-signal KILL \
+    --network none --name zone_web bb:1 sleep 3600";
 /// A task exits if it can't read its secret, so that any gap shows up as a restart.
 const READER: &str = "while read -r key </run/secrets/key && test -n \"$key\"; do sleep 1; done";
 
@@ -69,6 +72,7 @@ fn upgrade(release: &str, old_level: u32) -> Result<()> {
         cluster.the_old_binary_stops(first)?;
         cluster.install(WORKER, Version::New)?;
         cluster.secrets_reach_the_tasks()?;
+        cluster.the_confined_stack_moves()?;
         ensure!((0..NODES).all(|index| has_trust_history(cluster.node(index))));
         // 5. Every manager has every acknowledged write.
         let written = writer.finish()?;
@@ -102,6 +106,8 @@ struct Cluster<'a> {
     unlock_key: String,
     /// The PID of each task, by task ID. These must never change.
     tasks: BTreeMap<String, u64>,
+    /// The same for a confined service, if the old release can confine a stack.
+    confined: Option<BTreeMap<String, u64>>,
     /// The current version of the tasks' secret.
     secret_version: u32,
 }
@@ -134,8 +140,15 @@ impl<'a> Cluster<'a> {
         create_reader(manager, "native", "--network host host")?;
         let mut tasks = running(manager, "containers", NODES)?;
         tasks.extend(running(manager, "native", NODES)?);
+        let confined = (old_level >= ACCESS_LEVEL).then(|| {
+            let rules = "stack confine zone --constraint node.role==manager --max-memory 64m";
+            manager.cli.ok_line(rules)?;
+            docker.ok_line(&format!("service create {CONFINED}"))?;
+            running(manager, "zone_web", MANAGERS)
+        });
         Ok(Cluster {
             scene,
+            confined: confined.transpose()?,
             unlock_key: manager.unlock_key()?,
             swarm,
             old_binary,
@@ -309,7 +322,49 @@ impl<'a> Cluster<'a> {
         self.install(index, Version::New)
     }
 
+    /// The old release stored the rules' settings as if they were the service's own. Previews name
+    /// them until the next deploy, and the service then follows a change of the rules.
+    fn the_confined_stack_moves(&self) -> Result<()> {
+        if self.confined.is_none() {
+            return Ok(());
+        }
+        let manager = self.node(0);
+        let remove = "stack confine zone --remove --constraint node.role==manager";
+        let preview = || manager.cli.ok_line(&format!("{remove} --dry-run"));
+        let named = "may have added them: constraint node.role==manager";
+        let before = preview()?;
+        ensure!(before.contains(named), "{before}");
+        // This is the request that `docker stack deploy` sends for an unchanged file.
+        let service = manager.engine.get("/services/zone_web")?;
+        let mut spec = service["Spec"].clone();
+        spec["Labels"] = json!({});
+        spec["TaskTemplate"]["Placement"]["Constraints"].take();
+        let index = &service["Version"]["Index"];
+        let path = format!("/services/zone_web/update?version={index}");
+        let answer = manager.engine.call("POST", &path, Some(&spec))?;
+        ensure!(answer.status == 200, "{}", answer.message()?);
+        let after = preview()?;
+        ensure!(!after.contains(named), "{after}");
+        self.tasks_are_unchanged()?;
+        manager.cli.ok_line(remove)?;
+        let add = "stack confine zone --constraint node.role==worker";
+        manager.cli.ok_line(add)?;
+        let worker = node_id(&self.node(WORKER).engine)?;
+        eventually("the service runs only on the worker", SOON, || {
+            let mut tasks = list(manager, "tasks")?;
+            tasks.retain(|it| it["ServiceID"] == service["ID"]);
+            tasks.retain(|it| it["Status"]["State"] == "running");
+            let has_moved = tasks.len() == 1 && tasks[0]["NodeID"] == *worker;
+            ensure!(has_moved, "{tasks:?}");
+            Ok(())
+        })
+    }
+
     fn tasks_are_unchanged(&self) -> Result<()> {
+        if let Some(before) = &self.confined {
+            let now = running(self.node(0), "zone_web", MANAGERS)?;
+            ensure!(now == *before, "{before:?} became {now:?}");
+        }
         let mut tasks = running(self.node(0), "containers", NODES)?;
         tasks.extend(running(self.node(0), "native", NODES)?);
         ensure!(tasks == self.tasks, "{:?} became {tasks:?}", self.tasks);
