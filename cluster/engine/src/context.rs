@@ -143,6 +143,8 @@ pub struct EngineStatus {
     pub connected: bool,
     /// Why the engine can't run some or all of this node's containers, and how to fix it.
     pub problem: Option<String>,
+    /// True if the engine is in a swarm that Docker manages, while this host is in no cluster.
+    pub has_own_swarm: bool,
     /// Names of the engine's authorization plugins, as of the last check.
     pub authorization_plugins: Vec<String>,
     /// The host's UID and GID for root in a container, which aren't 0 under `--userns-remap`.
@@ -334,6 +336,12 @@ impl GateContext {
     pub(crate) fn set_root_user(&self, ids: (u32, u32)) {
         self.status
             .send_if_modified(|status| status.root_user.replace(ids) != Some(ids));
+    }
+
+    pub(crate) fn set_has_own_swarm(&self, value: bool) {
+        self.status.send_if_modified(|status| {
+            std::mem::replace(&mut status.has_own_swarm, value) != value
+        });
     }
 
     pub(crate) fn set_problem(&self, problem: Option<String>) {

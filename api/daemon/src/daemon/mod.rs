@@ -34,7 +34,7 @@ use crate::{
         restore::restore_cluster,
         status::{
             next_steps::StateCopy,
-            view::{LEFT_BEHIND, View},
+            view::{LEFT_BEHIND, LEFT_IN_TAKEOVER, View},
         },
     },
     error::internal,
@@ -325,6 +325,9 @@ impl Daemon {
         let view = self.view.load();
         match (view.manager(), view.state) {
             _ if view.is_moving => Err(ClusterError::Unavailable(view.error.clone())),
+            _ if view.is_left_in_takeover() => {
+                Err(ClusterError::Unavailable(LEFT_IN_TAKEOVER.to_owned()))
+            }
             (Some(_), LocalNodeState::Active) if view.is_left_behind() => {
                 Err(ClusterError::Unavailable(format!(
                     "The swarm does not have a leader for this manager: {LEFT_BEHIND}"

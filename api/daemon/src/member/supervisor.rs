@@ -140,8 +140,7 @@ impl Supervisor {
         if !left_behind.swap(true, Ordering::Relaxed) {
             tracing::warn!(
                 "the swarm was recreated without this manager, for example with `docker swarm \
-                 init --force-new-cluster`; run `docker swarm leave --force` on this node, then \
-                 join again"
+                 init --force-new-cluster`; run `waxseal status` on this node to see what to do"
             );
         }
     }

@@ -11,6 +11,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
+use serde_json::Value;
 use waxseal_tests::{Move, Running, Scene, StockSwarm, eventually, long_run, scenario, stretched};
 
 use super::{SOON, create, runs, say};
@@ -78,6 +79,21 @@ fn a_forced_cancel_keeps_the_last_copies() -> Result<()> {
     scenario("takeover-last-copy", |scene| {
         let mut swarm = StockSwarm::start(scene, 3, 1, false)?;
         let _commands = lose(&mut swarm, Move::Run, Moment::FollowersRemoved, 0)?;
+        // A removed manager that knows no other managers creates an empty swarm with its old node
+        // ID, as it can after `--force-new-cluster`. That swarm must not count as a copy.
+        swarm.engines[2].kill_with_containerd()?;
+        fs::remove_file(swarm.state_dir(2).join("state.json"))?;
+        let addresses = swarm.state_dir(2).join("docker-state.json");
+        let mut state: Value = serde_json::from_slice(&fs::read(&addresses)?)?;
+        state["RemoteAddr"] = "".into();
+        fs::write(addresses, state.to_string())?;
+        swarm.engines[2].up()?;
+        eventually("the daemon notices the empty swarm", SOON, || {
+            let recover = ["takeover", "recover", "-y", "--lost", "e0"];
+            let error = swarm.daemons[2].cli.fails_with_input(&recover, b"")?;
+            ensure!(error.contains("an empty one"), "{error}");
+            Ok(())
+        })?;
         for daemon in &swarm.daemons[1..] {
             ensure!(daemon.cli.run(&["takeover", "cancel"])?.code == 1);
             let output = say(&daemon.cli, "takeover cancel --force")?;
@@ -85,6 +101,67 @@ fn a_forced_cancel_keeps_the_last_copies() -> Result<()> {
             let newest = output.rsplit_once("  - ").context("no directory")?.1;
             let plan = say(&daemon.cli, &format!("takeover import --dry-run {newest}"))?;
             ensure!(plan.contains("1 secret"), "{plan}");
+        }
+        Ok(())
+    })
+}
+
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
+fn the_operator_chooses_between_two_logs_without_a_quorum() -> Result<()> {
+    scenario("takeover-two-logs", |scene| {
+        let mut swarm = StockSwarm::start(scene, 4, 0, false)?;
+        let _commands = [swarm.begin_on(2, Move::Run)?, swarm.begin_on(3, Move::Run)?];
+        await_confirmations(&swarm, [2, 3])?;
+        (swarm.docker()).ok_with_input(&["secret", "create", "precious", "-"], b"last")?;
+        for lost in [0, 1] {
+            swarm.daemons[lost].kill()?;
+            swarm.engines[lost].kill_with_containerd()?;
+            swarm.switch.isolate(u8::try_from(lost)?)?;
+        }
+        let recover = |host: usize, lost: &str| {
+            let (daemon, line) = (&swarm.daemons[host], format!("takeover recover -y {lost}"));
+            let words: Vec<_> = line.split(' ').collect();
+            (daemon.cli).start(&words, b"", &daemon.dir().join("recover.log"))
+        };
+        let end = |mut command: Running| {
+            let status = eventually("the command ends", RECOVERY, || {
+                command.ended()?.context("it is still running")
+            });
+            anyhow::Ok((status?.success(), command.tail()))
+        };
+        // 1. Each survivor reports where its log ends.
+        let mut ends = Vec::new();
+        for (host, command) in [2, 3].map(|it| (it, recover(it, "--lost e0 --lost e1"))) {
+            let (has_succeeded, output) = end(command?)?;
+            let (_, rest) = output.split_once("ends at term ").context(output.clone())?;
+            let numbers = rest.split([' ', '.']).filter_map(|it| it.parse().ok());
+            ends.push((numbers.take(2).collect::<Vec<u64>>(), host));
+            ensure!(!has_succeeded, "{output}");
+        }
+        // 2. The one with the shorter log leaves, and the other one completes the takeover.
+        ends.sort();
+        let (other, chosen) = (ends[0].1, ends[1].1);
+        say(&swarm.daemons[other].cli, "takeover cancel --force")?;
+        say(&swarm.engines[other].docker, "swarm leave --force")?;
+        let lost = format!("--lost e0 --lost e1 --lost e{other}");
+        let (has_succeeded, output) = end(recover(chosen, &lost)?)?;
+        ensure!(has_succeeded, "{output}");
+        let docker = &swarm.daemons[chosen].docker;
+        let script = "grep -qx last /run/secrets/precious || exit";
+        create(docker, "app", "--secret precious", script)?;
+        runs(docker, "app", 1)
+    })
+}
+
+fn await_confirmations(swarm: &StockSwarm, hosts: [usize; 2]) -> Result<()> {
+    eventually("two hosts have confirmed", SOON, || {
+        for host in hosts {
+            let status = swarm.daemons[host].engine.get("/waxseal/v1/takeover")?;
+            ensure!(
+                status["activity"] == "waiting for the other managers",
+                "{status}"
+            );
         }
         Ok(())
     })
@@ -195,16 +272,7 @@ fn lose(
     lost: usize,
 ) -> Result<Vec<Running>> {
     let mut commands = vec![swarm.begin_on(0, direction)?, swarm.begin_on(1, direction)?];
-    eventually("two hosts have confirmed", SOON, || {
-        for host in [0, 1] {
-            let status = swarm.daemons[host].engine.get("/waxseal/v1/takeover")?;
-            ensure!(
-                status["activity"] == "waiting for the other managers",
-                "{status}"
-            );
-        }
-        Ok(())
-    })?;
+    await_confirmations(swarm, [0, 1])?;
     (swarm.docker()).ok_with_input(&["secret", "create", "precious", "-"], b"last")?;
     commands.push(swarm.begin_on(2, direction)?);
     if [Moment::ConfirmedRun, Moment::ConfirmedBack].contains(&moment) {

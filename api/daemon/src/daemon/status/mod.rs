@@ -24,7 +24,7 @@ use waxseal_manager::{Leader, Manager, WarningKind};
 
 use self::{
     next_steps::StateCopy,
-    view::{LEFT_BEHIND, View},
+    view::{LEFT_BEHIND, LEFT_IN_TAKEOVER, View},
 };
 use crate::{address::host_of, daemon::Daemon, unlock::UnlockMethod};
 
@@ -40,6 +40,8 @@ struct Problems {
     came_late: bool,
     /// True if the join is unfinished, but the quorum may already depend on this node.
     is_joining_voter: bool,
+    /// True before a takeover and after the way back.
+    has_dockers_swarm: bool,
 }
 
 impl Daemon {
@@ -74,6 +76,8 @@ impl Daemon {
             clock_trouble: manager.as_ref().and_then(|manager| manager.clock_warning()),
             refusal: refusal(manager.as_deref(), agent.as_ref()),
             is_joining_voter: manager.is_none() && self.is_joining_voter(&view),
+            has_dockers_swarm: (self.context.gate.iter())
+                .any(|gate| gate.status().borrow().has_own_swarm),
             came_late: view.state == LocalNodeState::Inactive
                 && self.is_settled()
                 && self.context.root.has_swarm().unwrap_or(false),
@@ -147,7 +151,9 @@ impl Daemon {
             let message = format!("this node's manager is not running: {trouble}");
             warnings.push(WarningCode::ManagerNotRunning.warning(message));
         }
-        if view.is_left_behind() {
+        if view.is_left_in_takeover() {
+            warnings.push(WarningCode::ManagerLeftBehind.warning(LEFT_IN_TAKEOVER));
+        } else if view.is_left_behind() {
             warnings.push(WarningCode::ManagerLeftBehind.warning(LEFT_BEHIND));
         }
         if let Some(manager) = manager {
@@ -339,6 +345,12 @@ fn next_steps(view: &View, problems: &Problems) -> Vec<String> {
         LocalNodeState::Inactive if problems.came_late => {
             vec!["restart the daemon to load the swarm state in its data directory".to_owned()]
         }
+        LocalNodeState::Inactive if problems.has_dockers_swarm => vec![
+            "this host's engine is in a swarm that Docker manages; to move that swarm to Waxseal, \
+             start with waxseal takeover check on a manager's host"
+                .to_owned(),
+            "or stop this daemon to stay with Docker".to_owned(),
+        ],
         _ if problems.held_elsewhere.is_some() => vec![
             "to keep the other host, run waxseal swarm leave --force on this one; the other host \
              is not affected"
@@ -347,6 +359,9 @@ fn next_steps(view: &View, problems: &Problems) -> Vec<String> {
              over shortly afterward"
                 .to_owned(),
         ],
+        _ if view.is_left_in_takeover() => {
+            vec!["waxseal takeover status".to_owned()]
+        }
         _ if view.is_left_behind() => vec![
             "run waxseal swarm leave --force on this node, then waxseal swarm join; this manager \
              is no longer part of the swarm"

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use waxseal_api::ClusterError;
 use waxseal_autolock::LocalNodeState;
+use waxseal_cluster::objects::{Node, NodeRole};
 use waxseal_manager::Manager;
 
 use crate::{daemon::status::next_steps::StateCopy, member::local_manager::LocalManager};
@@ -11,6 +12,10 @@ use crate::{daemon::status::next_steps::StateCopy, member::local_manager::LocalM
 /// Warning for a manager whose cluster was recreated without it.
 pub(crate) const LEFT_BEHIND: &str = "this manager is no longer part of the swarm, which can happen after `docker swarm init \
      --force-new-cluster`; run `docker swarm leave --force` on this node, then join it again";
+/// The same for a manager that may have the only copy of a takeover's latest changes.
+pub(crate) const LEFT_IN_TAKEOVER: &str = "another host continued the takeover without this manager, possibly \
+     from an older state; don't leave the swarm yet, and run `waxseal takeover recover --lost NODE` \
+     on this node";
 
 /// The part of [`Control`](crate::daemon::Control) that is visible to readers.
 #[derive(Clone)]
@@ -49,6 +54,16 @@ impl View {
         local_manager.is_some_and(|local_manager| {
             local_manager.manager().is_some() && local_manager.is_left_behind()
         })
+    }
+
+    /// Returns true if this manager was left behind before all managers of a takeover had joined.
+    pub(crate) fn is_left_in_takeover(&self) -> bool {
+        let is_awaited =
+            |node: &Arc<Node>| node.role() == NodeRole::Manager && node.manager_status.is_none();
+        self.is_left_behind()
+            && self.manager().is_some_and(|manager| {
+                manager.read(|state| state.takeover().is_some() && state.nodes().any(is_awaited))
+            })
     }
 
     pub(crate) fn bare(state: LocalNodeState) -> View {

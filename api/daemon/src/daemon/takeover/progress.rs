@@ -49,6 +49,9 @@ pub(super) struct Progress {
     /// True if this host starts the Raft group in place of a host that was lost.
     #[prost(bool, tag = "9")]
     pub(super) replaces_leader: bool,
+    /// When Docker's swarm was created, as its API reports. Empty until the first copy is made.
+    #[prost(string, tag = "10")]
+    pub(super) swarm_created_at: String,
 }
 
 /// How far a move has come on this host.
@@ -137,6 +140,12 @@ impl Progress {
         File::open(directory(context))?.sync_all()
     }
 
+    /// Returns false for the empty swarm that `docker swarm init --force-new-cluster` creates on a
+    /// removed manager. That swarm has the same cluster ID and node ID.
+    pub(super) fn is_same_swarm(&self, created_at: &str) -> bool {
+        self.swarm_created_at.is_empty() || self.swarm_created_at == created_at
+    }
+
     pub(super) fn copy_path(&self, context: &DaemonContext) -> Option<PathBuf> {
         (!self.copy.is_empty()).then(|| directory(context).join(&self.copy))
     }
@@ -199,12 +208,15 @@ impl Drop for PendingCopy {
     }
 }
 
-/// Returns the copies on this host, which all contain keys and secrets.
+/// Returns the copies on this host, oldest first. They all contain keys and secrets.
 pub(super) fn leftovers(context: &DaemonContext) -> Vec<PathBuf> {
     let entries = fs::read_dir(directory(context)).into_iter().flatten();
     let paths = entries.flatten().map(|entry| entry.path());
     let mut copies: Vec<_> = paths.filter(|path| path.is_dir()).collect();
-    copies.sort();
+    copies.sort_by_key(|path| {
+        let time = path.to_str().and_then(|it| it.rsplit_once('-'));
+        time.and_then(|it| it.1.parse::<u64>().ok())
+    });
     copies.extend(last_log(context).and_then(|it| it.path().map(Path::to_owned)));
     copies
 }

@@ -13,7 +13,10 @@
 use std::{sync::Arc, time::Duration};
 
 use futures::future::join_all;
-use tokio::time::{Instant, sleep};
+use tokio::{
+    task::block_in_place,
+    time::{Instant, sleep},
+};
 use waxseal_api::{ClusterError, Store};
 use waxseal_autolock::{LocalNodeState, UnlockKey};
 use waxseal_cluster::{
@@ -29,6 +32,7 @@ use super::{
     peers::{self, Peer},
     progress::{Progress, Step},
     requests::refused,
+    run::OTHER_SWARM,
     stock_api::StockApi,
     stock_files::StockFiles,
     stock_raft::{Controller, identify},
@@ -166,7 +170,10 @@ impl Recovery {
         if has_state {
             let api = StockApi::new(&self.gate);
             match api.nodes().await {
-                Ok(_) => return self.continue_docker(&api).await,
+                Ok(_) if is_way_back || progress.is_same_swarm(&api.created_at().await?) => {
+                    return self.continue_docker(&api).await;
+                }
+                Ok(_) => return Err(OTHER_SWARM.into()),
                 Err(error) if self.began.elapsed() < ELECTION_TIMEOUT => return pending(&*error),
                 Err(_) if is_way_back && files.has_autolock()? => {
                     return Err(format!(
@@ -209,13 +216,23 @@ impl Recovery {
         peers: &'a [Peer],
         kinds: &[Controller],
     ) -> Result<Option<&'a Peer>, AnyError> {
+        let found = self.find_with_incarnation(peers, kinds).await?;
+        Ok(found.map(|(peer, _)| peer))
+    }
+
+    async fn find_with_incarnation<'a>(
+        &self,
+        peers: &'a [Peer],
+        kinds: &[Controller],
+    ) -> Result<Option<(&'a Peer, u64)>, AnyError> {
         let (context, file) = (&self.daemon.context, self.daemon.context.node_file()?);
         let trust = Arc::new(Keys::public_trust(&context.root.swarm(), context.clock.now())?.0);
         let others = peers.iter().filter(|it| it.node_id != file.node_id);
         let probes = others.map(async |peer| {
             let node = (&*peer.addr, Some(&*peer.node_id));
-            let kind = identify(node, &file.cluster_id, &trust, &context.clock).await?;
-            kinds.contains(&kind).then_some(peer)
+            let (kind, incarnation) =
+                identify(node, &file.cluster_id, &trust, &context.clock).await?;
+            kinds.contains(&kind).then_some((peer, incarnation))
         });
         Ok(join_all(probes).await.into_iter().flatten().next())
     }
@@ -251,15 +268,21 @@ impl Recovery {
         let mut voters = manager.raft.members();
         voters.retain(|it| it.voter && it.node_id != *own_id);
         if !voters.is_empty() && voters.iter().all(|it| self.is_lost(&it.node_id)) {
-            if let Some(peer) = self
-                .find_among(&self.survivors, &[Controller::Waxseal])
-                .await?
-            {
-                return Ok(Outcome::Pending(format!(
-                    "{0} has started a separate cluster from an older state; run `waxseal swarm \
-                     leave --force` on {0}, then this command again with `--lost {1}` added",
-                    peer.hostname, peer.node_id
-                )));
+            let found = self.find_with_incarnation(&self.survivors, &[Controller::Waxseal]);
+            if let Some((peer, incarnation)) = found.await? {
+                let own = manager.read(|state| state.cluster().map(|it| it.incarnation));
+                // In the same cluster, that manager joined after this one last heard from a leader.
+                return Ok(Outcome::Pending(if own == Some(incarnation) {
+                    run_there(peer)
+                } else {
+                    format!(
+                        "{0} has started a separate cluster. If you forced a new cluster there, \
+                         run `waxseal swarm leave --force` on this host and join that cluster. \
+                         Otherwise, {0} has an older state: run `waxseal swarm leave --force` on \
+                         {0}, then this command again with `--lost {1}` added",
+                        peer.hostname, peer.node_id
+                    )
+                }));
             }
             if let Control::Member(member) = &mut *self.daemon.control.lock().await {
                 member.force_new_cluster(&self.daemon.context, None).await?;
@@ -355,6 +378,12 @@ impl Recovery {
                 return Ok(Outcome::Pending(run_there(peer)));
             }
         }
+        if has_log
+            && running.is_none()
+            && let Some(choice) = self.describe_other_log(progress).await?
+        {
+            return Ok(Outcome::Pending(choice));
+        }
         if is_joining || running.or(last).is_none() {
             let mut control = daemon.control.lock().await;
             let Some(mut progress) = daemon.interrupt_run(&mut control).await else {
@@ -375,6 +404,31 @@ impl Recovery {
             (None, Some(peer)) => Err(run_there(peer).into()),
             (None, None) => Ok(starting()),
         }
+    }
+
+    /// Explains how to continue if Docker lost its quorum while another survivor was still in its
+    /// Raft group. Either log may be the longer one, and Docker's managers don't reveal theirs.
+    async fn describe_other_log(&self, progress: &Progress) -> Result<Option<String>, AnyError> {
+        let (files, key) = (
+            StockFiles::new(&progress.engine_dir),
+            self.daemon.activity.key(),
+        );
+        let stock = block_in_place(|| files.read(key.as_ref()))?;
+        let mut members = self.survivors.clone();
+        members.retain(|peer| stock.members.iter().any(|it| it.node_id == peer.node_id));
+        let found = self
+            .find_among(&members, &[Controller::LeaderlessDocker])
+            .await?;
+        Ok(found.map(|peer| {
+            format!(
+                "Docker's managers have lost their quorum, and {} also has a log. This host's log \
+                 ends at term {} and index {}. Run this command on each surviving host, and choose \
+                 the host with the highest term, or with the highest index if the terms are equal. \
+                 On the others, run `waxseal takeover cancel --force` and `docker swarm leave \
+                 --force`. Then run this command on the chosen host, with `--lost` for the others too",
+                peer.hostname, stock.log.last_term, stock.log.last_index
+            )
+        }))
     }
 
     /// Starts this host's Waxseal manager again, after Docker's only manager was lost.

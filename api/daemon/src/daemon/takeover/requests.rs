@@ -24,7 +24,7 @@ use super::{
     last_log::LastLog,
     peers::{Peer, describe_silent},
     progress::{self, PendingCopy, Progress, Step, remove_tree},
-    run::was_demoted,
+    run::{OTHER_SWARM, was_demoted},
     status,
     stock_api::StockApi,
     stock_files::StockFiles,
@@ -273,7 +273,11 @@ impl Daemon {
                 withdrawn => {
                     // The engine may now manage a different swarm.
                     let info = api.info().await;
-                    let is_same = info.is_ok_and(|it| it.swarm.node_id == progress.node_id);
+                    let is_same = info.is_ok_and(|it| it.swarm.node_id == progress.node_id)
+                        && (api.created_at().await).is_ok_and(|it| progress.is_same_swarm(&it));
+                    if !(is_same || is_demoted || force) {
+                        return Err(refused(OTHER_SWARM));
+                    }
                     Ok((progress, is_demoted || (withdrawn.is_ok() && is_same)))
                 }
             }

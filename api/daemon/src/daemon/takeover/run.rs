@@ -60,6 +60,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const MANAGERS_CHANGED: &str = "Docker's managers changed during the takeover";
+pub(super) const OTHER_SWARM: &str = "this host's Docker Engine is in another swarm, or has created \
+    an empty one; run `waxseal takeover cancel --force`, which keeps the copies of the old swarm";
 
 /// One host's part in a takeover.
 pub(super) struct Run {
@@ -207,13 +209,11 @@ impl Run {
             return self.open_keys().map(|_| None);
         }
         let local = local.map_err(|it| as_error(&it))?;
-        if local.node_id != progress.node_id {
-            return Err(
-                "this host's Docker Engine has joined another swarm; run `waxseal \
-                        takeover cancel --force`"
-                    .into(),
-            );
+        let created_at = api.created_at().await?;
+        if local.node_id != progress.node_id || !progress.is_same_swarm(&created_at) {
+            return Err(OTHER_SWARM.into());
         }
+        progress.swarm_created_at = created_at;
         let outdated = block_in_place(|| LastLog::new(&files).update())?;
         let nodes = api.nodes().await?;
         outdated.remove()?;

@@ -80,6 +80,8 @@ struct UnlockKeyBody {
 struct SwarmBody {
     #[serde(rename = "TLSInfo")]
     tls_info: TlsInfo,
+    #[serde(rename = "CreatedAt")]
+    created_at: String,
 }
 
 #[derive(Deserialize)]
@@ -128,6 +130,10 @@ impl StockApi {
     /// Returns the swarm's roots in PEM format.
     pub(super) async fn roots(&self) -> Result<String, AnyError> {
         Ok(self.get::<SwarmBody>("/swarm").await?.tls_info.trust_root)
+    }
+
+    pub(super) async fn created_at(&self) -> Result<String, AnyError> {
+        Ok(self.get::<SwarmBody>("/swarm").await?.created_at)
     }
 
     /// Returns the unlock key, or `None` if autolock is off.

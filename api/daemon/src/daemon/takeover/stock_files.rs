@@ -101,7 +101,11 @@ impl StockFiles {
     /// manager's addresses.
     pub(super) fn init_flags(&self) -> String {
         let mut flags = String::new();
-        for (flag, key) in [("advertise", "AdvertiseAddr"), ("listen", "ListenAddr")] {
+        for (flag, key) in [
+            ("advertise", "AdvertiseAddr"),
+            ("listen", "ListenAddr"),
+            ("data-path", "DataPathAddr"),
+        ] {
             flags.extend(
                 self.address(key)
                     .map(|it| format!(" --{flag}-addr {}", shell_word(&it))),

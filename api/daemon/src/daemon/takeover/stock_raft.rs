@@ -174,17 +174,18 @@ pub(super) async fn probe(
     trust: &Arc<TrustBundle>,
     clock: &Arc<dyn Clock>,
 ) -> Option<Controller> {
-    let kind = identify(manager, cluster_id, trust, clock).await?;
+    let (kind, _) = identify(manager, cluster_id, trust, clock).await?;
     (kind != Controller::LeaderlessDocker).then_some(kind)
 }
 
-/// Like [`probe`], but also reports a stock manager without a leader.
+/// Like [`probe`], but also reports a stock manager without a leader, and a Waxseal manager's
+/// cluster incarnation.
 pub(super) async fn identify(
     (address, node_id): (&str, Option<&str>),
     cluster_id: &str,
     trust: &Arc<TrustBundle>,
     clock: &Arc<dyn Clock>,
-) -> Option<Controller> {
+) -> Option<(Controller, u64)> {
     let mut leaderless = None;
     let asking = async {
         let credentials = Credentials::Join { trust, clock };
@@ -194,13 +195,16 @@ pub(super) async fn identify(
             .is_none_or(|id| id == server.node_id)
             .then_some(())?;
         match channel.hello().greet(HelloRequest::default()).await {
-            Ok(hello) => (!hello.get_ref().joining).then_some(Controller::Waxseal),
+            Ok(hello) => {
+                let hello = hello.into_inner();
+                (!hello.joining).then_some((Controller::Waxseal, hello.incarnation))
+            }
             Err(status) if status.code() == Code::Unimplemented => {
-                leaderless = Some(Controller::LeaderlessDocker);
+                leaderless = Some((Controller::LeaderlessDocker, 0));
                 // A stock manager forwards this call to its leader.
                 let request = GetRootCaCertificateRequest {};
                 channel.ca().get_root_ca_certificate(request).await.ok()?;
-                Some(Controller::Docker)
+                Some((Controller::Docker, 0))
             }
             Err(_) => None,
         }
