@@ -153,12 +153,12 @@ pub(crate) fn reserve_records(records: usize) -> Result<(), ApiError> {
     taken.unwrap_or(Ok(()))
 }
 
-/// Returns true if the current request is from a limited client.
+/// Returns true if the current request is from a rate-limited client.
 pub(crate) fn is_metered() -> bool {
     METER.try_with(|_| ()).is_ok()
 }
 
-/// Counts records after they were added. The client's next request may have to wait for them.
+/// Charges the client for records that were already added. This may delay its next request.
 pub(crate) fn charge_records(records: usize) {
     let _ = METER.try_with(|meter| meter.writes.lock().tokens -= records as f64);
 }

@@ -459,7 +459,7 @@ async fn each_record_of_a_request_counts_toward_the_limit() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_long_record_counts_several_times() {
+async fn a_long_record_counts_as_several_records() {
     let world = World::new().await;
     let deployer = world.user(Role::Deployer);
     let spec = json!({"Name": "shop_long", "Data": "eA=="});

@@ -161,7 +161,7 @@ impl Api {
         commit::record(with_timeout(proposing, PROPOSAL_TIMED_OUT).await)
     }
 
-    /// Proposes a command. If its audit record is long, it counts as several for a limited client.
+    /// Proposes a command. A long audit record counts as several toward the client's rate limit.
     async fn propose_metered(&self, actor: Actor, op: Op) -> Result<Applied, ClusterError> {
         let mut extra = 0;
         if limits::is_metered() {

@@ -358,8 +358,9 @@ async fn update(
             let is_cli = client.is_some_and(|it| it.starts_with(b"Docker-Client/"));
             let top_level = round_trip::TopLevel {
                 networks: into_object::attachments(spec.networks.clone()),
-                // Responses have a runtime, but new specs rarely do. The CLI handles both lists.
-                was_read_twice: view::has_networks_in_both_places(version)
+                // A spec that sets `Runtime` was probably copied from a response, because new specs
+                // rarely set it. The Docker CLI handles both network lists correctly.
+                may_have_read_both_lists: view::has_networks_in_both_places(version)
                     && !spec.task_template.runtime.is_empty()
                     && !is_cli,
             };

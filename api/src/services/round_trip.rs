@@ -6,16 +6,16 @@ use waxseal_cluster::objects::{NetworkAttachmentConfig, ServiceSpec, TaskSpec};
 
 use crate::json::address::address;
 
-/// A client that removes its networks from one list sends the same request as one that moves them
-/// into the other list. Removing them by mistake would cut the service off.
-const NETWORKS_KEPT: &str = "the service keeps its networks, because the request still lists them \
-    once; to detach the service, clear both Networks and TaskTemplate.Networks";
+/// Clearing one list of networks produces the same request as moving the networks to the other
+/// list. The service keeps them, because removing them by mistake would disconnect it.
+const NETWORKS_KEPT: &str = "the service keeps its networks because only one of the two network \
+    lists is empty; to detach the service, clear both Networks and TaskTemplate.Networks";
 
 /// The request's top-level list of networks.
 pub(super) struct TopLevel {
     pub(super) networks: Vec<NetworkAttachmentConfig>,
     /// True if the client may have read the networks in both places, and edited only one.
-    pub(super) was_read_twice: bool,
+    pub(super) may_have_read_both_lists: bool,
 }
 
 /// Reconciles `sent` with `stored`. Returns a warning if the client may have meant something else.
@@ -30,7 +30,9 @@ pub(super) fn reconcile(
         return None;
     }
     if top_level.networks.is_empty() || sent.networks_beside_task {
-        return top_level.was_read_twice.then(|| NETWORKS_KEPT.to_owned());
+        return top_level
+            .may_have_read_both_lists
+            .then(|| NETWORKS_KEPT.to_owned());
     }
     task.networks = top_level.networks;
     sent.networks_beside_task = true;

@@ -143,8 +143,8 @@ pub struct EngineStatus {
     pub connected: bool,
     /// Why the engine can't run some or all of this node's containers, and how to fix it.
     pub problem: Option<String>,
-    /// True if the engine is in a swarm that Docker manages, while this host is in no cluster.
-    pub has_own_swarm: bool,
+    /// True if the engine is in a swarm that Docker manages and this host isn't in a cluster.
+    pub is_in_docker_swarm: bool,
     /// Names of the engine's authorization plugins, as of the last check.
     pub authorization_plugins: Vec<String>,
     /// The host's UID and GID for root in a container, which aren't 0 under `--userns-remap`.
@@ -338,9 +338,9 @@ impl GateContext {
             .send_if_modified(|status| status.root_user.replace(ids) != Some(ids));
     }
 
-    pub(crate) fn set_has_own_swarm(&self, value: bool) {
+    pub(crate) fn set_is_in_docker_swarm(&self, value: bool) {
         self.status.send_if_modified(|status| {
-            std::mem::replace(&mut status.has_own_swarm, value) != value
+            std::mem::replace(&mut status.is_in_docker_swarm, value) != value
         });
     }
 

@@ -115,7 +115,7 @@ async fn step(context: &GateContext, docker: &DockerSocket) -> Result<StepOutcom
         next => next,
     };
     let is_in_swarm = !["inactive", ""].contains(&info.swarm.local_node_state.as_str());
-    context.set_has_own_swarm(is_in_swarm && wanted == Wanted::Nothing && next == Step::Stay);
+    context.set_is_in_docker_swarm(is_in_swarm && wanted == Wanted::Nothing && next == Step::Stay);
     let address = wanted.address();
     let limitation = address.and_then(|it| version_limitation(&info.server_version, it));
     let has_moved = matches!(next, Step::Moved { .. });

@@ -250,7 +250,8 @@ impl Inspected {
         self.state.error.contains("network")
     }
 
-    /// If the clock went backward across a reboot, a start from before the reboot looks recent.
+    /// Clears a start time that is in the future. If the clock went backward during a reboot, the
+    /// container would otherwise appear to have started after the reboot.
     fn forget_start_in_future(&mut self, engine: EngineProcess, now: Option<i64>) {
         if engine.started_at <= now && now < parse_nanos(&self.state.started_at) {
             self.state.started_at.clear();
@@ -319,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn a_skipped_container_is_restarted_after_the_clock_went_backward() {
+    fn a_skipped_container_is_restarted_after_the_clock_goes_backward() {
         for (now, expected) in [(ENGINE_START, true), (AFTER, false), (BEFORE, false)] {
             let mut container = exited("always", AFTER, "");
             container.forget_start_in_future(engine(true), parse_nanos(now));

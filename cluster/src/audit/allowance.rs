@@ -20,8 +20,8 @@ const REPORT_INTERVAL_MICROS: u64 = 10_000_000;
 pub(super) struct Allowances(pub(super) BTreeMap<String, DeliveryUsage>);
 
 impl Allowances {
-    /// Returns true if the stack may add a record that counts as `count` records. Otherwise, counts
-    /// the record as omitted.
+    /// Charges the stack `count` records for one record, and returns true if its allowance covers
+    /// them. Otherwise, counts the record as omitted.
     pub(super) fn take(&mut self, stack: &str, count: u64, now: u64) -> bool {
         let usage = self.0.entry(stack.to_owned()).or_default();
         let limit = now.saturating_add(BURST * MICROS_PER_RECORD);

@@ -1,8 +1,8 @@
 //! Decides which records a command produces.
 //!
 //! A command is described before it is applied, while the objects that it removes still have names.
-//! What it changed is added afterward. Records never contain data, or the values of variables and
-//! labels.
+//! What it changed is added afterward. Records never contain secret data, config data, or the
+//! values of environment variables or labels.
 
 use prost_types::Timestamp;
 use waxseal_secrets::Kind;

@@ -43,8 +43,8 @@ impl Settings {
         self.keys(name, values.into_iter().map(|it| (it, "")))
     }
 
-    /// Adds a setting for each key. Its value isn't recorded, but a change of the value puts the
-    /// key in both lists.
+    /// Adds a setting for each key, without recording its value. If the value changes, the key
+    /// appears in both `before` and `after`.
     pub(super) fn keys(
         &mut self,
         name: &str,
@@ -79,7 +79,7 @@ pub(super) fn word(name: &str) -> String {
 }
 
 impl State {
-    /// Returns how many more records a command's record counts as, because of its details.
+    /// Returns the number of extra records to charge for the length of a command's details.
     #[must_use]
     pub fn extra_records(&self, op: &Op) -> usize {
         if self.feature_level() < AUDIT_DETAILS_LEVEL {
@@ -100,7 +100,7 @@ pub(super) fn of_command(state: &State, op: &Op) -> Fields {
             if let Some(it) = $old { $describe(&mut old, it); }
         }
     } }
-    // The stored spec has the overrides of its stack.
+    // Apply the stack's overrides, because the stored spec includes them.
     let effective = |spec: Option<&ServiceSpec>| spec.cloned().map(|mut spec| {
         state.restrict_spec(&mut spec);
         spec

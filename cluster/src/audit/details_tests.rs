@@ -144,7 +144,7 @@ fn changes(state: &State) -> Vec<Op> {
             container(&|it| it.configs[0].config_name = name.into()),
             container(&|it| it.mounts = vec![with(|mount: &mut Mount| mount.readonly = is_on)]),
             container(&|it| it.mounts = vec![with(|mount: &mut Mount| mount.volume_options.get_or_insert_default().driver_config = Some(driver()))]),
-            container(&|it| it.env = [&format!("{name}=MARKER"), "MARKER", "MARKER==", "pg://u:MARKER@db?ssl=on"].map(str::to_owned).into()),
+            container(&|it| it.env = [&format!("{name}=MARKER"), "MARKER", "MARKER==\"\n", "pg://u:MARKER@db?ssl=on"].map(str::to_owned).into()),
             container(&|it| it.labels = labels()),
             container(&|it| it.secrets[0].file.get_or_insert_default().uid = name.into()),
             container(&|it| it.capability_drop = names()),

@@ -19,7 +19,7 @@ pub const MAX_LINE_BYTES: usize = 32 * 1024;
 const MAX_TEXT_BYTES: usize = 512;
 /// A list is cut off at this many bytes of output. The longest list of field names is shorter.
 const MAX_LIST_BYTES: usize = 2048;
-/// The log is limited in bytes, so a record counts again toward a limit for each such part.
+/// The log has a size limit, so rate limits charge one extra record for each block of this size.
 const BYTES_PER_COUNT: usize = 512;
 /// Marks text or a list that was cut off.
 const ELLIPSIS: &str = "...";
@@ -34,7 +34,7 @@ impl Fields {
         Fields(String::with_capacity(160))
     }
 
-    /// Returns how many more records these fields count as.
+    /// Returns the number of extra records to charge for the length of these fields.
     pub(super) fn extra_records(&self) -> usize {
         self.0.len() / BYTES_PER_COUNT
     }

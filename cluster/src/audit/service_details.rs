@@ -89,7 +89,8 @@ fn task_template(to: &mut Settings, task: &TaskSpec) {
 
 #[rustfmt::skip]
 fn container_spec(to: &mut Settings, container: &ContainerSpec) {
-    // The record has the image in its own field. A command line can hold a password, and has no key.
+    // The image has its own field in the record. The command and arguments are left out, because
+    // they can contain a password and have no name to record instead.
     let ContainerSpec {
         image: _, command: _, args: _, pull_options: _, labels, env, dir, user, mounts,
         stop_grace_period, groups, secrets, tty, hostname, dns_config, healthcheck, hosts, open_stdin,
@@ -143,7 +144,8 @@ fn container_spec(to: &mut Settings, container: &ContainerSpec) {
 fn variable(entry: &str) -> Option<(&str, &str)> {
     let (name, value) = entry.split_once('=')?;
     let is_name = (name.bytes()).all(|it| it.is_ascii_alphanumeric() || b"_.-".contains(&it));
-    (is_name && !value.trim_matches('=').is_empty()).then_some((name, value))
+    let is_padding = |it: char| it.is_whitespace() || "=\"'".contains(it);
+    (is_name && !value.chars().all(is_padding)).then_some((name, value))
 }
 
 /// Describes a secret's or config's file, unless it has the default name, owner, and mode.

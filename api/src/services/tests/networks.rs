@@ -167,7 +167,8 @@ async fn networks_beside_the_task_are_read_back_there_by_clients_that_know_the_p
     }
     let edited = edit("1.44", "/TaskTemplate/Networks", &none).await;
     assert_eq!(edited, ([Value::Null, none], Value::Null));
-    // Docker 29's client drops the top-level list, but another client may mean to detach.
+    // Docker 29's client drops the top-level list, but other clients may intend to detach the
+    // service.
     for (list, cleared, top_level) in [
         ("/Networks", Value::Null, Value::Null),
         ("/Networks", json!([]), Value::Null),

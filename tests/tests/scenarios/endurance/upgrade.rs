@@ -72,7 +72,7 @@ fn upgrade(release: &str, old_level: u32) -> Result<()> {
         cluster.the_old_binary_stops(first)?;
         cluster.install(WORKER, Version::New)?;
         cluster.secrets_reach_the_tasks()?;
-        cluster.the_confined_stack_moves()?;
+        cluster.the_confined_service_follows_new_constraints()?;
         ensure!((0..NODES).all(|index| has_trust_history(cluster.node(index))));
         // 5. Every manager has every acknowledged write.
         let written = writer.finish()?;
@@ -106,7 +106,7 @@ struct Cluster<'a> {
     unlock_key: String,
     /// The PID of each task, by task ID. These must never change.
     tasks: BTreeMap<String, u64>,
-    /// The same for a confined service, if the old release can confine a stack.
+    /// The PID of each task of the confined service, if the old release supports confinement.
     confined: Option<BTreeMap<String, u64>>,
     /// The current version of the tasks' secret.
     secret_version: u32,
@@ -322,9 +322,10 @@ impl<'a> Cluster<'a> {
         self.install(index, Version::New)
     }
 
-    /// The old release stored the rules' settings as if they were the service's own. Previews name
-    /// them until the next deploy, and the service then follows a change of the rules.
-    fn the_confined_stack_moves(&self) -> Result<()> {
+    /// The old release stored settings from the stack's rules as if the service had requested them.
+    /// Previews list those settings until the next deploy. After that, rule changes apply to the
+    /// service.
+    fn the_confined_service_follows_new_constraints(&self) -> Result<()> {
         if self.confined.is_none() {
             return Ok(());
         }

@@ -79,8 +79,9 @@ fn a_forced_cancel_keeps_the_last_copies() -> Result<()> {
     scenario("takeover-last-copy", |scene| {
         let mut swarm = StockSwarm::start(scene, 3, 1, false)?;
         let _commands = lose(&mut swarm, Move::Run, Moment::FollowersRemoved, 0)?;
-        // A removed manager that knows no other managers creates an empty swarm with its old node
-        // ID, as it can after `--force-new-cluster`. That swarm must not count as a copy.
+        // If a removed manager doesn't know of any other managers, it creates an empty swarm with
+        // its old node ID. `--force-new-cluster` can do the same. The daemon must not mistake that
+        // swarm for a copy of the original.
         swarm.engines[2].kill_with_containerd()?;
         fs::remove_file(swarm.state_dir(2).join("state.json"))?;
         let addresses = swarm.state_dir(2).join("docker-state.json");
@@ -110,7 +111,7 @@ fn a_forced_cancel_keeps_the_last_copies() -> Result<()> {
 #[ignore = "needs root and Docker Engine; run tests/run"]
 fn the_operator_chooses_between_two_logs_without_a_quorum() -> Result<()> {
     scenario("takeover-two-logs", |scene| {
-        let mut swarm = StockSwarm::start(scene, 4, 0, false)?;
+        let mut swarm = StockSwarm::start(scene, 4, 0, true)?;
         let _commands = [swarm.begin_on(2, Move::Run)?, swarm.begin_on(3, Move::Run)?];
         await_confirmations(&swarm, [2, 3])?;
         (swarm.docker()).ok_with_input(&["secret", "create", "precious", "-"], b"last")?;
@@ -119,7 +120,7 @@ fn the_operator_chooses_between_two_logs_without_a_quorum() -> Result<()> {
             swarm.engines[lost].kill_with_containerd()?;
             swarm.switch.isolate(u8::try_from(lost)?)?;
         }
-        let recover = |host: usize, lost: &str| {
+        let recover = |swarm: &StockSwarm, host: usize, lost: &str| {
             let (daemon, line) = (&swarm.daemons[host], format!("takeover recover -y {lost}"));
             let words: Vec<_> = line.split(' ').collect();
             (daemon.cli).start(&words, b"", &daemon.dir().join("recover.log"))
@@ -130,22 +131,28 @@ fn the_operator_chooses_between_two_logs_without_a_quorum() -> Result<()> {
             });
             anyhow::Ok((status?.success(), command.tail()))
         };
+        // A daemon that restarts can't get the unlock key from a Docker manager without a leader.
+        let key = swarm.unlock_key.clone().context("autolock is off")?;
+        swarm.daemons[3].restart()?;
+        let (_, output) = end(recover(&swarm, 3, "--lost e0 --lost e1")?)?;
+        ensure!(output.contains("waxseal unlock"), "{output}");
+        swarm.daemons[3].unlock(&key)?;
         // 1. Each survivor reports where its log ends.
         let mut ends = Vec::new();
-        for (host, command) in [2, 3].map(|it| (it, recover(it, "--lost e0 --lost e1"))) {
+        for (host, command) in [2, 3].map(|it| (it, recover(&swarm, it, "--lost e0 --lost e1"))) {
             let (has_succeeded, output) = end(command?)?;
             let (_, rest) = output.split_once("ends at term ").context(output.clone())?;
             let numbers = rest.split([' ', '.']).filter_map(|it| it.parse().ok());
             ends.push((numbers.take(2).collect::<Vec<u64>>(), host));
             ensure!(!has_succeeded, "{output}");
         }
-        // 2. The one with the shorter log leaves, and the other one completes the takeover.
+        // 2. The host with the shorter log leaves, and the other host completes the takeover.
         ends.sort();
         let (other, chosen) = (ends[0].1, ends[1].1);
         say(&swarm.daemons[other].cli, "takeover cancel --force")?;
         say(&swarm.engines[other].docker, "swarm leave --force")?;
         let lost = format!("--lost e0 --lost e1 --lost e{other}");
-        let (has_succeeded, output) = end(recover(chosen, &lost)?)?;
+        let (has_succeeded, output) = end(recover(&swarm, chosen, &lost)?)?;
         ensure!(has_succeeded, "{output}");
         let docker = &swarm.daemons[chosen].docker;
         let script = "grep -qx last /run/secrets/precious || exit";

@@ -15,8 +15,8 @@ sure that those hosts never start again with their current disks, or they may ru
 the swarm. If a lost host was the only manager for a moment, any change that it accepted then is
 lost.
 
-Start and unlock the daemon on every surviving manager's host first. A daemon that is stopped or
-locked may have a more recent state, and this command can't detect that.
+Before you continue, start and unlock the daemon on every surviving manager's host. This command
+can't tell whether a stopped or locked daemon has a more recent state.
 
 Other nodes may know only a lost manager's address. To keep their containers running, redirect that
 address to this host first. On each of those nodes, run:
@@ -25,9 +25,9 @@ address to this host first. On each of those nodes, run:
 
 /// Continue a move without managers whose hosts are permanently lost
 ///
-/// Start and unlock the daemons on all surviving managers' hosts, and run this on one of them. If
-/// another host has a more recent state, the command changes nothing and tells you which host to
-/// use. The lost nodes are removed from the swarm.
+/// Start and unlock the daemon on every surviving manager's host. Then run this command on one of
+/// those hosts. If another host has a more recent state, the command changes nothing and tells you
+/// which host to use. The lost nodes are removed from the swarm.
 ///
 /// A takeover then completes. The way back completes if a Docker manager survives. Otherwise,
 /// Waxseal stays in control, and the containers restart on hosts that had begun to move.

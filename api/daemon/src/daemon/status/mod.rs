@@ -40,8 +40,8 @@ struct Problems {
     came_late: bool,
     /// True if the join is unfinished, but the quorum may already depend on this node.
     is_joining_voter: bool,
-    /// True before a takeover and after the way back.
-    has_dockers_swarm: bool,
+    /// True if the engine is in a swarm that Docker manages, such as before a takeover.
+    is_in_docker_swarm: bool,
 }
 
 impl Daemon {
@@ -76,8 +76,8 @@ impl Daemon {
             clock_trouble: manager.as_ref().and_then(|manager| manager.clock_warning()),
             refusal: refusal(manager.as_deref(), agent.as_ref()),
             is_joining_voter: manager.is_none() && self.is_joining_voter(&view),
-            has_dockers_swarm: (self.context.gate.iter())
-                .any(|gate| gate.status().borrow().has_own_swarm),
+            is_in_docker_swarm: (self.context.gate.iter())
+                .any(|gate| gate.status().borrow().is_in_docker_swarm),
             came_late: view.state == LocalNodeState::Inactive
                 && self.is_settled()
                 && self.context.root.has_swarm().unwrap_or(false),
@@ -345,11 +345,11 @@ fn next_steps(view: &View, problems: &Problems) -> Vec<String> {
         LocalNodeState::Inactive if problems.came_late => {
             vec!["restart the daemon to load the swarm state in its data directory".to_owned()]
         }
-        LocalNodeState::Inactive if problems.has_dockers_swarm => vec![
+        LocalNodeState::Inactive if problems.is_in_docker_swarm => vec![
             "this host's engine is in a swarm that Docker manages; to move that swarm to Waxseal, \
-             start with waxseal takeover check on a manager's host"
+             first run waxseal takeover check on a manager's host"
                 .to_owned(),
-            "or stop this daemon to stay with Docker".to_owned(),
+            "to keep using Docker Swarm instead, stop the Waxseal daemon".to_owned(),
         ],
         _ if problems.held_elsewhere.is_some() => vec![
             "to keep the other host, run waxseal swarm leave --force on this one; the other host \

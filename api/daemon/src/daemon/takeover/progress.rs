@@ -49,7 +49,7 @@ pub(super) struct Progress {
     /// True if this host starts the Raft group in place of a host that was lost.
     #[prost(bool, tag = "9")]
     pub(super) replaces_leader: bool,
-    /// When Docker's swarm was created, as its API reports. Empty until the first copy is made.
+    /// The swarm's creation time, as reported by Docker's API. Empty until the first copy is made.
     #[prost(string, tag = "10")]
     pub(super) swarm_created_at: String,
 }

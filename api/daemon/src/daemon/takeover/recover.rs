@@ -220,6 +220,7 @@ impl Recovery {
         Ok(found.map(|(peer, _)| peer))
     }
 
+    /// Returns the matching peer with the highest cluster incarnation, and that incarnation.
     async fn find_with_incarnation<'a>(
         &self,
         peers: &'a [Peer],
@@ -234,7 +235,8 @@ impl Recovery {
                 identify(node, &file.cluster_id, &trust, &context.clock).await?;
             kinds.contains(&kind).then_some((peer, incarnation))
         });
-        Ok(join_all(probes).await.into_iter().flatten().next())
+        let found = join_all(probes).await.into_iter().flatten();
+        Ok(found.max_by_key(|(_, incarnation)| *incarnation))
     }
 
     async fn continue_docker(&self, api: &StockApi) -> Result<Outcome, AnyError> {
@@ -267,23 +269,28 @@ impl Recovery {
         // 2. Restore the quorum if the lost managers were the only other voters.
         let mut voters = manager.raft.members();
         voters.retain(|it| it.voter && it.node_id != *own_id);
-        if !voters.is_empty() && voters.iter().all(|it| self.is_lost(&it.node_id)) {
+        let is_alone = !voters.is_empty() && voters.iter().all(|it| self.is_lost(&it.node_id));
+        if is_alone || self.daemon.view().is_left_behind() {
             let found = self.find_with_incarnation(&self.survivors, &[Controller::Waxseal]);
             if let Some((peer, incarnation)) = found.await? {
                 let own = manager.read(|state| state.cluster().map(|it| it.incarnation));
-                // In the same cluster, that manager joined after this one last heard from a leader.
+                // If the incarnations match, the peer is in this cluster. It joined after this
+                // manager last heard from a leader.
                 return Ok(Outcome::Pending(if own == Some(incarnation) {
                     run_there(peer)
                 } else {
                     format!(
-                        "{0} has started a separate cluster. If you forced a new cluster there, \
-                         run `waxseal swarm leave --force` on this host and join that cluster. \
-                         Otherwise, {0} has an older state: run `waxseal swarm leave --force` on \
-                         {0}, then this command again with `--lost {1}` added",
+                        "{0} has started a separate cluster. If you used `--force-new-cluster` \
+                         on {0}, run `waxseal swarm leave --force` on this host, and then join \
+                         that cluster. Otherwise, {0} has an older state. In that case, run \
+                         `waxseal swarm leave --force` on {0}, and then run this command again on \
+                         this host with `--lost {1}` added",
                         peer.hostname, peer.node_id
                     )
                 }));
             }
+        }
+        if is_alone {
             if let Control::Member(member) = &mut *self.daemon.control.lock().await {
                 member.force_new_cluster(&self.daemon.context, None).await?;
             }
@@ -378,11 +385,13 @@ impl Recovery {
                 return Ok(Outcome::Pending(run_there(peer)));
             }
         }
-        if has_log
-            && running.is_none()
-            && let Some(choice) = self.describe_other_log(progress).await?
-        {
-            return Ok(Outcome::Pending(choice));
+        if has_log && running.is_none() {
+            match block_in_place(|| self.describe_other_log(progress)) {
+                Ok(None) => {}
+                Ok(Some(choice)) => return Ok(Outcome::Pending(choice)),
+                // If the unlock key is missing, the next step asks for it.
+                Err(error) => return pending(&*error),
+            }
         }
         if is_joining || running.or(last).is_none() {
             let mut control = daemon.control.lock().await;
@@ -407,25 +416,25 @@ impl Recovery {
     }
 
     /// Explains how to continue if Docker lost its quorum while another survivor was still in its
-    /// Raft group. Either log may be the longer one, and Docker's managers don't reveal theirs.
-    async fn describe_other_log(&self, progress: &Progress) -> Result<Option<String>, AnyError> {
-        let (files, key) = (
-            StockFiles::new(&progress.engine_dir),
-            self.daemon.activity.key(),
-        );
-        let stock = block_in_place(|| files.read(key.as_ref()))?;
-        let mut members = self.survivors.clone();
-        members.retain(|peer| stock.members.iter().any(|it| it.node_id == peer.node_id));
-        let found = self
-            .find_among(&members, &[Controller::LeaderlessDocker])
-            .await?;
-        Ok(found.map(|peer| {
+    /// Raft group. Either host may have the longer log, and Docker's managers don't report where
+    /// their logs end.
+    fn describe_other_log(&self, progress: &Progress) -> Result<Option<String>, AnyError> {
+        let keys = self.daemon.new_run(Arc::clone(&self.gate)).open_keys()?;
+        let stock = StockFiles::new(&progress.engine_dir).read(keys.unlock_key())?;
+        let mut others = self
+            .survivors
+            .iter()
+            .filter(|it| it.node_id != progress.node_id);
+        let member = others.find(|peer| stock.members.iter().any(|it| it.node_id == peer.node_id));
+        Ok(member.map(|peer| {
             format!(
-                "Docker's managers have lost their quorum, and {} also has a log. This host's log \
-                 ends at term {} and index {}. Run this command on each surviving host, and choose \
-                 the host with the highest term, or with the highest index if the terms are equal. \
-                 On the others, run `waxseal takeover cancel --force` and `docker swarm leave \
-                 --force`. Then run this command on the chosen host, with `--lost` for the others too",
+                "Docker's managers have no quorum, and {} also has a Raft log. If its Docker \
+                 Engine is stopped or locked, start and unlock it, and try again. Otherwise, run \
+                 this command on each surviving host, and choose the host whose log ends with the \
+                 highest term, or with the highest index if the terms are equal. This host's log \
+                 ends at term {} and index {}. On the other hosts, run `waxseal takeover cancel \
+                 --force` and `docker swarm leave --force`. Then run this command again on the \
+                 chosen host, and add a `--lost` flag for each of the other hosts",
                 peer.hostname, stock.log.last_term, stock.log.last_index
             )
         }))

@@ -61,7 +61,9 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const MANAGERS_CHANGED: &str = "Docker's managers changed during the takeover";
 pub(super) const OTHER_SWARM: &str = "this host's Docker Engine is in another swarm, or has created \
-    an empty one; run `waxseal takeover cancel --force`, which keeps the copies of the old swarm";
+    an empty one; run `waxseal takeover cancel --force`, which keeps the copies of the old swarm. \
+    If the swarm is empty, also run `docker swarm leave --force`. Then import the last copy, or \
+    continue on another host and name this one as lost";
 
 /// One host's part in a takeover.
 pub(super) struct Run {
@@ -246,7 +248,7 @@ impl Run {
         file.is_ok_and(|file| file.phase() == Phase::JoiningRaft)
     }
 
-    fn open_keys(&self) -> Result<Keys, AnyError> {
+    pub(super) fn open_keys(&self) -> Result<Keys, AnyError> {
         let (disk, swarm) = (&self.context.config.disk, self.context.root.swarm());
         let keys = Keys::open(disk, &swarm, self.activity.key()).map_err(MemberError::from);
         self.activity

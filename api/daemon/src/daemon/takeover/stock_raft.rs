@@ -178,8 +178,8 @@ pub(super) async fn probe(
     (kind != Controller::LeaderlessDocker).then_some(kind)
 }
 
-/// Like [`probe`], but also reports a stock manager without a leader, and a Waxseal manager's
-/// cluster incarnation.
+/// Like [`probe`], but also reports a stock manager that has no leader. For a Waxseal manager, it
+/// also returns the cluster incarnation.
 pub(super) async fn identify(
     (address, node_id): (&str, Option<&str>),
     cluster_id: &str,

@@ -310,7 +310,7 @@ fn all_images_must_be_allowed_explicitly() {
 }
 
 #[test]
-fn a_deployers_task_keeps_its_names_until_it_is_replaced() {
+fn a_deployers_task_keeps_its_identity_restrictions_until_it_is_replaced() {
     let mut state = with_sources();
     assert!(deploy_as_deployer(&mut state, "shop", "app", 6));
     let task_now = |state: &State| {
