@@ -46,6 +46,7 @@ pub(super) fn warnings(
             "the rollback config has no effect, because jobs don't have rolling updates".to_owned()
         }),
         state.dropped_names_warning(spec),
+        state.restored_settings_warning(spec),
         unschedulable_warning(state, &service, now),
     ];
     let mistakes = file_modes(spec).into_iter().chain(unused_labels(spec));

@@ -109,6 +109,9 @@ pub(super) fn of_command(state: &State, op: &Op) -> Fields {
         Op::UpdateCluster(op) => both!(cluster, state.cluster(), &op.cluster),
         Op::CreateService(op) => both!(service, None, &effective(op.service.as_ref().and_then(|it| it.spec.as_ref()))),
         Op::UpdateService(op) if !op.rollback => both!(service, state.service(&op.service_id).and_then(|it| it.spec.as_ref()), &effective(op.spec.as_ref())),
+        Op::UpdateService(op) => if let Some(stored) = state.service(&op.service_id) {
+            both!(service, &stored.spec, &stored.previous_spec);
+        },
         Op::CreateNetwork(op) => both!(network, None, op.network.as_ref().and_then(|it| it.spec.as_ref())),
         Op::CreateSecret(op) => both!(origin, None, op.secret.as_ref().and_then(|it| it.origin.as_ref())),
         Op::UpdateSecret(op) => {

@@ -279,6 +279,11 @@ fn a_record_names_only_the_variables_that_changed() {
     );
     let lists = r#""before":["env=CHANGED","env=REMOVED"],"after":["env=CHANGED","env=ADDED"]"#;
     assert!(records.contains(lists), "{records}");
+    let undone = self::records(
+        &state,
+        &op!(UpdateService, service_id: "svc1", rollback: true),
+    );
+    assert!(undone.contains(r#""before":["env=KEPT","#), "{undone}");
 }
 
 #[test]

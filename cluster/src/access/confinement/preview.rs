@@ -16,8 +16,8 @@ use super::{
 use crate::{
     State, counted,
     objects::{
-        Config, Confinement, Role, Secret, SecretOrigin, SecretSource, Service, ServiceSpec,
-        SourceGrant, Task, UsePolicy,
+        Config, Confinement, Mount, Role, Secret, SecretOrigin, SecretSource, Service, ServiceSpec,
+        SourceGrant, Task, UsePolicy, mount,
         names::{config_name, name_of, network_name, node_name, secret_name, service_name},
         references::is_final,
         tasks::is_wanted,
@@ -285,6 +285,36 @@ impl Facts {
         }
     }
 
+    /// Adds the local volumes of a service that a new constraint may move to another node.
+    fn stranded_volumes(&mut self, state: &State, old: &Service, new: &Service) {
+        let [Some(before), Some(after)] = [old, new].map(|it| it.spec.as_ref()?.task.as_deref())
+        else {
+            return;
+        };
+        let is_narrower = constraints_of(after)
+            .iter()
+            .any(|it| !constraints_of(before).contains(it));
+        let is_local = |mount: &&Mount| {
+            let driver = mount
+                .volume_options
+                .as_ref()
+                .and_then(|it| it.driver_config.as_ref());
+            let is_default =
+                driver.is_none_or(|it| ["", "local"].contains(&&*it.name) && it.options.is_empty());
+            mount.r#type() == mount::Type::Volume && !mount.source.is_empty() && is_default
+        };
+        let mounts = after.container.iter().flat_map(|it| &it.mounts);
+        let volumes =
+            Vec::from_iter(mounts.filter(is_local).map(|it| it.source.as_str())).join(", ");
+        if is_narrower && !volumes.is_empty() && state.tasks_of_service(&new.id).next().is_some() {
+            let text = format!(
+                "leave the data in these local volumes behind if a task moves to another \
+                 node: {volumes}"
+            );
+            self.add("service", service_name(new), text);
+        }
+    }
+
     /// Adds what the leader will do about a service's new spec.
     fn rollout(&mut self, state: &State, (old, new): (&Service, &Service), now: OffsetDateTime) {
         let name = service_name(new);
@@ -302,6 +332,7 @@ impl Facts {
                 format!("replace {}", counted(count, "task")),
             ),
         }
+        self.stranded_volumes(state, old, new);
         // A service that isn't a job starts a task in every slot whose task has an outdated spec.
         let place = |task: &Task| (task.slot, (task.slot == 0).then(|| task.node_id.clone()));
         let tasks = || state.tasks_of_service(&new.id);

@@ -54,6 +54,27 @@ impl State {
         *spec = self.rules().derived(spec);
     }
 
+    /// Returns a warning if a client removed settings from an effective spec that its stack's rules
+    /// add again.
+    #[must_use]
+    pub fn restored_settings_warning(&self, spec: &ServiceSpec) -> Option<String> {
+        let annotations = spec
+            .annotations
+            .as_ref()
+            .filter(|it| it.labels.contains_key(EFFECTIVE_LABEL))?;
+        let mut new = spec.clone();
+        self.restrict_spec(&mut new);
+        let specs = [self.spec_named(&annotations.name)?, spec, &new];
+        let [old, sent, new] = specs.map(|it| it.task.as_deref().map(settings).unwrap_or_default());
+        let restored = Vec::from_iter(&(&old - &sent) & &new).join(", ");
+        (!restored.is_empty()).then(|| {
+            format!(
+                "these settings weren't removed, because the rules of this service's stack add \
+                 them: {restored}"
+            )
+        })
+    }
+
     /// Corrects a spec from `docker service update`. Its `--cap-add NET_RAW` only removes the entry
     /// that confinement put into `CapabilityDrop`, so the flag would have no effect.
     pub fn complete_cap_add(&self, spec: &mut ServiceSpec) {

@@ -116,6 +116,37 @@ fn a_preview_names_limits_that_engines_reject_and_tasks_that_run_again() {
 }
 
 #[test]
+fn a_preview_names_the_local_volumes_of_a_service_that_may_move() {
+    let mut state = deployed(15, "--max-pids 50");
+    let zone = [("constraint", ZONE_A)];
+    assert!(!consequences(&state, &zone, false).contains("volumes"));
+    let volume = crate::objects::Mount {
+        r#type: crate::objects::mount::Type::Volume.into(),
+        source: "shop_data".into(),
+        target: "/data".into(),
+        ..Default::default()
+    };
+    edit(&mut state, |it| container(it).mounts.push(volume)).unwrap();
+    let preview = consequences(&state, &zone, false);
+    assert!(preview.contains("another node: shop_data"), "{preview}");
+    assert!(!consequences(&state, &[("max-pids", "60")], false).contains("volumes"));
+}
+
+#[test]
+fn removing_a_rules_constraint_from_a_service_causes_a_warning() {
+    let state = deployed(15, "--constraint node.labels.zone==a");
+    let mut spec = inspected(&state);
+    assert_eq!(state.restored_settings_warning(&spec), None);
+    assert_eq!(state.restored_settings_warning(&from_file()), None);
+    task(&mut spec).placement = None;
+    let warning = state.restored_settings_warning(&spec).unwrap();
+    assert!(
+        warning.ends_with(": constraint node.labels.zone==a"),
+        "{warning}"
+    );
+}
+
+#[test]
 fn a_maximum_can_be_lowered_unless_a_service_asks_for_more() {
     let mut state = deployed(15, "--max-memory 128m");
     change_rules(&mut state, "--max-memory 64m").unwrap();
