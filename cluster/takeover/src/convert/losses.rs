@@ -150,7 +150,7 @@ fn effect(kind: Option<Kind>, field: u32) -> Option<Effect> {
         }
         (Some(Secret | Config), 280) | (Some(Secret), 320 | 321) => Effect::None,
         (Some(Secret | Config), 190) | (Some(Secret), 300) => Effect::Checked,
-        (Some(Service), 200 | 320 | 321) | (Some(Network), 100 | 101) => Effect::None,
+        (Some(Service), 200 | 320 | 321 | 332 | 333) | (Some(Network), 100 | 101) => Effect::None,
         // Docker allocates the networks of a task that has no node yet.
         (Some(Task), 11 | 160 | 170 | 190) => Effect::None,
         (Some(Task), 290) => Effect::Checked,
@@ -194,7 +194,8 @@ fn check_values(state: &State, findings: &mut Findings) {
     }
     for confinement in state.confinements() {
         let label = format!("stack {}", confinement.stack);
-        let problem = "Docker won't keep the stack confined";
+        let problem = "Docker won't keep the stack confined, and its services keep the constraints \
+                       and limits from its rules as their own settings";
         findings.notice("confinement-lost", &label, problem, "");
     }
     for source in state.sources() {

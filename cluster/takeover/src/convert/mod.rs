@@ -25,7 +25,7 @@ pub use self::{
     export::export,
     export_check::check_export,
     import::import,
-    nodes::{certificate, certificate_from_root},
+    nodes::{cancel_role_changes, certificate, certificate_from_root},
     review::planned_changes,
 };
 use crate::stock::Store;

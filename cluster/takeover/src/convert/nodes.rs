@@ -1,5 +1,6 @@
 //! Nodes and their certificates.
 
+use prost::Message;
 use prost_types::Timestamp;
 use time::OffsetDateTime;
 use waxseal_ca::{
@@ -20,7 +21,7 @@ use super::{
     findings::Findings,
     networks::{Networks, is_ingress},
 };
-use crate::stock::StockState;
+use crate::stock::{Kind, RaftMember, StockState, Store};
 
 /// The oldest Docker Engine that Waxseal is tested with, as major and minor version.
 const OLDEST_ENGINE: (u32, u32) = (20, 10);
@@ -141,6 +142,22 @@ pub(super) fn export(node: &Node, state: &State) -> Node {
         engine.labels.remove(LABEL_NATIVE_TASKS);
     }
     stock
+}
+
+/// Cancels the promotions and demotions that a stopped manager can no longer finish.
+pub fn cancel_role_changes(store: &mut Store, members: &[RaftMember]) {
+    let settled = store.objects(Kind::Node).filter_map(|(id, bytes)| {
+        let stored = Node::decode(bytes).ok()?;
+        let mut node = stored.clone();
+        if members.iter().any(|it| it.node_id == id) {
+            node.set_role(NodeRole::Manager);
+        }
+        node.spec.as_mut()?.desired_role = node.role;
+        (node != stored).then(|| (id.to_owned(), node.encode_to_vec()))
+    });
+    for (id, bytes) in Vec::from_iter(settled) {
+        store.insert(Kind::Node, id, bytes.into());
+    }
 }
 
 /// Checks an imported node's role, engine, and certificate.

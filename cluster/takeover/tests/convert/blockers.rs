@@ -7,7 +7,7 @@ use waxseal_cluster::objects::{
     ContainerSpec, Driver, ExternalCa, Mount, Network, Node, NodeRole, Service, Task, mount,
 };
 use waxseal_takeover::{
-    convert::{Finding, Severity},
+    convert::{Finding, Severity, cancel_role_changes},
     stock::Kind,
 };
 
@@ -70,6 +70,22 @@ fn damaged_objects_block_the_import() {
     blocks("damaged-state", |it| {
         it.merge(Kind::Service, &[3, 1, 1], b"same");
     });
+}
+
+#[test]
+fn a_stopped_managers_role_changes_can_be_canceled() {
+    let changes: [fn(&mut Node); 2] = [
+        |node| node.spec.as_mut().unwrap().desired_role ^= 1,
+        |node| node.set_role(NodeRole::Worker),
+    ];
+    for change in changes {
+        let mut swarm = Swarm::new();
+        swarm.edit(Kind::Node, change);
+        assert!(swarm.import().state.is_none());
+        cancel_role_changes(&mut swarm.store, std::slice::from_ref(&swarm.own));
+        let imported = swarm.import();
+        assert!(imported.state.is_some(), "{:#?}", imported.findings);
+    }
 }
 
 #[test]

@@ -92,6 +92,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     }
     let mut stock = read(&args.path)?;
     take_offers(&mut stock.store);
+    convert::cancel_role_changes(&mut stock.store, &stock.members);
     let options = options(&args, &stock);
     let notices = notices(&stock, &options.advertise_addr);
     let mut imported = convert::import(stock, Arc::new(vault), output::now());
