@@ -78,6 +78,11 @@ fn the_survivors_finish_or_cancel_the_way_back() -> Result<()> {
 fn a_forced_cancel_keeps_the_last_copies() -> Result<()> {
     scenario("takeover-last-copy", |scene| {
         let mut swarm = StockSwarm::start(scene, 3, 1, false)?;
+        eventually("the status suggests a takeover", SOON, || {
+            let status = swarm.daemons[0].cli.run(&["status"])?.out();
+            ensure!(status.contains("waxseal takeover check"), "{status}");
+            Ok(())
+        })?;
         let _commands = lose(&mut swarm, Move::Run, Moment::FollowersRemoved, 0)?;
         // If a removed manager doesn't know of any other managers, it creates an empty swarm with
         // its old node ID. `--force-new-cluster` can do the same. The daemon must not mistake that
@@ -112,8 +117,10 @@ fn a_forced_cancel_keeps_the_last_copies() -> Result<()> {
 fn the_operator_chooses_between_two_logs_without_a_quorum() -> Result<()> {
     scenario("takeover-two-logs", |scene| {
         let mut swarm = StockSwarm::start(scene, 4, 0, true)?;
-        let _commands = [swarm.begin_on(2, Move::Run)?, swarm.begin_on(3, Move::Run)?];
+        let commands = [swarm.begin_on(2, Move::Run)?, swarm.begin_on(3, Move::Run)?];
         await_confirmations(&swarm, [2, 3])?;
+        // A command that keeps watching would unlock its daemon.
+        drop(commands);
         (swarm.docker()).ok_with_input(&["secret", "create", "precious", "-"], b"last")?;
         for lost in [0, 1] {
             swarm.daemons[lost].kill()?;
@@ -136,7 +143,7 @@ fn the_operator_chooses_between_two_logs_without_a_quorum() -> Result<()> {
         swarm.daemons[3].restart()?;
         let (_, output) = end(recover(&swarm, 3, "--lost e0 --lost e1")?)?;
         ensure!(output.contains("waxseal unlock"), "{output}");
-        swarm.daemons[3].unlock(&key)?;
+        (swarm.daemons[3].cli).ok_with_input(&["unlock"], key.as_bytes())?;
         // 1. Each survivor reports where its log ends.
         let mut ends = Vec::new();
         for (host, command) in [2, 3].map(|it| (it, recover(&swarm, it, "--lost e0 --lost e1"))) {
@@ -222,8 +229,11 @@ fn play(scene: &Scene, direction: Move, moment: Moment, host: Host, autolock: bo
     })?;
     // 2. The operator follows the instructions, and the survivors agree on who is in control.
     let (old, [first, second]) = (u8::try_from(lost)?, [0, 1].map(|it| survivors[it] as u8));
-    for (host, target) in [(first, second), (second, first), (WORKER as u8, first)] {
-        swarm.switch.redirect_manager(host, old, target)?;
+    swarm.switch.redirect_manager(WORKER as u8, old, first)?;
+    // In a takeover, the managers' hosts must recover both with and without a redirect.
+    if ![Moment::FollowersRemoved, Moment::LeaderRemoved].contains(&moment) {
+        swarm.switch.redirect_manager(first, old, second)?;
+        swarm.switch.redirect_manager(second, old, first)?;
     }
     let phase = match recover(&swarm, &survivors, lost)? {
         Recovered::InPhase(phase) => phase,
@@ -359,7 +369,7 @@ fn recover(swarm: &StockSwarm, survivors: &[usize], lost: usize) -> Result<Recov
                 if error.contains("waxseal takeover import") {
                     return Ok(Some(host));
                 } else if let Some(key) = key.as_ref().filter(|_| error.contains("unlock")) {
-                    swarm.daemons[host].unlock(key.trim())?;
+                    (swarm.daemons[host].cli).ok_with_input(&["unlock"], key.as_bytes())?;
                 } else if error.contains("Docker controls the swarm, but has no leader") {
                     let printed = error.split('`').nth(1).context("no command")?;
                     let words = printed.split_once(" swarm ").context("no command")?.1;
@@ -393,7 +403,8 @@ fn import(swarm: &mut StockSwarm, survivors: &[usize], host: usize) -> Result<()
     fs::rename(daemon.data_root(), daemon.dir().join("old-data"))?;
     daemon.up()?;
     let words = ["takeover", "import", "--yes", &directory];
-    daemon.cli.ok_with_input(&words, key.as_bytes())?;
+    let output = daemon.cli.run_with_input(&words, key.as_bytes())?;
+    ensure!(output.code == 0, "{}{}", output.out(), output.err());
     ensure!(daemon.secret_names()? == ["precious"] && daemon.unlock_key()? == key);
     Ok(())
 }

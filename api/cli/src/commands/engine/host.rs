@@ -111,9 +111,12 @@ impl Host {
     /// Describes the missing requirement and how to proceed.
     pub(super) fn check_units(&self) -> Result<(), Failure> {
         if !Path::new("/run/systemd/system").is_dir() {
-            return Err(
-                Failure::refused("this host does not run systemd").hint(manual_attach_hint())
+            let hint = format!(
+                "{}; to detach the engine, stop the daemon and restart the engine on its usual \
+                 socket",
+                manual_attach_hint()
             );
+            return Err(Failure::refused("this host does not run systemd").hint(hint));
         }
         if !rustix::process::geteuid().is_root() {
             return Err(

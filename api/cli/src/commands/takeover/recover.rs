@@ -18,8 +18,8 @@ lost.
 Before you continue, start and unlock the daemon on every surviving manager's host. This command
 can't tell whether a stopped or locked daemon has a more recent state.
 
-Other nodes may know only a lost manager's address. To keep their containers running, redirect that
-address to this host first. On each of those nodes, run:
+Workers may know only a lost manager's address, and on the way back, so may the other managers. Such
+a node stays down until you redirect that address to this host. On each of those nodes, first run:
 
     iptables -t nat -A OUTPUT -p tcp -d LOST_IP --dport 2377 -j DNAT --to-destination THIS_IP";
 

@@ -13,9 +13,9 @@ use crate::{daemon::status::next_steps::StateCopy, member::local_manager::LocalM
 pub(crate) const LEFT_BEHIND: &str = "this manager is no longer part of the swarm, which can happen after `docker swarm init \
      --force-new-cluster`; run `docker swarm leave --force` on this node, then join it again";
 /// Replaces [`LEFT_BEHIND`] if the manager may have the only copy of a takeover's latest changes.
-pub(crate) const LEFT_IN_TAKEOVER: &str = "another host continued the takeover without this manager, possibly \
-     from an older state; run `waxseal takeover recover --lost NODE` on this node, and don't leave \
-     the swarm yet";
+pub(crate) const LEFT_IN_TAKEOVER: &str = "another host continued the takeover without this \
+     manager, possibly from an older state; run `waxseal takeover recover --lost NODE` on this \
+     node, and don't leave the swarm yet";
 
 /// The part of [`Control`](crate::daemon::Control) that is visible to readers.
 #[derive(Clone)]

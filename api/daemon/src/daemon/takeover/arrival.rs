@@ -15,7 +15,12 @@ use super::{
 };
 use crate::{context::DaemonContext, error::AnyError};
 
-/// Makes sure that the engine starts as a worker if it restarts before it has reached the gate.
+/// The node ID under which the engine knows this host's manager. If the engine saw its own ID, it
+/// would conclude that there are no other managers, and create an empty swarm.
+const OWN_MANAGER: &str = "waxseal";
+
+/// Makes sure that the engine starts as a worker and finds a manager, if it restarts before it has
+/// reached the gate.
 ///
 /// Normally, the managers redirect the engine within seconds, and it never reads these files. If
 /// that takes more than 30 s, its swarm component restarts. It can't start as a manager anymore.
@@ -27,8 +32,18 @@ pub(super) async fn assist(
 ) -> Result<(), AnyError> {
     let (files, now) = (StockFiles::new(&progress.engine_dir), context.clock.now());
     let (identity, cluster_id) = (files.identity()?, context.node_file()?.cluster_id);
-    let is_unusable = identity.role == Role::Manager || identity.not_after < now;
-    if identity.cluster_id == cluster_id && is_unusable {
+    let is_unusable =
+        identity.role == Role::Manager || identity.not_after < now || files.has_log_key()?;
+    let is_in_cluster = identity.cluster_id == cluster_id;
+    let engine_move = manager.read(|state| state.node(&progress.node_id)?.engine_move.clone());
+    if let Some(to) = engine_move.filter(|it| is_in_cluster && !files.knows_manager(&it.gate_addr))
+    {
+        // The engine may know only a host that was lost. It keeps restarting as long as it has a
+        // manager's certificate, so replace the addresses first. The gate is listed too, in case
+        // the engine has just been redirected.
+        let own = (OWN_MANAGER, manager.advertise_addr());
+        block_in_place(|| files.replace_managers([own, (&to.gate_id, &to.gate_addr)]))?;
+    } else if is_in_cluster && is_unusable {
         let authority = manager.read(|state| authority(state, now))?;
         let key = NodeKey::generate()?;
         let subject = (&*cluster_id, &*progress.node_id, Role::Worker);

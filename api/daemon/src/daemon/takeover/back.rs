@@ -204,18 +204,23 @@ pub(super) async fn await_turn(
         others.filter_map(|node| address(node)).collect()
     });
     let trust = local_manager.tls.trust();
-    let probes = others.iter().map(|it| {
-        probe(
-            (&it.1, Some(&it.0)),
-            &file.cluster_id,
-            &trust,
-            &context.clock,
-        )
-    });
-    let found = join_all(probes).await;
-    if let Some(index) = found.iter().position(|it| *it == Some(Controller::Docker)) {
+    let find_stock_manager = async || {
+        let probes = others.iter().map(|it| {
+            probe(
+                (&it.1, Some(&it.0)),
+                &file.cluster_id,
+                &trust,
+                &context.clock,
+            )
+        });
+        let found = join_all(probes).await;
+        let index = found.iter().position(|it| *it == Some(Controller::Docker));
+        index.map(|index| others[index].clone())
+    };
+    if find_stock_manager().await.is_some() {
         await_join_address(local_manager, &file.cluster_id).await?;
-        return Ok(others.into_iter().nth(index));
+        // That manager's host may have been lost during the wait.
+        return Ok(find_stock_manager().await);
     }
     if manager.read(first).is_some_and(|first| !first.is_empty()) {
         activity.switching("waiting for Docker's first manager to start on another host");

@@ -26,6 +26,7 @@ use std::{sync::Arc, time::Duration};
 use tokio::task::block_in_place;
 use waxseal_api::ClusterError;
 use waxseal_autolock::{LocalNodeState, UnlockKey};
+use waxseal_cluster::State;
 use waxseal_engine::{Gate, Renewal};
 
 pub(crate) use self::{activity::Activity, quorum::check_takeover_quorum};
@@ -232,10 +233,11 @@ impl Daemon {
             }
             return Err(error.into());
         };
-        let goes_back = manager.read(|state| {
+        let has_confirmed = |state: &State| {
             let mut confirmed = state.takeover().into_iter().flat_map(|it| &it.returning);
             confirmed.any(|it| it.node_id == progress.node_id)
-        });
+        };
+        let goes_back = manager.read(has_confirmed);
         // This manager has the state now.
         last_log.remove()?;
         if !goes_back && gate.is_engine_moving() {
@@ -248,7 +250,8 @@ impl Daemon {
             return Ok(StockFiles::new(&progress.engine_dir).unblock_new_swarm()?);
         }
         let first = back::await_turn(local_manager, &manager, gate, &self.activity).await?;
-        let Some(first) = first else {
+        // The way back may have been canceled in the meantime.
+        let Some(first) = first.filter(|_| manager.read(has_confirmed)) else {
             return Ok(());
         };
         (progress.first_id, progress.first_addr) = first;

@@ -64,9 +64,14 @@ pub(super) fn from_state(state: &State, known: &[Peer]) -> Vec<Peer> {
         })
     });
     let voters: Vec<_> = voters.collect();
-    let is_missing = |peer: &&Peer| voters.iter().all(|it| it.node_id != peer.node_id);
-    let missing: Vec<_> = known.iter().filter(is_missing).cloned().collect();
+    let missing = without(known, &voters);
     [voters, missing].concat()
+}
+
+/// Returns the entries of `peers` whose node IDs aren't in `others`.
+pub(super) fn without<'a>(peers: impl IntoIterator<Item = &'a Peer>, others: &[Peer]) -> Vec<Peer> {
+    let is_missing = |peer: &&Peer| others.iter().all(|it| it.node_id != peer.node_id);
+    peers.into_iter().filter(is_missing).cloned().collect()
 }
 
 /// Returns the manager whose Docker log is the most recent. A takeover removes the followers in
@@ -75,10 +80,18 @@ pub(super) fn last_removed(peers: &[Peer]) -> Option<&Peer> {
     peers.iter().max_by_key(|it| (it.is_leader, &it.node_id))
 }
 
-/// Splits `peers` into those that `names` identifies by hostname or node ID, and the others.
-pub(super) fn split(peers: Vec<Peer>, names: &[String]) -> Result<(Vec<Peer>, Vec<Peer>), String> {
+/// Splits `peers` into those that `names` identifies by hostname or node ID, and the others. A
+/// name can also identify one of the `former` managers, which another host may have just removed.
+pub(super) fn split(
+    mut peers: Vec<Peer>,
+    former: &[Peer],
+    names: &[String],
+) -> Result<(Vec<Peer>, Vec<Peer>), String> {
     let has_name = |peer: &Peer, name| [&peer.node_id, &peer.hostname].contains(&name);
     for name in names {
+        if !peers.iter().any(|peer| has_name(peer, name)) {
+            peers.extend(former.iter().filter(|peer| has_name(peer, name)).cloned());
+        }
         let count = peers.iter().filter(|peer| has_name(peer, name)).count();
         if count != 1 {
             let list = peers
@@ -134,16 +147,24 @@ mod tests {
     #[test]
     fn a_name_must_identify_exactly_one_manager() {
         for name in ["twin", "", "d"] {
-            let error = split(peers(), &[name.to_owned()]).unwrap_err();
+            let error = split(peers(), &[], &[name.to_owned()]).unwrap_err();
             assert!(error.ends_with("twin (c), one (a), twin (b)"), "{error}");
         }
+    }
+
+    #[test]
+    fn a_removed_manager_can_be_named_but_is_never_a_survivor() {
+        let mut current = peers();
+        let former = current.split_off(1);
+        let (lost, survivors) = split(current.clone(), &former, &["one".to_owned()]).unwrap();
+        assert_eq!((&lost[..], survivors), (&former[..1], current));
     }
 
     #[test]
     fn the_survivor_that_docker_removed_last_continues() {
         for (lost, expected) in [(&["b"][..], "a"), (&["one"], "c"), (&["a", "c"], "b")] {
             let names: Vec<_> = lost.iter().map(|&it| it.to_owned()).collect();
-            let (gone, survivors) = split(peers(), &names).unwrap();
+            let (gone, survivors) = split(peers(), &[], &names).unwrap();
             assert_eq!(gone.len(), lost.len());
             assert_eq!(last_removed(&survivors).unwrap().node_id, expected);
         }

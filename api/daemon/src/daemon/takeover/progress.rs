@@ -52,6 +52,9 @@ pub(super) struct Progress {
     /// The swarm's creation time, as reported by Docker's API. Empty until the first copy is made.
     #[prost(string, tag = "10")]
     pub(super) swarm_created_at: String,
+    /// Managers that were demoted or removed during the takeover.
+    #[prost(message, repeated, tag = "11")]
+    pub(super) former_peers: Vec<Peer>,
 }
 
 /// How far a move has come on this host.

@@ -88,7 +88,8 @@ impl Daemon {
         }
         let progress = progress.filter(|it| self.is_part_of(it));
         let progress = progress.ok_or_else(|| refused("no move is in progress on this host"))?;
-        let (lost, survivors) = peers::split(self.peers(&progress), &names).map_err(refused)?;
+        let split = peers::split(self.peers(&progress), &progress.former_peers, &names);
+        let (lost, survivors) = split.map_err(refused)?;
         if lost.is_empty() || lost.iter().any(|it| it.node_id == progress.node_id) {
             return Err(refused("name at least one lost manager, and not this host"));
         }

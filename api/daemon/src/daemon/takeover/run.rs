@@ -60,10 +60,10 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const MANAGERS_CHANGED: &str = "Docker's managers changed during the takeover";
-pub(super) const OTHER_SWARM: &str = "this host's Docker Engine is in another swarm, or has created \
-    an empty one; run `waxseal takeover cancel --force`, which keeps the copies of the old swarm. \
-    If the swarm is empty, also run `docker swarm leave --force`. Then import the last copy, or \
-    continue on another host and name this one as lost";
+pub(super) const OTHER_SWARM: &str = "this host's Docker Engine is in another swarm, or has \
+    created an empty one; run `waxseal takeover cancel --force`, which keeps the copies of the old \
+    swarm. If the swarm is empty, also run `docker swarm leave --force`. Then import the last copy, \
+    or continue on another host and name this one as lost";
 
 /// One host's part in a takeover.
 pub(super) struct Run {
@@ -335,6 +335,8 @@ impl Run {
         let peers = peers::from_stock(nodes, &progress.peers);
         if peers != progress.peers {
             let mut next = progress.clone();
+            let known = next.former_peers.iter().chain(&next.peers);
+            next.former_peers = peers::without(known, &peers);
             next.peers = peers;
             next.save(&self.context, progress.step())?;
             *progress = next;

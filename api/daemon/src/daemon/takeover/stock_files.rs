@@ -80,6 +80,24 @@ impl StockFiles {
         write_atomically(&OsDisk, &self.certificate_path(), chain_pem.as_bytes())
     }
 
+    /// Returns true if the engine tries this address when its swarm component next starts.
+    pub(super) fn knows_manager(&self, address: &str) -> bool {
+        let peers = fs::read(self.0.join("state.json")).unwrap_or_default();
+        let peers: Vec<serde_json::Value> = serde_json::from_slice(&peers).unwrap_or_default();
+        peers.iter().any(|peer| peer["addr"] == address)
+    }
+
+    /// Replaces the managers that the engine tries, each given as a node ID and an address.
+    pub(super) fn replace_managers(&self, managers: [(&str, &str); 2]) -> io::Result<()> {
+        let peers =
+            managers.map(|(id, address)| serde_json::json!({"node_id": id, "addr": address}));
+        write_atomically(
+            &OsDisk,
+            &self.0.join("state.json"),
+            &serde_json::to_vec(&peers)?,
+        )
+    }
+
     /// Returns when the engine joined its swarm, if it hasn't restarted since then. Such an engine
     /// can become a manager only through the address at which it joined.
     pub(super) fn joined_in_this_run(&self) -> Option<SystemTime> {
@@ -117,6 +135,13 @@ impl StockFiles {
     pub(super) fn has_autolock(&self) -> io::Result<bool> {
         let key = Zeroizing::new(fs::read_to_string(self.key_path())?);
         Ok(key.contains("ENCRYPTED"))
+    }
+
+    /// Returns true if the key file has the key for a Raft log. A restarting manager adds one even
+    /// to a worker's key file, and with autolock, the engine can't read that file afterward.
+    pub(super) fn has_log_key(&self) -> io::Result<bool> {
+        let key = Zeroizing::new(fs::read_to_string(self.key_path())?);
+        Ok(key.contains("raft-dek:"))
     }
 
     fn address(&self, key: &str) -> Option<String> {
