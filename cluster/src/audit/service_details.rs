@@ -228,6 +228,59 @@ fn container_spec(to: &mut Settings, container: &ContainerSpec) {
             format!("{}:{}:{access}", mount.source, mount.target),
         );
     }
+    security_options(to, privileges.as_ref());
+    to.each("cap-drop", capability_drop)
+        .each("group", groups)
+        .set("read-only", read_only);
+    to.each(
+        "sysctl",
+        sysctls.iter().map(|(key, value)| format!("{key}={value}")),
+    );
+    mounts.iter().for_each(|mount| mount_options(to, mount));
+    to.each(
+        "secret-file",
+        secrets
+            .iter()
+            .filter_map(|it| file(&it.secret_name, it.file.as_ref()?)),
+    );
+    to.each(
+        "config-file",
+        configs.iter().filter_map(|it| match it.target.as_ref()? {
+            Target::File(target) => file(&it.config_name, target),
+            Target::Runtime(_) => None,
+        }),
+    );
+    to.keys("env", env.iter().filter_map(|it| variable(it)));
+    to.set("workdir", dir)
+        .set("hostname", hostname)
+        .each("host", hosts);
+    if let Some(dns) = dns_config {
+        to.each("dns", &dns.nameservers)
+            .each("dns-search", &dns.search)
+            .each("dns-option", &dns.options);
+    }
+    health_check(to, healthcheck.as_ref());
+    to.each(
+        "ulimit",
+        ulimits
+            .iter()
+            .map(|it| format!("{}={}:{}", it.name, it.soft, it.hard)),
+    );
+    to.set("limit-pids", pids_limit)
+        .set("oom-score-adj", oom_score_adj)
+        .each("init", init);
+    to.set("stop-signal", stop_signal)
+        .span("stop-grace-period", *stop_grace_period);
+    to.set("tty", tty).set("open-stdin", open_stdin);
+    choice(
+        to,
+        "isolation",
+        [(*isolation, container.isolation().as_str_name())],
+    );
+    to.keys("container-label", labels);
+}
+
+fn security_options(to: &mut Settings, privileges: Option<&Privileges>) {
     if let Some(Privileges {
         credential_spec,
         selinux_context,
@@ -260,36 +313,9 @@ fn container_spec(to: &mut Settings, container: &ContainerSpec) {
             apparmor.iter().map(|it| (it.mode, it.mode().as_str_name())),
         );
     }
-    to.each("cap-drop", capability_drop)
-        .each("group", groups)
-        .set("read-only", read_only);
-    to.each(
-        "sysctl",
-        sysctls.iter().map(|(key, value)| format!("{key}={value}")),
-    );
-    mounts.iter().for_each(|mount| mount_options(to, mount));
-    to.each(
-        "secret-file",
-        secrets
-            .iter()
-            .filter_map(|it| file(&it.secret_name, it.file.as_ref()?)),
-    );
-    to.each(
-        "config-file",
-        configs.iter().filter_map(|it| match it.target.as_ref()? {
-            Target::File(target) => file(&it.config_name, target),
-            Target::Runtime(_) => None,
-        }),
-    );
-    to.keys("env", env.iter().filter_map(|it| variable(it)));
-    to.set("workdir", dir)
-        .set("hostname", hostname)
-        .each("host", hosts);
-    if let Some(dns) = dns_config {
-        to.each("dns", &dns.nameservers)
-            .each("dns-search", &dns.search)
-            .each("dns-option", &dns.options);
-    }
+}
+
+fn health_check(to: &mut Settings, healthcheck: Option<&HealthConfig>) {
     if let Some(HealthConfig {
         test,
         interval,
@@ -306,24 +332,6 @@ fn container_spec(to: &mut Settings, container: &ContainerSpec) {
         to.span("health-start-period", *start_period)
             .span("health-start-interval", *start_interval);
     }
-    to.each(
-        "ulimit",
-        ulimits
-            .iter()
-            .map(|it| format!("{}={}:{}", it.name, it.soft, it.hard)),
-    );
-    to.set("limit-pids", pids_limit)
-        .set("oom-score-adj", oom_score_adj)
-        .each("init", init);
-    to.set("stop-signal", stop_signal)
-        .span("stop-grace-period", *stop_grace_period);
-    to.set("tty", tty).set("open-stdin", open_stdin);
-    choice(
-        to,
-        "isolation",
-        [(*isolation, container.isolation().as_str_name())],
-    );
-    to.keys("container-label", labels);
 }
 
 /// Splits `NAME=value`. Skips an entry that may be a misplaced secret, such as a URL or Base64

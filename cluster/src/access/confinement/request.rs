@@ -54,8 +54,8 @@ impl State {
         *spec = self.rules().derived(spec);
     }
 
-    /// Returns a warning if a client removed settings from an effective spec that its stack's rules
-    /// add again.
+    /// Returns a warning if a client removed settings from an effective spec and the stack's rules
+    /// add those settings back.
     #[must_use]
     pub fn restored_settings_warning(&self, spec: &ServiceSpec) -> Option<String> {
         let annotations = spec

@@ -194,8 +194,8 @@ fn check_values(state: &State, findings: &mut Findings) {
     }
     for confinement in state.confinements() {
         let label = format!("stack {}", confinement.stack);
-        let problem = "Docker won't keep the stack confined, and its services keep the constraints \
-                       and limits from its rules as their own settings";
+        let problem = "Docker won't keep the stack confined; the constraints and limits from the \
+                       stack's rules become each service's own settings";
         findings.notice("confinement-lost", &label, problem, "");
     }
     for source in state.sources() {

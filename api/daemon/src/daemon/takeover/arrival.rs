@@ -38,9 +38,9 @@ pub(super) async fn assist(
     let engine_move = manager.read(|state| state.node(&progress.node_id)?.engine_move.clone());
     if let Some(to) = engine_move.filter(|it| is_in_cluster && !files.knows_manager(&it.gate_addr))
     {
-        // The engine may know only a host that was lost. It keeps restarting as long as it has a
-        // manager's certificate, so replace the addresses first. The gate is listed too, in case
-        // the engine has just been redirected.
+        // The engine may know only a host that was lost. Its swarm component keeps restarting as
+        // long as it has a manager certificate, so replace the addresses first. The gate is listed
+        // too, in case the engine has just been redirected.
         let own = (OWN_MANAGER, manager.advertise_addr());
         block_in_place(|| files.replace_managers([own, (&to.gate_id, &to.gate_addr)]))?;
     } else if is_in_cluster && is_unusable {

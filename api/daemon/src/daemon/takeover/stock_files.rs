@@ -137,8 +137,9 @@ impl StockFiles {
         Ok(key.contains("ENCRYPTED"))
     }
 
-    /// Returns true if the key file has the key for a Raft log. A restarting manager adds one even
-    /// to a worker's key file, and with autolock, the engine can't read that file afterward.
+    /// Returns true if the key file contains a Raft log encryption key. A restarting Docker manager
+    /// adds this key even to a worker's key file. With autolock, the engine then can't read the
+    /// file.
     pub(super) fn has_log_key(&self) -> io::Result<bool> {
         let key = Zeroizing::new(fs::read_to_string(self.key_path())?);
         Ok(key.contains("raft-dek:"))
