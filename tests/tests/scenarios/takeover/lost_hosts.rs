@@ -230,8 +230,14 @@ fn play(scene: &Scene, direction: Move, moment: Moment, host: Host, autolock: bo
     // 2. The operator follows the instructions, and the survivors agree on who is in control.
     let (old, [first, second]) = (u8::try_from(lost)?, [0, 1].map(|it| survivors[it] as u8));
     swarm.switch.redirect_manager(WORKER as u8, old, first)?;
-    // In a takeover, the managers' hosts must recover both with and without a redirect.
-    if ![Moment::FollowersRemoved, Moment::LeaderRemoved].contains(&moment) {
+    // In a takeover, the managers' hosts must recover both with and without a redirect. Before
+    // version 27, an engine needs it, because it keeps using the address at which it joined.
+    let version = say(
+        &swarm.engines[WORKER].docker,
+        "version --format {{.Server.Version}}",
+    )?;
+    let needs_redirect = version.as_str() < "27";
+    if needs_redirect || ![Moment::FollowersRemoved, Moment::LeaderRemoved].contains(&moment) {
         swarm.switch.redirect_manager(first, old, second)?;
         swarm.switch.redirect_manager(second, old, first)?;
     }

@@ -18,11 +18,10 @@ lost.
 Before you continue, start and unlock the daemon on every surviving manager's host. This command
 can't tell whether a stopped or locked daemon has a more recent state.
 
-Workers may know only a lost manager's address. During a move back to Docker, this can also be true
-of the other managers. These nodes stay down until you redirect that address to this host. On each
-of them, first run:
+Workers and the other managers may know only a lost manager's address. They can stay disconnected
+until you redirect that address to a surviving manager. On every surviving node, first run:
 
-    iptables -t nat -A OUTPUT -p tcp -d LOST_IP --dport 2377 -j DNAT --to-destination THIS_IP";
+    iptables -t nat -A OUTPUT -p tcp -d LOST_IP --dport 2377 -j DNAT --to-destination MANAGER_IP";
 
 /// Continue a move without managers whose hosts are permanently lost
 ///
