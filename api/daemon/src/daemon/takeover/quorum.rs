@@ -20,8 +20,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// For this long after a takeover, a host's engine may arrive before its manager has joined.
 const JOIN_PERIOD: time::Duration = time::Duration::minutes(1);
 
+/// The cluster incarnation of a swarm that was converted from Docker's state.
+const FIRST_INCARNATION: u64 = 1;
+
 /// Waits until most of the managers that were taken over are voters, and rejects `op` if they
-/// aren't. Nodes can always be demoted and removed.
+/// aren't. After a recovery, it waits for all of them. Nodes can always be demoted and removed.
 pub(crate) async fn check_takeover_quorum(
     manager: &Manager,
     op: &Op,
@@ -56,5 +59,9 @@ fn awaited_managers(state: &State, now: OffsetDateTime) -> Option<String> {
     let awaited = state.nodes().filter(|node| is_awaited(node));
     let awaited: Vec<_> = awaited.map(|node| hostname(node)).collect();
     let voters = state.nodes().filter(|it| it.manager_status.is_some());
-    (!awaited.is_empty() && awaited.len() >= voters.count()).then(|| awaited.join(", "))
+    // After a recovery, any missing manager may hold a newer state from the earlier attempt. If
+    // this cluster accepted changes, one of the two histories would have to be discarded.
+    let is_recovered = state.cluster()?.incarnation > FIRST_INCARNATION;
+    let must_wait = is_recovered || awaited.len() >= voters.count();
+    (!awaited.is_empty() && must_wait).then(|| awaited.join(", "))
 }
