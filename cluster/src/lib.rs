@@ -70,7 +70,7 @@ pub use state::{
     lookup::Lookup,
     meta::version_of,
     secrecy::{
-        vault::{PlainVault, Vault},
+        cipher::{PayloadCipher, PlainCipher},
         wiped::Wiped,
     },
 };

@@ -18,17 +18,17 @@ use crate::{
         State,
         change::Applied,
         defaults::{NewCluster, default_cluster_spec, new_cluster},
-        secrecy::vault::Vault,
+        secrecy::cipher::PayloadCipher,
     },
 };
 
 /// The first manager of every test cluster.
 pub(crate) const MANAGER: &str = "manager1";
 
-/// A vault that inverts every byte, so that tests can detect a payload that wasn't sealed.
-pub(crate) struct FlippingVault;
+/// A cipher that inverts every byte, so that tests can detect a payload that wasn't sealed.
+pub(crate) struct FlippingCipher;
 
-impl Vault for FlippingVault {
+impl PayloadCipher for FlippingCipher {
     fn seal(&self, plain: &[u8]) -> Vec<u8> {
         plain.iter().map(|byte| !byte).collect()
     }
@@ -56,7 +56,7 @@ pub(crate) fn command(seconds: i64, op: Op) -> Command {
 
 /// Returns a state with a cluster and its first manager, at version 1.
 pub(crate) fn bootstrapped() -> State {
-    let mut state = State::new(Arc::new(FlippingVault));
+    let mut state = State::new(Arc::new(FlippingCipher));
     run(&mut state, bootstrap()).unwrap();
     state
 }

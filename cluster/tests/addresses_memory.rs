@@ -17,7 +17,7 @@ use prost::Message;
 
 use time::OffsetDateTime;
 use waxseal_cluster::{
-    NewCluster, PlainVault, Restorer, State, default_cluster_spec, new_cluster,
+    NewCluster, PlainCipher, Restorer, State, default_cluster_spec, new_cluster,
     objects::{
         Actor, Annotations, Bootstrap, ChangeTasks, Command, ContainerSpec, CreateNetwork,
         CreateNode, CreateService, IpamConfig, IpamOptions, Membership, Network,
@@ -68,7 +68,7 @@ fn node(id: String, role: NodeRole) -> Option<Node> {
 
 /// Creates a cluster of engines with networks that have 65,533 addresses each.
 fn cluster(networks: usize) -> State {
-    let mut state = State::new(Arc::new(PlainVault));
+    let mut state = State::new(Arc::new(PlainCipher));
     let cluster = new_cluster(NewCluster {
         id: "cluster1".into(),
         root_ca: RootCa::default(),
@@ -212,7 +212,7 @@ unsafe impl GlobalAlloc for Meter {
 fn size_of(snapshot: &StateSnapshot) -> usize {
     let bytes = snapshot.encode_to_vec();
     let before = IN_USE.load(Ordering::Relaxed);
-    let mut restorer = Restorer::new(Arc::new(PlainVault));
+    let mut restorer = Restorer::new(Arc::new(PlainCipher));
     restorer.add(&bytes).unwrap();
     let state = restorer.finish().unwrap();
     let taken = IN_USE.load(Ordering::Relaxed) - before;

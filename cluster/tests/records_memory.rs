@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use prost_types::Timestamp;
 use waxseal_cluster::{
-    PlainVault, Restorer, SNAPSHOT_FORMAT,
+    PlainCipher, Restorer, SNAPSHOT_FORMAT,
     objects::{CertificateOrigin, CertificateRecord, NodeRole, RequestSource, StateSnapshot},
 };
 
@@ -58,7 +58,7 @@ fn record(number: u32) -> CertificateRecord {
 
 #[test]
 fn a_hundred_thousand_records_are_small() {
-    let mut restorer = Restorer::new(Arc::new(PlainVault));
+    let mut restorer = Restorer::new(Arc::new(PlainCipher));
     let mut head = StateSnapshot::default();
     head.format = SNAPSHOT_FORMAT;
     restorer.add(&prost::Message::encode_to_vec(&head)).unwrap();

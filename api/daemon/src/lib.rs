@@ -36,7 +36,7 @@ pub use unlock::{CommandLine, CommandLineError, KeyLocation, UnlockSettings};
 /// The warning about an engine's authorization plugins, for commands that inspect the engine.
 pub use waxseal_api::authorization_warning;
 /// Seals payloads in memory. Exported for code that reads backups.
-pub use waxseal_manager::PageVault;
+pub use waxseal_manager::PageCipher;
 /// The disk abstraction for a daemon's files, and its implementation on the real file system.
 pub use waxseal_raft_store::{Disk, OsDisk};
 /// The programs of `exec` sources, from the configuration file.

@@ -15,7 +15,7 @@ use waxseal_async_impl::async_impl;
 use waxseal_autolock::UnlockKey;
 use waxseal_ca::{JoinToken, RootAuthority, rotation::UnsignedRoot};
 use waxseal_cluster::{
-    Applied, COMMAND_FORMAT, ChangeRecord, FEATURE_LEVEL, NETWORKS_LEVEL, NewCluster, PlainVault,
+    Applied, COMMAND_FORMAT, ChangeRecord, FEATURE_LEVEL, NETWORKS_LEVEL, NewCluster, PlainCipher,
     State, feature_level_plugin, new_cluster, new_id,
     objects::{
         self, Actor, Bootstrap, Command, CreateNode, StartNetworks, UpdateCluster, actor::Who,
@@ -90,7 +90,7 @@ impl FakeCluster {
                     warnings: Vec::new(),
                     next: Vec::new(),
                 },
-                state: State::new(Arc::new(PlainVault)),
+                state: State::new(Arc::new(PlainCipher)),
                 ticks: 0,
                 ids: 0,
                 actors: Vec::new(),
@@ -181,7 +181,7 @@ impl FakeCluster {
         let mut inner = self.lock();
         let mut snapshot = inner.state.snapshot();
         edit(&mut snapshot);
-        inner.state = State::restore(snapshot, Arc::new(PlainVault)).unwrap();
+        inner.state = State::restore(snapshot, Arc::new(PlainCipher)).unwrap();
     }
 
     /// Sets the node's view of the Raft group.
@@ -583,7 +583,7 @@ impl NodeControl for FakeCluster {
             }
             _ => {
                 if local.control_available || local.state == LocalNodeState::Locked {
-                    self.lock().state = State::new(Arc::new(PlainVault));
+                    self.lock().state = State::new(Arc::new(PlainCipher));
                 }
                 self.set_local(|local| {
                     local.state = LocalNodeState::Inactive;

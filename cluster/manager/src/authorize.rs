@@ -297,7 +297,7 @@ mod tests {
     use tonic::Code;
     use waxseal_ca::{RootAuthority, rotation::NewRoot, serial::Serial};
     use waxseal_cluster::{
-        PlainVault, RotationOptions, abort_rotation,
+        PlainCipher, RotationOptions, abort_rotation,
         objects::{
             Certificate, Cluster, IssuanceState, IssuanceStatus, RemoveNode, RequestCertificate,
             StoreCertificate, UpdateCluster, command::Op,
@@ -371,7 +371,7 @@ mod tests {
         let mut snapshot = world.state.snapshot();
         let node = snapshot.nodes.iter_mut().find(|node| node.id == "w1");
         node.unwrap().takes_engine = "w1".into();
-        world.state = State::restore(snapshot, Arc::new(PlainVault)).unwrap();
+        world.state = State::restore(snapshot, Arc::new(PlainCipher)).unwrap();
         assert_eq!(code(&world.state, &engine), Code::PermissionDenied);
         assert!(is_moving_engine(&world.state, &engine));
         // A lagging manager has no record of the daemon's renewed certificate either. The manager

@@ -64,7 +64,7 @@ pub(crate) fn propose_status(error: &ProposeError) -> tonic::Status {
 pub enum StartError {
     /// Allocating a page for the key that encrypts payloads in memory failed.
     #[error(transparent)]
-    Vault(#[from] crate::memory_vault::VaultError),
+    PayloadCipher(#[from] crate::page_cipher::PageCipherError),
     /// The log or a snapshot could not be read or written.
     #[error("failed to open the Raft log")]
     Store(#[from] StoreError),

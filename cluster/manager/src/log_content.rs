@@ -11,14 +11,14 @@ use parking_lot::RwLock;
 use tokio::sync::broadcast;
 use waxseal_autolock::{DekRing, Owner};
 use waxseal_ca::LiveTls;
-use waxseal_cluster::{State, Vault};
+use waxseal_cluster::{PayloadCipher, State};
 use waxseal_raft_store::{Disk, LogStore, StoreError, StoreOptions};
 
 use crate::{
     ca::{OwnCertificate, OwnNode, certify_temporarily},
     consensus::{RaftId, TypeConfig, failure::Monitor, state_machine::StateMachine},
     error::StartError,
-    memory_vault::PageVault,
+    page_cipher::PageCipher,
 };
 
 const CHUNK: u64 = 64;
@@ -46,7 +46,7 @@ impl LogContent {
         feature_level: u32,
     ) -> BoxFuture<'static, Result<LogContent, StartError>> {
         Box::pin(async move {
-            let vault: Arc<dyn Vault> = Arc::new(PageVault::new()?);
+            let cipher: Arc<dyn PayloadCipher> = Arc::new(PageCipher::new()?);
             let options = StoreOptions {
                 disk,
                 ..StoreOptions::new(&dir, owner.clone(), deks)
@@ -59,7 +59,7 @@ impl LogContent {
                 let opened = waxseal_raft_store::open(options)?;
                 let snapshots = opened.snapshots.clone();
                 let machine =
-                    StateMachine::open(snapshots, vault, changes, watched, feature_level)?;
+                    StateMachine::open(snapshots, cipher, changes, watched, feature_level)?;
                 Ok::<_, StartError>((opened.log, machine))
             };
             let (mut log, mut machine) = tokio::task::spawn_blocking(opening)

@@ -6,7 +6,7 @@ use parking_lot::RwLock;
 use time::OffsetDateTime;
 use waxseal_ca::test_util::ManualClock;
 use waxseal_cluster::{
-    Change, NewCluster, PlainVault, State, default_cluster_spec, new_cluster,
+    Change, NewCluster, PlainCipher, State, default_cluster_spec, new_cluster,
     objects::{
         Annotations, Bootstrap, ChangeTasks, Command, ContainerSpec, CreateNode, CreateSecret,
         CreateService, FileTarget, Node, NodeRole, NodeSpec, ReplicatedService, RootCa, Secret,
@@ -36,7 +36,7 @@ impl World {
 
     pub(crate) fn with_secret(payload: &[u8]) -> World {
         let mut world = World {
-            state: State::new(Arc::new(PlainVault)),
+            state: State::new(Arc::new(PlainCipher)),
         };
         let cluster = new_cluster(NewCluster {
             id: CLUSTER.into(),

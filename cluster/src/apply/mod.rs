@@ -191,7 +191,7 @@ mod tests {
     use super::*;
     use crate::{
         objects::{RemoveSecret, StateSnapshot},
-        state::secrecy::vault::PlainVault,
+        state::secrecy::cipher::PlainCipher,
         testing::{at, bootstrap, bootstrapped, command, create_secret, run},
     };
 
@@ -265,7 +265,7 @@ mod tests {
 
     #[test]
     fn only_bootstrap_works_without_a_cluster() {
-        let mut state = State::new(Arc::new(PlainVault));
+        let mut state = State::new(Arc::new(PlainCipher));
         let refusal = refused(&mut state, command(1, create_secret("s1", "db", b"x")));
         assert!(matches!(refusal, Refusal::Precondition { .. }));
         assert_eq!(state.snapshot(), {

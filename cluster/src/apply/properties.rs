@@ -22,7 +22,7 @@ use crate::{
         meta::version_of,
     },
     testing::{
-        FlippingVault, annotations, at, bootstrapped, change_tasks, command, create_config,
+        FlippingCipher, annotations, at, bootstrapped, change_tasks, command, create_config,
         create_secret, create_service, create_worker, report, service_spec, status, task_of,
     },
 };
@@ -240,7 +240,7 @@ fn bytes(state: &State) -> Vec<u8> {
 }
 
 fn restored(state: &State) -> State {
-    let mut restorer = Restorer::new(Arc::new(FlippingVault));
+    let mut restorer = Restorer::new(Arc::new(FlippingCipher));
     for piece in state.freeze().pieces() {
         restorer.add(&piece).unwrap();
     }
@@ -324,7 +324,7 @@ proptest! {
         }
         let joined: Vec<u8> = state.freeze().pieces().flat_map(|piece| piece.to_vec()).collect();
         prop_assert_eq!(&joined, &bytes(&state));
-        let again = State::restore(state.snapshot(), Arc::new(FlippingVault)).unwrap();
+        let again = State::restore(state.snapshot(), Arc::new(FlippingCipher)).unwrap();
         prop_assert_eq!(bytes(&again), joined);
     }
 }

@@ -442,11 +442,11 @@ impl State {
         if history.present != before
             && let Some(data) = self.version_data(kind, &id, before)
         {
-            let sealed = SealedData::new(&*self.vault, &data);
+            let sealed = SealedData::new(&*self.cipher, &data);
             self.earlier_versions.insert(&id, before, sealed);
         }
         let restored = self.earlier_versions.remove(&id, history.present);
-        let restored = restored.map(|content| self.vault.open(&content.sealed));
+        let restored = restored.map(|content| self.cipher.open(&content.sealed));
         let data = data.as_deref().or(restored.as_deref());
         self.earlier_versions
             .retain(&id, &history.numbers().collect());
@@ -489,7 +489,7 @@ mod tests {
         objects::{
             ReportTasks, StateSnapshot, Task, TaskReport, TaskState, VersionReport, command::Op,
         },
-        testing::{FlippingVault, report, run, status, with_running_service},
+        testing::{FlippingCipher, report, run, status, with_running_service},
         versions::is_confirmed,
         wanted_version,
     };
@@ -615,7 +615,7 @@ mod tests {
             .collect();
         assert_eq!(pieces, snapshot);
         let restored = StateSnapshot::decode(snapshot.as_slice()).unwrap();
-        let restored = State::restore(restored, Arc::new(FlippingVault)).unwrap();
+        let restored = State::restore(restored, Arc::new(FlippingCipher)).unwrap();
         assert_eq!(restored.snapshot().encode_to_vec(), snapshot);
         assert_eq!(content(&restored, 1).unwrap(), b"payload");
         let sealed = restored.earlier_versions.get("s1", 1).unwrap();

@@ -328,7 +328,7 @@ fn deletions_are_recorded_and_survive_snapshots() {
         recorded.create_secrets(number..number + 1);
         restarted.create_secrets(number..number + 1);
         restarted.state =
-            State::restore(restarted.state.snapshot(), Arc::new(FlippingVault)).unwrap();
+            State::restore(restarted.state.snapshot(), Arc::new(FlippingCipher)).unwrap();
     }
     assert_eq!(recorded.lines, restarted.lines);
     assert_eq!(recorded.checkpoint(), restarted.checkpoint());
@@ -367,7 +367,7 @@ fn a_copy_never_signs_under_the_origin_of_its_original() {
     let mut recorded = Recorded::with_secrets(3);
     let cause = Some(Cause::Copy.into());
     recorded.run(Op::SetRecovery(SetRecovery { cause }));
-    recorded.state = State::restore(recorded.state.snapshot(), Arc::new(FlippingVault)).unwrap();
+    recorded.state = State::restore(recorded.state.snapshot(), Arc::new(FlippingCipher)).unwrap();
     assert!(recorded.state.signing_audit_log().is_none());
     assert_eq!(
         recorded.run(Op::StartAudit(settings(2)))[0]["cause"],
@@ -403,7 +403,7 @@ fn only_a_confined_stacks_deliveries_are_limited_and_only_from_level_15() {
                 .deliveries
                 .insert(stack.into(), usage);
         }
-        let state = State::restore(snapshot, Arc::new(FlippingVault)).unwrap();
+        let state = State::restore(snapshot, Arc::new(FlippingCipher)).unwrap();
         let create = |id| task_change::Change::Create(task_of(&state, "svc1", id, "w1"));
         let create = change_tasks(["t2", "t3"].map(create));
         let mut recorded = Recorded {
@@ -459,7 +459,7 @@ fn the_managers_records_about_a_stack_are_limited_even_after_its_release() {
             .unwrap()
             .deliveries
             .insert(stack(), usage);
-        let mut state = State::restore(snapshot, Arc::new(FlippingVault)).unwrap();
+        let mut state = State::restore(snapshot, Arc::new(FlippingCipher)).unwrap();
         if is_released {
             let release = Op::ReleaseStack(ReleaseStack { stack: stack() });
             state

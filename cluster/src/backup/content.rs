@@ -21,7 +21,7 @@ use crate::{
     state::{
         State,
         format::snapshot::{FrozenState, Restorer},
-        secrecy::{vault::Vault, wiped::Wiped},
+        secrecy::{cipher::PayloadCipher, wiped::Wiped},
     },
 };
 
@@ -115,12 +115,12 @@ impl<R: Read> BackupReader<R> {
         &self.head
     }
 
-    /// Reads the complete state and seals its payloads in `vault`.
+    /// Reads the complete state and seals its payloads with `cipher`.
     ///
     /// # Errors
     /// See [`BackupError`].
-    pub fn into_state(mut self, vault: Arc<dyn Vault>) -> Result<State, BackupError> {
-        let mut restorer = Restorer::new(vault);
+    pub fn into_state(mut self, cipher: Arc<dyn PayloadCipher>) -> Result<State, BackupError> {
+        let mut restorer = Restorer::new(cipher);
         while let Some(piece) = read_piece(&mut self.source)? {
             restorer.add(&piece)?;
         }
@@ -159,7 +159,7 @@ fn map_read_error(error: io::Error) -> BackupError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{FlippingVault, with_running_service};
+    use crate::testing::{FlippingCipher, with_running_service};
 
     fn content(head: &BackupHead) -> Vec<u8> {
         let mut content = Vec::new();
@@ -177,7 +177,7 @@ mod tests {
     }
 
     fn read(content: &[u8]) -> Result<State, BackupError> {
-        BackupReader::new(content)?.into_state(Arc::new(FlippingVault))
+        BackupReader::new(content)?.into_state(Arc::new(FlippingCipher))
     }
 
     #[test]

@@ -10,7 +10,7 @@ use waxseal_ca::{
 
 use super::*;
 use crate::{
-    PlainVault, Refusal, Restorer,
+    PlainCipher, Refusal, Restorer,
     objects::{
         Confinement, FileOwner, IdentityAuthority, Mount, Network, NetworkAttachmentConfig,
         NetworkSpec, RemoveService, RenewIdentities, ServiceSpec, TaskState, command::Op,
@@ -503,7 +503,7 @@ fn a_snapshot_keeps_the_keys_but_debug_output_hides_them() {
         Op::RenewIdentities(RenewIdentities { service_id }),
     )
     .unwrap();
-    let mut restorer = Restorer::new(Arc::new(PlainVault));
+    let mut restorer = Restorer::new(Arc::new(PlainCipher));
     for piece in state.freeze().pieces() {
         restorer.add(&piece).unwrap();
     }

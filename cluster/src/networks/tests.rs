@@ -103,7 +103,7 @@ fn set_level(state: &mut State, level: u32) {
 }
 
 fn restored(state: &State) -> State {
-    State::restore(state.snapshot(), Arc::clone(&state.vault)).unwrap()
+    State::restore(state.snapshot(), Arc::clone(&state.cipher)).unwrap()
 }
 
 fn subnet_of(state: &State, name: &str) -> String {

@@ -7,7 +7,7 @@ use time::{Duration, OffsetDateTime};
 
 use super::{Planned, orchestrate, schedule};
 use crate::{
-    Applied, FEATURE_LEVEL, PlainVault, Refusal, State,
+    Applied, FEATURE_LEVEL, PlainCipher, Refusal, State,
     objects::{
         Actor, Annotations, Bootstrap, ChangeTasks, Cluster, ClusterSpec, Command, ContainerSpec,
         CreateNode, CreateService, EngineDescription, GlobalJob, GlobalService, Membership, Node,
@@ -32,7 +32,7 @@ impl World {
     /// Creates a cluster whose only member is a drained manager with no description.
     pub(super) fn new() -> World {
         let mut world = World {
-            state: State::new(Arc::new(PlainVault)),
+            state: State::new(Arc::new(PlainCipher)),
             now: OffsetDateTime::from_unix_timestamp(1_700_000_000).unwrap(),
             ids: 0,
         };

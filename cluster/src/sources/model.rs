@@ -306,7 +306,7 @@ impl World {
                 } else if let (None, Some(kept)) = (&self.retained, self.state.retained(NAME)) {
                     // The secret had earlier generated versions, which `check` accounts for.
                     self.retained = Some((
-                        self.state.vault.open(&kept.data.sealed).to_vec(),
+                        self.state.cipher.open(&kept.data.sealed).to_vec(),
                         self.now + RETENTION_SECS,
                     ));
                 }

@@ -199,7 +199,7 @@ impl State {
         let is_retained = self.retained(&held.secret_name).is_some_and(|retained| {
             retained
                 .all_data()
-                .any(|it| matches(&self.vault.open(&it.sealed)))
+                .any(|it| matches(&self.cipher.open(&it.sealed)))
         });
         is_saved || is_retained
     }

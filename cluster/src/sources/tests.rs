@@ -133,7 +133,7 @@ pub(super) fn versions(id: &str, change: Change) -> ChangeVersions {
 }
 
 pub(super) fn reloaded(state: &State) -> State {
-    let mut restorer = crate::Restorer::new(Arc::new(FlippingVault));
+    let mut restorer = crate::Restorer::new(Arc::new(FlippingCipher));
     for piece in state.freeze().pieces() {
         restorer.add(&piece).unwrap();
     }
@@ -673,7 +673,7 @@ fn an_upgrade_protects_values_that_were_generated_before_a_change_of_supplier() 
             unreachable!()
         };
         old.cluster.as_mut().unwrap().feature_level = 13;
-        let mut state = State::new(Arc::new(FlippingVault));
+        let mut state = State::new(Arc::new(FlippingCipher));
         let source = set_source(&state, &["shop/"]);
         let second = versions("s", Change::Data("second".into()));
         for op in [

@@ -24,7 +24,7 @@ use crate::{
         State,
         feature_level::runs_containers,
         index::{User, Users},
-        secrecy::vault::Vault,
+        secrecy::cipher::PayloadCipher,
     },
 };
 
@@ -49,21 +49,21 @@ impl SealedCredentials {
         self.0.values().map(|sealed| sealed.len()).sum()
     }
 
-    fn opened(&self, vault: &dyn Vault, handle: &str) -> Option<Zeroizing<String>> {
-        let mut bytes = vault.open(self.0.get(handle)?);
+    fn opened(&self, cipher: &dyn PayloadCipher, handle: &str) -> Option<Zeroizing<String>> {
+        let mut bytes = cipher.open(self.0.get(handle)?);
         let text = String::from_utf8(std::mem::take(&mut *bytes)).ok()?;
         Some(Zeroizing::new(text))
     }
 
     /// Replaces the handle in a spec with its credentials. An unknown handle is removed.
-    pub(crate) fn open_in(&self, vault: &dyn Vault, spec: Option<&mut Shared<TaskSpec>>) {
+    pub(crate) fn open_in(&self, cipher: &dyn PayloadCipher, spec: Option<&mut Shared<TaskSpec>>) {
         let Some(container) = with_credentials(spec) else {
             return;
         };
         let Some(options) = &mut container.pull_options else {
             return;
         };
-        match self.opened(vault, &options.registry_auth) {
+        match self.opened(cipher, &options.registry_auth) {
             Some(mut auth) => options.registry_auth = std::mem::take(&mut *auth),
             None => container.pull_options = None,
         }
@@ -109,7 +109,7 @@ impl State {
 
     /// Replaces the handle in a spec with its credentials, before the spec leaves the state.
     pub(crate) fn open_in(&self, spec: Option<&mut Shared<TaskSpec>>) {
-        self.credentials.sealed.open_in(&*self.vault, spec);
+        self.credentials.sealed.open_in(&*self.cipher, spec);
     }
 
     /// Like [`State::seal_credentials`], for both specs of a service from a snapshot.
@@ -170,7 +170,7 @@ impl State {
     }
 
     fn sealed(&mut self, plain: &str) -> String {
-        let sealed = Arc::from(self.vault.seal(plain.as_bytes()));
+        let sealed = Arc::from(self.cipher.seal(plain.as_bytes()));
         let credentials = &mut self.credentials;
         credentials.handles_made += 1;
         let handle = format!("credentials {}", credentials.handles_made);
@@ -179,7 +179,7 @@ impl State {
     }
 
     fn opened(&self, handle: &str) -> Option<Zeroizing<String>> {
-        self.credentials.sealed.opened(&*self.vault, handle)
+        self.credentials.sealed.opened(&*self.cipher, handle)
     }
 }
 
@@ -426,7 +426,7 @@ mod tests {
         create_task(&mut state, "t2");
         run(&mut state, report("w1", "t2", TaskState::Failed)).unwrap();
         let snapshot = state.snapshot();
-        let restored = State::restore(snapshot.clone(), Arc::clone(&state.vault)).unwrap();
+        let restored = State::restore(snapshot.clone(), Arc::clone(&state.cipher)).unwrap();
         assert_eq!(restored.snapshot(), snapshot);
         assert_eq!(restored.registry_auth_count(), 2);
         assert_eq!(auth(&restored).as_deref(), Some("marker2"));

@@ -129,7 +129,7 @@ mod tests {
             assert_eq!(state.unused_since(kind, id), last.at);
         }
         let restored =
-            State::restore(state.snapshot(), std::sync::Arc::clone(&state.vault)).unwrap();
+            State::restore(state.snapshot(), std::sync::Arc::clone(&state.cipher)).unwrap();
         assert_eq!(restored.last_uses, state.last_uses);
         let secret_id = "s1".to_owned();
         run(&mut state, Op::RemoveSecret(RemoveSecret { secret_id })).unwrap();

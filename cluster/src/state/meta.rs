@@ -115,12 +115,12 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::{objects::Cluster, state::secrecy::vault::PlainVault};
+    use crate::{objects::Cluster, state::secrecy::cipher::PlainCipher};
 
     #[test]
     fn a_spec_is_replaced_by_who_read_it_since_it_changed() {
         let allowed = |recorded, (now, changed), read| {
-            let mut state = State::new(Arc::new(PlainVault));
+            let mut state = State::new(Arc::new(PlainCipher));
             state.set_cluster(Cluster {
                 specs_recorded: recorded,
                 ..Cluster::default()

@@ -49,8 +49,8 @@ use crate::{
         last_use::LastUses,
         payload::StoredSecret,
         secrecy::{
+            cipher::PayloadCipher,
             sources::{OriginIndex, Retained, SourceTables},
-            vault::Vault,
         },
         versions::EarlierVersions,
     },
@@ -61,7 +61,7 @@ use crate::{
 /// Objects and sealed payloads are shared with their readers, not copied.
 #[derive(Clone)]
 pub struct State {
-    pub(crate) vault: Arc<dyn Vault>,
+    pub(crate) cipher: Arc<dyn PayloadCipher>,
     pub(crate) version: u64,
     pub(crate) last_time: Option<Timestamp>,
     pub(crate) cluster: Option<Arc<Cluster>>,
@@ -106,9 +106,9 @@ pub struct State {
 
 impl State {
     /// Creates the empty state that precedes the first command.
-    pub fn new(vault: Arc<dyn Vault>) -> State {
+    pub fn new(cipher: Arc<dyn PayloadCipher>) -> State {
         State {
-            vault,
+            cipher,
             version: 0,
             last_time: None,
             cluster: None,
@@ -241,7 +241,7 @@ impl State {
     /// Returns a secret's plaintext payload for sending.
     pub fn secret_payload(&self, id: &str) -> Option<Zeroizing<Vec<u8>>> {
         let stored = self.secrets.get(id)?;
-        Some(self.vault.open(&stored.data.sealed))
+        Some(self.cipher.open(&stored.data.sealed))
     }
 
     /// Returns the size of a secret's payload in bytes without opening it.
@@ -249,9 +249,9 @@ impl State {
         self.secrets.get(id).map(|stored| stored.data.bytes)
     }
 
-    /// Returns a warning for the operator if the vault's key isn't fully protected.
-    pub fn vault_weakness(&self) -> Option<&'static str> {
-        self.vault.weakness()
+    /// Returns a warning for the operator if the cipher's key isn't fully protected.
+    pub fn cipher_weakness(&self) -> Option<&'static str> {
+        self.cipher.weakness()
     }
 
     /// Returns the total size in bytes of all sealed payloads, earlier versions, and credentials.

@@ -73,7 +73,7 @@ impl State {
         let old = self.secrets.take(id.as_str());
         let data = match (payload, &old) {
             (None, Some(old)) => old.data.clone(),
-            _ => SealedData::new(&*self.vault, payload.unwrap_or_default()),
+            _ => SealedData::new(&*self.cipher, payload.unwrap_or_default()),
         };
         let (old, object) = (old.map(|stored| stored.object), Arc::new(new));
         let new = Some(Arc::clone(&object));

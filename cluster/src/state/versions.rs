@@ -14,7 +14,7 @@ use crate::{
         ChangeVersions, EarlierVersion, Task, templates::check_payload_template,
         version_change::Change,
     },
-    state::{State, history::present_version, index::User, secrecy::vault::Vault},
+    state::{State, history::present_version, index::User, secrecy::cipher::PayloadCipher},
 };
 
 /// Reserved version number under which an object's stack file digest and HMAC key are stored.
@@ -25,7 +25,7 @@ pub(crate) const DIGEST_SLOT: u64 = u64::MAX;
 #[derive(Clone, Default)]
 pub(crate) struct EarlierVersions(BTreeMap<String, BTreeMap<u64, SealedData>>);
 
-/// Data sealed by the vault.
+/// Data sealed by the cipher.
 #[derive(Clone)]
 pub(crate) struct SealedData {
     pub(crate) sealed: Arc<[u8]>,
@@ -34,9 +34,9 @@ pub(crate) struct SealedData {
 }
 
 impl SealedData {
-    pub(crate) fn new(vault: &dyn Vault, data: &[u8]) -> SealedData {
+    pub(crate) fn new(cipher: &dyn PayloadCipher, data: &[u8]) -> SealedData {
         SealedData {
-            sealed: Arc::from(vault.seal(data)),
+            sealed: Arc::from(cipher.seal(data)),
             bytes: data.len(),
         }
     }
@@ -82,10 +82,10 @@ impl EarlierVersions {
     /// Iterates over all versions, opening the data of one at a time.
     pub(crate) fn opened<'a>(
         &'a self,
-        vault: &'a dyn Vault,
+        cipher: &'a dyn PayloadCipher,
     ) -> impl Iterator<Item = EarlierVersion> + 'a {
         self.each().map(|(object_id, version, content)| {
-            let mut data = vault.open(&content.sealed);
+            let mut data = cipher.open(&content.sealed);
             EarlierVersion {
                 object_id: object_id.to_owned(),
                 version,
@@ -112,7 +112,7 @@ impl State {
     pub fn version_data(&self, kind: Kind, id: &str, version: u64) -> Option<Zeroizing<Vec<u8>>> {
         if version != self.current_version(kind, id) {
             let earlier = self.earlier_versions.get(id, version)?;
-            return Some(self.vault.open(&earlier.sealed));
+            return Some(self.cipher.open(&earlier.sealed));
         }
         match kind {
             Kind::Secret => self.secret_payload(id),

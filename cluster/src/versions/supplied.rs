@@ -167,7 +167,7 @@ impl State {
 
     fn store_digest(&mut self, id: &str, data: &[u8], key: &[u8]) {
         let stored = Zeroizing::new([&digest(key, data), key].concat());
-        let sealed = SealedData::new(&*self.vault, &stored);
+        let sealed = SealedData::new(&*self.cipher, &stored);
         self.earlier_versions.insert(id, DIGEST_SLOT, sealed);
     }
 }

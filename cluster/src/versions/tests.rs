@@ -237,7 +237,7 @@ fn a_manager_that_runs_from_an_old_copy_doesnt_overwrite_newer_data() {
     let copy = state.snapshot();
     update(&mut state, "three");
     let report = deliver(&mut state);
-    let mut state = State::restore(copy, std::sync::Arc::new(crate::PlainVault)).unwrap();
+    let mut state = State::restore(copy, std::sync::Arc::new(crate::PlainCipher)).unwrap();
     assert_eq!(
         report.due(&state.task_for_node(state.task("t1").unwrap())),
         None

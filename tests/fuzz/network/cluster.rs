@@ -20,7 +20,7 @@ use waxseal_api_types::takeover::{
 };
 use waxseal_ca::{JoinToken, JoinTokens, RootAuthority, rotation::UnsignedRoot};
 use waxseal_cluster::{
-    Applied, ChangeRecord, FEATURE_LEVEL, NewCluster, PlainVault, State, default_cluster_spec,
+    Applied, ChangeRecord, FEATURE_LEVEL, NewCluster, PlainCipher, State, default_cluster_spec,
     new_cluster,
     objects::{
         self, Actor, Annotations, Bootstrap, Command, CreateNode, Node, NodeRole, NodeSpec,
@@ -46,7 +46,7 @@ pub(super) struct InMemory {
 impl InMemory {
     pub(super) fn new(root: &RootAuthority) -> InMemory {
         let cluster = InMemory {
-            state: Mutex::new(State::new(Arc::new(PlainVault))),
+            state: Mutex::new(State::new(Arc::new(PlainCipher))),
             start: OnceLock::new(),
             changes: broadcast::Sender::new(16),
         };

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use tokio::{runtime::Runtime, time::timeout};
 use waxseal_api::{EngineService, Server, openapi_document};
 use waxseal_ca::RootAuthority;
-use waxseal_cluster::{PlainVault, State};
+use waxseal_cluster::{PlainCipher, State};
 
 use super::cluster::{InMemory, NOW, WORKER};
 use crate::Target;
@@ -246,7 +246,7 @@ fn judge(cluster: &InMemory, start: &State, status: StatusCode, answer: &[u8]) {
         return;
     }
     // An accepted request must leave a valid state that survives a snapshot and restore.
-    let restored = State::restore(after.snapshot(), Arc::new(PlainVault)).expect("a whole state");
+    let restored = State::restore(after.snapshot(), Arc::new(PlainCipher)).expect("a whole state");
     assert!(
         restored.snapshot() == after.snapshot(),
         "it is not restored"

@@ -11,7 +11,7 @@ use waxseal_autolock::{
     sealed_file,
 };
 use waxseal_cluster::{
-    PlainVault,
+    PlainCipher,
     backup::{BACKUP_FORMAT, BackupReader, inspect, write_backup},
     objects::BackupHead,
 };
@@ -121,7 +121,7 @@ fn content() -> Vec<u8> {
 
 fn read_content(input: &[u8]) -> String {
     let read = BackupReader::new(input);
-    match read.and_then(|reader| reader.into_state(Arc::new(PlainVault))) {
+    match read.and_then(|reader| reader.into_state(Arc::new(PlainCipher))) {
         Ok(state) => {
             let found = inspect(&state, time::OffsetDateTime::UNIX_EPOCH);
             format!("read, {} problems", found.problems.len().min(2))

@@ -5,7 +5,7 @@ use std::sync::{Arc, LazyLock};
 use prost::Message;
 use prost_types::Timestamp;
 use waxseal_cluster::{
-    NewCluster, PlainVault, Restorer, State, decode_batch, decode_command, default_cluster_spec,
+    NewCluster, PlainCipher, Restorer, State, decode_batch, decode_command, default_cluster_spec,
     encode_batch, encode_command, new_cluster,
     objects::{
         Actor, Annotations, Bootstrap, Command, CreateNode, CreateSecret, JoinTokens, Node,
@@ -103,7 +103,7 @@ fn script() -> Vec<Command> {
 }
 
 pub(crate) static STATE: LazyLock<State> = LazyLock::new(|| {
-    let mut state = State::new(Arc::new(PlainVault));
+    let mut state = State::new(Arc::new(PlainCipher));
     for command in script().into_iter().take(3) {
         state.apply(command).expect("the script");
     }
@@ -160,7 +160,7 @@ fn command(input: &[u8]) -> String {
 }
 
 fn stores(state: &State) {
-    let mut restorer = Restorer::new(Arc::new(PlainVault));
+    let mut restorer = Restorer::new(Arc::new(PlainCipher));
     for piece in state.freeze().pieces() {
         restorer.add(&piece).expect("its own pieces");
     }
@@ -179,7 +179,7 @@ fn snapshots() -> Vec<Vec<u8>> {
 }
 
 fn snapshot(input: &[u8]) -> String {
-    let mut restorer = Restorer::new(Arc::new(PlainVault));
+    let mut restorer = Restorer::new(Arc::new(PlainCipher));
     if let Err(refusal) = restorer.add(input) {
         return refusal.to_string();
     }

@@ -13,7 +13,7 @@ use std::{
 use base64::{Engine, engine::general_purpose::STANDARD};
 use flate2::{Compression, read::GzDecoder, write::GzEncoder};
 use time::OffsetDateTime;
-use waxseal_cluster::PlainVault;
+use waxseal_cluster::PlainCipher;
 use waxseal_takeover::{
     convert,
     stock::{
@@ -195,7 +195,7 @@ fn import(state: &[u8], append: impl FnOnce(&mut Segment, &RaftKey)) -> String {
 
 /// Checks that the conversion gives either a state or a blocker.
 fn convert(state: StockState) -> String {
-    let imported = convert::import(state, Arc::new(PlainVault), *RECORDED_AT);
+    let imported = convert::import(state, Arc::new(PlainCipher), *RECORDED_AT);
     let is_blocker = |finding: &convert::Finding| finding.severity == convert::Severity::Blocker;
     let is_blocked = imported.findings.iter().any(is_blocker);
     assert_eq!(imported.state.is_none(), is_blocked);
@@ -274,7 +274,7 @@ fn objects() -> Vec<(Kind, &'static str, &'static [u8])> {
 fn object_seeds() -> Vec<Vec<u8>> {
     // If the recording itself were blocked, mutations would reach little of the conversion.
     let state = read(&FILES).expect("a recording");
-    let imported = convert::import(state, Arc::new(PlainVault), *RECORDED_AT);
+    let imported = convert::import(state, Arc::new(PlainCipher), *RECORDED_AT);
     assert!(imported.state.is_some(), "{:?}", imported.findings);
     let numbered = (0..).zip(objects());
     numbered.map(|(n, o)| [&[n], o.2].concat()).collect()

@@ -418,6 +418,6 @@ fn sealed(page: &mut Page, manager: &Manager, measured: &Measured) {
     let written = measured.written_bytes;
     page.counter("waxseal_sealed_written_bytes_total", help, written);
     let help = "Whether the key for secrets in memory is hidden from root (memfd_secret)";
-    let hidden = u8::from(manager.read(State::vault_weakness).is_none());
+    let hidden = u8::from(manager.read(State::cipher_weakness).is_none());
     page.gauge("waxseal_memory_key_hidden", help, hidden);
 }

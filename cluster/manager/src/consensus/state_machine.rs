@@ -19,7 +19,7 @@ use parking_lot::RwLock;
 use prost::encoding::WireType;
 use tokio::sync::broadcast;
 use waxseal_cluster::{
-    Applied, Change, ChangeRecord, FrozenState, Refusal, Restorer, State, Vault, date_time,
+    Applied, Change, ChangeRecord, FrozenState, PayloadCipher, Refusal, Restorer, State, date_time,
     decode_batch, objects::Command,
 };
 use waxseal_raft_store::{Disk, Member, SnapshotData, SnapshotStore, StoreError, StoredSnapshot};
@@ -39,7 +39,7 @@ type StorageResult<T> = Result<T, StorageError<RaftId>>;
 /// The cluster state and the log position that it reflects.
 pub(crate) struct StateMachine {
     state: Arc<RwLock<State>>,
-    vault: Arc<dyn Vault>,
+    cipher: Arc<dyn PayloadCipher>,
     position: Position,
     changes: broadcast::Sender<ChangeRecord>,
     snapshots: SnapshotStore,
@@ -65,19 +65,19 @@ impl StateMachine {
     /// higher feature level.
     pub(crate) fn open(
         snapshots: SnapshotStore,
-        vault: Arc<dyn Vault>,
+        cipher: Arc<dyn PayloadCipher>,
         changes: broadcast::Sender<ChangeRecord>,
         monitor: Monitor,
         feature_level: u32,
     ) -> Result<StateMachine, RestoreError> {
         let (state, position) = match snapshots.latest() {
-            None => (State::new(Arc::clone(&vault)), Position::default()),
-            Some(snapshot) => restore(&snapshot, &vault, feature_level)?,
+            None => (State::new(Arc::clone(&cipher)), Position::default()),
+            Some(snapshot) => restore(&snapshot, &cipher, feature_level)?,
         };
         let state = Arc::new(RwLock::new(state));
         Ok(StateMachine {
             state,
-            vault,
+            cipher,
             position,
             changes,
             snapshots,
@@ -232,10 +232,10 @@ fn write_snapshot(
 /// at a time.
 fn restore(
     snapshot: &StoredSnapshot,
-    vault: &Arc<dyn Vault>,
+    cipher: &Arc<dyn PayloadCipher>,
     feature_level: u32,
 ) -> Result<(State, Position), RestoreError> {
-    let mut restorer = Restorer::new(Arc::clone(vault));
+    let mut restorer = Restorer::new(Arc::clone(cipher));
     let mut reader = snapshot.reader();
     let mut rest = Zeroizing::new(Vec::new());
     while let Some(chunk) = reader.next_chunk()? {
@@ -348,7 +348,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             .blocking(move || snapshots.install(&meta, *snapshot))
             .await
             .map_err(|error| write_error(&self.monitor, error))?;
-        let restored = restore(&installed, &self.vault, self.feature_level);
+        let restored = restore(&installed, &self.cipher, self.feature_level);
         let (state, position) = restored.map_err(|error| {
             let signature = Some(installed.meta().signature());
             StorageIOError::read_snapshot(signature, to_any_error(&error))
@@ -457,7 +457,7 @@ fn to_any_error(error: &(dyn std::error::Error + 'static)) -> openraft::AnyError
 mod tests {
     use prost::Message;
     use waxseal_autolock::{Dek, DekRing, Owner};
-    use waxseal_cluster::{CodecError, PlainVault, Wiped, objects::StateSnapshot};
+    use waxseal_cluster::{CodecError, PlainCipher, Wiped, objects::StateSnapshot};
     use waxseal_raft_store::{DangerSimDisk, StoreOptions};
 
     use super::*;
@@ -474,7 +474,7 @@ mod tests {
             .collect();
         let expected = StateSnapshot::decode(&whole[..]).unwrap();
         for chunk_bytes in [61, 64, 1_000, 1_000_000] {
-            let mut restorer = Restorer::new(Arc::new(PlainVault));
+            let mut restorer = Restorer::new(Arc::new(PlainCipher));
             let mut rest = Vec::new();
             for chunk in whole.chunks(chunk_bytes) {
                 rest.extend_from_slice(chunk);
@@ -506,9 +506,9 @@ mod tests {
         };
         let opened = waxseal_raft_store::open::<TypeConfig>(options).unwrap();
         let changes = broadcast::channel(1).0;
-        let vault = Arc::new(PlainVault);
+        let cipher = Arc::new(PlainCipher);
         let level = crate::FEATURE_LEVEL;
-        StateMachine::open(opened.snapshots, vault, changes, monitor.clone(), level).unwrap()
+        StateMachine::open(opened.snapshots, cipher, changes, monitor.clone(), level).unwrap()
     }
 
     fn entry(index: u64, batch: Vec<u8>) -> openraft::Entry<TypeConfig> {

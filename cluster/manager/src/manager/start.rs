@@ -8,7 +8,7 @@ use tokio::{net::TcpListener, sync::watch};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use waxseal_autolock::scrub_registers;
 use waxseal_cluster::{
-    NETWORKS_LEVEL, State, Vault,
+    NETWORKS_LEVEL, PayloadCipher, State,
     objects::{
         Bootstrap, Cluster, Node, NodeObservation, NodeRole, ObserveNodes, UpdateCluster,
         command::Op, recovery::Cause,
@@ -40,7 +40,7 @@ use crate::{
     forward::{LeaderClient, LeaderConnection},
     leader::{LeaderSlot, LeaderTasks},
     manager::Manager,
-    memory_vault::PageVault,
+    page_cipher::PageCipher,
     recovery,
     server::{member_connections, serve},
     sources,
@@ -317,7 +317,7 @@ async fn open_raft_node(
     forced: bool,
     restored: Option<Box<State>>,
 ) -> Result<(RaftNode, Arc<RwLock<State>>), StartError> {
-    let vault: Arc<dyn Vault> = Arc::new(PageVault::new()?);
+    let cipher: Arc<dyn PayloadCipher> = Arc::new(PageCipher::new()?);
     let options = StoreOptions {
         disk: Arc::clone(&disk),
         recover: config.recover_log,
@@ -336,7 +336,7 @@ async fn open_raft_node(
             write_first_snapshot(&opened.snapshots, &state, member)?;
         }
         let mut machine =
-            StateMachine::open(opened.snapshots.clone(), vault, changes, watched, level)?;
+            StateMachine::open(opened.snapshots.clone(), cipher, changes, watched, level)?;
         let audit = machine.open_audit(disk, audit_dir)?;
         Ok::<_, StartError>((opened, machine, audit))
     };

@@ -102,7 +102,7 @@ impl Facts {
             // These change only later, when the leader acts on a new spec. See `Facts::rollout`.
             tasks: _, address_book: _,
             // Confinement neither changes these nor affects how they are served.
-            vault: _, cluster: _, nodes: _, bans: _, certificates: _, join_tokens: _, identity: _,
+            cipher: _, cluster: _, nodes: _, bans: _, certificates: _, join_tokens: _, identity: _,
             earlier_versions: _,
             // Every command can change these.
             version: _, last_time: _, audit: _, last_uses: _,

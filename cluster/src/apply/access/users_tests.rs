@@ -6,7 +6,7 @@ use crate::{
     ACCESS_LEVEL, FirstManager, Lookup, Refusal, RestoredRoot, State,
     backup::{BackupReader, restore_changes, write_backup},
     objects::{api_client::Credential, command::Op, *},
-    testing::{FlippingVault, at, bootstrapped, command, node, run},
+    testing::{FlippingCipher, at, bootstrapped, command, node, run},
 };
 
 const DAY: i64 = 86_400;
@@ -212,7 +212,7 @@ fn a_backup_holds_the_maximum_number_of_users() -> Result<(), Refusal> {
     write_backup(&mut bytes, &head, &state.freeze()).unwrap();
     assert!(bytes.len() > 4 << 20, "one piece would be large enough");
     let reader = BackupReader::new(bytes.as_slice()).unwrap();
-    let read = reader.into_state(Arc::new(FlippingVault)).unwrap();
+    let read = reader.into_state(Arc::new(FlippingCipher)).unwrap();
     assert!(read.users().eq(state.users()));
     assert_eq!(read.access_authority(), state.access_authority());
     Ok(())

@@ -123,7 +123,9 @@ impl State {
             let name = names::secret_name(&secret).to_ascii_lowercase();
             self.sources.retained.remove(&name)
         });
-        let mut retained_data = retained.as_ref().map(|it| self.vault.open(&it.data.sealed));
+        let mut retained_data = retained
+            .as_ref()
+            .map(|it| self.cipher.open(&it.data.sealed));
         secret.meta = stamp.created();
         secret.policy = None;
         if let Some(retained) = retained {

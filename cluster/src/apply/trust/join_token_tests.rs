@@ -8,7 +8,7 @@ use crate::{
         UpdateCluster, command::Op,
     },
     state::change::Applied,
-    testing::{FlippingVault, at, bootstrapped, command, node},
+    testing::{FlippingCipher, at, bootstrapped, command, node},
     trust::join_tokens::{LimitedTokenStatus, RESERVATION_SECS},
 };
 
@@ -302,7 +302,7 @@ fn tokens_survive_a_snapshot_and_ended_ones_are_forgotten() {
     let mut state = with_token(labelled);
     join(&mut state, 1, HOST, 2000).unwrap();
     let snapshot: StateSnapshot = state.snapshot();
-    let mut again = State::restore(snapshot, Arc::new(FlippingVault)).unwrap();
+    let mut again = State::restore(snapshot, Arc::new(FlippingCipher)).unwrap();
     assert_eq!(again.join_tokens, state.join_tokens);
     assert_eq!(again.reserving, state.reserving);
     session(&mut again, 1, 2001);

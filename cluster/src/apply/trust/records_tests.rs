@@ -6,7 +6,7 @@ use crate::{
         command::Op,
     },
     state::change::Applied,
-    testing::{FlippingVault, MANAGER, at, bootstrapped, command, create_worker, run},
+    testing::{FlippingCipher, MANAGER, at, bootstrapped, command, create_worker, run},
 };
 
 const YEAR: i64 = 365 * 24 * 60 * 60;
@@ -405,7 +405,7 @@ fn ended_certificates_are_forgotten_unless_a_node_holds_them() {
 fn records_begin_at_level_three_with_existing_certificates() {
     let mut snapshot: StateSnapshot = with_worker().snapshot();
     snapshot.cluster.as_mut().unwrap().feature_level = 2;
-    let mut state = State::restore(snapshot, Arc::new(FlippingVault)).unwrap();
+    let mut state = State::restore(snapshot, Arc::new(FlippingCipher)).unwrap();
     renew(&mut state, 1, 1000);
     renew(&mut state, 2, 1001);
     assert_eq!(state.certificates().count(), 0);
@@ -442,7 +442,7 @@ fn records_survive_a_snapshot_in_their_order() {
     session(&mut state, 3, 2001);
     run(&mut state, revoke(&[9], "", false)).unwrap();
     request(&mut state, 5, 3000).unwrap();
-    let again = State::restore(state.snapshot(), Arc::new(FlippingVault)).unwrap();
+    let again = State::restore(state.snapshot(), Arc::new(FlippingCipher)).unwrap();
     assert_eq!(again.certificates, state.certificates);
     let order: Vec<_> = again
         .certificates_of("w1")

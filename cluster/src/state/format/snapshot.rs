@@ -1,6 +1,6 @@
 //! Snapshots, which hold the entire state in one message.
 //!
-//! This is the only place where many payloads leave the vault together, so a snapshot can be
+//! This is the only place where many payloads are opened together, so a snapshot can be
 //! written in pieces, with only one piece in plaintext at a time. Each piece is itself a
 //! `StateSnapshot` message. Decoding the pieces one by one or concatenated gives the same state.
 
@@ -26,8 +26,8 @@ use crate::{
         identity::IdentityTables,
         payload::StoredSecret,
         secrecy::{
+            cipher::PayloadCipher,
             sources::SourceTables,
-            vault::Vault,
             wiped::{Wiped, wipe},
         },
         versions::{EarlierVersions, SealedData},
@@ -43,7 +43,7 @@ const PIECE_BYTES: usize = 256 * 1024;
 /// objects and sealed payloads are shared. A snapshot is written from it while further commands are
 /// applied.
 pub struct FrozenState {
-    vault: Arc<dyn Vault>,
+    cipher: Arc<dyn PayloadCipher>,
     version: u64,
     last_time: Option<Timestamp>,
     cluster: Option<Arc<Cluster>>,
@@ -98,7 +98,7 @@ impl FrozenState {
             .chain(parts(&self.networks, |p, it| p.networks.push(it.clone())))
             .chain(parts(self.cursors(), |p, it| p.network_cursors = Some(it)))
             .chain(parts(
-                self.earlier_versions.opened(&*self.vault),
+                self.earlier_versions.opened(&*self.cipher),
                 |p, it| p.earlier_versions.push(it),
             ))
             .chain(parts(&self.last_uses, |p, it| p.last_uses.push(it.clone())))
@@ -126,7 +126,7 @@ impl FrozenState {
             .chain(parts(self.sources.keys.as_deref(), |p, it| {
                 p.secret_keys = Some(it.clone());
             }))
-            .chain(parts(self.sources.opened(&*self.vault), |p, it| {
+            .chain(parts(self.sources.opened(&*self.cipher), |p, it| {
                 p.retained_values.push(it);
             }));
         gather(objects)
@@ -154,7 +154,7 @@ impl FrozenState {
         whole.join_tokens = self.join_tokens.iter().map(|t| (**t).clone()).collect();
         whole.networks.clone_from(&self.networks);
         whole.network_cursors = self.cursors();
-        whole.earlier_versions = self.earlier_versions.opened(&*self.vault).collect();
+        whole.earlier_versions = self.earlier_versions.opened(&*self.cipher).collect();
         whole.last_uses.clone_from(&self.last_uses);
         self.access.add_to(&mut whole);
         whole.identity_authority = self.identity.authority.as_deref().cloned();
@@ -163,7 +163,7 @@ impl FrozenState {
         let sources = self.sources.sources.values();
         whole.secret_sources = sources.map(|it| (**it).clone()).collect();
         whole.secret_keys = self.sources.keys.as_deref().cloned();
-        whole.retained_values = self.sources.opened(&*self.vault).collect();
+        whole.retained_values = self.sources.opened(&*self.cipher).collect();
         whole
     }
 
@@ -186,7 +186,7 @@ impl FrozenState {
         let mut service = service.clone();
         for spec in [&mut service.spec, &mut service.previous_spec] {
             let task = spec.as_mut().and_then(|spec| spec.task.as_mut());
-            self.credentials.open_in(&*self.vault, task);
+            self.credentials.open_in(&*self.cipher, task);
         }
         service
     }
@@ -194,14 +194,14 @@ impl FrozenState {
     /// Returns a copy of a task with plaintext credentials.
     fn opened_task(&self, task: &Task) -> Task {
         let mut task = task.clone();
-        self.credentials.open_in(&*self.vault, task.spec.as_mut());
+        self.credentials.open_in(&*self.cipher, task.spec.as_mut());
         task
     }
 
     /// Returns a copy of a secret with its plaintext payload.
     fn opened(&self, stored: &StoredSecret) -> Secret {
         let mut secret = (*stored.object).clone();
-        let mut payload = self.vault.open(&stored.data.sealed);
+        let mut payload = self.cipher.open(&stored.data.sealed);
         if let Some(spec) = &mut secret.spec {
             spec.data = std::mem::take(&mut *payload);
         }
@@ -213,7 +213,7 @@ impl State {
     /// Returns a point-in-time copy of the objects.
     pub fn freeze(&self) -> FrozenState {
         FrozenState {
-            vault: Arc::clone(&self.vault),
+            cipher: Arc::clone(&self.cipher),
             version: self.version,
             last_time: self.last_time,
             cluster: self.cluster.clone(),
@@ -259,8 +259,11 @@ impl State {
     /// # Errors
     /// Returns [`Refusal::TooNew`] for a newer format, or [`Refusal::Invalid`] if objects lack IDs
     /// or specs, or share an ID or name.
-    pub fn restore(mut snapshot: StateSnapshot, vault: Arc<dyn Vault>) -> Result<State, Refusal> {
-        let mut restorer = Restorer::new(vault);
+    pub fn restore(
+        mut snapshot: StateSnapshot,
+        cipher: Arc<dyn PayloadCipher>,
+    ) -> Result<State, Refusal> {
+        let mut restorer = Restorer::new(cipher);
         restorer.take(&mut snapshot)?;
         restorer.finish()
     }
@@ -274,9 +277,9 @@ pub struct Restorer {
 
 impl Restorer {
     /// Creates an empty restorer.
-    pub fn new(vault: Arc<dyn Vault>) -> Restorer {
+    pub fn new(cipher: Arc<dyn PayloadCipher>) -> Restorer {
         Restorer {
-            state: State::new(vault),
+            state: State::new(cipher),
             format: 0,
         }
     }
@@ -327,7 +330,7 @@ impl Restorer {
         self.take_open_objects(piece)?;
         self.state.access.take_from(piece);
         self.state.identity.take_from(piece);
-        self.state.sources.take_from(piece, &*self.state.vault);
+        self.state.sources.take_from(piece, &*self.state.cipher);
         if let Some(log) = &piece.audit_log {
             self.state.audit = Some(Log::from_object(log).ok_or(malformed("audit log"))?);
         }
@@ -372,7 +375,7 @@ impl Restorer {
         }
         for mut earlier in std::mem::take(&mut piece.earlier_versions) {
             let data = Wiped::new(std::mem::take(&mut earlier.data));
-            let content = SealedData::new(&*self.state.vault, &data);
+            let content = SealedData::new(&*self.state.cipher, &data);
             let contents = &mut self.state.earlier_versions;
             contents.insert(&earlier.object_id, earlier.version, content);
         }
@@ -496,13 +499,13 @@ mod tests {
     use super::*;
     use crate::{
         objects::Task,
-        testing::{FlippingVault, bootstrapped, create_secret, run, with_running_service},
+        testing::{FlippingCipher, bootstrapped, create_secret, run, with_running_service},
     };
 
     fn restore(change: impl FnOnce(&mut StateSnapshot)) -> Result<State, Refusal> {
         let mut snapshot = with_running_service().snapshot();
         change(&mut snapshot);
-        State::restore(snapshot, Arc::new(FlippingVault))
+        State::restore(snapshot, Arc::new(FlippingCipher))
     }
 
     #[test]
@@ -532,7 +535,7 @@ mod tests {
                 "fault {index}"
             );
         }
-        let mut restorer = Restorer::new(Arc::new(FlippingVault));
+        let mut restorer = Restorer::new(Arc::new(FlippingCipher));
         assert!(restorer.add(b"\xff\xff").is_err());
     }
 
@@ -559,7 +562,7 @@ mod tests {
     fn pieces_may_be_cut_between_any_fields() {
         let state = with_running_service();
         let whole = state.snapshot().encode_to_vec();
-        let mut restorer = Restorer::new(Arc::new(FlippingVault));
+        let mut restorer = Restorer::new(Arc::new(FlippingCipher));
         let mut rest = whole.as_slice();
         let mut fields = 0;
         while !rest.is_empty() {

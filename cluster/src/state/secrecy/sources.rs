@@ -9,7 +9,7 @@ use std::{
 use prost_types::Timestamp;
 use zeroize::Zeroize;
 
-use super::{vault::Vault, wiped::wipe};
+use super::{cipher::PayloadCipher, wiped::wipe};
 use crate::{
     objects::{
         RetainedValue, SealingKey, Secret, SecretKeys, SecretOrigin, SecretSource, StateSnapshot,
@@ -54,25 +54,25 @@ impl SourceTables {
     /// Iterates over the retained values, opening the data of one at a time.
     pub(crate) fn opened<'a>(
         &'a self,
-        vault: &'a dyn Vault,
+        cipher: &'a dyn PayloadCipher,
     ) -> impl Iterator<Item = RetainedValue> + 'a {
         self.retained.values().map(|it| RetainedValue {
             name: it.name.clone(),
-            data: take(&mut *vault.open(&it.data.sealed)),
+            data: take(&mut *cipher.open(&it.data.sealed)),
             removed_at: Some(it.removed_at),
             policy: it.policy.as_deref().cloned(),
             history: it.history.as_deref().cloned(),
             earlier: it
                 .earlier
                 .iter()
-                .map(|(number, data)| (*number, take(&mut *vault.open(&data.sealed))))
+                .map(|(number, data)| (*number, take(&mut *cipher.open(&data.sealed))))
                 .collect(),
             generated_in: it.generated_in,
             stack: it.stack.clone(),
         })
     }
 
-    pub(crate) fn take_from(&mut self, piece: &mut StateSnapshot, vault: &dyn Vault) {
+    pub(crate) fn take_from(&mut self, piece: &mut StateSnapshot, cipher: &dyn PayloadCipher) {
         if let Some(keys) = piece.secret_keys.take() {
             self.keys = Some(Arc::new(keys));
         }
@@ -82,14 +82,14 @@ impl SourceTables {
         for mut value in take(&mut piece.retained_values) {
             let retained = Retained {
                 name: value.name.clone(),
-                data: SealedData::new(vault, &value.data),
+                data: SealedData::new(cipher, &value.data),
                 removed_at: value.removed_at.unwrap_or_default(),
                 policy: value.policy.take().map(Box::new),
                 history: value.history.take().map(Box::new),
                 earlier: value
                     .earlier
                     .iter()
-                    .map(|(number, data)| (*number, SealedData::new(vault, data)))
+                    .map(|(number, data)| (*number, SealedData::new(cipher, data)))
                     .collect(),
                 generated_in: value.generated_in,
                 stack: value.stack.clone(),

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use prost::Message;
 use time::OffsetDateTime;
 use waxseal_cluster::{
-    Restorer, SNAPSHOT_FORMAT, State, Vault, config_name,
+    PayloadCipher, Restorer, SNAPSHOT_FORMAT, State, config_name,
     objects::{Cluster, Config, Meta, Network, Node, Secret, Service, StateSnapshot, Task},
     secret_name, shell_word, timestamp, version_of,
 };
@@ -51,7 +51,7 @@ const FIELD_NAMES: [(Kind, &[u32], &str); 10] = [
 ];
 
 /// Converts a stock swarm. Every object or field that Waxseal can't represent is a finding.
-pub fn import(stock: StockState, vault: Arc<dyn Vault>, now: OffsetDateTime) -> Imported {
+pub fn import(stock: StockState, cipher: Arc<dyn PayloadCipher>, now: OffsetDateTime) -> Imported {
     let count = |kind| stock.store.objects(kind).count();
     let counts = Counts {
         nodes: count(Kind::Node),
@@ -66,7 +66,7 @@ pub fn import(stock: StockState, vault: Arc<dyn Vault>, now: OffsetDateTime) -> 
         stock,
         now,
         counts,
-        restorer: Restorer::new(vault),
+        restorer: Restorer::new(cipher),
         networks: Networks::default(),
         findings: Findings::default(),
     };

@@ -9,7 +9,7 @@ use proptest::{
 };
 use time::Duration;
 use waxseal_cluster::{
-    CertificateStatus, PlainVault, State, Successor, awaits_own_engine,
+    CertificateStatus, PlainCipher, State, Successor, awaits_own_engine,
     objects::{
         Actor, Certificate, Command, EngineMove, FinishTakeover, GiveBack, Node, NodeRole,
         NodeState, TakeEngine, UpdateNode, command::Op, give_back::Step,
@@ -186,7 +186,7 @@ proptest! {
                     ..UpdateNode::default()
                 }),
                 Action::Restart => {
-                    state = State::restore(state.snapshot(), Arc::new(PlainVault)).unwrap();
+                    state = State::restore(state.snapshot(), Arc::new(PlainCipher)).unwrap();
                     continue;
                 }
             };

@@ -18,7 +18,7 @@ use prost::Message;
 use time::{Duration, OffsetDateTime};
 use waxseal_autolock::UnlockKey;
 use waxseal_cluster::{
-    PlainVault, State, date_time, network_name,
+    PlainCipher, State, date_time, network_name,
     objects::{
         Actor, Cluster, Command, Network, Node, NodeState, Service, Task, TaskState, command::Op,
     },
@@ -154,7 +154,7 @@ impl Swarm {
             addresses: EngineAddresses::default(),
             notes: Vec::new(),
         };
-        import(stock, Arc::new(PlainVault), self.now)
+        import(stock, Arc::new(PlainCipher), self.now)
     }
 
     /// Imports the swarm, and checks that it has exactly these findings.

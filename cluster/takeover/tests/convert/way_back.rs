@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use waxseal_cluster::{
-    PlainVault, State,
+    PlainCipher, State,
     objects::{
         Annotations, Cluster, Config, ConfigSpec, CreateConfig, EngineMove, LimitedToken,
         ManagerStatus, Node, NodeRole, NodeState, PluginDescription, RemoveService, RestoredNode,
@@ -29,7 +29,7 @@ fn taken_over(change: impl FnOnce(&mut StateSnapshot)) -> State {
         name: name.into(),
     }));
     change(&mut snapshot);
-    State::restore(snapshot, Arc::new(PlainVault)).unwrap()
+    State::restore(snapshot, Arc::new(PlainCipher)).unwrap()
 }
 
 fn plugins(node: &mut Node) -> &mut Vec<PluginDescription> {

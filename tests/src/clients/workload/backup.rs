@@ -10,7 +10,7 @@ use waxseal_autolock::{
 };
 use waxseal_ca::{Clock, SystemClock};
 use waxseal_cluster::{
-    PlainVault, State,
+    PlainCipher, State,
     backup::{BackupReader, inspect},
     network_name, present_version, secret_name, version_of,
 };
@@ -87,7 +87,7 @@ fn open(file: &[u8]) -> Result<State> {
     let (header, length) = Header::parse(file)?.context("the header is incomplete")?;
     let key = header.open(&Identity::UnlockKey(UnlockKey::from_slice(&KEY)?))?;
     let reader = BackupReader::new(OpenReader::new(&file[length..], &key)?)?;
-    let state = reader.into_state(Arc::new(PlainVault))?;
+    let state = reader.into_state(Arc::new(PlainCipher))?;
     let problems = inspect(&state, SystemClock.now()).problems;
     ensure!(problems.is_empty(), "{problems:?}");
     Ok(state)

@@ -15,7 +15,7 @@ use prost::Message;
 use prost_types::Timestamp;
 use serde_json::json;
 use waxseal_cluster::{
-    PlainVault, State, decode_batch, decode_command, encode_batch,
+    PlainCipher, State, decode_batch, decode_command, encode_batch,
     objects::{
         self, Actor, Annotations, Bootstrap, Cluster, ClusterSpec, Command, Config, ConfigSpec,
         CreateConfig, CreateSecret, JoinTokens, Node, NodeRole, NodeSpec, RootCa, Secret,
@@ -121,7 +121,7 @@ fn bootstrap() -> Command {
 
 /// Returns the state after all three commands.
 fn state() -> Result<State> {
-    let mut state = State::new(Arc::new(PlainVault));
+    let mut state = State::new(Arc::new(PlainCipher));
     for command in [bootstrap(), create_secret(), create_config()] {
         state.apply(command)?;
     }
@@ -179,7 +179,7 @@ fn snapshots_of_version_1_are_read() -> Result<()> {
     let bytes = golden("snapshot-v1.bin", || made)?;
     let restored = State::restore(
         StateSnapshot::decode(bytes.as_slice())?,
-        Arc::new(PlainVault),
+        Arc::new(PlainCipher),
     )?;
     ensure!(restored.secrets().count() == 1 && restored.configs().count() == 1);
     // A round trip doesn't lose or add anything.
@@ -194,7 +194,7 @@ fn snapshots_of_version_1_are_read() -> Result<()> {
     ensure!(name.and_then(|spec| spec.annotations) == Some(annotations("db_pass")));
     let newer = golden_with_version(&bytes, 1, 1)?;
     let newer = StateSnapshot::decode(newer.as_slice())?;
-    let error = State::restore(newer, Arc::new(PlainVault))
+    let error = State::restore(newer, Arc::new(PlainCipher))
         .err()
         .context("read")?
         .to_string();

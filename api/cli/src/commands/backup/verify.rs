@@ -8,7 +8,7 @@ use waxseal_cluster::{
     backup::{BackupReader, inspect},
     counted, date_time,
 };
-use waxseal_daemon::PageVault;
+use waxseal_daemon::PageCipher;
 
 use super::{file, openers::OpenFlags};
 use crate::{
@@ -38,12 +38,12 @@ pub(super) fn run(args: &Args) -> Result<(), Failure> {
             .hint("this backup cannot be restored; use an older one")
     };
     let opened = file::open(&args.file, &args.open)?;
-    let vault = PageVault::new().map_err(|error| Failure::refused(chain(&error)))?;
+    let cipher = PageCipher::new().map_err(|error| Failure::refused(chain(&error)))?;
     let reader = OpenReader::new(opened.content, &opened.key).map_err(|error| refused(&error))?;
     let reader = BackupReader::new(reader).map_err(|error| refused(&error))?;
     let head = reader.head().clone();
     let state = reader
-        .into_state(Arc::new(vault))
+        .into_state(Arc::new(cipher))
         .map_err(|error| refused(&error))?;
     let found = inspect(&state, now());
     let made_at = head.made_at.as_ref().and_then(date_time);

@@ -29,7 +29,7 @@ use waxseal_cluster::{
     objects::{BackupHead, Certificate},
     timestamp,
 };
-use waxseal_daemon::PageVault;
+use waxseal_daemon::PageCipher;
 use waxseal_takeover::{
     convert::{self, Imported},
     stock::{self, ReadError, StockState},
@@ -84,7 +84,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         return Err(Failure::refused("this node is already part of a cluster")
             .hint("import on a node that isn't part of a cluster"));
     }
-    let vault = PageVault::new().map_err(|error| Failure::refused(chain(&error)))?;
+    let cipher = PageCipher::new().map_err(|error| Failure::refused(chain(&error)))?;
     if memory::lock_all().is_err() {
         output::note(
             "warning: cannot lock memory, so secrets could be swapped to disk; run as root",
@@ -95,7 +95,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     convert::cancel_role_changes(&mut stock.store, &stock.members);
     let options = options(&args, &stock);
     let notices = notices(&stock, &options.advertise_addr);
-    let mut imported = convert::import(stock, Arc::new(vault), output::now());
+    let mut imported = convert::import(stock, Arc::new(cipher), output::now());
     plan_for_one_manager(&mut imported, &options.node_id)?;
     let mut plan = takeover_plan(imported.counts, imported.findings);
     plan.notices.extend(notices);

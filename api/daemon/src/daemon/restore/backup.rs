@@ -13,7 +13,7 @@ use waxseal_cluster::{
     chain_text, date_time,
     objects::BackupHead,
 };
-use waxseal_manager::PageVault;
+use waxseal_manager::PageCipher;
 
 use crate::error::{AnyError, internal};
 
@@ -28,13 +28,13 @@ pub(super) async fn read(
     key: FileKey,
     content: BoxStream<'static, std::io::Result<bytes::Bytes>>,
 ) -> Result<Backup, ClusterError> {
-    // Both the I/O bridge and the vault make blocking calls, so read on a blocking thread.
+    // Both the I/O bridge and the cipher make blocking calls, so read on a blocking thread.
     let source = SyncIoBridge::new(StreamReader::new(content.fuse()));
     let reading = move || -> Result<Backup, AnyError> {
-        let vault = Arc::new(PageVault::new()?);
+        let cipher = Arc::new(PageCipher::new()?);
         let reader = BackupReader::new(OpenReader::new(source, &key)?)?;
         let head = reader.head().clone();
-        let state = reader.into_state(vault)?;
+        let state = reader.into_state(cipher)?;
         Ok(Backup { head, state })
     };
     let read = tokio::task::spawn_blocking(reading).await;

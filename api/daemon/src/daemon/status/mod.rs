@@ -163,7 +163,7 @@ impl Daemon {
             ));
             warnings.extend(coded(WarningCode::ClockSkew, &problems.clock_trouble));
             warnings.extend(clone_warnings(manager, &timestamp(self.now())));
-            let weakness = manager.read(State::vault_weakness);
+            let weakness = manager.read(State::cipher_weakness);
             warnings.extend(coded(WarningCode::MemoryUnprotected, weakness));
             warnings.extend(raft_warnings(manager));
         }

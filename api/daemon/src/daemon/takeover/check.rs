@@ -9,7 +9,7 @@ use waxseal_api::takeover_plan;
 use waxseal_api_types::takeover::TakeoverPlan;
 use waxseal_cluster::{State, chain_text, date_time, node_name};
 use waxseal_engine::Gate;
-use waxseal_manager::PageVault;
+use waxseal_manager::PageCipher;
 use waxseal_takeover::{
     convert::{self, Counts, Finding, Imported, Severity},
     stock::StockState,
@@ -46,8 +46,8 @@ pub(super) fn import(
     now: OffsetDateTime,
 ) -> Result<(Imported, BTreeMap<String, Vec<u8>>), AnyError> {
     let offers = take_offers(&mut stock.store);
-    let vault = Arc::new(PageVault::new()?);
-    Ok((convert::import(stock, vault, now), offers))
+    let cipher = Arc::new(PageCipher::new()?);
+    Ok((convert::import(stock, cipher, now), offers))
 }
 
 /// Returns the converted state, or the first blocker as an error.

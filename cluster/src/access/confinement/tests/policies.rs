@@ -105,8 +105,8 @@ fn a_policy_survives_deploys_and_new_versions() {
         )
         .unwrap();
     }
-    let vault = std::sync::Arc::new(crate::testing::FlippingVault);
-    let restored = State::restore(state.snapshot(), vault).unwrap();
+    let cipher = std::sync::Arc::new(crate::testing::FlippingCipher);
+    let restored = State::restore(state.snapshot(), cipher).unwrap();
     assert_eq!(
         restored.use_policy(Kind::Secret, "shop_pw"),
         policy.as_ref()

@@ -7,7 +7,7 @@ use proptest::{collection::vec, prelude::*, sample::select, test_runner::RngSeed
 use super::*;
 use crate::{
     access::confinement::request::settings, objects::container_spec::PullOptions,
-    testing::FlippingVault,
+    testing::FlippingCipher,
 };
 
 const WEB: &str = "shop_web";
@@ -333,7 +333,7 @@ fn play(steps: &[Step]) -> Result<(), TestCaseError> {
                 change_rules(&mut state, &format!("{flags}{remove}")).and(Err(Refusal::Stale))
             }
             Step::Restore => {
-                state = State::restore(state.snapshot(), Arc::new(FlippingVault)).unwrap();
+                state = State::restore(state.snapshot(), Arc::new(FlippingCipher)).unwrap();
                 continue;
             }
         };

@@ -6,7 +6,7 @@ use super::*;
 use crate::{
     access::Scope,
     objects::{AttachContainer, Cluster, RemoveNetwork, ReplicatedJob, service_spec::Mode},
-    testing::FlippingVault,
+    testing::FlippingCipher,
     versions::STACK_LABEL,
 };
 
@@ -100,7 +100,7 @@ fn confining_needs_the_feature_level_and_a_current_version() {
     let early = confine(&state, "shop", [("port", "80")].into_iter(), false).unwrap();
     follow(&mut state, "waxseal stack confine SHOP --port 81").unwrap();
     assert_eq!(rejected(&mut state, early.clone()), Refusal::Stale);
-    let restored = State::restore(state.snapshot(), Arc::new(FlippingVault)).unwrap();
+    let restored = State::restore(state.snapshot(), Arc::new(FlippingCipher)).unwrap();
     assert_eq!(restored.confinement("shop"), state.confinement("shop"));
 
     let mut state = cluster();

@@ -6,7 +6,7 @@ use time::Duration;
 
 use super::{offering, wanting};
 use crate::{
-    PlainVault, State,
+    PlainCipher, State,
     objects::{
         ChangeTasks, GlobalService, NodeObservation, ObserveNodes, TaskState,
         command::Op,
@@ -136,7 +136,7 @@ fn a_late_plan_assigns_nothing_twice() {
     assert_eq!(apply(other), (1, 0));
     assert_eq!(apply(late), (0, 1));
     // The next leader loads the assignments from a snapshot.
-    world.state = State::restore(world.state.snapshot(), Arc::new(PlainVault)).unwrap();
+    world.state = State::restore(world.state.snapshot(), Arc::new(PlainCipher)).unwrap();
     world.settle();
     let given = |service: &str| world.only(service).assigned_generic_resources;
     assert_eq!(given("two"), [named("gpu", "a")]);

@@ -17,7 +17,7 @@ use super::{
     record::Record,
 };
 use crate::{
-    Applied, Change as StateChange, FirstManager, PlainVault, Refusal, RestoredRoot, State,
+    Applied, Change as StateChange, FirstManager, PlainCipher, Refusal, RestoredRoot, State,
     held_version, is_final,
     objects::{
         Annotations, ApproveRestored, ChangeTasks, ChangeVersions, ConfigSpec, JoinTokens,
@@ -625,7 +625,7 @@ impl Simulation {
 }
 
 pub(super) fn load(snapshot: StateSnapshot) -> State {
-    State::restore(snapshot, Arc::new(PlainVault)).unwrap()
+    State::restore(snapshot, Arc::new(PlainCipher)).unwrap()
 }
 
 /// Adds one node of each kind.

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use memfd_secret::MemfdSecret;
 use rustix::mm::{Advice, MapFlags, MlockFlags, ProtFlags};
 use waxseal_autolock::{NONCE_LEN, Sealer, TAG_LEN};
-use waxseal_cluster::Vault;
+use waxseal_cluster::PayloadCipher;
 use zeroize::{Zeroize, Zeroizing};
 
 /// Size of an AES-256 key.
@@ -15,12 +15,12 @@ const KEY_BYTES: usize = 32;
 ///
 /// The key is in a `memfd_secret` page, which is never swapped and which even root's `gcore` can't
 /// read. Without kernel support, the key is in a private page that is locked and excluded from core
-/// files, and [`Vault::weakness`] reports this. The cipher is built from the key for each call and
-/// wiped afterward, so no key schedule remains on the heap.
+/// files, and [`PayloadCipher::weakness`] reports this. The key is expanded for each call and wiped
+/// afterward, so no key schedule remains on the heap.
 ///
 /// A sealed payload is `nonce (12) ‖ ciphertext ‖ tag (16)`. Nonces come from a counter and never
 /// repeat, because the key lives only as long as the process.
-pub struct PageVault {
+pub struct PageCipher {
     key: KeyPage,
     next_nonce: AtomicU64,
 }
@@ -36,10 +36,10 @@ const READABLE_KEY: &str = "root on this host can read the key that encrypts sec
      the kernel does not provide memfd_secret; boot Linux 5.14 or later with the parameter \
      secretmem.enable=1";
 
-/// An error creating a vault.
+/// An error creating a cipher.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum VaultError {
+pub enum PageCipherError {
     /// The system couldn't provide random bytes.
     #[error("failed to get random bytes for the key that encrypts secrets in memory")]
     Random,
@@ -51,14 +51,14 @@ pub enum VaultError {
     Lock(#[source] std::io::Error),
 }
 
-impl PageVault {
+impl PageCipher {
     /// Generates a key and stores it in a protected page.
     ///
     /// # Errors
-    /// Returns [`VaultError::Random`] or [`VaultError::Lock`].
-    pub fn new() -> Result<PageVault, VaultError> {
+    /// Returns [`PageCipherError::Random`] or [`PageCipherError::Lock`].
+    pub fn new() -> Result<PageCipher, PageCipherError> {
         let mut key = Zeroizing::new([0u8; KEY_BYTES]);
-        getrandom::fill(key.as_mut_slice()).map_err(|_| VaultError::Random)?;
+        getrandom::fill(key.as_mut_slice()).map_err(|_| PageCipherError::Random)?;
         let page = match MemfdSecret::new(KEY_BYTES) {
             Ok(mut page) => {
                 page.as_mut_slice().copy_from_slice(key.as_slice());
@@ -69,7 +69,7 @@ impl PageVault {
                 KeyPage::Locked(LockedPage::with_key(&key)?)
             }
         };
-        Ok(PageVault {
+        Ok(PageCipher {
             key: page,
             next_nonce: AtomicU64::new(0),
         })
@@ -85,7 +85,7 @@ impl PageVault {
 }
 
 /// Returns `nonce (12) ‖ ciphertext ‖ tag (16)`.
-impl Vault for PageVault {
+impl PayloadCipher for PageCipher {
     fn seal(&self, plain: &[u8]) -> Vec<u8> {
         let mut nonce = [0; NONCE_LEN];
         let count = self.next_nonce.fetch_add(1, Ordering::Relaxed);
@@ -99,7 +99,7 @@ impl Vault for PageVault {
     }
 
     fn open(&self, sealed: &[u8]) -> Zeroizing<Vec<u8>> {
-        const OURS: &str = "the state only holds data that this vault sealed";
+        const OURS: &str = "the state only holds data that this cipher sealed";
         let (nonce, rest) = sealed.split_first_chunk().expect(OURS);
         let (body, tag) = rest.split_last_chunk().expect(OURS);
         let mut plain = Zeroizing::new(body.to_vec());
@@ -125,8 +125,8 @@ struct LockedPage {
 const PAGE_BYTES: usize = 4096;
 
 impl LockedPage {
-    fn with_key(key: &[u8; KEY_BYTES]) -> Result<LockedPage, VaultError> {
-        let lock_error = |error: rustix::io::Errno| VaultError::Lock(error.into());
+    fn with_key(key: &[u8; KEY_BYTES]) -> Result<LockedPage, PageCipherError> {
+        let lock_error = |error: rustix::io::Errno| PageCipherError::Lock(error.into());
         #[expect(unsafe_code, reason = "maps one private anonymous page")]
         // SAFETY: the kernel chooses the address, and the length is not zero.
         let base = unsafe {
@@ -139,7 +139,9 @@ impl LockedPage {
         }
         .map_err(lock_error)?;
         let Some(pointer) = std::ptr::NonNull::new(base.cast::<u8>()) else {
-            return Err(VaultError::Lock(std::io::ErrorKind::OutOfMemory.into()));
+            return Err(PageCipherError::Lock(
+                std::io::ErrorKind::OutOfMemory.into(),
+            ));
         };
         let mut page = LockedPage { base: pointer };
         #[expect(unsafe_code, reason = "locks and configures the mapping created above")]
@@ -199,32 +201,32 @@ mod tests {
     use super::*;
 
     #[test]
-    #[should_panic(expected = "only holds data that this vault sealed")]
-    fn another_vaults_payload_is_not_opened() {
-        let sealed = PageVault::new().unwrap().seal(b"db_password");
-        PageVault::new().unwrap().open(&sealed);
+    #[should_panic(expected = "only holds data that this cipher sealed")]
+    fn another_ciphers_payload_is_not_opened() {
+        let sealed = PageCipher::new().unwrap().seal(b"db_password");
+        PageCipher::new().unwrap().open(&sealed);
     }
 
     #[test]
     fn payloads_are_sealed_each_under_its_own_nonce() {
-        let vault = PageVault::new().unwrap();
-        let (one, two) = (vault.seal(b"db_password"), vault.seal(b"db_password"));
+        let cipher = PageCipher::new().unwrap();
+        let (one, two) = (cipher.seal(b"db_password"), cipher.seal(b"db_password"));
         assert_ne!(one, two);
         assert!(!one.windows(11).any(|window| window == b"db_password"));
-        assert_eq!(vault.open(&one).as_slice(), b"db_password");
-        assert_eq!(vault.open(&two).as_slice(), b"db_password");
+        assert_eq!(cipher.open(&one).as_slice(), b"db_password");
+        assert_eq!(cipher.open(&two).as_slice(), b"db_password");
     }
 
     #[test]
     fn the_fallback_page_holds_the_key_and_reports_a_weakness() {
         let page = LockedPage::with_key(&[7; KEY_BYTES]).unwrap();
         assert_eq!(page.as_slice(), &[7; KEY_BYTES]);
-        let vault = PageVault {
+        let cipher = PageCipher {
             key: KeyPage::Locked(page),
             next_nonce: AtomicU64::new(0),
         };
-        let weakness = vault.weakness().unwrap();
+        let weakness = cipher.weakness().unwrap();
         assert!(weakness.contains("secretmem.enable=1"), "{weakness}");
-        assert_eq!(vault.open(&vault.seal(b"x")).as_slice(), b"x");
+        assert_eq!(cipher.open(&cipher.seal(b"x")).as_slice(), b"x");
     }
 }

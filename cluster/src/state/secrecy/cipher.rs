@@ -4,15 +4,15 @@ use zeroize::Zeroizing;
 
 /// Seals secret payloads in the state and opens them for sending.
 ///
-/// A manager's vault uses a key that exists only in this process, in a page that is excluded from
+/// A manager's cipher uses a key that exists only in this process, in a page that is excluded from
 /// core dumps and swap, so core files never reveal payloads.
-pub trait Vault: Send + Sync {
+pub trait PayloadCipher: Send + Sync {
     /// Seals `plain`.
     fn seal(&self, plain: &[u8]) -> Vec<u8>;
-    /// Opens a payload that was sealed by [`Vault::seal`] in the same process.
+    /// Opens a payload that was sealed by [`PayloadCipher::seal`] in the same process.
     ///
     /// # Panics
-    /// Panics if `sealed` didn't come from this vault. The state holds only payloads that it
+    /// Panics if `sealed` didn't come from this cipher. The state holds only payloads that it
     /// sealed.
     fn open(&self, sealed: &[u8]) -> Zeroizing<Vec<u8>>;
     /// Returns a warning for the operator, including the fix, if others may be able to read the
@@ -22,11 +22,11 @@ pub trait Vault: Send + Sync {
     }
 }
 
-/// A vault that doesn't encrypt, for tests and for tools that hold no secrets.
+/// A cipher that doesn't encrypt, for tests and for tools that hold no secrets.
 #[derive(Debug, Default)]
-pub struct PlainVault;
+pub struct PlainCipher;
 
-impl Vault for PlainVault {
+impl PayloadCipher for PlainCipher {
     fn seal(&self, plain: &[u8]) -> Vec<u8> {
         plain.to_vec()
     }
