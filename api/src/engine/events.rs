@@ -9,7 +9,7 @@ use http::{HeaderMap, HeaderValue, header};
 use serde::Deserialize;
 use tokio::time::timeout;
 
-use super::{CombinedApi, lines::lines, question::Question};
+use super::{CombinedApi, lines::lines, request_head::RequestHead};
 use crate::http::{extract::Params, respond::Streamed};
 
 /// The media type in which a separator precedes each event.
@@ -28,28 +28,28 @@ type Lines = BoxStream<'static, Bytes>;
 /// engine starts or at `until`. Clients then reconnect, as they do after any engine restart.
 pub(super) async fn events(
     State(api): State<Arc<CombinedApi>>,
-    mut question: Question,
+    mut head: RequestHead,
     params: Params,
 ) -> Response {
-    let engine = match api.query_engine(&question).await {
+    let engine = match api.query_engine(&head).await {
         Ok(answer) if !answer.status().is_success() => return answer,
         Ok(answer) => Some(answer),
         Err(_) => None,
     };
     if let Some(answer) = &engine {
-        match_engine_format(answer.headers(), question.headers_mut());
+        match_engine_format(answer.headers(), head.headers_mut());
     }
-    let swarm = api.swarm.answer(question.request()).await;
+    let swarm = api.swarm.answer(head.request()).await;
     if !swarm.status().is_success() {
         return swarm;
     }
-    let (mut head, swarm) = swarm.into_parts();
+    let (mut parts, swarm) = swarm.into_parts();
     let has_engine = engine.is_some();
     let mut swarm = lines(swarm);
     let mut engine = match engine {
         Some(answer) => {
             let (engine_head, body) = answer.into_parts();
-            head = engine_head;
+            parts = engine_head;
             lines(body)
         }
         None => until_engine_starts(Arc::clone(&api)),
@@ -69,10 +69,10 @@ pub(super) async fn events(
         };
         stream::iter(past).chain(live).map(Ok::<_, io::Error>)
     };
-    head.headers.remove(header::CONTENT_LENGTH);
-    head.headers.remove(header::TRANSFER_ENCODING);
-    head.extensions.insert(Streamed);
-    Response::from_parts(head, Body::from_stream(events.flatten_stream()))
+    parts.headers.remove(header::CONTENT_LENGTH);
+    parts.headers.remove(header::TRANSFER_ENCODING);
+    parts.extensions.insert(Streamed);
+    Response::from_parts(parts, Body::from_stream(events.flatten_stream()))
 }
 
 /// Requests swarm events in the format that the engine chose. Engines before 29 have only one

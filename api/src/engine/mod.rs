@@ -13,8 +13,8 @@ pub(crate) mod lines;
 mod negotiation;
 mod networks;
 mod pass;
-mod question;
 mod raw;
+mod request_head;
 mod system;
 #[cfg(test)]
 mod tests;
@@ -37,7 +37,7 @@ use waxseal_cluster::plan::is_host_image;
 
 use self::{
     client::EngineClient, facts::EngineInfoCache, negotiation::Negotiation,
-    question::OriginalRequest,
+    request_head::OriginalRequest,
 };
 use crate::http::{socket::raw_answer::RawHandoff, swarm_api::SwarmApi, version::unversioned};
 

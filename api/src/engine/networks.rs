@@ -23,7 +23,7 @@ use super::{
     CombinedApi,
     client::{EngineUnreachable, IfDown},
     json::{BufferedJson, list_of, list_or_null, take_list},
-    question::Question,
+    request_head::RequestHead,
 };
 use crate::{
     docker::networks::{CompleteList, name_conflict},
@@ -66,8 +66,8 @@ struct ResolvedNetwork {
 
 impl CombinedApi {
     /// Lists the cluster networks that match the request, or `None` if they are unavailable.
-    async fn cluster_networks(&self, question: &Question) -> Result<Option<Vec<Value>>, Response> {
-        let answer = timeout(CLUSTER_TIMEOUT, self.swarm.answer(question.request()));
+    async fn cluster_networks(&self, head: &RequestHead) -> Result<Option<Vec<Value>>, Response> {
+        let answer = timeout(CLUSTER_TIMEOUT, self.swarm.answer(head.request()));
         let Ok(answer) = answer.await else {
             return Ok(None);
         };
@@ -79,11 +79,8 @@ impl CombinedApi {
         Ok(is_complete.then_some(networks))
     }
 
-    async fn all_networks(&self, question: &Question) -> Result<Networks, Response> {
-        let (of_cluster, of_engine) = (
-            question.get(CLUSTER_NETWORKS_PATH),
-            question.get("/networks"),
-        );
+    async fn all_networks(&self, head: &RequestHead) -> Result<Networks, Response> {
+        let (of_cluster, of_engine) = (head.get(CLUSTER_NETWORKS_PATH), head.get("/networks"));
         let (cluster, engine) = tokio::join!(
             self.cluster_networks(&of_cluster),
             self.query_engine(&of_engine)
@@ -133,10 +130,10 @@ fn parse_networks(networks: Vec<Value>) -> Vec<Network> {
 /// Lists the cluster networks, followed by the networks that only the engine has.
 pub(super) async fn list(
     State(api): State<Arc<CombinedApi>>,
-    question: Question,
+    head: RequestHead,
 ) -> Result<Response, Response> {
-    let mut networks = api.cluster_networks(&question).await?.unwrap_or_default();
-    let Ok(engine) = api.query_engine(&question).await else {
+    let mut networks = api.cluster_networks(&head).await?.unwrap_or_default();
+    let Ok(engine) = api.query_engine(&head).await else {
         return Ok(respond::list(networks).into_response());
     };
     let mut answer = BufferedJson::read(engine).await?;
@@ -148,7 +145,7 @@ pub(super) async fn list(
     // copies without the filter.
     if of_engine.iter().any(|network| network["Scope"] == SWARM)
         && let Some(all) = api
-            .cluster_networks(&question.get(CLUSTER_NETWORKS_PATH))
+            .cluster_networks(&head.get(CLUSTER_NETWORKS_PATH))
             .await?
     {
         let existing: HashSet<String> = all.iter().map(id).collect();
@@ -162,7 +159,7 @@ pub(super) async fn list(
 /// Inspects a network. If it is in use on this host, the engine responds and adds its containers.
 pub(super) async fn inspect(
     State(api): State<Arc<CombinedApi>>,
-    question: Question,
+    head: RequestHead,
     Path(input): Path<String>,
     params: Params,
 ) -> Result<Response, Response> {
@@ -170,19 +167,19 @@ pub(super) async fn inspect(
     // Clients send this request before attaching a service, which doesn't need the engine. The
     // predefined networks exist in both scopes.
     if scope == SWARM && !params.lenient_bool("verbose") {
-        let answer = api.swarm.answer(question.request()).await;
+        let answer = api.swarm.answer(head.request()).await;
         if answer.status() != StatusCode::NOT_FOUND {
             return Ok(answer);
         }
     }
-    let networks = api.all_networks(&question).await?;
+    let networks = api.all_networks(&head).await?;
     let named = networks.find(&input, Purpose::Inspect { scope });
     let named = named.map_err(ApiError::into_response)?;
-    let question = question.with_path(&format!("/networks/{}", named.id));
+    let head = head.with_path(&format!("/networks/{}", named.id));
     if !named.is_in_engine {
-        return Ok(api.swarm.answer(question.request()).await);
+        return Ok(api.swarm.answer(head.request()).await);
     }
-    let answer = api.pass(question.request()).await.into_response();
+    let answer = api.pass(head.request()).await.into_response();
     if !named.is_in_cluster && !params.lenient_bool("verbose") {
         return Ok(answer);
     }
@@ -195,7 +192,7 @@ pub(super) async fn inspect(
     }
     // Only the managers track how many addresses are in use.
     if named.is_in_cluster
-        && let Ok(swarm) = timeout(CLUSTER_TIMEOUT, api.swarm.answer(question.request())).await
+        && let Ok(swarm) = timeout(CLUSTER_TIMEOUT, api.swarm.answer(head.request())).await
         && let Ok(mut swarm) = BufferedJson::read(swarm).await
         && let Some(status) = swarm.value.get_mut("Status")
         && let Value::Object(fields) = &mut answer.value
@@ -208,10 +205,10 @@ pub(super) async fn inspect(
 /// Removes a network. A short ID prefix is accepted only if no network could have that name.
 pub(super) async fn remove(
     State(api): State<Arc<CombinedApi>>,
-    question: Question,
+    head: RequestHead,
     Path(input): Path<String>,
 ) -> Result<Response, Response> {
-    let networks = api.all_networks(&question).await?;
+    let networks = api.all_networks(&head).await?;
     let named = networks.find(&input, Purpose::Remove);
     if let (Ok(named), Err(no_answer)) = (&named, &networks.engine)
         && !named.is_certain
@@ -221,19 +218,17 @@ pub(super) async fn remove(
     if networks.cluster.is_none() && !named.as_ref().is_ok_and(|named| named.is_certain) {
         // The cluster's networks couldn't be listed, so look up this one. A worker returns 404. A
         // manager that was only slow finds the network; otherwise, it returns an error.
-        let probe = question.get(&format!("{}?scope={SWARM}", question.path()));
+        let probe = head.get(&format!("{}?scope={SWARM}", head.path()));
         match BufferedJson::read(api.swarm.answer(probe.request()).await).await {
             Ok(found) if found.value["Name"] == input || found.value["Id"] == input => {
-                return Ok(api.swarm.answer(question.request()).await);
+                return Ok(api.swarm.answer(head.request()).await);
             }
             Err(error) if error.status().is_server_error() => return Err(error),
             _ => {}
         }
     }
     let named = named.map_err(ApiError::into_response)?;
-    let request = question
-        .with_path(&format!("/networks/{}", named.id))
-        .request();
+    let request = head.with_path(&format!("/networks/{}", named.id)).request();
     if named.is_in_cluster {
         Ok(api.swarm.answer(request).await)
     } else {
@@ -254,7 +249,7 @@ struct CreateRouting {
 /// Creates multi-host and service networks in the cluster, and all others in the engine.
 pub(super) async fn create(
     State(api): State<Arc<CombinedApi>>,
-    question: Question,
+    head: RequestHead,
     request: Request,
 ) -> Result<Response, Response> {
     let body = to_bytes(request.into_body(), MAX_BODY_BYTES).await;
@@ -266,46 +261,44 @@ pub(super) async fn create(
         networks.any(|network| network.name == wanted.name && network.scope == scope)
     };
     if wanted.driver == OVERLAY || wanted.scope == SWARM || wanted.ingress {
-        let of_engine = question.get("/networks");
+        let of_engine = head.get("/networks");
         if let Ok(answer) = api.query_engine(&of_engine).await
             && is_taken(list_of(BufferedJson::read(answer).await?.value), LOCAL)
         {
             return Err(name_conflict(&wanted.name).into_response());
         }
-        return Ok(api.swarm.answer(question.with_body(body)).await);
+        return Ok(api.swarm.answer(head.with_body(body)).await);
     }
     let of_cluster = api
-        .cluster_networks(&question.get(CLUSTER_NETWORKS_PATH))
+        .cluster_networks(&head.get(CLUSTER_NETWORKS_PATH))
         .await?;
     if is_taken(of_cluster.unwrap_or_default(), SWARM) {
         return Err(name_conflict(&wanted.name).into_response());
     }
-    let answer = api.pass(question.with_body(body.clone())).await;
+    let answer = api.pass(head.with_body(body.clone())).await;
     let answer = answer.map_err(ApiError::into_response)?;
     if answer.status() != StatusCode::FORBIDDEN {
         return Ok(answer);
     }
     // Only the engine can determine whether a plugin driver's networks span hosts.
-    let (head, text) = answer.into_parts();
+    let (parts, text) = answer.into_parts();
     let text = to_bytes(text, MAX_BODY_BYTES).await.unwrap_or_default();
     if String::from_utf8_lossy(&text).contains(MULTI_HOST) {
-        Ok(api.swarm.answer(question.with_body(body)).await)
+        Ok(api.swarm.answer(head.with_body(body)).await)
     } else {
-        Ok(Response::from_parts(head, text.into()))
+        Ok(Response::from_parts(parts, text.into()))
     }
 }
 
 /// Removes unused networks from both the cluster and the engine.
 pub(super) async fn prune(
     State(api): State<Arc<CombinedApi>>,
-    question: Question,
+    head: RequestHead,
 ) -> Result<Response, Response> {
     const REMOVED: &str = "NetworksDeleted";
-    let mut swarm = BufferedJson::read(api.swarm.answer(question.request()).await).await?;
+    let mut swarm = BufferedJson::read(api.swarm.answer(head.request()).await).await?;
     // Don't use a timeout: removing many networks is slow, and a timeout would cancel it.
-    let pruning = api
-        .facts
-        .send(&api.engine, question.request(), IfDown::Fail);
+    let pruning = api.facts.send(&api.engine, head.request(), IfDown::Fail);
     let Ok((engine, _connection)) = pruning.await else {
         return Ok(swarm.into_response());
     };

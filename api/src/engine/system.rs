@@ -17,7 +17,7 @@ use super::{
     CombinedApi,
     client::{EngineUnreachable, IfDown},
     json::{BufferedJson, list_or_null, take_list},
-    question::Question,
+    request_head::RequestHead,
 };
 use crate::{cluster::authorization_warning, http::version::ApiVersion};
 
@@ -41,14 +41,14 @@ impl CombinedApi {
     /// not running.
     pub(super) async fn query_engine(
         &self,
-        question: &Question,
+        head: &RequestHead,
     ) -> Result<Response, EngineUnreachable> {
         let limit = if self.is_hung.load(Ordering::Relaxed) {
             HUNG_TIMEOUT
         } else {
             ENGINE_RESPONSE_TIMEOUT
         };
-        let (engine, request) = (self.engine.clone(), question.request());
+        let (engine, request) = (self.engine.clone(), head.request());
         let facts = Arc::clone(&self.facts);
         let mut asking = Box::pin(async move { facts.send(&engine, request, IfDown::Fail).await });
         let answer = timeout(limit, &mut asking).await;
@@ -75,10 +75,10 @@ impl CombinedApi {
     /// Sends a request to both sides. If either rejects it, that response goes to the client.
     async fn query_both(
         &self,
-        question: &Question,
+        head: &RequestHead,
     ) -> Result<(BufferedJson, Result<BufferedJson, EngineUnreachable>), Response> {
-        let swarm = self.swarm.answer(question.request());
-        let (swarm, engine) = tokio::join!(swarm, self.query_engine(question));
+        let swarm = self.swarm.answer(head.request());
+        let (swarm, engine) = tokio::join!(swarm, self.query_engine(head));
         let swarm = BufferedJson::read(swarm).await?;
         Ok(match engine {
             Ok(engine) => (swarm, Ok(BufferedJson::read(engine).await?)),
@@ -90,9 +90,9 @@ impl CombinedApi {
 /// Returns the engine's version information with Waxseal added as a component.
 pub(super) async fn version(
     State(api): State<Arc<CombinedApi>>,
-    question: Question,
+    head: RequestHead,
 ) -> Result<Response, Response> {
-    let (mut swarm, engine) = api.query_both(&question).await?;
+    let (mut swarm, engine) = api.query_both(&head).await?;
     let Ok(mut engine) = engine else {
         let newest = api.facts.versions.announce().newest.to_string();
         for place in ["/ApiVersion", "/Components/0/Details/ApiVersion"] {
@@ -118,9 +118,9 @@ pub(super) async fn version(
 /// Returns the engine's info with the swarm state and the warnings from both sides.
 pub(super) async fn info(
     State(api): State<Arc<CombinedApi>>,
-    question: Question,
+    head: RequestHead,
 ) -> Result<Response, Response> {
-    let (mut swarm, engine) = api.query_both(&question).await?;
+    let (mut swarm, engine) = api.query_both(&head).await?;
     let mut warnings = take_list(&mut swarm.value, "Warnings");
     let (mut answer, swarm) = match engine {
         Ok(engine) => (engine, swarm.value.get_mut("Swarm").map(Value::take)),

@@ -10,7 +10,7 @@
 mod agent;
 mod backoff;
 mod context;
-mod identity;
+mod node_certificate;
 mod random;
 mod session;
 mod status;
@@ -20,11 +20,11 @@ mod tasks;
 
 pub use agent::{Agent, KnownManagers, Renewals, StartError};
 pub use context::AgentConfig;
-pub use identity::certificate::CertificateError;
-pub use identity::history::fetch_managers;
-pub use identity::join::{JoinError, JoinRequest, Joined, join};
-pub use identity::reclaim::{ConnectError, connect_without_certificate, issuer_rules_for};
-pub use identity::withdraw::Withdrawal;
+pub use node_certificate::certificate::CertificateError;
+pub use node_certificate::history::fetch_managers;
+pub use node_certificate::join::{JoinError, JoinRequest, Joined, join};
+pub use node_certificate::reclaim::{ConnectError, connect_without_certificate, issuer_rules_for};
+pub use node_certificate::withdraw::Withdrawal;
 pub use session::managers::ManagerAddress;
 pub use session::node_description::{HostFacts, NodeSettings};
 pub use status::{AgentStatus, RenewalStatus, SessionStatus};

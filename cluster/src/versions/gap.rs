@@ -21,7 +21,7 @@ const MAX_LOST_VERSIONS: u64 = 1_000_000;
 
 /// The reason why the managers must not overwrite one of a task's files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Doubt {
+pub enum OverwriteBlocker {
     /// The task's node hasn't compared the file with the managers' data yet.
     Unchecked,
     /// The file has data that the managers don't have, or its node is too old to compare it.
@@ -130,7 +130,7 @@ impl State {
 
     /// Returns the secrets and configs for which a task may have newer data than the managers, and
     /// for which no operator has chosen which data to keep.
-    pub fn doubts<'t>(&self, task: &'t Task) -> Vec<(Kind, &'t str, Doubt)> {
+    pub fn overwrite_blockers<'t>(&self, task: &'t Task) -> Vec<(Kind, &'t str, OverwriteBlocker)> {
         let completed = report_of(task).map_or(0, |report| report.changed);
         let is_unchecked = self.is_unchecked(task);
         // If a node reports a version update that the managers have no record of, they have lost
@@ -175,14 +175,14 @@ impl State {
         let is_too_old = node
             .and_then(|node| reported_feature_level(node))
             .is_some_and(|level| level < VERSION_HISTORY_LEVEL);
-        let doubt = if is_unchecked && !is_too_old {
-            Doubt::Unchecked
+        let blocker = if is_unchecked && !is_too_old {
+            OverwriteBlocker::Unchecked
         } else {
-            Doubt::Newer
+            OverwriteBlocker::Newer
         };
         objects
             .into_iter()
-            .map(|(kind, id)| (kind, id, doubt))
+            .map(|(kind, id)| (kind, id, blocker))
             .collect()
     }
 
@@ -190,9 +190,9 @@ impl State {
     pub(crate) fn awaits_decision(&self, kind: Kind, id: &str) -> bool {
         let mut tasks = self.tasks_with(kind, id);
         tasks.any(|task| {
-            self.doubts(task)
+            self.overwrite_blockers(task)
                 .iter()
-                .any(|(_, doubted, _)| *doubted == id)
+                .any(|(_, blocked, _)| *blocked == id)
         })
     }
 }

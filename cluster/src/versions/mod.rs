@@ -33,7 +33,7 @@ mod supplied;
 mod tests;
 
 pub use crate::state::history::present_version;
-pub use gap::Doubt;
+pub use gap::OverwriteBlocker;
 pub(crate) use gap::can_change;
 pub use node::FileWork;
 pub(crate) use orders::has_unverified_files;

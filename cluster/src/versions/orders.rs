@@ -189,7 +189,7 @@ impl State {
             || objects_of(task).any(|(_, id)| held_version(task, id) != wanted_version(task, id));
         let is_due =
             !self.has_current_order(task) || self.is_unchecked(task) || is_spent && differs();
-        is_due && self.doubts(task).is_empty()
+        is_due && self.overwrite_blockers(task).is_empty()
     }
 
     /// Returns true if a store has invalidated a value in a task's files.

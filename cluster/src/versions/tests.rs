@@ -244,7 +244,10 @@ fn a_manager_that_runs_from_an_old_copy_doesnt_overwrite_newer_data() {
     );
     send(&mut state, &report);
     let task = state.task("t1").unwrap();
-    assert_eq!(state.doubts(task), [(Kind::Secret, "s1", Doubt::Newer)]);
+    assert_eq!(
+        state.overwrite_blockers(task),
+        [(Kind::Secret, "s1", OverwriteBlocker::Newer)]
+    );
     assert!(!state.needs_order(task));
     // The clock has kept running.
     state.version += 100;
@@ -288,7 +291,7 @@ fn a_task_with_unverified_files_is_never_current_during_an_upgrade() {
             assert!(wanted_version(task, "s1") == 1 || held_version(task, "s1") == 1);
         }
         let task = state.task("t1").unwrap();
-        let outlook = crate::plan::outlook(&state, task, Kind::Secret, "s1");
-        assert!(outlook != crate::plan::Outlook::Current, "{level}");
+        let delivery = crate::plan::delivery_state(&state, task, Kind::Secret, "s1");
+        assert!(delivery != crate::plan::DeliveryState::Current, "{level}");
     }
 }

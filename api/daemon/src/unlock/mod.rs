@@ -10,14 +10,14 @@ pub(crate) mod enrollment;
 pub(crate) mod history;
 pub(crate) mod keeper;
 mod key_file;
+mod methods;
 mod peers;
 mod running_save;
 mod settings;
 pub(crate) mod state;
 pub(crate) mod stores;
-mod ways;
 
 pub use key_file::KeyLocation;
+pub(crate) use methods::{UnlockMethod, UnlockMethodStates};
 pub use settings::UnlockSettings;
 pub use waxseal_sources::{CommandLine, CommandLineError};
-pub(crate) use ways::{UnlockMethod, UnlockMethodStates};

@@ -3,7 +3,7 @@
 use waxseal_autolock::{SavedKeys, UnlockKey};
 use waxseal_cluster::{chain_text, shell_word};
 
-use super::{CommandLine, command, key_file::KeyLocation, ways::UnlockMethod};
+use super::{CommandLine, command, key_file::KeyLocation, methods::UnlockMethod};
 
 const PEERS_PROTECTION: &str = "this protects a disk that is booted at a different address, on different hardware, or while \
      this manager is running, but not a disk that takes this manager's place soon after it goes \

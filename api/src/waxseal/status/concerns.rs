@@ -4,7 +4,8 @@ use time::OffsetDateTime;
 use waxseal_api_types::{DateTime, Warning, WarningCode};
 use waxseal_cluster::{
     State, awaits_approval, counted, date_time, held_version, is_final, node_name,
-    objects::Reachability, plan::outlook, secret_name, shell_word, task_name, versions::Doubt,
+    objects::Reachability, plan::delivery_state, secret_name, shell_word, task_name,
+    versions::OverwriteBlocker,
 };
 use waxseal_secrets::Kind;
 
@@ -39,8 +40,8 @@ fn restored_nodes(state: &State) -> Option<String> {
 /// Returns advice if a task may have the only copy of a secret's or config's latest data.
 fn newer_data(state: &State) -> Option<String> {
     let live = state.tasks().filter(|task| !is_final(task));
-    let mut doubts = live.flat_map(|task| state.doubts(task));
-    let (kind, id, _) = doubts.find(|(.., doubt)| *doubt == Doubt::Newer)?;
+    let mut blockers = live.flat_map(|task| state.overwrite_blockers(task));
+    let (kind, id, _) = blockers.find(|(.., blocker)| *blocker == OverwriteBlocker::Newer)?;
     let name = shell_word(&state.payload_annotations(kind, id)?.name);
     Some(format!(
         "run waxseal {kind} ps {name}, because a task holds newer data than the managers and will \
@@ -63,7 +64,7 @@ fn invalid_value(state: &State) -> Option<String> {
         let (id, valid_from) = (&secret.id, secret.history.as_ref()?.valid_from);
         let task = state.tasks_with(Kind::Secret, id).find(|task| {
             held_version(task, id) < valid_from
-                && !outlook(state, task, Kind::Secret, id).is_pending()
+                && !delivery_state(state, task, Kind::Secret, id).is_pending()
         })?;
         Some(format!(
             "run waxseal secret ps {}, because task {} keeps a value that its store \

@@ -7,9 +7,9 @@ use waxseal_cluster::{
     access::Scope,
     awaits_approval, held_version, node_name,
     objects::{Secret, Task},
-    plan::{Outlook, image_check_problem, monitoring_left, outlook},
+    plan::{DeliveryState, delivery_state, image_check_problem, monitoring_left},
     service_name, shell_word, task_name,
-    versions::{Doubt, is_confirmed, objects_of, order_problem, report_of},
+    versions::{OverwriteBlocker, is_confirmed, objects_of, order_problem, report_of},
 };
 use waxseal_secrets::Kind;
 
@@ -27,8 +27,8 @@ pub(super) fn task_version(
     let changed_at = task.contents.as_ref().and_then(|order| order.confirmed_at);
     let since = changed_at.or_else(|| report?.at).or(task.running_since);
     let since = since.or_else(|| task.meta?.created_at);
-    let outlook = outlook(state, task, kind, id);
-    let doubts = state.doubts(task);
+    let delivery = delivery_state(state, task, kind, id);
+    let blockers = state.overwrite_blockers(task);
     TaskVersion {
         id: task.id.clone(),
         name: task_name(task),
@@ -39,42 +39,44 @@ pub(super) fn task_version(
         node: node_of(state, task),
         version: held_version(task, id),
         since: timestamp_text(since.as_ref()),
-        pending: outlook.is_pending(),
+        pending: delivery.is_pending(),
         monitoring_secs: monitoring_left(state, task, (kind, id), now).map(|left| {
             left.whole_seconds().unsigned_abs() + u64::from(left.subsec_nanoseconds() > 0)
         }),
         image_problem: image_check_problem(state, task, (kind, id)).map(str::to_owned),
         signal: report.map_or("", |report| &report.signal).to_owned(),
-        problem: explain(state, task, id, outlook),
-        newer: doubts.contains(&(kind, id, Doubt::Newer)),
+        problem: explain(state, task, id, delivery),
+        newer: blockers.contains(&(kind, id, OverwriteBlocker::Newer)),
     }
 }
 
-fn explain(state: &State, task: &Task, id: &str, outlook: Outlook) -> String {
+fn explain(state: &State, task: &Task, id: &str, delivery: DeliveryState) -> String {
     let reported = order_problem(task).map(|report| report.problem.as_str());
-    let text = match (outlook, reported) {
-        (Outlook::Current, _) => "",
-        (Outlook::Starting, _) => "the task is starting",
-        (Outlook::InPlace, reported) => reported.unwrap_or_default(),
-        (Outlook::Replaced, Some(problem)) => {
+    let text = match (delivery, reported) {
+        (DeliveryState::Current, _) => "",
+        (DeliveryState::Starting, _) => "the task is starting",
+        (DeliveryState::InPlace, reported) => reported.unwrap_or_default(),
+        (DeliveryState::Replaced, Some(problem)) => {
             return format!("the task will be replaced: {problem}");
         }
-        (Outlook::Replaced, None) => "the task will be replaced",
-        (Outlook::Waiting, _) => "waiting while a safe rollout tries the new data on another task",
-        (Outlook::Stopping, _) => "the task is stopping",
-        (Outlook::Offline, _) => "its node is offline",
-        (Outlook::Unchecked, _) => {
+        (DeliveryState::Replaced, None) => "the task will be replaced",
+        (DeliveryState::Waiting, _) => {
+            "waiting while a safe rollout tries the new data on another task"
+        }
+        (DeliveryState::Stopping, _) => "the task is stopping",
+        (DeliveryState::Offline, _) => "its node is offline",
+        (DeliveryState::Unchecked, _) => {
             "it may hold newer data than the managers; its node hasn't checked its files yet"
         }
-        (Outlook::Newer, _) if state.is_unchecked(task) => {
+        (DeliveryState::Newer, _) if state.is_unchecked(task) => {
             "it may hold newer data than the managers; upgrade its node to check, or choose which \
              data to keep for each of its secrets and configs"
         }
-        (Outlook::Newer, _) => {
-            let doubts = state.doubts(task);
-            match doubts
+        (DeliveryState::Newer, _) => {
+            let blockers = state.overwrite_blockers(task);
+            match blockers
                 .first()
-                .filter(|_| doubts.iter().all(|(_, other, _)| *other != id))
+                .filter(|_| blockers.iter().all(|(_, other, _)| *other != id))
             {
                 None => {
                     "it holds newer data than the managers, and keeps that data until you choose \
@@ -90,13 +92,15 @@ fn explain(state: &State, task: &Task, id: &str, outlook: Outlook) -> String {
                 }
             }
         }
-        (Outlook::Pinned, _) => "its service keeps each task on the versions that it started with",
-        (Outlook::Unable, Some(problem)) => {
+        (DeliveryState::Pinned, _) => {
+            "its service keeps each task on the versions that it started with"
+        }
+        (DeliveryState::Unable, Some(problem)) => {
             return format!("its files can't be updated in place: {problem}");
         }
-        (Outlook::Unable, None) => "its node can't update the files of running tasks",
-        (Outlook::Paused, _) => return explain_pause(state, task),
-        (Outlook::UpdatePaused, _) => {
+        (DeliveryState::Unable, None) => "its node can't update the files of running tasks",
+        (DeliveryState::Paused, _) => return explain_pause(state, task),
+        (DeliveryState::UpdatePaused, _) => {
             "the task must be replaced, but its service's update is paused"
         }
     };
@@ -143,7 +147,7 @@ pub(super) fn rollouts(state: &State, scope: &Scope) -> Vec<Rollout> {
             rollout.tasks += 1;
             if held_version(task, id) == version {
                 rollout.updated_tasks += 1;
-            } else if !outlook(state, task, kind, id).is_pending() {
+            } else if !delivery_state(state, task, kind, id).is_pending() {
                 rollout.blocked_tasks += 1;
             }
         }
@@ -163,9 +167,9 @@ pub(super) fn restored_tasks(state: &State) -> Vec<RestoredTask> {
         .filter(|task| !waxseal_cluster::is_final(task));
     let listed = live.flat_map(|task| {
         state
-            .doubts(task)
+            .overwrite_blockers(task)
             .into_iter()
-            .map(|(kind, id, doubt)| RestoredTask {
+            .map(|(kind, id, blocker)| RestoredTask {
                 id: task.id.clone(),
                 name: task_name(task),
                 node_id: task.node_id.clone(),
@@ -173,7 +177,7 @@ pub(super) fn restored_tasks(state: &State) -> Vec<RestoredTask> {
                 kind: kind.as_str().to_owned(),
                 object: name_of(state, kind, id),
                 version: state.current_version(kind, id),
-                checked: doubt == Doubt::Newer,
+                checked: blocker == OverwriteBlocker::Newer,
                 approved: state
                     .node(&task.node_id)
                     .is_some_and(|node| !awaits_approval(node)),

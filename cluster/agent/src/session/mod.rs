@@ -30,7 +30,7 @@ use waxseal_wire::{
 use crate::{
     backoff::SessionBackoff,
     context::AgentContext,
-    identity::{
+    node_certificate::{
         certificate::call_with_timeout,
         history::{Comparison, compare_over},
         renew::{recorded_role, wants_renewal},

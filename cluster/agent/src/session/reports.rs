@@ -15,7 +15,7 @@ use waxseal_wire::{
     swarmkit::{TaskStatusUpdate, UpdateTaskStatusRequest},
 };
 
-use crate::identity::certificate::call_with_timeout;
+use crate::node_certificate::certificate::call_with_timeout;
 
 /// Maximum statuses per call. Even with error messages, this is far below the message size limit.
 const BATCH_SIZE: usize = 256;

@@ -41,8 +41,8 @@ use super::{
     view::View,
 };
 use crate::{
-    backoff::SessionBackoff, context::AgentContext, identity::certificate::call_with_timeout,
-    random::random,
+    backoff::SessionBackoff, context::AgentContext,
+    node_certificate::certificate::call_with_timeout, random::random,
 };
 
 /// Maximum number of tokens per call, which keeps the response far below the message size limit.

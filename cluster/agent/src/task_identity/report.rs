@@ -9,8 +9,8 @@ use waxseal_wire::{ManagerChannel, engine_text, waxseal::IdentityReport};
 
 use super::plan::is_lost;
 use crate::{
-    backoff::SessionBackoff, context::AgentContext, identity::certificate::call_with_timeout,
-    random::random,
+    backoff::SessionBackoff, context::AgentContext,
+    node_certificate::certificate::call_with_timeout, random::random,
 };
 
 /// Delay before each report so that changes in quick succession are sent together.

@@ -15,7 +15,7 @@ use waxseal_wire::{
 use waxseal_workload::{TokenError, TokenSigner};
 
 use super::view::View;
-use crate::identity::certificate::call_with_timeout;
+use crate::node_certificate::certificate::call_with_timeout;
 
 /// What the sockets know about the leader.
 #[derive(Default)]

@@ -20,7 +20,7 @@ use waxseal_cluster::{
 };
 
 use super::{clock::SessionClock, networks::UnconfirmedKeys, reports::Reports};
-use crate::leader::attendance::{AwakeClock, signed};
+use crate::leader::awake_clock::{AwakeClock, signed};
 
 /// Maximum number of calls of one kind per node within [`RATE_WINDOW`] (swarmkit's limit).
 pub(crate) const RATE_LIMIT: usize = 3;
@@ -79,7 +79,7 @@ pub(crate) struct Session {
     /// The time of the registration, from [`AwakeClock::now`].
     opened_at: Duration,
     beat: Mutex<Beat>,
-    attendance: Arc<AwakeClock>,
+    awake_clock: Arc<AwakeClock>,
 }
 
 /// A node's last heartbeat. Times come from [`AwakeClock::now`].
@@ -145,7 +145,7 @@ impl Session {
     /// Records a heartbeat. The next one is due within `period`.
     pub(crate) fn beat(&self, period: Duration) {
         let mut beat = self.beat.lock();
-        beat.last = self.attendance.now();
+        beat.last = self.awake_clock.now();
         beat.period = period;
     }
 
@@ -165,7 +165,7 @@ impl Session {
 
     /// Handles a session request from another process, or from the same process at a new address.
     pub(super) fn contest(&self, asker: &SessionRequester<'_>) -> Holder {
-        let now = self.attendance.now();
+        let now = self.awake_clock.now();
         let mut beat = self.beat.lock();
         let contested = match beat.contested {
             Some((first, latest)) if now.saturating_sub(latest) < CONTEST_LIFETIME => first,
@@ -189,18 +189,18 @@ impl Session {
     /// Returns true while the session holder is sending heartbeats.
     pub(crate) fn is_alive(&self) -> bool {
         let beat = *self.beat.lock();
-        let age = self.attendance.now().saturating_sub(beat.last);
+        let age = self.awake_clock.now().saturating_sub(beat.last);
         self.is_open() && age <= beat.period * OVERDUE_TENTHS / 10
     }
 
     /// Returns the heartbeat status that the leader uses to decide whether the node is down.
     pub(crate) fn heartbeat(&self) -> Heartbeat {
         let beat = *self.beat.lock();
-        let age = self.attendance.now().saturating_sub(beat.last);
+        let age = self.awake_clock.now().saturating_sub(beat.last);
         Heartbeat {
             age: signed(age),
             period: signed(beat.period),
-            interrupted: self.attendance.was_interrupted_since(beat.last),
+            interrupted: self.awake_clock.was_interrupted_since(beat.last),
             // Until the session is recorded, the leader's node checks would overwrite the record.
             open: self.is_open() && self.recorded.load(Ordering::Acquire),
         }
@@ -217,7 +217,7 @@ impl Session {
 
     fn is_silent(&self) -> bool {
         let beat = *self.beat.lock();
-        let age = self.attendance.now().saturating_sub(beat.last);
+        let age = self.awake_clock.now().saturating_sub(beat.last);
         age >= beat.period * u32::from(MISSED_PERIODS)
     }
 }
@@ -230,7 +230,7 @@ pub(crate) struct Sessions {
     pub(super) root_turns: Arc<Semaphore>,
     /// Cancels all sessions, including any that are opened later.
     stopped: CancellationToken,
-    attendance: Arc<AwakeClock>,
+    awake_clock: Arc<AwakeClock>,
 }
 
 /// A caller that is requesting a session.
@@ -259,9 +259,9 @@ pub(crate) struct TooManyRegistrations {
 
 impl Sessions {
     /// Creates an empty table. Canceling `stopped` ends every session.
-    pub(crate) fn new(stopped: CancellationToken, attendance: Arc<AwakeClock>) -> Sessions {
+    pub(crate) fn new(stopped: CancellationToken, awake_clock: Arc<AwakeClock>) -> Sessions {
         Sessions {
-            attendance,
+            awake_clock,
             table: Mutex::default(),
             root_turns: Arc::new(Semaphore::new(ROOT_TURNS)),
             stopped,
@@ -317,13 +317,13 @@ impl Sessions {
             keys: UnconfirmedKeys::default(),
             recorded: AtomicBool::new(false),
             left: AtomicBool::new(false),
-            opened_at: self.attendance.now(),
+            opened_at: self.awake_clock.now(),
             beat: Mutex::new(Beat {
-                last: self.attendance.now(),
+                last: self.awake_clock.now(),
                 period,
                 contested: None,
             }),
-            attendance: Arc::clone(&self.attendance),
+            awake_clock: Arc::clone(&self.awake_clock),
         });
         table
             .sessions

@@ -4,7 +4,7 @@
 //! when it loses leadership. The services are reached through a [`LeaderSlot`], which is empty
 //! while another manager is the leader.
 
-pub(crate) mod attendance;
+pub(crate) mod awake_clock;
 pub(crate) mod identities;
 pub(crate) mod images;
 mod machines;
@@ -45,7 +45,7 @@ use crate::{
     dispatcher::{Dispatcher, Sessions},
     election::Leader,
     leader::{
-        attendance::AwakeClock,
+        awake_clock::AwakeClock,
         identities::{Identities, IdentitiesService},
         images::{ImageReader, Images},
         machines::Machines,
@@ -184,11 +184,11 @@ impl LeaderTasks {
             tasks.clone(),
             stopped.clone(),
         )?);
-        let attendance = Arc::new(AwakeClock::new(Instant::now()));
-        let sessions = Sessions::new(stopped.clone(), Arc::clone(&attendance));
+        let awake_clock = Arc::new(AwakeClock::new(Instant::now()));
+        let sessions = Sessions::new(stopped.clone(), Arc::clone(&awake_clock));
         let loops = Arc::new(Loops {
             core: Arc::clone(core),
-            attendance: Arc::clone(&attendance),
+            awake_clock: Arc::clone(&awake_clock),
             sessions: Arc::new(sessions),
             subscriptions: Subscriptions::new(Arc::clone(core), tasks.clone(), stopped.clone()),
             ca,
@@ -206,7 +206,7 @@ impl LeaderTasks {
         tasks.spawn(Arc::clone(&refresher).run());
         let routes = routes(&loops, &identities, &tasks);
         let keeping = stopped.clone();
-        tasks.spawn(async move { attendance.keep(keeping).await });
+        tasks.spawn(async move { awake_clock.keep(keeping).await });
         tasks.spawn(Arc::clone(&loops).follow_changes(changes));
         tasks.spawn(Arc::clone(&loops).follow_managers());
         tasks.spawn(Arc::clone(&loops).run_plans());

@@ -25,7 +25,7 @@ use crate::{
     dispatcher::{self, Sessions},
     error::ProposeError,
     leader::{
-        attendance::{AwakeClock, signed},
+        awake_clock::{AwakeClock, signed},
         images::Images,
     },
     log_broker::Subscriptions,
@@ -48,7 +48,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// State shared by the control loops.
 pub(crate) struct Loops {
     pub(crate) core: Arc<Core>,
-    pub(crate) attendance: Arc<AwakeClock>,
+    pub(crate) awake_clock: Arc<AwakeClock>,
     pub(crate) sessions: Arc<Sessions>,
     pub(crate) subscriptions: Arc<Subscriptions>,
     pub(crate) ca: Arc<Ca>,
@@ -185,7 +185,7 @@ impl Loops {
 
     /// Moves the cluster toward its desired state after every change.
     pub(crate) async fn run_plans(self: Arc<Self>) {
-        let serving_since = self.attendance.now();
+        let serving_since = self.awake_clock.now();
         let mut last_moving = Instant::now();
         let mut lost_renewals = LostRenewals::default();
         loop {
@@ -245,7 +245,7 @@ impl Loops {
     async fn plan_nodes(&self, serving_since: Duration) -> Result<(bool, Duration), ProposeError> {
         let heartbeat = |node_id: &str| Some(self.sessions.for_node(node_id)?.heartbeat());
         let plan = self.core.read(|state| {
-            let serving_for = signed(self.attendance.now().saturating_sub(serving_since));
+            let serving_for = signed(self.awake_clock.now().saturating_sub(serving_since));
             plan::check_nodes(state, &heartbeat, serving_for, self.core.clock.now())
         });
         let wake = plan

@@ -11,9 +11,9 @@ use time::{Duration, OffsetDateTime};
 use waxseal_secrets::Kind;
 
 use super::{
-    Outlook, ServiceView,
+    DeliveryState, ServiceView, delivery_state,
     failure::{FAILED_TASK, last_received_change},
-    monitoring_left, objects_of_service, outlook,
+    monitoring_left, objects_of_service,
 };
 use crate::{
     State, is_final,
@@ -258,9 +258,11 @@ impl<'a> ServiceView<'a> {
                 && tasks.any(|task| {
                     !is_final(task)
                         && objects_of(task).any(|it| it == (kind, id))
-                        && match outlook(self.state, task, kind, id) {
-                            Outlook::Paused | Outlook::Newer => true,
-                            Outlook::Unable => !is_job(self.service) && self.has_current_spec(task),
+                        && match delivery_state(self.state, task, kind, id) {
+                            DeliveryState::Paused | DeliveryState::Newer => true,
+                            DeliveryState::Unable => {
+                                !is_job(self.service) && self.has_current_spec(task)
+                            }
                             _ => false,
                         }
                 })
@@ -313,9 +315,11 @@ impl<'a> ServiceView<'a> {
             return last_received_change(self.state, task, id)
                 .is_some_and(|it| it.previous != history.present);
         }
-        match outlook(self.state, task, kind, id) {
-            Outlook::Replaced => self.can_replace(task) || !outlook::is_reachable(self.state, task),
-            Outlook::InPlace | Outlook::Offline | Outlook::Waiting => true,
+        match delivery_state(self.state, task, kind, id) {
+            DeliveryState::Replaced => {
+                self.can_replace(task) || !delivery_state::is_reachable(self.state, task)
+            }
+            DeliveryState::InPlace | DeliveryState::Offline | DeliveryState::Waiting => true,
             _ => monitoring_left(self.state, task, (kind, id), now)
                 .is_some_and(Duration::is_positive),
         }

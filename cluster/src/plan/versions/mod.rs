@@ -4,13 +4,13 @@
 //! whose files can't be updated in place are replaced by a service update ([`is_replaced`]).
 //! [`crate::versions`] describes the state that these decisions are based on.
 
+mod delivery_state;
 mod deploy;
 mod failure;
 mod image_check;
 #[cfg(test)]
 mod model;
 mod monitor;
-mod outlook;
 mod retry;
 #[cfg(test)]
 mod tests;
@@ -21,6 +21,14 @@ use std::collections::BTreeSet;
 use time::{Duration, OffsetDateTime};
 use waxseal_secrets::{Following, FollowingError, Kind};
 
+pub use self::{
+    delivery_state::{DeliveryState, delivery_state, is_replaced},
+    deploy::{reported_update_status, unverified_tasks},
+    failure::{monitored_failure, pending_rejection},
+    image_check::{ImageLookup, ServiceImage, image_check_problem},
+    monitor::monitoring_left,
+    trial::{Contact, Contacts, restarting_tasks},
+};
 pub(super) use self::{
     deploy::deploy_settles_at,
     failure::{
@@ -29,14 +37,6 @@ pub(super) use self::{
     },
     retry::awaits_retry,
     trial::{MAX_RESTART_WAIT, tasks_awaiting_trial},
-};
-pub use self::{
-    deploy::{reported_update_status, unverified_tasks},
-    failure::{monitored_failure, pending_rejection},
-    image_check::{ImageLookup, ServiceImage, image_check_problem},
-    monitor::monitoring_left,
-    outlook::{Outlook, is_replaced, outlook},
-    trial::{Contact, Contacts, restarting_tasks},
 };
 use super::{
     MAX_CHANGES,
@@ -179,7 +179,7 @@ impl<'a> ServiceView<'a> {
         }
         let waiting = tasks_awaiting_trial(self.state, self.service);
         let gets_all = |task: &Task| {
-            self.method(task) == Outlook::InPlace && !waiting.contains(task.id.as_str())
+            self.method(task) == DeliveryState::InPlace && !waiting.contains(task.id.as_str())
         };
         // An invalidated value is replaced even if updates to the task's other files are blocked.
         let gets_valid = |task: &Task| {
@@ -224,7 +224,7 @@ impl<'a> ServiceView<'a> {
             return sent > report_of(task).map_or(0, |report| report.changed)
                 && observed_state(task) == TaskState::Running
                 && order_problem(task).is_none()
-                && outlook::is_reachable(self.state, task);
+                && delivery_state::is_reachable(self.state, task);
         }
         let confirmed_at = order.confirmed_at.or_else(|| report_of(task)?.at);
         let rested = opt_date_time(confirmed_at.as_ref())

@@ -5,9 +5,9 @@ use waxseal_secrets::{Kind, Mode, OnFailure};
 
 use super::{
     ServiceView,
+    delivery_state::is_reachable,
     failure::last_received_change,
     image_check::{image_check_millis, is_pinned},
-    outlook::is_reachable,
     to_signed_duration,
 };
 use crate::{

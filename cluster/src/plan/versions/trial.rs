@@ -10,10 +10,10 @@ use time::{Duration, OffsetDateTime};
 use waxseal_secrets::{Kind, OnFailure};
 
 use super::{
-    Outlook, ServiceView, VersionPlan,
+    DeliveryState, ServiceView, VersionPlan,
+    delivery_state::{is_reachable, is_update_paused},
     failure::was_already_failing,
     objects_of_service,
-    outlook::{is_reachable, is_update_paused},
 };
 use crate::{
     State, is_final,
@@ -94,8 +94,8 @@ pub(crate) fn tasks_awaiting_trial<'a>(
     let waiting = trials
         .flat_map(|it| it.waiting)
         .filter(|task| match view.method(task) {
-            Outlook::InPlace => true,
-            Outlook::Replaced => !view.needs_urgent_replacement(task),
+            DeliveryState::InPlace => true,
+            DeliveryState::Replaced => !view.needs_urgent_replacement(task),
             _ => false,
         });
     waiting.map(|task| task.id.as_str()).collect()
@@ -199,10 +199,12 @@ impl<'a> ServiceView<'a> {
             } else {
                 match self.method(task) {
                     _ if is_ordered && has_version => trying.push(task),
-                    Outlook::Pinned | Outlook::Unable => {}
-                    Outlook::InPlace if is_ordered => trying.push(task),
-                    Outlook::InPlace if is_reachable(self.state, task) => chosen.push(task),
-                    Outlook::Replaced if !is_paused && self.can_replace(task) => chosen.push(task),
+                    DeliveryState::Pinned | DeliveryState::Unable => {}
+                    DeliveryState::InPlace if is_ordered => trying.push(task),
+                    DeliveryState::InPlace if is_reachable(self.state, task) => chosen.push(task),
+                    DeliveryState::Replaced if !is_paused && self.can_replace(task) => {
+                        chosen.push(task)
+                    }
                     _ => waiting.push(task),
                 }
             }

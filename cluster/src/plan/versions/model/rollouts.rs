@@ -24,7 +24,7 @@ use crate::{
     is_final,
     objects::{command::Op, tasks::is_wanted, version_change::Change, *},
     plan::{
-        Contact, monitoring_left, outlook, plan_versions, schedule,
+        Contact, delivery_state, monitoring_left, plan_versions, schedule,
         testing::{World, container, engine, engine_node},
     },
     sources::StoredValue,
@@ -319,7 +319,8 @@ impl Simulation {
                 .tasks_with(kind, id)
                 .filter(|it| is_wanted(it) && self.may_follow(it))
             {
-                let is_current = outlook(state, task, kind, id) == crate::plan::Outlook::Current;
+                let is_current =
+                    delivery_state(state, task, kind, id) == crate::plan::DeliveryState::Current;
                 assert!(
                     !is_current || monitoring_left(state, task, (kind, id), now).is_some(),
                     "4: {}",
@@ -352,19 +353,19 @@ impl Simulation {
         for process in self.hosts.iter().flat_map(|it| it.processes.values()) {
             let task = &process.task;
             if process.state == TaskState::Running && !is_final(task) && self.may_follow(task) {
-                let outlook = outlook(&self.world.state, task, object.0, object.1);
+                let delivery = delivery_state(&self.world.state, task, object.0, object.1);
                 // With start-first, a task stays for as long as no replacement can start.
                 let cannot_start = self.bad.get(&self.current(OBJECTS[1])) == Some(&0);
                 if cannot_start
                     && self.rules[usize::from(task.service_id == "b")].starts_first
-                    && outlook == crate::plan::Outlook::Replaced
+                    && delivery == crate::plan::DeliveryState::Replaced
                 {
                     continue;
                 }
                 assert_eq!(
                     process.files[object.1],
                     self.current(object),
-                    "2, 3: {} is {outlook:?}",
+                    "2, 3: {} is {delivery:?}",
                     task.id
                 );
             }

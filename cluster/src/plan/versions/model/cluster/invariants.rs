@@ -144,7 +144,7 @@ impl Simulation {
                 .filter(|process| process.state == TaskState::Running);
             for (kind, id) in objects_of(task) {
                 if let Some(process) = process
-                    && outlook(&self.world.state, task, kind, id) == Outlook::Current
+                    && delivery_state(&self.world.state, task, kind, id) == DeliveryState::Current
                 {
                     assert_eq!(
                         process.files[id],
@@ -185,18 +185,18 @@ impl Simulation {
                         task.id
                     );
                 }
-                let outlook = outlook(state, task, kind, id);
+                let delivery = delivery_state(state, task, kind, id);
                 assert!(
-                    self.is_justified(task, outlook),
-                    "4: {} is {outlook:?} for {id}",
+                    self.is_justified(task, delivery),
+                    "4: {} is {delivery:?} for {id}",
                     task.id
                 );
             }
         }
     }
 
-    /// Returns true if a settled task has a valid reason for this outlook.
-    fn is_justified(&self, task: &Task, outlook: Outlook) -> bool {
+    /// Returns true if a settled task has a valid reason for this delivery state.
+    fn is_justified(&self, task: &Task, delivery: DeliveryState) -> bool {
         let rules = &self.rules[task.service_id.as_str()];
         let files = &self.process(task).unwrap().files;
         // The managers can't tell whether data lost in a restore matches a stored version.
@@ -205,21 +205,21 @@ impl Simulation {
             (data != record.current_data() || held_version(task, id) == UNKNOWN_VERSION)
                 .then_some(record)
         });
-        match outlook {
-            Outlook::Current => true,
-            Outlook::Pinned => rules.mode == "pin",
-            Outlook::Unable => rules.mode == "inplace" && task.node_id != "n1",
-            Outlook::Paused => {
+        match delivery {
+            DeliveryState::Current => true,
+            DeliveryState::Pinned => rules.mode == "pin",
+            DeliveryState::Unable => rules.mode == "inplace" && task.node_id != "n1",
+            DeliveryState::Paused => {
                 (rules.on_failure != "continue" || self.has_trials)
                     && lacking.any(|record| record.rejected.contains(&record.current()))
             }
-            Outlook::UpdatePaused => self
+            DeliveryState::UpdatePaused => self
                 .world
                 .update_status(&task.service_id)
                 .unwrap()
                 .message
                 .contains("paused"),
-            Outlook::Newer => objects_of(task).any(|(_, id)| {
+            DeliveryState::Newer => objects_of(task).any(|(_, id)| {
                 let record = &self.records[id];
                 !record.is_decided && record.kept.get(&wanted_version(task, id)) != Some(&files[id])
             }),

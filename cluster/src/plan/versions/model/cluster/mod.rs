@@ -33,7 +33,7 @@ use crate::{
     },
     observed_state,
     plan::{
-        Contact, Outlook, VersionPlan, outlook, plan_versions, schedule,
+        Contact, DeliveryState, VersionPlan, delivery_state, plan_versions, schedule,
         task::{running_since, status_time},
         testing::{World, container, engine, native_node, task_spec},
     },

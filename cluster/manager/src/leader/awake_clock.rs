@@ -130,23 +130,23 @@ mod tests {
     fn a_pause_does_not_count_as_silence_of_nodes() {
         let begin = Instant::now();
         let after = |millis| begin + Duration::from_millis(millis);
-        let attendance = AwakeClock::new(begin);
-        let before = attendance.at(after(1_500));
+        let awake_clock = AwakeClock::new(begin);
+        let before = awake_clock.at(after(1_500));
         assert_eq!(before, Duration::from_millis(1_500));
-        assert!(!attendance.was_interrupted_since(before));
-        let woken = attendance.at(after(26_500));
+        assert!(!awake_clock.was_interrupted_since(before));
+        let woken = awake_clock.at(after(26_500));
         assert_eq!(woken, Duration::from_millis(2_000));
-        assert!(attendance.was_interrupted_since(before));
-        assert!(!attendance.was_interrupted_since(woken), "heard since");
-        assert_eq!(attendance.at(after(27_500)), Duration::from_millis(3_000));
+        assert!(awake_clock.was_interrupted_since(before));
+        assert!(!awake_clock.was_interrupted_since(woken), "heard since");
+        assert_eq!(awake_clock.at(after(27_500)), Duration::from_millis(3_000));
     }
 
     #[test]
     fn sleep_of_the_host_counts_as_a_pause() {
-        let attendance = AwakeClock::new(Instant::now());
-        let before = attendance.now();
-        attendance.record_suspend(Duration::from_secs(3_600));
-        assert!(attendance.was_interrupted_since(before));
+        let awake_clock = AwakeClock::new(Instant::now());
+        let before = awake_clock.now();
+        awake_clock.record_suspend(Duration::from_secs(3_600));
+        assert!(awake_clock.was_interrupted_since(before));
         assert!(uptime().is_some_and(|uptime| !uptime.is_zero()));
     }
 }

@@ -50,16 +50,16 @@ impl OriginalRequest {
 
 /// A request without its body, which can be sent to both the swarm and the engine.
 #[derive(Clone)]
-pub(super) struct Question {
+pub(super) struct RequestHead {
     parts: Parts,
     /// The version prefix, such as `/v1.41`, or an empty string.
     prefix: String,
 }
 
-impl<S: Send + Sync> FromRequestParts<S> for Question {
+impl<S: Send + Sync> FromRequestParts<S> for RequestHead {
     type Rejection = Infallible;
 
-    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Question, Infallible> {
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<RequestHead, Infallible> {
         let mut parts = parts.clone();
         let mut prefix = String::new();
         if let Some(sent) = parts.extensions.remove::<OriginalRequest>() {
@@ -69,11 +69,11 @@ impl<S: Send + Sync> FromRequestParts<S> for Question {
             parts.uri = sent.uri;
             parts.extensions = sent.extensions;
         }
-        Ok(Question { parts, prefix })
+        Ok(RequestHead { parts, prefix })
     }
 }
 
-impl Question {
+impl RequestHead {
     /// Builds the request with `body`, which must be empty or the original body.
     pub(super) fn with_body(&self, body: impl Into<Body>) -> Request {
         Request::from_parts(self.parts.clone(), body.into())
@@ -89,24 +89,24 @@ impl Question {
     }
 
     /// Derives a `GET` request for `target` (a path and query) with the same API version.
-    pub(super) fn get(&self, target: &str) -> Question {
-        let mut question = self.clone();
-        question.parts.method = Method::GET;
+    pub(super) fn get(&self, target: &str) -> RequestHead {
+        let mut head = self.clone();
+        head.parts.method = Method::GET;
         for of_body in [CONTENT_LENGTH, CONTENT_TYPE, EXPECT, TRANSFER_ENCODING] {
-            question.parts.headers.remove(of_body);
+            head.parts.headers.remove(of_body);
         }
-        question.set_target(target);
-        question
+        head.set_target(target);
+        head
     }
 
     /// Derives a request for another path with the same method and query.
-    pub(super) fn with_path(&self, path: &str) -> Question {
-        let mut question = self.clone();
+    pub(super) fn with_path(&self, path: &str) -> RequestHead {
+        let mut head = self.clone();
         match self.parts.uri.query() {
-            Some(query) => question.set_target(&format!("{path}?{query}")),
-            None => question.set_target(path),
+            Some(query) => head.set_target(&format!("{path}?{query}")),
+            None => head.set_target(path),
         }
-        question
+        head
     }
 
     fn set_target(&mut self, target: &str) {

@@ -8,7 +8,7 @@ use tracing::debug;
 use waxseal_ca::{Clock, LiveTls, NodeCredentials, TrustBundle};
 use waxseal_wire::{Credentials, ManagerChannel, Reason, waxseal::WithdrawRequest};
 
-use crate::identity::{certificate::call_with_timeout, join::Joined};
+use crate::node_certificate::{certificate::call_with_timeout, join::Joined};
 
 /// Overall timeout across all managers, since the user is waiting for the join's result.
 const TIMEOUT: Duration = Duration::from_secs(6);

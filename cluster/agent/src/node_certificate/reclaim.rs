@@ -26,8 +26,10 @@ use waxseal_wire::{
 
 use crate::{
     context::AgentContext,
-    identity::certificate::{CertificateError, IssuedChain, PreparedRequest, call_with_timeout},
-    identity::history::{Comparison, compare},
+    node_certificate::certificate::{
+        CertificateError, IssuedChain, PreparedRequest, call_with_timeout,
+    },
+    node_certificate::history::{Comparison, compare},
     session::managers::ManagerAddress,
 };
 

@@ -15,7 +15,7 @@ use crate::{
     observed_state,
     plan::is_current,
     versions::{
-        Doubt, can_change, has_unverified_files, is_confirmed, objects_of, order_number,
+        OverwriteBlocker, can_change, has_unverified_files, is_confirmed, objects_of, order_number,
         order_problem,
     },
     wanted_version,
@@ -23,7 +23,7 @@ use crate::{
 
 /// Whether a task has the current version of a secret or config, and if not, what happens next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outlook {
+pub enum DeliveryState {
     /// The task holds the current version.
     Current,
     /// The task is starting with the current version.
@@ -52,10 +52,10 @@ pub enum Outlook {
     UpdatePaused,
 }
 
-impl Outlook {
+impl DeliveryState {
     /// Returns true if the task will get the version, or stop, without operator action.
     pub fn is_pending(self) -> bool {
-        use Outlook::{InPlace, Offline, Replaced, Starting, Stopping, Unchecked, Waiting};
+        use DeliveryState::{InPlace, Offline, Replaced, Starting, Stopping, Unchecked, Waiting};
         matches!(
             self,
             Starting | InPlace | Replaced | Stopping | Offline | Unchecked | Waiting
@@ -63,9 +63,9 @@ impl Outlook {
     }
 }
 
-/// Returns the outlook for one secret or config of a task that hasn't terminated.
-pub fn outlook(state: &State, task: &Task, kind: Kind, id: &str) -> Outlook {
-    let doubts = state.doubts(task);
+/// Returns the delivery state for one secret or config of a task that hasn't terminated.
+pub fn delivery_state(state: &State, task: &Task, kind: Kind, id: &str) -> DeliveryState {
+    let blockers = state.overwrite_blockers(task);
     let current = state.current_version(kind, id);
     let may_change = wanted_version(task, id) != current
         || state.is_unchecked(task)
@@ -74,26 +74,28 @@ pub fn outlook(state: &State, task: &Task, kind: Kind, id: &str) -> Outlook {
             && !is_confirmed(task)
             && order_problem(task).is_none()
             && can_change(state, task);
-    let is_doubted = doubts.iter().any(|(_, doubted, _)| *doubted == id);
-    if held_version(task, id) == current && !may_change && !is_doubted {
+    let is_blocked = blockers.iter().any(|(_, blocked, _)| *blocked == id);
+    if held_version(task, id) == current && !may_change && !is_blocked {
         let has_files = observed_state(task) == TaskState::Running
             || order_number(task) != 0 && is_confirmed(task);
         return if has_files {
-            Outlook::Current
+            DeliveryState::Current
         } else {
-            Outlook::Starting
+            DeliveryState::Starting
         };
     }
     let Some(service) = state.service(&task.service_id).filter(|_| is_wanted(task)) else {
-        return Outlook::Stopping;
+        return DeliveryState::Stopping;
     };
     let view = ServiceView::new(state, service);
     match view.method(task) {
-        Outlook::Replaced if is_update_paused(state, service) => Outlook::UpdatePaused,
-        Outlook::InPlace if !task.node_id.is_empty() && !is_reachable(state, task) => {
-            Outlook::Offline
+        DeliveryState::Replaced if is_update_paused(state, service) => DeliveryState::UpdatePaused,
+        DeliveryState::InPlace if !task.node_id.is_empty() && !is_reachable(state, task) => {
+            DeliveryState::Offline
         }
-        Outlook::InPlace | Outlook::Replaced if view.lacks_trial_version(task) => Outlook::Waiting,
+        DeliveryState::InPlace | DeliveryState::Replaced if view.lacks_trial_version(task) => {
+            DeliveryState::Waiting
+        }
         method => method,
     }
 }
@@ -101,7 +103,7 @@ pub fn outlook(state: &State, task: &Task, kind: Kind, id: &str) -> Outlook {
 /// Returns true if an update must replace the task because of its secrets and configs.
 pub fn is_replaced(state: &State, service: &Service, task: &Task) -> bool {
     !state.holds_current_versions(task)
-        && ServiceView::new(state, service).method(task) == Outlook::Replaced
+        && ServiceView::new(state, service).method(task) == DeliveryState::Replaced
 }
 
 pub(super) fn is_reachable(state: &State, task: &Task) -> bool {
@@ -125,32 +127,32 @@ pub(super) fn is_update_paused(state: &State, service: &Service) -> bool {
 
 impl ServiceView<'_> {
     /// Returns how a task will get the current versions that it doesn't have yet.
-    pub(super) fn method(&self, task: &Task) -> Outlook {
+    pub(super) fn method(&self, task: &Task) -> DeliveryState {
         if observed_state(task) < TaskState::Assigned {
-            return Outlook::InPlace;
+            return DeliveryState::InPlace;
         }
-        match self.state.doubts(task).first() {
-            Some((.., Doubt::Unchecked)) => return Outlook::Unchecked,
-            Some((.., Doubt::Newer)) => return Outlook::Newer,
+        match self.state.overwrite_blockers(task).first() {
+            Some((.., OverwriteBlocker::Unchecked)) => return DeliveryState::Unchecked,
+            Some((.., OverwriteBlocker::Newer)) => return DeliveryState::Newer,
             None => {}
         }
         let has_started = observed_state(task) >= TaskState::Starting;
         let is_able = self.can_update_in_place(task);
         let kept = match self.mode(task) {
-            Mode::Pin => Some(Outlook::Pinned),
+            Mode::Pin => Some(DeliveryState::Pinned),
             _ if has_started && self.is_held_back(task) && !self.needs_urgent_replacement(task) => {
-                return Outlook::Paused;
+                return DeliveryState::Paused;
             }
-            Mode::Automatic | Mode::InPlace if is_able => return Outlook::InPlace,
-            Mode::InPlace => Some(Outlook::Unable),
+            Mode::Automatic | Mode::InPlace if is_able => return DeliveryState::InPlace,
+            Mode::InPlace => Some(DeliveryState::Unable),
             Mode::Automatic | Mode::Rolling => None,
         };
         // Replacing a task that hasn't started is free, and guarantees that its files are current.
         match kept {
             Some(kept) if has_started || is_job(self.service) => kept,
             // Replacing a job's task would repeat its work.
-            None if is_job(self.service) => Outlook::Unable,
-            _ => Outlook::Replaced,
+            None if is_job(self.service) => DeliveryState::Unable,
+            _ => DeliveryState::Replaced,
         }
     }
 
@@ -183,7 +185,7 @@ impl ServiceView<'_> {
             is_wanted(it)
                 && !is_final(it)
                 && self.needs_urgent_replacement(it)
-                && self.method(it) == Outlook::Replaced
+                && self.method(it) == DeliveryState::Replaced
         })
     }
 

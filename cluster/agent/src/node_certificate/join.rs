@@ -22,7 +22,7 @@ use waxseal_wire::{
 use zeroize::Zeroizing;
 
 use crate::{
-    identity::certificate::{CertificateError, PreparedRequest, call_with_timeout},
+    node_certificate::certificate::{CertificateError, PreparedRequest, call_with_timeout},
     random::random,
     session::managers::ManagerAddress,
 };

@@ -16,7 +16,7 @@ use waxseal_wire::{
 
 use crate::{
     context::AgentContext,
-    identity::{
+    node_certificate::{
         certificate::{CertificateError, IssuedChain, PreparedRequest, call_with_timeout},
         reclaim::{ReclaimError, Reclaimed, issuer_rules_for, reclaim_from_any},
     },
