@@ -9,7 +9,6 @@ mod restore;
 mod start;
 pub(crate) mod status;
 pub(crate) mod takeover;
-mod unlock;
 
 use std::{collections::BTreeMap, sync::Arc};
 

@@ -287,12 +287,12 @@ impl Daemon {
     }
 
     /// Returns true if a takeover is waiting for the unlock key.
-    pub(super) fn is_move_locked(&self) -> bool {
+    pub(crate) fn is_move_locked(&self) -> bool {
         self.activity.report().is_locked
     }
 
     /// Gives the unlock key to a takeover that is waiting for it.
-    pub(super) fn unlock_move(&self, key: UnlockKey) -> Result<(), ClusterError> {
+    pub(crate) fn unlock_move(&self, key: UnlockKey) -> Result<(), ClusterError> {
         let (disk, swarm) = (&self.context.config.disk, self.context.root.swarm());
         match Keys::open(disk, &swarm, Some(key.duplicate())).map_err(MemberError::from) {
             Ok(_) => self.activity.set_key(Some(key)),

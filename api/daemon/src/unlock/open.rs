@@ -1,8 +1,4 @@
-//! Unlocks a manager, either with `swarm unlock` or automatically.
-
-mod attempts;
-mod readiness;
-mod shares;
+//! Starts a locked manager with its unlock key.
 
 use std::{sync::Arc, time::Duration};
 
