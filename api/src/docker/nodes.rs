@@ -8,7 +8,7 @@ use waxseal_cluster::{
     State as ClusterState, date_time, hostname,
     objects::{self, Membership, NodeRole, RemoveNode, UpdateNode, command::Op},
     timestamp,
-    trust::reclaim,
+    trust::rejoin,
 };
 
 use crate::{
@@ -87,7 +87,7 @@ fn certificate_message(
     node: &objects::Node,
     now: &prost_types::Timestamp,
 ) -> Option<String> {
-    reclaim::status_message(node, state.cluster()?, now)
+    rejoin::status_message(node, state.cluster()?, now)
 }
 
 /// Rejects invalid `role` and `membership` filter values.

@@ -9,7 +9,7 @@ pub(crate) mod identity;
 pub(crate) mod join_tokens;
 pub(crate) mod managers;
 pub(crate) mod networks;
-pub(crate) mod reclaim;
+pub(crate) mod rejoin;
 pub(crate) mod renew;
 pub(crate) mod root_ca;
 pub(crate) mod sources;

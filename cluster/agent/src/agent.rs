@@ -10,7 +10,7 @@ use waxseal_cluster::objects::TaskStatus;
 
 use crate::{
     context::{AgentConfig, AgentContext},
-    node_certificate::{history::keep_records, reclaim::check_manager, renew::run_renewals},
+    node_certificate::{history::keep_records, rejoin::check_manager, renew::run_renewals},
     session::{hold_sessions, managers::ManagerAddress},
     status::AgentStatus,
     task_identity::{release_containers, tend_identities},

@@ -77,7 +77,7 @@ pub(crate) struct AgentContext {
     /// Notified when a manager requests an early renewal.
     pub(crate) renew: Notify,
     /// Notified when this node must rejoin because certificate checks fail with every manager.
-    pub(crate) reclaim_needed: Notify,
+    pub(crate) rejoin_needed: Notify,
     /// Notified when managers are added to the list.
     pub(crate) new_managers: Notify,
     /// Notified when the managers, the issuer rules, or the checkpoint couldn't be saved.
@@ -118,7 +118,7 @@ impl AgentContext {
             reports: Arc::default(),
             assigned: watch::Sender::default(),
             renew: Notify::new(),
-            reclaim_needed: Notify::new(),
+            rejoin_needed: Notify::new(),
             new_managers: Notify::new(),
             unsaved: Notify::new(),
             renewal_requests: RenewalRequests::default(),

@@ -23,7 +23,7 @@ pub use context::AgentConfig;
 pub use node_certificate::certificate::CertificateError;
 pub use node_certificate::history::fetch_managers;
 pub use node_certificate::join::{JoinError, JoinRequest, Joined, join};
-pub use node_certificate::reclaim::{ConnectError, connect_without_certificate, issuer_rules_for};
+pub use node_certificate::rejoin::{ConnectError, connect_without_certificate, issuer_rules_for};
 pub use node_certificate::withdraw::Withdrawal;
 pub use session::managers::ManagerAddress;
 pub use session::node_description::{HostFacts, NodeSettings};

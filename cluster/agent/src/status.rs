@@ -81,7 +81,7 @@ pub struct RenewalStatus {
     /// The error from the last renewal, or `None` if it succeeded.
     pub error: Option<String>,
     /// The reason that this node must rejoin with its old key, if any.
-    pub reclaim_reason: Option<&'static str>,
+    pub rejoin_reason: Option<&'static str>,
     /// True if the last attempt failed because the cluster has no record of this node.
     pub is_unknown_node: bool,
 }

@@ -68,5 +68,5 @@ pub use crate::{
         },
         tasks::{is_attachment, is_host_image, is_job, is_wanted},
     },
-    trust::reclaim::is_revoked,
+    trust::rejoin::is_revoked,
 };

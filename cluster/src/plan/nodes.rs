@@ -17,7 +17,7 @@ use crate::{
         nodes::{desired_role, has_joined, is_uncertified, node_state},
     },
     observed_state, timestamp,
-    trust::reclaim::is_revoked,
+    trust::rejoin::is_revoked,
     version_of,
 };
 

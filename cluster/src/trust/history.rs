@@ -8,7 +8,7 @@ use prost::Message;
 use time::OffsetDateTime;
 use waxseal_ca::{Checkpoint, HistoryStatement, IssuerRules, KeyError, NodeKey, PublicKeyDigest};
 
-use super::{reclaim::known_issuers, root::issuer_rules};
+use super::{rejoin::known_issuers, root::issuer_rules};
 use crate::{
     Record, State, TRUST_LEVEL,
     objects::{

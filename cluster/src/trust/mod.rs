@@ -6,7 +6,7 @@ pub mod history;
 pub(crate) mod join_tokens;
 pub mod new_keys;
 pub mod peer_unlock;
-pub mod reclaim;
+pub mod rejoin;
 pub(crate) mod root;
 pub mod unlock_key;
 #[cfg(test)]

@@ -18,7 +18,7 @@ use crate::{
         PeerUnlockPolicy, cidr::Cidr, nodes::node_state, timestamps::date_time,
     },
     state::{State, feature_level::UNLOCK_LEVEL},
-    trust::{reclaim::is_revoked, unlock_key},
+    trust::{rejoin::is_revoked, unlock_key},
 };
 
 /// Interval at which a running manager re-enrolls its machine.

@@ -55,7 +55,7 @@ pub use grpc::features::{
     announced_time,
 };
 pub use grpc::status::{
-    Reason, engine_text, issuance_status, reclaim_status, refusal_status, unknown_node_status,
+    Reason, engine_text, issuance_status, refusal_status, rejoin_status, unknown_node_status,
 };
 pub use peer::Peer;
 pub use text::{PEER_TEXT_LIMIT, clean_name, clean_text, peer_text};

@@ -35,7 +35,7 @@ use crate::{
     },
     services,
     waxseal::{
-        certificates, health, join_tokens, managers, reclaim, renew, root_ca, status, unlock,
+        certificates, health, join_tokens, managers, rejoin, renew, root_ca, status, unlock,
     },
 };
 
@@ -243,7 +243,7 @@ pub(crate) fn routes() -> Routes {
         .merge(health::routes())
         .merge(root_ca::routes())
         .merge(renew::routes())
-        .merge(reclaim::routes())
+        .merge(rejoin::routes())
         .merge(unlock::routes())
         .merge(managers::routes())
         .merge(certificates::routes())

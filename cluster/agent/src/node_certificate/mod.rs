@@ -3,6 +3,6 @@
 pub(crate) mod certificate;
 pub(crate) mod history;
 pub(crate) mod join;
-pub(crate) mod reclaim;
+pub(crate) mod rejoin;
 pub(crate) mod renew;
 pub(crate) mod withdraw;

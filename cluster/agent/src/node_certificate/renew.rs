@@ -18,7 +18,7 @@ use crate::{
     context::AgentContext,
     node_certificate::{
         certificate::{CertificateError, IssuedChain, PreparedRequest, call_with_timeout},
-        reclaim::{ReclaimError, Reclaimed, issuer_rules_for, reclaim_from_any},
+        rejoin::{RejoinError, Rejoined, issuer_rules_for, rejoin_through_any},
     },
     random::random,
     session::is_stock,
@@ -34,7 +34,7 @@ const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Maximum interval between rejoin attempts, so that an operator who has fixed the connection
 /// doesn't have to wait long.
-const MAX_RECLAIM_INTERVAL: Duration = Duration::from_secs(60);
+const MAX_REJOIN_INTERVAL: Duration = Duration::from_secs(60);
 /// How often a node retries while it is waiting for approval.
 const APPROVAL_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of failures after which a manager assumes that it can't reach any other manager.
@@ -71,12 +71,12 @@ enum RenewError {
     #[error("{}", waxseal_wire::engine_text(.0))]
     Call(tonic::Status),
     #[error(transparent)]
-    Reclaim(#[from] ReclaimError),
+    Rejoin(#[from] RejoinError),
 }
 
 impl RenewError {
     fn is_unknown_node(&self) -> bool {
-        let RenewError::Reclaim(ReclaimError::Call(status)) = self else {
+        let RenewError::Rejoin(RejoinError::Call(status)) = self else {
             return false;
         };
         matches!(
@@ -97,7 +97,7 @@ impl RenewError {
     fn is_isolated(&self, failures: u32) -> bool {
         match self {
             RenewError::Call(_) => true,
-            RenewError::Reclaim(error) if error.is_final() => false,
+            RenewError::Rejoin(error) if error.is_final() => false,
             _ => failures >= ISOLATED_AFTER_FAILURES,
         }
     }
@@ -131,15 +131,15 @@ pub(crate) async fn run_renewals(context: Arc<AgentContext>) {
                 warn!(%error, "this manager could not issue a temporary certificate to itself");
             }
             if pause(&context, &error, failures).await {
-                wanted = RenewalMethod::Reclaim;
+                wanted = RenewalMethod::Rejoin;
             }
         };
         context.status.send_modify(|status| {
             status.renewal.error = None;
-            status.renewal.reclaim_reason = None;
+            status.renewal.rejoin_reason = None;
         });
         // Discard notifications from before the renewal.
-        let _ = context.reclaim_needed.notified().now_or_never();
+        let _ = context.rejoin_needed.notified().now_or_never();
         if outcome == Outcome::Changed {
             renewed_at = Some(context.now());
             // If a manager still wants a renewal, it asks again in the new session. This node's own
@@ -156,7 +156,7 @@ enum RenewalMethod {
     Renewal,
     /// Rejoin, because no manager accepts this node's certificate or the node trusts none of
     /// theirs.
-    Reclaim,
+    Rejoin,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -171,14 +171,14 @@ enum Outcome {
 /// the managers rejected this node's certificate in the meantime.
 async fn pause(context: &AgentContext, error: &RenewError, failures: u32) -> bool {
     let wait = match error {
-        RenewError::Reclaim(error) if error.is_waiting() => {
+        RenewError::Rejoin(error) if error.is_waiting() => {
             APPROVAL_POLL_INTERVAL + Duration::from_millis(random() % 1_000)
         }
-        RenewError::Reclaim(_) => renewal_backoff(failures, random()).min(MAX_RECLAIM_INTERVAL),
+        RenewError::Rejoin(_) => renewal_backoff(failures, random()).min(MAX_REJOIN_INTERVAL),
         // Nodes can't connect to a leader with an invalid certificate, so pick up a new CA quickly.
         RenewError::Call(_) if context.is_out_of_validity() => MIN_RETRY_DELAY,
         _ if context.is_out_of_validity() => {
-            renewal_backoff(failures, random()).min(MAX_RECLAIM_INTERVAL)
+            renewal_backoff(failures, random()).min(MAX_REJOIN_INTERVAL)
         }
         _ => renewal_backoff(failures, random()),
     };
@@ -191,7 +191,7 @@ async fn pause(context: &AgentContext, error: &RenewError, failures: u32) -> boo
     };
     let refused_again = async {
         timer::sleep(wait.min(MIN_RETRY_DELAY)).await;
-        context.reclaim_needed.notified().await;
+        context.rejoin_needed.notified().await;
     };
     let accepted_again = async {
         if context.has_session() {
@@ -226,7 +226,7 @@ async fn wait_until_due(
         return pending().await;
     };
     if context.has_missed_root() {
-        return RenewalMethod::Reclaim;
+        return RenewalMethod::Rejoin;
     }
     let random = random();
     loop {
@@ -248,7 +248,7 @@ async fn wait_until_due(
                 }
                 debug!("ignoring a renewal request that the session does not confirm");
             }
-            () = context.reclaim_needed.notified() => return RenewalMethod::Reclaim,
+            () = context.rejoin_needed.notified() => return RenewalMethod::Rejoin,
             () = context.renewal_requests.wait() => {
                 timer::sleep(REQUEST_DELAY).await;
                 return RenewalMethod::Renewal;
@@ -300,7 +300,7 @@ async fn renew_with_timeout(
         // 1. The leader renews its own certificate, even if it has expired. Keep a valid
         //    certificate if the session is restored soon, since managers briefly reject callers
         //    during a role change.
-        let may_resolve_itself = wanted == RenewalMethod::Reclaim
+        let may_resolve_itself = wanted == RenewalMethod::Rejoin
             && !context.is_out_of_validity()
             && !context.has_missed_root();
         if may_resolve_itself && context.local_ca.is_some() && session_returns_soon(context).await {
@@ -320,7 +320,7 @@ async fn renew_with_timeout(
             }
         }
         // 3. Rejoin by proving possession of the old certificate's key.
-        reclaim(context, prepared).await
+        rejoin(context, prepared).await
     };
     match timer::timeout(ATTEMPT_TIMEOUT, renewing).await {
         Ok(outcome) => outcome,
@@ -391,7 +391,7 @@ async fn renew_by_local_ca(context: &AgentContext) -> Result<bool, RenewError> {
 }
 
 /// Rejoins or updates the trust bundle through any manager.
-async fn reclaim(
+async fn rejoin(
     context: &AgentContext,
     prepared: &mut Option<PreparedRequest>,
 ) -> Result<Outcome, RenewError> {
@@ -411,18 +411,18 @@ async fn reclaim(
     };
     context
         .status
-        .send_modify(|status| status.renewal.reclaim_reason = Some(reason));
-    let returned = reclaim_from_any(context, prepared).await?;
-    let (Reclaimed::Trust(trust) | Reclaimed::Identity { trust, .. }) = &returned;
+        .send_modify(|status| status.renewal.rejoin_reason = Some(reason));
+    let rejoined = rejoin_through_any(context, prepared).await?;
+    let (Rejoined::Trust(trust) | Rejoined::Identity { trust, .. }) = &rejoined;
     let rules = issuer_rules_for(&context.tls, trust);
     let has_new_rules = rules != *context.tls.issuer_rules();
 
-    match returned {
-        Reclaimed::Identity { credentials, trust } => {
+    match rejoined {
+        Rejoined::Identity { credentials, trust } => {
             info!(reason, "the managers accepted this node again");
             install_identity(context, credentials, trust).await?;
         }
-        Reclaimed::Trust(trust) => {
+        Rejoined::Trust(trust) => {
             let saved = context.store.save_trust(&trust).await;
             saved.map_err(RenewError::Store)?;
             info!(digest = %trust.digest(), "the cluster's root certificate changed");

@@ -344,7 +344,7 @@ impl SessionLoop {
         // Rejoin on a certificate error only after every manager has been tried.
         let managers = self.context.status.borrow().managers.len();
         if end.is_certificate_failure() && failures as usize >= managers {
-            self.context.reclaim_needed.notify_one();
+            self.context.rejoin_needed.notify_one();
         }
     }
 
@@ -485,7 +485,7 @@ async fn follow_history(
         warn!(%error, "failed to save the cluster's new root certificate, keeping the old root");
         return Ok(());
     }
-    context.reclaim_needed.notify_one();
+    context.rejoin_needed.notify_one();
     Err(SessionEnd::MissedRoot)
 }
 

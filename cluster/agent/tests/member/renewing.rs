@@ -177,5 +177,5 @@ async fn a_renewal_request_after_refused_managers_is_fulfilled() {
     manager.tls.swap_identity(own);
     host.wait_for(|kept| kept.identities.first().map(drop))
         .await;
-    wait_for_status(&agent, |status| status.renewal.reclaim_reason.is_none()).await;
+    wait_for_status(&agent, |status| status.renewal.rejoin_reason.is_none()).await;
 }

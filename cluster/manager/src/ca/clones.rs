@@ -8,7 +8,7 @@ use tonic::Status;
 use waxseal_cluster::{
     objects::{Node, NodeState, NoteReturn, PossibleClone, command::Op},
     timestamp,
-    trust::reclaim,
+    trust::rejoin,
 };
 
 use crate::context::Core;
@@ -33,7 +33,7 @@ pub(crate) struct Sighting {
 pub(crate) fn is_known(core: &Core, node_id: &str, addr: &str) -> bool {
     let now = timestamp(core.clock.now());
     let is_beside = |node: &Node| {
-        let clone = reclaim::possible_clone(node, &now);
+        let clone = rejoin::possible_clone(node, &now);
         let status = node.status.as_ref();
         // A node that has never had a session isn't monitored, so it is never marked down.
         node.first_session_at.is_some()
@@ -71,7 +71,7 @@ pub(crate) async fn note(core: &Arc<Core>, sighting: Sighting) {
             known.serial == serial && known.addr == addr && now - at < REFRESH_SECS
         })
     });
-    if is_known || !core.read(reclaim::supports_rejoin_records) {
+    if is_known || !core.read(rejoin::supports_rejoin_records) {
         return;
     }
     tracing::warn!(

@@ -19,7 +19,7 @@ use waxseal_cluster::{
         actor::Who, command::Op,
     },
     timestamp,
-    trust::reclaim,
+    trust::rejoin,
 };
 
 use super::service::issuance_state;
@@ -89,7 +89,7 @@ fn unused_certificate(
     let should_use =
         is_waxseal_node(node) || session.expected_certificate.get() == Some(&newest.serial);
     // If two hosts share this identity, a renewal could lock out the real node.
-    let is_contested = node.engine_move.is_some() || reclaim::possible_clone(node, now).is_some();
+    let is_contested = node.engine_move.is_some() || rejoin::possible_clone(node, now).is_some();
     (should_use && !is_contested && session.certificate != Some(newest.serial)).then_some(newest)
 }
 

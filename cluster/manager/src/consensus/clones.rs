@@ -15,7 +15,7 @@ use std::{
 use tokio::time::timeout;
 use tonic::{Code, Status};
 use waxseal_ca::NodeIdentity;
-use waxseal_cluster::trust::reclaim;
+use waxseal_cluster::trust::rejoin;
 use waxseal_raft_store::Member;
 use waxseal_wire::waxseal::ProbeRequest;
 
@@ -174,7 +174,7 @@ impl RaftNode {
         let now = waxseal_cluster::timestamp(core.clock.now());
         let seen = core.read(|state| {
             let node = state.node(&self.me.node_id)?;
-            reclaim::possible_clone(node, &now).map(|clone| clone.addr.clone())
+            rejoin::possible_clone(node, &now).map(|clone| clone.addr.clone())
         });
         let port = self.me.addr.rsplit_once(':');
         let (Some(Ok(host)), Some((_, port))) = (seen.map(|addr| addr.parse::<IpAddr>()), port)

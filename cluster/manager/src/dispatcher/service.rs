@@ -21,7 +21,7 @@ use waxseal_cluster::{
     },
     plan::{PERIOD_SPREAD, heartbeat_period},
     random_id, serial_of,
-    trust::reclaim,
+    trust::rejoin,
 };
 use waxseal_wire::{
     Peer as Caller,
@@ -86,7 +86,7 @@ impl Dispatcher {
 
     /// Returns the certificate serial for the node's record, if all managers support that field.
     fn session_serial(&self, identity: &NodeIdentity) -> Vec<u8> {
-        if self.core.read(reclaim::supports_rejoin_records) {
+        if self.core.read(rejoin::supports_rejoin_records) {
             identity.serial.as_bytes().to_vec()
         } else {
             Vec::new()
@@ -99,7 +99,7 @@ impl Dispatcher {
         self.core.read(|state| {
             let node = state.node(&session.node_id).map(|node| &**node);
             let told = session.clock.reported(request, node, now);
-            told.filter(|_| reclaim::supports_rejoin_records(state))
+            told.filter(|_| rejoin::supports_rejoin_records(state))
         })
     }
 
@@ -108,7 +108,7 @@ impl Dispatcher {
         let now = self.core.clock.now();
         let clock = self.core.read(|state| {
             let guessed = session.clock.guess(state, &session.node_id, reports, now);
-            guessed.filter(|_| reclaim::supports_rejoin_records(state))
+            guessed.filter(|_| rejoin::supports_rejoin_records(state))
         });
         if clock.is_none() {
             return;

@@ -39,7 +39,7 @@ use waxseal_wire::{
 };
 
 use crate::{
-    ca::{Ca, IssuerError, NodeCaService, ReclaimService, Rotation},
+    ca::{Ca, IssuerError, NodeCaService, RejoinService, Rotation},
     consensus::node::RaftNode,
     context::Core,
     dispatcher::{Dispatcher, Sessions},
@@ -271,7 +271,7 @@ fn routes(loops: &Loops, identities: &Arc<Identities>, tasks: &TaskTracker) -> R
         .max_decoding_message_size(limits::JOIN_MESSAGE_LIMIT);
     let log_broker =
         LogBrokerServer::new(log_broker).max_decoding_message_size(limits::SERVER_MESSAGE_LIMIT);
-    let reclaim = ReclaimServer::new(ReclaimService(Arc::clone(ca)))
+    let rejoin = ReclaimServer::new(RejoinService(Arc::clone(ca)))
         .max_decoding_message_size(limits::JOIN_MESSAGE_LIMIT);
     let machines = MachinesServer::new(Machines::new(Arc::clone(core), Arc::clone(sessions)))
         .max_decoding_message_size(limits::JOIN_MESSAGE_LIMIT);
@@ -283,7 +283,7 @@ fn routes(loops: &Loops, identities: &Arc<Identities>, tasks: &TaskTracker) -> R
         IdentitiesServer::new(identities).max_decoding_message_size(IDENTITIES_MESSAGE_LIMIT);
     Routes::new(node_ca)
         .add_service(identities)
-        .add_service(reclaim)
+        .add_service(rejoin)
         .add_service(machines)
         .add_service(DispatcherService::new(dispatcher))
         .add_service(log_broker)

@@ -23,7 +23,7 @@ use waxseal_cluster::{
     serial_of,
     trust::{
         history::{self, RecordedKey},
-        reclaim::return_window,
+        rejoin::rejoin_window,
     },
 };
 use waxseal_wire::waxseal::ClockReading;
@@ -203,7 +203,7 @@ impl Trust {
             .max(invalid_since);
         let window = state
             .cluster()
-            .map(|it| return_window(it))
+            .map(|it| rejoin_window(it))
             .unwrap_or_default();
         u64::try_from(now.unix_timestamp() - since).is_ok_and(|away| away >= window.as_secs())
             && state.node_ca_expiration().is_none_or(|end| now <= end)

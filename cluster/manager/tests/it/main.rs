@@ -19,7 +19,7 @@ mod machines;
 mod members;
 mod mock_ca;
 mod proxy;
-mod reclaim;
+mod rejoin;
 mod relay;
 mod restarts;
 mod roles;

@@ -5,7 +5,7 @@ mod history;
 mod identity;
 pub(crate) mod join_token;
 pub(crate) mod records;
+pub(crate) mod rejoins;
 pub(crate) mod renewal;
-pub(crate) mod returns;
 pub(crate) mod signer;
 pub(crate) mod unlock;

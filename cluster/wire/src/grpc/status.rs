@@ -133,7 +133,7 @@ pub fn issuance_status(refusal: &IssuanceRefusal) -> Status {
 }
 
 /// Returns the status for a rejected rejoin request.
-pub fn reclaim_status(refusal: &ReclaimRefusal) -> Status {
+pub fn rejoin_status(refusal: &ReclaimRefusal) -> Status {
     let code = match refusal {
         ReclaimRefusal::NoBinding | ReclaimRefusal::Skew { .. } => Code::FailedPrecondition,
         ReclaimRefusal::Certificate(_) | ReclaimRefusal::Csr(_) => Code::InvalidArgument,

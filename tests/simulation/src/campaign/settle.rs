@@ -201,7 +201,7 @@ impl Cluster {
             bail!("removal: {lost} is still listed");
         }
         if self.healthy().any(|it| !it.status.warnings.is_empty()) {
-            approve_returns(leader)?;
+            approve_rejoins(leader)?;
         }
         Ok(())
     }
@@ -215,7 +215,7 @@ impl Member {
 }
 
 /// Admits the nodes that were offline for longer than the return window.
-fn approve_returns(leader: &Member) -> Result<()> {
+fn approve_rejoins(leader: &Member) -> Result<()> {
     let returns: Value = leader.read("/waxseal/v1/returns")?;
     for node in returns["nodes"].as_array().into_iter().flatten() {
         if node["waiting"]["approved"] == false {

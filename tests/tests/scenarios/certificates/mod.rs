@@ -8,7 +8,7 @@ mod key_exchange;
 mod lint;
 mod own_roots;
 mod profile;
-mod returns;
+mod rejoins;
 mod revocation;
 mod rotation;
 mod tokens;

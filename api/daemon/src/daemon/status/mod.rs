@@ -17,7 +17,7 @@ use waxseal_cluster::{
     State, hostname,
     objects::Node,
     shell_word, timestamp,
-    trust::{reclaim, unlock_key},
+    trust::{rejoin, unlock_key},
 };
 use waxseal_engine::Gate;
 use waxseal_manager::{Leader, Manager, WarningKind};
@@ -316,7 +316,7 @@ fn agent_warnings(agent: &AgentStatus, problems: &Problems) -> Vec<Warning> {
     let session = session.map(|error| format!("no session with a manager: {error}"));
     warnings.extend(coded(WarningCode::NoSession, session));
     let renewal = agent.renewal.error.as_ref();
-    let failed = |error| match agent.renewal.reclaim_reason {
+    let failed = |error| match agent.renewal.rejoin_reason {
         None => WarningCode::RenewalFailed
             .warning(format!("failed to renew the node certificate: {error}")),
         Some(away) => WarningCode::RejoinPending.warning(format!(
@@ -403,7 +403,7 @@ fn refusal(manager: Option<&Manager>, agent: Option<&AgentStatus>) -> Option<Str
     }
     match agent {
         // A node whose certificate has merely expired can still rejoin.
-        Some(agent) if agent.renewal.reclaim_reason.is_some() => {
+        Some(agent) if agent.renewal.rejoin_reason.is_some() => {
             let error = agent.renewal.error.clone();
             error.filter(|_| agent.renewal.is_unknown_node)
         }
@@ -428,7 +428,7 @@ fn refusal(manager: Option<&Manager>, agent: Option<&AgentStatus>) -> Option<Str
 /// Returns warnings for nodes whose identity is in use by a second host or an old disk copy.
 fn clone_warnings(manager: &Manager, now: &prost_types::Timestamp) -> Vec<Warning> {
     let told = |node: &Node| {
-        let clone = reclaim::possible_clone(node, now);
+        let clone = rejoin::possible_clone(node, now);
         let from = clone.map_or_else(String::new, |clone| {
             format!(" (a host at {} is using its identity)", clone.addr)
         });
@@ -439,5 +439,5 @@ fn clone_warnings(manager: &Manager, now: &prost_types::Timestamp) -> Vec<Warnin
             hostname(node)
         ))
     };
-    manager.read(|state| reclaim::active_clones(state, now).map(told).collect())
+    manager.read(|state| rejoin::active_clones(state, now).map(told).collect())
 }

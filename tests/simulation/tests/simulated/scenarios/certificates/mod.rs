@@ -2,7 +2,7 @@
 
 mod expiry;
 mod interrupted;
-mod returns;
+mod rejoins;
 mod revocation;
 mod rotation;
 mod tokens;

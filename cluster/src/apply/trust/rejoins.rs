@@ -8,9 +8,9 @@ use crate::{
         IssuanceStatus, LastReturn, Node, NoteReturn, ReturnApproval, SetReturnWindow,
     },
     state::{State, meta::Stamp},
-    trust::reclaim::{
-        MAX_PENDING_REJOINS, MAX_RETURN_WINDOW, may_have_lost_record, may_rejoin_with,
-        pending_return, unused_key,
+    trust::rejoin::{
+        MAX_PENDING_REJOINS, MAX_REJOIN_WINDOW, may_have_lost_record, may_rejoin_with,
+        pending_rejoin, unused_key,
     },
 };
 
@@ -20,7 +20,7 @@ impl State {
     /// # Errors
     /// Returns [`Refusal::Stale`] if the record has changed since the decision, so that if two
     /// hosts hold the key, only one gets a certificate.
-    pub(crate) fn grant_return(
+    pub(crate) fn grant_rejoin(
         &mut self,
         op: GrantReturn,
         stamp: &Stamp,
@@ -63,7 +63,7 @@ impl State {
     ///
     /// # Errors
     /// Returns [`Refusal::Precondition`] if too many nodes are waiting.
-    pub(crate) fn record_return(
+    pub(crate) fn record_rejoin(
         &mut self,
         op: NoteReturn,
         stamp: &Stamp,
@@ -71,7 +71,7 @@ impl State {
         let node = self.existing_node(&op.node_id)?;
         let mut new = Node::clone(&node);
         if let Some(mut pending) = op.pending {
-            match pending_return(&node, &stamp.time) {
+            match pending_rejoin(&node, &stamp.time) {
                 Some(known) if known.public_key_digest == pending.public_key_digest => {
                     pending.since = known.since;
                 }
@@ -94,7 +94,7 @@ impl State {
 
     fn check_pending_rejoin_limit(&self, stamp: &Stamp) -> Result<(), Refusal> {
         let nodes = self.nodes.values();
-        let waiting = nodes.filter(|node| pending_return(node, &stamp.time).is_some());
+        let waiting = nodes.filter(|node| pending_rejoin(node, &stamp.time).is_some());
         if waiting.count() < MAX_PENDING_REJOINS {
             return Ok(());
         }
@@ -108,13 +108,13 @@ impl State {
     ///
     /// # Errors
     /// Returns [`Refusal::Precondition`] if the node isn't waiting, or is waiting with another key.
-    pub(crate) fn approve_return(
+    pub(crate) fn approve_rejoin(
         &mut self,
         op: ApproveReturn,
         stamp: &Stamp,
     ) -> Result<Effect, Refusal> {
         let node = self.existing_node(&op.node_id)?;
-        let waits = pending_return(&node, &stamp.time)
+        let waits = pending_rejoin(&node, &stamp.time)
             .is_some_and(|pending| pending.public_key_digest == op.public_key_digest);
         if !waits {
             return Err(Refusal::precondition(format!(
@@ -136,14 +136,14 @@ impl State {
         Ok(self.set_node(&op.node_id, Some(new)).into())
     }
 
-    pub(crate) fn set_return_window(
+    pub(crate) fn set_rejoin_window(
         &mut self,
         op: &SetReturnWindow,
         stamp: &Stamp,
     ) -> Result<Effect, Refusal> {
         let window = op.window.ok_or(Refusal::missing("window"))?;
         let allowed =
-            std::time::Duration::try_from(window).is_ok_and(|window| window <= MAX_RETURN_WINDOW);
+            std::time::Duration::try_from(window).is_ok_and(|window| window <= MAX_REJOIN_WINDOW);
         if !allowed {
             return Err(Refusal::invalid(
                 "the rejoin window is out of range; specify a value from 0 s to 876000 h",
@@ -175,7 +175,7 @@ mod tests {
         },
         state::change::Applied,
         testing::{at, bootstrapped, command, create_worker, run},
-        trust::reclaim::{is_approved, return_window},
+        trust::rejoin::{is_approved, rejoin_window},
     };
 
     fn certificate(state: IssuanceState, serial: u8) -> Certificate {
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replaced_certificate_cannot_be_used_to_reclaim() {
+    fn a_replaced_certificate_cannot_be_used_to_rejoin() {
         let mut state = with_worker(1);
         session(&mut state, 1);
         issue(&mut state, 2);
@@ -326,7 +326,7 @@ mod tests {
         note(&mut state, "w1", 7, true).unwrap();
         assert!(approve(&mut state, 8, 1000).is_err(), "another key");
         let late =
-            1001 + i64::try_from(crate::trust::reclaim::PENDING_REJOIN_LIFETIME.as_secs()).unwrap();
+            1001 + i64::try_from(crate::trust::rejoin::PENDING_REJOIN_LIFETIME.as_secs()).unwrap();
         assert!(approve(&mut state, 7, late).is_err(), "long ago");
         approve(&mut state, 7, 1000).unwrap();
         let record = worker(&state);
@@ -370,8 +370,8 @@ mod tests {
         };
         assert!(set(&mut state, -1).is_err());
         assert!(set(&mut state, i64::MAX).is_err());
-        let window = |state: &State| return_window(state.cluster().unwrap());
-        assert_eq!(window(&state), crate::trust::reclaim::DEFAULT_RETURN_WINDOW);
+        let window = |state: &State| rejoin_window(state.cluster().unwrap());
+        assert_eq!(window(&state), crate::trust::rejoin::DEFAULT_REJOIN_WINDOW);
         set(&mut state, 0).unwrap();
         assert!(window(&state).is_zero());
     }

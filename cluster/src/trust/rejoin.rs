@@ -27,9 +27,9 @@ pub const REJOIN_LEVEL: u32 = 3;
 /// A 90-day certificate has at least a fifth of its lifetime left when renewal is due, so a host
 /// has been offline for seven weeks or more when the window closes. That outlasts a repair or a
 /// vacation. The cost of a longer window is that a discarded disk stays usable for just as long.
-pub const DEFAULT_RETURN_WINDOW: Duration = Duration::from_secs(30 * DAY_SECS);
+pub const DEFAULT_REJOIN_WINDOW: Duration = Duration::from_secs(30 * DAY_SECS);
 /// Maximum rejoin window: 100 years, which is also the maximum certificate lifetime.
-pub const MAX_RETURN_WINDOW: Duration = Duration::from_secs(100 * 365 * DAY_SECS);
+pub const MAX_REJOIN_WINDOW: Duration = Duration::from_secs(100 * 365 * DAY_SECS);
 /// How long after its last request a node is still shown as waiting for approval.
 pub const PENDING_REJOIN_LIFETIME: Duration = Duration::from_secs(7 * DAY_SECS);
 /// How long a possible clone is shown after it was last seen.
@@ -50,15 +50,15 @@ pub fn supports_rejoin_records(state: &State) -> bool {
 
 /// Returns how long after its certificate becomes invalid a node can rejoin without operator
 /// approval. Zero means that approval is always required.
-pub fn return_window(cluster: &Cluster) -> Duration {
+pub fn rejoin_window(cluster: &Cluster) -> Duration {
     let window = cluster.return_window;
     window
         .and_then(|window| Duration::try_from(window).ok())
-        .unwrap_or(DEFAULT_RETURN_WINDOW)
+        .unwrap_or(DEFAULT_REJOIN_WINDOW)
 }
 
 /// Returns the node's pending rejoin request, or `None` if it has none or the request has expired.
-pub fn pending_return<'n>(node: &'n Node, now: &Timestamp) -> Option<&'n PendingReturn> {
+pub fn pending_rejoin<'n>(node: &'n Node, now: &Timestamp) -> Option<&'n PendingReturn> {
     let life = i64::try_from(PENDING_REJOIN_LIFETIME.as_secs()).unwrap_or(i64::MAX);
     let is_live = |pending: &&PendingReturn| {
         let asked = pending.asked_at.as_ref();
@@ -146,7 +146,7 @@ pub fn status_message(node: &Node, cluster: &Cluster, now: &Timestamp) -> Option
 
 fn certificate_problem(node: &Node, cluster: &Cluster, now: &Timestamp) -> Option<String> {
     let id = &node.id;
-    if let Some(pending) = pending_return(node, now) {
+    if let Some(pending) = pending_rejoin(node, now) {
         let (addr, reason) = (&pending.addr, &pending.reason);
         return Some(format!(
             "waiting for approval to rejoin from {addr} ({reason}); run `waxseal node approve \
@@ -158,7 +158,7 @@ fn certificate_problem(node: &Node, cluster: &Cluster, now: &Timestamp) -> Optio
     }
     let why = invalidity_reason(node, cluster, now)?;
     Some(
-        match (is_waxseal_node(node), return_window(cluster).is_zero()) {
+        match (is_waxseal_node(node), rejoin_window(cluster).is_zero()) {
             (false, _) => format!(
                 "{why}, and a Docker Engine cannot rejoin automatically; run `docker swarm leave` \
                  on it, join it again with the command from `docker swarm join-token worker`, \

@@ -26,10 +26,10 @@ use waxseal_cluster::{
         RequestSource, command::Op,
     },
     timestamp,
-    trust::reclaim,
+    trust::rejoin,
 };
 use waxseal_wire::{
-    Peer, reclaim_status,
+    Peer, rejoin_status,
     waxseal::{
         HistoryRequest, HistoryResponse, PathRequest, PathResponse, ReclaimRequest,
         ReclaimResponse, Waiting, WithdrawRequest, WithdrawResponse, reclaim_response,
@@ -96,16 +96,16 @@ impl root_path_server::RootPath for RootPathService {
 }
 
 /// Serves `Reclaim`.
-pub(crate) struct ReclaimService(pub(crate) Arc<Ca>);
+pub(crate) struct RejoinService(pub(crate) Arc<Ca>);
 
 #[async_impl]
-impl reclaim_server::Reclaim for ReclaimService {
+impl reclaim_server::Reclaim for RejoinService {
     async fn reclaim(
         &self,
         request: Request<ReclaimRequest>,
     ) -> Result<Response<ReclaimResponse>, Status> {
         let peer = Peer::from_request(&request)?.clone();
-        let outcome = self.0.reclaim(&peer, request.into_inner()).await?;
+        let outcome = self.0.rejoin(&peer, request.into_inner()).await?;
         Ok(Response::new(ReclaimResponse {
             outcome: Some(outcome),
         }))
@@ -128,7 +128,7 @@ impl reclaim_server::Reclaim for ReclaimService {
 }
 
 impl Ca {
-    async fn reclaim(
+    async fn rejoin(
         self: &Arc<Self>,
         peer: &Peer,
         request: ReclaimRequest,
@@ -142,7 +142,7 @@ impl Ca {
             )));
         }
         let _place = self.issuing_permit().await?;
-        if !self.core.read(reclaim::supports_rejoin_records) {
+        if !self.core.read(rejoin::supports_rejoin_records) {
             return Err(Status::failed_precondition(
                 "some managers in this cluster do not support rejoining; upgrade Waxseal on all \
                  managers",
@@ -177,9 +177,9 @@ impl Ca {
             };
             let view = ReclaimView {
                 cluster_id: &self.core.cluster_id,
-                issuers: &reclaim::known_issuers(cluster),
+                issuers: &rejoin::known_issuers(cluster),
                 nodes: &RejoinNodeTable { state, now },
-                window: reclaim::return_window(cluster),
+                window: rejoin::rejoin_window(cluster),
                 binding: peer.binding.as_ref(),
             };
             let asked = Asked {
@@ -257,7 +257,7 @@ impl Ca {
                     };
                     clones::note(&self.core, sighting).await;
                 }
-                Err(Halt::Status(reclaim_status(&refusal)))
+                Err(Halt::Status(rejoin_status(&refusal)))
             }
         }
     }
@@ -311,7 +311,7 @@ impl Ca {
         let is_known = self.core.read(|state| {
             let pending = state
                 .node(node_id)
-                .and_then(|node| reclaim::pending_return(node, &now));
+                .and_then(|node| rejoin::pending_rejoin(node, &now));
             pending.is_some_and(|known| {
                 let asked = known.asked_at.map_or(0, |asked| asked.seconds);
                 known.public_key_digest == key
@@ -388,7 +388,7 @@ impl ReclaimTable for RejoinNodeTable<'_> {
     }
 
     fn is_unused(&self, node_id: &str, certificate: &KnownCertificate) -> bool {
-        reclaim::unused_key(self.state, node_id, certificate.serial.as_bytes())
+        rejoin::unused_key(self.state, node_id, certificate.serial.as_bytes())
             == Some(*certificate.public_key.as_bytes())
     }
 
@@ -399,7 +399,7 @@ impl ReclaimTable for RejoinNodeTable<'_> {
                 .as_ref()
                 .is_none_or(|it| it.state() != NodeState::Ready)
         };
-        reclaim::may_have_lost_record(self.state, certificate.serial.as_bytes())
+        rejoin::may_have_lost_record(self.state, certificate.serial.as_bytes())
             && self
                 .state
                 .node(&certificate.node_id)
@@ -425,7 +425,7 @@ fn rejoin_record(node: &Node, now: OffsetDateTime) -> ReclaimRecord {
         in_use.and_then(|in_use| known_certificate(&in_use.serial, &in_use.public_key_digest));
     let approval = node.return_approval.as_ref().filter(|approval| {
         let now = timestamp(now);
-        reclaim::is_approved(node, &approval.public_key_digest, &now)
+        rejoin::is_approved(node, &approval.public_key_digest, &now)
     });
     ReclaimRecord {
         role: role_of(node.role()),

@@ -35,7 +35,7 @@ use crate::{
 
 /// An error from rejoining the cluster.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum ReclaimError {
+pub(crate) enum RejoinError {
     #[error("no manager addresses are known; add one with `waxseal manager peer HOST:2377`")]
     NoManager,
     #[error(transparent)]
@@ -87,17 +87,17 @@ pub(crate) enum ReclaimError {
     NoBinding,
 }
 
-impl ReclaimError {
+impl RejoinError {
     pub(crate) fn is_waiting(&self) -> bool {
-        matches!(self, ReclaimError::Waiting(_))
+        matches!(self, RejoinError::Waiting(_))
     }
 
     /// Returns true if any other manager would give the same response.
     pub(crate) fn is_final(&self) -> bool {
         match self {
-            ReclaimError::Waiting(_) | ReclaimError::Certificate(_) | ReclaimError::Key(_) => true,
-            ReclaimError::Call(status) if Reason::of(status) == Some(Reason::TryAgain) => false,
-            ReclaimError::Call(status) => !matches!(
+            RejoinError::Waiting(_) | RejoinError::Certificate(_) | RejoinError::Key(_) => true,
+            RejoinError::Call(status) if Reason::of(status) == Some(Reason::TryAgain) => false,
+            RejoinError::Call(status) => !matches!(
                 status.code(),
                 tonic::Code::Unavailable
                     | tonic::Code::DeadlineExceeded
@@ -110,7 +110,7 @@ impl ReclaimError {
 }
 
 /// The result of a rejoin.
-pub(crate) enum Reclaimed {
+pub(crate) enum Rejoined {
     /// The current certificate is valid under the current root.
     Trust(Arc<TrustBundle>),
     /// The node received a new certificate.
@@ -121,17 +121,17 @@ pub(crate) enum Reclaimed {
 }
 
 /// Tries each manager once. `prepared` is consumed when a certificate is issued for it.
-pub(crate) async fn reclaim_from_any(
+pub(crate) async fn rejoin_through_any(
     context: &AgentContext,
     prepared: &mut Option<PreparedRequest>,
-) -> Result<Reclaimed, ReclaimError> {
+) -> Result<Rejoined, RejoinError> {
     let mut tried = Vec::new();
     let mut best_error = None;
     loop {
         let chosen = context.choose_manager(&tried);
-        let (manager, is_another) = chosen.ok_or(ReclaimError::NoManager)?;
+        let (manager, is_another) = chosen.ok_or(RejoinError::NoManager)?;
         tried.push(manager.address.clone());
-        let error = match reclaim_from(context, &manager, prepared).await {
+        let error = match rejoin_through(context, &manager, prepared).await {
             Ok(returned) => return Ok(returned),
             Err(error) => error,
         };
@@ -140,16 +140,16 @@ pub(crate) async fn reclaim_from_any(
             return Err(error);
         }
         // Prefer an error from a manager over an error about an unreachable manager.
-        let tells_more = |known: &ReclaimError| {
-            matches!(known, ReclaimError::Unreachable(_))
-                || (matches!(known, ReclaimError::Behind(_))
-                    && !matches!(error, ReclaimError::Unreachable(_)))
+        let tells_more = |known: &RejoinError| {
+            matches!(known, RejoinError::Unreachable(_))
+                || (matches!(known, RejoinError::Behind(_))
+                    && !matches!(error, RejoinError::Unreachable(_)))
         };
         if best_error.as_ref().is_none_or(tells_more) {
             best_error = Some(error);
         }
         if !is_another {
-            return Err(best_error.unwrap_or(ReclaimError::NoManager));
+            return Err(best_error.unwrap_or(RejoinError::NoManager));
         }
     }
 }
@@ -171,7 +171,7 @@ impl Verifier<'_> {
 /// An error from connecting to one of the cluster's managers.
 #[derive(Debug, thiserror::Error)]
 #[error(transparent)]
-pub struct ConnectError(ReclaimError);
+pub struct ConnectError(RejoinError);
 
 /// Connects to a manager in this cluster without a certificate, for a node whose key is sealed.
 ///
@@ -206,7 +206,7 @@ pub fn connect_without_certificate<'a>(
 async fn connect_verified(
     verifier: Verifier<'_>,
     manager: &ManagerAddress,
-) -> Result<(ManagerChannel, Arc<TrustBundle>), ReclaimError> {
+) -> Result<(ManagerChannel, Arc<TrustBundle>), RejoinError> {
     let held = verifier.tls.trust();
     match dial(verifier, manager, &held).await {
         Ok(channel) => Ok((channel, held)),
@@ -221,11 +221,11 @@ async fn connect_verified(
 /// Checks that a manager in this node's cluster responds at an address.
 ///
 /// # Errors
-/// Returns a [`ReclaimError`] that describes what responded instead, or why nothing did.
+/// Returns a [`RejoinError`] that describes what responded instead, or why nothing did.
 pub(crate) async fn check_manager(
     context: &AgentContext,
     manager: &ManagerAddress,
-) -> Result<(), ReclaimError> {
+) -> Result<(), RejoinError> {
     let cluster_id = context.cluster_id().unwrap_or_default();
     let compared = compare(&context.tls, &cluster_id, &manager.address).await?;
     if let Comparison::Current(_) = compared {
@@ -234,52 +234,52 @@ pub(crate) async fn check_manager(
     let (channel, _) = connect_verified(Verifier::from_context(context), manager)
         .await
         .map_err(|error| match error {
-            ReclaimError::Unsupported => ReclaimError::OtherServer,
+            RejoinError::Unsupported => RejoinError::OtherServer,
             error => explain(error, &compared, manager),
         })?;
     check_cluster(context.cluster_id().as_deref(), &channel)
 }
 
 /// Replaces a failure to verify a manager with its likely cause.
-fn explain(error: ReclaimError, compared: &Comparison, manager: &ManagerAddress) -> ReclaimError {
+fn explain(error: RejoinError, compared: &Comparison, manager: &ManagerAddress) -> RejoinError {
     let address = peer_text(&manager.address);
     match (compared, &error) {
-        (Comparison::Behind, _) => ReclaimError::Behind(address),
-        (Comparison::Unproven, ReclaimError::Unreachable(it))
+        (Comparison::Behind, _) => RejoinError::Behind(address),
+        (Comparison::Unproven, RejoinError::Unreachable(it))
             if matches!(it.cause, Unreachable::UnknownIssuer) =>
         {
-            ReclaimError::Unproven(address)
+            RejoinError::Unproven(address)
         }
         _ => error,
     }
 }
 
 /// Checks the manager's cluster ID, since clusters can share an operator-provided root.
-fn check_cluster(own: Option<&str>, channel: &ManagerChannel) -> Result<(), ReclaimError> {
+fn check_cluster(own: Option<&str>, channel: &ManagerChannel) -> Result<(), RejoinError> {
     match (channel.server(), own) {
         (Some(server), Some(own)) if server.cluster_id != own => {
             let found = peer_text(&server.cluster_id);
-            Err(ReclaimError::OtherCluster { found })
+            Err(RejoinError::OtherCluster { found })
         }
         _ => Ok(()),
     }
 }
 
-async fn reclaim_from(
+async fn rejoin_through(
     context: &AgentContext,
     manager: &ManagerAddress,
     prepared: &mut Option<PreparedRequest>,
-) -> Result<Reclaimed, ReclaimError> {
+) -> Result<Rejoined, RejoinError> {
     // 1. Catch up with the cluster's history, and connect to the manager.
     let cluster_id = context.cluster_id().unwrap_or_default();
     let compared = compare(&context.tls, &cluster_id, &manager.address).await?;
     let verifier = Verifier::from_context(context);
     let (channel, trust) = match compared {
         Comparison::Current(update) => {
-            let has_changed = update.adopt(context).await.map_err(ReclaimError::Store)?;
+            let has_changed = update.adopt(context).await.map_err(RejoinError::Store)?;
             let trust = context.tls.trust();
             if has_changed && context.is_valid_under(&trust) {
-                return Ok(Reclaimed::Trust(trust));
+                return Ok(Rejoined::Trust(trust));
             }
             (dial(verifier, manager, &trust).await?, trust)
         }
@@ -290,7 +290,7 @@ async fn reclaim_from(
     // 2. A newer trust bundle may be enough on its own.
     let is_newer = trust.digest() != context.tls.trust().digest();
     if is_newer && context.is_valid_under(&trust) {
-        return Ok(Reclaimed::Trust(trust));
+        return Ok(Rejoined::Trust(trust));
     }
     // 3. Prove possession of the old key.
     let request = match prepared {
@@ -305,9 +305,9 @@ async fn reclaim_from(
     } else {
         fetch_root_path(Verifier::from_context(context), &channel).await?
     };
-    let request = prepared.take().ok_or(ReclaimError::NoBinding)?;
+    let request = prepared.take().ok_or(RejoinError::NoBinding)?;
     let credentials = chain.check(request, &trust, now)?;
-    Ok(Reclaimed::Identity { credentials, trust })
+    Ok(Rejoined::Identity { credentials, trust })
 }
 
 /// Verifies the manager as a member would, including issuer rules, but sends no certificate.
@@ -336,7 +336,7 @@ pub fn issuer_rules_for(tls: &LiveTls, trust: &TrustBundle) -> IssuerRules {
 async fn fetch_trust(
     verifier: Verifier<'_>,
     manager: &ManagerAddress,
-) -> Result<Arc<TrustBundle>, ReclaimError> {
+) -> Result<Arc<TrustBundle>, RejoinError> {
     let channel = ManagerChannel::dial(&manager.address, Credentials::FetchRoot).await?;
     let trust = fetch_root_path(verifier, &channel).await?;
     info!(digest = %trust.digest(), "the cluster has a new root, signed by the root that this node trusts");
@@ -347,7 +347,7 @@ async fn fetch_trust(
 async fn fetch_root_path(
     verifier: Verifier<'_>,
     channel: &ManagerChannel,
-) -> Result<Arc<TrustBundle>, ReclaimError> {
+) -> Result<Arc<TrustBundle>, RejoinError> {
     let held = verifier.tls.trust();
     let request = PathRequest {
         held: held.digest().as_bytes().to_vec(),
@@ -365,13 +365,13 @@ async fn prove(
     context: &AgentContext,
     channel: &ManagerChannel,
     prepared: &PreparedRequest,
-) -> Result<IssuedChain, ReclaimError> {
-    let own = context.tls.credentials().ok_or(ReclaimError::NoManager)?;
+) -> Result<IssuedChain, RejoinError> {
+    let own = context.tls.credentials().ok_or(RejoinError::NoManager)?;
     let identity = own.identity();
     check_cluster(Some(&identity.cluster_id), channel)?;
     let unix_seconds = context.now().unix_timestamp();
     let statement = ReclaimStatement {
-        binding: channel.binding().ok_or(ReclaimError::NoBinding)?,
+        binding: channel.binding().ok_or(RejoinError::NoBinding)?,
         csr_pem: prepared.csr_pem().as_bytes(),
         cluster_id: &identity.cluster_id,
         node_id: &identity.node_id,
@@ -389,7 +389,7 @@ async fn prove(
     let answer = call_with_timeout(request, |request| reclaim.reclaim(request)).await;
     match answer.map_err(from_status)?.outcome {
         Some(Outcome::Chain(chain_pem)) => Ok(IssuedChain::new(chain_pem)),
-        Some(Outcome::Waiting(waiting)) => Err(ReclaimError::Waiting(peer_text(&waiting.text))),
+        Some(Outcome::Waiting(waiting)) => Err(RejoinError::Waiting(peer_text(&waiting.text))),
         None => Err(CertificateError::Incomplete {
             missing: "certificate",
         }
@@ -397,11 +397,11 @@ async fn prove(
     }
 }
 
-fn from_status(status: tonic::Status) -> ReclaimError {
+fn from_status(status: tonic::Status) -> RejoinError {
     match status.code() {
-        tonic::Code::Unimplemented => ReclaimError::Unsupported,
+        tonic::Code::Unimplemented => RejoinError::Unsupported,
         // Older Waxseal releases return this error to callers without a certificate.
-        _ if Reason::of(&status) == Some(Reason::NeedsCertificate) => ReclaimError::Unsupported,
-        _ => ReclaimError::Call(status),
+        _ if Reason::of(&status) == Some(Reason::NeedsCertificate) => RejoinError::Unsupported,
+        _ => RejoinError::Call(status),
     }
 }

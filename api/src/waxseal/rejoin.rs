@@ -17,7 +17,7 @@ use waxseal_cluster::{
         ApproveRestored, ApproveReturn, Node, SetReturnWindow, SetUnsavedValues, command::Op,
     },
     timestamp,
-    trust::reclaim,
+    trust::rejoin,
 };
 
 use crate::{
@@ -67,9 +67,9 @@ async fn list(State(api): State<ApiState>) -> Result<Response, Problem> {
         .read(move |state| {
             let window = state
                 .cluster()
-                .map(|cluster| reclaim::return_window(cluster));
+                .map(|cluster| rejoin::rejoin_window(cluster));
             Returns {
-                window_secs: window.unwrap_or(reclaim::DEFAULT_RETURN_WINDOW).as_secs(),
+                window_secs: window.unwrap_or(rejoin::DEFAULT_REJOIN_WINDOW).as_secs(),
                 nodes: state
                     .nodes()
                     .filter_map(|node| rejoining_node(state, node, &now))
@@ -96,20 +96,20 @@ fn rejoining_node(
     node: &Node,
     now: &prost_types::Timestamp,
 ) -> Option<ReturningNode> {
-    let waiting = reclaim::pending_return(node, now).map(|pending| Waiting {
+    let waiting = rejoin::pending_rejoin(node, now).map(|pending| Waiting {
         key: hex(&pending.public_key_digest),
         addr: pending.addr.clone(),
         since: timestamp_text(pending.since.as_ref()),
         asked_at: timestamp_text(pending.asked_at.as_ref()),
         reason: pending.reason.clone(),
-        approved: reclaim::is_approved(node, &pending.public_key_digest, now),
+        approved: rejoin::is_approved(node, &pending.public_key_digest, now),
     });
-    let possible_clone = reclaim::possible_clone(node, now).map(|clone| PossibleClone {
+    let possible_clone = rejoin::possible_clone(node, now).map(|clone| PossibleClone {
         serial: hex(&clone.serial),
         addr: clone.addr.clone(),
         at: timestamp_text(clone.at.as_ref()),
         count: clone.count,
-        replaced: Some(!reclaim::may_rejoin_with(node, &clone.serial)),
+        replaced: Some(!rejoin::may_rejoin_with(node, &clone.serial)),
     });
     let restored = awaits_approval(node);
     let shown = waiting.is_some()
@@ -169,7 +169,7 @@ async fn approve(
         .find("node", &id, |state, id| state.find_node(id))
         .await?;
     let now = api.node.now();
-    let pending = reclaim::pending_return(&node, &timestamp(now));
+    let pending = rejoin::pending_rejoin(&node, &timestamp(now));
     let readmit = Op::ApproveRestored(ApproveRestored {
         node_ids: vec![node.id.clone()],
     });
@@ -222,7 +222,7 @@ async fn approve(
     let op = Op::ApproveReturn(ApproveReturn {
         node_id: node.id.clone(),
         public_key_digest: pending.public_key_digest.clone(),
-        until: Some(timestamp(now + reclaim::APPROVAL_LIFETIME)),
+        until: Some(timestamp(now + rejoin::APPROVAL_LIFETIME)),
     });
     let approved = Approval {
         node_id: node.id.clone(),
@@ -253,7 +253,7 @@ async fn approve_restored(
 
 /// Rejects the change if some managers are too old to record it.
 async fn check_level(api: &ApiState) -> Result<(), Problem> {
-    if api.read(reclaim::supports_rejoin_records).await? {
+    if api.read(rejoin::supports_rejoin_records).await? {
         return Ok(());
     }
     Err(ApiError::rpc(
