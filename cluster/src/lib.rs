@@ -6,8 +6,8 @@
 //! before proposing it.
 //!
 //! The modules form layers, and each imports only from earlier ones: `objects`, then `state`, then
-//! the rules (`access`, `identity`, `networks`, `sources`, `trust`, and `versions`), then `plan`,
-//! `validate`, and `apply`. `audit` is a rule too, except that `state` stores its log.
+//! the rules (`access`, `audit`, `identity`, `networks`, `sources`, `trust`, and `versions`), then
+//! `plan`, `validate`, and `apply`.
 
 pub mod access;
 mod apply;

@@ -7,13 +7,12 @@ use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 use sha2::{Digest, Sha256};
 
 use super::Hash;
+use crate::state::audit::is_key_name;
 
 /// The signature type for Ed25519.
 const ED25519_TYPE: u8 = 1;
 /// The start of a signature line: an em dash and a space.
 const SIGNATURE_PREFIX: &str = "\u{2014} ";
-/// Maximum length of an origin. Waxseal's origins have 50 characters.
-const MAX_NAME_BYTES: usize = 255;
 
 /// A statement about a log's content at one point in time.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -107,12 +106,6 @@ fn sign_note(text: &str, name: &str, seed: &[u8; 32]) -> String {
 
 fn key_pair(seed: &[u8; 32]) -> Ed25519KeyPair {
     Ed25519KeyPair::from_seed_unchecked(seed).expect("any 32 bytes are an Ed25519 seed")
-}
-
-/// Returns true if a signed note can use this name for a key.
-pub(super) fn is_key_name(name: &str) -> bool {
-    let is_allowed = |byte: u8| byte.is_ascii_graphic() && byte != b'+';
-    (1..=MAX_NAME_BYTES).contains(&name.len()) && name.bytes().all(is_allowed)
 }
 
 impl VerifierKey {

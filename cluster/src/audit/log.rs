@@ -1,68 +1,25 @@
-//! The part of the audit log that is in the replicated state.
+//! Starts the audit log, appends records to it, and signs its checkpoints.
 
-use std::{collections::VecDeque, fmt::Write};
+use std::fmt::Write;
 
 use prost_types::Timestamp;
-use zeroize::Zeroizing;
 
 use super::{
-    Checkpoint, SealingKey, Tree, VerifierKey, allowance::Allowances, checkpoint::is_key_name,
-    line::Fields, segment::CHUNK_OVERHEAD,
+    Checkpoint, Log, Run, SEGMENT_BYTES, SegmentStart, Tree, VerifierKey, line::Fields,
+    segment::CHUNK_OVERHEAD,
 };
 use crate::{
     ACCESS_LEVEL, Refusal, State,
     objects::{
-        Actor, AuditLog, StartAudit, actor::Who, api_client::Credential, command::Op, names,
+        Actor, StartAudit, actor::Who, api_client::Credential, command::Op, names,
         timestamps::micros,
     },
 };
 
-/// Size of a segment. A reader holds one segment in memory, and a peer sends one per call.
-pub const SEGMENT_BYTES: u64 = 8 << 20;
 /// Number of segments to keep. Together they take 1 GiB and hold about three million records.
 pub const MAX_SEGMENTS: u32 = 128;
-/// Smallest segment size. A segment must hold more than the record of a deletion.
-const MIN_SEGMENT_BYTES: u64 = 1024;
 /// Replaces the incarnation of an origin that must not sign anymore.
 const RETIRED: u64 = u64::MAX;
-
-/// The audit log's keys, tree, and segment boundaries.
-#[derive(Clone)]
-pub struct Log {
-    origin: String,
-    /// The cluster incarnation that the origin belongs to.
-    incarnation: u64,
-    signing_key: Zeroizing<[u8; 32]>,
-    sealing_key: SealingKey,
-    tree: Tree,
-    /// The sequence number of the first record in each retained segment.
-    segments: VecDeque<u64>,
-    /// An upper bound on the size of the last segment's records on disk.
-    last_segment_bytes: u64,
-    segment_bytes: u64,
-    max_segments: u32,
-    allowances: Allowances,
-}
-
-/// Consecutive records that one command added to one segment.
-#[derive(Clone, Debug)]
-pub struct Run {
-    /// Set if the first record begins a segment.
-    pub start: Option<SegmentStart>,
-    /// The number of records.
-    pub count: u64,
-    /// The records, each followed by a line feed.
-    pub lines: String,
-}
-
-/// What a manager needs to begin a segment file.
-#[derive(Clone, Debug)]
-pub struct SegmentStart {
-    /// The tree of all earlier records.
-    pub tree: Tree,
-    /// The key for the log's files.
-    pub key: SealingKey,
-}
 
 impl Log {
     /// Returns the name that identifies this log in checkpoints.
@@ -184,57 +141,6 @@ impl Log {
         record.number("first", first);
         record.number("count", self.retained().start - first);
         self.append(time, &record, runs);
-    }
-
-    pub(crate) fn to_object(&self) -> AuditLog {
-        AuditLog {
-            settings: Some(StartAudit {
-                origin: self.origin.clone(),
-                signing_key: self.signing_key.to_vec(),
-                sealing_key: self.sealing_key.0.to_vec(),
-                segment_bytes: self.segment_bytes,
-                max_segments: self.max_segments,
-            }),
-            incarnation: self.incarnation,
-            size: self.tree.size(),
-            edge: self.tree.edge().to_vec(),
-            segments: self.segments.iter().copied().collect(),
-            last_segment_bytes: self.last_segment_bytes,
-            deliveries: self.allowances.0.clone(),
-        }
-    }
-
-    /// Returns `None` if the object is malformed.
-    pub(crate) fn from_object(object: &AuditLog) -> Option<Log> {
-        let starts = object.segments.iter().chain([&object.size]);
-        starts.is_sorted().then_some(())?;
-        Some(Log {
-            tree: Tree::from_edge(object.size, &object.edge)?,
-            segments: object.segments.iter().copied().collect(),
-            last_segment_bytes: object.last_segment_bytes,
-            allowances: Allowances(object.deliveries.clone()),
-            ..Log::new(object.settings.as_ref()?, object.incarnation)?
-        })
-    }
-
-    /// Creates an empty log. Returns `None` if the settings are malformed.
-    fn new(settings: &StartAudit, incarnation: u64) -> Option<Log> {
-        let is_valid = is_key_name(&settings.origin)
-            && (MIN_SEGMENT_BYTES..=SEGMENT_BYTES).contains(&settings.segment_bytes)
-            && settings.max_segments >= 2;
-        let key = |bytes: &[u8]| bytes.try_into().ok().map(Zeroizing::new);
-        is_valid.then_some(Log {
-            origin: settings.origin.clone(),
-            incarnation,
-            signing_key: key(&settings.signing_key)?,
-            sealing_key: SealingKey(key(&settings.sealing_key)?),
-            tree: Tree::default(),
-            segments: VecDeque::new(),
-            last_segment_bytes: 0,
-            segment_bytes: settings.segment_bytes,
-            max_segments: settings.max_segments,
-            allowances: Allowances::default(),
-        })
     }
 }
 

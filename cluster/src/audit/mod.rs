@@ -7,7 +7,6 @@
 //! Every replica must produce the same bytes. Changing which records a command produces, or how
 //! they are written, therefore requires a new feature level.
 
-mod allowance;
 mod checkpoint;
 mod commands;
 mod deliveries;
@@ -25,15 +24,16 @@ mod service_details;
 mod sources;
 #[cfg(test)]
 mod tests;
-mod tree;
 
 pub use checkpoint::{Checkpoint, CheckpointError, VerifierKey};
 pub(crate) use commands::Entries;
 pub use export::{ExportError, ExportLine, Verified, Verifier};
 pub use filter::Filter;
 pub use line::MAX_LINE_BYTES;
-pub use log::{Log, MAX_SEGMENTS, Run, SEGMENT_BYTES, SegmentStart, start_command};
-pub use segment::{
-    Excerpt, MAX_SEGMENT_FILE_BYTES, OpenedSegment, SealingKey, SegmentCipher, Stored,
+pub use log::{MAX_SEGMENTS, start_command};
+pub use segment::{Excerpt, MAX_SEGMENT_FILE_BYTES, OpenedSegment, SegmentCipher, Stored};
+
+pub use crate::state::audit::{
+    Log, Run, SEGMENT_BYTES, SealingKey, SegmentStart,
+    tree::{Hash, Tree},
 };
-pub use tree::{Hash, Tree};

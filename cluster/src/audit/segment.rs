@@ -13,30 +13,20 @@
 //! The first chunk holds the edge of the tree before the file's first record. The others hold
 //! records. The nonces are random, because all managers share the key and split chunks differently.
 
-use std::{fmt, ops::Range};
+use std::ops::Range;
 
 use hmac::{Hmac, KeyInit, Mac};
 use sha2::Sha256;
 use waxseal_autolock::{NONCE_LEN, Sealer, TAG_LEN};
 use zeroize::Zeroizing;
 
-use super::{SEGMENT_BYTES, Tree};
+use super::{SEGMENT_BYTES, SealingKey, Tree};
 
 const MAGIC: &[u8; 9] = b"WXSAUDIT\x01";
 /// The bytes that a chunk adds to its content.
 pub(super) const CHUNK_OVERHEAD: usize = 8 + NONCE_LEN + TAG_LEN;
 /// An upper bound on the size of a segment file, including its first chunk.
 pub const MAX_SEGMENT_FILE_BYTES: u64 = SEGMENT_BYTES + 4096;
-
-/// The key from which each segment file's key is derived.
-#[derive(Clone)]
-pub struct SealingKey(pub(super) Zeroizing<[u8; 32]>);
-
-impl fmt::Debug for SealingKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("SealingKey(..)")
-    }
-}
 
 /// Consecutive records from one segment file.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -3,8 +3,8 @@
 use std::{fmt, sync::Arc};
 
 use crate::{
-    audit::Run,
     objects::{Cluster, Config, Network, Node, Secret, Service, Task},
+    state::audit::Run,
     state::{certificates::Record, history::drops_versions},
     version_of,
 };

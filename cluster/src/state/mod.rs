@@ -5,6 +5,7 @@
 
 pub(crate) mod access;
 pub(crate) mod address_book;
+pub(crate) mod audit;
 pub(crate) mod certificates;
 pub(crate) mod change;
 pub(crate) mod credentials;
@@ -34,7 +35,6 @@ use zeroize::Zeroizing;
 
 use crate::{
     Refusal,
-    audit::Log,
     objects::{
         Cluster, Config, LimitedToken, Network, Node, Secret, Service, Task, names,
         networks::NetworkTable,
@@ -42,6 +42,7 @@ use crate::{
     state::{
         access::AccessTables,
         address_book::{AddressBook, SubnetUsage},
+        audit::Log,
         certificates::{Certificates, Record, removed_nodes::Bans, serial_of},
         credentials::Credentials,
         identity::IdentityTables,

@@ -12,7 +12,6 @@ use waxseal_secrets::Kind;
 
 use crate::{
     Refusal,
-    audit::Log,
     objects::{
         Ban, Cluster, Config, LastUse, LimitedToken, Network, NetworkCursors, Node, Secret,
         Service, StateSnapshot, Task,
@@ -20,6 +19,7 @@ use crate::{
     state::{
         State,
         access::AccessTables,
+        audit::Log,
         certificates::Record,
         credentials::SealedCredentials,
         format::codec::CodecError,

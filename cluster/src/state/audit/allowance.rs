@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use crate::objects::DeliveryUsage;
 
 /// Records that a stack can add without waiting, which is less than 1% of the log.
-pub(super) const BURST: u64 = 20_000;
+pub(crate) const BURST: u64 = 20_000;
 /// After the burst, a stack can add five records per second, as a client can.
 const MICROS_PER_RECORD: u64 = 200_000;
 /// Minimum time between two records that count a stack's omitted records.
@@ -17,12 +17,12 @@ const REPORT_INTERVAL_MICROS: u64 = 10_000_000;
 
 /// The usage of each stack that doesn't have its full allowance. Times are in microseconds.
 #[derive(Clone, Default)]
-pub(super) struct Allowances(pub(super) BTreeMap<String, DeliveryUsage>);
+pub(crate) struct Allowances(pub(in crate::state) BTreeMap<String, DeliveryUsage>);
 
 impl Allowances {
     /// Charges the stack `count` records for one record, and returns true if its allowance covers
     /// them. Otherwise, counts the record as omitted.
-    pub(super) fn take(&mut self, stack: &str, count: u64, now: u64) -> bool {
+    pub(crate) fn take(&mut self, stack: &str, count: u64, now: u64) -> bool {
         let usage = self.0.entry(stack.to_owned()).or_default();
         let limit = now.saturating_add(BURST * MICROS_PER_RECORD);
         // The upper bound applies after an earlier leader's clock was ahead.
@@ -37,7 +37,7 @@ impl Allowances {
     }
 
     /// Returns the stacks whose omitted records must be reported now, with their numbers.
-    pub(super) fn take_reports(&mut self, now: u64) -> Vec<(String, u64)> {
+    pub(crate) fn take_reports(&mut self, now: u64) -> Vec<(String, u64)> {
         let mut reports = Vec::new();
         self.0.retain(|stack, usage| {
             if usage.omitted > 0 && now.abs_diff(usage.reported_at) >= REPORT_INTERVAL_MICROS {
