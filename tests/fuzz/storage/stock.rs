@@ -18,7 +18,7 @@ use waxseal_takeover::{
     convert,
     stock::{
         self, Kind, RaftKey, ReadError, StockState,
-        write::{Segment, encode_snapshot, encode_state},
+        write::{Segment, encode_state, snapshot_file},
     },
 };
 
@@ -188,7 +188,12 @@ fn import(state: &[u8], append: impl FnOnce(&mut Segment, &RaftKey)) -> String {
     files.insert(WAL.into(), segment.bytes);
     files.insert(
         format!("swarm/raft/snap-v3-encrypted/{term:016x}-{index:016x}.snap"),
-        encode_snapshot(&key, &RECORDED.own, START, state).expect("random bytes"),
+        snapshot_file(
+            &RECORDED.own,
+            START,
+            &key.seal(state).expect("random bytes"),
+        )
+        .to_vec(),
     );
     read(&files).map_or_else(|error| describe(&error), convert)
 }

@@ -47,18 +47,6 @@ pub enum ReadError {
     },
 }
 
-impl ReadError {
-    /// Returns true if a running manager can cause this error by changing its files while they are
-    /// being read. In that case, reading them again can succeed.
-    pub fn may_be_transient(&self) -> bool {
-        match self {
-            Self::Io { source, .. } => source.kind() == io::ErrorKind::NotFound,
-            Self::Damaged { .. } => true,
-            Self::Locked { .. } | Self::WrongKey { .. } | Self::Unsupported { .. } => false,
-        }
-    }
-}
-
 /// A [`ReadError`] from code that doesn't know which file it is reading.
 #[derive(Debug)]
 pub(super) enum Fault {

@@ -39,11 +39,7 @@ pub(super) struct Files {
 }
 
 impl Files {
-    pub(super) fn open(path: &Path) -> Result<Self, ReadError> {
-        if !path.is_dir() {
-            let file = open_regular(path).map_err(|fault| fault.at(path))?;
-            return Self::from_archive(path, Box::new(file));
-        }
+    pub(super) fn from_directory(path: &Path) -> Result<Self, ReadError> {
         let nested = path.join("swarm");
         let is_data_root = nested.is_dir() && !path.join(KEY_FILE).exists();
         let mut files = Self {
@@ -163,7 +159,7 @@ pub(super) fn read_limited(
 }
 
 /// Opening a pipe could block forever, and an archive must be read more than once.
-fn open_regular(path: &Path) -> Result<File, Fault> {
+pub(super) fn open_regular(path: &Path) -> Result<File, Fault> {
     if !fs::metadata(path)?.is_file() {
         return Err(unsupported("it isn't a regular file"));
     }

@@ -95,7 +95,11 @@ pub struct EngineAddresses {
 /// # Errors
 /// See [`ReadError`].
 pub fn read(path: &Path, key: Option<&UnlockKey>) -> Result<StockState, ReadError> {
-    read_files(Files::open(path)?, key)
+    if path.is_dir() {
+        return read_files(Files::from_directory(path)?, key);
+    }
+    let archive = files::open_regular(path).map_err(|fault| fault.at(path))?;
+    read_archive(path, archive, key)
 }
 
 /// Reads a tar or tar.gz archive that is already open. Errors refer to it as `name`.

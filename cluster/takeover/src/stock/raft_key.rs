@@ -32,7 +32,10 @@ impl RaftKey {
     }
 
     /// Encrypts data and encodes it as a record.
-    pub(super) fn seal(&self, plaintext: &[u8]) -> io::Result<Zeroizing<Vec<u8>>> {
+    ///
+    /// # Errors
+    /// Fails if the operating system doesn't provide random bytes.
+    pub fn seal(&self, plaintext: &[u8]) -> io::Result<Zeroizing<Vec<u8>>> {
         let mut nonce = [0; NONCE_LEN];
         getrandom::fill(&mut nonce).map_err(io::Error::other)?;
         let (mut cipher, mac) = self.start(&nonce);

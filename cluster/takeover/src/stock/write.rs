@@ -42,20 +42,8 @@ pub fn encode_state(own: &RaftMember, store: &Store) -> Zeroizing<Vec<u8>> {
     message(&[(2, Bytes(&membership)), (3, Bytes(&objects))])
 }
 
-/// Encrypts the result of [`encode_state`], and encodes it as a snapshot file.
-///
-/// # Errors
-/// Fails if the operating system doesn't provide random bytes.
-pub fn encode_snapshot(
-    key: &RaftKey,
-    own: &RaftMember,
-    position: (u64, u64),
-    state: &[u8],
-) -> io::Result<Vec<u8>> {
-    Ok(snapshot_file(own, position, &key.seal(state)?).to_vec())
-}
-
-pub(super) fn snapshot_file(
+/// Encodes a snapshot file. `contents` is the result of [`encode_state`], optionally encrypted.
+pub fn snapshot_file(
     own: &RaftMember,
     (index, term): (u64, u64),
     contents: &[u8],

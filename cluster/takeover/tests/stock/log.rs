@@ -3,8 +3,8 @@
 use base64::{Engine, engine::general_purpose::STANDARD};
 use prost::{Message, encoding};
 use waxseal_takeover::stock::{
-    Kind, LogEnd, RaftKey, RaftMember, StockState, Store,
-    write::{Segment, encode_snapshot, encode_state},
+    Kind, LogEnd, RaftKey, RaftMember, ReadError, StockState, Store,
+    write::{Segment, encode_state, snapshot_file},
 };
 
 use crate::{Directory, FIRST_SEGMENT, KEY_FILE, assert_rejected};
@@ -104,14 +104,10 @@ impl Log {
         for (kind, id) in [(Kind::Cluster, "cluster"), (Kind::Secret, secret)] {
             store.insert(kind, id.into(), field(1, id.as_bytes()).into());
         }
-        let file = encode_snapshot(
-            &self.key,
-            &own(),
-            (index, term),
-            &encode_state(&own(), &store),
-        );
+        let sealed = self.key.seal(&encode_state(&own(), &store));
+        let file = snapshot_file(&own(), (index, term), &sealed.expect("random bytes"));
         let name = format!("raft/snap-v3-encrypted/{term:016x}-{index:016x}.snap");
-        *self.directory.file(&name) = file.expect("random bytes");
+        *self.directory.file(&name) = file.to_vec();
         name
     }
 
@@ -198,7 +194,7 @@ fn every_segment_is_required() {
     for (name, cause) in [(FIRST_SEGMENT, "first segment"), (&middle, "01 is missing")] {
         let mut files = log.files();
         files.0.remove(name);
-        assert!(files.read().err().unwrap().may_be_transient());
+        assert!(matches!(files.read(), Err(ReadError::Damaged { .. })));
         assert_rejected(files.read(), &[cause]);
     }
     let mut files = log.files();

@@ -36,7 +36,6 @@ fn a_locked_directory_requires_its_own_key() {
         let expected = root.path().join(KEY_FILE);
         let error = stock::read(root.path(), None).err().unwrap();
         assert!(matches!(&error, ReadError::Locked { path } if *path == expected));
-        assert!(!error.may_be_transient());
         let error = stock::read(root.path(), Some(&other)).err().unwrap();
         assert!(matches!(error, ReadError::WrongKey { path } if path == expected));
     }
