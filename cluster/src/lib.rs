@@ -12,6 +12,7 @@
 pub mod access;
 mod apply;
 pub mod audit;
+mod backoff;
 pub mod backup;
 pub mod events;
 pub mod identity;
@@ -33,6 +34,7 @@ pub use apply::{
     FirstManager, MAX_LIVE_CERTIFICATES, RestoredRoot, Successor, UNASKED_RENEWAL_SECS,
     bound_task_status,
 };
+pub use backoff::Backoff;
 pub use objects::{
     cidr::{Cidr, CidrError},
     error_text::{chain_text, connection_error_text},

@@ -10,6 +10,7 @@ use rustix::fs::{CWD, Mode, OFlags, openat};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::time::{Instant, sleep, timeout};
+use waxseal_cluster::Backoff;
 use waxseal_mount::{is_alive, signals};
 
 use crate::cgroup;
@@ -243,7 +244,7 @@ impl ShimTask {
 
     /// Waits until the task exits and returns its exit record.
     pub(crate) async fn wait(&self) -> ExitRecord {
-        let mut pause = POLL_INTERVAL;
+        let mut backoff = Backoff::new(POLL_INTERVAL, MAX_POLL_INTERVAL);
         loop {
             if let Some(record) = self.exit_record() {
                 return record;
@@ -262,8 +263,7 @@ impl ShimTask {
                     None => self.clean_up_lost().await,
                 };
             }
-            sleep(pause).await;
-            pause = (pause * 2).min(MAX_POLL_INTERVAL);
+            sleep(backoff.advance()).await;
         }
     }
 

@@ -9,7 +9,7 @@ use std::{
 use tokio::sync::watch;
 use tonic::Code;
 use waxseal_ca::LiveTls;
-use waxseal_cluster::chain_text;
+use waxseal_cluster::{Backoff, chain_text};
 use waxseal_manager::{Leader, Manager};
 use waxseal_wire::{
     Credentials, ManagerChannel, engine_text,
@@ -37,7 +37,7 @@ pub(super) struct Supervisor {
 
 impl Supervisor {
     pub(super) async fn run(mut self) {
-        let mut pause = RETRY_DELAY;
+        let mut backoff = Backoff::new(RETRY_DELAY, MAX_RETRY_DELAY);
         let mut leaderless = 0;
         loop {
             self.renewed.mark_unchanged();
@@ -50,17 +50,20 @@ impl Supervisor {
                     true
                 }
             };
-            let retry = tokio::time::sleep(if failed { pause } else { POLL_INTERVAL });
+            let pause = if failed {
+                backoff.advance()
+            } else {
+                backoff.reset();
+                POLL_INTERVAL
+            };
             tokio::select! {
                 changed = self.renewed.changed() => {
                     if changed.is_err() {
                         return;
                     }
-                    pause = RETRY_DELAY;
+                    backoff.reset();
                 }
-                () = retry => {
-                    pause = if failed { (pause * 2).min(MAX_RETRY_DELAY) } else { RETRY_DELAY };
-                }
+                () = tokio::time::sleep(pause) => {}
                 () = self.local_manager.stopped.cancelled() => return,
             }
         }

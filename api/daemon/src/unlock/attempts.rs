@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use waxseal_api::ClusterError;
-use waxseal_cluster::chain_text;
+use waxseal_cluster::{Backoff, chain_text};
 
 use crate::{
     daemon::{Control, Daemon},
@@ -22,7 +22,7 @@ impl Daemon {
         let stopped = self.stopped.clone();
         let mut live = self.context.config.live.clone();
         tokio::spawn(async move {
-            let mut pause = FIRST_PAUSE;
+            let mut backoff = Backoff::new(FIRST_PAUSE, MAX_PAUSE);
             loop {
                 let settings = live.borrow_and_update().unlock.clone();
                 {
@@ -40,11 +40,12 @@ impl Daemon {
                         Some(true) | None => return,
                     }
                 }
+                let pause = backoff.advance();
                 tokio::select! {
-                    () = tokio::time::sleep(pause) => pause = (pause * 2).min(MAX_PAUSE),
+                    () = tokio::time::sleep(pause) => {}
                     // New settings may fix the problem, so retry immediately.
                     changed = live.changed() => match changed {
-                        Ok(()) => pause = FIRST_PAUSE,
+                        Ok(()) => backoff.reset(),
                         Err(_) => tokio::time::sleep(pause).await,
                     },
                     () = stopped.cancelled() => return,

@@ -15,7 +15,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::{Code, Status};
 use tracing::{debug, warn};
-use waxseal_cluster::{date_time, objects::Task, timestamp};
+use waxseal_cluster::{Backoff, date_time, objects::Task, timestamp};
 use waxseal_engine::Gate;
 use waxseal_native::{LogOptions, LogRecord, LogStream, Streams};
 use waxseal_wire::{
@@ -318,7 +318,7 @@ impl TaskLogSender {
     /// Opens the task's log. When following, waits until the log exists or the task is removed.
     async fn open(&self) -> io::Result<mpsc::Receiver<io::Result<LogRecord>>> {
         let mut options = self.options.clone();
-        let mut pause = MIN_POLL_INTERVAL;
+        let mut backoff = Backoff::new(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
         loop {
             let may_appear = options.follow && !self.removed.is_cancelled();
             let opened = self
@@ -327,8 +327,7 @@ impl TaskLogSender {
                 .logs(&self.context.task_id, options.clone());
             match opened {
                 Err(error) if error.kind() == io::ErrorKind::NotFound && may_appear => {
-                    time::sleep(pause).await;
-                    pause = (pause * 2).min(MAX_POLL_INTERVAL);
+                    time::sleep(backoff.advance()).await;
                     // The log didn't exist before, so all of its records are new.
                     options.tail = None;
                 }

@@ -17,6 +17,7 @@ use waxseal_ca::{
     service::{BACKDATE, Svid, TOKEN_BACKDATE, token_validity},
 };
 use waxseal_cluster::{
+    Backoff,
     identity::MAX_SIGN_BATCH,
     objects::{Task, TaskState},
     task_name,
@@ -150,7 +151,7 @@ struct Renewer<'a> {
     channel: &'a ManagerChannel,
     views: &'a Views,
     /// The last delay and the time of the next attempt, for each task whose last attempt failed.
-    retries: HashMap<String, (Duration, Instant)>,
+    retries: HashMap<String, (Backoff, Instant)>,
 }
 
 /// The work for one task.
@@ -298,11 +299,11 @@ impl Renewer<'_> {
                 store.set_error(&task.id, None);
             }
             Err(error) => {
-                let last = self.retries.get(&task.id).map(|(delay, _)| *delay);
-                let delay = last.map_or(MIN_RETRY_DELAY, |last| (last * 2).min(MAX_RETRY_DELAY));
+                let first = Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
+                let mut backoff = self.retries.get(&task.id).map_or(first, |(it, _)| *it);
                 let percent = u32::try_from(75 + jitter % 50).unwrap_or(100);
-                let at = Instant::now() + delay * percent / 100;
-                self.retries.insert(task.id.clone(), (delay, at));
+                let at = Instant::now() + backoff.advance() * percent / 100;
+                self.retries.insert(task.id.clone(), (backoff, at));
                 store.fail(&task.id, error);
             }
         }

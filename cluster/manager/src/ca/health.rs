@@ -9,7 +9,7 @@ use tokio::{
 };
 use waxseal_ca::{Csr, IssuedCertificate, NodeProfile};
 use waxseal_cluster::{
-    ROTATION_LEVEL,
+    Backoff, ROTATION_LEVEL,
     objects::{NoteSigner, SignerTrouble, command::Op},
     timestamp,
 };
@@ -202,9 +202,7 @@ impl Health {
         };
         let failures = known.as_ref().map_or(0, |known| known.failures + 1);
         let is_new = known.as_ref().is_none_or(|known| known.error != text);
-        let pause = FIRST_PAUSE
-            .saturating_mul(1 << failures.min(8))
-            .min(LONGEST_PAUSE);
+        let pause = Backoff::new(FIRST_PAUSE, LONGEST_PAUSE).doubled(failures);
         *known = Some(CaFailure {
             error: text.clone(),
             failures,

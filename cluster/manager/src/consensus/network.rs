@@ -95,7 +95,7 @@ pub(crate) struct Client {
     note: Option<DropGuard>,
     large: Option<LargeAppend>,
     /// How long to wait if the member has no space for the next snapshot.
-    snapshot_pause: Duration,
+    snapshot_pause: waxseal_cluster::Backoff,
 }
 
 /// An append with one large entry. It continues after openraft's timeout, because the entry can't
@@ -200,7 +200,7 @@ impl Client {
             taken: None,
             note: None,
             large: None,
-            snapshot_pause: FIRST_SNAPSHOT_PAUSE,
+            snapshot_pause: waxseal_cluster::Backoff::new(FIRST_SNAPSHOT_PAUSE, MAX_SNAPSHOT_PAUSE),
         }
     }
 
@@ -375,11 +375,10 @@ impl Client {
             .as_ref()
             .is_err_and(|status| status.code() == Code::ResourceExhausted)
         {
-            tokio::time::sleep(self.snapshot_pause).await;
-            self.snapshot_pause = (self.snapshot_pause * 2).min(MAX_SNAPSHOT_PAUSE);
+            tokio::time::sleep(self.snapshot_pause.advance()).await;
         }
         let answer = answer.map_err(lost)?.into_inner();
-        self.snapshot_pause = FIRST_SNAPSHOT_PAUSE;
+        self.snapshot_pause.reset();
         let vote = codec::vote_in(answer.vote).map_err(lost)?;
         Ok(SnapshotResponse::new(vote))
     }

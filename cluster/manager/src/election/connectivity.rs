@@ -9,6 +9,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use futures::future::{join, join_all};
 use tokio::time::{Instant, sleep, timeout};
+use waxseal_cluster::Backoff;
 use waxseal_wire::waxseal::{HelloRequest, ReachRequest, ReachResponse};
 
 use crate::{
@@ -33,12 +34,12 @@ struct Survey(BTreeMap<RaftId, Vec<RaftId>>);
 impl RaftNode {
     /// Transfers leadership whenever another voter is better connected. Never returns.
     pub(super) async fn transfer_if_poorly_connected(&self) {
-        let mut pause = FIRST_PAUSE;
+        let mut backoff = Backoff::new(FIRST_PAUSE, MAX_PAUSE);
         loop {
             let begun = Instant::now();
             let successor = self.wait_for_better_connected_voter().await;
             if begun.elapsed() > MAX_PAUSE {
-                pause = FIRST_PAUSE;
+                backoff.reset();
             }
             tracing::warn!(
                 successor,
@@ -48,8 +49,7 @@ impl RaftNode {
             if let Err(error) = self.transfer_leadership(Some(successor)).await {
                 tracing::warn!(%error, "could not confirm that another manager took over as leader");
             }
-            sleep(pause).await;
-            pause = (pause * 2).min(MAX_PAUSE);
+            sleep(backoff.advance()).await;
         }
     }
 

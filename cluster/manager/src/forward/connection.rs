@@ -6,6 +6,7 @@ use tokio::{sync::watch, time};
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
 use waxseal_ca::{LiveTls, Role, Serial};
+use waxseal_cluster::Backoff;
 use waxseal_wire::{
     Credentials, LeaderRoute, ManagerChannel, RemoteLeader, waxseal::ReadIndexRequest,
 };
@@ -50,7 +51,7 @@ impl LeaderConnection {
     }
 
     async fn keep(&mut self) {
-        let mut pause = FIRST_PAUSE;
+        let mut backoff = Backoff::new(FIRST_PAUSE, MAX_PAUSE);
         loop {
             let leader = self.leader.borrow_and_update().clone();
             match leader {
@@ -63,16 +64,17 @@ impl LeaderConnection {
                 Leader::Other { node_id, addr, .. } => {
                     let began = time::Instant::now();
                     if self.stay_connected(&node_id, &addr).await {
-                        pause = FIRST_PAUSE;
+                        backoff.reset();
                         continue;
                     }
                     // The connection closed or failed, but the leader hasn't changed.
-                    pause = if began.elapsed() > MAX_PAUSE {
-                        FIRST_PAUSE
+                    if began.elapsed() > MAX_PAUSE {
+                        backoff.reset();
                     } else {
-                        (pause * 2).min(MAX_PAUSE)
-                    };
-                    if let Ok(Err(_)) = time::timeout(pause, self.leader.changed()).await {
+                        backoff.advance();
+                    }
+                    if let Ok(Err(_)) = time::timeout(backoff.delay(), self.leader.changed()).await
+                    {
                         return std::future::pending().await;
                     }
                     continue;

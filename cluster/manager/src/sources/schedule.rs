@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use waxseal_cluster::sources::Group;
+use waxseal_cluster::{Backoff, sources::Group};
 
 use super::stores::MAX_READS;
 
@@ -150,8 +150,7 @@ impl Schedule {
         }
         let mut delay = entry.settings.interval;
         if ending.failed {
-            let backoff = FIRST_RETRY.saturating_mul(2_u32.saturating_pow(entry.failures));
-            delay = delay.min(backoff).min(LAST_RETRY);
+            delay = delay.min(Backoff::new(FIRST_RETRY, LAST_RETRY).doubled(entry.failures));
             entry.failures = entry.failures.saturating_add(1);
         } else {
             entry.failures = 0;
