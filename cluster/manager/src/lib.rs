@@ -48,7 +48,10 @@ pub use error::{
 };
 pub use forward::{LogsError, ReadError};
 pub use health::{metrics::Measured, timings::Timings};
-pub use leader::images::{ImageError, ImageReader};
+pub use leader::{
+    images::{ImageError, ImageReader},
+    runner::FailingLoop,
+};
 pub use log_broker::{IncompleteLogs, LogLines, TooManyReaders};
 pub use log_content::LogContent;
 pub use manager::Manager;

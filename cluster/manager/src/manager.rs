@@ -105,6 +105,13 @@ impl Manager {
         &self.core.node_id
     }
 
+    /// Returns the control loops that have failed continuously for at least 30 seconds since this
+    /// manager last became the leader. The list is empty if it isn't the leader.
+    pub fn failing_loops(&self) -> Vec<crate::FailingLoop> {
+        let leading = self.slot.leading();
+        leading.map(|it| it.failing_loops()).unwrap_or_default()
+    }
+
     /// Issues a certificate for this manager's own node. Returns `None` if it isn't the leader.
     ///
     /// # Errors

@@ -30,7 +30,8 @@ pub(crate) async fn record(core: Arc<Core>, log: LogStore<TypeConfig>, cause: Ca
         if core.read(|state| state.require_level(level, what).is_ok())
             && core.propose(component("recovery"), op).await.is_ok()
         {
-            audit::start_if_due(&core).await;
+            // After a failure, the leader tries again.
+            let _ = audit::start_if_due(&core).await;
             // After a failure, the next process records the recovery again.
             let _ = log.set_unrecorded(None).await;
             return;

@@ -23,6 +23,7 @@ use crate::{
     consensus::{RaftId, failure::Monitor, node::RaftNode, peers::Lane},
     context::{Core, component},
     error::Failure,
+    leader::runner::StepError,
     warning::WarningKind,
 };
 
@@ -46,18 +47,17 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 const START_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Starts the audit log if the cluster has reached its feature level, or gives the log a new origin
-/// after a restore or a forced new cluster. The leader's role loop retries after a failure.
-pub(crate) async fn start_if_due(core: &Core) {
+/// after a restore or a forced new cluster. The leader retries after a failure.
+pub(crate) async fn start_if_due(core: &Core) -> Result<(), StepError> {
     if !core.read(State::needs_audit_start) {
-        return;
+        return Ok(());
     }
-    let Ok(op) = start_command(&core.cluster_id, getrandom::fill) else {
-        return tracing::error!("failed to get random bytes for the audit log's keys");
-    };
+    let what = "the audit log's keys";
+    let op = start_command(&core.cluster_id, getrandom::fill).or(Err(StepError::Random(what)))?;
     let proposing = core.propose(component("audit"), Op::StartAudit(op));
-    if let Ok(Err(error)) = timeout(START_TIMEOUT, proposing).await {
-        tracing::debug!(%error, "failed to start the audit log; retrying");
-    }
+    let proposed = timeout(START_TIMEOUT, proposing).await;
+    proposed.or(Err(StepError::Timeout(what)))??;
+    Ok(())
 }
 
 impl AuditStore {

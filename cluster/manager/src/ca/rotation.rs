@@ -7,14 +7,12 @@ use std::{
 };
 
 use time::OffsetDateTime;
-use tokio::sync::Notify;
-use tokio_util::sync::CancellationToken;
 use waxseal_ca::{
     IssuerInfo, TOKEN_SECRET_BYTES,
     rotation::{self, Action, Pace, Plan, Progress},
 };
 use waxseal_cluster::{
-    ROTATION_LEVEL, Renewed, TokenSecrets, close_issuers, finish_rotation,
+    Change, ROTATION_LEVEL, Renewed, TokenSecrets, close_issuers, finish_rotation,
     objects::{
         Cluster, MarkForRenewal, Node, NodeState, NodeStatus, QuarantineNodes, RemoveNode,
         UpdateCluster, command::Op,
@@ -25,28 +23,27 @@ use waxseal_cluster::{
     version_of,
 };
 
-use crate::{context::Core, dispatcher::Sessions, error::ProposeError};
+use crate::{
+    context::Core,
+    dispatcher::Sessions,
+    error::ProposeError,
+    leader::runner::{LeaderLoop, Pacing, StepError},
+};
 
 /// Renewal reason shown in the node records.
 const REASON: &str = "root rotation";
 const NODES_PER_COMMAND: usize = 1024;
-/// Ratio of the pause after each iteration to that iteration's duration. Each iteration reads all
-/// nodes, so the pause keeps every completed renewal from triggering its own iteration.
-const PAUSE_FACTOR: u32 = 16;
-const MIN_PAUSE: Duration = Duration::from_millis(20);
-const MAX_PAUSE: Duration = Duration::from_millis(200);
 /// Maximum interval between iterations. A node can become overdue without any state change.
 const MAX_INTERVAL: Duration = Duration::from_secs(10);
-/// Delay before retrying a failed write.
+/// Delay before the first retry of a failed write.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(crate) struct Rotation {
-    pub(crate) core: Arc<Core>,
-    pub(crate) sessions: Arc<Sessions>,
-    /// Notified when a node or the cluster object changes.
-    pub(crate) due: Arc<Notify>,
-    /// Canceled when this manager loses leadership.
-    pub(crate) stopped: CancellationToken,
+    core: Arc<Core>,
+    sessions: Arc<Sessions>,
+    pace: Pace,
+    /// A version of the cluster object, its signing issuer, and the time when a CA expires.
+    known: Option<(u64, IssuerInfo, OffsetDateTime)>,
 }
 
 /// A plan and the cluster object that it is based on.
@@ -55,51 +52,28 @@ struct Planned {
     cluster: Arc<Cluster>,
 }
 
-impl Rotation {
-    /// Runs until this manager loses leadership.
-    pub(crate) async fn run(self) {
-        let stopped = self.stopped.clone();
-        let keep = async {
-            let mut pace = Pace::default();
-            let mut known = None;
-            loop {
-                let begin = Instant::now();
-                let wake = match self.step(&mut pace, &mut known).await {
-                    Ok(wake) => wake,
-                    Err(error) => {
-                        tracing::debug!(
-                            %error,
-                            "root rotation step failed; retrying"
-                        );
-                        RETRY_INTERVAL
-                    }
-                };
-                let rest = begin.elapsed().saturating_mul(PAUSE_FACTOR);
-                tokio::time::sleep(rest.clamp(MIN_PAUSE, MAX_PAUSE)).await;
-                tokio::select! {
-                    () = self.due.notified() => {}
-                    () = tokio::time::sleep(wake) => {}
-                }
-            }
-        };
-        // Canceling is safe because the next leader can resume whether or not an action was
-        // recorded.
-        stopped.run_until_cancelled(keep).await;
+impl LeaderLoop for Rotation {
+    const NAME: &'static str = "rotating the root CA";
+    // Each step reads all nodes, so the pause keeps every completed renewal from starting a step.
+    const PACING: Pacing = Pacing {
+        pause_factor: 16,
+        min_pause: Duration::from_millis(20),
+        max_pause: Duration::from_millis(200),
+        ..Pacing::retrying(RETRY_INTERVAL, Duration::from_secs(2))
+    };
+
+    fn is_affected_by(change: &Change) -> bool {
+        matches!(change, Change::Cluster { .. } | Change::Node { .. })
     }
 
-    /// Performs the actions that are due. Returns how long to wait if nothing changes.
-    async fn step(
-        &self,
-        pace: &mut Pace,
-        known: &mut Option<(u64, IssuerInfo, OffsetDateTime)>,
-    ) -> Result<Duration, ProposeError> {
+    async fn step(&mut self) -> Result<Duration, StepError> {
         if extend_history(&self.core).await? {
             for session in self.sessions.all() {
                 session.node_changed.notify_one();
             }
         }
         let now = self.core.clock.now();
-        let Some(Planned { plan, cluster }) = self.plan_actions(pace, known, now) else {
+        let Some(Planned { plan, cluster }) = self.plan_actions(now) else {
             return Ok(MAX_INTERVAL);
         };
         let rotation = cluster
@@ -120,7 +94,8 @@ impl Rotation {
             among.count()
         };
         let busy = count(&[Progress::Asked, Progress::Renewing]);
-        pace.note(busy, count(&[Progress::Done]), Instant::now());
+        self.pace
+            .note(busy, count(&[Progress::Done]), Instant::now());
         for action in plan.actions {
             self.carry_out(action, &cluster, now).await?;
         }
@@ -138,13 +113,20 @@ impl Rotation {
             .and_then(|at| Duration::try_from(at - now).ok());
         Ok(wake.unwrap_or(MAX_INTERVAL).min(MAX_INTERVAL))
     }
+}
 
-    fn plan_actions(
-        &self,
-        pace: &Pace,
-        known: &mut Option<(u64, IssuerInfo, OffsetDateTime)>,
-        now: OffsetDateTime,
-    ) -> Option<Planned> {
+impl Rotation {
+    pub(crate) fn new(core: Arc<Core>, sessions: Arc<Sessions>) -> Rotation {
+        Rotation {
+            core,
+            sessions,
+            pace: Pace::default(),
+            known: None,
+        }
+    }
+
+    fn plan_actions(&mut self, now: OffsetDateTime) -> Option<Planned> {
+        let (pace, known) = (&self.pace, &mut self.known);
         self.core.read(|state| {
             let cluster = state.cluster()?;
             if cluster.feature_level < ROTATION_LEVEL {
@@ -176,7 +158,7 @@ impl Rotation {
         action: Action,
         cluster: &Cluster,
         now: OffsetDateTime,
-    ) -> Result<(), ProposeError> {
+    ) -> Result<(), StepError> {
         match action {
             Action::RequestRenewal(ids) => {
                 for node_ids in ids.chunks(NODES_PER_COMMAND) {
@@ -224,16 +206,13 @@ impl Rotation {
 
     /// Switches the trusted root and the join tokens in one command. The command is rejected if the
     /// cluster object has changed since planning.
-    async fn finish(&self, cluster: &Cluster, now: OffsetDateTime) -> Result<(), ProposeError> {
+    async fn finish(&self, cluster: &Cluster, now: OffsetDateTime) -> Result<(), StepError> {
         let mut secrets: TokenSecrets = [[0; TOKEN_SECRET_BYTES]; 2];
         if secrets
             .iter_mut()
             .any(|secret| getrandom::fill(secret).is_err())
         {
-            tracing::error!(
-                "failed to get random bytes for the join tokens; the rotation will retry"
-            );
-            return Ok(());
+            return Err(StepError::Random("the join tokens"));
         }
         let Some(new) = finish_rotation(cluster, &secrets, timestamp(now)) else {
             return Ok(());
@@ -261,7 +240,7 @@ impl Rotation {
     }
 
     /// Replaces the cluster object if it still equals `old`.
-    async fn update(&self, old: &Cluster, new: Cluster) -> Result<(), ProposeError> {
+    async fn update(&self, old: &Cluster, new: Cluster) -> Result<(), StepError> {
         let update = UpdateCluster {
             expected_version: version_of(old.meta.as_ref()),
             cluster: Some(new),
@@ -269,7 +248,7 @@ impl Rotation {
         self.propose(Op::UpdateCluster(update)).await
     }
 
-    async fn propose(&self, op: Op) -> Result<(), ProposeError> {
+    async fn propose(&self, op: Op) -> Result<(), StepError> {
         match self.core.propose_as("rotation", op).await {
             Ok(_) => Ok(()),
             // The cluster state changed after planning, and that change triggers another iteration.
@@ -277,7 +256,7 @@ impl Rotation {
                 tracing::debug!(%refusal, "root rotation step was rejected");
                 Ok(())
             }
-            Err(error) => Err(error),
+            Err(error) => Err(error.into()),
         }
     }
 }

@@ -64,7 +64,7 @@ pub(crate) struct Images {
     tasks: TaskTracker,
     stopped: CancellationToken,
     /// Notified when a lookup ends.
-    pub(crate) has_result: Notify,
+    pub(crate) has_result: Arc<Notify>,
 }
 
 impl Images {
@@ -78,7 +78,7 @@ impl Images {
             entries: Mutex::default(),
             tasks,
             stopped,
-            has_result: Notify::new(),
+            has_result: Arc::default(),
         })
     }
 

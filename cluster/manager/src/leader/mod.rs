@@ -5,12 +5,15 @@
 //! while another manager is the leader.
 
 pub(crate) mod awake_clock;
+mod changes;
 pub(crate) mod identities;
 pub(crate) mod images;
+mod initial_keys;
 mod machines;
 mod networks;
-pub(crate) mod reconcile;
-pub(crate) mod roles;
+mod reconcile;
+mod roles;
+pub(crate) mod runner;
 
 use std::{
     convert::Infallible,
@@ -20,7 +23,7 @@ use std::{
 
 use arc_swap::ArcSwapOption;
 use axum::{extract::Request, http::Response};
-use tokio::sync::{Notify, broadcast, watch};
+use tokio::sync::{broadcast, watch};
 use tokio_util::{
     sync::{CancellationToken, DropGuard},
     task::TaskTracker,
@@ -46,15 +49,18 @@ use crate::{
     election::Leader,
     leader::{
         awake_clock::AwakeClock,
-        identities::{Identities, IdentitiesService},
+        changes::Components,
+        identities::{Identities, IdentitiesService, IdentityRotation, ViewPublisher},
         images::{ImageReader, Images},
+        initial_keys::InitialKeys,
         machines::Machines,
         networks::Networks,
-        reconcile::Loops,
+        reconcile::Reconciler,
         roles::Roles,
+        runner::{FailingLoop, Runner},
     },
     log_broker::{LogBroker, Subscriptions},
-    sources::Refresher,
+    sources::{Eraser, Refresher},
 };
 
 /// Interval between attempts to start the leader's tasks.
@@ -72,10 +78,17 @@ pub(crate) struct ActiveLeader {
     pub(crate) sessions: Arc<Sessions>,
     pub(crate) identities: Arc<Identities>,
     pub(crate) refresher: Arc<Refresher>,
+    components: Arc<Components>,
     routes: Routes,
     tasks: TaskTracker,
     stopped: CancellationToken,
     _stop: DropGuard,
+}
+
+impl ActiveLeader {
+    pub(crate) fn failing_loops(&self) -> Vec<FailingLoop> {
+        self.components.runner.failing_loops()
+    }
 }
 
 /// Holds the [`ActiveLeader`] while this manager is the leader.
@@ -185,57 +198,50 @@ impl LeaderTasks {
             stopped.clone(),
         )?);
         let awake_clock = Arc::new(AwakeClock::new(Instant::now()));
-        let sessions = Sessions::new(stopped.clone(), Arc::clone(&awake_clock));
-        let loops = Arc::new(Loops {
-            core: Arc::clone(core),
-            awake_clock: Arc::clone(&awake_clock),
-            sessions: Arc::new(sessions),
-            subscriptions: Subscriptions::new(Arc::clone(core), tasks.clone(), stopped.clone()),
-            ca,
-            connections: self.connections.clone(),
-            images: Images::new(Arc::clone(&self.images), tasks.clone(), stopped.clone()),
-            plan_due: Notify::new(),
-            roles_due: Arc::default(),
-            rotation_due: Arc::default(),
-            networks_due: Arc::default(),
-            stopped: stopped.clone(),
-        });
+        let sessions = Arc::new(Sessions::new(stopped.clone(), Arc::clone(&awake_clock)));
+        let subscriptions = Subscriptions::new(Arc::clone(core), tasks.clone(), stopped.clone());
         let identities = Arc::new(Identities::new(Arc::clone(core), stopped.clone()));
-        tasks.spawn(Arc::clone(&identities).run());
         let refresher = Arc::new(Refresher::new(Arc::clone(core), stopped.clone()));
-        tasks.spawn(Arc::clone(&refresher).run());
-        let routes = routes(&loops, &identities, &tasks);
-        let keeping = stopped.clone();
+
+        let mut runner = Runner::new(tasks.clone(), stopped.clone());
+        runner.start(ViewPublisher::new(Arc::clone(&identities)));
+        runner.start(IdentityRotation::new(Arc::clone(&identities)));
+        runner.start(Eraser(Arc::clone(&refresher)));
+        runner.start(Reconciler::new(
+            Arc::clone(core),
+            Arc::clone(&awake_clock),
+            Arc::clone(&sessions),
+            Arc::clone(&ca),
+            self.connections.clone(),
+            Images::new(Arc::clone(&self.images), tasks.clone(), stopped.clone()),
+        ));
+        runner.start(Roles::new(Arc::clone(core), self.raft_node.clone()));
+        runner.start(InitialKeys(Arc::clone(core)));
+        runner.start(Rotation::new(Arc::clone(core), Arc::clone(&sessions)));
+        runner.start(Networks(Arc::clone(core)));
+        let refreshing = Arc::clone(&refresher);
+        runner.spawn(async move { refreshing.follow_schedule().await });
+        let (keeping, signing) = (stopped.clone(), Arc::clone(&ca));
         tasks.spawn(async move { awake_clock.keep(keeping).await });
-        tasks.spawn(Arc::clone(&loops).follow_changes(changes));
-        tasks.spawn(Arc::clone(&loops).follow_managers());
-        tasks.spawn(Arc::clone(&loops).run_plans());
-        let ca = Arc::clone(&loops.ca);
-        tasks.spawn(async move { ca.keep_signing().await });
-        let roles = Roles {
+        tasks.spawn(async move { signing.keep_signing().await });
+
+        let components = Arc::new(Components {
             core: Arc::clone(core),
-            raft_node: self.raft_node.clone(),
-            due: Arc::clone(&loops.roles_due),
-            stopped: stopped.clone(),
-        };
-        tasks.spawn(roles.run());
-        let rotation = Rotation {
-            core: Arc::clone(core),
-            sessions: Arc::clone(&loops.sessions),
-            due: Arc::clone(&loops.rotation_due),
-            stopped: stopped.clone(),
-        };
-        tasks.spawn(rotation.run());
-        let networks = Networks {
-            core: Arc::clone(core),
-            due: Arc::clone(&loops.networks_due),
-            stopped: stopped.clone(),
-        };
-        tasks.spawn(networks.run());
+            sessions: Arc::clone(&sessions),
+            subscriptions: Arc::clone(&subscriptions),
+            ca: Arc::clone(&ca),
+            connections: self.connections.clone(),
+            runner,
+        });
+        let runner = &components.runner;
+        runner.spawn(Arc::clone(&components).follow_changes(changes));
+        runner.spawn(Arc::clone(&components).follow_managers());
+        let routes = routes(&components, &identities, &tasks, &stopped);
         Ok(ActiveLeader {
-            subscriptions: Arc::clone(&loops.subscriptions),
-            ca: Arc::clone(&loops.ca),
-            sessions: Arc::clone(&loops.sessions),
+            subscriptions,
+            ca,
+            sessions,
+            components,
             identities,
             refresher,
             routes,
@@ -247,15 +253,19 @@ impl LeaderTasks {
 }
 
 /// Builds the routes for the services that nodes call.
-fn routes(loops: &Loops, identities: &Arc<Identities>, tasks: &TaskTracker) -> Routes {
-    let Loops {
+fn routes(
+    components: &Components,
+    identities: &Arc<Identities>,
+    tasks: &TaskTracker,
+    stopped: &CancellationToken,
+) -> Routes {
+    let Components {
         core,
         sessions,
         subscriptions,
         ca,
-        stopped,
         ..
-    } = loops;
+    } = components;
     let dispatcher = Dispatcher {
         core: Arc::clone(core),
         sessions: Arc::clone(sessions),

@@ -3,66 +3,46 @@
 
 use std::{sync::Arc, time::Duration};
 
-use tokio::sync::Notify;
-use tokio_util::sync::CancellationToken;
 use waxseal_cluster::{
-    NETWORKS_LEVEL, State,
+    Change, NETWORKS_LEVEL, State,
     objects::{NetworkKey, NetworkKeys, StartNetworks, command::Op},
     plan::{is_key_rotation_due, key_rotation, new_ingress},
     random_id,
 };
 
-use crate::{context::Core, error::ProposeError};
+use crate::{
+    context::Core,
+    leader::runner::{LeaderLoop, Pacing, StepError},
+};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
-/// Delay before retrying a failed command.
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-pub(crate) struct Networks {
-    pub(crate) core: Arc<Core>,
-    /// Notified when the cluster object or a node changes.
-    pub(crate) due: Arc<Notify>,
-    /// Canceled when this manager loses leadership.
-    pub(crate) stopped: CancellationToken,
-}
+pub(crate) struct Networks(pub(crate) Arc<Core>);
 
-impl Networks {
-    /// Runs until this manager loses leadership.
-    pub(crate) async fn run(self) {
-        let keep = async {
-            loop {
-                let pause = match self.settle().await {
-                    Ok(()) => CHECK_INTERVAL,
-                    Err(error) => {
-                        tracing::debug!(%error, "failed to update the network keys; retrying");
-                        RETRY_INTERVAL
-                    }
-                };
-                tokio::select! {
-                    () = self.due.notified() => {}
-                    () = tokio::time::sleep(pause) => {}
-                }
-            }
-        };
-        self.stopped.run_until_cancelled(keep).await;
+impl LeaderLoop for Networks {
+    const NAME: &'static str = "updating the overlay network keys";
+    const PACING: Pacing = Pacing::retrying(Duration::from_secs(1), Duration::from_secs(4));
+
+    fn is_affected_by(change: &Change) -> bool {
+        matches!(change, Change::Cluster { .. } | Change::Node { .. })
     }
 
-    async fn settle(&self) -> Result<(), ProposeError> {
-        let now = self.core.clock.now();
-        let due = self.core.read(|state| due(state, now));
-        let op = match due {
-            Due::Nothing => return Ok(()),
-            Due::Start => start_networks(),
+    async fn step(&mut self) -> Result<Duration, StepError> {
+        let core = &self.0;
+        let now = core.clock.now();
+        let no_keys = StepError::Random("the network keys");
+        let op = match core.read(|state| due(state, now)) {
+            Due::Nothing => None,
+            Due::Start => Some(start_networks().ok_or(no_keys)?),
             Due::Rotation => {
-                let keys = random_keys::<2>();
-                keys.and_then(|keys| self.core.read(|state| key_rotation(state, keys)))
+                let keys = random_keys::<2>().ok_or(no_keys)?;
+                core.read(|state| key_rotation(state, keys))
             }
         };
-        let Some(op) = op else {
-            tracing::error!("failed to get random bytes for the network keys");
-            return Ok(());
-        };
-        self.core.propose_as("networks", op).await.map(drop)
+        if let Some(op) = op {
+            core.propose_as("networks", op).await?;
+        }
+        Ok(CHECK_INTERVAL)
     }
 }
 

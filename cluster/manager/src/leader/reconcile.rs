@@ -1,4 +1,4 @@
-//! Control loops that reconcile the cluster state and notify the services of changes.
+//! The leader's loop that moves nodes, versions, services, and tasks toward their desired state.
 
 use std::{
     sync::Arc,
@@ -6,29 +6,27 @@ use std::{
 };
 
 use time::OffsetDateTime;
-use tokio::sync::{Notify, broadcast};
-use tokio_util::sync::CancellationToken;
+use tokio::sync::Notify;
 use waxseal_cluster::{
-    Change, ChangeRecord, hostname,
+    Change,
     objects::{
-        ChangeTasks, Node, NodeObservation, NodeState, ObserveNodes, Reachability,
-        ReturnReservations, TaskChange, command::Op,
+        ChangeTasks, NodeObservation, NodeState, ObserveNodes, ReturnReservations, TaskChange,
+        command::Op,
     },
     plan, random_id,
 };
 use waxseal_wire::Connections;
 
 use crate::{
-    authorize,
     ca::{Ca, lost_renewals::LostRenewals},
     context::Core,
-    dispatcher::{self, Sessions},
+    dispatcher::Sessions,
     error::ProposeError,
     leader::{
         awake_clock::{AwakeClock, signed},
         images::Images,
+        runner::{LeaderLoop, Pacing, StepError},
     },
-    log_broker::Subscriptions,
 };
 
 /// Maximum interval between planning runs.
@@ -36,216 +34,108 @@ const MAX_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of consecutive planning rounds. Remaining work waits for the next run, so that a
 /// plan that never settles can't block the manager.
 const MAX_ROUNDS: usize = 32;
-/// Planning reads every node and task. After a run that found nothing to do, the next run waits
-/// this many times as long as that run took, so that a flood of joins or reports doesn't monopolize
-/// the CPU and the state lock.
-const PAUSE_FACTOR: u32 = 32;
-/// Upper limit for that wait, so that one stalled run doesn't delay later runs.
-const MAX_PAUSE: Duration = Duration::from_millis(200);
-/// Delay before planning again after reaching [`MAX_ROUNDS`] or after a failed write.
+/// Delay before planning again after reaching [`MAX_ROUNDS`] or after a first failure.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// State shared by the control loops.
-pub(crate) struct Loops {
-    pub(crate) core: Arc<Core>,
-    pub(crate) awake_clock: Arc<AwakeClock>,
-    pub(crate) sessions: Arc<Sessions>,
-    pub(crate) subscriptions: Arc<Subscriptions>,
-    pub(crate) ca: Arc<Ca>,
-    pub(crate) connections: Connections,
-    pub(crate) images: Arc<Images>,
-    pub(crate) plan_due: Notify,
-    pub(crate) roles_due: Arc<Notify>,
-    pub(crate) rotation_due: Arc<Notify>,
-    pub(crate) networks_due: Arc<Notify>,
-    pub(crate) stopped: CancellationToken,
+pub(crate) struct Reconciler {
+    core: Arc<Core>,
+    awake_clock: Arc<AwakeClock>,
+    sessions: Arc<Sessions>,
+    ca: Arc<Ca>,
+    connections: Connections,
+    images: Arc<Images>,
+    /// The reading of `awake_clock` when this manager became the leader.
+    serving_since: Duration,
+    last_certificate_check: Instant,
+    lost_renewals: LostRenewals,
+    /// Duration of the last step's final round, or zero unless that round found nothing to do.
+    idle_round_time: Duration,
 }
 
-/// When to run the next reconciliation.
-struct NextRun {
-    /// Maximum delay before the next run.
-    wake: Duration,
-    /// Minimum delay before the next run.
-    rest: Duration,
-}
+impl LeaderLoop for Reconciler {
+    const NAME: &'static str = "scheduling and updating tasks";
+    // Planning reads every node and task, so the pause limits the cost of a flood of reports.
+    const PACING: Pacing = Pacing {
+        pause_factor: 32,
+        max_pause: Duration::from_millis(200),
+        ..Pacing::retrying(RETRY_INTERVAL, Duration::from_secs(2))
+    };
 
-impl Loops {
-    /// Forwards each change to the components that it affects.
-    pub(crate) async fn follow_changes(
-        self: Arc<Self>,
-        mut changes: broadcast::Receiver<ChangeRecord>,
-    ) {
-        loop {
-            let record = tokio::select! {
-                record = changes.recv() => record,
-                () = self.stopped.cancelled() => return,
-            };
-            match record {
-                Ok(record) => {
-                    self.core.timings.record_task_starts(&record);
-                    record
-                        .changes
-                        .iter()
-                        .for_each(|change| self.changed(change));
-                }
-                Err(broadcast::error::RecvError::Lagged(lost)) => {
-                    tracing::debug!(lost, "missed some changes; rechecking everything");
-                    self.recheck_all();
-                }
-                Err(broadcast::error::RecvError::Closed) => return,
-            }
-        }
-    }
-
-    /// Notifies the nodes when the set of managers changes.
-    pub(crate) async fn follow_managers(self: Arc<Self>) {
-        let stopped = self.stopped.clone();
-        let following = async {
-            let mut known = self.core.leader_client.managers();
-            loop {
-                self.core.leader_client.managers_changed(&known).await;
-                known = self.core.leader_client.managers();
-                for session in self.sessions.all() {
-                    session.node_changed.notify_one();
-                }
-            }
-        };
-        stopped.run_until_cancelled(following).await;
-    }
-
-    /// Rechecks everything after changes were missed.
-    fn recheck_all(&self) {
-        self.ca.cluster_changed();
-        let now = self.core.clock.now();
-        let gone = self.connections.retain(|identity| {
-            let cluster_id = &self.core.cluster_id;
-            self.core
-                .read(|state| authorize::retain(state, cluster_id, now, identity))
-        });
-        for node_id in gone {
-            // A node that still exists can reconnect with another certificate.
-            if self.core.read(|state| state.node(&node_id).is_some()) {
-                self.sessions.interrupt(&node_id)
-            } else {
-                self.sessions.close(&node_id)
-            }
-        }
-        dispatcher::notify_all(&self.sessions);
-        self.subscriptions.recheck_all();
-        self.plan_due.notify_one();
-        self.roles_due.notify_one();
-        self.rotation_due.notify_one();
-    }
-
-    fn changed(&self, change: &Change) {
-        dispatcher::notify(&self.sessions, change);
-        if matches!(change, Change::Cluster { .. } | Change::Node { .. }) {
-            self.rotation_due.notify_one();
-            self.networks_due.notify_one();
-        }
+    fn is_affected_by(change: &Change) -> bool {
         match change {
-            Change::Cluster { .. } => {
-                self.ca.cluster_changed();
-                self.plan_due.notify_one();
-            }
-            Change::Node {
-                old: Some(old),
-                new,
-            } => {
-                log_reachability(old, new.as_deref());
-                let role_changed = new.as_ref().is_some_and(|new| new.role != old.role);
-                if new.is_none() {
-                    self.ca.forget(&old.id);
-                }
-                if new.is_none() || role_changed {
-                    self.connections.close_node(&old.id);
-                }
-                self.plan_due.notify_one();
-                self.roles_due.notify_one();
-            }
-            Change::Task { .. } => {
-                self.subscriptions.task_changed(change);
-                self.plan_due.notify_one();
-            }
-            Change::Certificate {
-                new: Some(record), ..
-            } if record.revoked.is_some() => {
-                tracing::warn!(node = %record.node_id, "a certificate was revoked and is now rejected");
-                self.sessions.refuse(record);
-                self.plan_due.notify_one();
-            }
-            Change::Node { .. } | Change::Service { .. } => self.plan_due.notify_one(),
-            Change::Network { .. } => self.plan_due.notify_one(),
+            Change::Cluster { .. }
+            | Change::Node { .. }
+            | Change::Service { .. }
+            | Change::Task { .. }
+            | Change::Network { .. } => true,
             // No task can use an object that was just created.
-            Change::Secret { old: None, .. } | Change::Config { old: None, .. } => {}
-            Change::Secret { .. } | Change::Config { .. } => self.plan_due.notify_one(),
-            Change::Certificate { .. } | Change::Erasure => {}
+            Change::Secret { old, .. } => old.is_some(),
+            Change::Config { old, .. } => old.is_some(),
+            Change::Certificate { new, .. } => new.as_ref().is_some_and(|it| it.revoked.is_some()),
+            Change::Erasure => false,
         }
     }
 
-    /// Moves the cluster toward its desired state after every change.
-    pub(crate) async fn run_plans(self: Arc<Self>) {
-        let serving_since = self.awake_clock.now();
-        let mut last_moving = Instant::now();
-        let mut lost_renewals = LostRenewals::default();
-        loop {
-            let NextRun { wake, rest } = match self.plan_until_settled(serving_since).await {
-                Ok(settled) => settled,
-                Err(ProposeError::Stopped) => return,
-                Err(error) => {
-                    tracing::warn!(%error, "failed to apply a plan; retrying");
-                    NextRun {
-                        wake: RETRY_INTERVAL,
-                        rest: Duration::ZERO,
-                    }
-                }
-            };
-            tokio::select! {
-                () = tokio::time::sleep(rest) => {}
-                () = self.stopped.cancelled() => return,
-            }
-            tokio::select! {
-                () = self.plan_due.notified() => {}
-                () = self.images.has_result.notified() => {}
-                () = tokio::time::sleep(wake.min(MAX_INTERVAL)) => {}
-                () = self.stopped.cancelled() => return,
-            }
-            if last_moving.elapsed() >= MAX_INTERVAL {
-                self.ca.move_to_new_certificates(&self.connections);
-                lost_renewals.repeat(&self.core, &self.sessions).await;
-                last_moving = Instant::now();
-            }
+    /// Plans until nothing is left to change.
+    async fn step(&mut self) -> Result<Duration, StepError> {
+        if self.last_certificate_check.elapsed() >= MAX_INTERVAL {
+            self.ca.move_to_new_certificates(&self.connections);
+            self.lost_renewals.repeat(&self.core, &self.sessions).await;
+            self.last_certificate_check = Instant::now();
         }
-    }
-
-    /// Reconciles nodes, versions, services, and placement until nothing is left to change.
-    async fn plan_until_settled(&self, serving_since: Duration) -> Result<NextRun, ProposeError> {
+        self.idle_round_time = Duration::ZERO;
         let mut wake = MAX_INTERVAL;
         for _ in 0..MAX_ROUNDS {
             let begin = Instant::now();
-            let (asked, node_wake) = self.plan_nodes(serving_since).await?;
+            let (asked, node_wake) = self.plan_nodes().await?;
             let (ordered, version_wake) = self.plan_versions().await?;
             let (changed, service_wake) = self.plan_services().await?;
             let scheduled = self.plan_placement().await?;
             wake = node_wake.min(service_wake).min(version_wake);
             if !asked && !ordered && !changed && !scheduled {
-                let rest = begin.elapsed().saturating_mul(PAUSE_FACTOR).min(MAX_PAUSE);
-                return Ok(NextRun { wake, rest });
-            }
-            if self.stopped.is_cancelled() {
-                return Err(ProposeError::Stopped);
+                self.idle_round_time = begin.elapsed();
+                return Ok(wake.min(MAX_INTERVAL));
             }
         }
-        Ok(NextRun {
-            wake: wake.min(RETRY_INTERVAL),
-            rest: Duration::ZERO,
-        })
+        Ok(wake.min(RETRY_INTERVAL))
     }
 
-    async fn plan_nodes(&self, serving_since: Duration) -> Result<(bool, Duration), ProposeError> {
+    fn wake_signal(&self) -> Arc<Notify> {
+        Arc::clone(&self.images.has_result)
+    }
+
+    fn paced_time(&self, _: Duration) -> Duration {
+        self.idle_round_time
+    }
+}
+
+impl Reconciler {
+    pub(crate) fn new(
+        core: Arc<Core>,
+        awake_clock: Arc<AwakeClock>,
+        sessions: Arc<Sessions>,
+        ca: Arc<Ca>,
+        connections: Connections,
+        images: Arc<Images>,
+    ) -> Reconciler {
+        Reconciler {
+            serving_since: awake_clock.now(),
+            core,
+            awake_clock,
+            sessions,
+            ca,
+            connections,
+            images,
+            last_certificate_check: Instant::now(),
+            lost_renewals: LostRenewals::default(),
+            idle_round_time: Duration::ZERO,
+        }
+    }
+
+    async fn plan_nodes(&self) -> Result<(bool, Duration), ProposeError> {
         let heartbeat = |node_id: &str| Some(self.sessions.for_node(node_id)?.heartbeat());
         let plan = self.core.read(|state| {
-            let serving_for = signed(self.awake_clock.now().saturating_sub(serving_since));
+            let serving_for = signed(self.awake_clock.now().saturating_sub(self.serving_since));
             plan::check_nodes(state, &heartbeat, serving_for, self.core.clock.now())
         });
         let wake = plan
@@ -303,7 +193,7 @@ impl Loops {
         Ok((is_due, time_until(plan.wake_at, now)))
     }
 
-    async fn plan_services(&self) -> Result<(bool, Duration), ProposeError> {
+    async fn plan_services(&self) -> Result<(bool, Duration), StepError> {
         let now = self.core.clock.now();
         let mut random_failed = false;
         let plan = self.core.read(|state| {
@@ -315,8 +205,7 @@ impl Loops {
             })
         });
         if random_failed {
-            tracing::error!("failed to get random bytes for task IDs; planning is delayed");
-            return Ok((false, RETRY_INTERVAL));
+            return Err(StepError::Random("task IDs"));
         }
         let wake = time_until(plan.wake_at, now);
         let mut asked = self.change_tasks(plan.changes).await?;
@@ -361,27 +250,6 @@ fn time_until(wake_at: Option<OffsetDateTime>, now: OffsetDateTime) -> Duration 
     wake_at.map_or(MAX_INTERVAL, |at| {
         Duration::try_from(at - now).unwrap_or(Duration::ZERO)
     })
-}
-
-/// Logs once when a manager becomes unreachable and once when it recovers.
-fn log_reachability(old: &Node, new: Option<&Node>) {
-    let reachability = |node: &Node| {
-        let status = node.manager_status.as_ref();
-        status.map(|status| status.reachability())
-    };
-    let Some(new) = new else {
-        return;
-    };
-    let (node, host) = (&new.id, hostname(new));
-    match (reachability(old), reachability(new)) {
-        (before, Some(Reachability::Unreachable)) if before != Some(Reachability::Unreachable) => {
-            tracing::warn!(%node, %host, "a manager is not responding to the leader");
-        }
-        (Some(Reachability::Unreachable), Some(Reachability::Reachable)) => {
-            tracing::info!(%node, %host, "a manager is responding again");
-        }
-        _ => {}
-    }
 }
 
 fn is_down(observed: &NodeObservation) -> bool {

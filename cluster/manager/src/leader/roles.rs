@@ -7,24 +7,20 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tokio::sync::Notify;
-use tokio_util::sync::CancellationToken;
-use waxseal_cluster::plan::{MemberView, RoleStep, plan_roles};
+use waxseal_cluster::{
+    Change,
+    plan::{MemberView, RoleStep, plan_roles},
+};
 
 use crate::{
-    audit,
     consensus::{RaftId, node::RaftNode},
     context::Core,
-    error::{MembershipError, ProposeError},
-    sources,
+    error::ProposeError,
+    leader::runner::{LeaderLoop, Pacing, StepError},
 };
 
 /// Maximum delay before a change in reachability is recorded.
 const RECORD_INTERVAL: Duration = Duration::from_millis(500);
-/// Ratio of the pause after each run to that run's duration. Planning reads all nodes, so the pause
-/// keeps a flood of joins from starting one run each.
-const PAUSE_FACTOR: u32 = 64;
-const MAX_PAUSE: Duration = Duration::from_millis(50);
 /// Maximum number of consecutive planning rounds. Each round removes at most one member.
 const MAX_ROUNDS: usize = 16;
 
@@ -36,61 +32,53 @@ const ABANDONED_AFTER: Duration = Duration::from_secs(20);
 const AUDIT_STALL_TIMEOUT: Duration = Duration::from_secs(90);
 
 pub(crate) struct Roles {
-    pub(crate) core: Arc<Core>,
-    pub(crate) raft_node: RaftNode,
-    /// Notified when a node or the membership changes.
-    pub(crate) due: Arc<Notify>,
-    /// Canceled when this manager loses leadership.
-    pub(crate) stopped: CancellationToken,
+    core: Arc<Core>,
+    raft_node: RaftNode,
+    handover: AuditHandover,
+    /// The time since which each learner has been unreachable.
+    silent: BTreeMap<RaftId, Instant>,
 }
 
-/// An error in a step. The step is planned again later.
-#[derive(Debug, thiserror::Error)]
-enum StepError {
-    #[error(transparent)]
-    Propose(#[from] ProposeError),
-    #[error(transparent)]
-    Membership(#[from] MembershipError),
+impl LeaderLoop for Roles {
+    const NAME: &'static str = "updating the managers' roles and membership";
+    // Planning reads all nodes, so the pause keeps a flood of joins from starting one step each.
+    // Retries don't slow down, because a stuck demotion must not delay recording reachability.
+    const PACING: Pacing = Pacing {
+        pause_factor: 64,
+        max_pause: Duration::from_millis(50),
+        wait_includes_pause: true,
+        ..Pacing::retrying(RECORD_INTERVAL, RECORD_INTERVAL)
+    };
+
+    fn is_affected_by(change: &Change) -> bool {
+        matches!(change, Change::Node { old: Some(_), .. })
+    }
+
+    async fn step(&mut self) -> Result<Duration, StepError> {
+        self.raft_node.settle_membership().await;
+        let settled = self.settle().await;
+        let dropped = self.drop_abandoned().await;
+        settled.and(dropped).map(|()| RECORD_INTERVAL)
+    }
 }
 
 impl Roles {
-    /// Runs until this manager loses leadership. Steps are independent, so a new leader can resume
-    /// after any of them.
-    pub(crate) async fn run(self) {
-        let mut handover = AuditHandover::default();
-        let mut silent = BTreeMap::new();
-        let stopped = self.stopped.clone();
-        let keep = async {
-            loop {
-                let begin = Instant::now();
-                self.raft_node.settle_membership().await;
-                if let Err(error) = self.settle(&mut handover).await {
-                    tracing::debug!(%error, "failed to apply a role change; retrying");
-                }
-                // The steps may have raised the feature level.
-                audit::start_if_due(&self.core).await;
-                sources::create_keys_if_due(&self.core).await;
-                if let Err(error) = self.drop_abandoned(&mut silent).await {
-                    tracing::debug!(%error, "failed to remove an abandoned learner");
-                }
-                let pause = begin.elapsed().saturating_mul(PAUSE_FACTOR).min(MAX_PAUSE);
-                tokio::time::sleep(pause).await;
-                tokio::select! {
-                    () = self.due.notified() => {}
-                    () = tokio::time::sleep(RECORD_INTERVAL - pause) => {}
-                }
-            }
-        };
-        // Canceling is safe, because each step is either fully committed or not at all.
-        stopped.run_until_cancelled(keep).await;
+    pub(crate) fn new(core: Arc<Core>, raft_node: RaftNode) -> Roles {
+        Roles {
+            core,
+            raft_node,
+            handover: AuditHandover::default(),
+            silent: BTreeMap::new(),
+        }
     }
 
-    /// Plans and executes steps until none are left.
-    async fn settle(&self, handover: &mut AuditHandover) -> Result<(), StepError> {
+    /// Plans and executes steps until none are left. Each is either fully committed or not at all.
+    async fn settle(&mut self) -> Result<(), StepError> {
         for _ in 0..MAX_ROUNDS {
             // Lock the membership so that no node becomes a voter before its record is updated.
-            let still = self.raft_node.hold_membership().await;
-            let steps = self.plan(handover).await;
+            let raft_node = self.raft_node.clone();
+            let still = raft_node.hold_membership().await;
+            let steps = self.plan().await;
             if steps.is_empty() {
                 return Ok(());
             }
@@ -121,7 +109,7 @@ impl Roles {
 
     /// Plans the next steps. Before a voter leaves, the others must confirm that they're ready,
     /// because a member still counts as reachable for a few seconds after it fails.
-    async fn plan(&self, handover: &mut AuditHandover) -> Vec<RoleStep> {
+    async fn plan(&mut self) -> Vec<RoleStep> {
         let level = self.core.feature_level;
         let plan = |members: &[MemberView]| {
             self.core
@@ -130,7 +118,7 @@ impl Roles {
         let mut members = self.raft_node.members();
         let steps = plan(&members);
         if matches!(steps.last(), None | Some(RoleStep::Propose(_))) {
-            *handover = AuditHandover::default();
+            self.handover = AuditHandover::default();
             return steps;
         }
         let mut confirmed = self.raft_node.confirm_voters(&self.core, &members).await;
@@ -148,7 +136,9 @@ impl Roles {
         }
         match steps.last() {
             Some(RoleStep::RemoveMember { raft_id })
-                if handover.must_wait(*raft_id, &confirmed, Instant::now()) =>
+                if self
+                    .handover
+                    .must_wait(*raft_id, &confirmed, Instant::now()) =>
             {
                 // No member can take over yet, but the other steps are still due.
                 members.iter_mut().for_each(|it| it.writable = false);
@@ -159,12 +149,9 @@ impl Roles {
     }
 
     /// Removes learners whose join was abandoned.
-    async fn drop_abandoned(
-        &self,
-        silent: &mut BTreeMap<RaftId, Instant>,
-    ) -> Result<(), MembershipError> {
+    async fn drop_abandoned(&mut self) -> Result<(), StepError> {
         let members = self.raft_node.members();
-        for raft_id in abandoned(silent, &members, Instant::now()) {
+        for raft_id in abandoned(&mut self.silent, &members, Instant::now()) {
             tracing::warn!(
                 raft_id,
                 "a manager started to join but is no longer reachable; removing it from the Raft \

@@ -245,10 +245,10 @@ impl Manager {
             let recording = self.tasks.spawn(self.record_recovery(cause));
             let _ = tokio::time::timeout(RECOVERY_TIMEOUT, recording).await;
         }
-        // Start the audit log before any client can make a change.
-        audit::start_if_due(&self.core).await;
-        sources::create_keys_if_due(&self.core).await;
-        // After a failure, the leader tries again.
+        // Start the audit log before any client can make a change. If one of these steps fails, the
+        // leader's loops retry it and report the error.
+        let _ = audit::start_if_due(&self.core).await;
+        let _ = sources::create_keys_if_due(&self.core).await;
         let _ = extend_history(&self.core).await;
         let mut trouble = leader_tasks.trouble.subscribe();
         let mut leader = raft_node.leader();

@@ -17,28 +17,30 @@ use zeroize::Zeroizing;
 
 pub use self::stores::check_vault_source;
 pub(crate) use self::{
-    refresh::{REQUEST_TIMEOUT, Refresher},
+    refresh::{Eraser, REQUEST_TIMEOUT, Refresher},
     stores::{Stores, drop_outdated_clients},
 };
-use crate::context::{Core, component};
+use crate::{
+    context::{Core, component},
+    leader::runner::StepError,
+};
 
 /// Timeout for storing the first keys, which takes one write to the Raft log.
 const KEYS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Generates the keys for sealed files and logins if the cluster has reached their feature level.
-/// The leader's role loop retries after a failure.
-pub(crate) async fn create_keys_if_due(core: &Core) {
+/// The leader retries after a failure.
+pub(crate) async fn create_keys_if_due(core: &Core) -> Result<(), StepError> {
     if !core.read(State::needs_secret_keys) {
-        return;
+        return Ok(());
     }
+    let what = "the sealing and login keys";
     let mut secret = Zeroizing::new([0; 32]);
     let keys = getrandom::fill(&mut *secret).ok();
-    let Some(keys) = keys.and_then(|()| SecretKeys::generate(&secret, core.clock.now()).ok())
-    else {
-        return tracing::error!("failed to get random bytes for the sealing and login keys");
-    };
-    let proposing = core.propose(component("sources"), keys.into_op());
-    if let Ok(Err(error)) = tokio::time::timeout(KEYS_TIMEOUT, proposing).await {
-        tracing::debug!(%error, "failed to store the sealing and login keys; retrying");
-    }
+    let keys = keys.and_then(|()| SecretKeys::generate(&secret, core.clock.now()).ok());
+    let op = keys.ok_or(StepError::Random(what))?.into_op();
+    let proposing = core.propose(component("sources"), op);
+    let proposed = tokio::time::timeout(KEYS_TIMEOUT, proposing).await;
+    proposed.or(Err(StepError::Timeout(what)))??;
+    Ok(())
 }

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::time::{MissedTickBehavior, timeout};
 use tokio_util::sync::CancellationToken;
 use waxseal_cluster::{
-    Refusal, State,
+    Change, Refusal, State,
     objects::{
         ChangeVersions, PurgeSecret, RefreshReport, Secret, Takeover, command::Op,
         refresh_report::Outcome,
@@ -32,6 +32,7 @@ use super::{
 use crate::{
     context::{Core, component},
     error::ProposeError,
+    leader::runner::{LeaderLoop, Pacing, StepError},
 };
 
 /// How long a client's request may take. Each read can take 30 seconds.
@@ -60,12 +61,6 @@ impl Refresher {
             reports: Mutex::default(),
             stopped,
         }
-    }
-
-    /// Runs until this manager loses leadership, which also cancels the reads in progress.
-    pub(crate) async fn run(self: Arc<Self>) {
-        let running = async { tokio::join!(self.follow_schedule(), self.erase_expired_values()) };
-        self.stopped.run_until_cancelled(running).await;
     }
 
     pub(crate) fn health(&self) -> BTreeMap<String, SourceHealth> {
@@ -127,7 +122,9 @@ impl Refresher {
         Some(finished.into_values().collect())
     }
 
-    async fn follow_schedule(&self) {
+    /// Starts the reads that are due, and never returns. Reads continue between ticks, and each
+    /// source has its own queue, retries, and health, so this isn't a [`LeaderLoop`].
+    pub(crate) async fn follow_schedule(&self) {
         let (mut schedule, mut running) = (Schedule::default(), FuturesUnordered::new());
         let mut ticks = tokio::time::interval(TICK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -350,29 +347,40 @@ impl Refresher {
         }
         report.clone()
     }
+}
 
-    async fn erase_expired_values(&self) {
-        loop {
-            tokio::time::sleep(ROTATION_CHECK_INTERVAL).await;
-            let Some(now) = self.trusted_time() else {
-                continue;
-            };
-            let expired: Vec<_> = self.core.read(|state| {
-                let values = state.retained_values().filter(|_| !is_frozen(state));
-                let expired = values.filter(|it| it.until <= now);
-                expired.map(|it| it.name.to_owned()).collect()
+/// Erases the retained values that have expired.
+pub(crate) struct Eraser(pub(crate) Arc<Refresher>);
+
+impl LeaderLoop for Eraser {
+    const NAME: &'static str = "erasing the expired values of removed secrets";
+    const PACING: Pacing = Pacing::periodic(ROTATION_CHECK_INTERVAL);
+
+    fn is_affected_by(_: &Change) -> bool {
+        false
+    }
+
+    async fn step(&mut self) -> Result<Duration, StepError> {
+        let mut result = Ok(ROTATION_CHECK_INTERVAL);
+        let Some(now) = self.0.trusted_time() else {
+            return result;
+        };
+        let expired: Vec<_> = self.0.core.read(|state| {
+            let values = state.retained_values().filter(|_| !is_frozen(state));
+            let expired = values.filter(|it| it.until <= now);
+            expired.map(|it| it.name.to_owned()).collect()
+        });
+        for name in expired {
+            let op = Op::PurgeSecret(PurgeSecret {
+                name,
+                secret_id: String::new(),
+                only_if_expired: true,
             });
-            for name in expired {
-                let op = Op::PurgeSecret(PurgeSecret {
-                    name,
-                    secret_id: String::new(),
-                    only_if_expired: true,
-                });
-                if let Err(error) = self.core.propose_as("schedule", op).await {
-                    tracing::debug!(%error, "failed to erase a retained value; retrying");
-                }
+            if let Err(error) = self.0.core.propose_as("schedule", op).await {
+                result = Err(error.into());
             }
         }
+        result
     }
 }
 

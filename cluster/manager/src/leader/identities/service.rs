@@ -1,6 +1,9 @@
 //! The `Identities` gRPC service, through which nodes get certificates and tokens for their tasks.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use futures::{StreamExt, stream, stream::BoxStream};
 use tonic::{Request, Response, Status};
@@ -125,7 +128,9 @@ impl Identities {
                 "none of this node's tasks has an identity",
             ));
         }
-        self.needed.notify_one();
+        if !self.is_needed.swap(true, Ordering::Relaxed) {
+            self.needed.notify_one();
+        }
         let mut views = self.view.subscribe();
         match tokio::time::timeout(CREATE_TIMEOUT, views.wait_for(Option::is_some)).await {
             Ok(Ok(_)) => Ok(()),
