@@ -12,9 +12,8 @@ use std::{
 
 use bytes::Bytes;
 use http::{HeaderValue, Method, Request, StatusCode, header, response::Parts};
-use http_body_util::{BodyExt, Full, Limited, combinators::BoxBody};
+use http_body_util::{BodyExt, Full, combinators::BoxBody};
 use hyper::body::Incoming;
-use hyper_util::rt::TokioIo;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
@@ -22,6 +21,7 @@ use tokio::{
     time::timeout,
 };
 use waxseal_api_types::ProblemDetails;
+use waxseal_wire::http1;
 
 use crate::{error::Error, reason, socket::Socket, tls};
 
@@ -271,18 +271,11 @@ impl Client {
             Ok(stream) => stream?,
             Err(_) => return Err(Error::Timeout(self.socket.clone(), CONNECT_TIMEOUT)),
         };
-        let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
-            .await
-            .map_err(|error| self.disconnected(error))?;
-        // The connection closes after one response. The request or body reports any connection
-        // error.
-        tokio::spawn(connection);
         let request = request.header(header::HOST, "waxseal").body(body);
         let request = request.map_err(|error| {
             Error::InvalidRequest(format!("cannot build the request for {path}: {error}"))
         })?;
-        sender
-            .send_request(request)
+        http1::send_once(stream, request)
             .await
             .map_err(|error| self.disconnected(error))
     }
@@ -301,10 +294,8 @@ impl Client {
     }
 
     async fn collect_body(&self, body: Incoming) -> Result<Bytes, Error> {
-        match Limited::new(body, MAX_RESPONSE_BYTES).collect().await {
-            Ok(collected) => Ok(collected.to_bytes()),
-            Err(error) => Err(self.disconnected(error)),
-        }
+        let body = http1::read_body(body, MAX_RESPONSE_BYTES).await;
+        body.map_err(|error| self.disconnected(error))
     }
 
     fn disconnected(&self, error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Error {

@@ -7,15 +7,13 @@ use std::{
 
 use bytes::Bytes;
 use http::{Method, Request, StatusCode, header};
-use http_body_util::{BodyExt, Full, Limited};
-use hyper::client::conn::http1;
-use hyper_util::rt::TokioIo;
+use http_body_util::Full;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 use tokio::{net::UnixStream, time::timeout};
-use tokio_util::task::AbortOnDropHandle;
 use waxseal_ca::{Clock, SystemClock};
 use waxseal_cluster::objects::{ExitHealth, HealthConfig};
+use waxseal_wire::http1;
 
 /// Response timeout. The engine stops waiting for a join after 20 s and continues it in the
 /// background, and a leave waits for containers to stop.
@@ -388,10 +386,6 @@ impl DockerSocket {
         let stream = UnixStream::connect(&self.0)
             .await
             .map_err(|error| failed(&error))?;
-        let (mut sender, connection) = http1::handshake(TokioIo::new(stream))
-            .await
-            .map_err(|error| failed(&error))?;
-        let _connection = AbortOnDropHandle::new(tokio::spawn(connection));
         let request = Request::builder()
             .method(method)
             .uri(path)
@@ -399,14 +393,12 @@ impl DockerSocket {
             .header(header::CONTENT_TYPE, "application/json")
             .body(Full::new(body))
             .map_err(|error| failed(&error))?;
-        let answer = sender
-            .send_request(request)
+        let answer = http1::send_once(stream, request)
             .await
             .map_err(|error| failed(&error))?;
         let status = answer.status();
-        let body = Limited::new(answer.into_body(), MAX_BYTES).collect().await;
-        let body = body.map_err(|error| failed(&error))?;
-        Ok((status, body.to_bytes()))
+        let body = http1::read_body(answer.into_body(), MAX_BYTES).await;
+        Ok((status, body.map_err(|error| failed(&error))?))
     }
 }
 

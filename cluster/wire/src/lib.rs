@@ -36,6 +36,7 @@ mod dial;
 pub mod fuzz;
 mod gossip;
 mod grpc;
+pub mod http1;
 pub mod limits;
 pub mod logs;
 mod peer;

@@ -5,14 +5,13 @@ use std::{sync::Arc, time::Duration};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use http::{HeaderValue, Request, Uri, header};
-use http_body_util::{BodyExt, Full, Limited};
-use hyper_util::rt::TokioIo;
+use http_body_util::Full;
 use rustls::{ClientConfig, pki_types::ServerName};
 use tokio::{net::TcpStream, time::Instant};
 use tokio_rustls::{TlsConnector, client::TlsStream};
 use waxseal_ca::cfssl::MAX_RESPONSE_BYTES;
 use waxseal_cluster::url_without_credentials;
-use waxseal_wire::{connect_tcp, peer_text};
+use waxseal_wire::{connect_tcp, http1, peer_text};
 use zeroize::Zeroizing;
 
 use super::external::ExternalError;
@@ -141,28 +140,14 @@ pub(super) async fn post(
         let request = endpoint.request(body);
         let request = request.map_err(|error| failed(error.to_string()))?;
         let stream = endpoint.connect(tls).await.map_err(failed)?;
-        let (mut sender, connection) =
-            hyper::client::conn::http1::handshake::<_, Full<Bytes>>(TokioIo::new(stream))
-                .await
-                .map_err(|error| failed(error.to_string()))?;
-        let exchange = async {
-            let response = sender.send_request(request).await;
-            let response = response.map_err(|error| failed(error.to_string()))?;
-            let status = response.status().as_u16();
-            let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES)
-                .collect()
-                .await;
-            let body = body.map_err(|error| ExternalError::Body {
-                problem: peer_text(&error.to_string()),
-            })?;
-            Ok((status, body.to_bytes()))
-        };
-        // The connection is used for only one request.
-        tokio::pin!(exchange);
-        tokio::select! {
-            answer = &mut exchange => answer,
-            _ = connection => exchange.await,
-        }
+        let response = http1::send_once(stream, request).await;
+        let response = response.map_err(|error| failed(error.to_string()))?;
+        let status = response.status().as_u16();
+        let body = http1::read_body(response.into_body(), MAX_RESPONSE_BYTES).await;
+        let body = body.map_err(|error| ExternalError::Body {
+            problem: peer_text(&error.to_string()),
+        })?;
+        Ok((status, body))
     });
     answered.await.map_err(|_| failed(timeout_message()))?
 }
