@@ -20,7 +20,7 @@ use waxseal_client::{Client, DEFAULT_SOCKET, Socket};
 use waxseal_cluster::shell_word;
 use zeroize::Zeroizing;
 
-use crate::{commands::backup::hex, failure::Failure, flags, output};
+use crate::{failure::Failure, flags, output};
 
 /// Start of the description in contexts from `waxseal user context`.
 pub(crate) const DESCRIPTION_PREFIX: &str = "Waxseal user ";
@@ -158,7 +158,7 @@ fn selected_context() -> Option<String> {
 /// Reads a context from Docker's store, where directories are named after the context name's hash.
 fn load(name: &str) -> Result<Context, String> {
     let store = docker_config_dir().ok_or("neither HOME nor DOCKER_CONFIG is set")?;
-    let (store, id) = (store.join("contexts"), hex(&Sha256::digest(name)));
+    let (store, id) = (store.join("contexts"), hex::encode(Sha256::digest(name)));
     let path = store.join("meta").join(&id).join("meta.json");
     let meta: Meta = read_json(&path).map_err(|error| match error.kind() {
         io::ErrorKind::NotFound => "it doesn't exist".to_owned(),

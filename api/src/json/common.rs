@@ -170,16 +170,6 @@ impl Serialize for AsBase64<'_> {
     }
 }
 
-/// Formats bytes as lowercase hex.
-pub(crate) fn hex(bytes: &[u8]) -> String {
-    use std::fmt::Write as _;
-    bytes.iter().fold(String::new(), |mut text, byte| {
-        // Writing to a string cannot fail.
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
-}
-
 /// Converts a protobuf duration to nanoseconds, using 0 if it is absent.
 pub(crate) fn nanos(duration: Option<&prost_types::Duration>) -> i64 {
     duration.map_or(0, |duration| {

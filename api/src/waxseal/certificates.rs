@@ -22,7 +22,7 @@ use crate::{
         routes::{Permission, Routes, doc},
         state::ApiState,
     },
-    json::common::{hex, time_text},
+    json::common::time_text,
 };
 
 const KIND: &str = "certificate";
@@ -186,7 +186,10 @@ fn revocation(state: &ClusterState, op: &RevokeCertificates, now: i64) -> Revoca
     };
     Revocation {
         managers: cut_off.iter().filter(is_manager).cloned().collect(),
-        revoked: records.iter().map(|record| hex(&record.serial)).collect(),
+        revoked: records
+            .iter()
+            .map(|record| hex::encode(record.serial))
+            .collect(),
         cut_off,
     }
 }
@@ -194,7 +197,7 @@ fn revocation(state: &ClusterState, op: &RevokeCertificates, now: i64) -> Revoca
 fn describe(state: &ClusterState, record: &Record, now: i64) -> Certificate {
     let node = state.node(&record.node_id);
     Certificate {
-        serial: hex(&record.serial),
+        serial: hex::encode(record.serial),
         node_id: record.node_id.to_string(),
         hostname: node.map_or(String::new(), |node| hostname(node).to_owned()),
         role: role(record.role).to_owned(),
@@ -202,8 +205,8 @@ fn describe(state: &ClusterState, record: &Record, now: i64) -> Certificate {
         origin: origin(record.origin).to_owned(),
         address: record.address.map(|address| address.to_string()),
         token: record.token.as_deref().map(str::to_owned),
-        issuer: record.issuer.as_deref().map(hex),
-        public_key: hex(&record.public_key),
+        issuer: record.issuer.as_deref().map(hex::encode),
+        public_key: hex::encode(record.public_key),
         requested_at: time(record.requested_at),
         not_before: time(record.not_before),
         not_after: time(record.not_after),
@@ -256,7 +259,7 @@ fn passes(filters: &Filters, record: &Record, now: i64) -> bool {
             let token = record.token.as_deref();
             token.is_some_and(|token| token.starts_with(wanted))
         })
-        && filters.prefix_any_case("serial", &hex(&record.serial))
+        && filters.prefix_any_case("serial", &hex::encode(record.serial))
 }
 
 /// Finds a record by its serial or a unique prefix of it.
@@ -267,7 +270,7 @@ fn find(state: &ClusterState, text: &str) -> Lookup<Record> {
     }
     let mut matching = state
         .certificates()
-        .filter(|record| hex(&record.serial).starts_with(&wanted));
+        .filter(|record| hex::encode(record.serial).starts_with(&wanted));
     match (matching.next(), matching.count()) {
         (None, _) => Lookup::NotFound,
         (Some(record), 0) => Lookup::Found(Arc::clone(record)),

@@ -28,7 +28,7 @@ use crate::{
         routes::{Permission, Routes, doc},
         state::ApiState,
     },
-    json::common::{hex, timestamp_text},
+    json::common::timestamp_text,
 };
 
 pub(crate) fn routes() -> Routes {
@@ -97,7 +97,7 @@ fn rejoining_node(
     now: &prost_types::Timestamp,
 ) -> Option<ReturningNode> {
     let waiting = rejoin::pending_rejoin(node, now).map(|pending| Waiting {
-        key: hex(&pending.public_key_digest),
+        key: hex::encode(&pending.public_key_digest),
         addr: pending.addr.clone(),
         since: timestamp_text(pending.since.as_ref()),
         asked_at: timestamp_text(pending.asked_at.as_ref()),
@@ -105,7 +105,7 @@ fn rejoining_node(
         approved: rejoin::is_approved(node, &pending.public_key_digest, now),
     });
     let possible_clone = rejoin::possible_clone(node, now).map(|clone| PossibleClone {
-        serial: hex(&clone.serial),
+        serial: hex::encode(&clone.serial),
         addr: clone.addr.clone(),
         at: timestamp_text(clone.at.as_ref()),
         count: clone.count,
@@ -205,7 +205,7 @@ async fn approve(
         ))
         .into());
     };
-    let key = hex(&pending.public_key_digest);
+    let key = hex::encode(&pending.public_key_digest);
     let said = body.key.trim_start_matches("sha256:").to_ascii_lowercase();
     if !key.starts_with(&said) {
         return Err(refuse(format!(

@@ -26,7 +26,7 @@ use crate::{
         routes::{Permission, Routes, doc},
         state::ApiState,
     },
-    json::common::{hex, timestamp_text},
+    json::common::timestamp_text,
 };
 
 pub(crate) fn routes() -> Routes {
@@ -84,7 +84,7 @@ fn newest(
             IssuanceState::Rotate => "marked",
         }
         .to_owned(),
-        serial: hex(&certificate.serial),
+        serial: hex::encode(&certificate.serial),
         not_after: timestamp_text(not_after.as_ref()),
         in_use: node
             .in_use

@@ -14,7 +14,7 @@ use crate::{
     objects::{
         Annotations, Cluster, IdentityAuthority, NetworkSpec, NodeSpec, PeerUnlockPolicy,
         SecretOrigin, SecretSource, ServiceSpec, VersionChange, command::Op, give_back::Step,
-        names::digest_hex, secret_origin::From as Origin, version_change::Change,
+        secret_origin::From as Origin, version_change::Change,
     },
     state::feature_level::AUDIT_DETAILS_LEVEL,
     trust::external_ca::url_without_credentials,
@@ -124,7 +124,7 @@ pub(super) fn of_command(state: &State, op: &Op) -> Fields {
         Op::UpdateNode(op) => both!(node, state.node(&op.node_id).and_then(|it| it.spec.as_ref()), &op.spec),
         Op::RemoveNode(op) => _ = new.set("force", op.force),
         Op::RevokeCertificates(op) => _ = new.set("reason", &op.reason).set("force", op.force),
-        Op::ApproveReturn(op) => _ = new.set("key", digest_hex(&op.public_key_digest)),
+        Op::ApproveReturn(op) => _ = new.set("key", hex::encode(&op.public_key_digest)),
         Op::ApproveRestored(_) => _ = new.set("restored", true),
         Op::SetUnsavedValues(_) => _ = new.set("discard-generated", true),
         Op::MoveEngine(op) => _ = new.set("host", &op.host_node_id),

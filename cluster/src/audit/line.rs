@@ -55,7 +55,7 @@ impl Fields {
 
     /// Adds a serial number in hex, unless it is empty.
     pub(super) fn serial(&mut self, value: &[u8]) -> &mut Fields {
-        self.text("serial", &crate::objects::names::digest_hex(value))
+        self.text("serial", &hex::encode(value))
     }
 
     /// Adds a time, unless it is absent or out of range.

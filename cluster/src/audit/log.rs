@@ -168,7 +168,7 @@ pub fn start_command<E>(
         fill(&mut bytes).map(|()| bytes)
     };
     Ok(StartAudit {
-        origin: format!("waxseal/{cluster_id}/{}", names::digest_hex(&random(8)?)),
+        origin: format!("waxseal/{cluster_id}/{}", hex::encode(random(8)?)),
         signing_key: random(32)?,
         sealing_key: random(32)?,
         segment_bytes: SEGMENT_BYTES,

@@ -73,8 +73,3 @@ pub fn task_name(task: &Task) -> String {
 pub(crate) fn name_of(annotations: Option<&Annotations>) -> &str {
     annotations.map_or("", |annotations| annotations.name.as_str())
 }
-
-/// Encodes a key digest as hex for the node-by-key index. An empty digest gives an empty string.
-pub(crate) fn digest_hex(digest: &[u8]) -> String {
-    digest.iter().map(|byte| format!("{byte:02x}")).collect()
-}

@@ -36,8 +36,7 @@ use zeroize::Zeroizing;
 use crate::{
     Refusal,
     objects::{
-        Cluster, Config, LimitedToken, Network, Node, Secret, Service, Task, names,
-        networks::NetworkTable,
+        Cluster, Config, LimitedToken, Network, Node, Secret, Service, Task, networks::NetworkTable,
     },
     state::{
         access::AccessTables,
@@ -175,7 +174,7 @@ impl State {
 
     /// Returns the node whose latest certificate request contains the key with this digest.
     pub fn node_by_public_key(&self, digest: &[u8]) -> Option<&Arc<Node>> {
-        self.node(self.node_keys.get(&names::digest_hex(digest)).next()?)
+        self.node(self.node_keys.get(&hex::encode(digest)).next()?)
     }
 
     /// Returns true if a node was removed and one of its certificates could still be valid.

@@ -40,7 +40,7 @@ impl State {
             node.as_deref()
                 .and_then(|node| node.certificate.as_ref())
                 .map_or(String::new(), |certificate| {
-                    names::digest_hex(&certificate.public_key_digest)
+                    hex::encode(&certificate.public_key_digest)
                 })
         };
         self.node_keys.shift(id, &key(&old), &key(&new));

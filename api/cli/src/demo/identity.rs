@@ -66,8 +66,7 @@ fn read_certificate(reader: &Reader) -> Result<CertificateInfo, Failure> {
 }
 
 fn describe(certificate: &CertificateInfo) -> String {
-    let serial = certificate.serial.iter();
-    let serial: String = serial.map(|byte| format!("{byte:02x}")).collect();
+    let serial = hex::encode(&certificate.serial);
     let expiration = output::format_timestamp(certificate.not_after);
     format!("serial {serial}, valid until {expiration}")
 }

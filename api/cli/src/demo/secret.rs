@@ -288,8 +288,7 @@ impl Reader {
 
 /// Returns the line that the task prints when its secret contains `data`.
 fn digest_line(data: &[u8]) -> String {
-    let digest = Sha256::digest(data);
-    let digest: String = digest.iter().map(|byte| format!("{byte:02x}")).collect();
+    let digest = hex::encode(Sha256::digest(data));
     format!("sha256 {digest}")
 }
 

@@ -19,7 +19,7 @@ use waxseal_cluster::{
     shell_word, task_name,
 };
 
-use crate::json::common::{hex, time_text};
+use crate::json::common::time_text;
 
 /// Maximum number of tasks in [`IdentityStatus::waiting_for`].
 const MAX_LISTED: usize = 20;
@@ -67,7 +67,7 @@ impl<'a> Report<'a> {
         let roots = authority.roots().filter_map(|(pem, state)| {
             let root = CertificateInfo::from_pem(pem)?;
             Some(IdentityRoot {
-                fingerprint: hex(&root.sha256),
+                fingerprint: hex::encode(root.sha256),
                 not_after: time_text(root.not_after),
                 state: state.to_owned(),
             })
@@ -138,7 +138,9 @@ impl<'a> Report<'a> {
             node: node.map_or("", |node| node_name(node)).to_owned(),
             spiffe_id: id.map(|id| id.to_string()).unwrap_or_default(),
             dns_names: self.state.identity_names(task),
-            serial: held.map(|held| hex(&held.serial)).unwrap_or_default(),
+            serial: held
+                .map(|held| hex::encode(&held.serial))
+                .unwrap_or_default(),
             not_after: self.not_after(task).map(time_text),
             state: state.to_owned(),
             error: error.to_owned(),

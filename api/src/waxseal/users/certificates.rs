@@ -23,7 +23,7 @@ use crate::{
         respond,
         state::ApiState,
     },
-    json::common::{hex, random_bytes, timestamp_text},
+    json::common::{random_bytes, timestamp_text},
 };
 
 /// Maximum lifetime of a user certificate, so that a forgotten context eventually stops working.
@@ -192,7 +192,8 @@ fn authority_for(
 fn find_serial(user: &User, text: &str) -> Lookup<Vec<u8>> {
     let prefix = text.to_ascii_lowercase();
     let serials = user.certificates.iter().map(|it| &it.serial);
-    let mut matching = serials.filter(|it| !prefix.is_empty() && hex(it).starts_with(&prefix));
+    let mut matching =
+        serials.filter(|it| !prefix.is_empty() && hex::encode(it).starts_with(&prefix));
     match (matching.next(), matching.count()) {
         (None, _) => Lookup::NotFound,
         (Some(serial), 0) => Lookup::Found(Arc::new(serial.clone())),

@@ -26,7 +26,7 @@ use crate::{
         routes::{Permission, Routes, doc},
         state::ApiState,
     },
-    json::common::{hex, new_id, timestamp_text},
+    json::common::{new_id, timestamp_text},
 };
 
 const KIND: &str = "user";
@@ -216,7 +216,7 @@ fn describe(state: &ClusterState, user: &objects::User, now: i64) -> User {
     let is_unconfined =
         |stack: &&String| user.role() == Role::Deployer && state.confinement(stack).is_none();
     let certificates = user.certificates.iter().map(|it| UserCertificate {
-        serial: hex(&it.serial),
+        serial: hex::encode(&it.serial),
         status: match it.revoked_at {
             Some(_) => "revoked",
             None if it.is_valid_at(now) => "valid",

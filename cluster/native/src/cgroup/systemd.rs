@@ -96,7 +96,7 @@ impl Systemd {
         let mut answers = BufReader::new(&stream);
         // Authentication takes the UID as a hex-encoded decimal string.
         let uid = rustix::process::geteuid().as_raw().to_string();
-        let uid: String = uid.bytes().map(|digit| format!("{digit:02x}")).collect();
+        let uid = hex::encode(uid);
         (&stream).write_all(format!("\0AUTH EXTERNAL {uid}\r\n").as_bytes())?;
         let mut line = String::new();
         (&mut answers).take(256).read_line(&mut line)?;

@@ -158,7 +158,7 @@ impl State {
         let mut user = self.user_to_change(&op.user_id)?;
         let is_chosen = |it: &UserCertificate| op.serial.is_empty() || it.serial == op.serial;
         if !op.serial.is_empty() && !user.certificates.iter().any(is_chosen) {
-            let serial: String = op.serial.iter().map(|byte| format!("{byte:02x}")).collect();
+            let serial = hex::encode(&op.serial);
             return Err(Refusal::not_found("certificate", &serial));
         }
         // Include expired certificates, because a manager whose clock is behind still accepts them.

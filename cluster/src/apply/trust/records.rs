@@ -116,7 +116,7 @@ impl State {
             return Err(Refusal::precondition(format!(
                 "certificate {} of node {} was revoked; run `docker swarm leave --force` on that \
                  node, then use a token to join it as a new node",
-                hex(presented),
+                serial_text(presented),
                 node.id
             )));
         }
@@ -460,11 +460,12 @@ impl State {
         for bytes in &op.serials {
             let record = self.record_or_current(bytes);
             let record = record.filter(|record| node_id.is_empty() || *record.node_id == *node_id);
-            let record = record.ok_or_else(|| Refusal::not_found("certificate", &hex(bytes)))?;
+            let record =
+                record.ok_or_else(|| Refusal::not_found("certificate", &serial_text(bytes)))?;
             if record.revoked.is_some() {
                 return Err(Refusal::precondition(format!(
                     "certificate {} is already revoked; see `waxseal cert inspect {0}`",
-                    hex(bytes)
+                    serial_text(bytes)
                 )));
             }
             records.push(record);
@@ -514,7 +515,7 @@ impl State {
                  be able to reach the other managers or renew. If the key leaked, run `waxseal \
                  node renew {id}` first, then revoke this certificate. To cut off that manager, \
                  add --force, then demote and remove it",
-                hex(&record.serial)
+                serial_text(&record.serial)
             )));
         }
         let others = self.nodes.values().filter(|node| *node.id != **id);
@@ -572,9 +573,8 @@ pub(crate) fn name_of(actor: &Actor) -> String {
     }
 }
 
-fn hex(bytes: &[u8]) -> String {
-    let serial = serial_of(bytes).unwrap_or_default();
-    serial.iter().map(|byte| format!("{byte:02x}")).collect()
+fn serial_text(bytes: &[u8]) -> String {
+    hex::encode(serial_of(bytes).unwrap_or_default())
 }
 
 #[cfg(test)]

@@ -62,7 +62,7 @@ impl SealFlags {
             .iter()
             .map(|one| BackupRecipient {
                 words: one.words().to_vec(),
-                key: hex(one.key()),
+                key: hex::encode(one.key()),
             })
             .collect();
         Ok(BackupRequest {
@@ -75,10 +75,6 @@ impl SealFlags {
 fn recipient(text: &str) -> Result<Recipient, Failure> {
     Recipient::parse(text.trim())
         .map_err(|error| Failure::usage(format!("--recipient: {error}")).hint(KEYGEN_HINT))
-}
-
-pub(crate) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// Flags that provide the key to decrypt a backup.

@@ -19,10 +19,7 @@ use waxseal_api_types::{
 use waxseal_client::{Client, StreamingBody};
 use zeroize::Zeroizing;
 
-use super::{
-    file,
-    openers::{OpenFlags, hex},
-};
+use super::{file, openers::OpenFlags};
 use crate::{
     commands::{
         node::{returns, unsaved},
@@ -86,7 +83,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         advertise_addr: args.addresses.advertise_addr,
         keep_root: args.keep_root,
         approve_nodes: args.approve_nodes && !approves_later,
-        file_key: Concealed(hex(opened.key.expose_bytes()).into()),
+        file_key: Concealed(hex::encode(opened.key.expose_bytes()).into()),
     };
     let mut content = opened.content;
     let body = streamed_body(&options, move |out| io::copy(&mut content, out).map(drop));

@@ -39,7 +39,7 @@ use zeroize::Zeroizing;
 
 use super::{ROUTE, plan};
 use crate::{
-    commands::backup::{hex, streamed_body},
+    commands::backup::streamed_body,
     commands::status::warn_about_recovery,
     failure::{Exit, Failure, chain},
     input::{KeyFile, confirm},
@@ -249,7 +249,7 @@ async fn send(
     let (mut key, mut salt) = (Zeroizing::new([0; 16]), [0; 16]);
     let filled = getrandom::fill(&mut *key).and_then(|()| getrandom::fill(&mut salt));
     filled.map_err(|_| Failure::refused("failed to get random bytes from the system"))?;
-    options.file_key = Concealed(hex(&*key).into());
+    options.file_key = Concealed(hex::encode(key.as_slice()).into());
     let head = BackupHead {
         format: BACKUP_FORMAT,
         binary: env!("CARGO_PKG_VERSION").to_owned(),
