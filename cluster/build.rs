@@ -12,6 +12,40 @@ const SHARED: [(&str, &str, &str); 6] = [
     ("SpecRequest", "task", "TaskSpec"),
     ("NetworkAttachment", "network", "Network"),
 ];
+/// Messages and oneofs that hold keys or payloads. Their `Debug` output shows only their name.
+const REDACTED: &[&str] = &[
+    "SecretSpec",
+    "ConfigSpec",
+    "ContainerSpec.PullOptions",
+    "CaConfig",
+    "JoinTokens",
+    "RootRotation",
+    "RootCa",
+    "TrustHistory",
+    "ExtendTrustHistory",
+    "AccessAuthority",
+    "IdentityRoot",
+    "JwtSigningKey",
+    "StartAudit",
+    "VaultSource",
+    "SealingKey",
+    "RetainedValue",
+    "HeldValue",
+    "RefreshReport",
+    "SuppliedData",
+    "UnlockKeyRecord",
+    "MachineRecord",
+    "NetworkKey",
+    "NetworkKeys",
+    "RotateNetworkKeys",
+    "Driver",
+    "StateSnapshot",
+    "VersionChange",
+    "VersionChange.change",
+    "EarlierVersion",
+];
+/// `redact.rs` implements `Debug` for these by hand, to show the parts that aren't secret.
+const PARTLY_REDACTED: [&str; 3] = ["ContainerSpec", "Command", "Command.op"];
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=proto");
@@ -48,41 +82,9 @@ fn main() -> Result<(), Box<dyn Error>> {
         }
         file.message_type.extend(renamed);
     }
-    // 2. These types hold keys or payloads, so `redact.rs` implements Debug for them by hand.
-    let secretive = [
-        "SecretSpec",
-        "ConfigSpec",
-        "ContainerSpec.PullOptions",
-        "CaConfig",
-        "JoinTokens",
-        "RootRotation",
-        "RootCa",
-        "TrustHistory",
-        "ExtendTrustHistory",
-        "AccessAuthority",
-        "IdentityRoot",
-        "JwtSigningKey",
-        "StartAudit",
-        "VaultSource",
-        "SealingKey",
-        "RetainedValue",
-        "HeldValue",
-        "RefreshReport",
-        "SuppliedData",
-        "UnlockKeyRecord",
-        "MachineRecord",
-        "NetworkKey",
-        "NetworkKeys",
-        "RotateNetworkKeys",
-        "Driver",
-        "ContainerSpec",
-        "StateSnapshot",
-        "VersionChange",
-        "VersionChange.change",
-        "EarlierVersion",
-        "Command",
-        "Command.op",
-    ];
+    // 2. Replace the derived Debug of the types that hold keys or payloads.
+    write_redacted_debug()?;
+    let secretive = REDACTED.iter().chain(&PARTLY_REDACTED);
     config
         .btree_map(["."])
         .extern_path(
@@ -113,10 +115,48 @@ fn main() -> Result<(), Box<dyn Error>> {
 fn write_op_kind<'a>(names: impl Iterator<Item = &'a str>) -> Result<(), Box<dyn Error>> {
     let mut code = "fn op_kind(op: &Op) -> &'static str { match op {\n".to_owned();
     for name in names {
-        let capitalize = |word: &str| word[..1].to_uppercase() + &word[1..];
-        let variant: String = name.split('_').map(capitalize).collect();
+        let variant = camel_case(name);
         code += &format!("Op::{variant}(_) => {name:?},\n");
     }
-    let path = Path::new(&env::var("OUT_DIR")?).join("op_kind.rs");
-    Ok(fs::write(path, code + "} }")?)
+    write_generated("op_kind.rs", &(code + "} }"))
+}
+
+/// Generates a `Debug` implementation for each type in [`REDACTED`].
+fn write_redacted_debug() -> Result<(), Box<dyn Error>> {
+    let mut code = String::new();
+    for name in REDACTED {
+        let path = match name.split_once('.') {
+            Some((outer, inner)) => format!("{}::{}", snake_case(outer), camel_case(inner)),
+            None => camel_case(name),
+        };
+        code += &format!(
+            "impl fmt::Debug for objects::{path} {{
+                fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {{
+                    f.debug_struct({path:?}).finish_non_exhaustive()
+                }}
+            }}\n"
+        );
+    }
+    write_generated("redacted.rs", &code)
+}
+
+fn write_generated(name: &str, code: &str) -> Result<(), Box<dyn Error>> {
+    let path = Path::new(&env::var("OUT_DIR")?).join(name);
+    Ok(fs::write(path, code)?)
+}
+
+fn camel_case(name: &str) -> String {
+    let capitalize = |word: &str| word[..1].to_uppercase() + &word[1..];
+    name.split('_').map(capitalize).collect()
+}
+
+fn snake_case(name: &str) -> String {
+    let mut snake = String::new();
+    for letter in name.chars() {
+        if letter.is_uppercase() && !snake.is_empty() {
+            snake.push('_');
+        }
+        snake.push(letter.to_ascii_lowercase());
+    }
+    snake
 }

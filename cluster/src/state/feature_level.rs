@@ -168,6 +168,7 @@ impl Op {
     ///
     /// A manager stops when it encounters an unknown operation, so rejecting one while applying it
     /// is too late. An operation must never be proposed below its level.
+    #[deny(clippy::wildcard_enum_match_arm)]
     pub fn required_level(&self) -> Option<(u32, &'static str)> {
         Some(match self {
             Op::StartNetworks(_)
@@ -219,7 +220,39 @@ impl Op {
             Op::ExtendTrustHistory(_) => (TRUST_LEVEL, "the trust history"),
             Op::PurgeSecret(_) => (SOURCES_LEVEL, "purging a secret"),
             Op::ImportSecrets(_) => (SOURCES_LEVEL, "importing secrets"),
-            _ => return None,
+            // Only a cluster that was restored from a backup proposes this.
+            Op::ApproveRestored(_) => return None,
+            // The operations of the first release. Never add to this list.
+            Op::Bootstrap(_)
+            | Op::UpdateCluster(_)
+            | Op::CreateNode(_)
+            | Op::UpdateNode(_)
+            | Op::RemoveNode(_)
+            | Op::RequestCertificate(_)
+            | Op::StoreCertificate(_)
+            | Op::ObserveNodes(_)
+            | Op::CreateSecret(_)
+            | Op::UpdateSecret(_)
+            | Op::RemoveSecret(_)
+            | Op::CreateConfig(_)
+            | Op::UpdateConfig(_)
+            | Op::RemoveConfig(_)
+            | Op::CreateService(_)
+            | Op::UpdateService(_)
+            | Op::RemoveService(_)
+            | Op::ChangeTasks(_)
+            | Op::ReportTasks(_)
+            | Op::MarkForRenewal(_)
+            | Op::QuarantineNodes(_)
+            | Op::RevokeCertificates(_)
+            | Op::CreateJoinToken(_)
+            | Op::RevokeJoinToken(_)
+            | Op::ReturnReservations(_)
+            | Op::NoteSigner(_)
+            | Op::GrantReturn(_)
+            | Op::NoteReturn(_)
+            | Op::ApproveReturn(_)
+            | Op::SetReturnWindow(_) => return None,
         })
     }
 }

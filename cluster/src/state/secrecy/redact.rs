@@ -6,47 +6,8 @@ use prost::Message;
 
 use crate::objects::{self, command::Op};
 
-macro_rules! redacted {
-    ($($type:ty),* $(,)?) => {$(
-        impl fmt::Debug for $type {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str(concat!(stringify!($type), " { .. }"))
-            }
-        }
-    )*};
-}
-
-redacted!(
-    objects::SecretSpec,
-    objects::ConfigSpec,
-    objects::container_spec::PullOptions,
-    objects::CaConfig,
-    objects::JoinTokens,
-    objects::RootRotation,
-    objects::RootCa,
-    objects::TrustHistory,
-    objects::ExtendTrustHistory,
-    objects::AccessAuthority,
-    objects::IdentityRoot,
-    objects::JwtSigningKey,
-    objects::StartAudit,
-    objects::VaultSource,
-    objects::SealingKey,
-    objects::RetainedValue,
-    objects::HeldValue,
-    objects::RefreshReport,
-    objects::SuppliedData,
-    objects::UnlockKeyRecord,
-    objects::MachineRecord,
-    objects::NetworkKey,
-    objects::NetworkKeys,
-    objects::RotateNetworkKeys,
-    objects::Driver,
-    objects::StateSnapshot,
-    objects::VersionChange,
-    objects::version_change::Change,
-    objects::EarlierVersion,
-);
+// Generated from the `REDACTED` list in `build.rs`.
+include!(concat!(env!("OUT_DIR"), "/redacted.rs"));
 
 impl fmt::Debug for objects::ContainerSpec {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
