@@ -6,6 +6,7 @@ use axum::{extract::State, response::Response};
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::{Map, Value};
+use waxseal_api_types::docker;
 use waxseal_cluster::objects;
 
 use crate::{
@@ -20,7 +21,7 @@ use crate::{
         version::ApiVersion,
     },
     json::{common::Time, swarm::Swarm},
-    services::{GenericResourceJson, generic},
+    services::generic,
 };
 
 const SOCKET_WARNING: &str = "WARNING: anyone who can write to the API socket has root access to this host and can read \
@@ -67,7 +68,7 @@ pub(crate) struct SystemInfo<'a> {
     default_runtime: &'a str,
     plugins: Plugins,
     logging_driver: &'a str,
-    generic_resources: Option<Vec<GenericResourceJson>>,
+    generic_resources: Option<Vec<docker::GenericResource>>,
     swarm: Option<SwarmInfo<'a>>,
     warnings: Vec<String>,
     // Container fields, which are all empty or zero.

@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use axum::{extract::State, response::Response};
 use http::StatusCode;
+use waxseal_api_types::docker;
 use waxseal_cluster::{
     State as ClusterState, date_time, hostname,
     objects::{self, Membership, NodeRole, RemoveNode, UpdateNode, command::Op},
@@ -21,8 +22,8 @@ use crate::{
         state::ApiState,
     },
     json::{
-        enums::JsonName,
-        node::{Node, NodeSpec},
+        enums::SharedEnum,
+        node::{NodeSpec, node_json},
     },
 };
 
@@ -39,13 +40,13 @@ pub(crate) fn routes() -> Routes {
             Permission::ReadNodes,
             doc("List nodes")
                 .query(&["filters"])
-                .lists::<crate::json::node::Node>(),
+                .lists::<docker::Node>(),
             list,
         )
         .get(
             "/nodes/{id}",
             Permission::ReadNodes,
-            doc("Inspect a node").returns::<crate::json::node::Node>(),
+            doc("Inspect a node").returns::<docker::Node>(),
             inspect,
         )
         .delete(
@@ -77,7 +78,7 @@ async fn list(State(api): State<ApiState>, params: Params) -> Result<Response, A
     respond::list(
         nodes
             .iter()
-            .map(|(node, standing)| Node::from(&**node).with_message(standing.as_deref())),
+            .map(|(node, standing)| node_json(node, standing.as_deref())),
     )
 }
 
@@ -126,7 +127,7 @@ fn passes(filters: &Filters, node: &objects::Node) -> bool {
             "node.label",
             spec.and_then(|spec| spec.annotations.as_ref()),
         )
-        && filters.word("role", node.role().json_name())
+        && filters.word("role", node.role().to_json().as_str())
         && filters.word("membership", membership)
 }
 
@@ -136,7 +137,7 @@ async fn inspect(State(api): State<ApiState>, Id(id): Id) -> Result<Response, Ap
     let standing = api
         .read(|state| certificate_message(state, &node, &now))
         .await?;
-    respond::ok(&Node::from(&*node).with_message(standing.as_deref()))
+    respond::ok(&node_json(&node, standing.as_deref()))
 }
 
 async fn update(

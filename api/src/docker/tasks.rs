@@ -3,9 +3,9 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use axum::{extract::State as AppState, response::Response};
-use schemars::JsonSchema;
-use serde::Serialize;
+use serde_json::Value;
 use time::OffsetDateTime;
+use waxseal_api_types::docker;
 use waxseal_cluster::{
     Lookup, State,
     access::Scope,
@@ -28,12 +28,12 @@ use crate::{
     },
     json::{
         address::{address, subnet},
-        common::{Driver, Labels, Meta, Time, is_default},
-        enums::JsonName,
+        common::{Meta, driver_json, timestamp_text},
+        enums::SharedEnum,
         node::node_generic,
         node_text::node_text,
     },
-    services::{GenericResourceJson, IterationJson, PortConfigJson, TaskSpecJson, port, task_spec},
+    services::{port, task_spec},
 };
 
 const FILTERS: [&str; 8] = [
@@ -52,171 +52,39 @@ pub(crate) fn routes() -> Routes {
         .get(
             "/tasks",
             Permission::ReadTasks,
-            doc("List tasks").query(&["filters"]).lists::<TaskJson>(),
+            doc("List tasks")
+                .query(&["filters"])
+                .lists::<docker::Task>(),
             list,
         )
         .get(
             "/tasks/{id}",
             Permission::ReadTasks,
-            doc("Inspect a task").returns::<TaskJson>(),
+            doc("Inspect a task").returns::<docker::Task>(),
             inspect,
         )
 }
 
-/// `Task`.
-#[derive(Clone, Debug, Serialize, JsonSchema)]
-#[serde(rename_all = "PascalCase")]
-#[schemars(rename = "Task")]
-struct TaskJson {
-    #[serde(rename = "ID")]
-    id: String,
-    #[serde(flatten)]
-    meta: Meta,
-    labels: Labels,
-    spec: TaskSpecJson,
-    #[serde(rename = "ServiceID", skip_serializing_if = "String::is_empty")]
-    service_id: String,
-    #[serde(skip_serializing_if = "is_default")]
-    slot: u64,
-    #[serde(rename = "NodeID", skip_serializing_if = "String::is_empty")]
-    node_id: String,
-    status: TaskStatusJson,
-    desired_state: &'static str,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    networks_attachments: Vec<NetworkAttachmentJson>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    generic_resources: Vec<GenericResourceJson>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    job_iteration: Option<IterationJson>,
-    /// Present since API 1.42. Always `null`, because there are no cluster volumes.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "Option<Vec<serde_json::Value>>")]
-    volumes: Option<()>,
-}
-
-/// `TaskStatus`.
-#[derive(Clone, Debug, Serialize, JsonSchema)]
-#[serde(rename_all = "PascalCase")]
-#[schemars(rename = "TaskStatus")]
-struct TaskStatusJson {
-    timestamp: Time,
-    state: &'static str,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    message: String,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    err: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    container_status: Option<ContainerStatusJson>,
-    port_status: PortStatusJson,
-}
-
-/// `ContainerStatus`.
-#[derive(Clone, Debug, Serialize, JsonSchema)]
-#[schemars(rename = "ContainerStatus")]
-struct ContainerStatusJson {
-    #[serde(rename = "ContainerID")]
-    container_id: String,
-    #[serde(rename = "PID")]
-    pid: i32,
-    #[serde(rename = "ExitCode")]
-    exit_code: i32,
-}
-
-/// `PortStatus`.
-#[derive(Clone, Debug, Default, Serialize, JsonSchema)]
-#[serde(rename_all = "PascalCase")]
-#[schemars(rename = "PortStatus")]
-struct PortStatusJson {
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    ports: Vec<PortConfigJson>,
-}
-
-/// `NetworkAttachment`.
-#[derive(Clone, Debug, Serialize, JsonSchema)]
-#[serde(rename_all = "PascalCase")]
-#[schemars(rename = "NetworkAttachment")]
-struct NetworkAttachmentJson {
-    network: NetworkJson,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    addresses: Vec<String>,
-}
-
-/// `Network` within a task.
-#[derive(Clone, Debug, Serialize, JsonSchema)]
-#[serde(rename_all = "PascalCase")]
-#[schemars(rename = "TaskNetwork")]
-struct NetworkJson {
-    #[serde(rename = "ID")]
-    id: String,
-    #[serde(flatten)]
-    meta: Meta,
-    spec: NetworkSpecJson,
-    driver_state: Driver,
-    #[serde(rename = "IPAMOptions", skip_serializing_if = "Option::is_none")]
-    ipam: Option<IpamOptionsJson>,
-}
-
-/// `NetworkSpec` within a task.
-#[derive(Clone, Debug, Serialize, JsonSchema)]
-#[serde(rename_all = "PascalCase")]
-#[schemars(rename = "NetworkSpec")]
-struct NetworkSpecJson {
-    name: String,
-    labels: Labels,
-    driver_configuration: Driver,
-    #[serde(rename = "IPv6Enabled", skip_serializing_if = "is_default")]
-    ipv6_enabled: bool,
-    #[serde(skip_serializing_if = "is_default")]
-    internal: bool,
-    #[serde(skip_serializing_if = "is_default")]
-    attachable: bool,
-    #[serde(skip_serializing_if = "is_default")]
-    ingress: bool,
-    #[serde(rename = "IPAMOptions", skip_serializing_if = "Option::is_none")]
-    ipam: Option<IpamOptionsJson>,
-    scope: &'static str,
-}
-
-/// `IPAMOptions`.
-#[derive(Clone, Debug, Serialize, JsonSchema)]
-#[serde(rename_all = "PascalCase")]
-#[schemars(rename = "IpamOptions")]
-struct IpamOptionsJson {
-    driver: Driver,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    configs: Vec<IpamConfigJson>,
-}
-
-/// `IPAMConfig`.
-#[derive(Clone, Debug, Serialize, JsonSchema)]
-#[serde(rename_all = "PascalCase")]
-#[schemars(rename = "TaskIpamConfig")]
-struct IpamConfigJson {
-    #[serde(skip_serializing_if = "String::is_empty")]
-    subnet: String,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    range: String,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    gateway: String,
-}
-
-fn ipam_options(ipam: Option<&IpamOptions>, version: ApiVersion) -> Option<IpamOptionsJson> {
+fn ipam_options(ipam: Option<&IpamOptions>, version: ApiVersion) -> Option<docker::IpamOptions> {
     let ipam = ipam?;
-    let configs = ipam.configs.iter().map(|config| IpamConfigJson {
+    let configs = ipam.configs.iter().map(|config| docker::TaskIpamConfig {
         subnet: subnet(&config.subnet, version),
         range: subnet(&config.range, version),
         gateway: address(&config.gateway),
     });
-    Some(IpamOptionsJson {
-        driver: ipam.driver.as_ref()?.into(),
+    Some(docker::IpamOptions {
+        driver: driver_json(ipam.driver.as_ref()?),
         configs: configs.collect(),
     })
 }
 
-fn task_json(networks: &NetworkTable, task: &Task, version: ApiVersion) -> TaskJson {
-    TaskJson {
+fn task_json(networks: &NetworkTable, task: &Task, version: ApiVersion) -> docker::Task {
+    let meta = Meta::from_object(task.meta.as_ref());
+    docker::Task {
         id: task.id.clone(),
-        meta: Meta::from_object(task.meta.as_ref()),
+        version: meta.version,
+        created_at: meta.created_at.into(),
+        updated_at: meta.updated_at.into(),
         labels: task
             .annotations
             .as_ref()
@@ -227,7 +95,7 @@ fn task_json(networks: &NetworkTable, task: &Task, version: ApiVersion) -> TaskJ
         slot: task.slot,
         node_id: task.node_id.clone(),
         status: status_json(&task.status.clone().unwrap_or_default()),
-        desired_state: task.desired_state().json_name(),
+        desired_state: task.desired_state().to_json(),
         networks_attachments: attachments_of(networks, task)
             .iter()
             .filter_map(|it| attachment(it, version))
@@ -237,26 +105,28 @@ fn task_json(networks: &NetworkTable, task: &Task, version: ApiVersion) -> TaskJ
             .iter()
             .map(node_generic)
             .collect(),
-        job_iteration: task.job_iteration.as_ref().map(Into::into),
-        volumes: version.is_modern().then_some(()),
+        job_iteration: task
+            .job_iteration
+            .map(|it| docker::Iteration { index: it.index }),
+        volumes: version.is_modern().then_some(Value::Null),
     }
 }
 
-fn status_json(status: &TaskStatus) -> TaskStatusJson {
-    TaskStatusJson {
-        timestamp: Time::from_timestamp(status.timestamp.as_ref()),
-        state: status.state().json_name(),
+fn status_json(status: &TaskStatus) -> docker::TaskStatus {
+    docker::TaskStatus {
+        timestamp: timestamp_text(status.timestamp.as_ref()),
+        state: status.state().to_json(),
         message: node_text(&status.message).into_owned(),
         err: node_text(&status.err).into_owned(),
         container_status: status
             .container
             .as_ref()
-            .map(|container| ContainerStatusJson {
+            .map(|container| docker::ContainerStatus {
                 container_id: node_text(&container.container_id).into_owned(),
                 pid: container.pid,
                 exit_code: container.exit_code,
             }),
-        port_status: PortStatusJson {
+        port_status: docker::PortStatus {
             ports: status
                 .port_status
                 .iter()
@@ -271,7 +141,7 @@ fn status_json(status: &TaskStatus) -> TaskStatusJson {
 fn attachment(
     attachment: &NetworkAttachment,
     version: ApiVersion,
-) -> Option<NetworkAttachmentJson> {
+) -> Option<docker::NetworkAttachment> {
     let network = attachment.network.as_ref()?;
     let has_subnets = network
         .ipam
@@ -289,12 +159,15 @@ fn attachment(
         asked.gateway.clone_from(&given.gateway);
     }
     let annotations = spec.annotations.unwrap_or_default();
-    let driver = |driver: Option<&objects::Driver>| driver.map(Driver::from).unwrap_or_default();
-    Some(NetworkAttachmentJson {
-        network: NetworkJson {
+    let driver = |driver: Option<&objects::Driver>| driver.map(driver_json).unwrap_or_default();
+    let meta = Meta::from_object(network.meta.as_ref());
+    Some(docker::NetworkAttachment {
+        network: docker::TaskNetwork {
             id: network.id.clone(),
-            meta: Meta::from_object(network.meta.as_ref()),
-            spec: NetworkSpecJson {
+            version: meta.version,
+            created_at: meta.created_at.into(),
+            updated_at: meta.updated_at.into(),
+            spec: docker::NetworkSpec {
                 name: annotations.name,
                 labels: annotations.labels,
                 driver_configuration: driver(spec.driver_config.as_ref()),
@@ -303,7 +176,7 @@ fn attachment(
                 attachable: spec.attachable,
                 ingress: spec.ingress,
                 ipam: ipam_options(spec.ipam.as_ref(), version),
-                scope: "swarm",
+                scope: "swarm".to_owned(),
             },
             driver_state: driver(network.driver_state.as_ref()),
             ipam: ipam_options(network.ipam.as_ref(), version),
@@ -332,7 +205,7 @@ async fn list(
 /// Checks that each `desired-state` value is a state name, or empty to match any state.
 fn check_states(filters: &Filters) -> Result<(), ApiError> {
     let is_state = |value: &str| {
-        value.is_empty() || TaskState::from_json_name(&value.to_ascii_lowercase()).is_some()
+        value.is_empty() || TaskState::from_json(&value.to_ascii_lowercase().into()).is_some()
     };
     let values = filters.values("desired-state");
     match values.iter().find(|value| !is_state(value)) {
@@ -448,7 +321,7 @@ fn is_listed(task: &Task, filters: &Filters) -> bool {
         && filters.any("name", |name| task_name(task).starts_with(name))
         && filters.annotations("label", task.service_annotations.as_ref())
         && filters.any("runtime", |runtime| runtime == "container")
-        && filters.word("desired-state", task.desired_state().json_name())
+        && filters.word("desired-state", task.desired_state().to_json().as_str())
 }
 
 async fn inspect(

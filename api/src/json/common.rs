@@ -1,26 +1,21 @@
-//! JSON types shared by several objects: versions, times, labels, drivers, and bytes.
+//! Conversions that several objects share: versions, times, labels, drivers, and bytes.
 
-use std::{collections::BTreeMap, fmt};
+use std::fmt;
 
 use base64::engine::general_purpose::STANDARD;
 use prost_types::Timestamp;
 use schemars::JsonSchema;
-use serde::{Deserialize, Serialize, Serializer};
+use serde::{Serialize, Serializer};
 use time::OffsetDateTime;
-use waxseal_api_types::DateTime;
+use waxseal_api_types::{DateTime, docker::Version};
 use waxseal_cluster::objects;
 
 use crate::http::error::ApiError;
 
-pub(crate) use waxseal_api_types::{Base64, LINE_ENDS};
-
-/// `{"Index":n}`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, JsonSchema)]
-pub(crate) struct Version {
-    /// The value of the cluster-wide version counter when the object last changed.
-    #[serde(rename = "Index")]
-    pub(crate) index: u64,
-}
+pub(crate) use waxseal_api_types::{
+    Base64, LINE_ENDS,
+    docker::{Driver, Labels, is_default},
+};
 
 /// `Version`, `CreatedAt`, `UpdatedAt`, to be flattened into an object.
 #[derive(Clone, Debug, Default, Serialize, JsonSchema)]
@@ -70,6 +65,12 @@ impl From<OffsetDateTime> for Time {
     }
 }
 
+impl From<Time> for DateTime {
+    fn from(time: Time) -> DateTime {
+        DateTime(time.to_string())
+    }
+}
+
 impl fmt::Display for Time {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Some(time) = self.0 else {
@@ -108,22 +109,14 @@ impl Serialize for Time {
 
 /// Formats a time for a `/waxseal/v1` response.
 pub(crate) fn time_text(time: OffsetDateTime) -> DateTime {
-    DateTime(Time::from(time).to_string())
+    Time::from(time).into()
 }
 
 /// Formats a stored timestamp for a `/waxseal/v1` response, in the same way as
 /// `Time::from_timestamp`.
 pub fn timestamp_text(timestamp: Option<&Timestamp>) -> DateTime {
-    DateTime(Time::from_timestamp(timestamp).to_string())
+    Time::from_timestamp(timestamp).into()
 }
-
-/// Returns true if a value is its type's default. Used to omit fields when serializing.
-pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
-    *value == T::default()
-}
-
-/// Labels. An empty set is serialized as `{}`, and `null` is parsed as empty.
-pub(crate) type Labels = BTreeMap<String, String>;
 
 /// Returns a reference to an empty set of labels.
 pub(crate) fn no_labels<'a>() -> &'a Labels {
@@ -131,31 +124,17 @@ pub(crate) fn no_labels<'a>() -> &'a Labels {
     &NONE
 }
 
-/// `{"Name","Options"}`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(default, rename_all = "PascalCase")]
-pub(crate) struct Driver {
-    #[serde(skip_serializing_if = "String::is_empty")]
-    pub(crate) name: String,
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub(crate) options: BTreeMap<String, String>,
-}
-
-impl From<Driver> for objects::Driver {
-    fn from(driver: Driver) -> objects::Driver {
-        objects::Driver {
-            name: driver.name,
-            options: driver.options,
-        }
+pub(crate) fn driver_object(driver: Driver) -> objects::Driver {
+    objects::Driver {
+        name: driver.name,
+        options: driver.options,
     }
 }
 
-impl From<&objects::Driver> for Driver {
-    fn from(driver: &objects::Driver) -> Driver {
-        Driver {
-            name: driver.name.clone(),
-            options: driver.options.clone(),
-        }
+pub(crate) fn driver_json(driver: &objects::Driver) -> Driver {
+    Driver {
+        name: driver.name.clone(),
+        options: driver.options.clone(),
     }
 }
 

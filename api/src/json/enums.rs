@@ -1,7 +1,8 @@
 //! The names of enum values in the Engine API.
 
+use waxseal_api_types::docker;
 use waxseal_cluster::objects::{
-    Availability, NodeRole, TaskState,
+    Availability, NodeRole, NodeState, Reachability, TaskState,
     container_spec::Isolation,
     endpoint_spec::ResolutionMode,
     mount::{self, bind_options::Propagation},
@@ -39,15 +40,6 @@ macro_rules! json_names {
 }
 
 json_names! {
-    Availability {
-        Active => "active",
-        Pause => "pause",
-        Drain => "drain",
-    }
-    NodeRole {
-        Worker => "worker",
-        Manager => "manager",
-    }
     Isolation {
         Default => "default" | "",
         Process => "process",
@@ -110,20 +102,44 @@ json_names! {
         Ingress => "ingress" | "",
         Host => "host",
     }
+}
+
+/// A stored enum whose JSON form is an enum that clients also use.
+pub(crate) trait SharedEnum: Sized {
+    type Json;
+    fn to_json(self) -> Self::Json;
+    fn from_json(json: &Self::Json) -> Option<Self>;
+}
+
+/// Implements `SharedEnum` for enums that have the same name and variants in both forms.
+macro_rules! shared_enums {
+    ($($type:ident { $($variant:ident),* $(,)? })*) => {$(
+        impl SharedEnum for $type {
+            type Json = docker::$type;
+
+            fn to_json(self) -> docker::$type {
+                match self {
+                    $(Self::$variant => docker::$type::$variant,)*
+                }
+            }
+
+            fn from_json(json: &docker::$type) -> Option<Self> {
+                match json {
+                    $(docker::$type::$variant => Some(Self::$variant),)*
+                    docker::$type::Other(_) => None,
+                }
+            }
+        }
+    )*};
+}
+
+shared_enums! {
+    Availability { Active, Pause, Drain }
+    NodeRole { Worker, Manager }
+    NodeState { Unknown, Down, Ready, Disconnected }
+    Reachability { Unknown, Unreachable, Reachable }
     TaskState {
-        New => "new",
-        Pending => "pending",
-        Assigned => "assigned",
-        Accepted => "accepted",
-        Preparing => "preparing",
-        Ready => "ready",
-        Starting => "starting",
-        Running => "running",
-        Complete => "complete",
-        Shutdown => "shutdown",
-        Failed => "failed",
-        Rejected => "rejected",
-        Remove => "remove",
-        Orphaned => "orphaned",
+        New, Pending, Assigned, Accepted, Preparing, Ready, Starting, Running, Complete, Shutdown,
+        Failed, Rejected, Remove, Orphaned,
     }
 }

@@ -1,274 +1,119 @@
-//! JSON representation of nodes.
-
-use std::borrow::Cow;
+//! Converts nodes to and from JSON.
 
 use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
-use waxseal_cluster::objects::{self, Availability, NodeRole, NodeState, Reachability};
+use serde::Deserialize;
+use waxseal_api_types::docker;
+use waxseal_cluster::objects::{self, Availability, NodeRole, NodeState};
 
 use super::{
-    common::{AsBase64, Labels, Meta, Time, annotations, is_default, no_labels},
-    enums::JsonName,
+    common::{Base64, Labels, Meta, annotations, timestamp_text},
+    enums::SharedEnum,
     node_text::{node_labels, node_name, node_text},
 };
-use crate::{
-    http::error::ApiError,
-    services::{GenericResourceJson, generic},
-};
+use crate::{http::error::ApiError, services::generic};
 
-#[derive(Serialize, JsonSchema)]
-#[serde(rename_all = "PascalCase")]
-pub(crate) struct Node<'a> {
-    #[serde(rename = "ID")]
-    id: &'a str,
-    #[serde(flatten)]
-    meta: Meta,
-    spec: ShownSpec<'a>,
-    description: Description<'a>,
-    status: Status<'a>,
-    /// Clients treat a node as a manager if this field is present.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    manager_status: Option<ManagerStatus<'a>>,
-    /// A Waxseal extension, omitted if the clock offset is unknown.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    clock: Option<Clock>,
-}
-
-/// The difference between a node's clock and its manager's.
-#[derive(Serialize, JsonSchema)]
-#[serde(rename_all = "PascalCase")]
-struct Clock {
-    /// Negative if the node's clock is behind.
-    ahead_millis: i64,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    measured_at: Option<Time>,
-}
-
-#[derive(Serialize, JsonSchema)]
-#[serde(rename_all = "PascalCase")]
-#[schemars(rename = "StoredNodeSpec")]
-struct ShownSpec<'a> {
-    #[serde(skip_serializing_if = "str::is_empty")]
-    name: &'a str,
-    labels: &'a Labels,
-    role: &'static str,
-    availability: &'static str,
-}
-
-#[derive(Default, Serialize, JsonSchema)]
-#[serde(rename_all = "PascalCase")]
-#[schemars(rename = "NodeDescription")]
-struct Description<'a> {
-    #[serde(skip_serializing_if = "str::is_empty")]
-    hostname: Cow<'a, str>,
-    platform: Platform<'a>,
-    resources: Resources,
-    engine: Engine<'a>,
-    #[serde(rename = "TLSInfo")]
-    tls_info: TlsInfo<'a>,
-}
-
-#[derive(Default, Serialize, JsonSchema)]
-#[schemars(rename = "NodePlatform")]
-struct Platform<'a> {
-    #[serde(rename = "Architecture", skip_serializing_if = "str::is_empty")]
-    architecture: Cow<'a, str>,
-    #[serde(rename = "OS", skip_serializing_if = "str::is_empty")]
-    os: Cow<'a, str>,
-}
-
-#[derive(Default, Serialize, JsonSchema)]
-#[schemars(rename = "NodeResources")]
-struct Resources {
-    #[serde(rename = "NanoCPUs", skip_serializing_if = "is_default")]
-    nano_cpus: i64,
-    #[serde(rename = "MemoryBytes", skip_serializing_if = "is_default")]
-    memory_bytes: i64,
-    #[serde(rename = "GenericResources", skip_serializing_if = "Vec::is_empty")]
-    generic: Vec<GenericResourceJson>,
-}
-
-#[derive(Default, Serialize, JsonSchema)]
-#[serde(rename_all = "PascalCase")]
-#[schemars(rename = "EngineDescription")]
-struct Engine<'a> {
-    #[serde(skip_serializing_if = "str::is_empty")]
-    engine_version: Cow<'a, str>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    labels: Option<Cow<'a, Labels>>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    plugins: Vec<Plugin<'a>>,
-}
-
-#[derive(Serialize, JsonSchema)]
-#[serde(rename_all = "PascalCase")]
-struct Plugin<'a> {
-    r#type: Cow<'a, str>,
-    name: Cow<'a, str>,
-}
-
-#[derive(Default, Serialize, JsonSchema)]
-#[serde(rename_all = "PascalCase")]
-#[schemars(rename = "TLSInfo")]
-struct TlsInfo<'a> {
-    #[serde(skip_serializing_if = "str::is_empty")]
-    trust_root: Cow<'a, str>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    cert_issuer_subject: Option<AsBase64<'a>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    cert_issuer_public_key: Option<AsBase64<'a>>,
-}
-
-#[derive(Serialize, JsonSchema)]
-#[serde(rename_all = "PascalCase")]
-#[schemars(rename = "NodeState")]
-struct Status<'a> {
-    state: &'static str,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    message: Cow<'a, str>,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    addr: &'a str,
-}
-
-#[derive(Serialize, JsonSchema)]
-#[serde(rename_all = "PascalCase")]
-struct ManagerStatus<'a> {
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    leader: bool,
-    reachability: &'static str,
-    addr: &'a str,
-}
-
-impl<'a> From<&'a objects::Node> for Node<'a> {
-    fn from(node: &'a objects::Node) -> Node<'a> {
-        let manager = node.manager_status.as_ref();
-        Node {
-            id: &node.id,
-            meta: Meta::from_object(node.meta.as_ref()),
-            spec: ShownSpec::from(node.spec.as_ref()),
-            description: node
-                .description
-                .as_deref()
-                .map(Description::from)
-                .unwrap_or_default(),
-            status: Status::from(node.status.as_ref()),
-            manager_status: manager.map(|status| ManagerStatus {
-                leader: status.leader,
-                reachability: match status.reachability() {
-                    Reachability::Unknown => "unknown",
-                    Reachability::Unreachable => "unreachable",
-                    Reachability::Reachable => "reachable",
-                },
-                addr: &status.addr,
-            }),
-            clock: node.clock.as_ref().map(|clock| Clock {
-                ahead_millis: clock.ahead_millis,
-                measured_at: clock
-                    .measured_at
-                    .as_ref()
-                    .map(|at| Time::from_timestamp(Some(at))),
-            }),
-        }
+/// Converts a node to JSON. A `message` for the operator replaces the node's own status message.
+pub(crate) fn node_json(node: &objects::Node, message: Option<&str>) -> docker::Node {
+    let meta = Meta::from_object(node.meta.as_ref());
+    let (status, manager) = (node.status.as_ref(), node.manager_status.as_ref());
+    let own_message = || text(status.map_or("", |status| &status.message));
+    docker::Node {
+        id: node.id.clone(),
+        version: meta.version,
+        created_at: meta.created_at.into(),
+        updated_at: meta.updated_at.into(),
+        spec: spec(node.spec.clone().unwrap_or_default()),
+        description: node
+            .description
+            .as_deref()
+            .map(description)
+            .unwrap_or_default(),
+        status: docker::NodeStatus {
+            state: status.map_or(NodeState::Unknown, |it| it.state()).to_json(),
+            message: message.map_or_else(own_message, str::to_owned),
+            addr: status.map(|status| status.addr.clone()).unwrap_or_default(),
+        },
+        manager_status: manager.map(|status| docker::ManagerStatus {
+            leader: status.leader,
+            reachability: status.reachability().to_json(),
+            addr: status.addr.clone(),
+        }),
+        clock: node.clock.as_ref().map(|clock| docker::Clock {
+            ahead_millis: clock.ahead_millis,
+            measured_at: clock.measured_at.map(|at| timestamp_text(Some(&at))),
+        }),
     }
 }
 
-impl<'a> From<Option<&'a objects::NodeSpec>> for ShownSpec<'a> {
-    fn from(spec: Option<&'a objects::NodeSpec>) -> ShownSpec<'a> {
-        let annotations = spec.and_then(|spec| spec.annotations.as_ref());
-        ShownSpec {
-            name: annotations.map_or("", |annotations| &annotations.name),
-            labels: annotations.map_or_else(no_labels, |annotations| &annotations.labels),
-            role: spec
-                .map_or(NodeRole::Worker, objects::NodeSpec::desired_role)
-                .json_name(),
-            availability: spec
-                .map_or(Availability::Active, objects::NodeSpec::availability)
-                .json_name(),
-        }
+fn text(text: &str) -> String {
+    node_text(text).into_owned()
+}
+
+fn spec(mut spec: objects::NodeSpec) -> docker::NodeSpec {
+    let annotations = spec.annotations.take().unwrap_or_default();
+    docker::NodeSpec {
+        name: annotations.name,
+        labels: annotations.labels,
+        role: spec.desired_role().to_json(),
+        availability: spec.availability().to_json(),
+        ..docker::NodeSpec::default()
     }
 }
 
-impl<'a> From<&'a objects::NodeDescription> for Description<'a> {
-    fn from(description: &'a objects::NodeDescription) -> Description<'a> {
-        let platform = description.platform.as_ref();
-        let resources = description.resources.as_ref();
-        let engine = description.engine.as_ref();
-        let tls = description.tls_info.as_ref();
-        let bytes = |bytes: &'a [u8]| (!bytes.is_empty()).then_some(AsBase64(bytes));
-        Description {
-            hostname: node_name(&description.hostname),
-            platform: Platform {
-                architecture: node_text(platform.map_or("", |platform| &platform.architecture)),
-                os: node_text(platform.map_or("", |platform| &platform.os)),
-            },
-            resources: Resources {
-                nano_cpus: resources.map_or(0, |resources| resources.nano_cpus),
-                memory_bytes: resources.map_or(0, |resources| resources.memory_bytes),
-                generic: resources.map_or_else(Vec::new, |resources| {
-                    resources.generic.iter().map(node_generic).collect()
-                }),
-            },
-            engine: Engine {
-                engine_version: node_text(engine.map_or("", |engine| &engine.engine_version)),
-                labels: engine
-                    .map(|engine| &engine.labels)
-                    .filter(|labels| !labels.is_empty())
-                    .map(node_labels),
-                plugins: engine.map_or_else(Vec::new, |engine| {
-                    let plugins = engine.plugins.iter();
-                    plugins
-                        .map(|plugin| Plugin {
-                            r#type: node_text(&plugin.r#type),
-                            name: node_text(&plugin.name),
-                        })
-                        .collect()
-                }),
-            },
-            tls_info: TlsInfo {
-                trust_root: tls.map_or("".into(), |tls| String::from_utf8_lossy(&tls.trust_root)),
-                cert_issuer_subject: tls.and_then(|tls| bytes(&tls.cert_issuer_subject)),
-                cert_issuer_public_key: tls.and_then(|tls| bytes(&tls.cert_issuer_public_key)),
-            },
-        }
+fn description(description: &objects::NodeDescription) -> docker::NodeDescription {
+    let platform = description
+        .platform
+        .as_ref()
+        .map(|it| docker::NodePlatform {
+            architecture: text(&it.architecture),
+            os: text(&it.os),
+        });
+    let resources = description
+        .resources
+        .as_ref()
+        .map(|it| docker::NodeResources {
+            nano_cpus: it.nano_cpus,
+            memory_bytes: it.memory_bytes,
+            generic_resources: it.generic.iter().map(node_generic).collect(),
+        });
+    let plugin = |plugin: &objects::PluginDescription| docker::Plugin {
+        r#type: text(&plugin.r#type),
+        name: text(&plugin.name),
+    };
+    let engine = description
+        .engine
+        .as_ref()
+        .map(|it| docker::EngineDescription {
+            engine_version: text(&it.engine_version),
+            labels: node_labels(&it.labels).into_owned(),
+            plugins: it.plugins.iter().map(plugin).collect(),
+        });
+    let bytes = |bytes: &[u8]| (!bytes.is_empty()).then(|| Base64(bytes.to_vec().into()));
+    let tls_info = description.tls_info.as_ref().map(|it| docker::TlsInfo {
+        trust_root: String::from_utf8_lossy(&it.trust_root).into_owned(),
+        cert_issuer_subject: bytes(&it.cert_issuer_subject),
+        cert_issuer_public_key: bytes(&it.cert_issuer_public_key),
+    });
+    docker::NodeDescription {
+        hostname: node_name(&description.hostname).into_owned(),
+        platform: platform.unwrap_or_default(),
+        resources: resources.unwrap_or_default(),
+        engine: engine.unwrap_or_default(),
+        tls_info: tls_info.unwrap_or_default(),
     }
 }
 
 /// Converts a generic resource of a node or task, sanitizing the names that the node chose.
-pub(crate) fn node_generic(resource: &objects::GenericResource) -> GenericResourceJson {
+pub(crate) fn node_generic(resource: &objects::GenericResource) -> docker::GenericResource {
     let mut shown = generic(resource);
     if let Some(named) = &mut shown.named_resource_spec {
-        named.kind = node_text(&named.kind).into_owned();
-        named.value = node_text(&named.value).into_owned();
+        named.kind = text(&named.kind);
+        named.value = text(&named.value);
     }
     if let Some(discrete) = &mut shown.discrete_resource_spec {
-        discrete.kind = node_text(&discrete.kind).into_owned();
+        discrete.kind = text(&discrete.kind);
     }
     shown
-}
-
-impl<'a> Node<'a> {
-    /// Replaces the status message with a message for the operator, if there is one.
-    pub(crate) fn with_message(mut self, message: Option<&'a str>) -> Node<'a> {
-        if let Some(message) = message {
-            self.status.message = message.into();
-        }
-        self
-    }
-}
-
-impl<'a> From<Option<&'a objects::NodeStatus>> for Status<'a> {
-    fn from(status: Option<&'a objects::NodeStatus>) -> Status<'a> {
-        Status {
-            state: match status.map(objects::NodeStatus::state) {
-                Some(NodeState::Down) => "down",
-                Some(NodeState::Ready) => "ready",
-                Some(NodeState::Disconnected) => "disconnected",
-                Some(NodeState::Unknown) | None => "unknown",
-            },
-            message: node_text(status.map_or("", |status| &status.message)),
-            addr: status.map_or("", |status| &status.addr),
-        }
-    }
 }
 
 /// A node spec as sent by a client, which always sends the complete spec.
@@ -280,9 +125,9 @@ pub(crate) struct NodeSpec {
     /// The node labels, which are set through a manager.
     pub(crate) labels: Labels,
     /// `worker` or `manager` (required).
-    pub(crate) role: String,
+    pub(crate) role: docker::NodeRole,
     /// `active`, `pause`, or `drain` (required).
-    pub(crate) availability: String,
+    pub(crate) availability: docker::Availability,
 }
 
 impl NodeSpec {
@@ -291,11 +136,12 @@ impl NodeSpec {
     /// # Errors
     /// Returns 400 for an unknown role or availability.
     pub(crate) fn into_object(self) -> Result<objects::NodeSpec, ApiError> {
-        let invalid = |what, name| ApiError::bad_request(format!("invalid {what}: \"{name}\""));
+        let invalid =
+            |what, name: &str| ApiError::bad_request(format!("invalid {what}: \"{name}\""));
         let role =
-            NodeRole::from_json_name(&self.role).ok_or_else(|| invalid("Role", &self.role))?;
-        let availability = Availability::from_json_name(&self.availability)
-            .ok_or_else(|| invalid("Availability", &self.availability))?;
+            NodeRole::from_json(&self.role).ok_or_else(|| invalid("Role", self.role.as_str()))?;
+        let availability = Availability::from_json(&self.availability)
+            .ok_or_else(|| invalid("Availability", self.availability.as_str()))?;
         let mut spec = objects::NodeSpec {
             annotations: Some(annotations(self.name, self.labels)),
             ..objects::NodeSpec::default()
@@ -352,7 +198,7 @@ mod tests {
     #[test]
     fn text_from_nodes_is_escaped() {
         let node = evil();
-        let shown = serde_json::to_value(Node::from(&node)).unwrap();
+        let shown = serde_json::to_value(node_json(&node, None)).unwrap();
         let description = &shown["Description"];
         let hostname = description["Hostname"].as_str().unwrap();
         assert!(hostname.starts_with(SHOWN), "{hostname}");

@@ -6,7 +6,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use waxseal_cluster::objects;
 
-use super::common::{AsBase64, Base64, Driver, Labels, Meta, annotations, no_labels};
+use super::common::{
+    AsBase64, Base64, Driver, Labels, Meta, annotations, driver_json, driver_object, no_labels,
+};
 
 /// The label that shows the current version of a secret or config whose data has changed.
 pub(crate) const VERSION_LABEL: &str = "waxseal.version";
@@ -67,8 +69,8 @@ impl<'a> PayloadView<'a> {
                 name: self.name(),
                 labels,
                 data: self.data.map(AsBase64),
-                driver: self.origin.map(|it| Driver::from(&it.to_driver())),
-                templating: self.templating.map(Driver::from),
+                driver: self.origin.map(|it| driver_json(&it.to_driver())),
+                templating: self.templating.map(driver_json),
             },
         }
     }
@@ -144,7 +146,7 @@ impl From<PayloadSpec> for objects::SecretSpec {
             annotations: Some(annotations(spec.name, spec.labels)),
             data: spec.data.into_vec(),
             templating: template_driver(spec.templating),
-            driver: spec.driver.map(|it| Box::new(it.into())),
+            driver: spec.driver.map(|it| Box::new(driver_object(it))),
         }
     }
 }
@@ -163,5 +165,5 @@ fn template_driver(driver: Option<Driver>) -> Option<Box<objects::Driver>> {
     // Clients send an empty driver name to mean no templating, but engines fail tasks that have it.
     driver
         .filter(|it| !it.name.is_empty())
-        .map(|it| Box::new(it.into()))
+        .map(|it| Box::new(driver_object(it)))
 }

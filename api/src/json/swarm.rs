@@ -10,7 +10,8 @@ use waxseal_cluster::{objects, signing_issuer, url_without_credentials};
 use super::{
     address::subnet,
     common::{
-        Base64, Driver, Labels, Meta, Time, annotations, duration_unless_zero, is_default, nanos,
+        Base64, Driver, Labels, Meta, Time, annotations, driver_json, driver_object,
+        duration_unless_zero, is_default, nanos,
     },
 };
 use crate::http::version::ApiVersion;
@@ -295,7 +296,7 @@ impl From<&objects::ClusterSpec> for Spec {
                     .task_defaults
                     .as_ref()
                     .and_then(|defaults| defaults.log_driver.as_ref())
-                    .map(Driver::from),
+                    .map(driver_json),
             },
             encryption_config: EncryptionConfig {
                 auto_lock_managers: spec
@@ -345,7 +346,7 @@ impl Spec {
                 ..objects::CaConfig::default()
             }),
             task_defaults: Some(objects::TaskDefaults {
-                log_driver: self.task_defaults.log_driver.map(Into::into),
+                log_driver: self.task_defaults.log_driver.map(driver_object),
             }),
             encryption_config: Some(objects::EncryptionConfig {
                 auto_lock_managers: self.encryption_config.auto_lock_managers,

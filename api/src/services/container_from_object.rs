@@ -1,23 +1,22 @@
 //! Converts a stored container spec to JSON.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use waxseal_api_types::docker;
 use waxseal_cluster::objects::{
     ConfigReference, ContainerSpec, FileTarget, HealthConfig, Mount, Privileges, SecretReference,
     config_reference, mount, privileges,
 };
 
-use super::container::{
-    AppArmorJson, BindOptionsJson, ConfigReferenceJson, ContainerSpecJson, CredentialSpecJson,
-    DnsConfigJson, FileTargetJson, HealthcheckJson, MountJson, PrivilegesJson, RuntimeTargetJson,
-    SeLinuxContextJson, SeccompJson, SecretReferenceJson, TmpfsOptionsJson, UlimitJson,
-    VolumeOptionsJson,
+use crate::json::{
+    address::address,
+    common::{driver_json, nanos},
+    enums::JsonName,
 };
-use crate::json::{address::address, common::nanos, enums::JsonName};
 
 /// Converts a container spec to JSON. Omits the pull options, which contain credentials, and the
 /// process limit, which is shown under resources.
-pub(super) fn container_spec(spec: &ContainerSpec) -> ContainerSpecJson {
-    ContainerSpecJson {
+pub(super) fn container_spec(spec: &ContainerSpec) -> docker::ContainerSpec {
+    docker::ContainerSpec {
         image: spec.image.clone(),
         labels: spec.labels.clone(),
         command: spec.command.clone(),
@@ -40,7 +39,7 @@ pub(super) fn container_spec(spec: &ContainerSpec) -> ContainerSpecJson {
             .map(|length| nanos(Some(length))),
         healthcheck: spec.healthcheck.as_ref().map(healthcheck),
         hosts: spec.hosts.clone(),
-        dns_config: spec.dns_config.as_ref().map(|dns| DnsConfigJson {
+        dns_config: spec.dns_config.as_ref().map(|dns| docker::DnsConfig {
             nameservers: dns.nameservers.iter().map(|it| address(it)).collect(),
             search: dns.search.clone(),
             options: dns.options.clone(),
@@ -54,7 +53,7 @@ pub(super) fn container_spec(spec: &ContainerSpec) -> ContainerSpecJson {
         ulimits: spec
             .ulimits
             .iter()
-            .map(|ulimit| UlimitJson {
+            .map(|ulimit| docker::Ulimit {
                 name: ulimit.name.clone(),
                 hard: ulimit.hard,
                 soft: ulimit.soft,
@@ -64,8 +63,8 @@ pub(super) fn container_spec(spec: &ContainerSpec) -> ContainerSpecJson {
     }
 }
 
-fn healthcheck(health: &HealthConfig) -> HealthcheckJson {
-    HealthcheckJson {
+fn healthcheck(health: &HealthConfig) -> docker::HealthConfig {
+    docker::HealthConfig {
         interval: nanos(health.interval.as_ref()),
         timeout: nanos(health.timeout.as_ref()),
         start_period: nanos(health.start_period.as_ref()),
@@ -75,8 +74,8 @@ fn healthcheck(health: &HealthConfig) -> HealthcheckJson {
     }
 }
 
-fn file_target(file: &FileTarget) -> FileTargetJson {
-    FileTargetJson {
+fn file_target(file: &FileTarget) -> docker::FileTarget {
+    docker::FileTarget {
         name: file.name.clone(),
         uid: file.uid.clone(),
         gid: file.gid.clone(),
@@ -84,22 +83,22 @@ fn file_target(file: &FileTarget) -> FileTargetJson {
     }
 }
 
-fn secret_reference(reference: &SecretReference) -> SecretReferenceJson {
-    SecretReferenceJson {
+fn secret_reference(reference: &SecretReference) -> docker::SecretReference {
+    docker::SecretReference {
         file: reference.file.as_ref().map(file_target),
         secret_id: reference.secret_id.clone(),
         secret_name: reference.secret_name.clone(),
     }
 }
 
-fn config_reference(reference: &ConfigReference) -> ConfigReferenceJson {
+fn config_reference(reference: &ConfigReference) -> docker::ConfigReference {
     use config_reference::Target;
     let (file, runtime) = match &reference.target {
         Some(Target::File(file)) => (Some(file_target(file)), None),
-        Some(Target::Runtime(_)) => (None, Some(RuntimeTargetJson {})),
+        Some(Target::Runtime(_)) => (None, Some(docker::RuntimeTarget {})),
         None => (None, None),
     };
-    ConfigReferenceJson {
+    docker::ConfigReference {
         file,
         runtime,
         config_id: reference.config_id.clone(),
@@ -107,28 +106,27 @@ fn config_reference(reference: &ConfigReference) -> ConfigReferenceJson {
     }
 }
 
-fn privileges(privileges: &Privileges) -> PrivilegesJson {
-    PrivilegesJson {
+fn privileges(privileges: &Privileges) -> docker::Privileges {
+    docker::Privileges {
         credential_spec: privileges.credential_spec.as_ref().map(credential_spec),
-        selinux_context: privileges
-            .selinux_context
-            .as_ref()
-            .map(|context| SeLinuxContextJson {
+        selinux_context: privileges.selinux_context.as_ref().map(|context| {
+            docker::SeLinuxContext {
                 disable: context.disable,
                 user: context.user.clone(),
                 role: context.role.clone(),
                 r#type: context.r#type.clone(),
                 level: context.level.clone(),
-            }),
+            }
+        }),
         seccomp: privileges.seccomp.as_ref().map(seccomp),
         app_armor: privileges.apparmor.as_ref().map(app_armor),
         no_new_privileges: privileges.no_new_privileges,
     }
 }
 
-fn credential_spec(spec: &privileges::CredentialSpec) -> CredentialSpecJson {
+fn credential_spec(spec: &privileges::CredentialSpec) -> docker::CredentialSpec {
     use privileges::credential_spec::Source;
-    let mut json = CredentialSpecJson::default();
+    let mut json = docker::CredentialSpec::default();
     match &spec.source {
         Some(Source::File(file)) => json.file.clone_from(file),
         Some(Source::Registry(registry)) => json.registry.clone_from(registry),
@@ -138,21 +136,21 @@ fn credential_spec(spec: &privileges::CredentialSpec) -> CredentialSpecJson {
     json
 }
 
-fn seccomp(opts: &privileges::SeccompOpts) -> SeccompJson {
-    SeccompJson {
+fn seccomp(opts: &privileges::SeccompOpts) -> docker::SeccompOpts {
+    docker::SeccompOpts {
         mode: opts.mode().json_name().to_owned(),
         profile: STANDARD.encode(&opts.profile),
     }
 }
 
-fn app_armor(opts: &privileges::AppArmorOpts) -> AppArmorJson {
-    AppArmorJson {
+fn app_armor(opts: &privileges::AppArmorOpts) -> docker::AppArmorOpts {
+    docker::AppArmorOpts {
         mode: opts.mode().json_name().to_owned(),
     }
 }
 
-fn mount(mount: &Mount) -> MountJson {
-    MountJson {
+fn mount(mount: &Mount) -> docker::Mount {
+    docker::Mount {
         r#type: mount.r#type().json_name().to_owned(),
         source: mount.source.clone(),
         target: mount.target.clone(),
@@ -162,18 +160,18 @@ fn mount(mount: &Mount) -> MountJson {
         volume_options: mount
             .volume_options
             .as_ref()
-            .map(|options| VolumeOptionsJson {
+            .map(|options| docker::VolumeOptions {
                 no_copy: options.nocopy,
                 labels: options.labels.clone(),
                 subpath: options.subpath.clone(),
-                driver_config: options.driver_config.as_ref().map(Into::into),
+                driver_config: options.driver_config.as_ref().map(driver_json),
             }),
         tmpfs_options: mount.tmpfs_options.as_ref().map(tmpfs_options),
     }
 }
 
-fn bind_options(options: &mount::BindOptions) -> BindOptionsJson {
-    BindOptionsJson {
+fn bind_options(options: &mount::BindOptions) -> docker::BindOptions {
+    docker::BindOptions {
         propagation: options.propagation().json_name().to_owned(),
         non_recursive: options.nonrecursive,
         create_mountpoint: options.createmountpoint,
@@ -183,8 +181,8 @@ fn bind_options(options: &mount::BindOptions) -> BindOptionsJson {
 }
 
 /// Converts tmpfs options, omitting any that aren't stored as a JSON list.
-fn tmpfs_options(options: &mount::TmpfsOptions) -> TmpfsOptionsJson {
-    TmpfsOptionsJson {
+fn tmpfs_options(options: &mount::TmpfsOptions) -> docker::TmpfsOptions {
+    docker::TmpfsOptions {
         size_bytes: options.size_bytes,
         mode: options.mode,
         options: serde_json::from_str(&options.options).unwrap_or_default(),

@@ -1,27 +1,21 @@
 //! Converts a container spec from JSON to its stored form.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use waxseal_api_types::docker;
 use waxseal_cluster::objects::{
     ConfigReference, ContainerSpec, FileTarget, HealthConfig, Mount, Privileges, RuntimeTarget,
     SecretReference, config_reference, container_spec, mount, privileges,
 };
 
-use super::{
-    container::{
-        AppArmorJson, BindOptionsJson, ConfigReferenceJson, ContainerSpecJson, FileTargetJson,
-        HealthcheckJson, MountJson, PrivilegesJson, SeccompJson, SecretReferenceJson,
-        TmpfsOptionsJson, VolumeOptionsJson,
-    },
-    into_object::parse_enum,
-};
+use super::into_object::parse_enum;
 use crate::{
     http::error::ApiError,
-    json::common::{duration, duration_unless_zero},
+    json::common::{driver_object, duration, duration_unless_zero},
 };
 
 /// Converts `spec`. The caller must fill in `pids_limit` and `pull_options`, which are not part of
 /// this JSON.
-pub(super) fn container_spec(spec: ContainerSpecJson) -> Result<ContainerSpec, ApiError> {
+pub(super) fn container_spec(spec: docker::ContainerSpec) -> Result<ContainerSpec, ApiError> {
     Ok(ContainerSpec {
         image: spec.image,
         labels: spec.labels,
@@ -76,7 +70,7 @@ pub(super) fn container_spec(spec: ContainerSpecJson) -> Result<ContainerSpec, A
     })
 }
 
-fn healthcheck(health: HealthcheckJson) -> HealthConfig {
+fn healthcheck(health: docker::HealthConfig) -> HealthConfig {
     HealthConfig {
         test: health.test,
         interval: duration_unless_zero(health.interval),
@@ -87,7 +81,7 @@ fn healthcheck(health: HealthcheckJson) -> HealthConfig {
     }
 }
 
-fn file_target(file: FileTargetJson) -> FileTarget {
+fn file_target(file: docker::FileTarget) -> FileTarget {
     FileTarget {
         name: file.name,
         uid: file.uid,
@@ -96,7 +90,7 @@ fn file_target(file: FileTargetJson) -> FileTarget {
     }
 }
 
-fn secret_reference(reference: SecretReferenceJson) -> SecretReference {
+fn secret_reference(reference: docker::SecretReference) -> SecretReference {
     SecretReference {
         secret_id: reference.secret_id,
         secret_name: reference.secret_name,
@@ -104,7 +98,7 @@ fn secret_reference(reference: SecretReferenceJson) -> SecretReference {
     }
 }
 
-fn config_reference(reference: ConfigReferenceJson) -> Result<ConfigReference, ApiError> {
+fn config_reference(reference: docker::ConfigReference) -> Result<ConfigReference, ApiError> {
     use config_reference::Target;
     let target = match (reference.file, reference.runtime) {
         (Some(file), None) => Target::File(file_target(file)),
@@ -128,7 +122,7 @@ fn config_reference(reference: ConfigReferenceJson) -> Result<ConfigReference, A
 }
 
 /// Converts privileges. Any credential spec has already been rejected.
-fn privileges(privileges: PrivilegesJson) -> Result<Privileges, ApiError> {
+fn privileges(privileges: docker::Privileges) -> Result<Privileges, ApiError> {
     Ok(Privileges {
         credential_spec: None,
         selinux_context: privileges
@@ -149,7 +143,7 @@ fn privileges(privileges: PrivilegesJson) -> Result<Privileges, ApiError> {
     })
 }
 
-fn seccomp(opts: SeccompJson) -> Result<privileges::SeccompOpts, ApiError> {
+fn seccomp(opts: docker::SeccompOpts) -> Result<privileges::SeccompOpts, ApiError> {
     use privileges::seccomp_opts::SeccompMode;
     let mode: SeccompMode = parse_enum("SeccompMode", &opts.mode)?;
     let profile = STANDARD
@@ -161,13 +155,13 @@ fn seccomp(opts: SeccompJson) -> Result<privileges::SeccompOpts, ApiError> {
     })
 }
 
-fn app_armor(opts: &AppArmorJson) -> Result<privileges::AppArmorOpts, ApiError> {
+fn app_armor(opts: &docker::AppArmorOpts) -> Result<privileges::AppArmorOpts, ApiError> {
     use privileges::app_armor_opts::AppArmorMode;
     let mode: AppArmorMode = parse_enum("AppArmorMode", &opts.mode)?;
     Ok(privileges::AppArmorOpts { mode: mode.into() })
 }
 
-fn mount(mount: MountJson) -> Result<Mount, ApiError> {
+fn mount(mount: docker::Mount) -> Result<Mount, ApiError> {
     use mount::{Consistency, Type};
     let kind: Type = parse_enum("MountType", &mount.r#type)?;
     let consistency: Consistency = parse_enum("MountConsistency", &mount.consistency)?;
@@ -184,9 +178,9 @@ fn mount(mount: MountJson) -> Result<Mount, ApiError> {
 }
 
 /// Converts bind options. Empty options are dropped, as in Docker Engine.
-fn bind_options(options: BindOptionsJson) -> Result<Option<mount::BindOptions>, ApiError> {
+fn bind_options(options: docker::BindOptions) -> Result<Option<mount::BindOptions>, ApiError> {
     use mount::bind_options::Propagation;
-    if options == BindOptionsJson::default() {
+    if options == docker::BindOptions::default() {
         return Ok(None);
     }
     let propagation: Propagation = parse_enum("MountPropagation", &options.propagation)?;
@@ -199,17 +193,17 @@ fn bind_options(options: BindOptionsJson) -> Result<Option<mount::BindOptions>, 
     }))
 }
 
-fn volume_options(options: VolumeOptionsJson) -> mount::VolumeOptions {
+fn volume_options(options: docker::VolumeOptions) -> mount::VolumeOptions {
     mount::VolumeOptions {
         nocopy: options.no_copy,
         labels: options.labels,
-        driver_config: options.driver_config.map(Into::into),
+        driver_config: options.driver_config.map(driver_object),
         subpath: options.subpath,
     }
 }
 
 /// Encodes the tmpfs options as a JSON list in a single string, as Docker Engine expects.
-fn tmpfs_options(options: TmpfsOptionsJson) -> mount::TmpfsOptions {
+fn tmpfs_options(options: docker::TmpfsOptions) -> mount::TmpfsOptions {
     let text = if options.options.is_empty() {
         String::new()
     } else {

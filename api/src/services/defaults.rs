@@ -4,7 +4,7 @@
 //! are left unchanged, and an existing restart or update policy gets only a default delay or
 //! monitor period.
 
-use super::spec::{RestartPolicyJson, ServiceSpecJson, UpdateConfigJson};
+use waxseal_api_types::docker;
 
 /// Time from the stop signal until the task is killed, in nanoseconds.
 const STOP_GRACE_PERIOD: i64 = 10_000_000_000;
@@ -13,7 +13,7 @@ const RESTART_DELAY: i64 = 5_000_000_000;
 /// How long an updated task is monitored, in nanoseconds.
 const UPDATE_MONITOR: i64 = 5_000_000_000;
 
-pub(super) fn insert_defaults(spec: &mut ServiceSpecJson) {
+pub(super) fn insert_defaults(spec: &mut docker::ServiceSpec) {
     let task = &mut spec.task_template;
     if let Some(container) = &mut task.container_spec {
         container.stop_grace_period.get_or_insert(STOP_GRACE_PERIOD);
@@ -21,7 +21,7 @@ pub(super) fn insert_defaults(spec: &mut ServiceSpecJson) {
     }
     task.resources.get_or_insert_default();
     task.restart_policy
-        .get_or_insert_with(|| RestartPolicyJson {
+        .get_or_insert_with(|| docker::RestartPolicy {
             condition: "any".to_owned(),
             delay: None,
             max_attempts: Some(0),
@@ -31,7 +31,7 @@ pub(super) fn insert_defaults(spec: &mut ServiceSpecJson) {
         .get_or_insert(RESTART_DELAY);
     task.placement.get_or_insert_default();
     for config in [&mut spec.update_config, &mut spec.rollback_config] {
-        let config = config.get_or_insert_with(|| UpdateConfigJson {
+        let config = config.get_or_insert_with(|| docker::UpdateConfig {
             parallelism: 1,
             delay: 0,
             failure_action: "pause".to_owned(),

@@ -3,29 +3,24 @@
 //! A client reads back the spec that it sent, plus the defaults that Docker Engine fills in at
 //! creation. Registry credentials are never included.
 
+use waxseal_api_types::docker;
 use waxseal_cluster::objects::{
     ContainerSpec, EndpointSpec, GenericResource, NetworkAttachmentConfig, Placement, PortConfig,
     ResourceRequirements, RestartPolicy, ServiceSpec, TaskSpec, UpdateConfig, generic_resource,
     service_spec,
 };
 
-use super::{
-    container_from_object,
-    spec::{
-        DiscreteGenericResourceJson, EndpointSpecJson, GenericResourceJson, GlobalServiceJson,
-        LimitJson, NamedGenericResourceJson, NetworkAttachmentConfigJson, PlacementJson,
-        PlacementPreferenceJson, PlatformJson, PortConfigJson, ReplicatedJobJson,
-        ReplicatedServiceJson, ResourceRequirementsJson, ResourcesJson, RestartPolicyJson,
-        ServiceModeJson, ServiceSpecJson, SpreadOverJson, TaskSpecJson, UpdateConfigJson,
-    },
+use super::container_from_object;
+use crate::json::{
+    common::{driver_json, nanos},
+    enums::JsonName,
 };
-use crate::json::{common::nanos, enums::JsonName};
 
-pub(crate) fn service_spec(spec: &ServiceSpec) -> ServiceSpecJson {
+pub(crate) fn service_spec(spec: &ServiceSpec) -> docker::ServiceSpec {
     let annotations = spec.annotations.clone().unwrap_or_default();
     let mut task_template = spec.task.as_deref().map(task_spec).unwrap_or_default();
     "container".clone_into(&mut task_template.runtime);
-    ServiceSpecJson {
+    docker::ServiceSpec {
         name: annotations.name,
         labels: annotations.labels,
         task_template,
@@ -40,10 +35,10 @@ pub(crate) fn service_spec(spec: &ServiceSpec) -> ServiceSpecJson {
 /// Converts a task spec to JSON. Unlike a service's task template, the result has no `Runtime`.
 ///
 /// The container spec is always set, because the CLI dereferences it.
-pub(crate) fn task_spec(task: &TaskSpec) -> TaskSpecJson {
+pub(crate) fn task_spec(task: &TaskSpec) -> docker::TaskSpec {
     let none = ContainerSpec::default();
     let container = task.container.as_ref().unwrap_or(&none);
-    TaskSpecJson {
+    docker::TaskSpec {
         resources: resources(task.resources.as_ref(), container.pids_limit),
         container_spec: Some(Box::new(container_from_object::container_spec(container))),
         plugin_spec: None,
@@ -51,29 +46,29 @@ pub(crate) fn task_spec(task: &TaskSpec) -> TaskSpecJson {
         restart_policy: task.restart.as_ref().map(restart_policy),
         placement: task.placement.as_ref().map(placement),
         networks: task.networks.iter().map(attachment).collect(),
-        log_driver: task.log_driver.as_ref().map(Into::into),
+        log_driver: task.log_driver.as_ref().map(driver_json),
         force_update: task.force_update,
         runtime: String::new(),
     }
 }
 
-fn mode(mode: Option<&service_spec::Mode>) -> ServiceModeJson {
+fn mode(mode: Option<&service_spec::Mode>) -> docker::ServiceMode {
     use service_spec::Mode;
-    let mut json = ServiceModeJson::default();
+    let mut json = docker::ServiceMode::default();
     match mode {
         Some(Mode::Replicated(replicated)) => {
-            json.replicated = Some(ReplicatedServiceJson {
+            json.replicated = Some(docker::ReplicatedService {
                 replicas: Some(replicated.replicas),
             });
         }
-        Some(Mode::Global(_)) => json.global = Some(GlobalServiceJson {}),
+        Some(Mode::Global(_)) => json.global = Some(docker::GlobalService {}),
         Some(Mode::ReplicatedJob(job)) => {
-            json.replicated_job = Some(ReplicatedJobJson {
+            json.replicated_job = Some(docker::ReplicatedJob {
                 max_concurrent: Some(job.max_concurrent),
                 total_completions: Some(job.total_completions),
             });
         }
-        Some(Mode::GlobalJob(_)) => json.global_job = Some(GlobalServiceJson {}),
+        Some(Mode::GlobalJob(_)) => json.global_job = Some(docker::GlobalService {}),
         None => {}
     }
     json
@@ -83,9 +78,9 @@ fn mode(mode: Option<&service_spec::Mode>) -> ServiceModeJson {
 fn resources(
     requirements: Option<&ResourceRequirements>,
     pids: i64,
-) -> Option<ResourceRequirementsJson> {
-    let mut json = requirements.map(|requirements| ResourceRequirementsJson {
-        limits: requirements.limits.as_ref().map(|limits| LimitJson {
+) -> Option<docker::ResourceRequirements> {
+    let mut json = requirements.map(|requirements| docker::ResourceRequirements {
+        limits: requirements.limits.as_ref().map(|limits| docker::Limit {
             nano_cpus: limits.nano_cpus,
             memory_bytes: limits.memory_bytes,
             pids: 0,
@@ -93,7 +88,7 @@ fn resources(
         reservations: requirements
             .reservations
             .as_ref()
-            .map(|reservations| ResourcesJson {
+            .map(|reservations| docker::Resources {
                 nano_cpus: reservations.nano_cpus,
                 memory_bytes: reservations.memory_bytes,
                 generic_resources: reservations.generic.iter().map(generic).collect(),
@@ -111,29 +106,29 @@ fn resources(
 }
 
 /// Converts a generic resource that is reserved by a service or assigned to a task.
-pub(crate) fn generic(resource: &GenericResource) -> GenericResourceJson {
+pub(crate) fn generic(resource: &GenericResource) -> docker::GenericResource {
     use generic_resource::Resource;
     match &resource.resource {
-        Some(Resource::NamedResourceSpec(named)) => GenericResourceJson {
-            named_resource_spec: Some(NamedGenericResourceJson {
+        Some(Resource::NamedResourceSpec(named)) => docker::GenericResource {
+            named_resource_spec: Some(docker::NamedGenericResource {
                 kind: named.kind.clone(),
                 value: named.value.clone(),
             }),
             discrete_resource_spec: None,
         },
-        Some(Resource::DiscreteResourceSpec(discrete)) => GenericResourceJson {
+        Some(Resource::DiscreteResourceSpec(discrete)) => docker::GenericResource {
             named_resource_spec: None,
-            discrete_resource_spec: Some(DiscreteGenericResourceJson {
+            discrete_resource_spec: Some(docker::DiscreteGenericResource {
                 kind: discrete.kind.clone(),
                 value: discrete.value,
             }),
         },
-        None => GenericResourceJson::default(),
+        None => docker::GenericResource::default(),
     }
 }
 
-fn restart_policy(policy: &RestartPolicy) -> RestartPolicyJson {
-    RestartPolicyJson {
+fn restart_policy(policy: &RestartPolicy) -> docker::RestartPolicy {
+    docker::RestartPolicy {
         condition: policy.condition().json_name().to_owned(),
         delay: policy.delay.as_ref().map(|length| nanos(Some(length))),
         max_attempts: Some(policy.max_attempts),
@@ -141,14 +136,14 @@ fn restart_policy(policy: &RestartPolicy) -> RestartPolicyJson {
     }
 }
 
-fn placement(placement: &Placement) -> PlacementJson {
-    PlacementJson {
+fn placement(placement: &Placement) -> docker::Placement {
+    docker::Placement {
         constraints: placement.constraints.clone(),
         preferences: placement
             .preferences
             .iter()
-            .map(|preference| PlacementPreferenceJson {
-                spread: preference.spread.as_ref().map(|spread| SpreadOverJson {
+            .map(|preference| docker::PlacementPreference {
+                spread: preference.spread.as_ref().map(|spread| docker::SpreadOver {
                     spread_descriptor: spread.spread_descriptor.clone(),
                 }),
             })
@@ -157,7 +152,7 @@ fn placement(placement: &Placement) -> PlacementJson {
         platforms: placement
             .platforms
             .iter()
-            .map(|platform| PlatformJson {
+            .map(|platform| docker::Platform {
                 architecture: platform.architecture.clone(),
                 os: platform.os.clone(),
             })
@@ -165,16 +160,16 @@ fn placement(placement: &Placement) -> PlacementJson {
     }
 }
 
-fn attachment(network: &NetworkAttachmentConfig) -> NetworkAttachmentConfigJson {
-    NetworkAttachmentConfigJson {
+fn attachment(network: &NetworkAttachmentConfig) -> docker::NetworkAttachmentConfig {
+    docker::NetworkAttachmentConfig {
         target: network.target.clone(),
         aliases: network.aliases.clone(),
         driver_opts: network.driver_attachment_opts.clone(),
     }
 }
 
-fn update_config(config: &UpdateConfig) -> UpdateConfigJson {
-    UpdateConfigJson {
+fn update_config(config: &UpdateConfig) -> docker::UpdateConfig {
+    docker::UpdateConfig {
         parallelism: config.parallelism,
         delay: nanos(config.delay.as_ref()),
         failure_action: config.failure_action().json_name().to_owned(),
@@ -184,15 +179,15 @@ fn update_config(config: &UpdateConfig) -> UpdateConfigJson {
     }
 }
 
-pub(super) fn endpoint_spec(endpoint: &EndpointSpec) -> EndpointSpecJson {
-    EndpointSpecJson {
+pub(super) fn endpoint_spec(endpoint: &EndpointSpec) -> docker::EndpointSpec {
+    docker::EndpointSpec {
         mode: endpoint.mode().json_name().to_owned(),
         ports: endpoint.ports.iter().map(port).collect(),
     }
 }
 
-pub(crate) fn port(port: &PortConfig) -> PortConfigJson {
-    PortConfigJson {
+pub(crate) fn port(port: &PortConfig) -> docker::PortConfig {
+    docker::PortConfig {
         name: port.name.clone(),
         protocol: port.protocol().json_name().to_owned(),
         target_port: port.target_port,

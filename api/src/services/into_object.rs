@@ -3,6 +3,7 @@
 //! An unknown value is always an error and never falls back to the default, so that a client is not
 //! misled into thinking that its request was honored.
 
+use waxseal_api_types::docker;
 use waxseal_cluster::{
     objects::{
         Annotations, DiscreteGenericResource, EndpointSpec, GenericResource, GlobalJob,
@@ -15,19 +16,11 @@ use waxseal_cluster::{
     plan::parse_constraints,
 };
 
-use super::{
-    container_into_object, native,
-    refuse::reject_unsupported,
-    spec::{
-        EndpointSpecJson, GenericResourceJson, NetworkAttachmentConfigJson, PlacementJson,
-        PortConfigJson, ResourceRequirementsJson, RestartPolicyJson, ServiceModeJson,
-        ServiceSpecJson, TaskSpecJson, UpdateConfigJson,
-    },
-};
+use super::{container_into_object, native, refuse::reject_unsupported};
 use crate::{
     http::error::{ApiError, Code},
     json::{
-        common::{duration, duration_unless_zero},
+        common::{driver_object, duration, duration_unless_zero},
         enums::JsonName,
     },
 };
@@ -40,7 +33,7 @@ const DEFAULT_REPLICAS: u64 = 1;
 /// # Errors
 /// Returns 400 with Docker Engine's message for unknown values and conflicting fields, or 501 with
 /// a list of any unsupported options.
-pub(crate) fn service_spec(spec: ServiceSpecJson) -> Result<ServiceSpec, ApiError> {
+pub(crate) fn service_spec(spec: docker::ServiceSpec) -> Result<ServiceSpec, ApiError> {
     check_runtime(&spec.task_template)?;
     check_mode(&spec.mode)?;
     reject_unsupported(&spec)?;
@@ -67,7 +60,7 @@ pub(crate) fn service_spec(spec: ServiceSpecJson) -> Result<ServiceSpec, ApiErro
 }
 
 /// Checks that the service has a container spec, since other runtimes are not supported.
-fn check_runtime(task: &TaskSpecJson) -> Result<(), ApiError> {
+fn check_runtime(task: &docker::TaskSpec) -> Result<(), ApiError> {
     match task.runtime.as_str() {
         "" | "container" if task.container_spec.is_some() => Ok(()),
         "" | "container" => Err(ApiError::bad_request("mismatched Runtime and *Spec fields")),
@@ -80,7 +73,7 @@ fn check_runtime(task: &TaskSpecJson) -> Result<(), ApiError> {
 }
 
 /// Checks placement constraints. As in Docker Engine, a parse error has the code `Unknown`.
-fn check_constraints(task: &TaskSpecJson) -> Result<(), ApiError> {
+fn check_constraints(task: &docker::TaskSpec) -> Result<(), ApiError> {
     let placement = task.placement.as_ref();
     let constraints = placement.map_or(&[][..], |placement| &placement.constraints);
     match parse_constraints(constraints) {
@@ -89,7 +82,7 @@ fn check_constraints(task: &TaskSpecJson) -> Result<(), ApiError> {
     }
 }
 
-fn check_mode(mode: &ServiceModeJson) -> Result<(), ApiError> {
+fn check_mode(mode: &docker::ServiceMode) -> Result<(), ApiError> {
     let set = [
         mode.replicated.is_some(),
         mode.global.is_some(),
@@ -103,7 +96,7 @@ fn check_mode(mode: &ServiceModeJson) -> Result<(), ApiError> {
 }
 
 /// Converts the mode. `check_mode` has already verified that at most one is set.
-fn mode(mode: ServiceModeJson) -> service_spec::Mode {
+fn mode(mode: docker::ServiceMode) -> service_spec::Mode {
     use service_spec::Mode;
     if mode.global.is_some() {
         return Mode::Global(GlobalService {});
@@ -126,7 +119,7 @@ fn mode(mode: ServiceModeJson) -> service_spec::Mode {
     })
 }
 
-fn task_spec(task: TaskSpecJson) -> Result<TaskSpec, ApiError> {
+fn task_spec(task: docker::TaskSpec) -> Result<TaskSpec, ApiError> {
     let mut container = container_into_object::container_spec(
         // `check_runtime` has already verified that the container spec is set.
         *task.container_spec.unwrap_or_default(),
@@ -142,7 +135,7 @@ fn task_spec(task: TaskSpecJson) -> Result<TaskSpec, ApiError> {
         resources: task.resources.map(resources).transpose()?,
         restart: task.restart_policy.map(restart_policy).transpose()?,
         placement: task.placement.map(placement),
-        log_driver: task.log_driver.map(Into::into),
+        log_driver: task.log_driver.map(driver_object),
         networks: attachments(task.networks),
         attachment: None,
         force_update: task.force_update,
@@ -159,7 +152,7 @@ fn invalid(what: &str, value: &str) -> ApiError {
     ApiError::bad_request(format!("invalid {what}: \"{value}\""))
 }
 
-fn resources(requirements: ResourceRequirementsJson) -> Result<ResourceRequirements, ApiError> {
+fn resources(requirements: docker::ResourceRequirements) -> Result<ResourceRequirements, ApiError> {
     Ok(ResourceRequirements {
         limits: requirements.limits.map(|limits| Resources {
             nano_cpus: limits.nano_cpus,
@@ -185,7 +178,7 @@ fn resources(requirements: ResourceRequirementsJson) -> Result<ResourceRequireme
     })
 }
 
-fn generic(resource: GenericResourceJson) -> Result<GenericResource, ApiError> {
+fn generic(resource: docker::GenericResource) -> Result<GenericResource, ApiError> {
     use generic_resource::Resource;
     let resource = match (
         resource.named_resource_spec,
@@ -211,7 +204,7 @@ fn generic(resource: GenericResourceJson) -> Result<GenericResource, ApiError> {
     })
 }
 
-fn restart_policy(policy: RestartPolicyJson) -> Result<RestartPolicy, ApiError> {
+fn restart_policy(policy: docker::RestartPolicy) -> Result<RestartPolicy, ApiError> {
     use restart_policy::Condition;
     let condition = Condition::from_json_name(&policy.condition)
         .ok_or_else(|| invalid("RestartCondition", &policy.condition))?;
@@ -223,7 +216,7 @@ fn restart_policy(policy: RestartPolicyJson) -> Result<RestartPolicy, ApiError> 
     })
 }
 
-fn placement(placement: PlacementJson) -> Placement {
+fn placement(placement: docker::Placement) -> Placement {
     Placement {
         constraints: placement.constraints,
         // A preference without a strategy has no effect.
@@ -251,7 +244,7 @@ fn placement(placement: PlacementJson) -> Placement {
 
 /// Keeps targets as the client wrote them. `docker::networks::resolve` converts them to IDs.
 pub(super) fn attachments(
-    networks: Vec<NetworkAttachmentConfigJson>,
+    networks: Vec<docker::NetworkAttachmentConfig>,
 ) -> Vec<NetworkAttachmentConfig> {
     let networks = networks.into_iter().map(|network| NetworkAttachmentConfig {
         target: network.target,
@@ -262,7 +255,7 @@ pub(super) fn attachments(
     networks.collect()
 }
 
-fn update_config(config: UpdateConfigJson) -> Result<UpdateConfig, ApiError> {
+fn update_config(config: docker::UpdateConfig) -> Result<UpdateConfig, ApiError> {
     use update_config::{FailureAction, Order};
     let unrecognized =
         |what, name| ApiError::bad_request(format!("unrecognized update {what} {name}"));
@@ -280,7 +273,7 @@ fn update_config(config: UpdateConfigJson) -> Result<UpdateConfig, ApiError> {
     })
 }
 
-fn endpoint(endpoint: EndpointSpecJson) -> Result<EndpointSpec, ApiError> {
+fn endpoint(endpoint: docker::EndpointSpec) -> Result<EndpointSpec, ApiError> {
     use endpoint_spec::ResolutionMode;
     let mode: ResolutionMode = parse_enum("resolution mode", &endpoint.mode)?;
     Ok(EndpointSpec {
@@ -293,7 +286,7 @@ fn endpoint(endpoint: EndpointSpecJson) -> Result<EndpointSpec, ApiError> {
     })
 }
 
-fn port(port: PortConfigJson) -> Result<PortConfig, ApiError> {
+fn port(port: docker::PortConfig) -> Result<PortConfig, ApiError> {
     use port_config::{Protocol, PublishMode};
     let protocol: Protocol = parse_enum("port protocol", &port.protocol)?;
     let publish_mode: PublishMode = parse_enum("port publish mode", &port.publish_mode)?;

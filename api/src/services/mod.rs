@@ -1,6 +1,5 @@
-//! Service routes. The submodules contain the JSON types and conversions.
+//! Service routes. The submodules convert between JSON and stored services.
 
-mod container;
 mod container_from_object;
 mod container_into_object;
 mod defaults;
@@ -11,7 +10,6 @@ mod names;
 mod native;
 mod refuse;
 mod round_trip;
-mod spec;
 #[cfg(test)]
 mod tests;
 mod view;
@@ -22,11 +20,8 @@ pub(crate) use from_object::{generic, port, task_spec};
 use http::{HeaderMap, StatusCode, header::USER_AGENT};
 #[cfg(test)]
 pub(crate) use into_object::service_spec;
-use schemars::JsonSchema;
-use serde::Serialize;
-pub(crate) use spec::{GenericResourceJson, PortConfigJson, ServiceSpecJson, TaskSpecJson};
 use time::OffsetDateTime;
-pub(crate) use view::IterationJson;
+use waxseal_api_types::docker;
 use waxseal_cluster::{
     State,
     access::Scope,
@@ -66,13 +61,13 @@ pub(crate) fn routes() -> Routes {
             Permission::ReadServices,
             doc("List services")
                 .query(&["filters", "status"])
-                .lists::<view::ServiceJson>(),
+                .lists::<docker::Service>(),
             list,
         )
         .post(
             "/services/create",
             Permission::Deploy,
-            doc("Create a service").creates::<Created>(),
+            doc("Create a service").creates::<docker::ServiceCreated>(),
             create,
         )
         .get(
@@ -80,7 +75,7 @@ pub(crate) fn routes() -> Routes {
             Permission::ReadServices,
             doc("Inspect a service")
                 .query(&["insertDefaults"])
-                .returns::<view::ServiceJson>(),
+                .returns::<docker::Service>(),
             inspect,
         )
         .delete(
@@ -94,7 +89,7 @@ pub(crate) fn routes() -> Routes {
             Permission::Deploy,
             doc("Update or roll back a service")
                 .query(&["version", "registryAuthFrom", "rollback"])
-                .returns::<Warnings>(),
+                .returns::<docker::Warnings>(),
             update,
         )
 }
@@ -172,28 +167,9 @@ async fn inspect(
     respond::ok(&view::service(&service, version, &ips, fill, None))
 }
 
-/// `ServiceCreateResponse`. Before API 1.42, `Warnings` is omitted if there are none.
-#[derive(Serialize, JsonSchema)]
-#[schemars(rename = "ServiceCreated")]
-struct Created {
-    #[serde(rename = "ID")]
-    id: String,
-    #[serde(flatten)]
-    warnings: Option<Warnings>,
-}
-
-/// A list of warnings, serialized as `null` if it is empty.
-#[derive(Serialize, JsonSchema)]
-struct Warnings {
-    #[serde(rename = "Warnings")]
-    warnings: Option<Vec<String>>,
-}
-
-impl Warnings {
-    fn from_list(warnings: Vec<String>) -> Warnings {
-        Warnings {
-            warnings: (!warnings.is_empty()).then_some(warnings),
-        }
+fn warning_list(warnings: Vec<String>) -> docker::Warnings {
+    docker::Warnings {
+        warnings: (!warnings.is_empty()).then_some(warnings),
     }
 }
 
@@ -203,7 +179,7 @@ async fn create(
     Caller(actor): Caller,
     version: ApiVersion,
     RegistryAuth(auth): RegistryAuth,
-    Json(spec): Json<ServiceSpecJson>,
+    Json(spec): Json<docker::ServiceSpec>,
 ) -> Result<Response, ApiError> {
     let mut spec = into_object::service_spec(spec)?;
     let name = spec.annotations.as_ref().map_or("", |it| &it.name);
@@ -242,11 +218,11 @@ async fn create(
     });
     api.propose(actor, op).await?;
     warnings.extend(unpinned);
-    let warnings = Warnings::from_list(warnings);
+    let warnings = warning_list(warnings);
     let is_shown = version.is_modern() || warnings.warnings.is_some();
     respond::json(
         StatusCode::CREATED,
-        &Created {
+        &docker::ServiceCreated {
             id,
             warnings: is_shown.then_some(warnings),
         },
@@ -348,7 +324,7 @@ async fn update(
     version: ApiVersion,
     RegistryAuth(auth): RegistryAuth,
     headers: HeaderMap,
-    Json(spec): Json<ServiceSpecJson>,
+    Json(spec): Json<docker::ServiceSpec>,
 ) -> Result<Response, ApiError> {
     let read = params.version("service")?;
     let mut unpinned = None;
@@ -400,7 +376,7 @@ async fn update(
     };
     api.replace_spec(actor, read, present, op).await?;
     warnings.extend(unpinned);
-    respond::ok(&Warnings::from_list(warnings))
+    respond::ok(&warning_list(warnings))
 }
 
 /// Builds the update operation and the warnings for the client. The state machine later checks that

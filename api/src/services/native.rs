@@ -4,12 +4,9 @@
 //! with these options, so rejecting the service reports the error immediately. Node-specific
 //! conditions, such as users and limits, are not checked here.
 
+use waxseal_api_types::docker;
 use waxseal_cluster::plan::is_host_image;
 
-use super::{
-    container::{ContainerSpecJson, MountJson, PrivilegesJson},
-    spec::{PortConfigJson, ServiceSpecJson, TaskSpecJson},
-};
 use crate::http::error::ApiError;
 
 /// Log drivers that match the built-in logging of native tasks.
@@ -21,7 +18,7 @@ const ENGINE_NETWORK: &str = "bridge";
 ///
 /// # Errors
 /// Returns 400 if such a service has neither a command nor arguments.
-pub(super) fn check_command(task: &TaskSpecJson) -> Result<(), ApiError> {
+pub(super) fn check_command(task: &docker::TaskSpec) -> Result<(), ApiError> {
     let lacks_command = task.container_spec.as_ref().is_some_and(|container| {
         is_host_image(&container.image) && container.command.is_empty() && container.args.is_empty()
     });
@@ -36,8 +33,8 @@ pub(super) fn check_command(task: &TaskSpecJson) -> Result<(), ApiError> {
 
 /// Appends one message to `faults` that lists every option that native tasks don't support.
 pub(super) fn unsupported(
-    container: &ContainerSpecJson,
-    spec: &ServiceSpecJson,
+    container: &docker::ContainerSpec,
+    spec: &docker::ServiceSpec,
     faults: &mut Vec<String>,
 ) {
     let task = &spec.task_template;
@@ -58,7 +55,7 @@ pub(super) fn unsupported(
     }
 }
 
-fn container_parts(container: &ContainerSpecJson) -> [(bool, &'static str); 8] {
+fn container_parts(container: &docker::ContainerSpec) -> [(bool, &'static str); 8] {
     let has_check = container
         .healthcheck
         .as_ref()
@@ -66,7 +63,7 @@ fn container_parts(container: &ContainerSpecJson) -> [(bool, &'static str); 8] {
     let has_dns = container.dns_config.as_ref().is_some_and(|dns| {
         !(dns.nameservers.is_empty() && dns.search.is_empty() && dns.options.is_empty())
     });
-    let is_volume = |mount: &MountJson| {
+    let is_volume = |mount: &docker::Mount| {
         !["", "bind", "tmpfs"]
             .iter()
             .any(|kind| mount.r#type.eq_ignore_ascii_case(kind))
@@ -100,7 +97,7 @@ fn container_parts(container: &ContainerSpecJson) -> [(bool, &'static str); 8] {
 }
 
 /// Native tasks don't support SELinux, seccomp, or AppArmor, so a spec may only disable them.
-fn privileges(privileges: Option<&PrivilegesJson>) -> [(bool, &'static str); 3] {
+fn privileges(privileges: Option<&docker::Privileges>) -> [(bool, &'static str); 3] {
     let selinux = privileges.and_then(|privileges| privileges.selinux_context.as_ref());
     let seccomp = privileges.and_then(|privileges| privileges.seccomp.as_ref());
     let app_armor = privileges.and_then(|privileges| privileges.app_armor.as_ref());
@@ -128,7 +125,7 @@ fn privileges(privileges: Option<&PrivilegesJson>) -> [(bool, &'static str); 3] 
     ]
 }
 
-fn template_parts(task: &TaskSpecJson) -> [(bool, &'static str); 5] {
+fn template_parts(task: &docker::TaskSpec) -> [(bool, &'static str); 5] {
     let resources = task.resources.as_ref();
     let driver = task.log_driver.as_ref();
     [
@@ -159,9 +156,9 @@ fn template_parts(task: &TaskSpecJson) -> [(bool, &'static str); 5] {
 
 /// Native tasks bind ports directly on the node, so ports can't be remapped and the service has no
 /// name on a network.
-fn endpoint_parts(spec: &ServiceSpecJson) -> [(bool, &'static str); 3] {
+fn endpoint_parts(spec: &docker::ServiceSpec) -> [(bool, &'static str); 3] {
     let endpoint = spec.endpoint_spec.as_ref();
-    let has_port = |is_refused: fn(&PortConfigJson) -> bool| {
+    let has_port = |is_refused: fn(&docker::PortConfig) -> bool| {
         endpoint.is_some_and(|endpoint| endpoint.ports.iter().any(is_refused))
     };
     [

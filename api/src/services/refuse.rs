@@ -4,20 +4,17 @@
 //! alternative. Options that are implemented by the engine running the task are not checked here.
 //! `waxseal_cluster::validate_service_spec` rejects templates that no node can expand.
 
+use waxseal_api_types::docker;
 use waxseal_cluster::plan::is_host_image;
 
-use super::{
-    container::ContainerSpecJson,
-    native,
-    spec::{NetworkAttachmentConfigJson, ServiceSpecJson, TaskSpecJson},
-};
+use super::native;
 use crate::{docker::networks::predefined::find, http::error::ApiError};
 
 /// Rejects all unsupported options in a single response.
 ///
 /// # Errors
 /// Returns 501 with each option and its alternative.
-pub(super) fn reject_unsupported(spec: &ServiceSpecJson) -> Result<(), ApiError> {
+pub(super) fn reject_unsupported(spec: &docker::ServiceSpec) -> Result<(), ApiError> {
     let mut faults = Vec::new();
     task(&spec.task_template, &mut faults);
     networks(&spec.task_template.networks, &mut faults);
@@ -34,7 +31,7 @@ pub(super) fn reject_unsupported(spec: &ServiceSpecJson) -> Result<(), ApiError>
     Err(ApiError::not_implemented(faults.join("; ")))
 }
 
-fn task(task: &TaskSpecJson, faults: &mut Vec<String>) {
+fn task(task: &docker::TaskSpec, faults: &mut Vec<String>) {
     for (set, field) in [
         (task.plugin_spec.is_some(), "PluginSpec"),
         (
@@ -52,7 +49,7 @@ fn task(task: &TaskSpecJson, faults: &mut Vec<String>) {
 }
 
 /// Only cluster networks support aliases and driver options.
-fn networks(networks: &[NetworkAttachmentConfigJson], faults: &mut Vec<String>) {
+fn networks(networks: &[docker::NetworkAttachmentConfig], faults: &mut Vec<String>) {
     for network in networks
         .iter()
         .filter(|network| find(&network.target).is_some())
@@ -74,7 +71,7 @@ fn networks(networks: &[NetworkAttachmentConfigJson], faults: &mut Vec<String>) 
     }
 }
 
-fn container_parts(container: &ContainerSpecJson, faults: &mut Vec<String>) {
+fn container_parts(container: &docker::ContainerSpec, faults: &mut Vec<String>) {
     let privileges = container.privileges.as_ref();
     if privileges.is_some_and(|privileges| privileges.credential_spec.is_some()) {
         faults.push(

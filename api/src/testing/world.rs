@@ -9,6 +9,7 @@
 mod networks;
 
 use serde_json::Value;
+use waxseal_api_types::docker;
 use waxseal_ca::RootAuthority;
 use waxseal_cluster::{
     objects::{self, NodeRole, NodeState, Reachability, TaskState, update_status},
@@ -21,7 +22,7 @@ pub(super) use networks::{attached, ingress, init_request};
 use super::FakeCluster;
 use crate::{
     cluster::{LocalNode, LocalNodeState, NodeControl},
-    services::{ServiceSpecJson, service_spec},
+    services::service_spec,
 };
 
 /// Returns a field's string value, or an empty string.
@@ -216,7 +217,7 @@ fn task(shown: &Value, services: &[std::sync::Arc<objects::Service>]) -> objects
     let service = services.iter().find(|one| one.id == service_id);
     let mut spec = serde_json::Map::new();
     spec.insert("TaskTemplate".to_owned(), shown["Spec"].clone());
-    let spec: ServiceSpecJson = serde_json::from_value(spec.into()).unwrap();
+    let spec: docker::ServiceSpec = serde_json::from_value(spec.into()).unwrap();
     let status = &shown["Status"];
     let number = |value: &Value| i32::try_from(value.as_i64().unwrap_or(0)).unwrap();
     let container = status.get("ContainerStatus");
@@ -369,7 +370,7 @@ pub(super) fn tasks(cluster: &FakeCluster, shown: &Value) {
 }
 
 fn spec_of(shown: &Value) -> objects::ServiceSpec {
-    let spec: ServiceSpecJson = serde_json::from_value(shown.clone()).unwrap();
+    let spec: docker::ServiceSpec = serde_json::from_value(shown.clone()).unwrap();
     service_spec(spec).unwrap()
 }
 

@@ -1,24 +1,28 @@
-//! Request and response types of Waxseal's own API, `/waxseal/v1`.
+//! Request and response types of Waxseal's own API, `/waxseal/v1`, and [`docker`]'s objects.
 //!
 //! The server and its clients share these types, and the OpenAPI document is derived from them, so
-//! their doc comments are also the API reference. This crate has no logic and performs no I/O.
+//! their doc comments are also the API reference. This crate performs no I/O.
 //!
 //! A client and a daemon can have different versions, so the types follow two rules:
 //!
-//! - A response accepts missing and unknown fields. States and kinds are strings, so that a newer
-//!   daemon can add values.
-//! - A request rejects unknown fields. Leave out a new field while it has its default value, or an
-//!   older daemon will reject every request.
+//! - A response accepts missing and unknown fields. States and kinds are strings, or enums with an
+//!   `Other` variant, so that a newer daemon can add values.
+//! - A request to `/waxseal/v1` rejects unknown fields. Leave out a new field while it has its
+//!   default value, or an older daemon will reject every request.
 
 #![expect(
     missing_docs,
     reason = "a field has a comment only if its name doesn't explain it"
 )]
 
+#[macro_use]
+mod string_enum;
+
 mod access;
 pub mod backup;
 pub mod ca;
 pub mod certificates;
+pub mod docker;
 pub mod join_tokens;
 pub mod managers;
 pub mod networks;

@@ -2,11 +2,10 @@
 
 use serde::Deserialize;
 use serde_json::{Value, json};
+use waxseal_api_types::docker;
 use waxseal_cluster::{objects::ServiceSpec, service_name, validate_service_spec};
 
-use super::super::{
-    defaults::insert_defaults, from_object, into_object, names, spec::ServiceSpecJson, view,
-};
+use super::super::{defaults::insert_defaults, from_object, into_object, names, view};
 use crate::{
     http::error::ApiError,
     json::decode::{TrailingBytes, decode},
@@ -32,7 +31,7 @@ struct Refused {
 }
 
 fn object(sent: &Value) -> Result<ServiceSpec, ApiError> {
-    let json = decode::<ServiceSpecJson>(sent.to_string().as_bytes(), TrailingBytes::Refused)
+    let json = decode::<docker::ServiceSpec>(sent.to_string().as_bytes(), TrailingBytes::Refused)
         .map_err(|error| ApiError::bad_request(error.to_string()))?;
     let spec = into_object::service_spec(json)?;
     validate_service_spec(&spec)?;

@@ -1,5 +1,9 @@
 //! Replays every recording of a Docker cluster against Waxseal.
 
+use serde::Deserialize;
+use serde_json::Value;
+use waxseal_api_types::docker;
+
 use super::super::transcript::{Counts, play};
 
 macro_rules! recordings {
@@ -13,10 +17,56 @@ macro_rules! recordings {
                     differing: $differing,
                     elsewhere: $elsewhere,
                 };
+                decode_responses(recording);
                 assert_eq!(play(recording).await, expected);
             }
         )*
     };
+}
+
+/// Checks that the shared types can decode Docker's responses, which the CLI and a takeover read.
+fn decode_responses(recording: &str) {
+    for line in recording.lines() {
+        let mut exchange: Value = serde_json::from_str(line).unwrap();
+        remove_placeholders(&mut exchange);
+        let answer = &exchange["answer"];
+        // A response that was truncated or isn't JSON is recorded as a string.
+        let is_json = answer.is_object() || answer.is_array();
+        if exchange["method"] != "GET" || exchange["status"] != 200 || !is_json {
+            continue;
+        }
+        let path = exchange["path"].as_str().unwrap();
+        let route = path.split('?').next().unwrap();
+        let route = crate::http::version::split(route).map_or(route, |(_, rest)| rest);
+        let segments: Vec<_> = route.split('/').skip(1).collect();
+        for object in answer
+            .as_array()
+            .map_or(std::slice::from_ref(answer), Vec::as_slice)
+        {
+            let error = match segments[..] {
+                ["nodes"] | ["nodes", _] => docker::Node::deserialize(object).err(),
+                ["services"] | ["services", _] => <docker::Service>::deserialize(object).err(),
+                ["tasks"] | ["tasks", _] => <docker::Task>::deserialize(object).err(),
+                ["secrets" | "configs", ..] => docker::PayloadSummary::deserialize(object).err(),
+                ["swarm"] => docker::SwarmSummary::deserialize(object).err(),
+                ["info"] => docker::InfoSummary::deserialize(object).err(),
+                _ => None,
+            };
+            assert!(error.is_none(), "{path}: {error:?}");
+        }
+    }
+}
+
+/// Removes the fields whose values weren't recorded.
+fn remove_placeholders(value: &mut Value) {
+    match value {
+        Value::Object(fields) => {
+            fields.retain(|_, field| *field != "$any" && *field != "…");
+            fields.values_mut().for_each(remove_placeholders);
+        }
+        Value::Array(items) => items.iter_mut().for_each(remove_placeholders),
+        _ => {}
+    }
 }
 
 recordings! {

@@ -3,13 +3,11 @@
 use std::net::Ipv4Addr;
 
 use serde_json::Value;
+use waxseal_api_types::docker;
 use waxseal_cluster::{network_name, objects, plan::is_attachment};
 
 use super::{super::fake::plain_init, FakeCluster, text};
-use crate::{
-    cluster::InitRequest,
-    services::{ServiceSpecJson, service_spec},
-};
+use crate::{cluster::InitRequest, services::service_spec};
 
 /// Returns a request that creates a cluster with the recorded ports and address pools.
 pub(in super::super) fn init_request(shown: Option<&Value>) -> InitRequest {
@@ -116,7 +114,7 @@ pub(super) fn port_status(status: &Value) -> Option<objects::PortStatus> {
         "TaskTemplate": {"ContainerSpec": {"Image": "any"}},
         "EndpointSpec": {"Ports": ports},
     });
-    let spec: ServiceSpecJson = serde_json::from_value(spec).unwrap();
+    let spec: docker::ServiceSpec = serde_json::from_value(spec).unwrap();
     let endpoint = service_spec(spec).unwrap().endpoint?;
     Some(objects::PortStatus {
         ports: endpoint.ports,

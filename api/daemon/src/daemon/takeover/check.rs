@@ -6,7 +6,7 @@ use futures::future::join_all;
 use time::{Duration, OffsetDateTime};
 use tokio::{net::TcpStream, task::block_in_place, time::timeout};
 use waxseal_api::takeover_plan;
-use waxseal_api_types::takeover::TakeoverPlan;
+use waxseal_api_types::{docker, takeover::TakeoverPlan};
 use waxseal_cluster::{State, chain_text, date_time, node_name};
 use waxseal_engine::Gate;
 use waxseal_manager::PageCipher;
@@ -16,12 +16,7 @@ use waxseal_takeover::{
     take_offers,
 };
 
-use super::{
-    offer::addresses,
-    status::stock_nodes,
-    stock_api::{StockApi, StockNode},
-    stock_files::StockFiles,
-};
+use super::{offer::addresses, status::stock_nodes, stock_api::StockApi, stock_files::StockFiles};
 use crate::{context::DaemonContext, error::AnyError};
 
 /// How far this host's clock may be behind the stock leader's.
@@ -156,7 +151,7 @@ pub(super) async fn plan(
     Ok((plan, findings))
 }
 
-async fn check_manager(node: &StockNode, own_id: &str) -> Option<Finding> {
+async fn check_manager(node: &docker::Node, own_id: &str) -> Option<Finding> {
     let object = format!("node {}", node.description.hostname);
     let Some(status) = node.manager_status.as_ref().filter(|_| node.is_reachable()) else {
         let fix = match node.manager_status {

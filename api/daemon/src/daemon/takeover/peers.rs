@@ -5,9 +5,8 @@ use std::{io, time::Duration};
 use futures::future::join_all;
 use prost::Message;
 use tokio::{net::TcpStream, time::timeout};
+use waxseal_api_types::docker;
 use waxseal_cluster::{State, hostname};
-
-use super::stock_api::StockNode;
 
 /// A running host accepts or rejects a connection immediately.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -39,8 +38,8 @@ impl Peer {
 
 /// Returns Docker's managers. A manager that was removed from the Raft group has no status, so it
 /// keeps its entry from `known`.
-pub(super) fn from_stock(nodes: &[StockNode], known: &[Peer]) -> Vec<Peer> {
-    let peer = |node: &StockNode| match &node.manager_status {
+pub(super) fn from_stock(nodes: &[docker::Node], known: &[Peer]) -> Vec<Peer> {
+    let peer = |node: &docker::Node| match &node.manager_status {
         Some(status) => Some(Peer {
             node_id: node.id.clone(),
             hostname: node.description.hostname.clone(),

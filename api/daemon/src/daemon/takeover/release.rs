@@ -188,7 +188,7 @@ async fn is_stock_manager(
                 nodes => nodes?,
             };
             let own = nodes.iter().find(|node| node.id == progress.node_id);
-            Ok(own.is_some_and(|own| own.is_reachable() && own.status.state == "ready"))
+            Ok(own.is_some_and(|own| own.is_reachable() && own.is_up()))
         }
     }
 }

@@ -22,6 +22,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 use tokio_util::sync::CancellationToken;
+use waxseal_api_types::docker;
 use waxseal_autolock::UnlockKey;
 use waxseal_ca::{LiveTls, Role, TrustBundle};
 use waxseal_cluster::{
@@ -40,7 +41,7 @@ use super::{
     offer::{Offer, addresses, write_node_files},
     peers::{self, Peer},
     progress::{PendingCopy, Progress, Step},
-    stock_api::{StockApi, StockNode},
+    stock_api::StockApi,
     stock_files::StockFiles,
     stock_raft::{Controller, Pause, StockManager, probe},
 };
@@ -234,7 +235,7 @@ impl Run {
         }
         let names = managers().map(|node| (&*node.id, &*node.description.hostname));
         self.successors(names, &offers, &tls.trust())?;
-        let leads = |node: &StockNode| node.manager_status.as_ref().is_some_and(|it| it.leader);
+        let leads = |node: &docker::Node| node.manager_status.as_ref().is_some_and(|it| it.leader);
         if !managers().any(|node| node.id == progress.node_id && leads(node)) {
             self.activity
                 .waiting("waiting for the daemon on the leader's host");
@@ -281,7 +282,7 @@ impl Run {
         &self,
         api: &StockApi,
         files: &StockFiles,
-        nodes: &[StockNode],
+        nodes: &[docker::Node],
         progress: &mut Progress,
     ) -> Result<(Arc<LiveTls>, BTreeMap<String, Vec<u8>>), AnyError> {
         let (roots, node_id) = (api.roots().await?, progress.node_id.clone());
@@ -329,7 +330,7 @@ impl Run {
 
     fn remember_managers(
         &self,
-        nodes: &[StockNode],
+        nodes: &[docker::Node],
         progress: &mut Progress,
     ) -> Result<(), AnyError> {
         let peers = peers::from_stock(nodes, &progress.peers);

@@ -2,7 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use waxseal_api_types::takeover::{TakeoverNode, TakeoverStatus};
+use waxseal_api_types::{
+    docker,
+    takeover::{TakeoverNode, TakeoverStatus},
+};
 use waxseal_cluster::{
     State, awaits_own_engine, hostname,
     objects::{Node, NodeRole, NodeState},
@@ -13,7 +16,7 @@ use waxseal_engine::Gate;
 use super::{
     activity::Report,
     progress::{Progress, Step},
-    stock_api::{StockApi, StockNode},
+    stock_api::StockApi,
 };
 
 fn node(id: &str, hostname: &str, is_manager: bool, own_id: &str, progress: &str) -> TakeoverNode {
@@ -34,16 +37,16 @@ fn sorted(nodes: impl Iterator<Item = TakeoverNode>) -> Vec<TakeoverNode> {
 
 /// Describes a stock swarm's nodes before a takeover, or without `offers`, after the way back.
 pub(super) fn stock_nodes(
-    nodes: &[StockNode],
+    nodes: &[docker::Node],
     own_id: &str,
     offers: Option<&BTreeMap<String, Vec<u8>>>,
 ) -> Vec<TakeoverNode> {
     sorted(nodes.iter().map(|it| {
-        let progress = match (offers, it.status.state.as_str()) {
-            (_, "down") if offers.is_some() || !it.is_manager() => "down",
+        let progress = match (offers, &it.status.state) {
+            (_, docker::NodeState::Down) if offers.is_some() || !it.is_manager() => "down",
             (Some(offers), _) if it.is_manager() && !offers.contains_key(&it.id) => "unconfirmed",
             (Some(_), _) => "waiting",
-            (None, "ready") if it.is_reachable() || !it.is_manager() => "done",
+            (None, docker::NodeState::Ready) if it.is_reachable() || !it.is_manager() => "done",
             (None, _) => "moving",
         };
         node(

@@ -4,8 +4,11 @@ use std::{collections::BTreeMap, time::Duration};
 
 use http::Method;
 use serde::{Deserialize, de::DeserializeOwned};
-use serde_json::{Value, json};
-use waxseal_api_types::{Base64, Concealed};
+use serde_json::json;
+use waxseal_api_types::{
+    Base64,
+    docker::{Node, NodeRole, NodeState, SwarmSummary, UnlockKeyResponse},
+};
 use waxseal_autolock::UnlockKey;
 use waxseal_engine::{DockerSocket, EngineInfo, Gate};
 use waxseal_takeover::OFFER_PREFIX;
@@ -20,43 +23,6 @@ const OFFER_LABEL: &str = "waxseal.takeover";
 /// The API of this host's Docker Engine.
 pub(super) struct StockApi(DockerSocket);
 
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub(super) struct StockNode {
-    #[serde(rename = "ID")]
-    pub(super) id: String,
-    pub(super) spec: NodeSpec,
-    pub(super) description: NodeDescription,
-    pub(super) status: NodeStatus,
-    pub(super) manager_status: Option<ManagerStatus>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub(super) struct NodeSpec {
-    pub(super) role: String,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub(super) struct NodeDescription {
-    pub(super) hostname: String,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub(super) struct NodeStatus {
-    pub(super) state: String,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub(super) struct ManagerStatus {
-    pub(super) leader: bool,
-    pub(super) reachability: String,
-    pub(super) addr: String,
-}
-
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Config {
@@ -68,37 +34,6 @@ struct Config {
 struct ConfigSpec {
     name: String,
     data: Base64,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct UnlockKeyBody {
-    unlock_key: Concealed,
-}
-
-#[derive(Deserialize)]
-struct SwarmBody {
-    #[serde(rename = "TLSInfo")]
-    tls_info: TlsInfo,
-    #[serde(rename = "CreatedAt")]
-    created_at: String,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct TlsInfo {
-    trust_root: String,
-}
-
-impl StockNode {
-    pub(super) fn is_manager(&self) -> bool {
-        self.spec.role == "manager" || self.manager_status.is_some()
-    }
-
-    pub(super) fn is_reachable(&self) -> bool {
-        let status = self.manager_status.as_ref();
-        status.is_some_and(|status| status.reachability == "reachable")
-    }
 }
 
 async fn limited<T, E: Into<AnyError>>(
@@ -123,22 +58,26 @@ impl StockApi {
         limited(self.0.info()).await
     }
 
-    pub(super) async fn nodes(&self) -> Result<Vec<StockNode>, AnyError> {
+    pub(super) async fn nodes(&self) -> Result<Vec<Node>, AnyError> {
         self.get("/nodes").await
     }
 
     /// Returns the swarm's roots in PEM format.
     pub(super) async fn roots(&self) -> Result<String, AnyError> {
-        Ok(self.get::<SwarmBody>("/swarm").await?.tls_info.trust_root)
+        Ok(self
+            .get::<SwarmSummary>("/swarm")
+            .await?
+            .tls_info
+            .trust_root)
     }
 
     pub(super) async fn created_at(&self) -> Result<String, AnyError> {
-        Ok(self.get::<SwarmBody>("/swarm").await?.created_at)
+        Ok(self.get::<SwarmSummary>("/swarm").await?.created_at.0)
     }
 
     /// Returns the unlock key, or `None` if autolock is off.
     pub(super) async fn unlock_key(&self) -> Result<Option<UnlockKey>, AnyError> {
-        let body: UnlockKeyBody = self.get("/swarm/unlockkey").await?;
+        let body: UnlockKeyResponse = self.get("/swarm/unlockkey").await?;
         let text = Some(&body.unlock_key.0).filter(|text| !text.is_empty());
         Ok(text.map(|text| UnlockKey::parse(text)).transpose()?)
     }
@@ -168,25 +107,17 @@ impl StockApi {
     /// Demotes and removes a manager, unless it was already removed. This fails until Docker has
     /// completed the demotion.
     pub(super) async fn remove_manager(&self, node_id: &str) -> Result<(), AnyError> {
-        let mut nodes: Vec<Value> = self.get("/nodes").await?;
-        let Some(node) = nodes.iter_mut().find(|node| node["ID"] == node_id) else {
+        let Some(mut node) = self.nodes().await?.into_iter().find(|it| it.id == node_id) else {
             return Ok(());
         };
-        let is_reachable = node["ManagerStatus"]["Reachability"] == "reachable";
-        if is_reachable && node["Status"]["State"] == "ready" {
+        if node.is_reachable() && node.status.state == NodeState::Ready {
             return Err(format!("node {node_id} isn't lost: Docker reports it as ready").into());
         }
-        if node["Spec"]["Role"] == "manager" && node["ManagerStatus"].is_object() {
-            node["Spec"]["Role"] = "worker".into();
-            let path = format!(
-                "/nodes/{node_id}/update?version={}",
-                node["Version"]["Index"]
-            );
-            limited(
-                self.0
-                    .call(Method::POST, &path, node["Spec"].to_string().into()),
-            )
-            .await?;
+        if node.spec.role == NodeRole::Manager && node.manager_status.is_some() {
+            node.spec.role = NodeRole::Worker;
+            let path = format!("/nodes/{node_id}/update?version={}", node.version.index);
+            let spec = serde_json::to_vec(&node.spec)?;
+            limited(self.0.call(Method::POST, &path, spec.into())).await?;
         }
         let path = format!("/nodes/{node_id}?force=true");
         limited(self.0.call(Method::DELETE, &path, Default::default())).await?;

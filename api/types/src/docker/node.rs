@@ -1,0 +1,145 @@
+//! A node, with its description and status.
+
+use serde_json::{Map, Value};
+
+use super::{
+    Availability, GenericResource, Labels, NodeRole, NodeState, Reachability, Version, is_default,
+    null_as_empty,
+};
+use crate::{Base64, DateTime};
+
+objects! {
+    struct Node {
+        #[serde(rename = "ID")]
+        id: String,
+        version: Version,
+        created_at: DateTime,
+        updated_at: DateTime,
+        spec: NodeSpec,
+        description: NodeDescription,
+        status: NodeStatus,
+        /// Clients treat a node as a manager if this field is present.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        manager_status: Option<ManagerStatus>,
+        /// A Waxseal extension, omitted if the clock offset is unknown.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        clock: Option<Clock>,
+    }
+
+    /// The difference between a node's clock and its manager's.
+    struct Clock {
+        /// Negative if the node's clock is behind.
+        ahead_millis: i64,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        measured_at: Option<DateTime>,
+    }
+
+    #[schemars(rename = "StoredNodeSpec")]
+    struct NodeSpec {
+        #[serde(skip_serializing_if = "String::is_empty")]
+        name: String,
+        #[serde(deserialize_with = "null_as_empty")]
+        labels: Labels,
+        role: NodeRole,
+        availability: Availability,
+        /// The fields that this version doesn't know. An update must send them back.
+        #[serde(flatten)]
+        #[schemars(skip)]
+        unknown_fields: Map<String, Value>,
+    }
+
+    struct NodeDescription {
+        #[serde(skip_serializing_if = "String::is_empty")]
+        hostname: String,
+        platform: NodePlatform,
+        resources: NodeResources,
+        engine: EngineDescription,
+        #[serde(rename = "TLSInfo")]
+        tls_info: TlsInfo,
+    }
+
+    struct NodePlatform {
+        #[serde(skip_serializing_if = "String::is_empty")]
+        architecture: String,
+        #[serde(rename = "OS", skip_serializing_if = "String::is_empty")]
+        os: String,
+    }
+
+    struct NodeResources {
+        #[serde(rename = "NanoCPUs", skip_serializing_if = "is_default")]
+        nano_cpus: i64,
+        #[serde(skip_serializing_if = "is_default")]
+        memory_bytes: i64,
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        generic_resources: Vec<GenericResource>,
+    }
+
+    struct EngineDescription {
+        #[serde(skip_serializing_if = "String::is_empty")]
+        engine_version: String,
+        #[serde(deserialize_with = "null_as_empty", skip_serializing_if = "Labels::is_empty")]
+        #[schemars(with = "Option<Labels>")]
+        labels: Labels,
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        plugins: Vec<Plugin>,
+    }
+
+    struct Plugin {
+        r#type: String,
+        name: String,
+    }
+
+    #[schemars(rename = "TLSInfo")]
+    struct TlsInfo {
+        #[serde(skip_serializing_if = "String::is_empty")]
+        trust_root: String,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        cert_issuer_subject: Option<Base64>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        cert_issuer_public_key: Option<Base64>,
+    }
+
+    #[schemars(rename = "NodeState")]
+    struct NodeStatus {
+        state: NodeState,
+        #[serde(skip_serializing_if = "String::is_empty")]
+        message: String,
+        #[serde(skip_serializing_if = "String::is_empty")]
+        addr: String,
+    }
+
+    struct ManagerStatus {
+        #[serde(skip_serializing_if = "is_default")]
+        leader: bool,
+        reachability: Reachability,
+        addr: String,
+    }
+}
+
+impl Node {
+    /// Returns the hostname, or the ID of a node that has never connected.
+    pub fn name(&self) -> &str {
+        match self.description.hostname.as_str() {
+            "" => &self.id,
+            hostname => hostname,
+        }
+    }
+
+    /// Returns true for a manager, including a node that is being promoted or demoted.
+    pub fn is_manager(&self) -> bool {
+        self.spec.role == NodeRole::Manager || self.manager_status.is_some()
+    }
+
+    /// Returns true for a manager that the leader can reach.
+    pub fn is_reachable(&self) -> bool {
+        let manager = self.manager_status.as_ref();
+        manager.is_some_and(|it| it.reachability == Reachability::Reachable)
+    }
+
+    /// Returns true if the node is ready and isn't an unreachable manager.
+    pub fn is_up(&self) -> bool {
+        let manager = self.manager_status.as_ref();
+        self.status.state == NodeState::Ready
+            && manager.is_none_or(|it| it.reachability != Reachability::Unreachable)
+    }
+}
