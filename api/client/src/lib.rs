@@ -7,11 +7,15 @@
 
 mod client;
 mod error;
+mod reads;
 mod reason;
 mod socket;
 mod tls;
+mod updates;
 
 pub use client::{Client, StreamingBody, filters, next_body_chunk, segment};
 pub use error::Error;
+pub use reads::Read;
 pub use reason::without_rpc_prefix;
 pub use socket::{AddressError, DEFAULT_SOCKET, Socket, TcpAddress};
+pub use updates::EditableService;
