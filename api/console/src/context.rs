@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use http::StatusCode;
 use serde::de::DeserializeOwned;
 use time::OffsetDateTime;
-use waxseal_api_types::users::ClientRole;
-use waxseal_client::{Error, filters};
+use waxseal_api_types::users::{ClientRole, Role};
+use waxseal_client::{Client, Error};
 
 use crate::{
     Options,
@@ -16,6 +16,7 @@ use crate::{
 /// One request for a page.
 pub(crate) struct Context<'a> {
     pub(crate) options: &'a Options,
+    pub(crate) api: &'a Client,
     pub(crate) now: OffsetDateTime,
     /// The role is empty until the daemon has reported it.
     pub(crate) client: ClientRole,
@@ -29,6 +30,7 @@ impl<'a> Context<'a> {
         query.retain(|key, value| key != "token" && !value.trim().is_empty());
         Context {
             options,
+            api: &options.client,
             now: (options.now)(),
             client: ClientRole::default(),
             query,
@@ -36,15 +38,15 @@ impl<'a> Context<'a> {
     }
 
     pub(crate) fn is_admin(&self) -> bool {
-        self.client.role == "admin"
+        self.client.role == Role::Admin
     }
 
     /// Returns true if the client is an administrator or has one of these roles.
     ///
     /// The daemon enforces roles. The console checks them only to avoid requests that would be
     /// denied, because each denial adds a record to the audit log.
-    pub(crate) fn has_role(&self, roles: &[&str]) -> bool {
-        self.is_admin() || roles.contains(&self.client.role.as_str())
+    pub(crate) fn has_role(&self, roles: &[Role]) -> bool {
+        self.is_admin() || roles.contains(&self.client.role)
     }
 
     /// Returns a query parameter, or an empty string.
@@ -72,21 +74,17 @@ impl<'a> Context<'a> {
             || (labels.iter()).any(|(key, value)| contains(&format!("{key}={value}")))
     }
 
-    pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Error> {
-        self.options.client.get(path).await
-    }
-
     /// Returns an empty value if the role doesn't allow the request, or if the daemon doesn't have
     /// the route or the object.
-    pub(crate) async fn get_for<T: DeserializeOwned + Default>(
+    pub(crate) async fn read_for<T: Default>(
         &self,
-        roles: &[&str],
-        path: &str,
+        roles: &[Role],
+        request: impl IntoFuture<Output = Result<T, Error>>,
     ) -> Result<T, Error> {
         if !self.has_role(roles) {
             return Ok(T::default());
         }
-        match self.get(path).await {
+        match request.await {
             Err(error) if is_not_found(&error) => Ok(T::default()),
             // A daemon denies a route that it doesn't have, unless the client is an administrator.
             Err(Error::Rejected { status, .. }) if status == StatusCode::FORBIDDEN => {
@@ -96,7 +94,26 @@ impl<'a> Context<'a> {
         }
     }
 
-    /// Like [`Context::get_for`], for a route that only administrators can use.
+    /// Like [`Context::read_for`], for a route that only administrators can use.
+    pub(crate) async fn read_as_admin<T: Default>(
+        &self,
+        request: impl IntoFuture<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
+        self.read_for(&[], request).await
+    }
+
+    pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Error> {
+        self.api.get(path).await
+    }
+
+    pub(crate) async fn get_for<T: DeserializeOwned + Default>(
+        &self,
+        roles: &[Role],
+        path: &str,
+    ) -> Result<T, Error> {
+        self.read_for(roles, self.get(path)).await
+    }
+
     pub(crate) async fn get_as_admin<T: DeserializeOwned + Default>(
         &self,
         path: &str,
@@ -109,8 +126,7 @@ impl<'a> Context<'a> {
         if ids.is_empty() {
             return Ok(Vec::new());
         }
-        let path = format!("/tasks?{}", filters(&[(kind, ids)]));
-        self.get(&path).await
+        self.api.tasks().filters(&[(kind, ids)]).await
     }
 }
 
@@ -122,7 +138,7 @@ pub(crate) fn is_not_found(error: &Error) -> bool {
 #[cfg(test)]
 pub(crate) fn test_options() -> Options {
     Options {
-        client: waxseal_client::Client::new(waxseal_client::Socket::at("/unused")),
+        client: Client::new(waxseal_client::Socket::at("/unused")),
         command: "waxseal -c prod".to_owned(),
         now: || time::macros::datetime!(2026-03-01 12:00 UTC),
     }

@@ -1,6 +1,7 @@
 //! The frame around every page: the navigation, the heading, and the icons.
 
 use maud::{DOCTYPE, Markup, html};
+use waxseal_api_types::users::Role;
 
 use super::{clip, icon};
 use crate::{context::Context, pages::SECTIONS};
@@ -93,7 +94,7 @@ pub(crate) struct Page {
 pub(crate) fn document(cx: &Context, path: &str, page: &Page) -> String {
     let title = clip(&page.title, 100);
     let parent = SECTIONS.iter().find(|it| it.children.contains(&path));
-    let has_events = cx.client.role != "auditor";
+    let has_events = cx.client.role != Role::Auditor;
     let markup = html! {
         (DOCTYPE)
         html lang="en" {
@@ -142,7 +143,7 @@ fn sidebar(cx: &Context, path: &str) -> Markup {
                         aria-current=[section.contains(path).then_some("page")] {
                         (icon(&name))
                         (section.title)
-                        @if !client.role.is_empty() && !cx.has_role(section.roles) {
+                        @if !client.role.as_str().is_empty() && !cx.has_role(section.roles) {
                             span.restricted role="img" aria-label="restricted" { (icon("lock")) }
                         }
                     }
@@ -151,7 +152,7 @@ fn sidebar(cx: &Context, path: &str) -> Markup {
             div.session {
                 p #client {
                     @if !client.user.is_empty() { strong { (client.user) } " · " }
-                    @if !client.role.is_empty() { (client.role) " role" }
+                    @if !client.role.as_str().is_empty() { (client.role) " role" }
                     @if let Some(stacks) = &client.stacks {
                         (super::note(&format!("Stacks: {}", stacks.join(", "))))
                     }

@@ -80,7 +80,7 @@ pub(crate) fn facts(pairs: &[(&str, Markup)]) -> Markup {
 }
 
 pub(crate) fn labels(labels: &Labels) -> Markup {
-    let hidden = labels.iter().count().saturating_sub(MAX_LABELS);
+    let hidden = labels.len().saturating_sub(MAX_LABELS);
     html! {
         @for (key, value) in labels.iter().take(MAX_LABELS) {
             code.chip { (clip(&format!("{key}={value}"), MAX_TEXT_CHARS)) } " "

@@ -3,7 +3,7 @@
 use maud::{Markup, html};
 use serde_json::Value;
 use time::{Duration, format_description::well_known::Rfc3339};
-use waxseal_api_types::audit::{AuditPage, AuditRecord};
+use waxseal_api_types::audit::AuditRecord;
 use waxseal_client::{Error, segment};
 
 use crate::{
@@ -43,7 +43,7 @@ const ACTORS: [(&str, &str); 7] = [
 ];
 
 pub(super) async fn page(cx: &Context<'_>) -> Result<Page, Error> {
-    let found: AuditPage = cx.get(&path(cx)).await?;
+    let found = cx.api.audit_records().query(&query(cx)).await?;
     let older = found
         .before
         .map(|seq| cx.link_with(&[("before", &seq.to_string())]));
@@ -96,19 +96,19 @@ fn field<'a>(cx: &'a Context) -> &'a str {
         .unwrap_or(FIELDS[0])
 }
 
-fn path(cx: &Context) -> String {
+fn query(cx: &Context) -> String {
     let hours = cx.param("hours").parse::<u16>().ok();
     let since = hours.and_then(|it| (cx.now - Duration::hours(it.into())).format(&Rfc3339).ok());
-    let mut path = format!("/waxseal/v1/audit/records?limit={PAGE_ROWS}");
+    let mut query = format!("limit={PAGE_ROWS}");
     for (key, value) in [
         (field(cx), cx.param("q")),
         ("denied", cx.param("denied")),
         ("before", cx.param("before")),
         ("since", &since.unwrap_or_default()),
     ] {
-        path.extend((!value.is_empty()).then(|| format!("&{key}={}", segment(value))));
+        query.extend((!value.is_empty()).then(|| format!("&{key}={}", segment(value))));
     }
-    path
+    query
 }
 
 fn form(cx: &Context) -> Markup {

@@ -4,12 +4,12 @@ use maud::{Markup, html};
 use waxseal_api_types::{
     DateTime,
     ca::{NodeProgress, RootStatus},
-    certificates::{Certificates, NodeCertificate},
+    certificates::NodeCertificate,
     identity::IdentityStatus,
     join_tokens::JoinToken,
     users::{User, UserCertificate},
 };
-use waxseal_client::{Error, filters};
+use waxseal_client::Error;
 
 use crate::{
     context::Context,
@@ -30,18 +30,12 @@ const ROWS: usize = 20;
 const MAX_RENEWALS: usize = 12;
 
 pub(super) async fn page(cx: &Context<'_>) -> Result<Page, Error> {
-    let (root, mut nodes, identity, users, tokens): (
-        RootStatus,
-        Vec<NodeCertificate>,
-        IdentityStatus,
-        Vec<User>,
-        Vec<JoinToken>,
-    ) = tokio::try_join!(
-        cx.get("/waxseal/v1/ca"),
-        cx.get("/waxseal/v1/nodes/certificates"),
-        cx.get_as_admin("/waxseal/v1/identity"),
-        cx.get_as_admin("/waxseal/v1/users"),
-        cx.get_as_admin("/waxseal/v1/join-tokens"),
+    let (root, mut nodes, identity, users, tokens) = tokio::try_join!(
+        cx.api.root_status(),
+        cx.api.node_certificates(),
+        cx.read_as_admin(cx.api.identity_status()),
+        cx.read_as_admin(cx.api.users()),
+        cx.read_as_admin(cx.api.join_tokens()),
     )?;
     let needs_attention = |node: &NodeCertificate| {
         !problem(node).is_empty() || dates::parse(&node.not_after).is_none_or(|end| end <= cx.now)
@@ -110,8 +104,7 @@ pub(super) async fn node_timeline(
         return Ok(html! {});
     }
     let ids: Vec<&str> = nodes.iter().map(|node| &*node.node_id).collect();
-    let path = format!("/waxseal/v1/certificates?{}", filters(&[("node", &ids)]));
-    let records: Certificates = cx.get(&path).await?;
+    let records = cx.api.certificates().filters(&[("node", &ids)]).await?;
     let row = |node: &NodeCertificate| {
         let own = || {
             records

@@ -94,7 +94,7 @@ pub(super) async fn page(cx: &Context<'_>) -> Result<Page, Error> {
 async fn read(cx: &Context<'_>, id: &str) -> Result<(Vec<u8>, bool), Error> {
     let query = format!("stdout=1&stderr=1&timestamps=1&details=1&tail={MAX_LINES}");
     let path = format!("/services/{}/logs?{query}", segment(id));
-    let mut body = cx.options.client.stream(&path).await?;
+    let mut body = cx.api.stream(&path).await?;
     let mut bytes = Vec::new();
     let reading = async {
         while bytes.len() < MAX_READ_BYTES {

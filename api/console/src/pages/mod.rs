@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use http::StatusCode;
 use tokio::time::timeout;
-use waxseal_api_types::{managers::Managers, users::ClientRole};
+use waxseal_api_types::users::{ClientRole, Role};
 use waxseal_client::Error;
 
 use crate::{
@@ -26,9 +26,9 @@ use crate::{
 /// Timeout for all requests that one page needs. Without a quorum, a read waits for an election.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The roles other than `admin` that can read nodes, services, and tasks.
-const CLUSTER_READERS: &[&str] = &["deployer", "viewer", "discovery"];
+const CLUSTER_READERS: &[Role] = &[Role::Deployer, Role::Viewer, Role::Discovery];
 /// The roles other than `admin` that can read secrets' versions, identities, and logs.
-const STACK_READERS: &[&str] = &["deployer", "viewer"];
+const STACK_READERS: &[Role] = &[Role::Deployer, Role::Viewer];
 
 /// An entry in the navigation.
 pub(crate) struct Section {
@@ -37,7 +37,7 @@ pub(crate) struct Section {
     /// The paths of the pages below it.
     pub(crate) children: &'static [&'static str],
     /// The roles other than `admin` that can open it.
-    pub(crate) roles: &'static [&'static str],
+    pub(crate) roles: &'static [Role],
 }
 
 impl Section {
@@ -50,7 +50,7 @@ const fn section(
     title: &'static str,
     path: &'static str,
     children: &'static [&'static str],
-    roles: &'static [&'static str],
+    roles: &'static [Role],
 ) -> Section {
     Section {
         title,
@@ -71,7 +71,7 @@ pub(crate) const SECTIONS: [Section; 6] = [
         &["service", "logs"],
         CLUSTER_READERS,
     ),
-    section("Audit", "audit", &[], &["auditor"]),
+    section("Audit", "audit", &[], &[Role::Auditor]),
 ];
 
 /// Returns the status and the document for a path below the session's prefix.
@@ -86,10 +86,10 @@ pub(crate) async fn render(options: &Options, path: &str, query: &str) -> (Statu
 }
 
 async fn load(cx: &mut Context<'_>, path: &str) -> Result<(StatusCode, Page), Error> {
-    cx.client = match cx.get("/waxseal/v1/whoami").await {
+    cx.client = match cx.api.whoami().await {
         // An older daemon lacks the route, and only administrators can find that out.
         Err(error) if is_not_found(&error) => ClientRole {
-            role: "admin".to_owned(),
+            role: Role::Admin,
             ..ClientRole::default()
         },
         result => result?,
@@ -106,7 +106,7 @@ async fn load(cx: &mut Context<'_>, path: &str) -> Result<(StatusCode, Page), Er
         return Ok(states::forbidden(cx, roles));
     }
     // This route responds immediately without a leader, while other reads would wait.
-    let managers: Result<Managers, _> = cx.get_as_admin("/waxseal/v1/managers").await;
+    let managers = cx.read_as_admin(cx.api.managers()).await;
     let managers = managers.unwrap_or_default();
     if cx.is_admin() && managers.leader.is_none() {
         return states::unavailable(cx, &managers).await;

@@ -4,8 +4,11 @@ use std::collections::HashMap;
 
 use maud::{Markup, html};
 use time::Duration;
-use waxseal_api_types::certificates::NodeCertificate;
-use waxseal_client::{Error, segment};
+use waxseal_api_types::{
+    certificates::NodeCertificate,
+    docker::{Availability, NodeRole, NodeState, TaskState},
+};
+use waxseal_client::Error;
 
 use super::{certificates, services};
 use crate::{
@@ -20,13 +23,12 @@ use crate::{
     },
 };
 
-const CERTIFICATES: &str = "/waxseal/v1/nodes/certificates";
 /// Smallest clock offset that can be measured on a node that runs Docker Engine.
 const MIN_CLOCK_OFFSET: Duration = Duration::seconds(10);
 
 pub(super) async fn list(cx: &Context<'_>) -> Result<Page, Error> {
-    let (mut nodes, certificates): (Vec<Node>, Vec<NodeCertificate>) =
-        tokio::try_join!(cx.get("/nodes"), cx.get_as_admin(CERTIFICATES))?;
+    let (mut nodes, certificates) =
+        tokio::try_join!(cx.api.nodes(), cx.read_as_admin(cx.api.node_certificates()))?;
     let certificates: HashMap<_, _> = certificates.iter().map(|it| (&it.node_id, it)).collect();
     let needs_attention = |node: &Node| {
         let certificate = certificates.get(&node.id);
@@ -34,7 +36,7 @@ pub(super) async fn list(cx: &Context<'_>) -> Result<Page, Error> {
             || clock_offset(node).is_some()
             || certificate.is_some_and(|it| !certificates::problem(it).is_empty())
     };
-    let is_manager = |node: &Node| node.spec.role == "manager";
+    let is_manager = |node: &Node| node.spec.role == NodeRole::Manager;
     let count = |test: &dyn Fn(&Node) -> bool| nodes.iter().filter(|node| test(node)).count();
     let (total, managers) = (nodes.len(), count(&is_manager));
     let tabs = [
@@ -55,7 +57,7 @@ pub(super) async fn list(cx: &Context<'_>) -> Result<Page, Error> {
     let (shown, pager) = paged(cx, &nodes);
     let ids: Vec<&str> = shown.iter().map(|node| &*node.id).collect();
     let mut tasks = cx.tasks("node", &ids).await?;
-    tasks.retain(|task| task.status.state == "running");
+    tasks.retain(|task| task.status.state == TaskState::Running);
     let rows = shown.iter().map(|node| {
         [
             html! { (link("node", &node.id, node.name())) (note(&node.status.addr)) },
@@ -100,14 +102,12 @@ pub(super) async fn list(cx: &Context<'_>) -> Result<Page, Error> {
 }
 
 pub(super) async fn detail(cx: &Context<'_>) -> Result<Page, Error> {
-    let node: Node = cx
-        .get(&format!("/nodes/{}", segment(cx.param("id"))))
-        .await?;
+    let node = cx.api.node(cx.param("id")).await?;
     let ids = [node.id.as_str()];
     let (mut tasks, all_services, certificates) = tokio::try_join!(
         cx.tasks("node", &ids),
-        cx.get::<Vec<_>>("/services"),
-        cx.get_as_admin::<Vec<NodeCertificate>>(CERTIFICATES)
+        cx.api.services(),
+        cx.read_as_admin(cx.api.node_certificates())
     )?;
     let newest = certificates.iter().find(|it| it.node_id == node.id);
     let timeline =
@@ -171,7 +171,7 @@ fn problems(cx: &Context, node: &Node, certificate: Option<&NodeCertificate>) ->
                 (shell("timedatectl set-ntp true"))
             }))
         }
-        @if node.spec.availability != "active" && cx.is_admin() {
+        @if node.spec.availability != Availability::Active && cx.is_admin() {
             (Tone::Quiet.notice("This node doesn't get new tasks", html! {
                 p { "To schedule tasks on it again, run:" }
                 (command(cx, &["node", "update", "--availability", "active", id]))
@@ -183,7 +183,7 @@ fn problems(cx: &Context, node: &Node, certificate: Option<&NodeCertificate>) ->
 /// Returns the commands that remove a node that is offline.
 pub(super) fn removal(cx: &Context, node: &Node) -> Markup {
     html! {
-        @if node.spec.role == "manager" { (command(cx, &["node", "demote", &node.id])) }
+        @if node.spec.role == NodeRole::Manager { (command(cx, &["node", "demote", &node.id])) }
         (command(cx, &["node", "rm", &node.id]))
     }
 }
@@ -193,19 +193,19 @@ pub(super) fn role(node: &Node) -> Markup {
         @if node.manager_status.as_ref().is_some_and(|status| status.leader) {
             strong { "Leader" }
         } @else {
-            (capitalized(&node.spec.role))
+            (capitalized(node.spec.role.as_str()))
         }
     }
 }
 
 pub(super) fn status(node: &Node) -> Markup {
-    match (node.status.state.as_str(), node.spec.availability.as_str()) {
-        ("ready", _) if !node.is_up() => Tone::Bad.badge("unreachable"),
-        ("ready", "drain") => Tone::Quiet.badge("drained"),
-        ("ready", "pause") => Tone::Quiet.badge("paused"),
-        ("ready", _) => Tone::Good.badge("ready"),
-        ("down", _) => Tone::Bad.badge("down"),
-        (state, _) => Tone::Warn.badge(state),
+    match (&node.status.state, &node.spec.availability) {
+        (NodeState::Ready, _) if !node.is_up() => Tone::Bad.badge("unreachable"),
+        (NodeState::Ready, Availability::Drain) => Tone::Quiet.badge("drained"),
+        (NodeState::Ready, Availability::Pause) => Tone::Quiet.badge("paused"),
+        (NodeState::Ready, _) => Tone::Good.badge("ready"),
+        (NodeState::Down, _) => Tone::Bad.badge("down"),
+        (state, _) => Tone::Warn.badge(state.as_str()),
     }
 }
 

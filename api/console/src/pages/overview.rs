@@ -5,6 +5,7 @@ use time::Duration;
 use waxseal_api_types::{
     ca::RootStatus,
     certificates::NodeCertificate,
+    docker::Reachability,
     identity::IdentityStatus,
     sources::Origins,
     status::{GroupStatus, NodeStatus},
@@ -167,7 +168,7 @@ fn quorum(cluster: &Cluster) -> Markup {
         .managers()
         .filter_map(|it| it.manager_status.as_ref());
     let up = statuses
-        .filter(|it| it.leader || it.reachability == "reachable")
+        .filter(|it| it.leader || it.reachability == Reachability::Reachable)
         .count();
     let (tone, detail) = match up.saturating_sub(voters / 2 + 1) {
         0 if up < voters => (Tone::Bad, "Can't lose another manager".to_owned()),

@@ -6,16 +6,16 @@ use std::collections::{HashMap, HashSet};
 
 use maud::{Markup, html};
 use waxseal_api_types::{
-    sources::{Origins, RetainedValue, SecretOrigin},
+    sources::{RetainedValue, SecretOrigin},
     versions::{Rollout, TaskVersion, Unused, Versions},
 };
-use waxseal_client::{Error, segment};
+use waxseal_client::Error;
 use waxseal_cluster::shell_word;
 
 use super::STACK_READERS;
 use crate::{
     context::Context,
-    docker::{Labels, Secret},
+    docker::{Labels, Secret, stack},
     html::{
         Tone, card, command, counted, dates, empty, facts, labels,
         layout::{Page, Refresh},
@@ -27,7 +27,8 @@ use crate::{
 
 pub(super) const ROLLOUTS: &str = "/waxseal/v1/secrets/rollouts";
 pub(super) const ORIGINS: &str = "/waxseal/v1/secrets/origins";
-const UNUSED: &str = "/waxseal/v1/secrets/unused?seconds=0";
+/// Includes secrets no matter how recently they were used.
+const ANY_AGE: &str = "seconds=0";
 /// The driver name of a secret whose value the cluster generates.
 const GENERATED: &str = "generate";
 
@@ -43,16 +44,11 @@ pub(super) fn tone(rollout: &Rollout) -> Tone {
 }
 
 pub(super) async fn list(cx: &Context<'_>) -> Result<Page, Error> {
-    let (mut secrets, rollouts, origins, unused): (
-        Vec<Secret>,
-        Vec<Rollout>,
-        Origins,
-        Vec<Unused>,
-    ) = tokio::try_join!(
-        cx.get("/secrets"),
-        cx.get_for(STACK_READERS, ROLLOUTS),
-        cx.get_for(STACK_READERS, ORIGINS),
-        cx.get_as_admin(UNUSED),
+    let (mut secrets, rollouts, origins, unused) = tokio::try_join!(
+        cx.api.secrets(),
+        cx.read_for(STACK_READERS, cx.api.secret_rollouts()),
+        cx.read_for(STACK_READERS, cx.api.secret_origins()),
+        cx.read_as_admin(cx.api.unused_secrets().query(ANY_AGE)),
     )?;
     let rollouts: HashMap<_, _> = rollouts.iter().map(|it| (&it.id, it)).collect();
     let sources: HashMap<_, _> = origins.secrets.iter().map(|it| (&it.id, it)).collect();
@@ -90,7 +86,13 @@ pub(super) async fn list(cx: &Context<'_>) -> Result<Page, Error> {
     let rows = shown.iter().map(|secret| {
         [
             link("secret", &secret.id, &secret.spec.name),
-            text(secret.spec.labels.get("waxseal.version").unwrap_or("1")),
+            text(
+                secret
+                    .spec
+                    .labels
+                    .get("waxseal.version")
+                    .map_or("1", |it| it),
+            ),
             source(cx, secret, sources.get(&secret.id).copied()),
             match rollouts.get(&secret.id) {
                 Some(rollout) => delivery(rollout),
@@ -138,7 +140,7 @@ fn delivery(rollout: &Rollout) -> Markup {
 /// Describes where a secret's value comes from, and how its refreshes went.
 fn source(cx: &Context, secret: &Secret, origin: Option<&SecretOrigin>) -> Markup {
     let Some(origin) = origin else {
-        return match secret.spec.labels.stack() {
+        return match stack(&secret.spec.labels) {
             "" => text("Manual"),
             stack => html! { "Stack " (text(stack)) },
         };
@@ -197,14 +199,11 @@ fn retained(cx: &Context, values: &[RetainedValue]) -> Markup {
 }
 
 pub(super) async fn detail(cx: &Context<'_>) -> Result<Page, Error> {
-    let secret: Secret = cx
-        .get(&format!("/secrets/{}", segment(cx.param("id"))))
-        .await?;
-    let path = format!("/waxseal/v1/secrets/{}/versions", segment(&secret.id));
-    let (mut versions, origins, unused): (Versions, Origins, Vec<Unused>) = tokio::try_join!(
-        cx.get(&path),
-        cx.get_for(STACK_READERS, ORIGINS),
-        cx.get_as_admin(UNUSED),
+    let secret = cx.api.secret(cx.param("id")).await?;
+    let (mut versions, origins, unused) = tokio::try_join!(
+        cx.api.secret_versions(&secret.id),
+        cx.read_for(STACK_READERS, cx.api.secret_origins()),
+        cx.read_as_admin(cx.api.unused_secrets().query(ANY_AGE)),
     )?;
     let origin = origins.secrets.iter().find(|it| it.id == secret.id);
     let unused = unused.iter().find(|it| it.id == secret.id);

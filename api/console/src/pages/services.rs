@@ -3,13 +3,16 @@
 use std::{cmp::Reverse, collections::HashMap};
 
 use maud::{Markup, html};
-use waxseal_api_types::identity::TaskIdentity;
-use waxseal_client::{Error, filters, segment};
+use waxseal_api_types::{
+    docker::{NodeState, ServiceSummary, TaskState, UpdateState},
+    identity::TaskIdentity,
+};
+use waxseal_client::{Error, Read, segment};
 
 use super::STACK_READERS;
 use crate::{
     context::{Context, is_not_found},
-    docker::{Node, Service, Task},
+    docker::{Node, Service, Task, stack},
     html::{
         Tone, card, clip, command, counted, dates, digest, empty, facts, labels,
         layout::{Page, Refresh},
@@ -27,39 +30,50 @@ const MAX_INSPECTED: usize = 50;
 
 /// Returns all services with their task counts.
 pub(super) async fn all(cx: &Context<'_>) -> Result<Vec<Service>, Error> {
-    read(cx, "/services?status=true").await
+    read(cx, cx.api.services()).await
 }
 
-async fn read(cx: &Context<'_>, path: &str) -> Result<Vec<Service>, Error> {
-    let mut services: Vec<Service> = cx.get(path).await?;
+async fn read(
+    cx: &Context<'_>,
+    request: Read<'_, Vec<ServiceSummary>>,
+) -> Result<Vec<Service>, Error> {
+    let services = request.query("status=true").await?;
     let tasks = match suspect_tasks(cx, &services).await {
         // A service was removed between the requests.
         Err(error) if is_not_found(&error) => Vec::new(),
         result => result?,
     };
-    for service in services.iter_mut().filter(|it| is_global(it)) {
-        service.has_failed_tasks = has_failed_tasks(&service.id, &tasks);
-    }
-    Ok(services)
+    let services = services.into_iter().map(|summary| Service {
+        has_failed_tasks: summary.spec.mode.is_global() && has_failed_tasks(&summary.id, &tasks),
+        summary,
+    });
+    Ok(services.collect())
 }
 
-fn is_global(service: &Service) -> bool {
-    service.mode().starts_with("Global")
+fn has_identity(service: &Service) -> bool {
+    service
+        .spec
+        .labels
+        .get(IDENTITY_LABEL)
+        .is_some_and(|it| it == "true")
 }
 
 /// Returns the tasks of the global services that may be failing.
 ///
 /// The counts don't show these failures, because a failed task is no longer desired. A history can
 /// be large, so it is read only if a service has no running task or a restart is pending.
-async fn suspect_tasks(cx: &Context<'_>, services: &[Service]) -> Result<Vec<Task>, Error> {
-    if !services.iter().any(is_global) {
+async fn suspect_tasks(cx: &Context<'_>, services: &[ServiceSummary]) -> Result<Vec<Task>, Error> {
+    if !services.iter().any(|it| it.spec.mode.is_global()) {
         return Ok(Vec::new());
     }
-    let path = format!("/tasks?{}", filters(&[("desired-state", &["ready"])]));
-    let waiting: Vec<Task> = cx.get(&path).await?;
+    let waiting = cx
+        .api
+        .tasks()
+        .filters(&[("desired-state", &["ready"])])
+        .await?;
     let suspects = services.iter().filter(|service| {
-        is_global(service)
-            && (service.service_status.running_tasks == 0
+        service.spec.mode.is_global()
+            && (service.service_status.unwrap_or_default().running_tasks == 0
                 || waiting.iter().any(|task| task.service_id == service.id))
     });
     let ids: Vec<&str> = suspects.take(MAX_INSPECTED).map(|it| &*it.id).collect();
@@ -79,9 +93,10 @@ fn has_failed_tasks(service_id: &str, tasks: &[Task]) -> bool {
     tasks.sort_by_cached_key(|it| dates::parse(&it.created_at));
     let mut failed_by_node = HashMap::new();
     for task in tasks {
-        let has_failed = match task.status.state.as_str() {
-            "failed" | "rejected" => true,
-            "running" | "complete" | "shutdown" | "orphaned" => false,
+        use TaskState::{Complete, Failed, Orphaned, Rejected, Running, Shutdown};
+        let has_failed = match task.status.state {
+            Failed | Rejected => true,
+            Running | Complete | Shutdown | Orphaned => false,
             _ => continue,
         };
         failed_by_node.insert(&task.node_id, has_failed);
@@ -97,16 +112,13 @@ pub(super) async fn list(cx: &Context<'_>) -> Result<Page, Error> {
         ("", "All", total),
         ("attention", "Needs attention", troubled),
     ];
-    let running: usize = services
-        .iter()
-        .map(|it| it.service_status.running_tasks)
-        .sum();
+    let running = size(services.iter().map(|it| it.counts().running_tasks).sum());
     services.retain(|it| {
         cx.matches(&[&it.spec.name, &it.id, image(it)], &it.spec.labels)
             && (cx.param("show") != "attention" || it.needs_attention())
     });
     services.sort_by_cached_key(|it| {
-        let stack = it.spec.labels.stack();
+        let stack = stack(&it.spec.labels);
         (stack.is_empty(), stack.to_owned(), it.spec.name.clone())
     });
     let (shown, pager) = paged(cx, &services);
@@ -114,25 +126,24 @@ pub(super) async fn list(cx: &Context<'_>) -> Result<Page, Error> {
     let short: Vec<&str> = short.map(|it| &*it.id).collect();
     let tasks = cx.tasks("service", &short).await?;
     let row = |service: &Service| {
-        let has_identity = service.spec.labels.get(IDENTITY_LABEL) == Some("true");
         [
             html! { (link("service", &service.id, &service.spec.name)) (note(image(service))) },
             replicas(service),
-            text(if has_identity { "Yes" } else { "No" }),
+            text(if has_identity(service) { "Yes" } else { "No" }),
             html! { (status(service)) (note(last_error(service, &tasks))) },
         ]
     };
-    let stacks = shown.chunk_by(|one, other| one.spec.labels.stack() == other.spec.labels.stack());
+    let stacks = shown.chunk_by(|one, other| stack(&one.spec.labels) == stack(&other.spec.labels));
     let headings = ["Service", "Replicas", "Identity", "Status"];
     let body = html! {
         (toolbar(cx, &tabs, "Search names, images, labels"))
-        @for stack in stacks {
-            @let title = match stack[0].spec.labels.stack() {
+        @for members in stacks {
+            @let title = match stack(&members[0].spec.labels) {
                 "" => "Not in a stack".to_owned(),
                 name => format!("Stack {}", clip(name, 100)),
             };
             div.aligned {
-                (card(&title, table(headings, stack.iter().map(row))))
+                (card(&title, table(headings, members.iter().map(row))))
             }
         }
         @if total == 0 {
@@ -159,15 +170,12 @@ pub(super) async fn list(cx: &Context<'_>) -> Result<Page, Error> {
 
 /// Returns the service that the `id` parameter names, with its task counts.
 pub(super) async fn find(cx: &Context<'_>) -> Result<Service, Error> {
-    let service: Service = cx
-        .get(&format!("/services/{}", segment(cx.param("id"))))
-        .await?;
-    let path = format!(
-        "/services?status=true&{}",
-        filters(&[("id", &[&service.id])])
-    );
-    let mut counted = read(cx, &path).await?;
-    Ok(counted.pop().unwrap_or(service))
+    let summary = cx.api.service(cx.param("id")).await?;
+    let request = cx.api.services().filters(&[("id", &[&summary.id])]);
+    Ok(read(cx, request).await?.pop().unwrap_or(Service {
+        summary,
+        has_failed_tasks: false,
+    }))
 }
 
 /// Wraps one of a service's two tabs in a page.
@@ -193,33 +201,27 @@ pub(super) fn frame(service: &Service, path: &str, body: Markup, refresh: Refres
 
 pub(super) async fn detail(cx: &Context<'_>) -> Result<Page, Error> {
     let service = find(cx).await?;
-    let path = format!("/waxseal/v1/services/{}/identities", segment(&service.id));
     let identities = async {
-        match service.spec.labels.get(IDENTITY_LABEL) {
-            Some("true") => cx.get_for(STACK_READERS, &path).await,
-            _ => Ok(Vec::new()),
+        if !has_identity(&service) {
+            return Ok(Vec::new());
         }
+        cx.read_for(STACK_READERS, cx.api.task_identities(&service.id))
+            .await
     };
     let ids = [service.id.as_str()];
-    let (mut tasks, nodes, identities): (_, Vec<Node>, _) =
-        tokio::try_join!(cx.tasks("service", &ids), cx.get("/nodes"), identities)?;
-    let secrets = service
-        .spec
-        .task_template
-        .container_spec
-        .secrets
-        .iter()
-        .flatten();
+    let (mut tasks, nodes, identities) =
+        tokio::try_join!(cx.tasks("service", &ids), cx.api.nodes(), identities)?;
+    let secrets = &service.spec.task_template.container_spec.secrets;
     let details = facts(&[
         ("Status", status(&service)),
         ("Replicas", replicas(&service)),
         ("Image", text(image(&service))),
-        ("Stack", text(service.spec.labels.stack())),
+        ("Stack", text(stack(&service.spec.labels))),
         ("Updated", dates::relative(cx, &service.updated_at)),
         (
             "Secrets",
             html! {
-                @for it in secrets.take(100) {
+                @for it in secrets.iter().take(100) {
                     div { (link("secret", &it.secret_id, &it.secret_name)) }
                 }
             },
@@ -240,7 +242,7 @@ pub(super) async fn detail(cx: &Context<'_>) -> Result<Page, Error> {
             @if tasks.is_empty() {
                 (empty("services", "This service has no tasks", ""))
             } @else {
-                (task_table(cx, &mut tasks, std::slice::from_ref(&service), &nodes))
+                (task_table(cx, &mut tasks, std::slice::from_ref(&service.summary), &nodes))
             }
         }))
         @if !identities.is_empty() { (card("Identities", identity_table(cx, &identities))) }
@@ -255,26 +257,30 @@ fn image(service: &Service) -> &str {
     image.split('@').next().unwrap_or(image)
 }
 
+fn size(count: u64) -> usize {
+    usize::try_from(count).unwrap_or(usize::MAX)
+}
+
 fn replicas(service: &Service) -> Markup {
-    let status = &service.service_status;
+    let status = service.counts();
     html! {
-        (number(status.running_tasks)) " of " (number(service.desired_tasks()))
-        @if service.mode().ends_with("Job") {
-            (note(&format!("Job, {} completed", number(status.completed_tasks))))
+        (number(size(status.running_tasks))) " of " (number(size(service.desired_tasks())))
+        @if service.spec.mode.is_job() {
+            (note(&format!("Job, {} completed", number(size(status.completed_tasks)))))
         } @else if status.running_tasks > status.desired_tasks {
             (note("Includes tasks that should stop"))
-        } @else if service.mode() == "Global" {
+        } @else if service.spec.mode.is_global() {
             (note("Global"))
         }
     }
 }
 
 fn status(service: &Service) -> Markup {
-    let status = &service.service_status;
+    let status = service.counts();
     match service.update_state() {
-        "paused" | "rollback_paused" => Tone::Warn.badge("update paused"),
-        "updating" => Tone::Busy.badge("updating"),
-        "rollback_started" => Tone::Busy.badge("rolling back"),
+        Some(state) if state.is_paused() => Tone::Warn.badge("update paused"),
+        Some(UpdateState::Updating) => Tone::Busy.badge("updating"),
+        Some(UpdateState::RollbackStarted) => Tone::Busy.badge("rolling back"),
         _ if service.has_failed_tasks => Tone::Bad.badge("tasks failed"),
         _ if service.desired_tasks() == 0 && status.completed_tasks > 0 => {
             Tone::Good.badge("completed")
@@ -307,11 +313,11 @@ pub(super) fn task_name(service: &str, task: &Task) -> String {
 pub(super) fn task_table(
     cx: &Context,
     tasks: &mut [Task],
-    services: &[Service],
+    services: &[ServiceSummary],
     nodes: &[Node],
 ) -> Markup {
-    tasks.sort_by_cached_key(|task| match task.desired_state.as_str() {
-        "running" | "ready" => (false, task.slot, Reverse(None)),
+    tasks.sort_by_cached_key(|task| match task.desired_state {
+        TaskState::Running | TaskState::Ready => (false, task.slot, Reverse(None)),
         _ => (true, 0, Reverse(dates::parse(&task.created_at))),
     });
     let (shown, pager) = paged_by(cx, "page", ROWS, tasks);
@@ -319,28 +325,32 @@ pub(super) fn task_table(
         let service = services.iter().find(|it| it.id == task.service_id);
         let name = task_name(service.map_or(&task.service_id, |it| &it.spec.name), task);
         let node = nodes.iter().find(|node| node.id == task.node_id);
-        // The last report from a node that is down may no longer be true.
-        let state = match task.status.state.as_str() {
-            "running" if node.is_some_and(|node| node.status.state == "down") => "node down",
-            "running" if task.desired_state != "running" => "stopping",
-            state => state,
-        };
-        let tone = match state {
-            "running" => Tone::Good,
-            "node down" => Tone::Warn,
-            "failed" | "rejected" | "orphaned" => Tone::Bad,
-            "complete" | "shutdown" | "remove" => Tone::Quiet,
-            _ if !task.status.err.is_empty() => Tone::Warn,
-            _ => Tone::Busy,
-        };
         [
             html! { (link("service", &task.service_id, &name)) (note(&task.id)) },
             node.map_or_else(|| note("None"), |node| link("node", &node.id, node.name())),
-            html! { (tone.badge(state)) (note(&task.status.err)) },
+            html! { (task_badge(task, node)) (note(&task.status.err)) },
             dates::relative(cx, &task.status.timestamp),
         ]
     });
     html! { (table(["Task", "Node", "Status", "Since"], rows)) (pager) }
+}
+
+fn task_badge(task: &Task, node: Option<&Node>) -> Markup {
+    use TaskState::{Complete, Failed, Orphaned, Rejected, Remove, Running, Shutdown};
+    let name = task.status.state.as_str();
+    match task.status.state {
+        // The last report from a node that is down may no longer be true.
+        Running if node.is_some_and(|node| node.status.state == NodeState::Down) => {
+            Tone::Warn.badge("node down")
+        }
+        Running if task.desired_state == Running => Tone::Good.badge(name),
+        Running if task.status.err.is_empty() => Tone::Busy.badge("stopping"),
+        Running => Tone::Warn.badge("stopping"),
+        Failed | Rejected | Orphaned => Tone::Bad.badge(name),
+        Complete | Shutdown | Remove => Tone::Quiet.badge(name),
+        _ if task.status.err.is_empty() => Tone::Busy.badge(name),
+        _ => Tone::Warn.badge(name),
+    }
 }
 
 fn identity_table(cx: &Context, identities: &[TaskIdentity]) -> Markup {
@@ -378,7 +388,10 @@ mod tests {
         let service = json!({"Spec": {"Mode": mode}, "ServiceStatus": {
             "RunningTasks": running, "DesiredTasks": desired, "CompletedTasks": completed,
         }});
-        serde_json::from_value(service).unwrap()
+        Service {
+            summary: serde_json::from_value(service).unwrap(),
+            has_failed_tasks: false,
+        }
     }
 
     #[test]

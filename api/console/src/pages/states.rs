@@ -2,7 +2,7 @@
 
 use http::StatusCode;
 use maud::{Markup, html};
-use waxseal_api_types::{ErrorReason, managers::Managers, status::NodeStatus};
+use waxseal_api_types::{ErrorReason, managers::Managers, status::NodeStatus, users::Role};
 use waxseal_client::Error;
 
 use crate::{
@@ -43,8 +43,9 @@ pub(super) fn not_found(message: &str) -> Response {
 }
 
 /// Explains that the client lacks all of `roles`.
-pub(super) fn forbidden(cx: &Context, roles: &[&str]) -> Response {
-    let needed = [roles, &["admin"]].concat().join(" or ");
+pub(super) fn forbidden(cx: &Context, roles: &[Role]) -> Response {
+    let needed = roles.iter().chain([&Role::Admin]).map(Role::as_str);
+    let needed = needed.collect::<Vec<_>>().join(" or ");
     let body = html! {
         p {
             "You're connected with the " strong { (cx.client.role) } " role. This page needs the "
@@ -52,7 +53,7 @@ pub(super) fn forbidden(cx: &Context, roles: &[&str]) -> Response {
         }
         p { "If you have a Docker context with that role, start a console with it:" }
         p { code { "waxseal --context NAME console" } }
-        @if cx.client.role == "auditor" { a.button href="audit" { "Go to the audit log" } }
+        @if cx.client.role == Role::Auditor { a.button href="audit" { "Go to the audit log" } }
     };
     state(
         StatusCode::FORBIDDEN,
@@ -115,7 +116,7 @@ pub(super) fn failed(cx: &Context, error: &Error) -> Response {
 
 /// Explains to an administrator why this node can't read the cluster's state.
 pub(super) async fn unavailable(cx: &Context<'_>, group: &Managers) -> Result<Response, Error> {
-    let status: NodeStatus = cx.get("/waxseal/v1/status").await?;
+    let status = cx.api.status().await?;
     let steps = html! {
         @for step in &status.next { (sentence(step)) }
         @for warning in &status.warnings { div.note { (sentence(warning)) } }

@@ -96,7 +96,7 @@ async fn whoami(Caller(actor): Caller, Granted(grant): Granted) -> Result<Respon
     };
     Ok(respond::ok(&ClientRole {
         user,
-        role: role_name(grant.role).to_owned(),
+        role: role_name(grant.role).to_owned().into(),
         stacks: match grant.scope {
             Scope::All => None,
             Scope::Stacks(stacks) => Some(stacks.to_vec()),

@@ -30,9 +30,19 @@ pub struct ClientRole {
     /// The user's name. Empty for a socket or a `--tlscacert` certificate.
     pub user: String,
     /// `admin`, `deployer`, `viewer`, `discovery`, or `auditor`.
-    pub role: String,
+    pub role: Role,
     /// The stacks that the client is limited to. Null if it has no such limit.
     pub stacks: Option<Vec<String>>,
+}
+
+string_enums! {
+    enum Role {
+        Admin = "admin",
+        Deployer = "deployer",
+        Viewer = "viewer",
+        Discovery = "discovery",
+        Auditor = "auditor",
+    }
 }
 
 /// The record of a user's certificate.
