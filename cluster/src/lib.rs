@@ -37,6 +37,7 @@ pub use apply::{
 pub use backoff::Backoff;
 pub use objects::{
     cidr::{Cidr, CidrError},
+    durations::{exact_duration, rounded_duration},
     error_text::{chain_text, connection_error_text},
     ids::{new_id, random_id},
     image::ImageReference,

@@ -140,13 +140,32 @@ impl Following {
 }
 
 fn duration(text: &str) -> Result<Duration, &'static str> {
-    parse_duration(text).ok_or("a duration such as 500ms, 10s, or 5m")
+    parse_duration(text).ok_or("a duration such as 500ms, 10s, or 1m30s")
 }
 
-/// Parses a duration in a service label, such as `500ms`, `10s`, `5m`, `72h`, or `30d`.
-pub fn parse_duration(text: &str) -> Option<Duration> {
-    let digits = text.find(|letter: char| !letter.is_ascii_digit());
-    let (number, unit) = text.split_at(digits.unwrap_or(text.len()));
+/// Parses a duration in a label or a driver option, such as `500ms`, `1m30s`, `72h`, or `30d`.
+pub fn parse_duration(mut text: &str) -> Option<Duration> {
+    let mut total = Duration::ZERO;
+    loop {
+        let (term, rest) = first_term(text)?;
+        total = total.saturating_add(term);
+        if rest.is_empty() {
+            return Some(total);
+        }
+        text = rest;
+    }
+}
+
+/// Returns true for a duration with several units, which earlier releases can't parse.
+pub fn is_compound_duration(text: &str) -> bool {
+    first_term(text).is_some_and(|(_, rest)| parse_duration(rest).is_some())
+}
+
+/// Parses one number and its unit, and returns the remaining text.
+fn first_term(text: &str) -> Option<(Duration, &str)> {
+    let (number, rest) = text.split_at(text.find(|it: char| !it.is_ascii_digit())?);
+    let end = rest.find(|it: char| it.is_ascii_digit());
+    let (unit, rest) = rest.split_at(end.unwrap_or(rest.len()));
     let unit = match unit {
         "ms" => Duration::from_millis(1),
         "s" => Duration::from_secs(1),
@@ -155,7 +174,7 @@ pub fn parse_duration(text: &str) -> Option<Duration> {
         "d" => Duration::from_secs(24 * 3600),
         _ => return None,
     };
-    Some(unit.saturating_mul(number.parse().ok()?))
+    Some((unit.saturating_mul(number.parse().ok()?), rest))
 }
 
 #[cfg(test)]
@@ -179,6 +198,23 @@ mod tests {
         ] {
             let error = Following::of_labels([(label, value)]).unwrap_err();
             assert!(error.to_string().contains(label), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_duration_is_the_sum_of_its_terms() {
+        for (text, millis, is_compound) in [
+            ("90s", 90_000, false),
+            ("1m30s", 90_000, true),
+            ("1h0m0s", 3_600_000, true),
+            ("1s500ms", 1500, true),
+        ] {
+            assert_eq!(parse_duration(text), Some(Duration::from_millis(millis)));
+            assert_eq!(is_compound_duration(text), is_compound, "{text}");
+        }
+        for text in ["", "1m30", "1m 30s", "1ms m", "m1s", "1.5h", "-1s", "1µ1s"] {
+            assert_eq!(parse_duration(text), None, "{text}");
+            assert!(!is_compound_duration(text), "{text}");
         }
     }
 

@@ -200,6 +200,7 @@ async fn create(
             networks::resolve(state, &scope, &mut spec)?;
             validate_service_spec(&spec)?;
             check_version_labels(&spec)?;
+            state.check_duration_labels(&spec)?;
             state.check_service_networks(&spec)?;
             state.check_identity_labels(&spec, None)?;
             files::check_files(state, &spec, None)?;
@@ -407,6 +408,7 @@ fn plan_update(
             networks::resolve(state, scope, &mut spec)?;
             validate_service_spec(&spec)?;
             check_version_labels(&spec)?;
+            state.check_duration_labels(&spec)?;
             state.check_service_networks(&spec)?;
             state.check_identity_labels(&spec, service.spec.as_ref())?;
             files::check_files(state, &spec, service.spec.as_ref())?;

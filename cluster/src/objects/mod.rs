@@ -1,6 +1,7 @@
 //! Objects and commands, generated from `proto/`, and functions that interpret their fields.
 
 pub(crate) mod cidr;
+pub(crate) mod durations;
 pub(crate) mod error_text;
 pub mod generic_resources;
 pub(crate) mod ids;

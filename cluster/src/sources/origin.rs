@@ -99,7 +99,7 @@ fn generated_value(options: &mut BTreeMap<String, String>) -> Result<GeneratedVa
     let length = take(options, "length", "8 to 1024 characters", |text| {
         text.parse().ok().filter(|it| LENGTHS.contains(it))
     })?;
-    let expected = "a duration from 1m to 3650d with a single unit, such as 720h";
+    let expected = "a duration from 1m to 3650d, such as 720h";
     let rotate_secs = take(options, "rotate", expected, |text| {
         Some(parse_duration(text)?.as_secs()).filter(|it| ROTATION_SECS.contains(it))
     })?;

@@ -149,7 +149,7 @@ fn invalid_options_are_rejected_without_showing_unknown_values() {
         ("generate", "length", "7", "8 to 1024"),
         ("generate", "length", "1025", "8 to 1024"),
         ("generate", "rotate", "59s", "from 1m"),
-        ("generate", "rotate", "1h30m", "single unit"),
+        ("generate", "rotate", "1h30", "a duration"),
         ("generate", "ref", MARKER, "no option \"ref\""),
         ("corp", "token", MARKER, "ref and field"),
     ] {
@@ -157,6 +157,7 @@ fn invalid_options_are_rejected_without_showing_unknown_values() {
         assert!(error.contains(expected), "{error}");
         assert!(!error.contains(MARKER), "{error}");
     }
+    assert!(parse("generate", &[("rotate", "1h30m")]).is_ok());
     assert!(parse("generate", &[("format", "hex"), ("length", "9")]).is_err());
     assert!(parse("generate", &[("format", "base64"), ("length", "10")]).is_err());
 }

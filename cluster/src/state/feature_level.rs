@@ -35,7 +35,7 @@ use crate::{
 /// | 12 | Identities for services |
 /// | 13 | Generated secrets, sources, sealed files, and imports |
 /// | 14 | The signed trust history |
-/// | 15 | Safe rollouts, store revisions, protection of all generated versions, requested specs, subnets by size, and records of recoveries |
+/// | 15 | Safe rollouts, store revisions, protection of all generated versions, requested specs, subnets by size, compound durations in labels, and records of recoveries |
 pub const FEATURE_LEVEL: u32 = 15;
 
 /// Minimum level for certificate records and limited join tokens.
@@ -119,6 +119,9 @@ pub const SAFE_SECRETS_LEVEL: u32 = 15;
 
 /// Minimum level at which an adopted engine's node keeps all of its settings.
 pub(crate) const FULL_ADOPTION_LEVEL: u32 = 15;
+
+/// Minimum level for durations with several units, such as `1m30s`, in service labels.
+pub(crate) const COMPOUND_DURATIONS_LEVEL: u32 = 15;
 
 /// Minimum level for requesting a subnet by its size alone, as in `0.0.0.0/26`.
 pub(crate) const SUBNET_SIZE_LEVEL: u32 = 15;

@@ -70,7 +70,7 @@ pub enum PeerUnlockRefusal {
     #[error("this node's certificate was revoked")]
     Revoked,
     /// The manager was offline for too long.
-    #[error("this manager was offline for longer than {}", text(*.0))]
+    #[error("this manager was offline for longer than {}", crate::exact_duration(*.0))]
     Away(Duration),
     /// The manager has been unlocked too often.
     #[error("this manager has reached the limit on unlocks per day ({0})")]
@@ -279,13 +279,4 @@ fn known_addresses(node: &Node) -> impl Iterator<Item = IpAddr> {
 
 fn seconds(time: Duration) -> i64 {
     i64::try_from(time.as_secs()).unwrap_or(i64::MAX)
-}
-
-fn text(time: Duration) -> String {
-    let seconds = time.as_secs();
-    match (seconds % 3600, seconds % 60) {
-        (0, _) => format!("{} h", seconds / 3600),
-        (_, 0) => format!("{} min", seconds / 60),
-        _ => format!("{seconds} s"),
-    }
 }

@@ -5,8 +5,9 @@ use time::{
     Duration, OffsetDateTime, UtcOffset, format_description::well_known::Rfc3339,
     macros::format_description,
 };
+use waxseal_cluster::rounded_duration;
 
-use super::{Tone, counted};
+use super::Tone;
 use crate::context::Context;
 
 /// Parses a time from the API. Returns `None` for the zero time, which means that it isn't set.
@@ -53,16 +54,7 @@ pub(crate) fn distance(ahead: Duration) -> String {
 
 /// Returns the length of a duration, rounded to one unit.
 pub(crate) fn span(duration: Duration) -> String {
-    let seconds = duration.whole_seconds().unsigned_abs();
-    let (length, unit) = match seconds {
-        0..60 => (1, "second"),
-        60..5400 => (60, "minute"),
-        5400..172_800 => (3600, "hour"),
-        172_800..63_115_200 => (86_400, "day"),
-        _ => (31_557_600, "year"),
-    };
-    let count = (seconds + length / 2) / length;
-    counted(usize::try_from(count).unwrap_or(usize::MAX), unit)
+    rounded_duration(duration.unsigned_abs())
 }
 
 #[cfg(test)]

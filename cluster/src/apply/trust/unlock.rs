@@ -377,12 +377,12 @@ mod tests {
         };
         change(&mut state, goes_down);
         let late = unlock(&mut state, 2001 + HOUR, KEY, "192.0.2.1");
-        assert!(late.contains("longer than 1 h"), "{late}");
+        assert!(late.contains("longer than 1h"), "{late}");
         assert_eq!(unlock(&mut state, 2000 + HOUR, KEY, "192.0.2.1"), "");
         // All managers were offline, so the absence was never recorded.
         let mut state = enrolled(&[]);
         let late = unlock(&mut state, 1001 + 26 * HOUR, KEY, "192.0.2.1");
-        assert!(late.contains("longer than 1 h"), "{late}");
+        assert!(late.contains("longer than 1h"), "{late}");
     }
 
     #[test]

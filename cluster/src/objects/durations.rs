@@ -1,0 +1,112 @@
+//! Formats durations for people, and checks which forms a cluster accepts in labels.
+
+use std::time::Duration;
+
+use waxseal_secrets::is_compound_duration;
+
+use super::{ServiceSpec, text::counted};
+use crate::{Refusal, State, state::feature_level::COMPOUND_DURATIONS_LEVEL};
+
+/// The service labels whose values are durations.
+const LABELS: [&str; 3] = [
+    "waxseal.secrets.delay",
+    "waxseal.secrets.monitor",
+    "waxseal.identity.lifetime",
+];
+
+/// Formats an age or a remaining time, rounded to one unit, such as `90 days`.
+pub fn rounded_duration(duration: Duration) -> String {
+    let seconds = duration.as_secs();
+    let (length, unit) = match seconds {
+        0..60 => (1, "second"),
+        60..5400 => (60, "minute"),
+        5400..172_800 => (3600, "hour"),
+        172_800..63_115_200 => (86_400, "day"),
+        _ => (31_557_600, "year"),
+    };
+    counted(seconds.saturating_add(length / 2) / length, unit)
+}
+
+/// Formats a setting to the millisecond, in the form that flags and labels accept, such as `1h30m`.
+pub fn exact_duration(duration: Duration) -> String {
+    let units = [
+        (86_400_000, "d"),
+        (3_600_000, "h"),
+        (60_000, "m"),
+        (1000, "s"),
+        (1, "ms"),
+    ];
+    let (mut rest, mut text) = (duration.as_millis(), String::new());
+    for (length, unit) in units {
+        if rest >= length {
+            text += &format!("{}{unit}", rest / length);
+            rest %= length;
+        }
+    }
+    if text.is_empty() {
+        "0s".to_owned()
+    } else {
+        text
+    }
+}
+
+impl State {
+    /// Checks that every manager can read the durations in a service's labels.
+    ///
+    /// # Errors
+    /// Returns [`Refusal::Precondition`] for a duration such as `1m30s` if a manager is too old.
+    pub fn check_duration_labels(&self, spec: &ServiceSpec) -> Result<(), Refusal> {
+        let labels = spec.annotations.iter().flat_map(|it| &it.labels);
+        for (key, value) in labels {
+            if LABELS.contains(&key.as_str()) && is_compound_duration(value) {
+                let what = format!("a duration with several units in the label {key}={value}");
+                self.require_level(COMPOUND_DURATIONS_LEVEL, &what)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{bootstrapped, service_spec};
+
+    #[test]
+    fn ages_are_rounded_to_one_unit() {
+        for (seconds, text) in [
+            (0, "0 seconds"),
+            (61, "1 minute"),
+            (7000, "2 hours"),
+            (90 * 86_400 - 5, "90 days"),
+            (7300 * 86_400, "20 years"),
+        ] {
+            assert_eq!(rounded_duration(Duration::from_secs(seconds)), text);
+        }
+    }
+
+    #[test]
+    fn settings_are_shown_in_a_form_that_labels_accept() {
+        for text in ["0s", "500ms", "1m30s", "1d12h", "90d"] {
+            let duration = waxseal_secrets::parse_duration(text).unwrap();
+            assert_eq!(exact_duration(duration), text);
+        }
+    }
+
+    #[test]
+    fn several_units_in_a_label_require_every_manager_to_read_them() {
+        // A state without a cluster is at level 0.
+        let old = State::new(std::sync::Arc::new(crate::PlainVault));
+        for label in LABELS {
+            let check = |state: &State, value: &str| {
+                let mut spec = service_spec("web", &[], &[]);
+                let labels = &mut spec.annotations.as_mut().unwrap().labels;
+                labels.insert(label.to_owned(), value.to_owned());
+                state.check_duration_labels(&spec)
+            };
+            assert!(check(&old, "90s").is_ok() && check(&bootstrapped(), "1m30s").is_ok());
+            let error = check(&old, "1m30s").unwrap_err().to_string();
+            assert!(error.contains("=1m30s requires feature level 15"), "{error}");
+        }
+    }
+}
