@@ -15,7 +15,9 @@ mod template;
 mod versions;
 
 pub use assignment::{AssignmentDiff, AssignmentSet, TaskNeeds};
-pub use following::{Following, FollowingError, Mode, OnFailure, is_compound_duration, parse_duration};
+pub use following::{
+    Following, FollowingError, Mode, OnFailure, is_compound_duration, parse_duration,
+};
 pub use object::{
     Kind, MAX_CONFIG_BYTES, MAX_LABELS_BYTES, MAX_NAME_BYTES, MAX_SECRET_BYTES, ObjectError,
     check_driver, check_labels, check_name, check_payload, check_update,

@@ -20,7 +20,7 @@ Examples:
   waxseal status                   show this node's state and what to do next
 
 Exit codes: 0 success, 1 rejected by the daemon, 2 usage error, 3 daemon unreachable,
-4 manager locked. Errors are printed to standard error, followed by a hint.
+4 manager locked, 130 interrupted. Errors are printed to standard error, followed by a hint.
 
 Anyone who can open the daemon's socket has root access to the cluster. Connecting to
 tcp://HOST:PORT requires mutual TLS: set DOCKER_TLS_VERIFY=1, and set DOCKER_CERT_PATH to the

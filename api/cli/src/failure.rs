@@ -10,8 +10,9 @@ use waxseal_cluster::shell_word;
 /// Exit codes, as listed in `waxseal --help`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Exit {
-    /// The next program in a pipeline closed standard output, which is not an error.
-    ClosedOutput = 0,
+    /// The command stopped early without an error, such as when the next program in a pipeline
+    /// closed standard output.
+    Stopped = 0,
     /// The daemon rejected the request, or the action failed.
     Refused = 1,
     /// The command line, a file, or standard input is malformed.
@@ -20,6 +21,8 @@ pub(crate) enum Exit {
     Unreachable = 3,
     /// The manager is locked.
     Locked = 4,
+    /// The operator pressed Ctrl-C. Shells use the same code for that signal.
+    Interrupted = 130,
 }
 
 /// An error to report to the operator.
@@ -28,6 +31,8 @@ pub(crate) struct Failure {
     pub(crate) exit: Exit,
     pub(crate) message: String,
     pub(crate) hint: Option<String>,
+    /// True if the same request may succeed later, such as after an election or a restart.
+    pub(crate) is_transient: bool,
 }
 
 impl Failure {
@@ -36,6 +41,7 @@ impl Failure {
             exit,
             message: message.into(),
             hint: None,
+            is_transient: false,
         }
     }
 
@@ -60,10 +66,18 @@ impl Failure {
         }
     }
 
+    /// Marks the failure as worth retrying.
+    pub(crate) fn transient(self) -> Failure {
+        Failure {
+            is_transient: true,
+            ..self
+        }
+    }
+
     /// Creates the failure for an error writing to standard output.
     pub(crate) fn output(error: &io::Error) -> Failure {
         let exit = match error.kind() {
-            io::ErrorKind::BrokenPipe => Exit::ClosedOutput,
+            io::ErrorKind::BrokenPipe => Exit::Stopped,
             _ => Exit::Refused,
         };
         Failure::new(exit, format!("failed to write to standard output: {error}"))
@@ -77,8 +91,37 @@ impl From<AddressError> for Failure {
 }
 
 impl From<Error> for Failure {
-    /// Chooses the exit code and the hint for a failed request.
     fn from(error: Error) -> Failure {
+        Failure {
+            is_transient: can_heal(&error),
+            ..Failure::from_request(error)
+        }
+    }
+}
+
+fn can_heal(error: &Error) -> bool {
+    match error {
+        Error::Rejected { status, reason, .. } => match reason {
+            Some(ErrorReason::NoLeader) => true,
+            Some(ErrorReason::ManagerLeftBehind) => false,
+            // As in Docker Engine, some errors during an election have the status 500.
+            _ => matches!(status.as_u16(), 408 | 429 | 500 | 502..=504),
+        },
+        Error::AfterChange(error) => can_heal(error),
+        Error::Connect(_, error) => error.kind() != io::ErrorKind::PermissionDenied,
+        Error::ConnectTls(..) => !chain(error).ends_with("BadSignature"),
+        Error::Timeout(..) | Error::Disconnected(..) | Error::StreamInterrupted(..) => true,
+        Error::PlainEngine(_)
+        | Error::TlsDisabled
+        | Error::TlsFiles(_)
+        | Error::InvalidRequest(_)
+        | Error::InvalidResponse(..) => false,
+    }
+}
+
+impl Failure {
+    /// Chooses the exit code and the hint for a failed request.
+    fn from_request(error: Error) -> Failure {
         let message = chain(&error);
         let (exit, hint) = match error {
             Error::Rejected {

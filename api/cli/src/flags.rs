@@ -1,4 +1,6 @@
-//! Parses flags that several commands share: `-H`, labels, and filters.
+//! Parses flags that several commands share: `-H`, durations, labels, and filters.
+
+use std::time::Duration;
 
 use crate::failure::Failure;
 use waxseal_client::{Socket, filters};
@@ -20,6 +22,28 @@ pub(crate) fn socket(hosts: Vec<String>) -> Result<Option<Socket>, Failure> {
         _ => Err(Failure::usage("-H was specified more than once")
             .hint("a client connects to a single socket; only `waxseal daemon` accepts several")),
     }
+}
+
+/// Parses a duration, such as `90s`, `1m30s`, `1.5h`, or `7days`. Every flag uses this grammar.
+pub(crate) fn duration(text: &str) -> Result<Duration, &'static str> {
+    humantime::parse_duration(text).map_err(|error| match error {
+        humantime::DurationError::NumberOverflow => "the duration is too long or too precise",
+        _ => "expected a number and a unit, such as 90s, 1m30s, 2h, or 30d",
+    })
+}
+
+/// Parses a duration for a setting that the API counts in seconds.
+pub(crate) fn seconds(text: &str) -> Result<u64, &'static str> {
+    match duration(text)? {
+        whole if whole.subsec_nanos() == 0 => Ok(whole.as_secs()),
+        _ => Err("the duration must be a whole number of seconds"),
+    }
+}
+
+/// Parses a duration for a setting that the API counts in nanoseconds.
+pub(crate) fn nanoseconds(text: &str) -> Result<i64, &'static str> {
+    let nanos = duration(text)?.as_nanos();
+    i64::try_from(nanos).map_err(|_| "the duration is too long; the maximum is 290y")
 }
 
 /// Parses `KEY=VALUE` arguments. An argument without `=` gets an empty value.
@@ -62,6 +86,25 @@ pub(crate) fn filter_query(texts: &[String]) -> Result<String, Failure> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn durations_need_a_unit_and_keep_their_released_meanings() {
+        for bad in ["", "5", "m", "-5m", "99999999999999999999s", "5µ", "1.5s"] {
+            assert!(seconds(bad).is_err(), "{bad}");
+        }
+        for (text, expected) in [
+            ("0s", 0),
+            ("1m30s", 90),
+            ("1h 30m", 5400),
+            ("1.5h", 5400),
+            ("7d", 604_800),
+            ("7days", 604_800),
+            ("1M", 2_630_016),
+            ("1y", 31_557_600),
+        ] {
+            assert_eq!(seconds(text), Ok(expected), "{text}");
+        }
+    }
 
     #[test]
     fn a_label_needs_a_key() {

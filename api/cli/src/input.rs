@@ -129,13 +129,6 @@ fn read(source: impl Read, max: usize) -> io::Result<Zeroizing<Vec<u8>>> {
     Ok(data)
 }
 
-/// Parses a duration such as `12h` into nanoseconds, as the API expects.
-pub(crate) fn nanoseconds(text: &str) -> Result<i64, String> {
-    let span = humantime::parse_duration(text).map_err(|error| error.to_string())?;
-    i64::try_from(span.as_nanos())
-        .map_err(|_| "the duration is too long; the maximum is 290y".to_owned())
-}
-
 /// A file of keys, shares, tokens, or passphrases. [`SavedText`] interprets the contents.
 pub(crate) struct KeyFile {
     /// The name to show in messages.

@@ -14,6 +14,7 @@ mod console;
 mod context;
 mod daemon;
 mod demo;
+mod dry_run;
 mod failure;
 mod flags;
 #[doc(hidden)]
@@ -22,6 +23,7 @@ mod input;
 mod memory;
 mod objects;
 mod output;
+mod wait;
 
 use std::{process::ExitCode, sync::Arc};
 
@@ -108,7 +110,7 @@ fn run(args: Args, underlay: fn() -> Underlay) -> Result<(), Failure> {
         Command::Secret(secret::Command::Seal(seal)) if seal.has_key() => seal.run_offline(),
         command => block_on(async {
             let client = context::client(args.context, args.hosts, command.is_for_this_host());
-            command.run(client.await?).await
+            wait::interruptible(Box::pin(command.run(client.await?))).await
         }),
     }
 }

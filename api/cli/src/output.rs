@@ -11,7 +11,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 use waxseal_ca::{Clock, SystemClock};
-use waxseal_cluster::{counted, escape_for_display, is_safe_to_display};
+use waxseal_cluster::{escape_for_display, is_safe_to_display, rounded_duration};
 
 use crate::failure::{Exit, Failure};
 
@@ -21,6 +21,58 @@ pub(crate) enum Format {
     #[default]
     Table,
     Json,
+}
+
+tokio::task_local! {
+    /// Set while standard output is reserved for a JSON result.
+    static RESERVED: ();
+}
+
+impl Format {
+    /// Prints a result as JSON, or calls `text` to print it.
+    pub(crate) fn print(
+        self,
+        result: &impl Serialize,
+        text: impl FnOnce() -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        match self {
+            Format::Json => json(result),
+            Format::Table => text(),
+        }
+    }
+
+    /// Runs steps that print text. With JSON output, that text goes to standard error.
+    pub(crate) async fn aside<T>(self, steps: impl Future<Output = T>) -> T {
+        match self {
+            Format::Json => RESERVED.scope((), steps).await,
+            Format::Table => steps.await,
+        }
+    }
+
+    /// Like [`Format::aside`], but with JSON output, also prints the result of the steps.
+    pub(crate) async fn report<T: Serialize>(
+        self,
+        steps: impl Future<Output = Result<T, Failure>>,
+    ) -> Result<(), Failure> {
+        self.print(&self.aside(steps).await?, || Ok(()))
+    }
+}
+
+/// Sorts a JSON array by the name at `pointer`. As in `docker`, `web2` comes before `web10`.
+pub(crate) fn by_name(mut list: Value, pointer: &str) -> Value {
+    if let Some(items) = list.as_array_mut() {
+        items.sort_by_cached_key(|item| {
+            let name = item.pointer(pointer).and_then(Value::as_str);
+            let name = name.unwrap_or_default().as_bytes();
+            let runs = name.chunk_by(|a, b| a.is_ascii_digit() && b.is_ascii_digit());
+            let key = |run: &[u8]| match run[0] {
+                b'0'..=b'9' => (b'0', run.len(), run.to_vec()),
+                other => (other.to_ascii_lowercase(), 0, Vec::new()),
+            };
+            runs.map(key).collect::<Vec<_>>()
+        });
+    }
+    list
 }
 
 /// Output flags for list commands.
@@ -34,12 +86,16 @@ pub(crate) struct ListFormat {
 }
 
 impl ListFormat {
+    pub(crate) fn is_table(self) -> bool {
+        !self.quiet && self.format == Format::Table
+    }
+
     /// Prints the response as JSON or as IDs if the flags request that. Otherwise, decodes and
     /// returns it so that the caller can print a table.
     pub(crate) fn print_or_decode<T: DeserializeOwned>(
         self,
         answer: Value,
-        ids: fn(&T) -> Vec<&str>,
+        ids: fn(&T) -> Vec<String>,
     ) -> Result<Option<T>, Failure> {
         if self.format == Format::Json && !self.quiet {
             return json(&answer).map(|()| None);
@@ -49,7 +105,7 @@ impl ListFormat {
             return Ok(Some(list));
         }
         for id in ids(&list) {
-            line(shown(id))?;
+            line(shown(&id))?;
         }
         Ok(None)
     }
@@ -124,8 +180,20 @@ pub(crate) fn escape_json(json: &str) -> String {
 }
 
 pub(crate) fn line(text: impl AsRef<str>) -> Result<(), Failure> {
+    if RESERVED.try_with(|()| ()).is_ok() {
+        note(text);
+        return Ok(());
+    }
     let mut out = io::stdout().lock();
     writeln!(out, "{}", escape_lines(text.as_ref())).map_err(|error| Failure::output(&error))
+}
+
+/// Prints a line with a key or token, which must never go to standard error.
+pub(crate) fn secret_line(text: impl AsRef<str>) -> Result<(), Failure> {
+    match RESERVED.try_with(|()| ()) {
+        Ok(()) => line("    (see the JSON output)"),
+        Err(_) => line(text),
+    }
 }
 
 /// Prints a line to standard error. Errors are ignored because they can't be reported.
@@ -135,7 +203,7 @@ pub(crate) fn note(text: impl AsRef<str>) {
 
 /// Prints the failure and returns its exit code.
 pub(crate) fn report(failure: &Failure) -> ExitCode {
-    if failure.exit != Exit::ClosedOutput && !failure.message.is_empty() {
+    if failure.exit != Exit::Stopped && !failure.message.is_empty() {
         note(format!("error: {}", shown(&failure.message)));
         if let Some(hint) = &failure.hint {
             note(format!("hint: {}", shown(hint)));
@@ -181,7 +249,7 @@ impl Table {
     }
 
     pub(crate) fn print(&self) -> Result<(), Failure> {
-        raw(self.text().as_bytes())
+        line(self.text().trim_end_matches('\n'))
     }
 
     fn text(&self) -> String {
@@ -294,32 +362,9 @@ pub(crate) fn format_timestamp(time: OffsetDateTime) -> String {
     )
 }
 
-/// Formats a duration, rounded down to its largest unit.
-pub(crate) fn span(span: time::Duration) -> String {
-    const UNITS: [(i64, &str); 4] = [
-        (86_400, "day"),
-        (3_600, "hour"),
-        (60, "minute"),
-        (1, "second"),
-    ];
-    let seconds = span.whole_seconds().max(0);
-    let (size, name) = UNITS
-        .into_iter()
-        .find(|(size, _)| seconds >= *size)
-        .unwrap_or((1, "second"));
-    counted(seconds / size, name)
-}
-
-/// Formats a duration setting in a form that the flags accept, such as `90days` or `1h 30m`. Uses
-/// whole days if possible.
-pub(crate) fn format_exact_duration(span: std::time::Duration) -> String {
-    const DAY: u64 = 86_400;
-    match (span.as_secs(), span.subsec_nanos()) {
-        // Avoid humantime's months and years, which are only average lengths.
-        (DAY, 0) => "1day".to_owned(),
-        (seconds, 0) if seconds > DAY && seconds % DAY == 0 => format!("{}days", seconds / DAY),
-        _ => humantime::format_duration(span).to_string(),
-    }
+/// Formats a duration, or `0 seconds` if it is negative.
+fn span(span: time::Duration) -> String {
+    rounded_duration(span.try_into().unwrap_or_default())
 }
 
 /// Prints PEM keys with a comma on its own line between them. Vault requires the commas, and PEM
@@ -364,23 +409,9 @@ mod tests {
     }
 
     #[test]
-    fn spans_have_one_unit() {
-        assert_eq!(span(time::Duration::seconds(-5)), "0 seconds");
-        assert_eq!(span(time::Duration::seconds(61)), "1 minute");
-        assert_eq!(span(time::Duration::days(90)), "90 days");
-    }
-
-    #[test]
-    fn spans_of_settings_are_exact() {
-        let hours = |hours: u64| std::time::Duration::from_secs(hours * 3_600);
-        for (given, text) in [
-            (24 * 90, "90days"),
-            (24, "1day"),
-            (36, "1day 12h"),
-            (1, "1h"),
-        ] {
-            assert_eq!(format_exact_duration(hours(given)), text);
-            assert_eq!(humantime::parse_duration(text).unwrap(), hours(given));
-        }
+    fn numbers_in_names_are_sorted_by_value() {
+        let names = serde_json::json!(["web10", "Zoo", "web2", "db", "web"]);
+        let expected = serde_json::json!(["db", "web", "web2", "web10", "Zoo"]);
+        assert_eq!(by_name(names, ""), expected);
     }
 }

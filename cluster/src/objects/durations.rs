@@ -106,7 +106,10 @@ mod tests {
             };
             assert!(check(&old, "90s").is_ok() && check(&bootstrapped(), "1m30s").is_ok());
             let error = check(&old, "1m30s").unwrap_err().to_string();
-            assert!(error.contains("=1m30s requires feature level 15"), "{error}");
+            assert!(
+                error.contains("=1m30s requires feature level 15"),
+                "{error}"
+            );
         }
     }
 }

@@ -3,6 +3,7 @@
 use waxseal_client::{Client, segment};
 
 use crate::{
+    dry_run,
     failure::Failure,
     output::{self, Format},
 };
@@ -36,22 +37,59 @@ pub(crate) fn keep_last(outcome: &mut Result<(), Failure>, failure: Failure) {
     }
 }
 
-/// Removes each object, continuing after errors. Returns the last failure and prints the others.
-pub(crate) async fn remove_each(
-    client: &Client,
-    route: &str,
-    names: &[String],
-    query: &str,
-) -> Result<(), Failure> {
-    let mut outcome = Ok(());
-    for name in names {
-        match client
-            .delete(&format!("{route}/{}{query}", segment(name)))
-            .await
-        {
-            Ok(()) => output::line(output::shown(name))?,
-            Err(error) => keep_last(&mut outcome, error.into()),
-        }
+/// A command that removes objects.
+pub(crate) struct Removal<'a> {
+    /// What the command does and what it did, such as `remove secret` and `removed secret`.
+    pub(crate) action: [&'a str; 2],
+    pub(crate) dry_run: bool,
+}
+
+impl Removal<'_> {
+    /// Deletes each object under `route`. A dry run calls `check` instead.
+    pub(crate) async fn delete(
+        &self,
+        client: &Client,
+        route: &str,
+        names: &[String],
+        check: impl AsyncFn(&str) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        let delete =
+            async |name: &str| Ok(client.delete(&format!("{route}/{}", segment(name))).await?);
+        self.each(names, check, delete).await
     }
-    outcome
+
+    /// Removes or checks each object, continuing after errors. Returns the last failure and prints
+    /// the others.
+    pub(crate) async fn each(
+        &self,
+        names: &[String],
+        check: impl AsyncFn(&str) -> Result<(), Failure>,
+        remove: impl AsyncFn(&str) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        let ([action, done], mut outcome) = (self.action, Ok(()));
+        for name in names {
+            let result = if self.dry_run {
+                check(name).await
+            } else {
+                remove(name).await
+            };
+            match result {
+                Err(failure) => keep_last(&mut outcome, failure),
+                Ok(()) if self.dry_run => {
+                    dry_run::would(Format::Table, [format!("{action} {name}")])?;
+                }
+                Ok(()) => {
+                    output::line(output::shown(name))?;
+                    output::note(output::shown(&format!("{done} {name}")));
+                }
+            }
+        }
+        outcome
+    }
+}
+
+/// Fails if the object doesn't exist.
+pub(crate) async fn exists(client: &Client, route: &str, name: &str) -> Result<(), Failure> {
+    client.get_one::<serde_json::Value>(route, name).await?;
+    Ok(())
 }

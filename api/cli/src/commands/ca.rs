@@ -1,9 +1,6 @@
 //! `waxseal ca`.
 
-use std::{
-    path::PathBuf,
-    time::{Duration, Instant},
-};
+use std::{path::PathBuf, time::Duration};
 
 use clap::{Subcommand, ValueEnum};
 use serde_json::Value;
@@ -15,15 +12,19 @@ use waxseal_client::Client;
 use waxseal_cluster::counted;
 
 use crate::{
-    failure::Failure,
+    dry_run,
+    failure::{Exit, Failure},
+    flags,
     input::signing_pair,
     output::{self, Format, Table, decode_response, shown},
+    wait::{Wait, WaitFlags},
 };
 
 const ROUTE: &str = "/waxseal/v1/ca";
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Longer than a node's longest delay between attempts to rejoin.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(90);
+const FOLLOW: &str = "the rotation continues; run `waxseal ca status` to see its progress";
 const BAR_WIDTH: usize = 32;
 
 /// Rotate the cluster's root certificate
@@ -56,8 +57,8 @@ pub(crate) struct RotateArgs {
     plan: bool,
     /// Finish after this time, such as 90s, 10m, or 2h, even if some nodes have not renewed
     /// [default: 10m with --compromised or --laggards, else none]
-    #[arg(long, value_name = "TIME", value_parser = duration)]
-    deadline: Option<Duration>,
+    #[arg(long, value_name = "DURATION", value_parser = flags::seconds)]
+    deadline: Option<u64>,
     /// How to handle nodes that have not renewed by the deadline [default: quarantine with
     /// --deadline or --compromised, else wait]
     #[arg(long, value_enum)]
@@ -83,18 +84,25 @@ pub(crate) struct RotateArgs {
     /// Unencrypted private key for the certificate in --cert
     #[arg(long, value_name = "FILE", requires = "cert")]
     key: Option<PathBuf>,
-    /// Exit immediately instead of waiting for the rotation to finish
-    #[arg(long, short)]
-    detach: bool,
+    #[command(flatten)]
+    wait: WaitFlags,
+    #[arg(long, help = dry_run::HELP, conflicts_with = "plan")]
+    dry_run: bool,
     #[arg(long, value_enum, default_value_t, help = "Output format")]
     format: Format,
 }
 
 #[derive(Debug, clap::Args)]
+#[command(mut_args = WaitFlags::optional(
+    "Same as --watch",
+    "Maximum time to wait; implies --wait [default: no limit]",
+))]
 pub(crate) struct StatusArgs {
     /// Show progress until the rotation finishes
-    #[arg(long, short)]
+    #[arg(long, short, conflicts_with = "detach")]
     watch: bool,
+    #[command(flatten)]
+    wait: WaitFlags,
     #[arg(long, value_enum, default_value_t, help = "Output format")]
     format: Format,
 }
@@ -130,13 +138,6 @@ async fn rotate(client: &Client, args: RotateArgs) -> Result<(), Failure> {
     if args.plan {
         return plan(client, args.format).await;
     }
-    if args.abort {
-        client.post_empty(&format!("{ROUTE}/abort")).await?;
-        return output::line(
-            "the rotation was canceled, and the current root is kept; nodes that had already \
-             renewed will renew again (see `waxseal ca status`)",
-        );
-    }
     let laggards = args.laggards.map(|laggards| match laggards {
         Laggards::Wait => "wait",
         Laggards::Quarantine => "quarantine",
@@ -144,7 +145,7 @@ async fn rotate(client: &Client, args: RotateArgs) -> Result<(), Failure> {
     });
     let mut body = RotateRequest {
         running: args.running,
-        deadline_secs: args.deadline.map(|deadline| deadline.as_secs()),
+        deadline_secs: args.deadline,
         laggards: laggards.map(str::to_owned),
         pace: args.pace,
         compromised: args.compromised,
@@ -154,59 +155,120 @@ async fn rotate(client: &Client, args: RotateArgs) -> Result<(), Failure> {
         let pair = signing_pair(("--cert", cert), ("--key", key))?;
         (body.cert, body.key) = (pair.cert_pem, Concealed(pair.key_pem));
     }
+    if args.dry_run {
+        return preview(client, &args).await;
+    }
+    args.format.aside(change(client, &args, &body)).await?;
+    print_json(client, args.format).await
+}
+
+async fn change(client: &Client, args: &RotateArgs, body: &RotateRequest) -> Result<(), Failure> {
+    if args.abort {
+        client.post_empty(&format!("{ROUTE}/abort")).await?;
+        return output::line(
+            "the rotation was canceled, and the current root is kept; nodes that had already \
+             renewed will renew again (see `waxseal ca status`)",
+        );
+    }
     client
-        .post_ignoring_response(&format!("{ROUTE}/rotate"), &body)
+        .post_ignoring_response(&format!("{ROUTE}/rotate"), body)
         .await?;
-    if args.detach {
+    if args.wait.detach {
         return output::line(
             "the rotation has started; run `waxseal ca status --watch` to follow its progress",
         );
     }
-    watch(client).await?;
-    await_renewals(client).await
+    watch(client, args.wait.timeout).await?;
+    await_renewals(client, args.wait.timeout).await
+}
+
+async fn preview(client: &Client, args: &RotateArgs) -> Result<(), Failure> {
+    let status: RootStatus = client.get(ROUTE).await?;
+    if (args.abort || args.running) && !status.rotating {
+        return Err(Failure::refused("no rotation is in progress"));
+    }
+    let root = &status.root_digest;
+    let renewal = format!(
+        "renew the certificates of {}; {} can't renew right now (see --plan)",
+        counted(status.nodes.len(), "node"),
+        hindered(&status)
+    );
+    let actions = if args.abort {
+        vec![format!("cancel the rotation, and keep the root {root}")]
+    } else if args.running {
+        vec!["change the settings of the rotation in progress".to_owned()]
+    } else if args.cert.is_some() {
+        let change = format!(
+            "sign with the certificate in --cert; unless that is an intermediate of the root \
+             {root}, the root and the join tokens would be replaced"
+        );
+        vec![change, renewal]
+    } else {
+        vec![
+            format!("replace the root {root} and the join tokens"),
+            renewal,
+        ]
+    };
+    dry_run::would(args.format, actions)
+}
+
+/// Counts the nodes that would delay a rotation.
+fn hindered(status: &RootStatus) -> usize {
+    let trouble = |node: &&NodeProgress| node.contact != "here" || node.progress == "silent";
+    status.nodes.iter().filter(trouble).count()
+}
+
+async fn print_json(client: &Client, format: Format) -> Result<(), Failure> {
+    match format {
+        Format::Json => output::json(&client.get::<Value>(ROUTE).await?),
+        Format::Table => Ok(()),
+    }
 }
 
 /// Waits for the online nodes to renew after a change that needs no rotation, such as a new
-/// intermediate. Fails if they stop making progress.
-async fn await_renewals(client: &Client) -> Result<(), Failure> {
-    let (mut done, mut progressed_at) = (None, Instant::now());
-    while progressed_at.elapsed() < RENEWAL_TIMEOUT {
+/// intermediate. Without a timeout, fails if they stop making progress.
+async fn await_renewals(client: &Client, timeout: Option<Duration>) -> Result<(), Failure> {
+    let goal = "the online nodes to renew their certificates";
+    let mut wait = Wait::new(goal, timeout.or(Some(RENEWAL_TIMEOUT)))
+        .hint("the new CA is installed; run `waxseal ca status` to see which nodes haven't renewed")
+        .every(POLL_INTERVAL);
+    wait.outage_exit = Some(Exit::Refused);
+    let mut done = None;
+    wait.until(async |wait| {
         // The managers may briefly reject each other while they switch.
-        if let Ok(status) = client.get::<RootStatus>(ROUTE).await {
-            if status.rotating
-                || status.nodes.iter().all(|it| {
-                    it.progress == "done" || it.progress == "quarantined" || it.contact != "here"
-                })
-            {
-                if done.is_some() {
-                    output::line(bar(&status))?;
-                    if status.nodes_done < status.nodes_total {
-                        print_pending_nodes(&status)?;
-                    }
+        let status = client.get::<RootStatus>(ROUTE).await;
+        let status = status.map_err(|error| Failure::from(error).transient())?;
+        let is_settled = |it: &NodeProgress| {
+            it.progress == "done" || it.progress == "quarantined" || it.contact != "here"
+        };
+        if status.rotating || status.nodes.iter().all(is_settled) {
+            if done.is_some() {
+                wait.line(bar(&status))?;
+                if status.nodes_done < status.nodes_total {
+                    print_pending_nodes(&status)?;
                 }
-                return Ok(());
             }
-            if Some(status.nodes_done) > done {
-                (done, progressed_at) = (Some(status.nodes_done), Instant::now());
-                output::line(bar(&status))?;
+            return Ok(Some(()));
+        }
+        if Some(status.nodes_done) > done {
+            done = Some(status.nodes_done);
+            wait.line(bar(&status))?;
+            if timeout.is_none() {
+                wait.extend(RENEWAL_TIMEOUT);
             }
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-    Err(Failure::refused(
-        "the new CA is installed, but some online nodes haven't renewed; run `waxseal ca status` \
-         to see why",
-    ))
+        Ok(None)
+    })
+    .await
 }
 
-/// Rotates the root with the default settings, unless a rotation is already in progress, and waits
-/// for it to finish.
-pub(crate) async fn rotate_and_wait(client: &Client) -> Result<(), Failure> {
+/// Rotates the root with the default settings, unless a rotation is already in progress.
+pub(crate) async fn start_rotation(client: &Client) -> Result<(), Failure> {
     if !client.get::<RootStatus>(ROUTE).await?.rotating {
         let (path, body) = (format!("{ROUTE}/rotate"), RotateRequest::default());
         client.post_ignoring_response(&path, &body).await?;
     }
-    watch(client).await
+    Ok(())
 }
 
 async fn plan(client: &Client, format: Format) -> Result<(), Failure> {
@@ -215,8 +277,7 @@ async fn plan(client: &Client, format: Format) -> Result<(), Failure> {
         return output::json(&raw);
     }
     let status: RootStatus = decode_response(raw)?;
-    let trouble = |node: &&NodeProgress| node.contact != "here" || node.progress == "silent";
-    let hindered = status.nodes.iter().filter(trouble).count();
+    let hindered = hindered(&status);
     output::line(format!(
         "{} would need to renew, and {hindered} of them can't right now",
         counted(status.nodes.len(), "node")
@@ -237,10 +298,12 @@ async fn plan(client: &Client, format: Format) -> Result<(), Failure> {
 }
 
 async fn status(client: &Client, args: &StatusArgs) -> Result<(), Failure> {
-    if args.watch {
-        return watch(client).await;
-    }
+    // Only a wait retries, so a daemon that isn't running is reported immediately.
     let raw: Value = client.get(ROUTE).await?;
+    if args.watch || args.wait.is_requested() {
+        args.format.aside(watch(client, args.wait.timeout)).await?;
+        return print_json(client, args.format).await;
+    }
     if args.format == Format::Json {
         return output::json(&raw);
     }
@@ -326,20 +389,16 @@ fn print_pending_nodes(status: &RootStatus) -> Result<(), Failure> {
 }
 
 /// Prints progress until the rotation finishes.
-async fn watch(client: &Client) -> Result<(), Failure> {
-    let mut last = String::new();
-    loop {
+pub(crate) async fn watch(client: &Client, timeout: Option<Duration>) -> Result<(), Failure> {
+    let wait = Wait::new("the rotation", timeout).hint(FOLLOW);
+    let root = wait.every(POLL_INTERVAL).until(async |wait| {
         let status: RootStatus = client.get(ROUTE).await?;
-        if !status.rotating {
-            return output::line(format!("trusted root: {}", shown(&status.root_digest)));
+        if status.rotating {
+            wait.line(progress_line(&status))?;
         }
-        let line = progress_line(&status);
-        if line != last {
-            output::line(&line)?;
-            last = line;
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
+        Ok((!status.rotating).then_some(status.root_digest))
+    });
+    output::line(format!("trusted root: {}", shown(&root.await?)))
 }
 
 fn bar(status: &RootStatus) -> String {
@@ -363,39 +422,9 @@ fn progress_line(status: &RootStatus) -> String {
     }
 }
 
-/// Parses an integer followed by a unit: s, m, h, or d.
-pub(super) fn duration(text: &str) -> Result<Duration, &'static str> {
-    let digits = text.bytes().take_while(u8::is_ascii_digit).count();
-    match (digits, &text[digits..]) {
-        (1.., "s" | "m" | "h" | "d") => {
-            humantime::parse_duration(text).map_err(|_| "the duration is too long")
-        }
-        _ => Err("expected a number and a unit, such as 90s, 10m, or 2h"),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn durations_need_a_unit() {
-        for bad in [
-            "",
-            "5",
-            "m",
-            "-5m",
-            "5 m",
-            "1.5h",
-            "99999999999999999999s",
-            "5µ",
-        ] {
-            assert!(duration(bad).is_err(), "{bad}");
-        }
-        assert_eq!(duration("90s"), Ok(Duration::from_secs(90)));
-        assert_eq!(duration("2h"), Ok(Duration::from_secs(7200)));
-        assert_eq!(duration("0s"), Ok(Duration::ZERO));
-    }
 
     #[test]
     fn the_bar_fills_with_the_nodes() {

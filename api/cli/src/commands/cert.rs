@@ -1,14 +1,19 @@
 //! `waxseal cert`.
 
+use std::collections::BTreeSet;
+
 use clap::Subcommand;
 use serde_json::Value;
 use waxseal_api_types::certificates::{Certificate, Certificates, Revocation, RevokeRequest};
 use waxseal_client::Client;
+use waxseal_cluster::counted;
 
 use crate::{
     commands::batch::inspect_each,
+    dry_run,
     failure::Failure,
     flags::filter_query,
+    objects::Node,
     output::{self, Format, ListFormat, Pairs, Table, ago, decode_response, shown, until},
 };
 
@@ -79,6 +84,10 @@ pub(crate) struct RevokeArgs {
     /// Allow revoking a manager's newest certificate, which disconnects it from the other managers
     #[arg(short, long)]
     force: bool,
+    #[arg(long, help = dry_run::HELP)]
+    dry_run: bool,
+    #[arg(long, value_enum, default_value_t, help = "Output format")]
+    format: Format,
 }
 
 pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure> {
@@ -98,7 +107,7 @@ async fn list(client: &Client, args: ListArgs) -> Result<(), Failure> {
         .await?;
     let list = args.shown.print_or_decode(raw, |list: &Certificates| {
         let certificates = list.certificates.iter();
-        certificates.map(|one| one.serial.as_str()).collect()
+        certificates.map(|one| one.serial.clone()).collect()
     });
     let Some(list) = list? else {
         return Ok(());
@@ -167,6 +176,9 @@ fn details(certificate: Certificate) -> Pairs {
 }
 
 async fn revoke(client: &Client, args: RevokeArgs) -> Result<(), Failure> {
+    if args.dry_run {
+        return preview_revocation(client, &args).await;
+    }
     let body = RevokeRequest {
         serials: args.serials,
         node: args.node.unwrap_or_default(),
@@ -174,6 +186,51 @@ async fn revoke(client: &Client, args: RevokeArgs) -> Result<(), Failure> {
         force: args.force,
     };
     let done: Revocation = client.post(&format!("{ROUTE}/revoke"), &body).await?;
+    output::note(format!(
+        "revoked {}",
+        counted(done.revoked.len(), "certificate")
+    ));
+    args.format.print(&done, || print_revocation(&done))
+}
+
+async fn preview_revocation(client: &Client, args: &RevokeArgs) -> Result<(), Failure> {
+    let valid_for = async |node: &str| {
+        let query = filter_query(&[format!("node={node}"), "standing=valid".to_owned()])?;
+        let list: Certificates = client.get(&format!("{ROUTE}?{query}")).await?;
+        Ok::<_, Failure>(list.certificates)
+    };
+    let mut chosen: Vec<Certificate> = Vec::new();
+    for serial in &args.serials {
+        chosen.push(client.get_one(ROUTE, serial).await?);
+    }
+    if let Some(node) = &args.node {
+        let node: Node = client.get_one("/nodes", node).await?;
+        chosen = valid_for(&node.id).await?;
+    }
+    let describe =
+        |it: &Certificate| format!("revoke certificate {} of node {}", it.serial, it.node_id);
+    let mut actions: Vec<String> = chosen.iter().map(describe).collect();
+    let in_use = chosen.iter().filter(|it| it.standing == "valid");
+    for node in in_use.map(|it| &it.node_id).collect::<BTreeSet<_>>() {
+        let valid = valid_for(node).await?;
+        let is_chosen = |it: &Certificate| chosen.iter().any(|other| other.serial == it.serial);
+        let Some(newest) = valid.first().filter(|it| is_chosen(it)) else {
+            continue;
+        };
+        if newest.role == "manager" && !args.force {
+            let failure =
+                Failure::refused(format!("this is the newest certificate of manager {node}"));
+            return Err(failure.hint("to disconnect the manager anyway, add --force"));
+        }
+        actions.push(format!("cut node {node} off from the cluster"));
+    }
+    if actions.is_empty() {
+        actions.push("revoke nothing, because the node has no valid certificates".to_owned());
+    }
+    dry_run::would(args.format, actions)
+}
+
+fn print_revocation(done: &Revocation) -> Result<(), Failure> {
     for serial in &done.revoked {
         output::line(shown(serial))?;
     }

@@ -6,7 +6,7 @@ use waxseal_client::{Client, next_body_chunk, segment};
 
 use crate::{
     failure::Failure,
-    flags::filter_query,
+    flags::{duration, filter_query},
     objects::Labels,
     output::{self, Format},
 };
@@ -120,15 +120,19 @@ pub(super) fn unix_time(flag: &str, text: &str) -> Result<String, Failure> {
     if let Ok(time) = OffsetDateTime::parse(text, &Rfc3339) {
         return Ok(seconds(time));
     }
-    match humantime::parse_duration(text) {
-        Ok(span) => Ok(seconds(output::now() - span)),
-        Err(_) => Err(
+    match time_before_now(text) {
+        Some(time) => Ok(seconds(time)),
+        None => Err(
             Failure::usage(format!("--{flag} {text}: invalid time")).hint(
                 "use Unix seconds, a timestamp such as 2026-02-18T09:00:00Z, or a duration before \
                  now such as 10m",
             ),
         ),
     }
+}
+
+fn time_before_now(text: &str) -> Option<OffsetDateTime> {
+    output::now().checked_sub(duration(text).ok()?.try_into().ok()?)
 }
 
 fn seconds(time: OffsetDateTime) -> String {
@@ -149,5 +153,6 @@ mod tests {
         assert!(unix_time("since", "10m").is_ok());
         assert!(unix_time("since", "yesterday").is_err());
         assert!(unix_time("since", "").is_err());
+        assert!(unix_time("since", "99999y").is_err());
     }
 }

@@ -10,11 +10,12 @@ use waxseal_client::Client;
 
 use crate::{
     commands::{
-        batch::remove_each,
+        batch::Removal,
         swarm::{join_commands, manager_address, waxseal_join_command},
     },
+    dry_run,
     failure::Failure,
-    flags::pairs,
+    flags::{self, pairs},
     objects::SwarmInfo,
     output::{self, Format, ListFormat, Table, ago, decode_response, shown, until},
 };
@@ -26,7 +27,7 @@ const ROUTE: &str = "/waxseal/v1/join-tokens";
 pub(crate) enum Command {
     /// Create a token and print the join command; the token is shown only once
     Create(CreateArgs),
-    /// List limited join tokens
+    /// List limited join tokens, oldest first
     #[command(visible_alias = "list")]
     Ls(ListArgs),
     /// Revoke tokens and cancel any joins in progress that use them
@@ -42,8 +43,8 @@ pub(crate) struct CreateArgs {
     /// Role of the joining nodes; a stock Docker Engine can only be a worker
     #[arg(long, default_value = "worker", value_parser = ["worker", "manager"])]
     role: String,
-    /// Token lifetime, such as 30m, 1h, or 7days; the maximum is one year
-    #[arg(long, default_value = "1h", value_parser = humantime::parse_duration)]
+    /// Token lifetime, such as 30m, 1h, or 7d; the maximum is one year
+    #[arg(long, default_value = "1h", value_name = "DURATION", value_parser = flags::duration)]
     ttl: std::time::Duration,
     /// Number of nodes that can join with the token
     #[arg(long, default_value_t = 1, value_name = "COUNT")]
@@ -72,13 +73,15 @@ pub(crate) struct RevokeArgs {
     /// Token IDs or ID prefixes
     #[arg(required = true, value_name = "ID")]
     ids: Vec<String>,
+    #[arg(long, help = dry_run::HELP)]
+    dry_run: bool,
 }
 
 pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure> {
     match command {
         Command::Create(args) => create(client, args).await,
         Command::Ls(args) => list(client, args).await,
-        Command::Revoke(args) => remove_each(client, ROUTE, &args.ids, "").await,
+        Command::Revoke(args) => revoke(client, args).await,
     }
 }
 
@@ -117,9 +120,12 @@ async fn create(client: &Client, args: CreateArgs) -> Result<(), Failure> {
 }
 
 async fn list(client: &Client, args: ListArgs) -> Result<(), Failure> {
-    let raw: Value = client.get(ROUTE).await?;
+    let mut raw: Value = client.get(ROUTE).await?;
+    if let Some(tokens) = raw.as_array_mut() {
+        tokens.sort_by_cached_key(|it| it["created_at"].as_str().map(str::to_owned));
+    }
     let tokens = args.shown.print_or_decode(raw, |tokens: &Vec<JoinToken>| {
-        tokens.iter().map(|token| token.id.as_str()).collect()
+        tokens.iter().map(|token| token.id.clone()).collect()
     });
     let Some(tokens) = tokens? else {
         return Ok(());
@@ -144,4 +150,23 @@ async fn list(client: &Client, args: ListArgs) -> Result<(), Failure> {
         ]);
     }
     table.print()
+}
+
+async fn revoke(client: &Client, args: RevokeArgs) -> Result<(), Failure> {
+    let check = async |id: &str| {
+        let tokens: Vec<JoinToken> = client.get(ROUTE).await?;
+        let matching = tokens
+            .iter()
+            .filter(|it| !id.is_empty() && it.id.starts_with(id));
+        match matching.count() {
+            1 => Ok(()),
+            0 => Err(Failure::refused(format!("join token {id} not found"))),
+            _ => Err(Failure::refused(format!("join token {id} is ambiguous"))),
+        }
+    };
+    let removal = Removal {
+        action: ["revoke join token", "revoked join token"],
+        dry_run: args.dry_run,
+    };
+    removal.delete(client, ROUTE, &args.ids, check).await
 }

@@ -7,10 +7,12 @@ use waxseal_api_types::unlock::{
     PeerUnlock, PeerUnlockRequest, SplitRequest, UnlockShares, Unlocked,
 };
 use waxseal_client::Client;
+use waxseal_cluster::exact_duration;
 
 use crate::{
     commands::swarm::keys::{UnlockKeyArgs, unlock_key, warn_about_unlock},
     failure::Failure,
+    flags,
     output::{self, Format, Pairs, Table, ago, decode_response, shown},
 };
 
@@ -51,6 +53,8 @@ struct SplitArgs {
     /// Print only the shares, one per line
     #[arg(short, long)]
     quiet: bool,
+    #[arg(long, value_enum, default_value_t, help = "Output format")]
+    format: Format,
 }
 
 const DEFAULT_MAX_ABSENCE_SECS: u64 = 24 * 60 * 60;
@@ -75,7 +79,7 @@ struct PeersArgs {
     disable: bool,
     /// Maximum time a manager can be offline and still be unlocked [default: unchanged, initially
     /// 24h]
-    #[arg(long, value_parser = humantime::parse_duration, value_name = "TIME", requires = "enable")]
+    #[arg(long, value_parser = flags::duration, value_name = "DURATION", requires = "enable")]
     max_absence: Option<Duration>,
     /// Maximum number of unlocks per manager in 24 hours [default: unchanged, initially 5]
     #[arg(long, value_name = "COUNT", requires = "enable")]
@@ -93,6 +97,9 @@ struct PeersArgs {
 struct LogArgs {
     #[arg(long, value_enum, default_value_t, help = "Output format")]
     format: Format,
+    /// Print only the times
+    #[arg(short, long)]
+    quiet: bool,
 }
 
 pub(crate) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
@@ -110,6 +117,9 @@ async fn split(client: &Client, args: &SplitArgs) -> Result<(), Failure> {
         threshold: args.threshold,
     };
     let made: UnlockShares = client.post("/waxseal/v1/unlock-key/split", &body).await?;
+    if args.format == Format::Json && !args.quiet {
+        return output::json(&made);
+    }
     if !args.quiet {
         output::line(format!(
             "any {} of these {} shares can unlock a manager; give each share to a different \
@@ -175,10 +185,10 @@ fn print_policy(policy: &PeerUnlock) -> Result<(), Failure> {
              --enable`",
         );
     }
-    let absence = humantime::format_duration(Duration::from_secs(policy.max_absence_secs));
+    let absence = exact_duration(Duration::from_secs(policy.max_absence_secs));
     let mut pairs = Pairs::default();
     pairs
-        .add("Longest absence", absence.to_string())
+        .add("Longest absence", absence)
         .add("Times a day", policy.per_day.to_string());
     if policy.networks.is_empty() {
         pairs.add("Networks", "only each manager's previous address")
@@ -207,10 +217,13 @@ fn print_policy(policy: &PeerUnlock) -> Result<(), Failure> {
 
 async fn log(client: &Client, args: &LogArgs) -> Result<(), Failure> {
     let raw: serde_json::Value = client.get("/waxseal/v1/unlocks").await?;
-    if args.format == Format::Json {
+    if args.format == Format::Json && !args.quiet {
         return output::json(&raw);
     }
     let entries: Vec<Unlocked> = decode_response(raw)?;
+    if args.quiet {
+        return (entries.iter().rev()).try_for_each(|it| output::line(shown(&it.at)));
+    }
     let mut table = Table::new(&["UNLOCKED", "WAY", "BY"]);
     for entry in entries.iter().rev() {
         table.row([ago(&entry.at), entry.way.clone(), entry.from.clone()]);

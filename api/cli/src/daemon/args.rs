@@ -68,8 +68,9 @@ pub(crate) struct Args {
     /// an option both as a flag and in the file [default: /etc/waxseal/daemon.json, if it exists]
     #[arg(long, value_name = "FILE")]
     pub(super) config_file: Option<String>,
-    /// Shutdown timeout in seconds, or -1 for no limit [default: 15]
-    #[arg(long, value_name = "SECONDS", allow_negative_numbers = true)]
+    /// Shutdown timeout, as a duration or a number of seconds, or -1 for no limit [default: 15]
+    #[arg(long, value_name = "DURATION", value_parser = timeout_secs)]
+    #[arg(allow_negative_numbers = true)]
     pub(super) shutdown_timeout: Option<i64>,
     /// Users that native tasks (services with --image host) may run as on this node [default: any]
     #[arg(long, value_enum, value_name = "WHO")]
@@ -243,6 +244,12 @@ impl From<OrphanTasks> for OrphanPolicy {
     }
 }
 
+/// Also accepts a plain number, as `dockerd` does.
+fn timeout_secs(text: &str) -> Result<i64, &'static str> {
+    let with_unit = |_| Ok(crate::flags::seconds(text)?.try_into().unwrap_or(i64::MAX));
+    text.parse().or_else(with_unit)
+}
+
 #[cfg(test)]
 mod tests {
     use clap::Parser;
@@ -291,5 +298,6 @@ mod tests {
         let args = read(&["--label=a=b", "--label", "c=d", "--shutdown-timeout", "-1"]).unwrap();
         assert_eq!(args.labels, ["a=b", "c=d"]);
         assert_eq!(args.shutdown_timeout, Some(-1));
+        assert_eq!(timeout_secs("1m30s"), Ok(90));
     }
 }

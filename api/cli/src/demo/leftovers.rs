@@ -8,9 +8,8 @@ use std::{
 };
 
 use rustix::process::{Pid, Signal, kill_process};
-use tokio::time::{Instant, sleep};
 
-use crate::failure::Failure;
+use crate::{failure::Failure, wait::Wait};
 
 /// Time to wait after SIGKILL. A shim and its task normally exit within milliseconds.
 const KILL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -112,21 +111,20 @@ impl Leftovers {
 
 /// Signals each process once and waits up to `timeout` for all of them to exit.
 async fn terminate(left: impl Fn() -> Vec<Pid>, signal: Signal, timeout: Duration) {
-    let deadline = Instant::now() + timeout;
-    let mut signaled = Vec::new();
-    loop {
+    let mut signaled = BTreeSet::new();
+    let wait = Wait::new("the processes to exit", Some(timeout)).every(POLL_INTERVAL);
+    let exited = wait.until(async |_| {
         let left = left();
-        if left.is_empty() || Instant::now() > deadline {
-            return;
+        for pid in left
+            .iter()
+            .filter(|it| signaled.insert(it.as_raw_nonzero()))
+        {
+            let _ = kill_process(*pid, signal);
         }
-        for pid in left {
-            if !signaled.contains(&pid) {
-                let _ = kill_process(pid, signal);
-                signaled.push(pid);
-            }
-        }
-        sleep(POLL_INTERVAL).await;
-    }
+        Ok(left.is_empty().then_some(()))
+    });
+    // The caller finds the processes that remain.
+    let _ = exited.await;
 }
 
 pub(super) fn is_alive(pid: i64) -> bool {

@@ -125,7 +125,7 @@ async fn show(args: Args) -> Result<(), Failure> {
         return kept::leave_running(demo);
     }
     // Treat a closed pipe, as in `waxseal demo | head`, like Ctrl-C.
-    let is_unread = matches!(&result, Err(failure) if failure.exit == Exit::ClosedOutput);
+    let is_unread = matches!(&result, Err(failure) if failure.exit == Exit::Stopped);
     let is_stopped = stop.was_received || is_unread;
     // 1. Always clean up. Ignore signals meanwhile, so that nothing is left half removed.
     let torn_down = tear_down(&mut demo).await;

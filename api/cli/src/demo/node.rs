@@ -14,12 +14,12 @@ use tempfile::TempDir;
 use tokio::{
     io::AsyncWriteExt,
     process::{Child, Command},
-    time::{sleep, timeout},
+    time::timeout,
 };
 use waxseal_client::{Client, Socket};
 
 use super::leftovers::Leftovers;
-use crate::{commands::swarm, failure::Failure};
+use crate::{commands::swarm, failure::Failure, wait::Wait};
 
 /// Timeout for a daemon's first response, which takes milliseconds on an idle machine.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
@@ -143,31 +143,18 @@ impl DemoNode {
         command.kill_on_drop(true);
         let mut child = command.spawn().map_err(failed)?;
         let pid = child.id().unwrap_or_default();
-        let responded = timeout(START_TIMEOUT, async {
-            while self
-                .client()
-                .get::<serde_json::Value>("/version")
-                .await
-                .is_err()
-            {
-                if let Ok(Some(status)) = child.try_wait() {
-                    return Err(status);
-                }
-                sleep(POLL_INTERVAL).await;
+        let goal = format!("the {} to respond", self.name);
+        let wait = Wait::new(goal, Some(START_TIMEOUT)).every(POLL_INTERVAL);
+        let responded = wait.until(async |_| {
+            let version = self.client().get::<serde_json::Value>("/version").await;
+            match child.try_wait() {
+                Ok(Some(status)) => Err(self.exit_error(status)),
+                _ => Ok(version.is_ok().then_some(pid)),
             }
-            Ok(())
         });
         let responded = responded.await;
         self.child = Some(child);
-        match responded {
-            Ok(Ok(())) => Ok(pid),
-            Ok(Err(status)) => Err(self.exit_error(status)),
-            Err(_) => Err(Failure::refused(format!(
-                "the {} didn't respond within {} s",
-                self.name,
-                START_TIMEOUT.as_secs()
-            ))),
-        }
+        responded
     }
 
     fn exit_error(&self, status: ExitStatus) -> Failure {

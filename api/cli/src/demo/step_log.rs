@@ -2,11 +2,12 @@
 
 use std::{future::Future, time::Duration};
 
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use crate::{
     failure::Failure,
     output::{self, shown},
+    wait::Wait,
 };
 
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -96,15 +97,8 @@ pub(super) async fn poll_until<T>(
     goal: &str,
     mut check: impl AsyncFnMut() -> Result<Result<T, String>, Failure>,
 ) -> Result<T, Failure> {
-    let deadline = Instant::now() + POLL_TIMEOUT;
-    loop {
-        match check().await? {
-            Ok(found) => return Ok(found),
-            Err(state) if Instant::now() > deadline => {
-                let message = format!("timed out waiting for {goal}: {state}");
-                return Err(Failure::refused(message));
-            }
-            Err(_) => sleep(POLL_INTERVAL).await,
-        }
-    }
+    let wait = Wait::new(goal, Some(POLL_TIMEOUT)).every(POLL_INTERVAL);
+    wait.quiet(true)
+        .until(async |wait| Ok(check().await?.map_err(|state| wait.note(state)).ok()))
+        .await
 }

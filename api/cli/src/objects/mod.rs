@@ -9,7 +9,10 @@ use serde_json::{Value, json};
 use waxseal_api_types::sources::SecretOrigin;
 use waxseal_client::Client;
 
-use crate::failure::Failure;
+use crate::{
+    failure::Failure,
+    output::{self, Format},
+};
 
 pub(crate) use node::Node;
 
@@ -98,4 +101,10 @@ pub(crate) struct Created {
     pub(crate) id: String,
     #[serde(rename = "Warnings", default)]
     pub(crate) warnings: Option<Vec<String>>,
+}
+
+impl Created {
+    pub(crate) fn print(&self, format: Format) -> Result<(), Failure> {
+        format.print(&json!({"ID": self.id}), || output::line(&self.id))
+    }
 }

@@ -297,8 +297,8 @@ fn a_wrong_clock_is_named_with_its_direction() -> Result<()> {
         }
         // A skew of half an hour in either direction is allowed, and is displayed.
         for (name, offset, shown) in [
-            ("slow", "-30m", ["-30 min", "-29 min"]),
-            ("fast", "+30m", ["+30 min", "+29 min"]),
+            ("slow", "-30m", ["-30 minutes", "-29 minutes"]),
+            ("fast", "+30m", ["+30 minutes", "+29 minutes"]),
         ] {
             let node = with_clock(scene, name, offset)?;
             node.join(&token, &manager.remote())?;

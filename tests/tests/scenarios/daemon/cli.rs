@@ -106,7 +106,7 @@ fn found(manager: &Waxseal) -> Result<()> {
     }
     refused(manager, &init, "this node is already part of a cluster")?;
     let table = manager.cli.ok(&["swarm", "inspect"])?;
-    ensure!(table.contains("Certificates live:   90days"), "{table}");
+    ensure!(table.contains("Certificates live:   90d\n"), "{table}");
     ensure!(table.contains("BEGIN CERTIFICATE"), "{table}");
     let cluster = json(manager, &["swarm", "inspect"])?;
     let id = cluster["ID"].as_str().unwrap_or_default();

@@ -5,7 +5,6 @@ use std::{
     io::{self, IsTerminal, Write},
     os::fd::AsFd,
     path::{Path, PathBuf},
-    time::Duration,
 };
 
 use serde_json::json;
@@ -13,12 +12,11 @@ use waxseal_client::{Client, next_body_chunk};
 
 use super::{folder, new_file::NewFile, openers::SealFlags};
 use crate::{
+    dry_run,
     failure::Failure,
     output::{self, Format, now},
+    wait::Wait,
 };
-
-/// Delay before trying again when the generated file name is already taken.
-const SAME_NAME_DELAY: Duration = Duration::from_millis(200);
 
 /// Back up the cluster's state to an encrypted file
 ///
@@ -42,6 +40,8 @@ pub(crate) struct Args {
     /// File to create, an existing directory, or - for standard output
     #[arg(value_name = "FILE")]
     file: PathBuf,
+    #[arg(long, help = dry_run::HELP, requires = "keep")]
+    dry_run: bool,
 }
 
 pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
@@ -55,6 +55,13 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         return Err(Failure::usage("cannot write a backup to a terminal").hint(
             "specify a file, or pipe the output: waxseal backup create - | ssh HOST 'cat >FILE'",
         ));
+    }
+    if let Some(keep) = args.keep.filter(|_| args.dry_run) {
+        let path = timestamped_path(&args.file)?;
+        let old = remove_old(&args.file, &path, keep, true)?;
+        let removals = old.iter().map(|it| format!("remove {}", it.display()));
+        let write = [format!("write {}", path.display())];
+        return dry_run::would(args.format, write.into_iter().chain(removals));
     }
     let body = args.seal.body()?;
     let failed = |error: io::Error| {
@@ -96,7 +103,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     new.finish().map_err(failed)?;
     record_backup_stored(client, version).await;
     let removed = match args.keep {
-        Some(keep) => remove_old(&args.file, &path, keep)?,
+        Some(keep) => remove_old(&args.file, &path, keep, false)?,
         None => Vec::new(),
     };
     match args.format {
@@ -119,22 +126,33 @@ async fn create_timestamped_file(
     dir: &Path,
     failed: impl Fn(io::Error) -> Failure,
 ) -> Result<(PathBuf, NewFile), Failure> {
-    loop {
-        let name = folder::name(now());
-        let name =
-            name.ok_or_else(|| Failure::refused("this host's clock is set to an invalid time"))?;
-        let path = dir.join(name);
-        if let Some(new) = NewFile::begin(&path).map_err(&failed)? {
-            return Ok((path, new));
-        }
-        tokio::time::sleep(SAME_NAME_DELAY).await;
-    }
+    Wait::new("an unused file name", None)
+        .until(async |_| {
+            let path = timestamped_path(dir)?;
+            Ok(NewFile::begin(&path)
+                .map_err(&failed)?
+                .map(|new| (path, new)))
+        })
+        .await
+}
+
+fn timestamped_path(dir: &Path) -> Result<PathBuf, Failure> {
+    let path = folder::name(now()).map(|name| dir.join(name));
+    path.ok_or_else(|| Failure::refused("this host's clock is set to an invalid time"))
 }
 
 /// Applies `--keep` and returns the removed files.
-fn remove_old(dir: &Path, written: &Path, keep: u32) -> Result<Vec<PathBuf>, Failure> {
+fn remove_old(
+    dir: &Path,
+    written: &Path,
+    keep: u32,
+    dry_run: bool,
+) -> Result<Vec<PathBuf>, Failure> {
     let keep = usize::try_from(keep).unwrap_or(usize::MAX);
-    let pruned = folder::prune(dir, written, keep, now()).map_err(|error| {
+    let pruned = folder::prune(dir, written, keep, now(), dry_run).map_err(|error| {
+        if dry_run {
+            return Failure::refused(format!("cannot read {}: {error}", dir.display()));
+        }
         Failure::refused(format!(
             "the backup was written, but older backups in {} could not be removed: {error}",
             dir.display()

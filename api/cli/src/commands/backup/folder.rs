@@ -40,11 +40,14 @@ fn parse_backup_time(text: &str) -> Option<OffsetDateTime> {
 /// Both `written` and the newest backup are always kept; otherwise, two managers could remove each
 /// other's backups. Files dated in the future are neither removed nor counted, because a clock was
 /// wrong and their real age is unknown.
+///
+/// A dry run removes nothing, and counts `written` even though it doesn't exist.
 pub(super) fn prune(
     folder: &Path,
     written: &Path,
     keep: usize,
     now: OffsetDateTime,
+    dry_run: bool,
 ) -> io::Result<Pruned> {
     let mut pruned = Pruned::default();
     let mut backups = Vec::new();
@@ -60,19 +63,24 @@ pub(super) fn prune(
             continue;
         }
         if unfinished.is_some() {
-            remove_abandoned(&path)?;
+            if !dry_run {
+                remove_abandoned(&path)?;
+            }
         } else if time - now > CLOCK_TOLERANCE && path != written {
             pruned.postdated.push(path);
         } else {
             backups.push(path);
         }
     }
+    backups.extend(dry_run.then(|| written.to_owned()));
     backups.sort_unstable();
     let surplus = backups.len().saturating_sub(keep);
     backups.pop();
     backups.retain(|path| path != written);
     for path in backups.into_iter().take(surplus) {
-        remove(&path)?;
+        if !dry_run {
+            remove(&path)?;
+        }
         pruned.removed.push(path);
     }
     Ok(pruned)
@@ -117,7 +125,10 @@ mod tests {
         .unwrap();
         let [oldest, _, written] = [2, 1, 0].map(|days| backup(folder, Duration::days(days)));
         assert!(written.ends_with("waxseal-20260301T020000Z.backup"));
-        assert_eq!(prune(folder, &written, 2, NOW).unwrap().removed, [oldest]);
+        assert_eq!(
+            prune(folder, &written, 2, NOW, false).unwrap().removed,
+            [oldest]
+        );
         assert_eq!(fs::read_dir(folder).unwrap().count(), foreign.len() + 4);
     }
 
@@ -126,7 +137,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let [oldest, _, written, ..] =
             [2, 1, 0, -400, -401].map(|days| backup(dir.path(), Duration::days(days)));
-        let pruned = prune(dir.path(), &written, 2, NOW).unwrap();
+        let pruned = prune(dir.path(), &written, 2, NOW, false).unwrap();
         assert_eq!((pruned.removed, pruned.postdated.len()), (vec![oldest], 2));
     }
 
@@ -136,7 +147,7 @@ mod tests {
         let [written, other, _newest] =
             [2, 1, 0].map(|age| backup(dir.path(), Duration::seconds(age)));
         assert_eq!(
-            prune(dir.path(), &written, 1, NOW).unwrap().removed,
+            prune(dir.path(), &written, 1, NOW, false).unwrap().removed,
             [other]
         );
     }

@@ -3,13 +3,14 @@
 use std::{
     io::{self, BufWriter, IsTerminal, Write},
     path::PathBuf,
+    time::Duration,
 };
 
 use bytes::Bytes;
 use http_body_util::StreamBody;
 use hyper::body::Frame;
 use serde::Serialize;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use waxseal_api_types::{
@@ -28,7 +29,8 @@ use crate::{
     },
     failure::Failure,
     objects::SwarmInfo,
-    output::{self, shown},
+    output::{self, Format, shown},
+    wait::WaitFlags,
 };
 
 const PART_BYTES: usize = 64 * 1024;
@@ -46,6 +48,7 @@ const MAX_QUEUED_CHUNKS: usize = 4;
 #[command(
     after_help = "Example: waxseal backup restore --identity key.txt waxseal-20260301T020000Z.backup"
 )]
+#[command(mut_arg("timeout", |it| it.help(unsaved::TIMEOUT_HELP)))]
 pub(crate) struct Args {
     #[command(flatten)]
     open: OpenFlags,
@@ -63,6 +66,10 @@ pub(crate) struct Args {
     /// Backup file, or - for standard input
     #[arg(value_name = "FILE")]
     file: PathBuf,
+    #[command(flatten)]
+    wait: WaitFlags,
+    #[arg(long, value_enum, default_value_t, help = "Output format")]
+    format: Format,
 }
 
 pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
@@ -88,7 +95,19 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     let mut content = opened.content;
     let body = streamed_body(&options, move |out| io::copy(&mut content, out).map(drop));
     let answer: Restored = client.post_stream("/waxseal/v1/restore", body).await?;
-    print_restore_summary(client, &answer, approves_later).await?;
+    let summary = print_restore_summary(client, &answer, approves_later);
+    args.format.report(summary).await?;
+    let steps = readmit_nodes(client, answer.waiting, approves_later, args.wait);
+    args.format.aside(steps).await
+}
+
+/// Approves the `waiting` workers if that was postponed, and checks what their tasks hold.
+async fn readmit_nodes(
+    client: &Client,
+    waiting: usize,
+    approves_later: bool,
+    wait: WaitFlags,
+) -> Result<(), Failure> {
     output::line(
         "\nTasks on the previous managers stop when you run `swarm leave` there. Tasks that were \
          started after\nthe backup stop when their node reconnects. If a task has the only copy \
@@ -97,14 +116,25 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
          you've saved their generated secrets. Stock\nDocker Engines and older workers can't \
          report them, so copy the files from their tasks first.",
     )?;
-    if approves_later && answer.waiting > 0 {
+    if approves_later && waiting > 0 {
         unsaved::confirm_approval(client, None, false).await?;
         returns::approve_restored(client).await?;
     } else if let Ok(returns) = client.get(returns::ROUTE).await {
         unsaved::warn_unreported(&returns);
     }
-    unsaved::check(client, None).await?;
-    restored::report(client, approves_later || answer.waiting == 0).await
+    if !wait.detach {
+        unsaved::check(client, None, wait.timeout).await?;
+    }
+    let waits = !wait.detach && (approves_later || waiting == 0);
+    restored::report(
+        client,
+        if waits {
+            wait.timeout
+        } else {
+            Some(Duration::ZERO)
+        },
+    )
+    .await
 }
 
 /// Builds a request body from one line of options and the encrypted content, which `write` produces
@@ -146,7 +176,8 @@ async fn print_restore_summary(
     client: &Client,
     restored: &Restored,
     approves_later: bool,
-) -> Result<(), Failure> {
+) -> Result<Value, Failure> {
+    let mut result = json!(restored);
     let from = restored.backup_at.as_deref().unwrap_or("an unknown time");
     output::line(format!(
         "this node ({}) is now the only manager of the cluster, restored to its state at {}",
@@ -213,7 +244,7 @@ async fn print_restore_summary(
         output::line(
             "\nthe cluster has a new unlock key; store it somewhere other than this host's disk:\n",
         )?;
-        output::line(format!("    {}", &*keys::read_unlock_key(client).await?))?;
+        keys::show_unlock_key(client, &mut result).await?;
     }
-    Ok(())
+    Ok(result)
 }

@@ -59,7 +59,9 @@ pub(super) fn run(args: &Args) -> Result<(), Failure> {
                 "made_at": made_at, "cluster_id": head.cluster_id, "manager": head.hostname,
                 "version": head.binary, "managers": found.managers, "workers": found.workers,
                 "objects": counts, "autolock": found.autolock, "problems": found.problems,
-                "audit_checkpoint": head.audit_checkpoint,
+                "audit_checkpoint": head.audit_checkpoint, "opens_with": opened.header.openers(),
+                "has_root_key": found.has_root_key,
+                "root_expires_at": found.root_expires_at.map(format_timestamp),
             })
             .to_string(),
         )?;

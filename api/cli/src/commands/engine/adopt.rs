@@ -1,22 +1,25 @@
 //! `waxseal engine adopt`: merges an engine that joined as a separate node into its host's node.
 
-use std::time::Duration;
-
-use tokio::time::{Instant, sleep};
 use waxseal_api_types::nodes::EngineHost;
 use waxseal_client::{Client, segment};
 
-use crate::{failure::Failure, objects::Node, output};
-
-/// Timeout for adopting an engine, which normally takes a few seconds.
-const ADOPT_TIMEOUT: Duration = Duration::from_secs(60);
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+use crate::{
+    failure::Failure,
+    objects::Node,
+    output::{self, Format},
+    wait::{Wait, WaitFlags},
+};
 
 #[derive(Debug, clap::Args)]
+#[command(mut_arg("timeout", |it| it.default_value("1m")))]
 pub(crate) struct Args {
     /// ID or hostname of the engine's node, as shown by `waxseal node ls`
     #[arg(value_name = "NODE")]
     node: String,
+    #[command(flatten)]
+    wait: WaitFlags,
+    #[arg(long, value_enum, default_value_t, help = "Output format")]
+    format: Format,
 }
 
 pub(super) async fn run(client: &Client, args: &Args) -> Result<(), Failure> {
@@ -26,27 +29,20 @@ pub(super) async fn run(client: &Client, args: &Args) -> Result<(), Failure> {
     for warning in &host.warnings {
         output::note(format!("warning: {}", output::shown(warning)));
     }
-    let deadline = Instant::now() + ADOPT_TIMEOUT;
-    loop {
-        let nodes: Vec<Node> = client.get("/nodes").await?;
-        if nodes.iter().all(|other| other.id != node.id) {
-            let told = format!(
-                "the engine now runs the containers for node {}",
-                host.node_id
-            );
-            return output::line(told);
-        }
-        if Instant::now() > deadline {
-            return Err(Failure::refused(format!(
-                "the engine was not adopted within {} s; the adoption continues in the background",
-                ADOPT_TIMEOUT.as_secs()
-            ))
-            .hint(format!(
-                "check `waxseal status` and the daemon's log on node {}; that daemon must run \
-                 with --engine",
-                host.node_id
-            )));
-        }
-        sleep(POLL_INTERVAL).await;
+    let id = output::shown(&host.node_id);
+    if args.wait.detach {
+        let text = || output::line(format!("the engine is moving to node {id}"));
+        return args.format.print(&host, text);
     }
+    let wait = Wait::new("the engine to be adopted", args.wait.timeout).hint(format!(
+        "the adoption continues in the background; check `waxseal status` and the daemon's log on \
+         node {id}, whose daemon must run with --engine"
+    ));
+    wait.until(async |_| {
+        let nodes: Vec<Node> = client.get("/nodes").await?;
+        Ok(nodes.iter().all(|other| other.id != node.id).then_some(()))
+    })
+    .await?;
+    let text = || output::line(format!("the engine now runs the containers for node {id}"));
+    args.format.print(&host, text)
 }

@@ -1,11 +1,11 @@
 //! `waxseal engine attach` and `detach`: checks the host, changes its units, and reports the
 //! result.
 
-use std::time::Duration;
+use std::{path::Path, time::Duration};
 
 use serde::Deserialize;
 use serde_json::Value;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use waxseal_api_types::status::NodeStatus;
 use waxseal_client::{Client, DEFAULT_SOCKET, Socket};
 use waxseal_daemon::{ENGINE_SOCKET_BEHIND, authorization_warning};
@@ -19,11 +19,9 @@ use super::{
 use crate::{
     failure::Failure,
     output::{self, shown},
+    wait::{Wait, WaitFlags},
 };
 
-/// Timeout for the engine's first response through the daemon.
-const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Timeout for the daemon's status. Detaching must work even if the daemon is hung.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -34,7 +32,23 @@ pub(crate) struct Args {
     dry_run: bool,
 }
 
-pub(super) async fn attach(client: &Client, args: &Args) -> Result<(), Failure> {
+#[derive(Debug, clap::Args)]
+#[command(
+    mut_arg("detach", |it| it.help("Don't wait for the engine to respond through the daemon")),
+    mut_arg("timeout", |it| {
+        it.help("Roll back if the engine doesn't respond within this time")
+            .default_value("30s")
+    })
+)]
+pub(crate) struct AttachArgs {
+    #[command(flatten)]
+    common: Args,
+    #[command(flatten)]
+    wait: WaitFlags,
+}
+
+pub(super) async fn attach(client: &Client, args: &AttachArgs) -> Result<(), Failure> {
+    let (wait, args) = (args.wait, &args.common);
     let host = this_host(client)?;
     host.check_engine().await?;
     warn_of_authorization_plugins(&host).await;
@@ -44,10 +58,10 @@ pub(super) async fn attach(client: &Client, args: &Args) -> Result<(), Failure> 
     warn_of_lock(&steps, before.as_ref());
     let attached = async {
         run_steps(&steps, args)?;
-        if args.dry_run {
+        if args.dry_run || wait.detach {
             Ok(())
         } else {
-            wait_for_both(&host).await
+            wait_for_both(&host.standard_socket(), wait.timeout).await
         }
     };
     match attached.await {
@@ -199,19 +213,17 @@ fn run_steps(steps: &[Step], args: &Args) -> Result<(), Failure> {
 }
 
 /// Waits until both the daemon and the engine respond on the standard socket.
-async fn wait_for_both(host: &Host) -> Result<(), Failure> {
-    let usual = Client::new(Socket::at(host.standard_socket()));
+async fn wait_for_both(socket: &Path, timeout: Option<Duration>) -> Result<(), Failure> {
+    let usual = Client::new(Socket::at(socket));
     // The daemon lists itself as a component only when it forwards the engine's response.
     let has_both = |version: Value| {
         let mut components = version["Components"].as_array().into_iter().flatten();
         components.any(|component| component["Name"] == "Waxseal")
     };
-    let answered = async {
-        while !usual.get("/version").await.is_ok_and(has_both) {
-            sleep(POLL_INTERVAL).await;
-        }
-    };
-    timeout(FIRST_RESPONSE_TIMEOUT, answered)
+    let wait = Wait::new("the engine", timeout);
+    // The daemon has just restarted, so failed requests aren't worth reporting.
+    wait.quiet(true)
+        .until(async |_| Ok(has_both(usual.get("/version").await?).then_some(())))
         .await
         .map_err(|_| {
             Failure::refused("the engine is not responding through the daemon").hint(
@@ -239,5 +251,31 @@ async fn report_stale_mounts(
             "Could not list the engine's containers. Run `waxseal engine status` to see which \
              containers mount the old socket and need a restart.",
         ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn the_wait_outlasts_a_daemon_that_is_still_starting() {
+        let dir = tempfile::tempdir().unwrap();
+        let socket = dir.path().join("sock");
+        let listener = tokio::net::UnixListener::bind(&socket).unwrap();
+        let daemon = tokio::spawn(async move {
+            for (status, body) in [(503, "{}"), (200, r#"{"Components":[{"Name":"Waxseal"}]}"#)] {
+                let (mut stream, _) = listener.accept().await.unwrap();
+                assert_ne!(stream.read(&mut [0; 1024]).await.unwrap(), 0);
+                let response = format!("HTTP/1.1 {status} X\r\n\r\n{body}");
+                stream.write_all(response.as_bytes()).await.unwrap();
+            }
+        });
+        wait_for_both(&socket, Some(Duration::from_secs(30)))
+            .await
+            .unwrap();
+        daemon.await.unwrap();
     }
 }

@@ -27,7 +27,7 @@ pub(crate) enum Command {
     /// Programs that use the socket can then reach both the engine and the cluster. The daemon
     /// restarts, and containers keep running. Requires root and systemd. If the command is
     /// interrupted, run it again.
-    Attach(attach::Args),
+    Attach(attach::AttachArgs),
     /// Let the engine serve /run/docker.sock directly again
     ///
     /// The daemon restarts, and containers keep running. The engine continues to run this node's

@@ -7,19 +7,19 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use serde_json::Value;
-use tokio::time::{Instant, sleep};
 use waxseal_api_types::identity::{IdentityStatus, IdentityUpdateRequest, TaskIdentity};
 use waxseal_client::{Client, segment};
-use waxseal_cluster::{counted, shell_word};
+use waxseal_cluster::{counted, exact_duration, shell_word};
 
 use crate::{
-    commands::ca::duration,
+    dry_run,
     failure::Failure,
+    flags,
     output::{self, Format, ListFormat, Pairs, Table, decode_response, shown},
+    wait::{Wait, WaitFlags},
 };
 
 const ROUTE: &str = "/waxseal/v1/identity";
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Manage certificates and tokens for services
 #[derive(Debug, Subcommand)]
@@ -40,12 +40,7 @@ pub(crate) enum Command {
         service: String,
     },
     /// Give a service's tasks new keys, certificates, and tokens now
-    Renew {
-        #[command(flatten)]
-        wait: Wait,
-        /// Service name or ID
-        service: String,
-    },
+    Renew(RenewArgs),
     /// Print the roots or token keys that verify services
     Bundle(publish::BundleArgs),
     /// Change the settings, and create the root if it doesn't exist yet
@@ -59,13 +54,14 @@ pub(crate) enum Command {
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Wait {
-    /// Exit immediately instead of waiting for the nodes to confirm
-    #[arg(long, short)]
-    detach: bool,
-    /// How long to wait for the nodes to confirm; a timeout doesn't cancel the change
-    #[arg(long, value_name = "TIME", default_value = "2m", value_parser = duration, conflicts_with = "detach")]
-    timeout: Duration,
+#[command(mut_arg("timeout", |it| it.default_value("2m")))]
+pub(crate) struct RenewArgs {
+    #[command(flatten)]
+    wait: WaitFlags,
+    #[arg(long, value_enum, default_value_t, help = "Output format")]
+    format: Format,
+    /// Service name or ID
+    service: String,
 }
 
 #[derive(Debug, clap::Args)]
@@ -75,11 +71,11 @@ pub(crate) struct UpdateArgs {
     #[arg(long, value_name = "DOMAIN")]
     trust_domain: Option<String>,
     /// The default lifetime of certificates, from 1m to 90d
-    #[arg(long, value_name = "TIME", value_parser = duration)]
-    lifetime: Option<Duration>,
+    #[arg(long, value_name = "DURATION", value_parser = flags::seconds)]
+    lifetime: Option<u64>,
     /// The lifetime of tokens, from 1m to 24h
-    #[arg(long, value_name = "TIME", value_parser = duration)]
-    jwt_lifetime: Option<Duration>,
+    #[arg(long, value_name = "DURATION", value_parser = flags::seconds)]
+    jwt_lifetime: Option<u64>,
     /// The issuer URL in tokens. This is where you publish the output of `waxseal identity oidc`
     #[arg(long, value_name = "URL")]
     issuer: Option<String>,
@@ -89,25 +85,28 @@ pub(crate) struct UpdateArgs {
     /// Stop allowing DNS names below this domain
     #[arg(long, value_name = "DOMAIN")]
     dns_suffix_rm: Vec<String>,
+    #[arg(long, help = dry_run::HELP, requires = "trust_domain")]
+    dry_run: bool,
+    #[arg(long, value_enum, default_value_t, help = "Output format")]
+    format: Format,
 }
 
 pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure> {
     match command {
-        Command::Status { format } => {
-            let raw: Value = client.get(ROUTE).await?;
-            match format {
-                Format::Json => output::json(&raw),
-                Format::Table => print_status(&decode_response(raw)?),
-            }
-        }
+        Command::Status { format } => status(client, format).await,
         Command::Ps { format, service } => ps(client, &service, format).await,
-        Command::Renew { wait, service } => renew(client, &service, &wait).await,
+        Command::Renew(args) => args.format.report(renew(client, &args)).await,
         Command::Bundle(args) => publish::bundle(client, &args).await,
         Command::Update(args) => update(client, args).await,
         Command::Oidc(args) => publish::oidc(client, &args).await,
         Command::Rotate(args) => rotate::root(client, &args).await,
         Command::RotateJwt(args) => rotate::jwt(client, &args).await,
     }
+}
+
+async fn status(client: &Client, format: Format) -> Result<(), Failure> {
+    let raw: Value = client.get(ROUTE).await?;
+    format.print(&raw, || print_status(&decode_response(raw.clone())?))
 }
 
 fn print_status(status: &IdentityStatus) -> Result<(), Failure> {
@@ -147,13 +146,8 @@ fn print_status(status: &IdentityStatus) -> Result<(), Failure> {
     print_tasks(&status.waiting_for)
 }
 
-/// Formats a lifetime in the syntax of the flags and labels.
 fn lifetime(secs: u64) -> String {
-    match secs {
-        _ if secs.is_multiple_of(3600) => format!("{}h", secs / 3600),
-        _ if secs.is_multiple_of(60) => format!("{}m", secs / 60),
-        _ => format!("{secs}s"),
-    }
+    exact_duration(Duration::from_secs(secs))
 }
 
 fn tasks_route(service: &str) -> String {
@@ -161,9 +155,9 @@ fn tasks_route(service: &str) -> String {
 }
 
 async fn ps(client: &Client, service: &str, format: ListFormat) -> Result<(), Failure> {
-    let raw = client.get(&tasks_route(service)).await?;
+    let raw = output::by_name(client.get(&tasks_route(service)).await?, "/task");
     let tasks = format.print_or_decode(raw, |tasks: &Vec<TaskIdentity>| {
-        tasks.iter().map(|task| &*task.task_id).collect()
+        tasks.iter().map(|task| task.task_id.clone()).collect()
     })?;
     let Some(tasks) = tasks else { return Ok(()) };
     let Some(first) = tasks.iter().min_by_key(|task| task.state == "stopping") else {
@@ -200,18 +194,21 @@ fn print_tasks(tasks: &[TaskIdentity]) -> Result<(), Failure> {
     table.print()
 }
 
-async fn renew(client: &Client, service: &str, wait: &Wait) -> Result<(), Failure> {
-    let route = tasks_route(service);
+/// Returns the tasks that have renewed.
+async fn renew(client: &Client, args: &RenewArgs) -> Result<Vec<TaskIdentity>, Failure> {
+    let route = tasks_route(&args.service);
     client.post_empty(&format!("{route}/renew")).await?;
     let check = format!(
         "run `waxseal identity ps {}` to follow its progress",
-        shell_word(service)
+        shell_word(&args.service)
     );
-    if wait.detach {
-        return output::line(format!("the renewal has started; {check}"));
+    if args.wait.detach {
+        output::line(format!("the renewal has started; {check}"))?;
+        return Ok(Vec::new());
     }
-    let (started, mut last) = (Instant::now(), None);
-    loop {
+    let hint = format!("the renewal continues; {check}");
+    let wait = Wait::new("the renewal", args.wait.timeout).hint(&hint);
+    wait.until(async |wait| {
         let tasks: Vec<TaskIdentity> = client.get(&route).await?;
         let stopping = tasks.iter().filter(|it| it.state == "stopping").count();
         // A task that isn't assigned yet gets a new certificate when it starts.
@@ -226,7 +223,8 @@ async fn renew(client: &Client, service: &str, wait: &Wait) -> Result<(), Failur
                     "skipped {tasks} that the managers have told to stop"
                 ));
             }
-            return output::line(format!("renewed {}", counted(done.len(), "task")));
+            output::line(format!("renewed {}", counted(done.len(), "task")))?;
+            return Ok(Some(done));
         }
         let waiting = counted(pending.len(), "task");
         if pending.iter().all(|task| task.state == "current") {
@@ -235,30 +233,42 @@ async fn renew(client: &Client, service: &str, wait: &Wait) -> Result<(), Failur
                 "the renewal caused an error in {waiting}"
             )));
         }
-        if started.elapsed() >= wait.timeout {
+        if wait.is_late() {
             print_tasks(&pending)?;
             let failure = Failure::refused(format!("{waiting} didn't confirm the renewal in time"));
-            return Err(failure.hint(format!("the renewal continues; {check}")));
+            return Err(failure.hint(&hint));
         }
-        if started.elapsed() >= 8 * POLL_INTERVAL
-            && last.replace(pending.len()) != Some(pending.len())
-        {
-            output::note(format!("waiting for {waiting}"));
-        }
-        sleep(POLL_INTERVAL).await;
-    }
+        wait.note(format!("waiting for {waiting}"));
+        Ok(None)
+    })
+    .await
 }
 
 async fn update(client: &Client, args: UpdateArgs) -> Result<(), Failure> {
+    if let Some(new) = args.trust_domain.as_ref().filter(|_| args.dry_run) {
+        let old: IdentityStatus = client.get(ROUTE).await?;
+        let action = match &old.trust_domain {
+            same if same == new => format!("keep the trust domain {same} and its root"),
+            _ if old.tasks > 0 => {
+                return Err(Failure::refused(
+                    "the trust domain can't change while tasks have identities",
+                ));
+            }
+            old => {
+                format!("change the trust domain from {old} to {new}, and replace a generated root")
+            }
+        };
+        return dry_run::would(args.format, [action]);
+    }
     let body = IdentityUpdateRequest {
         trust_domain: args.trust_domain,
-        lifetime_secs: args.lifetime.map(|it| it.as_secs()),
-        jwt_lifetime_secs: args.jwt_lifetime.map(|it| it.as_secs()),
+        lifetime_secs: args.lifetime,
+        jwt_lifetime_secs: args.jwt_lifetime,
         issuer: args.issuer,
         add_dns_suffixes: args.dns_suffix,
         remove_dns_suffixes: args.dns_suffix_rm,
     };
     let path = format!("{ROUTE}/update");
     client.post_ignoring_response(&path, &body).await?;
-    print_status(&client.get(ROUTE).await?)
+    status(client, args.format).await
 }

@@ -28,6 +28,8 @@ enum BundleFormat {
     Jwks,
     /// The token keys in PEM format
     JwtPem,
+    /// All of the above, as fields of a JSON object
+    Json,
 }
 
 #[derive(Debug, clap::Args)]
@@ -56,6 +58,7 @@ pub(super) async fn bundle(client: &Client, args: &BundleArgs) -> Result<(), Fai
         BundleFormat::Pem => bundle.pem,
         BundleFormat::Spiffe => bundle.spiffe,
         BundleFormat::Jwks => bundle.jwks,
+        BundleFormat::Json => return output::json(&bundle),
         BundleFormat::JwtPem => return output::public_keys(&bundle.jwt_pem),
     };
     output::line(text.trim_end())

@@ -2,7 +2,6 @@
 
 use std::path::PathBuf;
 
-use tokio::time::{Instant, sleep};
 use waxseal_api_types::{
     Concealed,
     identity::{IdentityRotateRequest, IdentityStatus, JwtRotateRequest},
@@ -11,17 +10,20 @@ use waxseal_ca::service::JwtKey;
 use waxseal_client::Client;
 use waxseal_cluster::{chain_text, counted};
 
-use super::{POLL_INTERVAL, ROUTE, Wait, print_tasks};
+use super::{ROUTE, print_tasks};
 use crate::{
+    dry_run,
     failure::Failure,
     input::{flag_file, signing_pair},
-    output::{self, shown},
+    output::{self, Format, shown},
+    wait::{Wait, WaitFlags},
 };
 
 const FOLLOW: &str = "run `waxseal identity status` to follow its progress";
 const REPUBLISH: &str = "if you publish the token keys, run `waxseal identity oidc DIR` again";
 
 #[derive(Debug, clap::Args)]
+#[command(mut_arg("timeout", |it| it.default_value("2m")))]
 pub(crate) struct RootArgs {
     /// Use your own self-signed root instead of a generated one
     #[arg(long, value_name = "FILE", requires = "key")]
@@ -34,7 +36,11 @@ pub(crate) struct RootArgs {
     #[arg(long)]
     compromised: bool,
     #[command(flatten)]
-    wait: Wait,
+    wait: WaitFlags,
+    #[arg(long, help = dry_run::HELP)]
+    dry_run: bool,
+    #[arg(long, value_enum, default_value_t, help = "Output format")]
+    format: Format,
 }
 
 #[derive(Debug, clap::Args)]
@@ -48,6 +54,10 @@ pub(crate) struct JwtArgs {
     /// Sign with the key that was published earlier
     #[arg(long)]
     activate: bool,
+    #[arg(long, help = dry_run::HELP)]
+    dry_run: bool,
+    #[arg(long, value_enum, default_value_t, help = "Output format")]
+    format: Format,
 }
 
 pub(super) async fn root(client: &Client, args: &RootArgs) -> Result<(), Failure> {
@@ -60,6 +70,13 @@ pub(super) async fn root(client: &Client, args: &RootArgs) -> Result<(), Failure
         (body.cert, body.key) = (pair.cert_pem, Concealed(pair.key_pem));
     }
     let before: IdentityStatus = client.get(ROUTE).await?;
+    if args.dry_run {
+        let tasks = counted(before.tasks, "task");
+        let root = format!("replace the root for services, and renew the certificates of {tasks}");
+        let leaked = "stop trusting the current root and token key immediately";
+        let actions = [Some(root.as_str()), args.compromised.then_some(leaked)];
+        return dry_run::would(args.format, actions.into_iter().flatten());
+    }
     let path = format!("{ROUTE}/rotate");
     client.post_ignoring_response(&path, &body).await?;
     if args.compromised {
@@ -71,42 +88,48 @@ pub(super) async fn root(client: &Client, args: &RootArgs) -> Result<(), Failure
             );
         }
     }
+    args.format.aside(follow(client, args)).await?;
+    match args.format {
+        Format::Json => super::status(client, Format::Json).await,
+        Format::Table => Ok(()),
+    }
+}
+
+async fn follow(client: &Client, args: &RootArgs) -> Result<(), Failure> {
     if args.wait.detach {
         return output::line(format!("the rotation has started; {FOLLOW}"));
     }
-    let (started, mut last) = (Instant::now(), String::new());
-    loop {
+    let hint = format!("the rotation continues; {FOLLOW}");
+    let wait = Wait::new("the rotation", args.wait.timeout).hint(&hint);
+    let finished = wait.until(async |wait| {
         let status: IdentityStatus = client.get(ROUTE).await?;
         let renewing = (args.compromised && status.pending_tasks > 0)
             .then(|| format!("waiting for {}", counted(status.pending_tasks, "task")));
         let Some(line) = progress(&status).or(renewing) else {
-            let root = status.roots.first().map_or("", |root| &root.fingerprint);
-            output::note("run `waxseal identity bundle` to update copies outside the cluster");
-            output::line(format!("trusted root: {}", shown(root)))?;
-            if !args.compromised || status.offline_tasks == 0 {
-                return Ok(());
-            }
-            let tasks = counted(status.offline_tasks, "task");
-            let failure = Failure::refused(format!(
-                "the old root may still be trusted by {tasks} on nodes that are down"
-            ));
-            return Err(failure.hint(
-                "find those nodes with `waxseal node ls`, and reconnect them or turn them off",
-            ));
+            return Ok(Some(status));
         };
-        if started.elapsed() >= args.wait.timeout {
+        if wait.is_late() {
             if !status.waiting_for.is_empty() {
                 print_tasks(&status.waiting_for)?;
             }
             let failure = Failure::refused(format!("the rotation didn't finish in time ({line})"));
-            return Err(failure.hint(format!("the rotation continues; {FOLLOW}")));
+            return Err(failure.hint(&hint));
         }
-        if line != last {
-            output::line(&line)?;
-            last = line;
-        }
-        sleep(2 * POLL_INTERVAL).await;
+        wait.line(line).map(|()| None)
+    });
+    let status = finished.await?;
+    let root = status.roots.first().map_or("", |root| &root.fingerprint);
+    output::note("run `waxseal identity bundle` to update copies outside the cluster");
+    output::line(format!("trusted root: {}", shown(root)))?;
+    if !args.compromised || status.offline_tasks == 0 {
+        return Ok(());
     }
+    let tasks = counted(status.offline_tasks, "task");
+    let failure = Failure::refused(format!(
+        "the old root may still be trusted by {tasks} on nodes that are down"
+    ));
+    Err(failure
+        .hint("find those nodes with `waxseal node ls`, and reconnect them or turn them off"))
 }
 
 /// Describes the rotation, if one is in progress.
@@ -133,6 +156,20 @@ pub(super) async fn jwt(client: &Client, args: &JwtArgs) -> Result<(), Failure> 
         })?;
         body.key = Concealed(key.key_pem());
     }
+    if args.dry_run {
+        let status: IdentityStatus = client.get(ROUTE).await?;
+        let next = status.jwt_keys.iter().find(|key| key.state == "next");
+        let action = match (next.map(|key| &key.key_id), args.activate) {
+            (Some(id), true) => format!("sign tokens with key {id}, and retire the current key"),
+            (Some(id), false) => format!("publish a new key in place of the unused key {id}"),
+            (None, false) => "publish a new key".to_owned(),
+            (None, true) => {
+                let failure = Failure::refused("no new key has been published");
+                return Err(failure.hint("run this command without --activate first"));
+            }
+        };
+        return dry_run::would(args.format, [action]);
+    }
     let path = format!("{ROUTE}/rotate-jwt");
     client.post_ignoring_response(&path, &body).await?;
     let status: IdentityStatus = client.get(ROUTE).await?;
@@ -149,6 +186,9 @@ pub(super) async fn jwt(client: &Client, args: &JwtArgs) -> Result<(), Failure> 
         let key = status.jwt_keys.iter().find(|key| key.state == state);
         shown(key.map_or("", |key| &key.key_id))
     };
+    if args.format == Format::Json {
+        return output::json(&status);
+    }
     output::line(if args.activate {
         format!(
             "key {} now signs tokens; the previous key stays published until its tokens expire",

@@ -3,43 +3,78 @@
 
 use std::time::Duration;
 
-use tokio::time::{sleep, timeout};
+use serde_json::{Value, json};
 use waxseal_api_types::networks::{NetworkKeyProgress, NetworkKeyRotation};
 use waxseal_client::Client;
 
 use crate::{
-    failure::Failure,
-    output::{self, shown},
+    dry_run,
+    failure::{Exit, Failure},
+    output::{self, Format, shown},
+    wait::{Wait, WaitFlags},
 };
 
 const PROGRESS: &str = "/waxseal/v1/networks/keys";
 const ROTATE: &str = "/waxseal/v1/networks/keys/rotate";
 /// Polling interval. Nodes confirm new keys in heartbeats, sent every 5 seconds by default.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(300);
 
 #[derive(Debug, clap::Args)]
+#[command(mut_arg("timeout", |it| {
+    it.help("Maximum time to wait for the engines; the rotation continues [default: 5m]")
+}))]
 pub(crate) struct RotateArgs {
     /// Replace only the oldest of the three keys, and don't wait for the engines to confirm
-    #[arg(long)]
-    pub(crate) once: bool,
-    /// How long to wait for all engines to confirm the new keys; rotation continues after a timeout
-    #[arg(long, value_name = "SPAN", default_value = "5m", conflicts_with = "once", value_parser = humantime::parse_duration)]
-    pub(crate) timeout: Duration,
+    #[arg(long, conflicts_with_all = ["wait", "timeout"])]
+    once: bool,
+    #[command(flatten)]
+    wait: WaitFlags,
+    #[arg(long, help = dry_run::HELP)]
+    dry_run: bool,
+    #[arg(long, value_enum, default_value_t, help = "Output format")]
+    format: Format,
 }
 
-pub(crate) async fn rotate(client: &Client, args: RotateArgs) -> Result<(), Failure> {
-    let path = format!("{ROTATE}?all={}", !args.once);
+pub(super) async fn run(client: &Client, args: RotateArgs) -> Result<(), Failure> {
+    if !args.dry_run {
+        return args
+            .format
+            .report(rotate(client, args.once, args.wait))
+            .await;
+    }
+    let progress: NetworkKeyProgress = client.get(PROGRESS).await?;
+    let keys = if args.once {
+        "the oldest network key"
+    } else {
+        "all three network keys"
+    };
+    let mut actions = vec![format!("replace {keys}")];
+    let offline = progress.offline.iter();
+    actions.extend(offline.map(|node| format!("not reach {node} until it reconnects")));
+    dry_run::would(args.format, actions)
+}
+
+pub(crate) async fn rotate(
+    client: &Client,
+    once: bool,
+    flags: WaitFlags,
+) -> Result<Value, Failure> {
+    let path = format!("{ROTATE}?all={}", !once);
     let rotated: NetworkKeyRotation = client.post_for(&path).await?;
-    if !rotated.all {
-        if !args.once {
+    let mut result = json!(rotated);
+    if !rotated.all || flags.detach {
+        if !rotated.all && !once {
             output::note(
                 "warning: only one of the three keys was replaced, because some managers run an \
                  older version of Waxseal; run this command two more times",
             );
         }
-        return output::line("sending new keys to the engines; traffic won't be interrupted");
+        output::line("sending new keys to the engines; traffic won't be interrupted")?;
+        return Ok(result);
     }
-    let offline = wait(async || Ok(client.get(PROGRESS).await?), args.timeout).await?;
+    let offline = wait(client, flags.timeout.unwrap_or(DEFAULT_TIMEOUT)).await?;
+    result["offline"] = json!(offline);
     if !offline.is_empty() {
         output::note(format!(
             "warning: these nodes are offline and haven't confirmed the new keys: {}",
@@ -50,72 +85,26 @@ pub(crate) async fn rotate(client: &Client, args: RotateArgs) -> Result<(), Fail
              node rm --force`",
         );
     }
-    output::line("all network keys were replaced; no connected engine has the old keys")
+    output::line("all network keys were replaced; no connected engine has the old keys")?;
+    Ok(result)
 }
 
-/// Waits until all connected engines hold only new keys, and returns the offline nodes. Failed
-/// checks are retried, because they are normal during an election or a daemon restart.
-async fn wait(
-    mut check: impl AsyncFnMut() -> Result<NetworkKeyProgress, Failure>,
-    limit: Duration,
-) -> Result<Vec<String>, Failure> {
-    let mut obstacle = "the daemon didn't respond".to_owned();
-    let finished = async {
-        loop {
-            obstacle = match check().await {
-                Ok(progress) if !progress.waiting.is_empty() => {
-                    format!("waiting for {}", progress.waiting.join(", "))
-                }
-                Ok(progress) if progress.rotations_left == 0 => return progress.offline,
-                Ok(_) => "waiting for the leader's next rotation".to_owned(),
-                Err(failure) => failure.message,
-            };
-            sleep(POLL_INTERVAL).await;
-        }
-    };
-    let finished = timeout(limit, finished).await;
-    finished.map_err(|_| {
-        let limit = humantime::format_duration(limit);
-        Failure::refused(format!(
-            "old network keys may still be in use after {limit}: {obstacle}"
-        ))
+/// Waits until all connected engines hold only new keys, and returns the offline nodes.
+async fn wait(client: &Client, timeout: Duration) -> Result<Vec<String>, Failure> {
+    let mut wait = Wait::new("the engines to drop the old network keys", Some(timeout))
         .hint("the managers keep rotating; check the nodes with `docker node ls`")
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn progress(rotations_left: usize, waiting: &[&str]) -> NetworkKeyProgress {
-        NetworkKeyProgress {
-            rotations_left,
-            waiting: waiting.iter().map(|name| (*name).to_owned()).collect(),
-            offline: vec!["gone".to_owned()],
+        .every(POLL_INTERVAL);
+    wait.outage_exit = Some(Exit::Refused);
+    wait.until(async |wait| {
+        let progress: NetworkKeyProgress = client.get(PROGRESS).await?;
+        if !progress.waiting.is_empty() {
+            wait.note(format!("waiting for {}", progress.waiting.join(", ")));
+        } else if progress.rotations_left > 0 {
+            wait.note("waiting for the leader's next rotation");
+        } else {
+            return Ok(Some(progress.offline));
         }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn waiting_outlasts_an_election_and_ends_with_the_last_confirmation() {
-        let mut responses = [
-            Ok(progress(2, &[])),
-            Err(Failure::refused("no leader")),
-            Ok(progress(0, &["w1"])),
-            Ok(progress(0, &[])),
-        ]
-        .into_iter();
-        let offline = wait(async || responses.next().unwrap(), Duration::from_secs(60)).await;
-        assert_eq!(offline.unwrap(), ["gone"]);
-        assert_eq!(responses.len(), 0);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_timeout_names_the_nodes_that_have_not_confirmed() {
-        let stuck = async || Ok(progress(1, &["w1", "w2"]));
-        let failure = wait(stuck, Duration::from_secs(60)).await.unwrap_err();
-        assert_eq!(
-            failure.message,
-            "old network keys may still be in use after 1m: waiting for w1, w2"
-        );
-    }
+        Ok(None)
+    })
+    .await
 }

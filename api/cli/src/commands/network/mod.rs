@@ -54,6 +54,8 @@ The managers also rotate once every 12 hours.")]
     Mtu {
         /// MTU between nodes in bytes, such as 1400; 0 uses the engine's default (1500)
         mtu: Option<u32>,
+        #[arg(long, value_enum, default_value_t, help = "Output format")]
+        format: Format,
     },
 }
 
@@ -189,16 +191,16 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure
     match command {
         Command::Ls(args) => list(client, args).await,
         Command::Inspect(args) => inspect(client, args).await,
-        Command::RotateKeys(args) => keys::rotate(client, args).await,
-        Command::Mtu { mtu } => show_or_set_mtu(client, mtu).await,
+        Command::RotateKeys(args) => keys::run(client, args).await,
+        Command::Mtu { mtu, format } => show_or_set_mtu(client, mtu, format).await,
     }
 }
 
 async fn list(client: &Client, args: ListArgs) -> Result<(), Failure> {
     let path = format!("{ROUTE}?{}", filter_query(&args.filters)?);
-    let raw: Value = client.get(&path).await?;
+    let raw = output::by_name(client.get(&path).await?, "/Name");
     let networks = args.shown.print_or_decode(raw, |networks: &Vec<Network>| {
-        networks.iter().map(|network| network.id.as_str()).collect()
+        networks.iter().map(|network| network.id.clone()).collect()
     });
     let Some(networks) = networks? else {
         return Ok(());
@@ -239,17 +241,17 @@ fn print(raw: Value) -> Result<(), Failure> {
     pairs.print()
 }
 
-async fn show_or_set_mtu(client: &Client, mtu: Option<u32>) -> Result<(), Failure> {
+async fn show_or_set_mtu(client: &Client, mtu: Option<u32>, format: Format) -> Result<(), Failure> {
     if mtu.is_some() {
-        client
-            .post_ignoring_response(MTU, &NetworkMtu { mtu })
-            .await?;
-        return Ok(());
+        let setting = NetworkMtu { mtu };
+        client.post_ignoring_response(MTU, &setting).await?;
+        return format.print(&setting, || Ok(()));
     }
-    match client.get::<NetworkMtu>(MTU).await?.mtu {
+    let setting: NetworkMtu = client.get(MTU).await?;
+    format.print(&setting, || match setting.mtu {
         None | Some(0) => output::line("engine default (1500)"),
         Some(mtu) => output::line(mtu.to_string()),
-    }
+    })
 }
 
 #[cfg(test)]

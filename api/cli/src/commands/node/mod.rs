@@ -4,16 +4,19 @@ mod renew;
 pub(crate) mod returns;
 pub(crate) mod unsaved;
 
+use std::time::Duration;
+
 use clap::Subcommand;
 use serde_json::{Value, json};
 use waxseal_client::{Client, filters, segment};
-use waxseal_cluster::shell_word;
+use waxseal_cluster::{rounded_duration, shell_word};
 
 use crate::{
     commands::{
-        batch::{inspect_each, remove_each},
+        batch::{Removal, inspect_each},
         service::tasks,
     },
+    dry_run,
     failure::Failure,
     flags::{filter_query, pairs},
     objects::{Node, SwarmInfo},
@@ -55,7 +58,7 @@ pub(crate) enum Command {
     /// Promote workers to managers
     Promote(RoleArgs),
     /// Demote managers to workers and delete their copy of the cluster state
-    Demote(RoleArgs),
+    Demote(DemoteArgs),
     /// Remove nodes from the cluster and revoke their certificates
     #[command(visible_alias = "remove")]
     Rm(RemoveArgs),
@@ -108,6 +111,10 @@ pub(crate) struct UpdateArgs {
     /// Node name, ID, or ID prefix, or self for this node
     #[arg(value_name = "NODE")]
     node: String,
+    #[arg(long, help = dry_run::HELP, requires = "role")]
+    dry_run: bool,
+    #[arg(long, value_enum, default_value_t, help = "Output format")]
+    format: Format,
 }
 
 #[derive(Debug, clap::Args)]
@@ -118,6 +125,14 @@ pub(crate) struct RoleArgs {
 }
 
 #[derive(Debug, clap::Args)]
+pub(crate) struct DemoteArgs {
+    #[command(flatten)]
+    common: RoleArgs,
+    #[arg(long, help = dry_run::HELP)]
+    dry_run: bool,
+}
+
+#[derive(Debug, clap::Args)]
 pub(crate) struct RemoveArgs {
     /// Remove a node even if it is online
     #[arg(short, long)]
@@ -125,6 +140,8 @@ pub(crate) struct RemoveArgs {
     /// Node names, IDs, or ID prefixes, or self for this node
     #[arg(required = true, value_name = "NODE")]
     nodes: Vec<String>,
+    #[arg(long, help = dry_run::HELP)]
+    dry_run: bool,
 }
 
 #[derive(Debug, clap::Args)]
@@ -155,12 +172,7 @@ fn clock_text(node: &Node) -> String {
         return "ok".to_owned();
     }
     let sign = if clock.ahead_millis < 0 { '-' } else { '+' };
-    match seconds {
-        0..120 => format!("{sign}{seconds} s"),
-        120..7_200 => format!("{sign}{} min", seconds / 60),
-        7_200..172_800 => format!("{sign}{} h", seconds / 3_600),
-        _ => format!("{sign}{} d", seconds / 86_400),
-    }
+    format!("{sign}{}", rounded_duration(Duration::from_secs(seconds)))
 }
 
 pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure> {
@@ -169,11 +181,11 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure
         Command::Inspect(args) => inspect(client, args).await,
         Command::Update(args) => update(client, args).await,
         Command::Promote(args) => change_roles(client, &args.nodes, "manager").await,
-        Command::Demote(args) => change_roles(client, &args.nodes, "worker").await,
-        Command::Rm(args) => {
-            let query = if args.force { "?force=1" } else { "" };
-            remove_each(client, ROUTE, &args.nodes, query).await
+        Command::Demote(args) if args.dry_run => {
+            preview_roles(client, &args.common.nodes, "worker", Format::Table).await
         }
+        Command::Demote(args) => change_roles(client, &args.common.nodes, "worker").await,
+        Command::Rm(args) => remove(client, &args).await,
         Command::Ps(args) => ps(client, args).await,
         Command::Renew(args) => renew::run(client, args).await,
         Command::Returns(args) => returns::list(client, args).await,
@@ -186,13 +198,20 @@ async fn list(client: &Client, args: ListArgs) -> Result<(), Failure> {
     let raw: Value = client
         .get(&format!("{ROUTE}?{}", filter_query(&args.filters)?))
         .await?;
+    let mut raw = output::by_name(raw, "/Description/Hostname");
+    let own_id = match SwarmInfo::read(client).await {
+        Err(failure) if args.shown.is_table() => return Err(failure),
+        local => local.unwrap_or_default().node_id,
+    };
+    for node in raw.as_array_mut().into_iter().flatten() {
+        node["Self"] = (node["ID"] == own_id).into();
+    }
     let nodes = args.shown.print_or_decode(raw, |nodes: &Vec<Node>| {
-        nodes.iter().map(|node| node.id.as_str()).collect()
+        nodes.iter().map(|node| node.id.clone()).collect()
     });
     let Some(nodes) = nodes? else {
         return Ok(());
     };
-    let own_id = SwarmInfo::read(client).await?.node_id;
     let headings = [
         "ID",
         "",
@@ -306,8 +325,8 @@ async fn update(client: &Client, args: UpdateArgs) -> Result<(), Failure> {
     if let Some(availability) = args.availability {
         spec["Availability"] = availability.into();
     }
-    if let Some(role) = args.role {
-        spec["Role"] = role.into();
+    if let Some(role) = &args.role {
+        spec["Role"] = role.as_str().into();
     }
     let mut labels = spec["Labels"].as_object().cloned().unwrap_or_default();
     labels.extend(pairs(&args.label_add, "--label-add")?);
@@ -322,8 +341,71 @@ async fn update(client: &Client, args: UpdateArgs) -> Result<(), Failure> {
         }
     }
     spec["Labels"] = labels.into();
+    if let Some(role) = args.role.filter(|_| args.dry_run) {
+        return preview_roles(client, &[args.node], &role, args.format).await;
+    }
     replace_spec(client, &node, &spec).await?;
-    output::line(shown(&node.id))
+    if node.spec.role != spec["Role"] {
+        let role = spec["Role"].as_str().unwrap_or_default();
+        output::note(shown(&format!("{} is becoming a {role}", args.node)));
+    }
+    let result = json!({"ID": node.id});
+    args.format.print(&result, || output::line(shown(&node.id)))
+}
+
+async fn remove(client: &Client, args: &RemoveArgs) -> Result<(), Failure> {
+    let check = async |name: &str| {
+        let node: Node = client.get_one(ROUTE, name).await?;
+        if node.spec.role == "manager" || node.manager_status.is_some() {
+            let failure = Failure::refused(format!("node {name} is a manager"));
+            return Err(failure.hint("run `waxseal node demote` first"));
+        }
+        if node.status.state == "ready" && !args.force {
+            let failure = Failure::refused(format!("node {name} is not down"));
+            return Err(
+                failure.hint("run `waxseal swarm leave` on that node first, or add --force")
+            );
+        }
+        Ok(())
+    };
+    let query = if args.force { "?force=1" } else { "" };
+    let remove = async |name: &str| {
+        Ok(client
+            .delete(&format!("{ROUTE}/{}{query}", segment(name)))
+            .await?)
+    };
+    let removal = Removal {
+        action: ["remove node", "removed node"],
+        dry_run: args.dry_run,
+    };
+    removal.each(&args.nodes, check, remove).await
+}
+
+async fn preview_roles(
+    client: &Client,
+    names: &[String],
+    role: &str,
+    format: Format,
+) -> Result<(), Failure> {
+    let mut managers: Vec<Node> = client.get(ROUTE).await?;
+    managers.retain(|it| it.spec.role == "manager");
+    let mut actions = Vec::new();
+    for name in names {
+        let node: Node = read(client, name).await?;
+        actions.push(if node.spec.role == role {
+            format!("keep {name} as a {role}")
+        } else if role == "manager" {
+            format!("promote {name}")
+        } else {
+            managers.retain(|it| it.id != node.id);
+            if managers.is_empty() {
+                let failure = Failure::refused(format!("{name} is the last manager"));
+                return Err(failure.hint("promote another node first with `waxseal node promote`"));
+            }
+            format!("demote {name}, and delete its copy of the cluster state")
+        });
+    }
+    dry_run::would(format, actions)
 }
 
 /// Requests a role change. The daemon responds to a demotion once the node is out of the Raft

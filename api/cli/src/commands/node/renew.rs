@@ -1,9 +1,12 @@
 //! `waxseal node renew`: requests a renewal from each node and waits for the certificates.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::Duration,
+};
 
 use serde::Serialize;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 use waxseal_api_types::certificates::NodeCertificate;
 use waxseal_client::{Client, segment};
 
@@ -12,6 +15,7 @@ use crate::{
     failure::Failure,
     objects::Node,
     output::{self, Format, shown},
+    wait::{Wait, WaitFlags},
 };
 
 /// Maximum number of concurrent renewals, far fewer than a manager can sign per second.
@@ -20,16 +24,18 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Arguments of `waxseal node renew`.
 #[derive(Debug, clap::Args)]
+// Unlike other commands, this one has always accepted --timeout together with --detach.
+#[command(mut_arg("timeout", |it| {
+    it.help("Maximum time to wait for each node")
+        .default_value("1m")
+        .conflicts_with(clap::builder::Resettable::<clap::Id>::Reset)
+}))]
 pub(crate) struct Args {
     /// Renew the certificates of all nodes, a few at a time
     #[arg(long, conflicts_with = "nodes")]
     all: bool,
-    /// Do not wait for the new certificates
-    #[arg(short, long)]
-    detach: bool,
-    /// How long to wait for each node
-    #[arg(long, value_name = "SPAN", default_value = "1m", value_parser = humantime::parse_duration)]
-    timeout: Duration,
+    #[command(flatten)]
+    wait: WaitFlags,
     #[arg(long, value_enum, default_value_t, help = "Output format")]
     format: Format,
     /// Node names, IDs, or ID prefixes, or self for this node
@@ -100,37 +106,47 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         outcomes.push(outcome);
         Ok::<_, Failure>(())
     };
-    let mut waiting = wanted.into_iter();
+    let mut queued = VecDeque::from(wanted);
     let mut under_way: BTreeMap<String, (NodeCertificate, Instant)> = BTreeMap::new();
-    loop {
-        // 1. Start renewals, up to the concurrency limit.
-        while under_way.len() < MAX_CONCURRENT
-            && let Some(node) = waiting.next()
-        {
-            match request_node_renewal(client, &node).await {
-                Err(failure) => told(Outcome::with_reason(&node, Some(failure.message)))?,
-                Ok(()) if args.detach => told(Outcome::with_reason(&node, None))?,
-                Ok(()) => {
-                    let until = Instant::now() + args.timeout;
-                    under_way.insert(node.node_id.clone(), (node, until));
+    let timeout = args.wait.timeout.unwrap_or(Duration::MAX);
+    let wait = Wait::new(
+        "the new certificates",
+        args.wait.timeout.filter(|_| !args.wait.detach),
+    )
+    .hint("requested renewals continue; run `waxseal cert ls` to see the new certificates")
+    .every(POLL_INTERVAL);
+    wait.until(async |wait| {
+        // 1. Collect the nodes that have renewed or can't renew right now.
+        if !under_way.is_empty() {
+            let now = certificates(client).await?;
+            for (id, (before, since)) in std::mem::take(&mut under_way) {
+                let is_over = wait.is_late() || since.elapsed() >= timeout;
+                match outcome_of(&before, now.get(&id), is_over) {
+                    Some(outcome) => told(outcome)?,
+                    None => drop(under_way.insert(id, (before, since))),
                 }
             }
         }
-        if under_way.is_empty() {
-            break;
-        }
-        sleep(POLL_INTERVAL).await;
-        // 2. Collect the nodes that have renewed or can't renew right now.
-        let now = certificates(client).await?;
-        let mut left = BTreeMap::new();
-        for (id, (before, until)) in under_way {
-            match outcome_of(&before, now.get(&id), Instant::now() >= until) {
-                Some(outcome) => told(outcome)?,
-                None => drop(left.insert(id, (before, until))),
+        // 2. Start renewals, up to the concurrency limit.
+        while under_way.len() < MAX_CONCURRENT
+            && let Some(node) = queued.pop_front()
+        {
+            match request_node_renewal(client, &node).await {
+                Err(failure) if failure.is_transient && !args.wait.detach && !wait.is_late() => {
+                    queued.push_front(node);
+                    return Err(failure);
+                }
+                Err(failure) => told(Outcome::with_reason(&node, Some(failure.message)))?,
+                Ok(()) if args.wait.detach => told(Outcome::with_reason(&node, None))?,
+                Ok(()) => {
+                    under_way.insert(node.node_id.clone(), (node, Instant::now()));
+                    wait.extend(timeout);
+                }
             }
         }
-        under_way = left;
-    }
+        Ok(under_way.is_empty().then_some(()))
+    })
+    .await?;
     summary(&outcomes, args.format)
 }
 

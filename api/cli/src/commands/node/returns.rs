@@ -2,29 +2,33 @@
 
 use std::time::Duration;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use waxseal_api_types::nodes::{
     Approval, Approvals, ApproveRequest, PossibleClone, ReturnWindowRequest, Returns, Waiting,
 };
 use waxseal_client::{Client, segment};
-use waxseal_cluster::counted;
+use waxseal_cluster::{counted, exact_duration};
 
 use super::unsaved;
 use crate::{
     commands::secret::versions::restored,
+    dry_run,
     failure::Failure,
-    output::{self, Format, Table, decode_response, shown},
+    flags,
+    output::{self, Format, ListFormat, Table, shown},
+    wait::WaitFlags,
 };
 
 pub(crate) const ROUTE: &str = "/waxseal/v1/returns";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct ListArgs {
-    #[arg(long, value_enum, default_value_t, help = "Output format")]
-    format: Format,
+    #[command(flatten)]
+    shown: ListFormat,
 }
 
 #[derive(Debug, clap::Args)]
+#[command(mut_arg("timeout", |it| it.help(unsaved::TIMEOUT_HELP)))]
 pub(crate) struct ApproveArgs {
     /// Approve only if the node's key has this SHA-256 digest or digest prefix
     #[arg(long, value_name = "SHA256")]
@@ -41,14 +45,22 @@ pub(crate) struct ApproveArgs {
     /// Don't ask for confirmation if a node can't report its generated values
     #[arg(short, long)]
     yes: bool,
+    #[command(flatten)]
+    wait: WaitFlags,
+    #[arg(long, help = dry_run::HELP)]
+    dry_run: bool,
+    #[arg(long, value_enum, default_value_t, help = "Output format")]
+    format: Format,
 }
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct WindowArgs {
     /// Time allowed to rejoin, such as 30d or 12h; with 0s, every rejoin requires `waxseal node
     /// approve`
-    #[arg(value_name = "SPAN", value_parser = humantime::parse_duration)]
+    #[arg(value_name = "DURATION", value_parser = flags::duration)]
     span: Option<Duration>,
+    #[arg(long, value_enum, default_value_t, help = "Output format")]
+    format: Format,
 }
 
 fn waiting_text(waiting: &Waiting) -> String {
@@ -74,11 +86,16 @@ fn clone_text(clone: &PossibleClone) -> String {
 }
 
 pub(super) async fn list(client: &Client, args: ListArgs) -> Result<(), Failure> {
-    let raw: Value = client.get(ROUTE).await?;
-    if args.format == Format::Json {
-        return output::json(&raw);
+    let mut raw: Value = client.get(ROUTE).await?;
+    if let Some(nodes) = raw.get_mut("nodes") {
+        *nodes = output::by_name(nodes.take(), "/hostname");
     }
-    let returns: Returns = decode_response(raw)?;
+    let returns = args.shown.print_or_decode(raw, |returns: &Returns| {
+        returns.nodes.iter().map(|it| it.node_id.clone()).collect()
+    });
+    let Some(returns) = returns? else {
+        return Ok(());
+    };
     let mut table = Table::new(&["ID", "HOSTNAME", "FROM", "LAST ASKED", "WHAT"]);
     for node in &returns.nodes {
         if let Some(waiting) = &node.waiting {
@@ -127,23 +144,67 @@ pub(super) async fn list(client: &Client, args: ListArgs) -> Result<(), Failure>
 fn window_text(secs: u64) -> String {
     match secs {
         0 => "Window: none, every rejoin requires `waxseal node approve`".to_owned(),
-        secs => format!(
-            "Window: {}",
-            humantime::format_duration(Duration::from_secs(secs))
-        ),
+        secs => format!("Window: {}", exact_duration(Duration::from_secs(secs))),
     }
 }
 
 pub(super) async fn approve(client: &Client, args: ApproveArgs) -> Result<(), Failure> {
+    if args.dry_run {
+        return preview_approval(client, &args).await;
+    }
     if !args.discard_generated {
         unsaved::confirm_approval(client, args.node.as_deref(), args.yes).await?;
     }
-    let approved = approve_nodes(client, args).await?;
-    unsaved::check(client, approved.as_deref()).await?;
-    restored::report(client, true).await
+    let node_ids = args.format.aside(approve_nodes(client, &args)).await?;
+    args.format
+        .print(&json!({"node_ids": node_ids}), || Ok(()))?;
+    if args.discard_generated {
+        output::note("any generated values that only this node's tasks have will be discarded");
+    }
+    if args.wait.detach {
+        return Ok(());
+    }
+    let node_id = node_ids.first().filter(|_| args.node.is_some());
+    let checks = async {
+        unsaved::check(client, node_id.map(String::as_str), args.wait.timeout).await?;
+        restored::report(client, args.wait.timeout).await
+    };
+    args.format.aside(checks).await
 }
 
-pub(crate) async fn approve_restored(client: &Client) -> Result<(), Failure> {
+async fn preview_approval(client: &Client, args: &ApproveArgs) -> Result<(), Failure> {
+    let mut returns: Returns = client.get(ROUTE).await?;
+    if let Some(name) = &args.node {
+        let found: Value = client.get_one("/nodes", name).await?;
+        returns.nodes.retain(|it| {
+            let is_waiting = it.waiting.is_some() || it.restored || !it.unsaved_values.is_empty();
+            is_waiting && found["ID"] == it.node_id
+        });
+    } else {
+        returns.nodes.retain(|it| it.restored);
+    }
+    unsaved::warn_unreported(&returns);
+    let mut actions = Vec::new();
+    for node in &returns.nodes {
+        actions.push(format!("approve node {} ({})", node.node_id, node.hostname));
+        let lost = node
+            .unsaved_values
+            .iter()
+            .filter(|_| args.discard_generated);
+        actions.extend(lost.map(|it| {
+            format!(
+                "discard the only copy of secret {}, which task {} has",
+                it.secret, it.task
+            )
+        }));
+    }
+    if actions.is_empty() {
+        actions.push("approve nothing, because no such node is waiting".to_owned());
+    }
+    dry_run::would(args.format, actions)
+}
+
+pub(crate) async fn approve_restored(client: &Client) -> Result<Vec<String>, Failure> {
     let Approvals { node_ids } = client
         .post_for(&format!("{ROUTE}/approve-restored"))
         .await?;
@@ -153,26 +214,27 @@ pub(crate) async fn approve_restored(client: &Client) -> Result<(), Failure> {
             "approved {}; reconnecting takes a few seconds",
             counted(count, "node")
         )),
-    }
+    }?;
+    Ok(node_ids)
 }
 
-/// Returns the ID of the node, if the arguments name one.
-async fn approve_nodes(client: &Client, args: ApproveArgs) -> Result<Option<String>, Failure> {
-    let Some(node) = args.node else {
-        return approve_restored(client).await.map(|()| None);
+/// Returns the IDs of the approved nodes.
+async fn approve_nodes(client: &Client, args: &ApproveArgs) -> Result<Vec<String>, Failure> {
+    let Some(node) = &args.node else {
+        return approve_restored(client).await;
     };
     let body = ApproveRequest {
-        key: args.key.unwrap_or_default(),
+        key: args.key.clone().unwrap_or_default(),
         discard_generated: args.discard_generated,
     };
-    let path = format!("/waxseal/v1/nodes/{}/approve", segment(&node));
+    let path = format!("/waxseal/v1/nodes/{}/approve", segment(node));
     let Approval { node_id, key, addr } = client.post(&path, &body).await?;
     if key.is_empty() {
         return output::line(format!(
             "approved {}; it will rejoin within a few seconds",
             shown(&node_id)
         ))
-        .map(|()| Some(node_id));
+        .map(|()| vec![node_id]);
     }
     output::line(format!(
         "approved {} to rejoin with key sha256:{} within one day; its last request came from {}",
@@ -180,7 +242,7 @@ async fn approve_nodes(client: &Client, args: ApproveArgs) -> Result<Option<Stri
         shown(&key),
         shown(&addr)
     ))?;
-    Ok(Some(node_id))
+    Ok(vec![node_id])
 }
 
 pub(super) async fn window(client: &Client, args: WindowArgs) -> Result<(), Failure> {
@@ -193,5 +255,7 @@ pub(super) async fn window(client: &Client, args: WindowArgs) -> Result<(), Fail
             .await?;
     }
     let returns: Returns = client.get(ROUTE).await?;
-    output::line(window_text(returns.window_secs))
+    let result = json!({"window_secs": returns.window_secs});
+    args.format
+        .print(&result, || output::line(window_text(returns.window_secs)))
 }

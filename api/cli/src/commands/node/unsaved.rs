@@ -7,7 +7,6 @@ use std::{
 };
 
 use serde_json::Value;
-use tokio::time::{Instant, sleep};
 use waxseal_api_types::nodes::{Returns, UnsavedValue};
 use waxseal_client::{Client, segment};
 use waxseal_cluster::shell_word;
@@ -17,11 +16,13 @@ use crate::{
     failure::Failure,
     input,
     output::{self, shown},
+    wait::Wait,
 };
 
 /// How long to wait for approved nodes, which try to connect at least every 8 seconds.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(12);
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
+pub(crate) const TIMEOUT_HELP: &str = "Maximum time to wait for the nodes to reconnect, and then \
+    to check their tasks' files [default: 12s, and then 20s]";
 
 /// Copies the secrets of every task's container into a directory named after the task.
 const COPY_SECRETS: &str = r"
@@ -76,36 +77,45 @@ pub(crate) async fn confirm_approval(
 }
 
 /// Waits for one approved node, or for all of them. Fails if a node has unsaved values.
-pub(crate) async fn check(client: &Client, node_id: Option<&str>) -> Result<(), Failure> {
-    let started = Instant::now();
+pub(crate) async fn check(
+    client: &Client,
+    node_id: Option<&str>,
+    timeout: Option<Duration>,
+) -> Result<(), Failure> {
     let is_selected = |id: &String| node_id.is_none_or(|it| it == id);
-    let mut has_announced = false;
-    // The approval has already succeeded, so a failed request isn't an error.
-    while let Ok(mut returns) = client.get::<Returns>(ROUTE).await {
+    let wait = Wait::new("the nodes", timeout.or(Some(RECONNECT_TIMEOUT)))
+        .hint("the nodes keep reconnecting; run `waxseal node returns` to check them");
+    let waited = wait.until(async |wait| {
+        let mut returns: Returns = client.get(ROUTE).await?;
         returns
             .nodes
             .retain(|it| is_selected(&it.node_id) && !it.unsaved_values.is_empty());
-        if returns.nodes.is_empty() && !returns.reconnecting.iter().any(is_selected) {
-            return Ok(());
-        }
         // Each connection attempt rechecks the node's values, so keep waiting in case they have
         // been saved.
-        if started.elapsed() >= RECONNECT_TIMEOUT {
-            if returns.nodes.is_empty() {
-                break;
-            }
+        let is_over = if returns.nodes.is_empty() {
+            !returns.reconnecting.iter().any(is_selected)
+        } else {
+            wait.is_late()
+        };
+        if !is_over {
+            wait.note("waiting for the approved nodes to reconnect");
+        }
+        Ok(is_over.then_some(returns))
+    });
+    match waited.await {
+        Ok(returns) if returns.nodes.is_empty() => {}
+        Ok(returns) => {
             explain(&returns)?;
             return Err(Failure::refused(
                 "some approved nodes can't rejoin until you save their generated values",
             )
             .hint("follow the steps above; `waxseal node returns` shows them again"));
         }
-        if !std::mem::replace(&mut has_announced, true) {
-            output::note("waiting for the approved nodes to reconnect");
-        }
-        sleep(POLL_INTERVAL).await;
+        // The approval has already succeeded, so this isn't an error.
+        Err(_) => output::note(
+            "some nodes haven't reconnected yet; if they don't, run `waxseal node returns`",
+        ),
     }
-    output::note("some nodes haven't reconnected yet; if they don't, run `waxseal node returns`");
     Ok(())
 }
 

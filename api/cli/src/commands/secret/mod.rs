@@ -5,6 +5,7 @@ mod import;
 mod kind;
 mod origin;
 mod refresh;
+mod remove;
 mod seal;
 pub(crate) mod versions;
 
@@ -20,12 +21,10 @@ use zeroize::Zeroizing;
 
 use self::versions::{PruneArgs, RegenerateArgs, RollbackArgs, ShowArgs, UpdateArgs};
 use crate::{
-    commands::{
-        batch::{inspect_each, remove_each},
-        source::status_cells,
-    },
+    commands::{batch::inspect_each, source::status_cells},
+    dry_run,
     failure::Failure,
-    flags::{filter_query, pairs},
+    flags::{self, filter_query, pairs},
     input,
     objects::{Created, Named},
     output::{self, Format, ListFormat, Pairs, Table, ago, decode_response},
@@ -81,7 +80,7 @@ pub(crate) enum ConfigCommand {
 pub(crate) enum SharedCommand {
     /// Update the data of secrets; running tasks receive it without a restart
     Update(UpdateArgs),
-    /// List the versions of a secret
+    /// List the versions of a secret, newest first
     History(ShowArgs),
     /// Restore an earlier version
     Rollback(RollbackArgs),
@@ -97,7 +96,7 @@ pub(crate) enum SharedCommand {
 pub(crate) fn config_help(command: clap::Command) -> clap::Command {
     match command.get_name() {
         "update" => command.about("Update the data of configs without restarting tasks"),
-        "history" => command.about("List the versions of a config"),
+        "history" => command.about("List the versions of a config, newest first"),
         "allow" => command.about("Show or change which services may use a config"),
         _ => command,
     }
@@ -172,6 +171,8 @@ pub(crate) struct CreateArgs {
     /// Expand the data as a template for each task, using this driver (only golang is supported)
     #[arg(long, value_name = "DRIVER")]
     template_driver: Option<String>,
+    #[arg(long, value_enum, default_value_t, help = "Output format")]
+    format: Format,
 }
 
 #[derive(Debug, clap::Args)]
@@ -182,7 +183,8 @@ pub(crate) struct ListArgs {
     #[arg(short, long = "filter", value_name = "KEY=VALUE")]
     filters: Vec<String>,
     /// List only objects that no service or task has used for this long, such as 90d
-    #[arg(long, value_name = "TIME", conflicts_with = "filters", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = flags::duration)]
+    #[arg(conflicts_with = "filters")]
     unused_for: Option<std::time::Duration>,
 }
 
@@ -200,6 +202,8 @@ pub(crate) struct RemoveArgs {
     /// Names, IDs, or ID prefixes
     #[arg(required = true, value_name = "NAME")]
     names: Vec<String>,
+    #[arg(long, help = dry_run::HELP)]
+    dry_run: bool,
 }
 
 #[derive(Serialize)]
@@ -239,9 +243,9 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure
         Command::Ls(args) => list(client, SECRET, args.common).await,
         Command::Inspect(args) => inspect(client, SECRET, args).await,
         Command::Rm(args) if args.purge || args.retained => {
-            origin::purge(client, &args.common.names, args.retained).await
+            remove::purge(client, &args.common, args.retained).await
         }
-        Command::Rm(args) => origin::remove(client, &args.common.names).await,
+        Command::Rm(args) => remove::secrets(client, &args.common).await,
         Command::Shared(command) => run_shared(client, SECRET, command).await,
         Command::Refresh(args) => refresh::run(client, args).await,
         Command::Regenerate(args) => versions::regenerate(client, args).await,
@@ -256,7 +260,7 @@ pub(crate) async fn run_config(client: &Client, command: ConfigCommand) -> Resul
         ConfigCommand::Create(args) => create(client, CONFIG, args).await,
         ConfigCommand::Ls(args) => list(client, CONFIG, args).await,
         ConfigCommand::Inspect(args) => inspect(client, CONFIG, args).await,
-        ConfigCommand::Rm(args) => remove_each(client, CONFIG.route, &args.names, "").await,
+        ConfigCommand::Rm(args) => remove::configs(client, &args).await,
         ConfigCommand::Shared(command) => run_shared(client, CONFIG, command).await,
     }
 }
@@ -286,7 +290,7 @@ async fn create_secret(client: &Client, args: CreateSecretArgs) -> Result<(), Fa
         templating: templating.map(Driver::without_options),
     };
     let created: Created = client.post("/secrets/create", &spec).await?;
-    output::line(&created.id)
+    created.print(args.common.format)
 }
 
 async fn create(client: &Client, kind: Kind, args: CreateArgs) -> Result<(), Failure> {
@@ -294,7 +298,7 @@ async fn create(client: &Client, kind: Kind, args: CreateArgs) -> Result<(), Fai
     let data = input::payload(&args.file, kind.noun, kind.max_bytes)?;
     let driver = args.template_driver.as_deref();
     let created = send(client, kind, &args.name, labels, driver, &data).await?;
-    output::line(&created.id)
+    created.print(args.format)
 }
 
 /// Creates a secret or config with the given data.
@@ -324,11 +328,11 @@ async fn list(client: &Client, kind: Kind, args: ListArgs) -> Result<(), Failure
         return list_unused(client, kind, args.shown, time).await;
     }
     let path = format!("{}?{}", kind.route, filter_query(&args.filters)?);
-    let mut raw: Value = client.get(&path).await?;
+    let mut raw = output::by_name(client.get(&path).await?, "/Spec/Name");
     let origins = origin::read_if_supported(client, kind).await;
     origin::attach(raw.as_array_mut().into_iter().flatten(), &origins);
     let objects = args.shown.print_or_decode(raw, |objects: &Vec<Named>| {
-        objects.iter().map(|object| object.id.as_str()).collect()
+        objects.iter().map(|object| object.id.clone()).collect()
     });
     let Some(objects) = objects? else {
         return Ok(());
@@ -383,9 +387,9 @@ async fn list_unused(
         kind.route,
         time.as_secs()
     );
-    let raw: Value = client.get(&path).await?;
+    let raw = output::by_name(client.get(&path).await?, "/name");
     let objects = shown.print_or_decode(raw, |objects: &Vec<Unused>| {
-        objects.iter().map(|object| object.id.as_str()).collect()
+        objects.iter().map(|object| object.id.clone()).collect()
     });
     let Some(objects) = objects? else {
         return Ok(());

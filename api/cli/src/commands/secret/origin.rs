@@ -1,19 +1,16 @@
-//! Shows where secrets come from, and manages the retained values of removed generated secrets.
+//! Shows where secrets come from, and lists the retained values of removed generated secrets.
 
 use std::collections::BTreeMap;
 
 use http::StatusCode;
 use serde_json::{Value, json};
-use waxseal_api_types::sources::{Origins, PurgeRequest, RetainedValue, SecretOrigin};
+use waxseal_api_types::sources::{Origins, RetainedValue, SecretOrigin};
 use waxseal_client::{Client, Error};
-use waxseal_cluster::{counted, shell_word};
+use waxseal_cluster::counted;
 
 use super::{Kind, SECRET};
 use crate::{
-    commands::{
-        batch::{keep_last, remove_each},
-        source::describe_status,
-    },
+    commands::source::describe_status,
     failure::Failure,
     output::{self, ListFormat, Pairs, Table, ago, shown, until},
 };
@@ -79,8 +76,9 @@ pub(super) fn mention_retained(origins: &Origins) {
 
 pub(super) async fn list_retained(client: &Client, shown: ListFormat) -> Result<(), Failure> {
     let origins: Origins = client.get(ROUTE).await?;
-    let values = shown.print_or_decode(json!(origins.retained), |values: &Vec<RetainedValue>| {
-        values.iter().map(|value| value.name.as_str()).collect()
+    let raw = output::by_name(json!(origins.retained), "/name");
+    let values = shown.print_or_decode(raw, |values: &Vec<RetainedValue>| {
+        values.iter().map(|value| value.name.clone()).collect()
     });
     let Some(values) = values? else {
         return Ok(());
@@ -91,49 +89,4 @@ pub(super) async fn list_retained(client: &Client, shown: ListFormat) -> Result<
         table.row([value.name, removed, erased]);
     }
     table.print()
-}
-
-/// Removes secrets, and points out the ones whose values are retained.
-pub(super) async fn remove(client: &Client, names: &[String]) -> Result<(), Failure> {
-    // The arguments can be IDs, which can't be resolved after the removal.
-    let before: Origins = client.get(ROUTE).await.unwrap_or_default();
-    let outcome = remove_each(client, SECRET.route, names, "").await;
-    let is_given = |name: &str| names.iter().any(|given| given.eq_ignore_ascii_case(name));
-    for value in client
-        .get::<Origins>(ROUTE)
-        .await
-        .unwrap_or_default()
-        .retained
-    {
-        if is_given(&value.name) || before.retained.iter().all(|it| it.name != value.name) {
-            let name = shell_word(&value.name);
-            output::note(format!(
-                "{name}: the generated value is retained until {}; to erase it now, run `waxseal \
-                 secret rm --retained {name}`",
-                shown(&until(&value.retained_until))
-            ));
-        }
-    }
-    outcome
-}
-
-/// Erases retained values and, unless `retained_only`, removes the secrets. Continues after errors.
-pub(super) async fn purge(
-    client: &Client,
-    names: &[String],
-    retained_only: bool,
-) -> Result<(), Failure> {
-    let mut outcome = Ok(());
-    for name in names {
-        let request = PurgeRequest {
-            name: name.clone(),
-            retained_only,
-        };
-        let purged = client.post_ignoring_response("/waxseal/v1/secrets/purge", &request);
-        match purged.await {
-            Ok(()) => output::line(shown(name))?,
-            Err(error) => keep_last(&mut outcome, error.into()),
-        }
-    }
-    outcome
 }

@@ -54,6 +54,17 @@ pub(crate) struct RefreshArgs {
 }
 
 pub(super) async fn run(client: &Client, args: RefreshArgs) -> Result<(), Failure> {
+    let (format, mut outcomes) = (args.wait.format, Vec::new());
+    let result = format.aside(refresh(client, args, &mut outcomes)).await;
+    format.print(&outcomes, || Ok(()))?;
+    result
+}
+
+async fn refresh(
+    client: &Client,
+    args: RefreshArgs,
+    reported: &mut Vec<SecretOutcome>,
+) -> Result<(), Failure> {
     let names = if args.all || args.source.is_some() {
         select(client, args.source.as_deref()).await?
     } else {
@@ -93,6 +104,7 @@ pub(super) async fn run(client: &Client, args: RefreshArgs) -> Result<(), Failur
             if !seen.insert(outcome.name.clone()) {
                 continue;
             }
+            reported.push(outcome.clone());
             if outcome.outcome == "failed" {
                 // If another field holds back a requested secret, that secret fails too.
                 let is_requested = is_listed(&names, &outcome);

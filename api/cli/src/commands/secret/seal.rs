@@ -1,5 +1,6 @@
 //! `waxseal secret seal` and `waxseal secret seal-key`: files that only the cluster can decrypt.
 
+use serde_json::json;
 use waxseal_api_types::sources::{KeyChange, SealingKey, SecretKeys};
 use waxseal_autolock::{
     backup::{ParseKeyError, Recipient},
@@ -12,6 +13,7 @@ use zeroize::Zeroizing;
 use super::SECRET;
 use crate::{
     commands::source::KEYS_ROUTE,
+    dry_run,
     failure::{Exit, Failure},
     input,
     output::{self, Format, Table, ago, shown},
@@ -52,7 +54,7 @@ The key is public, so you can commit it. After a rotation, the previous keys sti
 that were sealed with them, until you remove those keys."
 )]
 pub(crate) struct KeyArgs {
-    /// List the current key and the previous keys
+    /// List the current key and the previous keys, newest first
     #[arg(long, group = "action")]
     all: bool,
     /// Generate a new key and print it
@@ -61,6 +63,11 @@ pub(crate) struct KeyArgs {
     /// Erase a previous key, so that files sealed with it can no longer be deployed
     #[arg(long, value_name = "KEY", group = "action")]
     remove: Option<String>,
+    /// Print only the keys
+    #[arg(short, long, conflicts_with = "remove")]
+    quiet: bool,
+    #[arg(long, help = dry_run::HELP, requires = "action", conflicts_with = "all")]
+    dry_run: bool,
     #[arg(
         long,
         value_enum,
@@ -138,6 +145,9 @@ impl SealArgs {
 }
 
 pub(super) async fn keys(client: &Client, args: KeyArgs) -> Result<(), Failure> {
+    if args.dry_run {
+        return preview(client, &args).await;
+    }
     if let Some(key) = args.remove {
         parse_key(&key)?;
         let change = KeyChange {
@@ -161,10 +171,19 @@ pub(super) async fn keys(client: &Client, args: KeyArgs) -> Result<(), Failure> 
         client.get(KEYS_ROUTE).await?
     };
     match (args.all, args.format) {
-        (true, Format::Json) => output::json(&keys.sealing_keys)?,
+        (true, _) if args.quiet => {
+            (keys.sealing_keys.iter()).try_for_each(|key| output::line(shown(&key.public_key)))?;
+        }
+        (true, Format::Json) => {
+            let mut list = json!(keys.sealing_keys);
+            for (index, key) in list.as_array_mut().into_iter().flatten().enumerate() {
+                key["status"] = status(index).into();
+            }
+            output::json(&list)?;
+        }
         (true, Format::Table) => print_keys(keys.sealing_keys)?,
-        (false, Format::Json) => output::json(current_key(&keys)?)?,
-        (false, Format::Table) => output::line(shown(&current_key(&keys)?.public_key))?,
+        (false, Format::Json) if !args.quiet => output::json(current_key(&keys)?)?,
+        (false, _) => output::line(shown(&current_key(&keys)?.public_key))?,
     }
     if args.rotate {
         output::note(
@@ -180,11 +199,42 @@ The previous keys still open existing files. Next steps:
     Ok(())
 }
 
+async fn preview(client: &Client, args: &KeyArgs) -> Result<(), Failure> {
+    let Some(key) = &args.remove else {
+        client.get::<SecretKeys>(KEYS_ROUTE).await?;
+        let action = "generate a new key, and keep the current one for existing files";
+        return dry_run::would(args.format, [action]);
+    };
+    parse_key(key)?;
+    let (key, keys) = (key.trim(), client.get::<SecretKeys>(KEYS_ROUTE).await?);
+    let mut keys = keys.sealing_keys.iter();
+    match keys.position(|it| it.public_key.eq_ignore_ascii_case(key)) {
+        None => Err(Failure::refused("the cluster doesn't have this key")
+            .hint("run `waxseal secret seal-key --all` to list the keys")),
+        Some(0) => Err(Failure::refused("the current key can't be removed")
+            .hint("run `waxseal secret seal-key --rotate` first")),
+        Some(_) => dry_run::would(
+            args.format,
+            [format!(
+                "erase the key {key}, so that files sealed with it can't be deployed"
+            )],
+        ),
+    }
+}
+
+/// Describes a key by its position in the list.
+fn status(index: usize) -> &'static str {
+    if index == 0 { "current" } else { "previous" }
+}
+
 fn print_keys(keys: Vec<SealingKey>) -> Result<(), Failure> {
     let mut table = Table::new(&["KEY", "CREATED", "STATUS"]);
     for (index, key) in keys.into_iter().enumerate() {
-        let status = if index == 0 { "current" } else { "previous" };
-        table.row([key.public_key, ago(&key.created_at), status.to_owned()]);
+        table.row([
+            key.public_key,
+            ago(&key.created_at),
+            status(index).to_owned(),
+        ]);
     }
     table.print()
 }

@@ -4,20 +4,23 @@
 pub(crate) mod restored;
 mod wait;
 
-use std::time::Duration;
-
-use serde_json::Value;
+use serde_json::{Value, json};
 use waxseal_api_types::{
     Base64,
-    versions::{CurrentVersion, TaskVersion, VersionUpdate, Versions, VersionsRequest},
+    versions::{
+        CurrentVersion, StoredVersion, TaskVersion, VersionUpdate, Versions, VersionsRequest,
+    },
 };
 use waxseal_client::{Client, segment};
+use waxseal_cluster::counted;
 
 use super::kind::{Kind, SECRET};
 use crate::{
+    dry_run,
     failure::Failure,
     input,
-    output::{self, Format, Table, ago, decode_response, shown},
+    output::{self, Format, ListFormat, Table, ago, decode_response, shown},
+    wait::WaitFlags,
 };
 
 #[derive(Debug, clap::Args)]
@@ -30,8 +33,9 @@ pub(crate) struct UpdateArgs {
     /// A name and a file with the new data (default: - for standard input), or NAME=FILE pairs
     #[arg(required = true, value_name = "NAME [FILE] | NAME=FILE")]
     items: Vec<String>,
-    /// Try one task of each service first, and roll back if a task fails; implies --wait
-    #[arg(long, group = "waiting")]
+    /// Try one task of each service first, and roll back if a task fails; implies --wait, unless
+    /// you specify --detach
+    #[arg(long)]
     safe: bool,
     #[command(flatten)]
     wait: WaitArgs,
@@ -59,23 +63,25 @@ pub(crate) struct RegenerateArgs {
     /// Names or IDs of generated secrets
     #[arg(required = true, value_name = "NAME")]
     names: Vec<String>,
-    /// Try one task of each service first, and roll back if a task fails; implies --wait
-    #[arg(long, group = "waiting")]
+    /// Try one task of each service first, and roll back if a task fails; implies --wait, unless
+    /// you specify --detach
+    #[arg(long)]
     safe: bool,
     #[command(flatten)]
     wait: WaitArgs,
 }
 
 #[derive(Debug, clap::Args)]
-#[command(group = clap::ArgGroup::new("waiting").multiple(true))]
+#[command(mut_args = WaitFlags::optional(
+    "Wait until all tasks have the update and have been monitored; exit with code 1 if a task \
+     fails or can't receive it",
+    "Maximum time to wait; implies --wait [default: 60s, or as long as a safe rollout needs]",
+))]
 pub(super) struct WaitArgs {
-    /// Wait until all tasks have the update and have been monitored; exit with code 1 if a task
-    /// fails or can't receive it
-    #[arg(long, group = "waiting")]
-    wait: bool,
-    /// Maximum time to wait [default: 60s, or as long as a safe rollout needs]
-    #[arg(long, requires = "waiting", value_parser = humantime::parse_duration)]
-    timeout: Option<Duration>,
+    #[command(flatten)]
+    flags: WaitFlags,
+    #[arg(long, value_enum, default_value_t, help = "Output format")]
+    pub(super) format: Format,
 }
 
 #[derive(Debug, clap::Args)]
@@ -86,14 +92,19 @@ pub(crate) struct PruneArgs {
     /// Number of versions to keep, including the current one. Versions that tasks use are also kept
     #[arg(long, value_name = "COUNT")]
     keep: u32,
+    #[arg(long, help = dry_run::HELP)]
+    dry_run: bool,
+    #[arg(long, value_enum, default_value_t, help = "Output format")]
+    format: Format,
 }
 
 #[derive(Debug, clap::Args)]
+#[command(mut_arg("quiet", |it| it.help("Print only the version numbers or task IDs")))]
 pub(crate) struct ShowArgs {
     /// Name or ID
     name: String,
-    #[arg(long, value_enum, default_value_t, help = "Output format")]
-    format: Format,
+    #[command(flatten)]
+    shown: ListFormat,
 }
 
 pub(crate) async fn update(client: &Client, kind: Kind, args: UpdateArgs) -> Result<(), Failure> {
@@ -166,35 +177,81 @@ pub(crate) async fn regenerate(client: &Client, args: RegenerateArgs) -> Result<
 }
 
 pub(crate) async fn prune(client: &Client, kind: Kind, args: PruneArgs) -> Result<(), Failure> {
+    let mut before: Vec<Versions> = Vec::new();
+    for name in &args.names {
+        before.push(decode_response(read(client, kind, name).await?)?);
+    }
+    let keep = args.keep.max(1) as usize;
+    if args.dry_run {
+        return dry_run::would(args.format, before.iter().map(|it| prune_preview(it, keep)));
+    }
     let updates = args.names.into_iter().map(|name| VersionUpdate {
         name,
         keep: Some(args.keep),
         ..VersionUpdate::default()
     });
-    for CurrentVersion { id, name, version } in send(client, kind, updates.collect(), false).await?
+    send(client, kind, updates.collect(), false).await?;
+    let mut results = Vec::new();
+    for Versions {
+        id, name, versions, ..
+    } in before
     {
-        // Pruning has already succeeded, so if this read fails, only skip the message below.
-        let Ok(left) = read(client, kind, &id)
-            .await
-            .and_then(decode_response::<Versions>)
-        else {
+        // Pruning has already succeeded, so if this read fails, only the details are missing.
+        let left = read(client, kind, &id).await;
+        let Ok(left) = left.and_then(decode_response::<Versions>) else {
+            output::note(format!("{}: pruned", shown(&name)));
+            results.push(json!({"id": id, "name": name, "deleted": null}));
             continue;
         };
-        let held = left
-            .versions
+        let is_gone =
+            |old: &&StoredVersion| left.versions.iter().all(|it| it.version != old.version);
+        let deleted: Vec<u64> = versions
             .iter()
-            .filter(|kept| kept.version != version && kept.tasks > 0);
-        let held: Vec<String> = held.map(|kept| kept.version.to_string()).collect();
-        if left.versions.len() > args.keep.max(1) as usize && !held.is_empty() {
-            output::note(format!(
-                "{}: kept earlier versions that tasks still hold ({}); prune again after those \
-                 tasks have the current version",
+            .filter(is_gone)
+            .map(|it| it.version)
+            .collect();
+        output::note(match deleted.len() {
+            0 => format!("{}: deleted no versions", shown(&name)),
+            count => format!(
+                "{}: deleted {} ({})",
                 shown(&name),
-                held.join(", ")
+                counted(count, "version"),
+                numbers(versions.iter().filter(is_gone))
+            ),
+        });
+        let held = left.versions.iter();
+        let held = numbers(held.filter(|it| it.version != left.version && it.tasks > 0));
+        if left.versions.len() > keep && !held.is_empty() {
+            output::note(format!(
+                "{}: kept earlier versions that tasks still hold ({held}); prune again after those \
+                 tasks have the current version",
+                shown(&name)
             ));
         }
+        results.push(json!({"id": id, "name": name, "deleted": deleted}));
     }
-    Ok(())
+    args.format.print(&results, || Ok(()))
+}
+
+/// The managers keep the best rollback targets, which the API doesn't rank. So this lists the
+/// versions that they choose from.
+fn prune_preview(found: &Versions, keep: usize) -> String {
+    let is_unused = |it: &&StoredVersion| it.version != found.version && it.tasks == 0;
+    let unused = found.versions.iter().filter(is_unused);
+    let surplus = found.versions.len().saturating_sub(keep);
+    match surplus.min(unused.clone().count()) {
+        0 => format!("delete no versions of {}", found.name),
+        count => format!(
+            "delete up to {count} of these versions of {}: {}",
+            found.name,
+            numbers(unused)
+        ),
+    }
+}
+
+fn numbers<'a>(versions: impl Iterator<Item = &'a StoredVersion>) -> String {
+    let numbers: Vec<String> = versions.map(|it| it.version.to_string()).collect();
+    numbers.join(", ")
 }
 
 async fn send(
@@ -215,14 +272,22 @@ async fn read(client: &Client, kind: Kind, name: &str) -> Result<Value, Failure>
 }
 
 pub(crate) async fn history(client: &Client, kind: Kind, args: ShowArgs) -> Result<(), Failure> {
-    let raw = read(client, kind, &args.name).await?;
-    if args.format == Format::Json {
-        return output::json(raw.get("versions").unwrap_or(&Value::Null));
+    let mut raw = read(client, kind, &args.name).await?;
+    let (current, mut list) = (raw["version"].take(), raw["versions"].take());
+    for version in list.as_array_mut().into_iter().flatten() {
+        version["current"] = (version["version"] == current).into();
     }
-    let versions: Versions = decode_response(raw)?;
+    let versions = args
+        .shown
+        .print_or_decode(list, |list: &Vec<StoredVersion>| {
+            list.iter().map(|it| it.version.to_string()).collect()
+        });
+    let Some(versions) = versions? else {
+        return Ok(());
+    };
     let mut table = Table::new(&["VERSION", "CREATED", "BYTES", "TASKS", "CREATED BY", "NOTE"]);
-    for version in versions.versions {
-        let note = match (version.version == versions.version, version.problem) {
+    for version in versions {
+        let note = match (current == version.version, version.problem) {
             (true, problem) if problem.is_empty() => "present".to_owned(),
             (true, problem) => format!("present; {problem}"),
             (false, problem) if problem.is_empty() && version.invalidated => {
@@ -243,14 +308,17 @@ pub(crate) async fn history(client: &Client, kind: Kind, args: ShowArgs) -> Resu
 }
 
 pub(crate) async fn tasks(client: &Client, kind: Kind, args: ShowArgs) -> Result<(), Failure> {
-    let raw = read(client, kind, &args.name).await?;
-    if args.format == Format::Json {
-        return output::json(raw.get("tasks").unwrap_or(&Value::Null));
-    }
-    let versions: Versions = decode_response(raw)?;
+    let mut raw = read(client, kind, &args.name).await?;
+    let list = output::by_name(raw["tasks"].take(), "/name");
+    let tasks = args.shown.print_or_decode(list, |list: &Vec<TaskVersion>| {
+        list.iter().map(|it| it.id.clone()).collect()
+    });
+    let Some(tasks) = tasks? else {
+        return Ok(());
+    };
     let mut table = Table::new(&["TASK", "NODE", "VERSION", "SINCE", "NOTE"]);
-    let has_newer_data = versions.tasks.iter().any(|task| task.newer);
-    for task in versions.tasks {
+    let has_newer_data = tasks.iter().any(|task| task.newer);
+    for task in tasks {
         let note = match task_note(&task) {
             note if note.is_empty() && task.monitoring_secs.is_some() => "monitoring".to_owned(),
             note => note,
@@ -261,7 +329,7 @@ pub(crate) async fn tasks(client: &Client, kind: Kind, args: ShowArgs) -> Result
     }
     table.print()?;
     if has_newer_data {
-        restored::explain(kind.noun, &args.name, versions.version);
+        restored::explain(kind.noun, &args.name, raw["version"].as_u64().unwrap_or(0));
     }
     Ok(())
 }
@@ -290,10 +358,14 @@ impl WaitArgs {
         current: Vec<CurrentVersion>,
         safe: bool,
     ) -> Result<(), Failure> {
-        for CurrentVersion { name, version, .. } in &current {
-            output::line(format!("{}: version {version}", shown(name)))?;
-        }
-        self.wait_if_requested(client, kind, &current, safe).await
+        self.format.print(&current, || {
+            let line = |it: &CurrentVersion| format!("{}: version {}", shown(&it.name), it.version);
+            current.iter().map(line).try_for_each(output::line)
+        })?;
+        let format = self.format;
+        format
+            .aside(self.wait_if_requested(client, kind, &current, safe))
+            .await
     }
 
     pub(super) async fn wait_if_requested(
@@ -303,8 +375,8 @@ impl WaitArgs {
         current: &[CurrentVersion],
         safe: bool,
     ) -> Result<(), Failure> {
-        if self.wait || safe {
-            wait::for_tasks(client, kind, current, self.timeout, safe).await?;
+        if self.flags.is_requested() || safe && !self.flags.detach {
+            wait::for_tasks(client, kind, current, self.flags.timeout, safe).await?;
         }
         Ok(())
     }

@@ -15,7 +15,7 @@ use crate::{
     failure::Failure,
     flags::pairs,
     objects::{Created, part},
-    output::{self, note, shown},
+    output::{self, Format, note, shown},
 };
 
 const CONTAINER: [&str; 2] = ["TaskTemplate", "ContainerSpec"];
@@ -110,7 +110,10 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         ""
     };
     replace(client, &service, &spec, suffix, credentials.as_ref()).await?;
-    output::line(shown(&service.id))?;
+    let result = json!({"ID": service.id});
+    args.wait
+        .format
+        .print(&result, || output::line(shown(&service.id)))?;
     progress::wait(client, &service.id, &args.wait).await
 }
 
@@ -127,15 +130,19 @@ pub(super) async fn scale(client: &Client, args: ScaleArgs) -> Result<(), Failur
             })
         })
         .collect::<Result<_, _>>()?;
-    let mut ids = Vec::with_capacity(parsed.len());
+    let (mut ids, mut results) = (Vec::new(), Vec::new());
     for (name, count) in parsed {
         let service = Service::read(client, name).await?;
         let mut spec = service.spec.clone();
         set_replicas(&service, &mut spec, count)?;
         replace(client, &service, &spec, "", None).await?;
-        output::line(format!("{} scaled to {count}", shown(service.name())))?;
+        if args.wait.format == Format::Table {
+            output::line(format!("{} scaled to {count}", shown(service.name())))?;
+        }
+        results.push(json!({"ID": service.id, "Name": service.name(), "Replicas": count}));
         ids.push(service.id);
     }
+    args.wait.format.print(&results, || Ok(()))?;
     for id in ids {
         progress::wait(client, &id, &args.wait).await?;
     }

@@ -15,7 +15,7 @@ use crate::{
     failure::Failure,
     flags::pairs,
     objects::{Created, part},
-    output::{self, note, shown},
+    output::{note, shown},
 };
 
 /// Create a service that runs containers, or runs a command directly on the nodes
@@ -31,9 +31,9 @@ pub(crate) struct Args {
     /// Service name
     #[arg(long)]
     name: Option<String>,
-    /// Image to run, or host to run the command directly on the node
-    #[arg(long, default_value = HOST_IMAGE)]
-    image: String,
+    /// Image to run, or host to run the command directly on the node [default: host]
+    #[arg(long)]
+    image: Option<String>,
     /// Service mode: replicated runs a set number of tasks, global runs one task on every node, and
     /// the job modes run each task once
     #[arg(
@@ -82,14 +82,29 @@ pub(crate) struct Args {
     command: Vec<String>,
 }
 
+impl Args {
+    fn image(&self) -> &str {
+        self.image.as_deref().unwrap_or(HOST_IMAGE)
+    }
+}
+
 pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
-    let credentials = args.registry.credentials(&args.image).await?;
+    let credentials = args.registry.credentials(args.image()).await?;
     let mut spec = spec(client, &args).await?;
+    // In `docker service create`, this word would be an image.
+    if let (None, Some(program)) = (&args.image, args.command.first()) {
+        let user = args.task.user.as_deref().filter(|it| !it.is_empty());
+        note(shown(&format!(
+            "note: this service runs {program} directly on the host as user {}, not in a \
+             container; to run an image, use --image",
+            user.unwrap_or("root")
+        )));
+    }
     args.registry
         .pin(client, &mut spec, credentials.as_ref())
         .await;
     let created = create(client, &spec, credentials.as_ref()).await?;
-    output::line(&created.id)?;
+    created.print(args.wait.format)?;
     progress::wait(client, &created.id, &args.wait).await
 }
 
@@ -108,13 +123,13 @@ pub(crate) async fn create(
 }
 
 async fn spec(client: &Client, args: &Args) -> Result<Value, Failure> {
-    if args.image == HOST_IMAGE && args.command.is_empty() {
+    if args.image() == HOST_IMAGE && args.command.is_empty() {
         return Err(Failure::usage("no command was specified").hint(
             "put the command after --, as in `waxseal service create --name web -- /usr/bin/web`",
         ));
     }
     let first = args.command.first().filter(|word| word.starts_with('-'));
-    if let Some(first) = first.filter(|_| args.image == HOST_IMAGE) {
+    if let Some(first) = first.filter(|_| args.image() == HOST_IMAGE) {
         return Err(Failure::usage(format!("{first} is not a valid command"))
             .hint("flags go before --; run `waxseal service create --help` to list them"));
     }
@@ -136,7 +151,7 @@ async fn spec(client: &Client, args: &Args) -> Result<Value, Failure> {
     let mut spec = json!({
         "Name": args.name.as_deref().unwrap_or_default(),
         "Labels": pairs(&args.labels, "--label")?,
-        "TaskTemplate": { "ContainerSpec": { "Image": args.image, "Args": args.command } },
+        "TaskTemplate": { "ContainerSpec": { "Image": args.image(), "Args": args.command } },
         "Mode": match args.mode.as_str() {
             "global" => json!({ "Global": {} }),
             "global-job" => json!({ "GlobalJob": {} }),

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use waxseal_client::Client;
 
 use super::{HOST_IMAGE, credentials::Credentials};
-use crate::{failure::Failure, input::nanoseconds, objects::part};
+use crate::{failure::Failure, flags::nanoseconds, objects::part};
 
 /// Task settings. An omitted flag leaves its value unchanged.
 #[derive(Debug, Default, clap::Args)]
@@ -24,7 +24,7 @@ pub(super) struct TaskFlags {
     #[arg(long, value_parser = ["none", "on-failure", "any"], value_name = "CONDITION")]
     pub(super) restart_condition: Option<String>,
     /// Delay before restarting a task [default: 5s for a new service]
-    #[arg(long, value_name = "SPAN", value_parser = nanoseconds)]
+    #[arg(long, value_name = "DURATION", value_parser = nanoseconds)]
     pub(super) restart_delay: Option<i64>,
     /// Maximum number of restarts per task [default: unlimited for a new service]
     #[arg(long, value_name = "COUNT")]
@@ -33,7 +33,7 @@ pub(super) struct TaskFlags {
     #[arg(long, value_name = "SIGNAL")]
     pub(super) stop_signal: Option<String>,
     /// Time to wait for a task to stop before killing it [default: 10s for a new service]
-    #[arg(long, value_name = "SPAN", value_parser = nanoseconds)]
+    #[arg(long, value_name = "DURATION", value_parser = nanoseconds)]
     pub(super) stop_grace_period: Option<i64>,
 }
 

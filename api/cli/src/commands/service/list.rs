@@ -9,7 +9,7 @@ use crate::{
     commands::batch::inspect_each,
     failure::Failure,
     flags::filter_query,
-    output::{Format, ListFormat, Pairs, Table, ago, decode_response},
+    output::{Format, ListFormat, Pairs, Table, ago, by_name, decode_response},
 };
 
 /// List services
@@ -45,11 +45,10 @@ pub(crate) struct InspectArgs {
 
 pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     let path = format!("{ROUTE}?status=true&{}", filter_query(&args.filters)?);
-    let services = args
-        .shown
-        .print_or_decode(client.get(&path).await?, |services: &Vec<Service>| {
-            services.iter().map(|service| service.id.as_str()).collect()
-        });
+    let raw = by_name(client.get(&path).await?, "/Spec/Name");
+    let services = args.shown.print_or_decode(raw, |services: &Vec<Service>| {
+        services.iter().map(|service| service.id.clone()).collect()
+    });
     let Some(services) = services? else {
         return Ok(());
     };

@@ -16,7 +16,14 @@ use serde::Deserialize;
 use serde_json::Value;
 use waxseal_client::Client;
 
-use crate::{commands::batch::remove_each, failure::Failure, objects::Version};
+use crate::{
+    commands::batch::{Removal, exists},
+    dry_run,
+    failure::Failure,
+    objects::Version,
+    output::Format,
+    wait::WaitFlags,
+};
 
 pub(crate) use create::create;
 
@@ -44,20 +51,20 @@ pub(crate) struct RemoveArgs {
     /// Service names, IDs, or ID prefixes
     #[arg(required = true, value_name = "SERVICE")]
     services: Vec<String>,
+    #[arg(long, help = dry_run::HELP)]
+    dry_run: bool,
 }
 
 /// Flags for commands that wait for tasks.
 #[derive(Clone, Debug, clap::Args)]
 struct WaitArgs {
-    /// Exit immediately instead of waiting for the tasks
-    #[arg(short, long)]
-    detach: bool,
-    /// How long to wait for the tasks [default: no limit]
-    #[arg(long, value_name = "SPAN", conflicts_with = "detach", value_parser = humantime::parse_duration)]
-    timeout: Option<std::time::Duration>,
+    #[command(flatten)]
+    flags: WaitFlags,
     /// Suppress progress output
     #[arg(short, long)]
     quiet: bool,
+    #[arg(long, value_enum, default_value_t, help = "Output format")]
+    format: Format,
 }
 
 /// The service fields that the CLI displays, plus the complete spec, which updates require.
@@ -155,6 +162,13 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure
         Command::Logs(args) => logs::run(client, args).await,
         Command::Update(args) => change::run(client, *args).await,
         Command::Scale(args) => change::scale(client, args).await,
-        Command::Rm(args) => remove_each(client, ROUTE, &args.services, "").await,
+        Command::Rm(args) => {
+            let removal = Removal {
+                action: ["remove service", "removed service"],
+                dry_run: args.dry_run,
+            };
+            let check = async |name: &str| exists(client, ROUTE, name).await;
+            removal.delete(client, ROUTE, &args.services, check).await
+        }
     }
 }

@@ -2,18 +2,17 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 use waxseal_client::{Client, filters};
 use waxseal_cluster::{counted, shell_word};
 
 use super::{Service, WaitArgs, tasks::Task};
 use crate::{
-    failure::Failure,
+    failure::{Exit, Failure},
     output::{note, shown},
+    wait::Wait,
 };
 
-/// Polling interval, the same as in the Docker CLI.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long all tasks must keep running before the service is considered stable.
 const STABLE_TIME: Duration = Duration::from_secs(2);
 
@@ -31,80 +30,69 @@ enum Progress {
 
 /// Waits until all tasks are running and stable, unless `--detach` is set.
 pub(super) async fn wait(client: &Client, id: &str, args: &WaitArgs) -> Result<(), Failure> {
-    if args.detach {
+    if args.flags.detach {
         return Ok(());
     }
-    let started = Instant::now();
     let mut printed = ProgressPrinter {
         quiet: args.quiet,
         ..ProgressPrinter::default()
     };
-    let mut steady_since: Option<Instant> = None;
-    let mut ended_since: Option<Instant> = None;
-    loop {
-        let service: Service = Service::read(client, id).await?;
+    let (mut steady_since, mut ended_since): (Option<Instant>, Option<Instant>) = (None, None);
+    let mut wait = Wait::new("all tasks to run", args.flags.timeout)
+        .hint(format!(
+            "the cluster keeps trying; run `waxseal service ps {id}` to see the tasks"
+        ))
+        .quiet(args.quiet);
+    // As in the Docker CLI, Ctrl-C only detaches.
+    wait.interrupt_exit = Exit::Stopped;
+    wait.until(async |wait| {
+        // Both periods start again after a failed request.
+        let (steady, ended) = (steady_since.take(), ended_since.take());
+        let service = Service::read(client, id).await?;
         let path = format!(
             "/tasks?{}",
             filters(&[("service", &[&service.id]), ("_up-to-date", &["true"])])
         );
         let tasks: Vec<Task> = client.get(&path).await?;
         printed.tasks(&service, &tasks);
-        let seen = progress_of(&service, &tasks);
-        let is_ended = matches!(seen, Progress::Ended { .. });
-        match seen {
+        let name = shell_word(service.name());
+        match progress_of(&service, &tasks) {
             Progress::Stopped { message } => {
-                return Err(
-                    Failure::refused(format!("the update stopped: {}", shown(&message))).hint(
-                        format!(
-                            "run `waxseal service ps {0}` to see the tasks, or `waxseal service \
-                             update --rollback {0}` to restore the previous settings",
-                            shell_word(service.name())
-                        ),
-                    ),
-                );
+                let failure = Failure::refused(format!("the update stopped: {}", shown(&message)));
+                return Err(failure.hint(format!(
+                    "run `waxseal service ps {name}` to see the tasks, or `waxseal service update \
+                     --rollback {name}` to restore the previous settings"
+                )));
             }
             Progress::Under { running, wanted } if running >= wanted => {
-                let since = *steady_since.get_or_insert_with(Instant::now);
+                let since = steady_since.insert(steady.unwrap_or_else(Instant::now));
                 if since.elapsed() >= STABLE_TIME || wanted == 0 {
                     printed.line(&format!("{} running", counted(wanted, "task")));
-                    return Ok(());
+                    return Ok(Some(()));
                 }
             }
-            Progress::Under { .. } => steady_since = None,
+            Progress::Under { .. } => {}
             Progress::Completed => {
                 printed.line("the job is complete");
-                return Ok(());
+                return Ok(Some(()));
             }
             // Wait briefly, because a replacement task may be about to start.
             Progress::Ended { error } => {
-                if ended_since.get_or_insert_with(Instant::now).elapsed() >= STABLE_TIME {
-                    return ended_tasks_result(&service, error);
+                let since = ended_since.insert(ended.unwrap_or_else(Instant::now));
+                if since.elapsed() >= STABLE_TIME {
+                    return ended_tasks_result(&service, error).map(Some);
                 }
             }
         }
-        if !is_ended {
-            ended_since = None;
-        }
-        if args
-            .timeout
-            .is_some_and(|timeout| started.elapsed() > timeout)
-        {
+        if wait.is_late() {
             return Err(Failure::refused(
                 "timed out waiting for all tasks to run; the cluster keeps trying",
             )
-            .hint(format!(
-                "run `waxseal service ps {}` to see the tasks",
-                shell_word(service.name())
-            )));
+            .hint(format!("run `waxseal service ps {name}` to see the tasks")));
         }
-        tokio::select! {
-            () = sleep(POLL_INTERVAL) => {}
-            _ = tokio::signal::ctrl_c() => {
-                printed.line("the operation continues in the background; check it with `waxseal service ps`");
-                return Ok(());
-            }
-        }
-    }
+        Ok(None)
+    })
+    .await
 }
 
 fn ended_tasks_result(service: &Service, error: Option<String>) -> Result<(), Failure> {

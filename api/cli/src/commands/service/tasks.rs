@@ -1,15 +1,16 @@
 //! The task table for `service ps` and `node ps`.
 
-use std::{cmp::Reverse, collections::HashMap};
+use std::collections::HashMap;
 
 use serde::Deserialize;
+use serde_json::Value;
 use waxseal_client::Client;
 
 use super::Service;
 use crate::{
     failure::Failure,
     objects::Node,
-    output::{ListFormat, Table, ago},
+    output::{ListFormat, Table, ago, by_name, decode_response},
 };
 
 /// The task fields that the CLI displays.
@@ -18,7 +19,6 @@ use crate::{
 pub(crate) struct Task {
     #[serde(rename = "ID")]
     pub(crate) id: String,
-    created_at: String,
     #[serde(rename = "ServiceID")]
     service_id: String,
     pub(crate) slot: u64,
@@ -91,16 +91,27 @@ impl Names {
 }
 
 pub(crate) async fn show(client: &Client, path: &str, format: ListFormat) -> Result<(), Failure> {
-    let tasks = format.print_or_decode(client.get(path).await?, |tasks: &Vec<Task>| {
-        let ids = sorted(tasks).into_iter().map(|task| task.id.as_str());
-        ids.collect()
+    let mut tasks: Vec<Value> = client.get(path).await?;
+    let names = match Names::read(client).await {
+        Err(failure) if format.is_table() => return Err(failure),
+        // A role may be allowed to list tasks but not nodes.
+        names => names.unwrap_or_default(),
+    };
+    for raw in &mut tasks {
+        let task: Task = decode_response(raw.clone())?;
+        raw["TaskName"] = names.task(&task).into();
+        raw["NodeName"] = names.node(&task.node_id).into();
+    }
+    // The newest task in each slot comes first.
+    tasks.sort_by(|a, b| b["CreatedAt"].as_str().cmp(&a["CreatedAt"].as_str()));
+    let tasks = format.print_or_decode(by_name(tasks.into(), "/TaskName"), |tasks: &Vec<Task>| {
+        tasks.iter().map(|task| task.id.clone()).collect()
     });
     let Some(tasks) = tasks? else {
         return Ok(());
     };
-    let names = Names::read(client).await?;
     let mut table = Table::new(&["ID", "NAME", "NODE", "DESIRED", "CURRENT", "ERROR"]);
-    for task in sorted(&tasks) {
+    for task in &tasks {
         table.row([
             task.id.clone(),
             names.task(task),
@@ -111,11 +122,4 @@ pub(crate) async fn show(client: &Client, path: &str, format: ListFormat) -> Res
         ]);
     }
     table.print()
-}
-
-/// Sorts tasks by service and slot, with the newest task in each slot first.
-fn sorted(tasks: &[Task]) -> Vec<&Task> {
-    let mut tasks: Vec<&Task> = tasks.iter().collect();
-    tasks.sort_by_key(|task| (&task.service_id, task.slot, Reverse(&task.created_at)));
-    tasks
 }

@@ -2,13 +2,15 @@
 
 use std::collections::BTreeSet;
 
+use serde_json::json;
 use waxseal_api_types::sources::{KeyChange, SecretKeys, Source, VaultSource};
 use waxseal_client::Client;
 use waxseal_cluster::shell_word;
 
 use crate::{
+    dry_run,
     failure::Failure,
-    output::{self, shown},
+    output::{self, Format, shown},
 };
 
 /// The route for the login key and the sealing keys.
@@ -23,6 +25,7 @@ next one. To rotate the key without failed logins:
 2. Run `waxseal source key --activate`, and remove the previous key from Vault.
 
 Both commands print the Vault commands for their step.")]
+#[command(group = clap::ArgGroup::new("change").args(["rotate", "activate"]))]
 pub(crate) struct KeyArgs {
     /// Generate the next key, which isn't used until you activate it
     #[arg(long)]
@@ -30,9 +33,29 @@ pub(crate) struct KeyArgs {
     /// Start signing logins with the next key, and erase the current one
     #[arg(long, conflicts_with = "rotate")]
     activate: bool,
+    #[arg(long, help = dry_run::HELP, requires = "change")]
+    dry_run: bool,
+    #[arg(long, value_enum, default_value_t, help = "Output format")]
+    format: Format,
 }
 
 pub(super) async fn keys(client: &Client, args: KeyArgs) -> Result<(), Failure> {
+    if args.dry_run {
+        let keys: SecretKeys = client.get(KEYS_ROUTE).await?;
+        let action = match (args.activate, keys.next_login_key.is_empty()) {
+            (true, false) => "sign logins with the next key, and erase the current key",
+            (false, true) => "generate the next key",
+            (false, false) => {
+                return Err(Failure::refused("the next key already exists")
+                    .hint("to start using it, run `waxseal source key --activate`"));
+            }
+            (true, true) => {
+                return Err(Failure::refused("there is no next key")
+                    .hint("run `waxseal source key --rotate` first"));
+            }
+        };
+        return dry_run::would(args.format, [action]);
+    }
     let keys: SecretKeys = if args.rotate || args.activate {
         let change = KeyChange {
             rotate_login_key: args.rotate,
@@ -43,13 +66,17 @@ pub(super) async fn keys(client: &Client, args: KeyArgs) -> Result<(), Failure> 
     } else {
         client.get(KEYS_ROUTE).await?
     };
-    output::public_keys(&format!("{}\n{}", keys.login_key, keys.next_login_key))?;
+    let (current, next) = (&keys.login_key, &keys.next_login_key);
+    let result = json!({"login_key": current, "next_login_key": next});
+    args.format.print(&result, || {
+        output::public_keys(&format!("{current}\n{next}"))
+    })?;
     if args.rotate {
         output::note("\nThe first key still signs logins, and the second key is the next one.");
         explain_trust(client, &keys, "Configure Vault to trust both keys").await;
         output::note("To start using the next key, run `waxseal source key --activate`.");
     } else if args.activate {
-        output::note("\nThe new key now signs logins.");
+        output::note("\nThe new key now signs logins, and the previous key was erased.");
         explain_trust(client, &keys, "Remove the previous key from Vault").await;
         output::note(
             "Run `waxseal backup create`, because earlier backups contain the previous key.",

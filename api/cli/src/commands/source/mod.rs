@@ -9,11 +9,12 @@ use clap::{ArgGroup, Subcommand, builder::NonEmptyStringValueParser};
 use serde_json::Value;
 use waxseal_api_types::sources::{RefreshStatus, Source, SourceGrant, SourceRequest};
 use waxseal_client::{Client, segment};
-use waxseal_cluster::shell_word;
+use waxseal_cluster::{counted, exact_duration, shell_word};
 
 use self::settings::SettingFlags;
 use crate::{
-    commands::batch::{inspect_each, remove_each},
+    commands::batch::{Removal, inspect_each},
+    dry_run,
     failure::Failure,
     output::{self, Format, ListFormat, Pairs, Table, ago, decode_response, shown},
 };
@@ -65,6 +66,8 @@ pub(crate) struct AddArgs {
     exec: bool,
     #[command(flatten)]
     settings: SettingFlags,
+    #[arg(long, value_enum, default_value_t, help = "Output format")]
+    format: Format,
 }
 
 #[derive(Debug, clap::Args)]
@@ -80,6 +83,8 @@ pub(crate) struct UpdateArgs {
     name: String,
     #[command(flatten)]
     settings: SettingFlags,
+    #[arg(long, value_enum, default_value_t, help = "Output format")]
+    format: Format,
 }
 
 #[derive(Debug, clap::Args)]
@@ -102,6 +107,8 @@ pub(crate) struct RemoveArgs {
     /// Names of sources
     #[arg(required = true, value_name = "NAME")]
     names: Vec<String>,
+    #[arg(long, help = dry_run::HELP)]
+    dry_run: bool,
 }
 
 #[derive(Debug, clap::Args)]
@@ -139,7 +146,7 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure
             inspect_each(&args.names, args.format, read, print).await
         }
         Command::Update(args) => update(client, *args).await,
-        Command::Rm(args) => remove_each(client, ROUTE, &args.names, "").await,
+        Command::Rm(args) => remove(client, args).await,
         Command::Allow(args) => allow(client, args).await,
         Command::Key(args) => login::keys(client, args).await,
     }
@@ -157,7 +164,7 @@ async fn add(client: &Client, args: AddArgs) -> Result<(), Failure> {
     };
     let source: Source = client.post(ROUTE, &request).await?;
     let name = shown(&source.name);
-    output::line(&name)?;
+    args.format.print(&source, || output::line(&name))?;
     login::explain_setup(client, &source).await;
     if !source.managers_without_program.is_empty() {
         output::note(format!(
@@ -191,7 +198,7 @@ async fn update(client: &Client, args: UpdateArgs) -> Result<(), Failure> {
     let request = args.settings.into_request()?;
     let source = send_update(client, &args.name, &request).await?;
     let name = shown(&source.name);
-    output::line(&name)?;
+    args.format.print(&source, || output::line(&name))?;
     if request.jwt_role.is_some() || request.auth_mount.is_some() {
         login::explain_setup(client, &source).await;
     }
@@ -202,6 +209,21 @@ async fn update(client: &Client, args: UpdateArgs) -> Result<(), Failure> {
         ));
     }
     Ok(())
+}
+
+async fn remove(client: &Client, args: RemoveArgs) -> Result<(), Failure> {
+    let check = async |name: &str| match client.get_one::<Source>(ROUTE, name).await?.secrets {
+        0 => Ok(()),
+        count => Err(Failure::refused(format!(
+            "source {name} is in use by {}",
+            counted(count, "secret")
+        ))),
+    };
+    let removal = Removal {
+        action: ["remove source", "removed source"],
+        dry_run: args.dry_run,
+    };
+    removal.delete(client, ROUTE, &args.names, check).await
 }
 
 async fn send_update(
@@ -244,9 +266,9 @@ async fn allow(client: &Client, mut args: AllowArgs) -> Result<(), Failure> {
 }
 
 async fn list(client: &Client, args: ListArgs) -> Result<(), Failure> {
-    let raw: Value = client.get(ROUTE).await?;
+    let raw = output::by_name(client.get(ROUTE).await?, "/name");
     let sources = args.shown.print_or_decode(raw, |sources: &Vec<Source>| {
-        sources.iter().map(|source| source.name.as_str()).collect()
+        sources.iter().map(|source| source.name.clone()).collect()
     });
     let Some(sources) = sources? else {
         return Ok(());
@@ -317,7 +339,7 @@ fn print(raw: Value) -> Result<(), Failure> {
 }
 
 fn refresh_interval(source: &Source) -> String {
-    output::format_exact_duration(Duration::from_secs(source.refresh_secs))
+    exact_duration(Duration::from_secs(source.refresh_secs))
 }
 
 /// Returns the table cells for the last success and the last error.

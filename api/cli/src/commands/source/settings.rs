@@ -5,7 +5,7 @@ use std::path::Path;
 use waxseal_api_types::{Concealed, sources::SourceRequest};
 use waxseal_ca::import::certificates_pem;
 
-use crate::{failure::Failure, input};
+use crate::{failure::Failure, flags, input};
 
 /// IDs of the flags that don't apply to an `exec` source.
 pub(super) const VAULT_FLAGS: [&str; 8] = [
@@ -46,7 +46,7 @@ pub(super) struct SettingFlags {
     #[arg(long, value_name = "FILE")]
     secret_id_file: Option<String>,
     /// How often to read the secrets again, such as 30s or 1h
-    #[arg(long, value_name = "TIME", value_parser = whole_seconds)]
+    #[arg(long, value_name = "DURATION", value_parser = whole_seconds)]
     refresh: Option<u64>,
 }
 
@@ -85,10 +85,9 @@ fn read_certificates(path: &str) -> Result<String, Failure> {
     certificates_pem(&file).map_err(|error| Failure::usage(format!("--ca-cert {path}: {error}")))
 }
 
-fn whole_seconds(text: &str) -> Result<u64, String> {
-    let span = humantime::parse_duration(text).map_err(|error| error.to_string())?;
-    if span.is_zero() || span.subsec_nanos() != 0 {
-        return Err("the interval must be a whole number of seconds, and at least 1s".to_owned());
-    }
-    Ok(span.as_secs())
+fn whole_seconds(text: &str) -> Result<u64, &'static str> {
+    let interval = flags::duration(text)?;
+    let error = "the interval must be a whole number of seconds, and at least 1s";
+    let is_valid = !interval.is_zero() && interval.subsec_nanos() == 0;
+    is_valid.then_some(interval.as_secs()).ok_or(error)
 }

@@ -12,7 +12,7 @@ use waxseal_cluster::counted;
 
 use self::grants::GrantFlags;
 use crate::{
-    commands::batch::{inspect_each, keep_last, remove_each},
+    commands::batch::{inspect_each, keep_last},
     failure::Failure,
     output::{self, Format, ListFormat, Pairs, Table, ago, decode_response, shown},
 };
@@ -112,10 +112,13 @@ async fn release(client: &Client, name: &str, dry_run: bool) -> Result<(), Failu
     let preview: Result<ReleasePreview, _> = client.get(&path).await;
     if dry_run {
         let mut lines = preview?.consequences.into_iter();
+        output::note(shown(&format!("would release stack {name}")));
         return lines.try_for_each(|it| output::line(shown(&it)));
     }
     // An older daemon has no preview, and the removal reports any other error itself.
-    remove_each(client, ROUTE, &[name.to_owned()], "").await?;
+    client.delete(&format!("{ROUTE}/{}", segment(name))).await?;
+    output::line(shown(name))?;
+    output::note(shown(&format!("released stack {name}")));
     for consequence in preview.unwrap_or_default().consequences {
         output::note(shown(&consequence));
     }
@@ -225,11 +228,11 @@ fn print_review(result: &ConfineResult, is_removal: bool, is_dry_run: bool) -> R
 }
 
 async fn list(client: &Client, args: ListArgs) -> Result<(), Failure> {
-    let raw: Value = client.get(ROUTE).await?;
+    let raw = output::by_name(client.get(ROUTE).await?, "/name");
     let stacks = args
         .shown
         .print_or_decode(raw, |stacks: &Vec<ConfinedStack>| {
-            stacks.iter().map(|stack| stack.name.as_str()).collect()
+            stacks.iter().map(|stack| stack.name.clone()).collect()
         });
     let Some(stacks) = stacks? else {
         return Ok(());

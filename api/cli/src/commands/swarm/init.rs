@@ -4,15 +4,17 @@ use std::path::PathBuf;
 
 use serde::Serialize;
 use serde_json::{Value, json};
+use waxseal_api_types::managers::Managers;
 use waxseal_client::Client;
 
 use super::{AddressFlags, Swarm, settings::SettingFlags};
 use crate::{
     commands::status::warn_about_recovery,
     commands::swarm::keys,
+    dry_run,
     failure::Failure,
     input::signing_pair,
-    output::{self, shown},
+    output::{self, Format, shown},
 };
 
 /// Create a cluster with this node as its first manager
@@ -41,6 +43,10 @@ pub(crate) struct Args {
     /// with its current cluster state
     #[arg(long)]
     force_new_cluster: bool,
+    #[arg(long, help = dry_run::HELP, requires = "force_new_cluster")]
+    dry_run: bool,
+    #[arg(long, value_enum, default_value_t, help = "Output format")]
+    format: Format,
 }
 
 /// Body of `POST /swarm/init`.
@@ -61,6 +67,18 @@ pub(crate) async fn create(client: &Client, init: &Init) -> Result<String, Failu
 }
 
 pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
+    if !args.dry_run {
+        return args.format.report(initialize(client, args)).await;
+    }
+    // This route works without a quorum.
+    let group: Managers = client.get("/waxseal/v1/managers").await?;
+    let others = group.managers.iter().filter(|it| !it.is_self);
+    let others = others.map(|it| format!("remove manager {} ({})", it.node_id, it.hostname));
+    let own = "make this node the only manager, and lose any changes that it hasn't received";
+    dry_run::would(args.format, others.chain([own.to_owned()]))
+}
+
+async fn initialize(client: &Client, args: Args) -> Result<Value, Failure> {
     let mut spec = json!({});
     args.settings.write(&mut spec);
     if let (Some(cert), Some(key)) = (&args.ca_cert, &args.ca_key) {
@@ -103,13 +121,15 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     let swarm = Swarm::read(client).await?;
     let address = manager_address(client, &node_id).await?;
     output::line("\nto add a worker, run this command on it:\n")?;
-    output::line(keys::join_commands(&swarm.join_tokens.worker, &address))?;
+    let token = &swarm.join_tokens.worker;
+    output::secret_line(keys::join_commands(token, &address))?;
+    let mut result = json!({"node_id": node_id, "address": address, "worker_token": token});
     if init.auto_lock_managers {
         output::line(
             "\nstore this unlock key somewhere other than this host's disk; you need it for \
              `waxseal unlock` after each restart:\n",
         )?;
-        output::line(format!("    {}", &*keys::read_unlock_key(client).await?))?;
+        keys::show_unlock_key(client, &mut result).await?;
     } else if swarm.is_auto_locked() {
         output::line(
             "\nautolock stays on, because --force-new-cluster never turns it off; to turn it off, \
@@ -131,7 +151,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         )?;
         output::line("    waxseal node update --availability drain self")?;
     }
-    Ok(())
+    Ok(result)
 }
 
 /// Returns a manager's advertised address.

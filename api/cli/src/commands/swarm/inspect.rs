@@ -5,11 +5,12 @@ use std::time::Duration;
 use serde_json::Value;
 use waxseal_api_types::versions::SecretRollout;
 use waxseal_client::Client;
+use waxseal_cluster::exact_duration;
 
 use super::Swarm;
 use crate::{
     failure::Failure,
-    output::{self, Format, Pairs, decode_response, format_exact_duration},
+    output::{self, Format, Pairs, decode_response},
 };
 
 /// Show the cluster's settings and root certificate; JSON output also includes the join tokens
@@ -20,8 +21,19 @@ pub(crate) struct Args {
 }
 
 pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
-    let raw: Value = client.get("/swarm").await?;
+    let mut raw: Value = client.get("/swarm").await?;
+    // Docker and older daemons don't have this setting.
+    let rollout = client
+        .get::<SecretRollout>(super::update::ROLLOUT_ROUTE)
+        .await;
+    let rollout = rollout.ok().map(|it| match it.safe {
+        Some(true) => "safe",
+        _ => "immediate",
+    });
     if args.format == Format::Json {
+        if let Some(rollout) = rollout {
+            raw["SecretRollout"] = rollout.into();
+        }
         return output::json(&raw);
     }
     let root = raw
@@ -32,17 +44,12 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     let swarm: Swarm = decode_response(raw)?;
     let span = |pointer: &str| {
         let nanoseconds = swarm.spec.pointer(pointer).and_then(Value::as_u64);
-        nanoseconds.map(|nanoseconds| format_exact_duration(Duration::from_nanos(nanoseconds)))
+        nanoseconds.map(|nanoseconds| exact_duration(Duration::from_nanos(nanoseconds)))
     };
     let history = swarm
         .spec
         .pointer("/Orchestration/TaskHistoryRetentionLimit")
         .and_then(Value::as_i64);
-    // Docker and older daemons don't have this setting.
-    let rollout = client
-        .get::<SecretRollout>(super::update::ROLLOUT_ROUTE)
-        .await
-        .ok();
     let mut pairs = Pairs::default();
     pairs
         .add("ID", &swarm.id)
@@ -61,16 +68,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
             "Finished tasks kept",
             history.map(|limit| limit.to_string()),
         )
-        .add_all(
-            "Secret rollout",
-            rollout.map(|it| {
-                if it.safe == Some(true) {
-                    "safe"
-                } else {
-                    "immediate"
-                }
-            }),
-        )
+        .add_all("Secret rollout", rollout)
         .add_all(
             "Root rotation",
             swarm.root_rotation_in_progress.then_some("in progress"),

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use serde::Serialize;
+use serde_json::json;
 use waxseal_client::Client;
 use zeroize::Zeroizing;
 
@@ -11,7 +12,7 @@ use crate::{
     failure::Failure,
     input::KeyFile,
     objects::SwarmInfo,
-    output::{self, shown},
+    output::{self, Format, shown},
 };
 
 /// Join a cluster with a token
@@ -36,6 +37,8 @@ pub(crate) struct Args {
     /// Manager addresses; the port is optional
     #[arg(value_name = "HOST:PORT", required = true)]
     managers: Vec<String>,
+    #[arg(long, value_enum, default_value_t, help = "Output format")]
+    format: Format,
 }
 
 /// Body of `POST /swarm/join`.
@@ -74,6 +77,9 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     } else {
         "worker"
     };
+    if args.format == Format::Json {
+        return output::json(&json!({"node_id": local.node_id, "role": role}));
+    }
     output::line(format!(
         "this node ({}) has joined as a {role}",
         shown(&local.node_id)

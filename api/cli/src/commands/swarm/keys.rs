@@ -2,6 +2,7 @@
 
 use clap::ValueEnum;
 use serde::Deserialize;
+use serde_json::{Value, json};
 use waxseal_api_types::{WarningCode, status::NodeStatus};
 use waxseal_client::Client;
 use waxseal_cluster::shell_word;
@@ -9,9 +10,10 @@ use zeroize::Zeroizing;
 
 use super::{Rotate, Swarm, init::manager_address, replace};
 use crate::{
+    dry_run,
     failure::Failure,
     objects::SwarmInfo,
-    output::{self, shown},
+    output::{self, Format, shown},
 };
 
 /// Print the join command for new nodes, or rotate its token
@@ -26,6 +28,10 @@ pub(crate) struct JoinTokenArgs {
     /// Print only the token
     #[arg(short, long)]
     quiet: bool,
+    #[arg(long, help = dry_run::HELP, requires = "rotate")]
+    dry_run: bool,
+    #[arg(long, value_enum, default_value_t, help = "Output format")]
+    format: Format,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -40,10 +46,14 @@ pub(crate) struct UnlockKeyArgs {
     /// Rotate the key, which invalidates its shares; a manager that is offline during the rotation
     /// must be unlocked once with the previous key
     #[arg(long)]
-    pub(crate) rotate: bool,
+    rotate: bool,
     /// Print only the key
     #[arg(short, long)]
-    pub(crate) quiet: bool,
+    quiet: bool,
+    #[arg(long, help = dry_run::HELP, requires = "rotate")]
+    dry_run: bool,
+    #[arg(long, value_enum, default_value_t, help = "Output format")]
+    format: Format,
 }
 
 #[derive(Deserialize)]
@@ -53,26 +63,37 @@ struct UnlockKeyReply {
 }
 
 pub(super) async fn join_token(client: &Client, args: JoinTokenArgs) -> Result<(), Failure> {
+    let (role, rotate) = match args.role {
+        Role::Worker => ("worker", Rotate::WorkerToken),
+        Role::Manager => ("manager", Rotate::ManagerToken),
+    };
     if args.rotate {
-        let rotate = match args.role {
-            Role::Worker => Rotate::WorkerToken,
-            Role::Manager => Rotate::ManagerToken,
-        };
-        replace(client, &Swarm::read(client).await?, rotate).await?;
+        let swarm = Swarm::read(client).await?;
+        if args.dry_run {
+            let action = format!("replace the {role} token, so that the current one stops working");
+            return dry_run::would(args.format, [action]);
+        }
+        replace(client, &swarm, rotate).await?;
+        let message = format!("the previous {role} token is no longer valid");
+        if args.quiet || args.format == Format::Json {
+            output::note(message);
+        } else {
+            output::line(message)?;
+        }
     }
     let tokens = Swarm::read(client).await?.join_tokens;
-    let (role, token) = match args.role {
-        Role::Worker => ("worker", tokens.worker),
-        Role::Manager => ("manager", tokens.manager),
+    let token = match args.role {
+        Role::Worker => tokens.worker,
+        Role::Manager => tokens.manager,
     };
     if args.quiet {
         return output::line(token);
     }
-    if args.rotate {
-        output::line(format!("the previous {role} token is no longer valid"))?;
-    }
     let local = SwarmInfo::read(client).await?;
     let address = manager_address(client, &local.node_id).await?;
+    if args.format == Format::Json {
+        return output::json(&json!({"role": role, "token": token, "address": address}));
+    }
     output::line(format!("to add a {role}, run this command on it:\n"))?;
     let command = match args.role {
         Role::Worker => join_commands(&token, &address),
@@ -106,6 +127,11 @@ pub(crate) async fn unlock_key(client: &Client, args: UnlockKeyArgs) -> Result<(
                     .hint("turn it on with `waxseal swarm update --autolock true`"),
             );
         }
+        if args.dry_run {
+            let action = "replace the unlock key, which invalidates its shares; managers that are \
+                          offline and existing backups would still need the current key";
+            return dry_run::would(args.format, [action]);
+        }
         replace(client, &swarm, Rotate::UnlockKey).await?;
     }
     let key = read_unlock_key(client).await?;
@@ -118,19 +144,41 @@ pub(crate) async fn unlock_key(client: &Client, args: UnlockKeyArgs) -> Result<(
     if args.quiet {
         output::line(&*key)?;
     } else {
-        print_unlock_key(&key, args.rotate)?;
-        if args.rotate {
-            output::note(
-                "\nBackups that were encrypted with the previous key still need it, and the managers \
-                 remove it\nfrom their key files and vaults within seconds. Create a new backup now.",
-            );
-        }
+        let text = || print_unlock_key(&key, args.rotate);
+        args.format.print(&json!({"unlock_key": *key}), text)?;
     }
-    if args.rotate {
-        warn_about_unlock(client).await;
-        check_saved(client).await?;
+    if !args.rotate {
+        return Ok(());
     }
-    Ok(())
+    if args.quiet || args.format == Format::Json {
+        output::note("the unlock key was rotated");
+    }
+    finish_rotation(client).await
+}
+
+/// Rotates the unlock key as one step of another command, and adds the new key to its result.
+pub(crate) async fn rotate_unlock_key(client: &Client, result: &mut Value) -> Result<(), Failure> {
+    replace(client, &Swarm::read(client).await?, Rotate::UnlockKey).await?;
+    let key = read_unlock_key(client).await?;
+    result["unlock_key"] = key.as_str().into();
+    print_unlock_key(&key, true)?;
+    finish_rotation(client).await
+}
+
+/// Prints the unlock key, and adds it to a command's result.
+pub(crate) async fn show_unlock_key(client: &Client, result: &mut Value) -> Result<(), Failure> {
+    let key = read_unlock_key(client).await?;
+    result["unlock_key"] = key.as_str().into();
+    output::secret_line(format!("    {}", *key))
+}
+
+async fn finish_rotation(client: &Client) -> Result<(), Failure> {
+    output::note(
+        "\nBackups that were encrypted with the previous key still need it, and the managers \
+         remove it\nfrom their key files and vaults within seconds. Create a new backup now.",
+    );
+    warn_about_unlock(client).await;
+    check_saved(client).await
 }
 
 /// Fails if a manager reported that it couldn't save the new key.
@@ -177,7 +225,7 @@ fn print_unlock_key(key: &str, is_new: bool) -> Result<(), Failure> {
         "you need this key for `waxseal unlock` after a manager restarts; don't store it on the \
          managers' disks:\n",
     )?;
-    output::line(format!("    {key}"))
+    output::secret_line(format!("    {key}"))
 }
 
 /// Returns the cluster's unlock key, which is empty while autolock is off.

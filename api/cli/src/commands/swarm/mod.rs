@@ -10,9 +10,16 @@ mod update;
 use clap::Subcommand;
 use serde::Deserialize;
 use serde_json::Value;
+use waxseal_api_types::status::NodeStatus;
 use waxseal_client::Client;
 
-use crate::{commands::unlock, failure::Failure, objects::Version, output};
+use crate::{
+    commands::unlock,
+    dry_run,
+    failure::Failure,
+    objects::Version,
+    output::{self, Format},
+};
 
 pub(crate) use init::{Init, create, manager_address};
 pub(crate) use join::{Join, enter};
@@ -57,6 +64,8 @@ pub(crate) struct LeaveArgs {
     /// are lost
     #[arg(short, long)]
     force: bool,
+    #[arg(long, help = dry_run::HELP)]
+    dry_run: bool,
 }
 
 pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure> {
@@ -67,6 +76,7 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure
         Command::Update(args) => update::run(client, args).await,
         Command::Unlock(args) => unlock::run(client, args).await,
         Command::UnlockKey(args) => keys::unlock_key(client, args).await,
+        Command::Leave(args) if args.dry_run => preview_leave(client, args.force).await,
         Command::Leave(args) => {
             leave(client, args.force).await?;
             output::line("this node has left the cluster")
@@ -77,6 +87,26 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure
             output::line("dismissed the warning about credentials")
         }
     }
+}
+
+async fn preview_leave(client: &Client, force: bool) -> Result<(), Failure> {
+    let status: NodeStatus = client.get("/waxseal/v1/status").await?;
+    if status.state == "inactive" {
+        return Err(Failure::refused("this node is not part of a cluster"));
+    }
+    let mut actions = vec!["leave the cluster, stop this node's tasks, and erase its keys"];
+    if status.state == "locked" || status.role.as_deref() == Some("manager") {
+        if !force {
+            return Err(Failure::refused("this node is a manager")
+                .hint("demote it first with `waxseal node demote`, or add --force"));
+        }
+        actions.push(match status.group.map(|group| group.quorum.voters) {
+            Some(1) => "erase the cluster and every secret in it, because this is the last manager",
+            Some(_) => "erase this manager's copy of the cluster state",
+            None => "erase this manager's copy of the cluster state, which may be the last one",
+        });
+    }
+    dry_run::would(Format::Table, actions)
 }
 
 pub(crate) async fn leave(client: &Client, force: bool) -> Result<(), Failure> {

@@ -2,16 +2,16 @@
 
 use serde_json::{Value, json};
 
-use crate::{input::nanoseconds, objects::part};
+use crate::{flags::nanoseconds, objects::part};
 
 /// Cluster settings. An omitted flag leaves its value unchanged.
 #[derive(Debug, Default, clap::Args)]
 pub(super) struct SettingFlags {
-    /// Lifetime of node certificates, such as 12h [default: 90days in a new cluster]
-    #[arg(long, value_name = "SPAN", value_parser = nanoseconds)]
+    /// Lifetime of node certificates, such as 12h [default: 90d in a new cluster]
+    #[arg(long, value_name = "DURATION", value_parser = nanoseconds)]
     cert_expiry: Option<i64>,
     /// Interval between node heartbeats [default: 5s in a new cluster]
-    #[arg(long, value_name = "SPAN", value_parser = nanoseconds)]
+    #[arg(long, value_name = "DURATION", value_parser = nanoseconds)]
     dispatcher_heartbeat: Option<i64>,
     /// Number of finished tasks to keep for each replica [default: 5 in a new cluster]
     #[arg(long, value_name = "COUNT")]

@@ -1,11 +1,16 @@
 //! `waxseal swarm update`.
 
-use serde_json::json;
+use serde_json::{Value, json};
 use waxseal_api_types::versions::SecretRollout;
 use waxseal_client::Client;
 
 use super::{Rotate, Swarm, keys, replace, settings::SettingFlags};
-use crate::{failure::Failure, objects::part, output};
+use crate::{
+    dry_run,
+    failure::Failure,
+    objects::part,
+    output::{self, Format},
+};
 
 /// Update the cluster's settings
 #[derive(Debug, clap::Args)]
@@ -19,6 +24,10 @@ pub(crate) struct Args {
     secret_rollout: Option<Rollout>,
     #[command(flatten)]
     settings: SettingFlags,
+    #[arg(long, help = dry_run::HELP, requires = "autolock")]
+    dry_run: bool,
+    #[arg(long, value_enum, default_value_t, help = "Output format")]
+    format: Format,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -32,7 +41,21 @@ enum Rollout {
 pub(super) const ROLLOUT_ROUTE: &str = "/waxseal/v1/secret-rollout";
 
 pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
-    let mut swarm = Swarm::read(client).await?;
+    let swarm = Swarm::read(client).await?;
+    if !args.dry_run {
+        return args.format.report(update(client, swarm, &args)).await;
+    }
+    let action = match (swarm.is_auto_locked(), args.autolock) {
+        (true, Some(false)) => {
+            "turn autolock off, discard the unlock key, and store the managers' keys unencrypted"
+        }
+        (false, Some(true)) => "turn autolock on, and generate an unlock key",
+        _ => "leave autolock unchanged",
+    };
+    dry_run::would(args.format, [action])
+}
+
+async fn update(client: &Client, mut swarm: Swarm, args: &Args) -> Result<Value, Failure> {
     if let Some(rollout) = args.secret_rollout {
         let body = SecretRollout {
             safe: Some(rollout == Rollout::Safe),
@@ -46,15 +69,19 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     args.settings.write(&mut swarm.spec);
     replace(client, &swarm, Rotate::Nothing).await?;
     output::line("the cluster was updated")?;
+    let mut result = json!({"autolock": swarm.is_auto_locked()});
+    if was_locked && !swarm.is_auto_locked() {
+        output::note("autolock is now off, and the unlock key was discarded");
+    }
     if swarm.is_auto_locked() && !was_locked {
         output::line(
             "\nautolock is now on; store this unlock key somewhere other than the managers' \
              disks:\n",
         )?;
-        output::line(format!("    {}", &*keys::read_unlock_key(client).await?))?;
+        keys::show_unlock_key(client, &mut result).await?;
     }
     if swarm.is_auto_locked() != was_locked {
         keys::warn_about_unlock(client).await;
     }
-    Ok(())
+    Ok(result)
 }

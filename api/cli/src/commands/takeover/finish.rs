@@ -1,8 +1,7 @@
 //! `waxseal takeover finish`: makes the takeover permanent. It can also replace the keys that
 //! Docker's managers had, and delete their old directories.
 
-use std::time::Duration;
-
+use serde_json::{Value, json};
 use waxseal_api_types::{
     status::NodeStatus,
     takeover::{FinishRequest, Finished, TakeoverStatus},
@@ -13,16 +12,15 @@ use super::ROUTE;
 use crate::{
     commands::{
         ca,
-        network::keys::{self as network_keys, RotateArgs},
+        network::keys as network_keys,
         swarm::{Swarm, keys},
     },
+    dry_run,
     failure::Failure,
     input::confirm,
-    output::{self, shown},
+    output::{self, Format, shown},
+    wait::WaitFlags,
 };
-
-/// The default timeout of `waxseal network rotate-keys`.
-const NETWORK_KEYS_TIMEOUT: Duration = Duration::from_secs(300);
 
 const ROTATION_ADVICE: &str = "
 Docker's directories and their backups contain the keys from before the takeover. If you haven't
@@ -39,6 +37,11 @@ commands in this order:
 /// network keys, and every secret. Use --rotate on one manager. Use --wipe on the host of each
 /// manager that was taken over. You can run this command again later with either flag.
 #[derive(Debug, clap::Args)]
+#[command(mut_args = |it| match it.get_id().as_str() {
+    "detach" => it.help("Only start the root rotation, and list other steps").requires("rotate"),
+    "wait" | "timeout" => it.requires("rotate"),
+    _ => it,
+})]
 pub(crate) struct Args {
     /// Don't ask for confirmation; required without a terminal
     #[arg(short, long)]
@@ -50,6 +53,12 @@ pub(crate) struct Args {
     /// Delete the directories on this host that hold keys and secrets from before a move
     #[arg(long)]
     wipe: bool,
+    #[command(flatten)]
+    wait: WaitFlags,
+    #[arg(long, help = dry_run::HELP)]
+    dry_run: bool,
+    #[arg(long, value_enum, default_value_t, help = "Output format")]
+    format: Format,
 }
 
 pub(super) async fn run(client: &Client, args: &Args) -> Result<(), Failure> {
@@ -66,6 +75,34 @@ pub(super) async fn run(client: &Client, args: &Args) -> Result<(), Failure> {
         )
         .hint("to finish the takeover or replace the keys, run this command on a manager"));
     }
+    if !args.dry_run {
+        return args
+            .format
+            .report(finish(client, args, &status, is_manager))
+            .await;
+    }
+    let mut actions = Vec::new();
+    if status.phase == "taken" {
+        actions.push("finish the takeover, so that you can't give the swarm back".to_owned());
+    }
+    let wiped = status.leftovers.iter().filter(|_| args.wipe);
+    actions.extend(wiped.map(|directory| format!("delete {directory}")));
+    if args.rotate {
+        let keys = "replace the root, the join tokens, any unlock key, and the network keys";
+        actions.push(keys.to_owned());
+    }
+    if actions.is_empty() {
+        actions.push("change nothing".to_owned());
+    }
+    dry_run::would(args.format, actions)
+}
+
+async fn finish(
+    client: &Client,
+    args: &Args,
+    status: &TakeoverStatus,
+    is_manager: bool,
+) -> Result<Value, Failure> {
     if status.phase == "taken" {
         output::line("After you finish, you can't give this swarm back to Docker.")?;
     }
@@ -98,41 +135,44 @@ pub(super) async fn run(client: &Client, args: &Args) -> Result<(), Failure> {
         "Run `waxseal takeover finish --wipe` on these hosts too, if you haven't yet:",
         &finished.other_hosts,
     )?;
+    let mut result = json!(finished);
     if !is_manager {
-        return Ok(());
+        return Ok(result);
     } else if args.rotate {
-        rotate(client).await?;
+        rotate(client, args.wait, &mut result).await?;
     } else {
         output::line(ROTATION_ADVICE)?;
     }
     output::line(
         "\nThe takeover is finished. If a copy of an old directory may have leaked, also change \
          your\nsecrets' values.",
-    )
+    )?;
+    Ok(result)
 }
 
 /// Rotates the root first, because anyone with its key could otherwise fetch the other new keys.
-async fn rotate(client: &Client) -> Result<(), Failure> {
+async fn rotate(client: &Client, wait: WaitFlags, result: &mut Value) -> Result<(), Failure> {
+    if wait.detach {
+        ca::start_rotation(client).await?;
+        return output::line(
+            "\nThe root rotation has started. To replace the other keys, run these commands in \
+             this order:\n\n    waxseal ca status --watch\n    waxseal swarm unlock-key \
+             --rotate    (if autolock is on)\n    waxseal network rotate-keys",
+        );
+    }
     output::line(
         "\nRotating the root certificate and the join tokens. This waits for every node. To stop \
          waiting for\noffline nodes, run `waxseal ca rotate --running --deadline 1m` in another \
          terminal.",
     )?;
-    ca::rotate_and_wait(client).await?;
+    ca::start_rotation(client).await?;
+    ca::watch(client, wait.timeout).await?;
     if Swarm::read(client).await?.is_auto_locked() {
         output::line("\nRotating the unlock key.")?;
-        let args = keys::UnlockKeyArgs {
-            rotate: true,
-            quiet: false,
-        };
-        keys::unlock_key(client, args).await?;
+        keys::rotate_unlock_key(client, result).await?;
     }
     output::line("\nRotating the network keys.")?;
-    let args = RotateArgs {
-        once: false,
-        timeout: NETWORK_KEYS_TIMEOUT,
-    };
-    network_keys::rotate(client, args).await
+    network_keys::rotate(client, false, wait).await.map(drop)
 }
 
 pub(super) fn print_list(heading: &str, items: &[String]) -> Result<(), Failure> {

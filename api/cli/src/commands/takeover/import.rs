@@ -11,6 +11,7 @@ use rustix::{
     fs::{FlockOperation, fcntl_lock},
     io::Errno,
 };
+use serde_json::json;
 use waxseal_api::takeover_plan;
 use waxseal_api_types::{
     Concealed,
@@ -45,7 +46,7 @@ use crate::{
     input::{KeyFile, confirm},
     memory,
     objects::SwarmInfo,
-    output::{self, shown},
+    output::{self, Format, shown},
 };
 
 /// Start a cluster from a stopped Docker manager's state, with this node as its only manager
@@ -75,6 +76,8 @@ pub(crate) struct Args {
     /// The manager's `swarm` directory, or a tar or tar.gz archive of it
     #[arg(value_name = "PATH")]
     path: PathBuf,
+    #[arg(long, value_enum, default_value_t, help = "Output format")]
+    format: Format,
 }
 
 pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
@@ -103,13 +106,22 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         plan.cluster_id.clone_from(&cluster.id);
         plan.autolock = has_autolock(cluster);
     }
-    plan::review(&plan)?;
-    let Some(state) = imported.state.filter(|_| !args.dry_run) else {
-        return Ok(());
+    let Some(state) = imported
+        .state
+        .filter(|_| !args.dry_run && plan.blockers.is_empty())
+    else {
+        args.format
+            .print(&json!({"plan": plan}), || plan::review(&plan))?;
+        return plan::ensure_unblocked(&plan);
     };
-    confirm("Import this swarm?", args.yes)?;
-    let restored = send(client, options, state).await?;
-    print_summary(&restored, plan.autolock)?;
+    let steps = async {
+        plan::review(&plan)?;
+        confirm("Import this swarm?", args.yes)?;
+        let restored = send(client, options, state).await?;
+        print_summary(&restored, plan.autolock)?;
+        Ok(json!({"plan": plan, "restored": restored}))
+    };
+    args.format.report(steps).await?;
     warn_about_recovery(client).await;
     Ok(())
 }

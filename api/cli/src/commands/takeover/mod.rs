@@ -19,9 +19,11 @@ use crate::{
     failure::Failure,
     input::confirm,
     output::{self, Format, Pairs, decode_response},
+    wait::WaitFlags,
 };
 
 const ROUTE: &str = "/waxseal/v1/takeover";
+const DETACHED: &str = "The move has started. Run `waxseal takeover status` to see its progress.";
 
 /// Move a running Docker Swarm to Waxseal, or give it back
 #[derive(Debug, Subcommand)]
@@ -72,6 +74,8 @@ pub(crate) struct RunArgs {
     /// Don't ask for confirmation; required without a terminal
     #[arg(short, long)]
     yes: bool,
+    #[command(flatten)]
+    wait: WaitFlags,
 }
 
 #[derive(Debug, clap::Args)]
@@ -82,6 +86,16 @@ pub(crate) struct BackArgs {
     /// Show the plan without changing anything
     #[arg(long)]
     dry_run: bool,
+    #[command(flatten)]
+    wait: WaitFlags,
+    #[arg(
+        long,
+        value_enum,
+        default_value_t,
+        help = "Output format",
+        requires = "dry_run"
+    )]
+    format: Format,
 }
 
 #[derive(Debug, clap::Args)]
@@ -134,7 +148,10 @@ async fn take_over(client: &Client, args: &RunArgs) -> Result<(), Failure> {
         let (path, body) = (format!("{ROUTE}/run"), RunRequest::default());
         client.post_ignoring_response(&path, &body).await?;
     }
-    RUN.watch(client, &status).await?;
+    if args.wait.detach {
+        return output::line(DETACHED);
+    }
+    RUN.watch(client, &status, args.wait.timeout).await?;
     output::line(
         "\nWaxseal controls the swarm. Next steps:
 
@@ -152,6 +169,10 @@ async fn give_back(client: &Client, args: &BackArgs) -> Result<(), Failure> {
     let path = format!("{ROUTE}/back");
     if args.dry_run || !BACK.has_started(&status) {
         let plan: TakeoverPlan = client.get(&path).await?;
+        if args.format == Format::Json {
+            output::json(&plan)?;
+            return plan::ensure_unblocked(&plan);
+        }
         plan::print_changes(&plan.changes)?;
         plan::review(&plan)?;
         if args.dry_run {
@@ -160,7 +181,10 @@ async fn give_back(client: &Client, args: &BackArgs) -> Result<(), Failure> {
         confirm("Give this swarm back to Docker?", args.yes)?;
         client.post_empty(&path).await?;
     }
-    BACK.watch(client, &status).await?;
+    if args.wait.detach {
+        return output::line(DETACHED);
+    }
+    BACK.watch(client, &status, args.wait.timeout).await?;
     output::line(
         "\nDocker controls the swarm again. Next steps:
 

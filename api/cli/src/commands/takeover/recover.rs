@@ -4,10 +4,16 @@ use waxseal_api_types::takeover::{RecoverRequest, TakeoverStatus};
 use waxseal_client::Client;
 
 use super::{
-    ROUTE,
+    DETACHED, ROUTE,
     watch::{BACK, RUN},
 };
-use crate::{failure::Failure, input::confirm, output};
+use crate::{
+    dry_run,
+    failure::Failure,
+    input::confirm,
+    output::{self, Format},
+    wait::{Wait, WaitFlags},
+};
 
 const WARNING: &str = "\
 The lost managers will be removed from the swarm, and their tasks will start on other nodes. Make
@@ -40,6 +46,10 @@ pub(crate) struct Args {
     /// Don't ask for confirmation; required without a terminal
     #[arg(short, long)]
     yes: bool,
+    #[command(flatten)]
+    wait: WaitFlags,
+    #[arg(long, help = dry_run::HELP)]
+    dry_run: bool,
 }
 
 pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
@@ -47,6 +57,14 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     if before.phase == "none" {
         return Err(Failure::refused("no move is in progress on this host")
             .hint("run this command on a host where `waxseal takeover status` shows a move"));
+    }
+    if args.dry_run {
+        output::note(WARNING);
+        let actions = args
+            .lost
+            .iter()
+            .map(|it| format!("remove manager {it} from the swarm"));
+        return dry_run::would(Format::Table, actions);
     }
     output::line(WARNING)?;
     confirm("Continue without these managers?", args.yes)?;
@@ -57,12 +75,18 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     );
     client.post_ignoring_response(&path, &body).await?;
     output::line("The lost managers were removed.\n")?;
-    let status: TakeoverStatus = client.get(ROUTE).await?;
+    if args.wait.detach {
+        return output::line(DETACHED);
+    }
+    let wait = Wait::new("the daemon", args.wait.timeout);
+    let status: TakeoverStatus = wait
+        .until(async |_| Ok(Some(client.get(ROUTE).await?)))
+        .await?;
     if BACK.covers(&status.phase) {
-        BACK.follow(client).await?;
+        BACK.follow(client, args.wait.timeout).await?;
         return output::line("\nDocker controls the swarm.");
     }
-    RUN.follow(client).await?;
+    RUN.follow(client, args.wait.timeout).await?;
     output::line(if BACK.covers(&before.phase) {
         "\nWaxseal still controls the swarm. To give it back, run `waxseal takeover back` on every \
          manager's host."

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 use waxseal_api_types::{
     Concealed,
     status::NodeStatus,
@@ -21,11 +21,9 @@ use crate::{
     failure::{Exit, Failure},
     input::KeyFile,
     output::{self, shown},
+    wait::Wait,
 };
 
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Timeout for a daemon that doesn't respond. It covers a restart by the service manager.
-const DAEMON_TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout for workers after the managers have moved. An engine retries at least every 8 seconds.
 const WORKER_TIMEOUT: Duration = Duration::from_secs(90);
 /// Timeout for a starting daemon's temporary states, such as being locked before it unlocks itself.
@@ -62,7 +60,6 @@ enum Progress {
     Workers(Vec<String>),
     Canceled,
     Locked,
-    Unreachable(Failure),
 }
 
 impl Move {
@@ -81,6 +78,7 @@ impl Move {
         &self,
         client: &Client,
         before: &TakeoverStatus,
+        timeout: Option<Duration>,
     ) -> Result<(), Failure> {
         let command = self.command;
         output::line(if before.phase == self.goal {
@@ -97,46 +95,54 @@ impl Move {
                  takeover cancel`.\n"
             )
         })?;
-        self.follow(client).await
+        self.follow(client, timeout).await
     }
 
     /// Prints the progress until the move is complete.
-    pub(super) async fn follow(&self, client: &Client) -> Result<(), Failure> {
+    pub(super) async fn follow(
+        &self,
+        client: &Client,
+        timeout: Option<Duration>,
+    ) -> Result<(), Failure> {
         let mut report = Report::default();
         let mut keys = Vec::new();
         let mut since = (discriminant(&Progress::Managers), Instant::now());
-        loop {
+        let wait = Wait::new("the move", timeout).hint(format!(
+            "the move continues while the daemon is running; run `{}` to watch it again",
+            self.command
+        ));
+        wait.until(async |_| {
             let progress = match client.get::<TakeoverStatus>(ROUTE).await {
                 Ok(status) => {
-                    report
-                        .changes(self, &status)
-                        .iter()
-                        .try_for_each(output::line)?;
+                    let changes = report.changes(self, &status);
+                    changes.iter().try_for_each(output::line)?;
                     let needs_key = status.phase.ends_with("locked");
                     if needs_key {
                         send_key(client, &mut keys).await?;
                     }
                     match self.progress(&status, &report.seen_online) {
-                        Progress::Complete => return print_warnings(&status),
+                        Progress::Complete => return print_warnings(&status).map(Some),
                         _ if !needs_key && is_locked(client).await => Progress::Locked,
                         progress => progress,
                     }
                 }
                 Err(_) if is_locked(client).await => Progress::Locked,
-                Err(waxseal_client::Error::AfterChange(error)) => {
-                    Progress::Unreachable((*error).into())
+                Err(error) => {
+                    // After a restart, the daemon needs time to settle again.
+                    since = (discriminant(&Progress::Managers), Instant::now());
+                    return Err(error.into());
                 }
-                Err(error) => Progress::Unreachable(error.into()),
             };
             if discriminant(&progress) != since.0 {
                 since = (discriminant(&progress), Instant::now());
-                if let Progress::Unreachable(failure) = &progress {
-                    output::line(format!("{}; still waiting", shown(&failure.message)))?;
-                }
             }
-            self.check_patience(progress, since.1.elapsed())?;
-            sleep(POLL_INTERVAL).await;
-        }
+            // With --timeout, the workers get as much time as the operator allows.
+            if timeout.is_none() || !matches!(progress, Progress::Workers(_)) {
+                self.check_patience(progress, since.1.elapsed())?;
+            }
+            Ok(None)
+        })
+        .await
     }
 
     fn progress(&self, status: &TakeoverStatus, seen_online: &BTreeSet<String>) -> Progress {
@@ -188,9 +194,6 @@ impl Move {
                 Failure::new(Exit::Locked, "this manager restarted and is locked")
                     .hint(format!("run `waxseal unlock`, {again}"))
             }
-            Progress::Unreachable(failure) if waited >= DAEMON_TIMEOUT => failure.hint(format!(
-                "check the daemon's log, start the daemon to resume the move, and {again}"
-            )),
             _ => return Ok(()),
         })
     }
@@ -283,7 +286,13 @@ async fn send_key(client: &Client, keys: &mut Vec<Zeroizing<String>>) -> Result<
             .post_ignoring_response(&format!("{ROUTE}/run"), &body)
             .await;
         match sent.map_err(Failure::from) {
-            Err(failure) if failure.exit != Exit::Unreachable => rejection = failure,
+            Err(failure) if failure.exit != Exit::Unreachable => {
+                // A rejected key must end the wait, whatever the status code is.
+                rejection = Failure {
+                    is_transient: false,
+                    ..failure
+                };
+            }
             // The next poll shows whether the daemon still needs the key.
             _ => return Ok(()),
         }
@@ -350,7 +359,6 @@ mod tests {
         let hour = Duration::from_secs(3600);
         assert!(RUN.check_patience(Progress::Managers, hour).is_ok());
         let stuck = || {
-            let unreachable = Failure::new(Exit::Unreachable, "no daemon");
             [
                 (
                     Progress::Workers(vec!["w1".to_owned()]),
@@ -359,15 +367,10 @@ mod tests {
                 ),
                 (Progress::Canceled, Exit::Refused, "canceled"),
                 (Progress::Locked, Exit::Locked, "locked"),
-                (
-                    Progress::Unreachable(unreachable),
-                    Exit::Unreachable,
-                    "no daemon",
-                ),
             ]
         };
         for (progress, ..) in stuck() {
-            assert!(RUN.check_patience(progress, POLL_INTERVAL).is_ok());
+            assert!(RUN.check_patience(progress, Duration::from_secs(1)).is_ok());
         }
         for (progress, exit, end) in stuck() {
             let failure = RUN.check_patience(progress, hour).unwrap_err();

@@ -20,6 +20,7 @@ use crate::{
     commands::backup::NewFile,
     context::DESCRIPTION_PREFIX,
     failure::Failure,
+    flags,
     output::{self, shown, until},
 };
 
@@ -50,7 +51,7 @@ pub(crate) struct Args {
     #[arg(long = "host", value_name = "HOST[:PORT]", value_parser = parse_endpoint)]
     endpoint: Option<TcpAddress>,
     /// Certificate lifetime, such as 12h or 90d; the maximum is 365d
-    #[arg(long, default_value = "30d", value_parser = humantime::parse_duration)]
+    #[arg(long, default_value = "30d", value_name = "DURATION", value_parser = flags::duration)]
     ttl: Duration,
     /// Sign the user's own certificate request (P-256 or P-384) instead of generating a key; the
     /// user must add the key to the archive

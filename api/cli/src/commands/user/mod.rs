@@ -8,10 +8,11 @@ use waxseal_api_types::users::{
     User, UserCertificate, UserRequest, UserRevokeRequest, UserUpdateRequest,
 };
 use waxseal_client::{Client, segment};
-use waxseal_cluster::shell_word;
+use waxseal_cluster::{counted, shell_word};
 
 use crate::{
-    commands::batch::{inspect_each, remove_each},
+    commands::batch::{Removal, exists, inspect_each},
+    dry_run,
     failure::Failure,
     input::confirm,
     output::{self, Format, ListFormat, Pairs, Table, ago, decode_response, shown, until},
@@ -112,6 +113,8 @@ pub(crate) struct RemoveArgs {
     /// User names, IDs, or ID prefixes
     #[arg(required = true, value_name = "USER")]
     users: Vec<String>,
+    #[arg(long, help = dry_run::HELP)]
+    dry_run: bool,
 }
 
 #[derive(Debug, clap::Args)]
@@ -121,6 +124,8 @@ pub(crate) struct RevokeArgs {
     /// Revoke only the certificate with this serial number or prefix, from `waxseal user inspect`
     #[arg(long, value_parser = clap::builder::NonEmptyStringValueParser::new())]
     serial: Option<String>,
+    #[arg(long, help = dry_run::HELP)]
+    dry_run: bool,
 }
 
 #[derive(Debug, clap::Args)]
@@ -128,6 +133,8 @@ pub(crate) struct RotateArgs {
     /// Don't ask for confirmation; required without a terminal
     #[arg(short, long)]
     yes: bool,
+    #[arg(long, help = dry_run::HELP)]
+    dry_run: bool,
 }
 
 pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure> {
@@ -139,7 +146,14 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure
             inspect_each(&args.users, args.format, read, print_user).await
         }
         Command::Update(args) => update(client, args).await,
-        Command::Rm(args) => remove_each(client, ROUTE, &args.users, "").await,
+        Command::Rm(args) => {
+            let removal = Removal {
+                action: ["remove user", "removed user"],
+                dry_run: args.dry_run,
+            };
+            let check = async |name: &str| exists(client, ROUTE, name).await;
+            removal.delete(client, ROUTE, &args.users, check).await
+        }
         Command::Context(args) => context::run(client, args).await,
         Command::Revoke(args) => revoke(client, args).await,
         Command::RotateCa(args) => rotate_ca(client, &args).await,
@@ -189,9 +203,9 @@ fn print_change(raw: Value, format: Format) -> Result<(), Failure> {
 }
 
 async fn list(client: &Client, args: ListArgs) -> Result<(), Failure> {
-    let raw: Value = client.get(ROUTE).await?;
+    let raw = output::by_name(client.get(ROUTE).await?, "/name");
     let users = args.shown.print_or_decode(raw, |users: &Vec<User>| {
-        users.iter().map(|user| user.id.as_str()).collect()
+        users.iter().map(|user| user.id.clone()).collect()
     });
     let Some(users) = users? else {
         return Ok(());
@@ -242,6 +256,9 @@ fn certificate_text(certificate: &UserCertificate) -> String {
 }
 
 async fn revoke(client: &Client, args: RevokeArgs) -> Result<(), Failure> {
+    if args.dry_run {
+        return preview_revocation(client, &args).await;
+    }
     let path = format!("{ROUTE}/{}/revoke", segment(&args.user));
     let body = UserRevokeRequest {
         serial: args.serial,
@@ -253,7 +270,40 @@ async fn revoke(client: &Client, args: RevokeArgs) -> Result<(), Failure> {
     }))
 }
 
+async fn preview_revocation(client: &Client, args: &RevokeArgs) -> Result<(), Failure> {
+    let mut user: User = client.get_one(ROUTE, &args.user).await?;
+    if let Some(prefix) = &args.serial {
+        user.certificates
+            .retain(|it| it.serial.starts_with(&prefix.to_ascii_lowercase()));
+        if user.certificates.len() != 1 {
+            let matches = counted(user.certificates.len(), "certificate");
+            return Err(
+                Failure::refused(format!("--serial {prefix} matches {matches}"))
+                    .hint("run `waxseal user inspect` to list the user's certificates"),
+            );
+        }
+    }
+    let valid = user.certificates.iter().filter(|it| it.status == "valid");
+    let mut actions: Vec<_> = valid
+        .map(|it| format!("revoke certificate {} for user {}", it.serial, user.name))
+        .collect();
+    if actions.is_empty() {
+        actions.push("revoke nothing, because no such certificate is valid".to_owned());
+    }
+    dry_run::would(Format::Table, actions)
+}
+
 async fn rotate_ca(client: &Client, args: &RotateArgs) -> Result<(), Failure> {
+    if args.dry_run {
+        let users: Vec<User> = client.get(ROUTE).await?;
+        let certificates = users.iter().flat_map(|it| &it.certificates);
+        let valid = counted(
+            certificates.filter(|it| it.status == "valid").count(),
+            "context",
+        );
+        let action = format!("replace the CA for users, which invalidates {valid}");
+        return dry_run::would(Format::Table, [action]);
+    }
     confirm(
         "Every user's context will stop working. Replace the CA?",
         args.yes,

@@ -286,7 +286,12 @@ fn prints(cli: &Cli, line: &str, expected: &str) -> Result<()> {
 
 fn accepts_output_flag(cli: &Cli, line: &str, flag: &str) -> Result<()> {
     let output = cli.ok_line(&format!("{line} {flag}"))?;
-    ensure!(!output.is_empty(), "`{line} {flag}` printed nothing");
+    // No node has rejoined, and the manager has never been locked.
+    let is_empty = flag == "--quiet" && ["node returns", "unlock-key log"].contains(&line.trim());
+    ensure!(
+        output.is_empty() == is_empty,
+        "`{line} {flag}` printed {output:?}"
+    );
     if flag == "--format=json" {
         for value in Deserializer::from_str(&output).into_iter::<Value>() {
             value.with_context(|| format!("`{line} {flag}` didn't print JSON:\n{output}"))?;

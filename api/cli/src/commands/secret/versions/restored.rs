@@ -2,7 +2,6 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use tokio::time::{Instant, sleep};
 use waxseal_api_types::versions::RestoredTask;
 use waxseal_client::Client;
 use waxseal_cluster::shell_word;
@@ -10,42 +9,37 @@ use waxseal_cluster::shell_word;
 use crate::{
     failure::Failure,
     output::{self, shown},
+    wait::Wait,
 };
 
 /// How long `node approve` waits for nodes to reconnect and check their tasks.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum number of entries to print in each list.
 const MAX_LISTED: usize = 20;
 
-/// Lists the tasks whose secret or config files may be newer than the backup. If `waits` is true,
-/// first gives approved nodes time to compare those files with the backup.
+/// Lists the tasks whose secret or config files may be newer than the backup. First gives
+/// approved nodes up to `timeout` to compare those files with the backup.
 ///
 /// The restore or approval has already succeeded, so a failed request only prints a message.
-pub(crate) async fn report(client: &Client, waits: bool) -> Result<(), Failure> {
-    let started = Instant::now();
-    let mut has_announced = false;
-    let tasks = loop {
-        let tasks: Vec<RestoredTask> = match client.get("/waxseal/v1/restore/tasks").await {
-            Ok(tasks) => tasks,
-            Err(error) => {
-                output::note(format!(
-                    "can't list tasks with newer data than the backup: {}; run `waxseal secret ps \
-                     NAME` later",
-                    Failure::from(error).message
-                ));
-                return Ok(());
-            }
-        };
-        let is_checking = tasks.iter().any(|task| task.approved && !task.checked);
-        if !waits || !is_checking || started.elapsed() >= CHECK_TIMEOUT {
-            break tasks;
+pub(crate) async fn report(client: &Client, timeout: Option<Duration>) -> Result<(), Failure> {
+    let wait = Wait::new("the nodes", timeout.or(Some(CHECK_TIMEOUT)))
+        .hint("run `waxseal secret ps NAME` to see whether tasks have newer data than the backup");
+    let checked = wait.until(async |wait| {
+        let tasks: Vec<RestoredTask> = client.get("/waxseal/v1/restore/tasks").await?;
+        if wait.is_late() || tasks.iter().all(|task| !task.approved || task.checked) {
+            return Ok(Some(tasks));
         }
-        if !std::mem::replace(&mut has_announced, true) {
-            output::note("waiting for the nodes to compare their tasks' files with the backup");
-        }
-        sleep(POLL_INTERVAL).await;
-    };
+        wait.note("waiting for the nodes to compare their tasks' files with the backup");
+        Ok(None)
+    });
+    let tasks = checked.await.unwrap_or_else(|failure| {
+        output::note(format!(
+            "can't list tasks with newer data than the backup: {}; run `waxseal secret ps NAME` \
+             later",
+            failure.message
+        ));
+        Vec::new()
+    });
     let (newer, unchecked): (Vec<_>, Vec<_>) = tasks.iter().partition(|task| task.checked);
     list(
         "These running tasks may hold newer data than the backup. They keep their files, which \

@@ -6,19 +6,21 @@ use std::{
     time::Duration,
 };
 
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 use waxseal_api_types::versions::{CurrentVersion, TaskVersion, Versions};
 use waxseal_client::Client;
-use waxseal_cluster::shell_word;
+use waxseal_cluster::{exact_duration, shell_word};
 
 use super::{read, shown_version, task_note};
 use crate::{
     commands::secret::Kind,
-    failure::Failure,
+    failure::{Exit, Failure},
     output::{self, decode_response, shown},
+    wait::Wait,
 };
 
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How long the leader gets to roll back a safe rollout after a failure.
+const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(2);
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -59,110 +61,85 @@ pub(super) async fn for_tasks(
     timeout: Option<Duration>,
     must_finish: bool,
 ) -> Result<(), Failure> {
-    let (started, mut progressed) = (Instant::now(), Instant::now());
+    let hint = |name: &str| {
+        let (noun, name) = (kind.noun, shell_word(name));
+        format!("run `waxseal {noun} ps {name}` to see which version each task has")
+    };
     let mut seen = vec![(BTreeMap::new(), Countdowns::default()); wanted.len()];
-    let mut announced_until = started;
+    let (mut progressed, mut announced_until) = (Instant::now(), Instant::now());
     let mut is_safe = must_finish;
     let mut estimated = BTreeSet::new();
-    loop {
-        let is_late = match timeout {
-            None if is_safe => progressed.elapsed() >= STALL_TIMEOUT,
-            timeout => started.elapsed() >= timeout.unwrap_or(DEFAULT_TIMEOUT),
-        };
+    let default = if is_safe {
+        STALL_TIMEOUT
+    } else {
+        DEFAULT_TIMEOUT
+    };
+    let first = wanted.first().map_or("NAME", |it| &it.name);
+    let mut wait = Wait::new("the tasks", timeout.or(Some(default)))
+        .hint(format!("the rollout continues; {}", hint(first)));
+    wait.outage_exit = Some(Exit::Refused);
+    let ended = wait.until(async |wait| {
         // A failure can roll back any of the objects, so all of them are checked until the end.
         let (mut is_done, mut monitoring) = (true, None);
         for (object, (printed, countdowns)) in wanted.iter().zip(&mut seen) {
-            let failure = |message: String| {
-                Failure::refused(message).hint(format!(
-                    "run `waxseal {} ps {}` to see which version each task has",
-                    kind.noun,
-                    shell_word(&object.name)
-                ))
-            };
-            let versions = match read(client, kind, &object.id)
-                .await
-                .and_then(decode_response::<Versions>)
-            {
-                Ok(versions) => versions,
-                Err(error) if is_late => {
-                    return Err(failure(format!(
-                        "the change took effect, but the tasks can't be checked: {}",
-                        error.message
-                    )));
-                }
-                // A request can fail while the managers elect a leader.
-                Err(_) => {
-                    is_done = false;
-                    continue;
-                }
-            };
-            is_safe |= versions
-                .versions
-                .iter()
-                .any(|it| it.version == object.version && it.safe);
+            let versions: Versions = decode_response(read(client, kind, &object.id).await?)?;
+            let mut stored = versions.versions.iter();
+            let turns_safe = !is_safe && stored.any(|it| it.version == object.version && it.safe);
+            is_safe |= turns_safe;
             print_progress(&versions.tasks, printed)?;
             warn_about_estimates(&versions.tasks, &mut estimated);
-            if countdowns.advance(&versions.tasks) {
+            if countdowns.advance(&versions.tasks) || turns_safe {
                 progressed = Instant::now();
+                if is_safe && timeout.is_none() {
+                    wait.extend(STALL_TIMEOUT);
+                }
             }
             let must_finish = must_finish || is_safe && timeout.is_none();
-            let Some(verdict) = verdict(object, &versions, is_late, must_finish) else {
-                is_done = false;
-                monitoring = monitoring.max(monitoring_secs(&versions));
-                continue;
-            };
-            if let Err(message) = verdict {
-                return Err(failure(
-                    after_rollback(client, kind, object, versions)
-                        .await
-                        .unwrap_or(message),
-                ));
-            }
-            if monitoring_secs(&versions).is_some() && is_late {
-                output::note(format!(
+            match verdict(object, &versions, wait.is_late(), must_finish) {
+                None => {
+                    is_done = false;
+                    monitoring = monitoring.max(monitoring_secs(&versions));
+                }
+                Some(Err(message)) => return Ok(Some(Err((object, message)))),
+                Some(Ok(())) if monitoring_secs(&versions).is_some() => output::note(format!(
                     "warning: every task has the new version of {}, but the monitoring period \
                      hasn't ended",
                     shown(&object.name)
-                ));
+                )),
+                Some(Ok(())) => {}
             }
-        }
-        if is_done {
-            return Ok(());
         }
         if let Some(secs @ 1..) = monitoring
             && progressed >= announced_until
         {
             let left = Duration::from_secs(secs.min(u32::MAX.into()));
-            output::note(format!(
-                "monitoring tasks for failures ({} remaining)",
-                humantime::format_duration(left)
-            ));
+            let text = exact_duration(left);
+            output::note(format!("monitoring tasks for failures ({text} remaining)"));
             announced_until = progressed + left;
         }
-        sleep(POLL_INTERVAL).await;
-    }
+        Ok(is_done.then_some(Ok(())))
+    });
+    let Err((object, message)) = ended.await? else {
+        return Ok(());
+    };
+    let message = after_rollback(client, kind, object)
+        .await
+        .unwrap_or(message);
+    Err(Failure::refused(message).hint(hint(&object.name)))
 }
 
 /// A failure is visible just before the leader acts on it. Gives the leader a moment to roll back a
 /// safe rollout, and then describes the result.
-async fn after_rollback(
-    client: &Client,
-    kind: Kind,
-    wanted: &CurrentVersion,
-    mut found: Versions,
-) -> Option<String> {
-    for _ in 0..10 {
-        let current = found
-            .versions
-            .iter()
-            .find(|it| it.version == found.version)?;
-        if !current.safe || current.problem.is_empty() {
-            break;
-        }
-        sleep(POLL_INTERVAL).await;
-        found = decode_response(read(client, kind, &wanted.id).await.ok()?).ok()?;
-    }
-    verdict(wanted, &found, false, false)?.err()
+async fn after_rollback(client: &Client, kind: Kind, wanted: &CurrentVersion) -> Option<String> {
+    let wait = Wait::new("the rollback", Some(ROLLBACK_TIMEOUT)).quiet(true);
+    let settled = wait.until(async |wait| {
+        let found: Versions = decode_response(read(client, kind, &wanted.id).await?)?;
+        let mut stored = found.versions.iter();
+        let is_due =
+            stored.any(|it| it.version == found.version && it.safe && !it.problem.is_empty());
+        Ok((!is_due || wait.is_late()).then_some(found))
+    });
+    verdict(wanted, &settled.await.ok()?, false, false)?.err()
 }
 
 fn monitoring_secs(found: &Versions) -> Option<u64> {

@@ -1,0 +1,132 @@
+//! `waxseal secret rm` and `waxseal config rm`.
+
+use serde_json::Value;
+use waxseal_api_types::sources::{Origins, PurgeRequest};
+use waxseal_client::Client;
+use waxseal_cluster::shell_word;
+
+use super::{CONFIG, Kind, RemoveArgs, SECRET, origin::ROUTE};
+use crate::{
+    commands::{batch::Removal, service::Service},
+    failure::Failure,
+    objects::Named,
+    output::{self, shown, until},
+};
+
+pub(super) async fn configs(client: &Client, args: &RemoveArgs) -> Result<(), Failure> {
+    let removal = Removal {
+        action: ["remove config", "removed config"],
+        dry_run: args.dry_run,
+    };
+    let check = async |name: &str| check_unused(client, CONFIG, name).await;
+    removal
+        .delete(client, CONFIG.route, &args.names, check)
+        .await
+}
+
+/// Removes secrets, and points out the ones whose values are retained.
+pub(super) async fn secrets(client: &Client, args: &RemoveArgs) -> Result<(), Failure> {
+    let removal = Removal {
+        action: ["remove secret", "removed secret"],
+        dry_run: args.dry_run,
+    };
+    // The arguments can be IDs, which can't be resolved after the removal.
+    let before: Origins = client.get(ROUTE).await.unwrap_or_default();
+    let check = async |name: &str| check_unused(client, SECRET, name).await;
+    let outcome = removal
+        .delete(client, SECRET.route, &args.names, check)
+        .await;
+    if args.dry_run {
+        return outcome;
+    }
+    let is_given = |name: &str| args.names.iter().any(|it| it.eq_ignore_ascii_case(name));
+    let after: Origins = client.get(ROUTE).await.unwrap_or_default();
+    for value in after.retained {
+        if is_given(&value.name) || before.retained.iter().all(|it| it.name != value.name) {
+            let name = shell_word(&value.name);
+            output::note(format!(
+                "{name}: the generated value is retained until {}; to erase it now, run `waxseal \
+                 secret rm --retained {name}`",
+                shown(&until(&value.retained_until))
+            ));
+        }
+    }
+    outcome
+}
+
+/// Erases retained values and, unless `retained_only`, removes the secrets.
+pub(super) async fn purge(
+    client: &Client,
+    args: &RemoveArgs,
+    retained_only: bool,
+) -> Result<(), Failure> {
+    let check = async |name: &str| {
+        let origins: Origins = client.get(ROUTE).await?;
+        let is_retained = origins
+            .retained
+            .iter()
+            .any(|it| it.name.eq_ignore_ascii_case(name));
+        if retained_only && !is_retained {
+            return Err(Failure::refused(format!("retained value {name} not found")));
+        }
+        if is_retained {
+            let secrets: Vec<Named> = client.get(SECRET.route).await?;
+            if retained_only
+                || !secrets
+                    .iter()
+                    .any(|it| it.spec.name.eq_ignore_ascii_case(name))
+            {
+                return Ok(());
+            }
+        }
+        check_unused(client, SECRET, name).await
+    };
+    let purge = async |name: &str| {
+        let request = PurgeRequest {
+            name: name.to_owned(),
+            retained_only,
+        };
+        Ok(client
+            .post_ignoring_response("/waxseal/v1/secrets/purge", &request)
+            .await?)
+    };
+    let action = if retained_only {
+        [
+            "erase the retained values of",
+            "erased the retained values of",
+        ]
+    } else {
+        [
+            "remove and erase all values of secret",
+            "removed and erased all values of secret",
+        ]
+    };
+    let dry_run = args.dry_run;
+    Removal { action, dry_run }
+        .each(&args.names, check, purge)
+        .await
+}
+
+/// Fails if the object doesn't exist, or if a service uses it.
+async fn check_unused(client: &Client, kind: Kind, name: &str) -> Result<(), Failure> {
+    let object: Named = client.get_one(kind.route, name).await?;
+    let services: Vec<Service> = client.get("/services").await?;
+    let (list, id) = match kind.noun {
+        "secret" => ("Secrets", "SecretID"),
+        _ => ("Configs", "ConfigID"),
+    };
+    let uses_it = |service: &&Service| {
+        let references = service.spec["TaskTemplate"]["ContainerSpec"][list].as_array();
+        references.is_some_and(|all| all.iter().any(|it: &Value| it[id] == object.id))
+    };
+    let users: Vec<&str> = services.iter().filter(uses_it).map(Service::name).collect();
+    if users.is_empty() {
+        return Ok(());
+    }
+    let (noun, users) = (kind.noun, users.join(", "));
+    Err(
+        Failure::refused(format!("{noun} {name} is in use by {users}")).hint(format!(
+            "remove it first with `waxseal service update --{noun}-rm`"
+        )),
+    )
+}

@@ -1,0 +1,324 @@
+//! Enforces the conventions in `docs/reference/cli-conventions.md` for every command.
+
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+mod commands;
+mod daemon;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io::{BufRead, BufReader, Read},
+    process::Stdio,
+};
+
+use clap::Command;
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
+
+use crate::{
+    commands::{COMMANDS, Kind},
+    daemon::{Daemon, Fault, OLD_BACKUP, UNLOCK_KEY},
+};
+
+/// Returns the commands that can be run, by their full names.
+fn leaves() -> BTreeMap<String, Command> {
+    fn collect(command: &Command, name: &str, all: &mut BTreeMap<String, Command>) {
+        if !command.is_subcommand_required_set() {
+            all.insert(name.trim().to_owned(), command.clone());
+        }
+        for child in command.get_subcommands() {
+            collect(child, &format!("{name} {}", child.get_name()), all);
+        }
+    }
+    let mut all = BTreeMap::new();
+    collect(&waxseal::command(), "", &mut all);
+    all
+}
+
+fn kinds() -> impl Iterator<Item = (&'static str, Kind)> {
+    (COMMANDS.iter()).flat_map(|(name, kinds)| kinds.iter().map(|kind| (*name, *kind)))
+}
+
+/// Returns the name, arguments, and trigger of each command that waits.
+fn waiting() -> impl Iterator<Item = (&'static str, &'static str, &'static str)> {
+    kinds().filter_map(|(name, kind)| match kind {
+        Kind::Waits(args, trigger) => Some((name, args, trigger)),
+        _ => None,
+    })
+}
+
+fn daemon(line: &str) -> Daemon {
+    Daemon::new(line, "", &[])
+}
+
+#[test]
+fn every_command_is_classified_and_has_the_flags_of_its_kind() {
+    let leaves = leaves();
+    let actual: BTreeSet<&str> = leaves.keys().map(String::as_str).collect();
+    let classified: BTreeSet<&str> = COMMANDS.iter().map(|(name, _)| *name).collect();
+    let differences: Vec<_> = actual.symmetric_difference(&classified).collect();
+    assert!(
+        differences.is_empty(),
+        "update commands.rs: {differences:?}"
+    );
+    for (name, kinds) in COMMANDS {
+        let flag = |long: &str| {
+            leaves[*name]
+                .get_arguments()
+                .find(|it| it.get_long() == Some(long))
+        };
+        let is = |test: fn(&Kind) -> bool| kinds.iter().any(test);
+        let waits = is(|it| matches!(it, Kind::Waits(..) | Kind::WaitsOnHost));
+        for long in ["wait", "detach", "timeout"] {
+            assert_eq!(flag(long).is_some(), waits, "{name} --{long}");
+        }
+        let lists = is(|it| matches!(it, Kind::Lists(_) | Kind::Chronological));
+        assert!(lists || !name.ends_with(" ps"), "{name} is a list");
+        assert!(
+            lists || !name.ends_with(" ls") || *name == "manager ls",
+            "{name} is a list"
+        );
+        assert!(
+            !lists || flag("quiet").is_some_and(|it| it.get_short() == Some('q')),
+            "{name} -q"
+        );
+        let has_result = lists || kinds.contains(&Kind::Reports);
+        assert_ne!(has_result, kinds.contains(&Kind::NoResult), "{name}");
+        let formats = flag("format").map(|it| it.get_possible_values());
+        let has_json = formats.is_some_and(|all| all.iter().any(|it| it.get_name() == "json"));
+        assert_eq!(has_json, has_result, "{name} --format json");
+        let destroys = is(|it| matches!(it, Kind::Destroys(_)));
+        let verbs = [" rm", " revoke", " prune", " rotate", " release", " leave"];
+        assert!(
+            destroys || !verbs.iter().any(|it| name.contains(it)),
+            "{name} destroys"
+        );
+        let previews = destroys || kinds.contains(&Kind::Previews);
+        assert_eq!(flag("dry-run").is_some(), previews, "{name} --dry-run");
+    }
+}
+
+#[test]
+fn every_duration_has_the_same_placeholder_and_grammar() {
+    for (name, command) in leaves() {
+        for arg in command.get_arguments() {
+            let (id, placeholder) = (arg.get_id(), arg.get_value_names().map(|it| it[0].as_str()));
+            let accepts = |value: &'static str| {
+                let only = clap::Arg::new("value").value_parser(arg.get_value_parser().clone());
+                Command::new("x")
+                    .arg(only)
+                    .try_get_matches_from(["x", value])
+                    .is_ok()
+            };
+            let is_duration = arg.get_action().takes_values() && accepts("90s") && !accepts("soon");
+            assert_eq!(placeholder == Some("DURATION"), is_duration, "{name} {id}");
+            let forms = ["1m30s", "1h 30m", "1.5h", "7d", "7days"];
+            assert!(
+                !is_duration || forms.into_iter().all(accepts),
+                "{name} {id}"
+            );
+        }
+    }
+}
+
+#[test]
+fn every_wait_survives_an_election() {
+    for (name, args, trigger) in waiting() {
+        let faults = [Fault::Status(503), Fault::NoLeader, Fault::Disconnect];
+        let daemon = Daemon::new(
+            &format!("{name} --wait --timeout 1m30s {args}"),
+            trigger,
+            &faults,
+        );
+        let output = daemon.ok();
+        assert!(daemon.log.lock().faults.is_empty(), "{name} didn't wait");
+        assert_eq!(
+            output.err.matches("; still waiting").count(),
+            1,
+            "{name}: {}",
+            output.err
+        );
+    }
+}
+
+#[test]
+fn no_wait_retries_an_error_that_cannot_heal() {
+    for ((name, args, trigger), status) in waiting().zip([403, 404].into_iter().cycle()) {
+        let line = format!("{name} --wait {args}");
+        let output = Daemon::new(&line, trigger, &[Fault::Status(status); 4]).run();
+        // These two have already succeeded, and only look for problems to point out.
+        let code = i32::from(!["node approve", "backup restore"].contains(&name));
+        assert_eq!(output.code, Some(code), "{name}: {}", output.err);
+        assert!(
+            !output.err.contains("still waiting"),
+            "{name}: {}",
+            output.err
+        );
+    }
+}
+
+#[test]
+fn detach_skips_the_wait() {
+    for (name, args, trigger) in waiting() {
+        let count = |flag: &str| {
+            let daemon = Daemon::new(&format!("{name} {flag} {args}"), trigger, &[]);
+            daemon.ok();
+            daemon.log.lock().requests.len()
+        };
+        assert!(count("--detach") < count("--wait"), "{name}");
+    }
+}
+
+#[test]
+fn a_timeout_ends_a_wait_during_an_outage() {
+    let faults = [Fault::Status(503); 1000];
+    let output = Daemon::new("ca rotate --timeout 300ms", "/rotate", &faults).run();
+    assert_eq!(output.code, Some(1));
+    assert!(
+        output.err.contains("timed out after 300ms"),
+        "{}",
+        output.err
+    );
+}
+
+#[test]
+fn ctrl_c_ends_a_wait_and_says_that_the_change_continues() {
+    for (line, trigger, code) in [
+        ("ca rotate", "/rotate", 130),
+        ("service scale x2=1", "/update", 0),
+    ] {
+        let daemon = Daemon::new(line, trigger, &[Fault::Status(503); 1000]);
+        let mut command = daemon.command();
+        let mut child = command
+            .stdout(Stdio::null())
+            .stderr(Stdio::piped())
+            .spawn()
+            .unwrap();
+        let (mut err, mut text) = (BufReader::new(child.stderr.take().unwrap()), String::new());
+        err.read_line(&mut text).unwrap();
+        kill_process(Pid::from_child(&child), Signal::INT).unwrap();
+        err.read_to_string(&mut text).unwrap();
+        assert_eq!(child.wait().unwrap().code(), Some(code), "{text}");
+        assert!(text.contains("stopped waiting; the "), "{text}");
+    }
+}
+
+#[test]
+fn a_command_that_waits_prints_only_json_when_asked_to() {
+    let has_json = |name| kinds().any(|it| it == (name, Kind::Reports)) && name != "takeover back";
+    for (name, args, _) in waiting().filter(|(name, ..)| has_json(name)) {
+        let output = daemon(&format!("{name} --wait --format json {args}")).ok();
+        assert!(
+            serde_json::from_str::<Value>(&output.out).is_ok(),
+            "{name}: {}",
+            output.out
+        );
+    }
+}
+
+#[test]
+fn json_output_keeps_keys_out_of_standard_error() {
+    for line in [
+        "swarm init --autolock",
+        "unlock-key --rotate",
+        "takeover finish --yes --rotate",
+    ] {
+        let output = daemon(&format!("{line} --format json")).ok();
+        let result: Value = serde_json::from_str(&output.out).unwrap();
+        assert_eq!(result["unlock_key"], UNLOCK_KEY, "{line}");
+        assert!(!output.err.contains(UNLOCK_KEY), "{line}");
+    }
+}
+
+#[test]
+fn lists_are_sorted_by_name() {
+    for (name, kind) in kinds() {
+        let Kind::Lists(args) = kind else { continue };
+        let ids = daemon(&format!("{name} -q {args}")).ok().out;
+        assert_eq!(ids.replace("id-", ""), "a\nx2\nx10\n", "{name} {args}");
+        for format in ["table", "json"] {
+            let out = daemon(&format!("{name} --format {format} {args}")).ok().out;
+            assert!(
+                out.find("x2").unwrap() < out.find("x10").unwrap(),
+                "{name}: {out}"
+            );
+        }
+    }
+}
+
+#[test]
+fn json_has_the_columns_that_the_api_lacks() {
+    for (line, pointer, expected) in [
+        ("node ls", "/0/Self", "true"),
+        ("service ps x2", "/0/TaskName", "\"a.1\""),
+        ("secret history x2", "/0/current", "true"),
+        ("secret seal-key --all", "/1/status", "\"previous\""),
+        ("swarm inspect", "/SecretRollout", "\"immediate\""),
+        ("secret prune --keep 1 x2", "/0/deleted", "[1]"),
+    ] {
+        let out = daemon(&format!("{line} --format json")).ok().out;
+        let result: Value = serde_json::from_str(&out).unwrap();
+        assert_eq!(
+            result.pointer(pointer).unwrap().to_string(),
+            expected,
+            "{line}"
+        );
+    }
+}
+
+#[test]
+fn a_dry_run_only_reads_and_says_what_would_happen() {
+    for (name, kind) in kinds() {
+        let Kind::Destroys(args) = kind else { continue };
+        let daemon = daemon(&format!("{name} --dry-run {args}"));
+        let output = daemon.ok();
+        assert!(output.out.contains("would "), "{name}: {}", output.out);
+        let requests = &daemon.log.lock().requests;
+        assert!(
+            requests.iter().all(|it| it.starts_with("GET ")),
+            "{name}: {requests:?}"
+        );
+        let backups = std::fs::read_dir(daemon.dir.path().join("backups")).unwrap();
+        let backups: Vec<_> = backups.map(|it| it.unwrap().path()).collect();
+        assert_eq!(backups, [daemon.dir.path().join(OLD_BACKUP)], "{name}");
+    }
+}
+
+#[test]
+fn a_dry_run_fails_if_the_object_is_missing() {
+    for noun in ["config", "node", "secret", "service", "source", "user"] {
+        let daemon = Daemon::new(
+            &format!("{noun} rm --dry-run x2 x2"),
+            "",
+            &[Fault::Status(404); 4],
+        );
+        assert_eq!(daemon.run().code, Some(1), "{noun}");
+    }
+}
+
+#[test]
+fn a_command_that_destroys_something_says_what_it_did() {
+    for (name, kind) in kinds() {
+        let Kind::Destroys(args) = kind else { continue };
+        let output = daemon(&format!("{name} {args}")).ok();
+        // A name or an ID alone doesn't say what happened.
+        let mut lines = output.out.lines().chain(output.err.lines());
+        // The mock's node is already a worker, so this update changes nothing.
+        assert!(
+            lines.any(|it| it.contains(' ')) || name == "node update",
+            "{name} {args}"
+        );
+    }
+}
+
+#[test]
+fn a_service_without_an_image_says_where_and_as_whom_it_runs() {
+    let err = |flags: &str| {
+        daemon(&format!("service create -d {flags} busybox sh"))
+            .ok()
+            .err
+    };
+    assert!(err("").contains("runs busybox directly on the host as user root"));
+    assert!(err("--user nobody").contains("as user nobody"));
+    assert_eq!(err("--image host"), "");
+}
