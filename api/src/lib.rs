@@ -15,6 +15,7 @@ mod access;
 mod cluster;
 mod docker;
 mod engine;
+pub mod health;
 mod http;
 mod json;
 mod services;

@@ -5,9 +5,9 @@ use waxseal_client::Client;
 
 use crate::{
     commands::{
-        audit, backup, ca, cert, completions, engine, events, identity, join_token, manager,
-        manual, network, node, secret, service, source, stack, status, swarm, takeover, unlock,
-        unlock_key, user, version,
+        audit, backup, ca, cert, completions, doctor, engine, events, identity, join_token,
+        manager, manual, network, node, secret, service, source, stack, status, swarm, takeover,
+        unlock, unlock_key, user, version,
     },
     console, daemon, demo,
     failure::Failure,
@@ -18,6 +18,7 @@ Examples:
   waxseal demo                     try Waxseal on this machine
   waxseal swarm init --autolock    create a cluster (start `waxseal daemon` first)
   waxseal status                   show this node's state and what to do next
+  waxseal doctor                   check the whole cluster
 
 Exit codes: 0 success, 1 rejected by the daemon, 2 usage error, 3 daemon unreachable,
 4 manager locked, 130 interrupted. Errors are printed to standard error, followed by a hint.
@@ -60,6 +61,7 @@ pub(crate) enum Command {
     Daemon(Box<daemon::Args>),
     Demo(demo::Args),
     Status(status::Args),
+    Doctor(doctor::Args),
     Console(console::Args),
     #[command(subcommand)]
     Swarm(swarm::Command),
@@ -127,6 +129,7 @@ impl Command {
     pub(crate) async fn run(self, client: Client) -> Result<(), Failure> {
         match self {
             Command::Status(args) => status::run(&client, args).await,
+            Command::Doctor(args) => doctor::run(&client, args).await,
             Command::Swarm(command) => swarm::run(&client, command).await,
             Command::Unlock(args) => unlock::run(&client, args).await,
             Command::UnlockKey(args) => unlock_key::run(&client, args).await,

@@ -5,8 +5,8 @@ use std::{marker::PhantomData, pin::Pin};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use waxseal_api_types::{
-    audit, ca, certificates, docker, identity, join_tokens, managers, networks, nodes, sources,
-    stacks, status, takeover, unlock, users, versions,
+    audit, ca, certificates, docker, findings, identity, join_tokens, managers, networks, nodes,
+    sources, stacks, status, takeover, unlock, users, versions,
 };
 
 use crate::{Client, Error, filters, segment};
@@ -85,6 +85,7 @@ reads! {
     secret(id) -> docker::PayloadSummary = "/secrets/{id}";
 
     status() -> status::NodeStatus = "/waxseal/v1/status";
+    findings() -> findings::Diagnosis = "/waxseal/v1/findings";
     whoami() -> users::ClientRole = "/waxseal/v1/whoami";
     managers() -> managers::Managers = "/waxseal/v1/managers";
     returns() -> nodes::Returns = "/waxseal/v1/returns";

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use http::StatusCode;
-use serde::de::DeserializeOwned;
 use time::OffsetDateTime;
+use waxseal_api_types::findings::{Diagnosis, Finding, Severity};
 use waxseal_api_types::users::{ClientRole, Role};
 use waxseal_client::{Client, Error};
 
@@ -20,6 +20,8 @@ pub(crate) struct Context<'a> {
     pub(crate) now: OffsetDateTime,
     /// The role is empty until the daemon has reported it.
     pub(crate) client: ClientRole,
+    /// Empty if the role or the daemon doesn't provide findings.
+    pub(crate) diagnosis: Diagnosis,
     query: BTreeMap<String, String>,
 }
 
@@ -33,6 +35,7 @@ impl<'a> Context<'a> {
             api: &options.client,
             now: (options.now)(),
             client: ClientRole::default(),
+            diagnosis: Diagnosis::default(),
             query,
         }
     }
@@ -47,6 +50,17 @@ impl<'a> Context<'a> {
     /// denied, because each denial adds a record to the audit log.
     pub(crate) fn has_role(&self, roles: &[Role]) -> bool {
         self.is_admin() || roles.contains(&self.client.role)
+    }
+
+    /// Returns the findings about the object with this ID, worst first.
+    pub(crate) fn findings(&self, id: &str) -> impl Iterator<Item = &Finding> {
+        let all = self.diagnosis.findings.iter();
+        all.filter(move |it| it.subject.id == id)
+    }
+
+    /// Returns the worst finding about an object, unless it has only notices.
+    pub(crate) fn problem(&self, id: &str) -> Option<&Finding> {
+        self.findings(id).find(|it| it.severity != Severity::Notice)
     }
 
     /// Returns a query parameter, or an empty string.
@@ -100,25 +114,6 @@ impl<'a> Context<'a> {
         request: impl IntoFuture<Output = Result<T, Error>>,
     ) -> Result<T, Error> {
         self.read_for(&[], request).await
-    }
-
-    pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Error> {
-        self.api.get(path).await
-    }
-
-    pub(crate) async fn get_for<T: DeserializeOwned + Default>(
-        &self,
-        roles: &[Role],
-        path: &str,
-    ) -> Result<T, Error> {
-        self.read_for(roles, self.get(path)).await
-    }
-
-    pub(crate) async fn get_as_admin<T: DeserializeOwned + Default>(
-        &self,
-        path: &str,
-    ) -> Result<T, Error> {
-        self.get_for(&[], path).await
     }
 
     /// Returns the tasks of the given nodes or services. `kind` is `node` or `service`.

@@ -17,8 +17,8 @@ pub(crate) fn stack(labels: &Labels) -> &str {
 
 pub(crate) struct Service {
     pub(crate) summary: ServiceSummary,
-    /// True if a node's newest task failed. Only set for the global modes.
-    pub(crate) has_failed_tasks: bool,
+    /// True if the daemon reports a problem with the service.
+    pub(crate) needs_attention: bool,
 }
 
 impl Deref for Service {
@@ -53,12 +53,5 @@ impl Service {
         let total = job.total_completions.unwrap_or(counts.desired_tasks);
         let remaining = total.saturating_sub(counts.completed_tasks);
         counts.desired_tasks.min(remaining)
-    }
-
-    /// Returns true if the service has failed tasks or too few tasks, or if its update is paused.
-    pub(crate) fn needs_attention(&self) -> bool {
-        self.has_failed_tasks
-            || self.counts().running_tasks < self.desired_tasks()
-            || self.update_state().is_some_and(UpdateState::is_paused)
     }
 }

@@ -1,6 +1,6 @@
 //! Implements the API's `Cluster` trait for the daemon.
 
-use std::{ops::Range, sync::Arc};
+use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
 use futures::{
     StreamExt,
@@ -21,8 +21,8 @@ use waxseal_cluster::{
     audit::Stored,
     chain_text, date_time,
     objects::{
-        Actor, Cluster as ClusterObject, ContainerSpec, HeldIdentity, RefreshReport, UpdateCluster,
-        VaultSource, command::Op,
+        Actor, Cluster as ClusterObject, ContainerSpec, HeldIdentity, NodeReport, RefreshReport,
+        UpdateCluster, VaultSource, command::Op,
     },
     sources::{Fetch, RefreshOptions},
     timestamp,
@@ -95,6 +95,14 @@ impl NodeControl for DaemonCluster {
 
     fn managers(&self) -> Option<ManagerGroup> {
         self.0.manager_group()
+    }
+
+    fn report(&self, local: &LocalNode) -> NodeReport {
+        self.0.health_report(local)
+    }
+
+    async fn probe_managers(&self) -> Option<BTreeMap<String, String>> {
+        Some(self.0.view().manager()?.probe_managers().await)
     }
 
     async fn contact_manager(&self, addr: String) -> Result<(), ClusterError> {
@@ -296,6 +304,11 @@ impl Store for DaemonCluster {
     async fn held_identities(&self, service_id: &str) -> Result<Vec<HeldIdentity>, ClusterError> {
         let held = self.0.manager()?.held_identities(service_id).await;
         held.ok_or(ClusterError::NoLeader)
+    }
+
+    async fn node_reports(&self) -> Result<Vec<NodeReport>, ClusterError> {
+        let reports = self.0.manager()?.node_reports().await;
+        reports.ok_or(ClusterError::NoLeader)
     }
 
     fn check_vault(&self, vault: &VaultSource) -> Result<(), String> {

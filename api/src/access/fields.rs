@@ -202,6 +202,7 @@ pub(super) fn visible(role: Role, permission: Permission) -> Option<&'static Fie
             | Permission::Connect
             | Permission::ReadVersions
             | Permission::ReadIdentities
+            | Permission::ReadFindings
             | Permission::ReadStacks
             | Permission::ReadEvents
             | Permission::ReadLogs

@@ -25,6 +25,8 @@ pub(crate) enum Permission {
     ReadStacks,
     /// Reading the trust bundle for services, and which certificates their tasks have.
     ReadIdentities,
+    /// Reading the findings about nodes, and about the objects in the client's scope.
+    ReadFindings,
     ReadEvents,
     ReadLogs,
     ReadAudit,
@@ -57,6 +59,7 @@ impl Permission {
             | Permission::ReadVersions
             | Permission::ReadStacks
             | Permission::ReadIdentities
+            | Permission::ReadFindings
             | Permission::ReadLogs => &[Deployer, Viewer],
             Permission::ReadAudit => &[Auditor],
             Permission::ListContainers

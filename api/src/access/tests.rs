@@ -75,6 +75,7 @@ const ALLOWED: &str = "
     DV GET /waxseal/v1/identity/bundle
     DV GET /waxseal/v1/services/{id}/identities
     D POST /waxseal/v1/services/{id}/identities/renew
+    DV GET /waxseal/v1/findings
     DV GET /waxseal/v1/stacks
     DV GET /waxseal/v1/stacks/{id}
     A GET /waxseal/v1/audit

@@ -1,5 +1,7 @@
 //! The local node: its status, its membership in a cluster, and its lock.
 
+use std::collections::BTreeMap;
+
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::BoxStream;
@@ -10,7 +12,7 @@ pub use waxseal_autolock::LocalNodeState;
 use waxseal_autolock::backup::FileKey;
 use waxseal_ca::rotation::UnsignedRoot;
 use waxseal_cluster::{
-    objects::{ClusterSpec, ContainerSpec, GenericResource},
+    objects::{ClusterSpec, ContainerSpec, GenericResource, NodeReport},
     plan::MemberView,
 };
 use zeroize::Zeroizing;
@@ -43,6 +45,15 @@ pub trait NodeControl: Send + Sync {
     fn has_session(&self) -> bool;
     /// Returns the Raft group if this node runs a manager. Doesn't block or contact other nodes.
     fn managers(&self) -> Option<ManagerGroup>;
+    /// Returns what this node tells the leader about its health. `local` is its current status.
+    fn report(&self, _local: &LocalNode) -> NodeReport {
+        NodeReport::default()
+    }
+    /// Connects to the other managers, and returns the error for each one that didn't respond, by
+    /// node ID. Returns `None` if this node can't probe them.
+    async fn probe_managers(&self) -> Option<BTreeMap<String, String>> {
+        None
+    }
     /// Gives this manager the address (`host:port`) of another manager to connect to.
     async fn contact_manager(&self, addr: String) -> Result<(), ClusterError>;
     /// Returns true if an external CA at one of these URLs responds with a server certificate that
@@ -120,6 +131,12 @@ pub struct LocalNode {
     pub warnings: Vec<Warning>,
     /// Suggested next steps, for cases where the state alone doesn't determine them.
     pub next: Vec<String>,
+}
+
+impl LocalNode {
+    pub(crate) fn has_warning(&self, code: WarningCode) -> bool {
+        self.warnings.iter().any(|warning| warning.code == code)
+    }
 }
 
 /// An enabled method for unlocking a manager.

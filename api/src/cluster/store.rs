@@ -11,7 +11,8 @@ use waxseal_cluster::{
     Applied, ChangeRecord, State,
     audit::Stored,
     objects::{
-        Actor, Cluster as ClusterObject, HeldIdentity, RefreshReport, VaultSource, command::Op,
+        Actor, Cluster as ClusterObject, HeldIdentity, NodeReport, RefreshReport, VaultSource,
+        command::Op,
     },
     sources::{Fetch, RefreshOptions, StoredValue},
 };
@@ -56,6 +57,11 @@ pub trait Store: Send + Sync {
     /// Returns what nodes have reported about the identities of one service's tasks, or of all tasks
     /// if the ID is empty. By default, a store has no reports.
     async fn held_identities(&self, _service_id: &str) -> Result<Vec<HeldIdentity>, ClusterError> {
+        Ok(Vec::new())
+    }
+    /// Returns what the connected nodes have reported about their health. By default, a store has no
+    /// reports.
+    async fn node_reports(&self) -> Result<Vec<NodeReport>, ClusterError> {
         Ok(Vec::new())
     }
     /// Checks a source's Vault settings without contacting the server.

@@ -10,8 +10,9 @@ use waxseal_api_types::docker;
 use waxseal_cluster::objects;
 
 use crate::{
-    cluster::{ClusterError, DaemonInfo, LocalNode, LocalNodeState, Store},
+    cluster::{ClusterError, DaemonInfo, LocalNode, LocalNodeState, Store, WarningCode},
     docker::system::VERSION,
+    health::{Reach, Request, check},
     http::{
         error::{ApiError, LOCKED},
         event_hub::Hub,
@@ -213,7 +214,13 @@ pub(crate) async fn info(
         format!("WARNING: this manager can also be unlocked with {from}: {protection}")
     }));
     warnings.extend(swarm.warnings.iter().map(|&text| text.to_owned()));
-    warnings.extend(view.as_ref().and_then(signer_warning));
+    if view.is_some() {
+        let findings = check(&*api.node, &*api.store, &Request::new(Reach::Local)).await;
+        // Docker's own text covers two managers.
+        let summary = findings.summary().into_iter();
+        let summary = summary.filter(|it| it.code != WarningCode::TwoManagers);
+        warnings.extend(summary.map(|it| format!("WARNING: {}; {}", it.explanation, it.fix)));
+    }
     let info = SystemInfo {
         swarm: Some(swarm),
         warnings,
@@ -230,17 +237,6 @@ pub(crate) async fn info(
         }
     }
     respond::ok(&answer)
-}
-
-/// Returns a warning if certificates are waiting on a failing external CA.
-fn signer_warning(view: &ManagerView) -> Option<String> {
-    let trouble = view.cluster.as_ref()?.signer_trouble.as_ref()?;
-    Some(format!(
-        "WARNING: no certificates have been signed since {}: {}; nodes keep using their current \
-         certificates while the external CA is retried",
-        Time::from_timestamp(trouble.since.as_ref()),
-        trouble.error
-    ))
 }
 
 async fn read_manager_view(store: &dyn Store) -> Result<ManagerView, ClusterError> {

@@ -3,7 +3,10 @@
 use schemars::JsonSchema;
 use serde::Deserialize;
 use waxseal_api_types::docker;
-use waxseal_cluster::objects::{self, Availability, NodeRole, NodeState};
+use waxseal_cluster::{
+    objects::{self, Availability, NodeRole},
+    plan::shown_state,
+};
 
 use super::{
     common::{Base64, Labels, Meta, annotations, timestamp_text},
@@ -16,7 +19,7 @@ use crate::{http::error::ApiError, services::generic};
 pub(crate) fn node_json(node: &objects::Node, message: Option<&str>) -> docker::Node {
     let meta = Meta::from_object(node.meta.as_ref());
     let (status, manager) = (node.status.as_ref(), node.manager_status.as_ref());
-    let own_message = || text(status.map_or("", |status| &status.message));
+    let (state, own_message) = shown_state(node);
     docker::Node {
         id: node.id.clone(),
         version: meta.version,
@@ -29,8 +32,8 @@ pub(crate) fn node_json(node: &objects::Node, message: Option<&str>) -> docker::
             .map(description)
             .unwrap_or_default(),
         status: docker::NodeStatus {
-            state: status.map_or(NodeState::Unknown, |it| it.state()).to_json(),
-            message: message.map_or_else(own_message, str::to_owned),
+            state: state.to_json(),
+            message: message.map_or_else(|| text(own_message), str::to_owned),
             addr: status.map(|status| status.addr.clone()).unwrap_or_default(),
         },
         manager_status: manager.map(|status| docker::ManagerStatus {

@@ -10,6 +10,7 @@ use waxseal_api_types::{Warning, status::Health};
 
 use crate::{
     cluster::{ClusterError, LocalNode, LocalNodeState, NodeControl},
+    health::{Reach, Request, check},
     http::{
         error::{ApiError, LOCKED, Problem, problem},
         respond,
@@ -49,6 +50,7 @@ impl Cause {
 }
 
 async fn healthz(State(api): State<ApiState>) -> Result<Response, Problem> {
+    let findings = check(&*api.node, &*api.store, &Request::new(Reach::Local)).await;
     let mut local = api.node.local();
     let warnings = std::mem::take(&mut local.warnings);
     let mut health = Health {
@@ -56,6 +58,7 @@ async fn healthz(State(api): State<ApiState>) -> Result<Response, Problem> {
         detail: String::new(),
         warnings: Warning::messages(&warnings),
         warning_details: warnings,
+        findings: findings.into_list(),
     };
     let Some(cause) = cause(&*api.node, local) else {
         return Ok(respond::ok(&health)?);

@@ -61,11 +61,14 @@ async fn list(State(api): State<ApiState>) -> Result<Response, Problem> {
         api.read(|_| ()).await?;
         return Err(ApiError::from(ClusterError::Preparing).into());
     };
-    // Without a leader, the state may be stale and a read would only time out.
-    let known = match &group.leader {
-        Some(_) => api.read(recorded_managers).await.unwrap_or_default(),
-        None => RecordedManagers::new(),
-    };
+    let (mut known, mut probes) = (RecordedManagers::new(), None);
+    let mut read = |state: &waxseal_cluster::State| known = recorded_managers(state);
+    if group.leader.is_none() || api.read(&mut read).await.is_err() {
+        // The local state still has the hostnames, but its reachability is outdated.
+        probes = api.node.probe_managers().await;
+        api.store.with_applied_state(0, &mut read);
+        known.values_mut().for_each(|(_, status)| *status = None);
+    }
     let own_id = api.node.local().node_id;
     let quorum = quorum(&group);
     let managers = group
@@ -80,7 +83,12 @@ async fn list(State(api): State<ApiState>) -> Result<Response, Problem> {
                 raft_id: format!("{:016x}", member.raft_id),
                 voter: member.voter,
                 leader: is_leader,
-                reachability: reachability(is_leader || is_self, status.as_ref()).to_owned(),
+                reachability: match &probes {
+                    Some(failed) if failed.contains_key(&member.node_id) => "unreachable",
+                    Some(_) => "reachable",
+                    None => reachability(is_leader || is_self, status.as_ref()),
+                }
+                .to_owned(),
                 addr: member.addr,
                 node_id: member.node_id,
                 is_self,
@@ -100,7 +108,7 @@ async fn list(State(api): State<ApiState>) -> Result<Response, Problem> {
 fn recorded_managers(state: &waxseal_cluster::State) -> RecordedManagers {
     state
         .nodes()
-        .filter(|node| node.manager_status.is_some())
+        .filter(|node| node.ever_manager || node.manager_status.is_some())
         .map(|node| {
             let seen = (hostname(node).to_owned(), node.manager_status.clone());
             (node.id.clone(), seen)

@@ -4,6 +4,7 @@ pub(crate) mod audit;
 pub(crate) mod backup;
 pub(crate) mod certificates;
 pub(crate) mod engines;
+pub(crate) mod findings;
 pub(crate) mod health;
 pub(crate) mod identity;
 pub(crate) mod join_tokens;

@@ -23,6 +23,7 @@ pub mod backup;
 pub mod ca;
 pub mod certificates;
 pub mod docker;
+pub mod findings;
 pub mod join_tokens;
 pub mod managers;
 pub mod networks;

@@ -3,7 +3,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::{DateTime, Warning, managers::Quorum};
+use crate::{DateTime, Warning, findings::Finding, managers::Quorum};
 
 /// The status of the local node, with the next steps for an operator.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
@@ -128,4 +128,6 @@ pub struct Health {
     pub warnings: Vec<String>,
     /// The same warnings, each with a stable code.
     pub warning_details: Vec<Warning>,
+    /// The findings that this node can determine without contacting others, worst first.
+    pub findings: Vec<Finding>,
 }

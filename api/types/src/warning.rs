@@ -20,13 +20,16 @@ impl Warning {
     }
 }
 
-/// The kind of a warning. A code never changes its name or meaning, but new codes can be added.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+/// The kind of a warning or finding. A code never changes its name or meaning, but new codes can be
+/// added.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+)]
 #[serde(rename_all = "snake_case")]
 pub enum WarningCode {
     /// The daemon accepts TLS 1.2.
     Tls12Allowed,
-    /// The disk that holds the data directory is full or nearly full.
+    /// The disk that holds the data directory or the exec root is nearly full, or is read-only.
     LowDiskSpace,
     /// The kernel can't fully protect the key that encrypts secrets in memory.
     MemoryUnprotected,
@@ -34,7 +37,7 @@ pub enum WarningCode {
     LeftoverState,
     /// Cluster state appeared in the data directory after the daemon started.
     StateAppearedLate,
-    /// The Docker Engine on this host can't run this node's containers.
+    /// A node's Docker Engine can't run some or all of its containers.
     EngineUnavailable,
     /// The Docker Engine's authorization plugins don't apply to cluster requests.
     EngineAuthorizationBypassed,
@@ -54,7 +57,7 @@ pub enum WarningCode {
     ManagerLeftBehind,
     /// Another host is running with this manager's identity.
     ManagerIdentityInUse,
-    /// This manager's clock appears to be wrong.
+    /// A node's clock appears to be wrong.
     ClockSkew,
     /// A node's disk may have been copied or restored from a backup.
     PossibleClone,
@@ -98,7 +101,7 @@ pub enum WarningCode {
     NodeCaExpiring,
     /// The CA certificate for users has expired or expires soon.
     UserCaExpiring,
-    /// Nodes are waiting for approval after a restore.
+    /// Nodes are waiting for approval to rejoin.
     NodesAwaitApproval,
     /// A recovery may have undone revocations, and nobody has reviewed the credentials yet.
     CredentialsMayBeStale,
@@ -129,6 +132,78 @@ pub enum WarningCode {
     SecretFieldsMismatched,
     /// The cluster has exactly two managers, so losing either one loses the quorum.
     TwoManagers,
+    /// This node isn't in a cluster.
+    NotInCluster,
+    /// This node is still starting or joining.
+    NodeStarting,
+    /// This node stopped because of an error.
+    NodeFailed,
+    /// This manager needs the unlock key.
+    ManagerLocked,
+    /// This manager knows no leader, so it can't make changes.
+    NoQuorum,
+    /// The leader didn't respond, so some checks couldn't run.
+    CheckIncomplete,
+    /// A manager is offline, and losing one more would lose the quorum.
+    QuorumAtRisk,
+    /// The leader hasn't heard from a node, but hasn't marked it as down yet.
+    NodeReconnecting,
+    /// A promoted node isn't a voting manager yet.
+    PromotionWaiting,
+    /// Part of the leader's work, such as scheduling, keeps failing.
+    LeaderLoopFailing,
+    /// A manager's disk is too slow for it to remain the leader.
+    SlowDisk,
+    /// A manager would need an operator if it restarted now.
+    ManagerWouldStayLocked,
+    /// The nodes don't all run the same version of Waxseal.
+    MixedVersions,
+    /// A takeover from Docker Swarm, or the way back, isn't finished.
+    TakeoverUnfinished,
+    /// A rotation of the overlay network keys is waiting for nodes.
+    NetworkKeysWaiting,
+    /// A rotation of the root for services is waiting for tasks.
+    IdentityRotationWaiting,
+    /// A service's tasks are failing, can't be scheduled, or don't start.
+    ServiceBelowReplicas,
+    /// A service is missing tasks that are starting normally.
+    ServiceStarting,
+    /// No node can run a global service.
+    ServiceWithoutNodes,
+    /// A service's update or rollback was paused because a task failed.
+    ServiceUpdatePaused,
+    /// A job's tasks have failed or can't be scheduled.
+    JobFailing,
+    /// The current version of a secret or config made a task fail.
+    VersionRejected,
+    /// Tasks won't get the current version of a secret or config without help.
+    VersionBlocked,
+    /// Tasks are receiving a new version of a secret or config.
+    VersionRollingOut,
+    /// No backup was created in the last 26 hours.
+    BackupOverdue,
+    /// A node's certificate has expired or will expire, because it isn't being renewed.
+    NodeCertificateExpiring,
+    /// A user's newest certificate has expired or expires soon.
+    UserCertificateExpiring,
+    /// A certificate for a node's TLS port has expired or expires soon.
+    ApiCertificateExpiring,
+    /// A limited join token with remaining uses will have expired.
+    JoinTokenExpiring,
+    /// The generated value of a removed secret will be erased soon.
+    RetainedValueExpiring,
+    /// A copy of a manager's disk exposes every key and secret.
+    AutolockOff,
+    /// The cluster has fewer than three managers.
+    TooFewManagers,
+    /// A node lets services run programs on its host as root.
+    RootNativeTasks,
+    /// A manager runs tasks that don't ask for a manager.
+    TasksOnManager,
+    /// A node can't be monitored, because it has no metrics address.
+    MetricsOff,
+    /// An overlay network sends traffic between hosts without encryption.
+    UnencryptedNetwork,
     /// A newer daemon sent a code that this client doesn't know.
     #[default]
     #[serde(other)]
@@ -136,6 +211,17 @@ pub enum WarningCode {
 }
 
 impl WarningCode {
+    /// Returns the name that JSON and metrics use.
+    pub fn name(self) -> String {
+        let name = serde_json::to_value(self).unwrap_or_default();
+        name.as_str().unwrap_or_default().to_owned()
+    }
+
+    /// Returns the code with this name, or `Unknown`.
+    pub fn from_name(name: &str) -> WarningCode {
+        serde_json::from_value(name.into()).unwrap_or_default()
+    }
+
     /// Creates a warning with this code.
     pub fn warning(self, message: impl Into<String>) -> Warning {
         Warning {
@@ -229,6 +315,60 @@ mod tests {
             "secret_fields_mismatched",
         ),
         (WarningCode::TwoManagers, "two_managers"),
+        (WarningCode::NotInCluster, "not_in_cluster"),
+        (WarningCode::NodeStarting, "node_starting"),
+        (WarningCode::NodeFailed, "node_failed"),
+        (WarningCode::ManagerLocked, "manager_locked"),
+        (WarningCode::NoQuorum, "no_quorum"),
+        (WarningCode::CheckIncomplete, "check_incomplete"),
+        (WarningCode::QuorumAtRisk, "quorum_at_risk"),
+        (WarningCode::NodeReconnecting, "node_reconnecting"),
+        (WarningCode::PromotionWaiting, "promotion_waiting"),
+        (WarningCode::LeaderLoopFailing, "leader_loop_failing"),
+        (WarningCode::SlowDisk, "slow_disk"),
+        (
+            WarningCode::ManagerWouldStayLocked,
+            "manager_would_stay_locked",
+        ),
+        (WarningCode::MixedVersions, "mixed_versions"),
+        (WarningCode::TakeoverUnfinished, "takeover_unfinished"),
+        (WarningCode::NetworkKeysWaiting, "network_keys_waiting"),
+        (
+            WarningCode::IdentityRotationWaiting,
+            "identity_rotation_waiting",
+        ),
+        (WarningCode::ServiceBelowReplicas, "service_below_replicas"),
+        (WarningCode::ServiceStarting, "service_starting"),
+        (WarningCode::ServiceWithoutNodes, "service_without_nodes"),
+        (WarningCode::ServiceUpdatePaused, "service_update_paused"),
+        (WarningCode::JobFailing, "job_failing"),
+        (WarningCode::VersionRejected, "version_rejected"),
+        (WarningCode::VersionBlocked, "version_blocked"),
+        (WarningCode::VersionRollingOut, "version_rolling_out"),
+        (WarningCode::BackupOverdue, "backup_overdue"),
+        (
+            WarningCode::NodeCertificateExpiring,
+            "node_certificate_expiring",
+        ),
+        (
+            WarningCode::UserCertificateExpiring,
+            "user_certificate_expiring",
+        ),
+        (
+            WarningCode::ApiCertificateExpiring,
+            "api_certificate_expiring",
+        ),
+        (WarningCode::JoinTokenExpiring, "join_token_expiring"),
+        (
+            WarningCode::RetainedValueExpiring,
+            "retained_value_expiring",
+        ),
+        (WarningCode::AutolockOff, "autolock_off"),
+        (WarningCode::TooFewManagers, "too_few_managers"),
+        (WarningCode::RootNativeTasks, "root_native_tasks"),
+        (WarningCode::TasksOnManager, "tasks_on_manager"),
+        (WarningCode::MetricsOff, "metrics_off"),
+        (WarningCode::UnencryptedNetwork, "unencrypted_network"),
         (WarningCode::Unknown, "unknown"),
     ];
 

@@ -6,7 +6,7 @@ use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use tracing::warn;
-use waxseal_cluster::objects::TaskStatus;
+use waxseal_cluster::objects::{NodeReport, TaskStatus};
 
 use crate::{
     context::{AgentConfig, AgentContext},
@@ -81,6 +81,12 @@ impl Agent {
             leaving,
             context,
         })
+    }
+
+    /// Sets the function that describes this node's health for each heartbeat. Only the first call
+    /// has an effect.
+    pub fn set_reporter(&self, report: impl Fn() -> Option<NodeReport> + Send + Sync + 'static) {
+        self.context.reporter.get_or_init(|| Box::new(report));
     }
 
     /// Subscribes to the agent's status.

@@ -2,7 +2,7 @@
 
 use std::{
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -15,7 +15,7 @@ use tokio::{
     time as timer,
 };
 use waxseal_ca::{ChainError, Clock, LiveTls, Purpose, TrustBundle, chain_from_pem, verify_chain};
-use waxseal_cluster::objects::NodeDescription;
+use waxseal_cluster::objects::{NodeDescription, NodeReport};
 use waxseal_engine::Gate;
 use waxseal_wire::{Credentials, DialError, ManagerChannel, Unreachable, assignments::AssignedSet};
 
@@ -58,6 +58,9 @@ pub struct AgentConfig {
     pub facts: HostFacts,
 }
 
+/// Describes this node's health for a heartbeat.
+pub(crate) type Reporter = Box<dyn Fn() -> Option<NodeReport> + Send + Sync>;
+
 pub(crate) struct AgentContext {
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) tls: Arc<LiveTls>,
@@ -69,6 +72,7 @@ pub(crate) struct AgentContext {
     /// True once the executor knows the native tasks of earlier daemon processes.
     pub(crate) has_adopted: AtomicBool,
     pub(crate) facts: HostFacts,
+    pub(crate) reporter: OnceLock<Reporter>,
     pub(crate) node_id: String,
     pub(crate) status: watch::Sender<AgentStatus>,
     pub(crate) reports: Arc<Reports>,
@@ -110,6 +114,7 @@ impl AgentContext {
             identities: parts.identities,
             has_adopted: AtomicBool::new(false),
             facts: parts.facts,
+            reporter: OnceLock::new(),
             node_id,
             status: watch::Sender::new(AgentStatus {
                 managers,
@@ -191,8 +196,9 @@ impl AgentContext {
     /// Returns this node's description, including the details from its Docker Engine.
     pub(crate) fn describe(&self) -> NodeDescription {
         let engine = self.containers.description();
-        let has_gate = self.containers.gate.is_some();
-        self.facts.describe(&self.tls, engine.as_deref(), has_gate)
+        let gate = self.containers.status();
+        let gate = gate.map(|status| status.borrow().is_lost);
+        self.facts.describe(&self.tls, engine.as_deref(), gate)
     }
 
     /// Returns the cluster ID in this node's certificate.

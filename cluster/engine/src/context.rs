@@ -141,6 +141,8 @@ pub struct EngineStatus {
     pub description: Option<Arc<NodeDescription>>,
     /// Whether the engine is connected.
     pub connected: bool,
+    /// True if the engine was running this node's containers and has stopped responding.
+    pub is_lost: bool,
     /// Why the engine can't run some or all of this node's containers, and how to fix it.
     pub problem: Option<String>,
     /// True if the engine is in a swarm that Docker manages and this host isn't in a cluster.

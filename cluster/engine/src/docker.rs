@@ -1,6 +1,7 @@
 //! A minimal Docker Engine API client, mainly for reading the swarm state, joining, and leaving.
 
 use std::{
+    collections::BTreeMap,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -128,6 +129,15 @@ pub(crate) struct Join<'a> {
     pub(crate) remote_addrs: [String; 1],
     pub(crate) join_token: &'a str,
     pub(crate) availability: &'a str,
+}
+
+/// The container that runs a task.
+#[derive(Clone, Debug)]
+pub struct TaskContainer {
+    /// The container's ID.
+    pub id: String,
+    /// The node that the engine belonged to when it created the container.
+    pub node_id: String,
 }
 
 /// The state of a container.
@@ -332,6 +342,44 @@ impl DockerSocket {
         self.parse(&self.call(Method::GET, path, Bytes::new()).await?)
     }
 
+    /// Returns the running containers of tasks, by task ID.
+    ///
+    /// # Errors
+    /// See [`DockerError`].
+    pub async fn running_tasks(&self) -> Result<BTreeMap<String, TaskContainer>, DockerError> {
+        #[derive(Deserialize)]
+        #[serde(rename_all = "PascalCase")]
+        struct Listed {
+            id: String,
+            names: Vec<String>,
+            labels: BTreeMap<String, String>,
+        }
+        let filters = serde_json::json!({"label": ["com.docker.swarm.task.id"]});
+        let filters = serde_urlencoded::to_string([("filters", filters.to_string())]);
+        let filters = filters.map_err(|error| self.unreachable(&error))?;
+        let listed: Vec<Listed> = self.get(&format!("/containers/json?{filters}")).await?;
+        let task = |mut it: Listed| {
+            let mut label = |name: &str| it.labels.remove(&format!("com.docker.swarm.{name}"));
+            let (task_id, node_id) = (label("task.id")?, label("node.id")?);
+            // An image that was committed from a task passes its labels on to other containers.
+            let is_task = it.names.contains(&format!("/{}", label("task.name")?));
+            is_task.then_some((task_id, TaskContainer { id: it.id, node_id }))
+        };
+        Ok(listed.into_iter().filter_map(task).collect())
+    }
+
+    /// Sends a container its stop signal, and kills it after the grace period.
+    ///
+    /// # Errors
+    /// See [`DockerError`].
+    pub async fn stop_container(&self, id: &str, grace_secs: u64) -> Result<(), DockerError> {
+        let path = format!("/containers/{id}/stop?t={grace_secs}");
+        // Some engines kill the container as soon as the client disconnects.
+        let limit = TIMEOUT.saturating_add(Duration::from_secs(grace_secs));
+        let stopping = self.call_within(limit, Method::POST, &path, Bytes::new());
+        stopping.await.map(drop)
+    }
+
     pub(crate) async fn start_container(&self, id: &str) -> Result<(), DockerError> {
         let path = format!("/containers/{id}/start");
         self.call(Method::POST, &path, Bytes::new()).await.map(drop)
@@ -358,6 +406,16 @@ impl DockerSocket {
         path: &str,
         body: Bytes,
     ) -> Result<Bytes, DockerError> {
+        self.call_within(TIMEOUT, method, path, body).await
+    }
+
+    async fn call_within(
+        &self,
+        limit: Duration,
+        method: Method,
+        path: &str,
+        body: Bytes,
+    ) -> Result<Bytes, DockerError> {
         let exchange = async {
             let (status, body) = self.exchange(method, path, body).await?;
             // Starting a container that is already running returns 304.
@@ -370,7 +428,7 @@ impl DockerSocket {
             };
             Err(DockerError::Refused { message })
         };
-        match timeout(TIMEOUT, exchange).await {
+        match timeout(limit, exchange).await {
             Ok(answer) => answer,
             Err(_) => Err(self.unreachable(&"the request timed out")),
         }

@@ -56,7 +56,7 @@ pub use crate::{
     },
     docker::{
         ContainerState, DockerError as EngineCallError, DockerSocket, Info as EngineInfo,
-        SwarmInfo as EngineSwarm,
+        SwarmInfo as EngineSwarm, TaskContainer,
     },
     logs::LogStream,
     record::GateStore,
@@ -264,6 +264,12 @@ impl Gate {
             self.assign(AssignedSet::default());
         }
         had_tasks
+    }
+
+    /// Announces that the daemon is stopping a task's container directly, so that its exit isn't
+    /// reported as a failure.
+    pub fn expect_stop(&self, task_id: &str) {
+        self.context.statuses.expect_stop(task_id);
     }
 
     /// Returns the state of a container.

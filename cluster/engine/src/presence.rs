@@ -58,7 +58,11 @@ pub(crate) async fn watch(context: Arc<GateContext>, clock: Arc<dyn Clock>) {
             *context.heard.lock() = now;
         }
         let silent_for = now.saturating_duration_since(*context.heard.lock());
-        if context.node_id().is_empty() || silent_for < TIMEOUT {
+        let is_lost = !context.node_id().is_empty() && silent_for >= TIMEOUT;
+        // An engine that is joining has only been silent because it wasn't a member.
+        let is_shown = is_lost && context.joining.lock().is_none();
+        (context.status).send_if_modified(|it| mem::replace(&mut it.is_lost, is_shown) != is_shown);
+        if !is_lost {
             continue;
         }
         if context.status.borrow().description.is_some() {

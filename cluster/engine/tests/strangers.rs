@@ -169,6 +169,7 @@ async fn only_the_engine_of_this_host_is_served() {
     let mut messages = session.await.unwrap().into_inner();
     let first = messages.message().await.unwrap().unwrap();
     let heartbeat = HeartbeatRequest {
+        report: None,
         session_id: first.session_id,
     };
     dispatcher.heartbeat(heartbeat).await.unwrap();

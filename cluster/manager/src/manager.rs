@@ -4,7 +4,7 @@ mod start;
 
 use std::{collections::BTreeMap, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
 
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::{
@@ -14,7 +14,7 @@ use tokio_util::{
 use waxseal_ca::LiveTls;
 use waxseal_cluster::{
     Applied, State,
-    objects::{Actor, HeldIdentity, RefreshReport, command::Op},
+    objects::{Actor, HeldIdentity, NodeReport, RefreshReport, command::Op},
     sources::{Fetch, RefreshOptions, StoredValue},
     trust::history,
 };
@@ -202,6 +202,31 @@ impl Manager {
             Some(leading) => Some(leading.identities.held(service_id)),
             None => self.core.leader_client.held_identities(service_id).await,
         }
+    }
+
+    /// Returns what the connected nodes have reported about their health, or `None` if there is no
+    /// leader.
+    pub async fn node_reports(&self) -> Option<Vec<NodeReport>> {
+        match self.slot.leading() {
+            Some(leading) => Some(leading.sessions.health_reports()),
+            None => self.core.leader_client.node_reports().await,
+        }
+    }
+
+    /// Connects to each of the other managers. Returns the error for each one that didn't respond,
+    /// by node ID. This doesn't need a leader, and takes at most a second.
+    pub fn probe_managers(&self) -> BoxFuture<'_, BTreeMap<String, String>> {
+        let members = self.raft.peers.members().into_iter();
+        let others = members.filter(|(_, member)| member.node_id != self.core.node_id);
+        let probes = others.map(async |(_, member)| {
+            let peers = &self.raft.peers;
+            let error = peers
+                .dial_as(&member.addr, Some(&member.node_id))
+                .await
+                .err();
+            error.map(|error| (member.node_id, error.to_string()))
+        });
+        Box::pin(async { join_all(probes).await.into_iter().flatten().collect() })
     }
 
     /// Reads the value of one secret from its source, without involving the leader. The caller must

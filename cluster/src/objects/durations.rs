@@ -96,7 +96,7 @@ mod tests {
     #[test]
     fn several_units_in_a_label_require_every_manager_to_read_them() {
         // A state without a cluster is at level 0.
-        let old = State::new(std::sync::Arc::new(crate::PlainVault));
+        let old = State::new(std::sync::Arc::new(crate::PlainCipher));
         for label in LABELS {
             let check = |state: &State, value: &str| {
                 let mut spec = service_spec("web", &[], &[]);

@@ -16,6 +16,8 @@ pub const PLUGIN_VERSIONS: &str = "contents";
 pub const PLUGIN_IDENTITY: &str = "identity";
 /// Plugin name advertised by nodes whose Docker Engine is stopped or hasn't joined the gate.
 pub const PLUGIN_ENGINE_OFFLINE: &str = "engine-offline";
+/// Plugin name advertised by nodes whose Docker Engine had joined the gate and stopped responding.
+pub const PLUGIN_ENGINE_LOST: &str = "engine-lost";
 /// Plugin name advertised by nodes whose Docker Engine can't create overlay networks.
 pub const PLUGIN_NO_OVERLAY: &str = "no-overlay";
 /// Plugin name advertised by nodes whose overlay networks can't reach other hosts.
@@ -24,6 +26,26 @@ pub const PLUGIN_ISOLATED: &str = "isolated-overlay";
 pub const PLUGIN_ROOTLESS: &str = "rootless";
 /// Engine label that holds the native task policy: `off`, `nonroot`, or `any` (the default).
 pub const LABEL_NATIVE_TASKS: &str = "waxseal.native-tasks";
+/// Engine label that holds a node's Waxseal version.
+pub const LABEL_VERSION: &str = "waxseal.version";
+/// The status message of a node whose engine is lost.
+const ENGINE_LOST: &str = "the node's Docker Engine is not responding";
+
+/// Returns the state and message that clients see. A node whose engine is lost isn't shown as down,
+/// because it still runs native tasks, and Docker's CLI ignores the tasks of nodes that are down.
+pub fn shown_state(node: &Node) -> (NodeState, &str) {
+    match node_state(node) {
+        NodeState::Ready if has_limitation(node, PLUGIN_ENGINE_LOST) => {
+            (NodeState::Disconnected, ENGINE_LOST)
+        }
+        state => (state, node.status.as_ref().map_or("", |it| &it.message)),
+    }
+}
+
+/// Returns true if a Waxseal node advertises the limitation with this plugin name.
+pub fn has_limitation(node: &Node, name: &str) -> bool {
+    has_plugin(node, PLUGIN_TYPE, name)
+}
 
 /// Returns the node's state, or UNKNOWN if it has no status.
 pub(crate) fn node_state(node: &Node) -> NodeState {

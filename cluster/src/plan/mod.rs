@@ -7,6 +7,8 @@
 //! - [`plan_versions`] delivers new versions of secrets and configs to running tasks.
 //! - [`schedule`] assigns tasks to nodes, and [`unplaceable`] explains why no node fits a task.
 //! - [`check_nodes`] derives node states from heartbeats and handles nodes that stay offline.
+//! - [`Fence`] keeps a locked manager's tasks from running twice.
+//! - [`shortfall`] finds the tasks that a service is missing.
 //! - [`plan_roles`] reconciles recorded roles and Raft membership with the desired roles.
 //! - [`rotation_view`] converts the node table into input for root rotation plans in `waxseal_ca`.
 //! - [`build_task`] and [`attachments`] build a task, and [`check_outgoing_task`] validates it
@@ -16,6 +18,7 @@
 //! ([`MAX_CHANGES`]). Once those are applied, later runs return the rest, until nothing is left.
 
 mod changes;
+mod fencing;
 #[cfg(test)]
 mod identity_tests;
 mod networks;
@@ -26,6 +29,7 @@ mod reaper;
 mod roles;
 mod rotation;
 mod scheduler;
+mod shortfall;
 mod task;
 #[cfg(test)]
 mod testing;
@@ -33,6 +37,7 @@ mod times;
 mod versions;
 
 pub use changes::{MAX_CHANGES, MAX_TASK_BYTES};
+pub use fencing::{FENCE_INTERVAL, Fence, FenceOrders};
 pub use networks::{
     is_key_rotation_due, key_rotation, new_ingress, nodes_without_ingress,
     nodes_without_newest_keys, offline_nodes_with_old_keys,
@@ -52,6 +57,7 @@ pub use scheduler::{
     constraint::{Constraint, ConstraintError, Operator, parse_constraints},
     schedule, unplaceable,
 };
+pub use shortfall::{Shortfall, ShortfallCause, shortfall};
 pub use task::{Place, attachments, build_task, is_current};
 pub use versions::{
     Contact, Contacts, DeliveryState, ImageLookup, ServiceImage, VersionPlan, check_version_labels,
@@ -62,9 +68,10 @@ pub use versions::{
 pub use crate::{
     objects::{
         nodes::{
-            LABEL_NATIVE_TASKS, PLUGIN_ENGINE, PLUGIN_ENGINE_OFFLINE, PLUGIN_HOST, PLUGIN_IDENTITY,
-            PLUGIN_ISOLATED, PLUGIN_LIMITS, PLUGIN_NO_OVERLAY, PLUGIN_ROOTLESS, PLUGIN_TYPE,
-            PLUGIN_VERSIONS, is_uncertified,
+            LABEL_NATIVE_TASKS, LABEL_VERSION, PLUGIN_ENGINE, PLUGIN_ENGINE_LOST,
+            PLUGIN_ENGINE_OFFLINE, PLUGIN_HOST, PLUGIN_IDENTITY, PLUGIN_ISOLATED, PLUGIN_LIMITS,
+            PLUGIN_NO_OVERLAY, PLUGIN_ROOTLESS, PLUGIN_TYPE, PLUGIN_VERSIONS, has_limitation,
+            is_uncertified, shown_state,
         },
         tasks::{is_attachment, is_host_image, is_job, is_wanted},
     },

@@ -58,8 +58,8 @@ pub(super) fn orphaned(task: &Task, now: OffsetDateTime) -> TaskStatus {
 
 /// Deletes a slot's oldest terminated tasks that exceed the limit. Always keeps the newest task
 /// and, if nothing is running, the task that terminated last. The next plan needs these to
-/// determine the slot's state. Also keeps any task whose exit may still cause the leader to reject
-/// a version.
+/// determine the slot's state. Also keeps a failed task until its replacement is running, and any
+/// task whose exit may still cause the leader to reject a version.
 pub(super) fn trim_history(state: &State, tasks: &[&Task], retention: u64, changes: &mut Changes) {
     let kept = tasks.iter().map(|task| attempts_kept(task)).max();
     let kept = kept.unwrap_or(0).max(retention).max(1);
@@ -78,7 +78,22 @@ pub(super) fn trim_history(state: &State, tasks: &[&Task], retention: u64, chang
     } else {
         None
     };
-    let is_last = |task: &Task| last_to_end.is_some_and(|last| last.id == task.id);
+    let is_down = tasks
+        .iter()
+        .all(|it| observed_state(it) != TaskState::Running);
+    let has_failed = |task: &&&Task| {
+        matches!(
+            observed_state(task),
+            TaskState::Failed | TaskState::Rejected
+        )
+    };
+    let last_failure = newest_first.get(1).filter(|it| is_down && has_failed(it));
+    let is_last = |task: &Task| {
+        last_to_end
+            .iter()
+            .chain(&last_failure)
+            .any(|it| it.id == task.id)
+    };
     let surplus = newest_first
         .iter()
         .skip(1)

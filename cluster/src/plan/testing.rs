@@ -122,7 +122,11 @@ impl World {
             node_id: id.to_owned(),
             status: Some(NodeStatus {
                 state: state as i32,
-                ..NodeStatus::default()
+                ..self
+                    .state
+                    .node(id)
+                    .and_then(|it| it.status.clone())
+                    .unwrap_or_default()
             }),
             ..NodeObservation::default()
         };

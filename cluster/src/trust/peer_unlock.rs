@@ -268,7 +268,8 @@ fn is_allowed_address(policy: &PeerUnlockPolicy, node: &Node, addr: IpAddr) -> b
     known_addresses(node).any(|known| known.to_canonical() == addr.to_canonical())
 }
 
-fn known_addresses(node: &Node) -> impl Iterator<Item = IpAddr> {
+/// Returns the address that a node connects from, and the address that its manager advertises.
+pub fn known_addresses(node: &Node) -> impl Iterator<Item = IpAddr> {
     let seen = node.status.as_ref().map(|status| status.addr.as_str());
     let advertised = node.manager_status.as_ref();
     let advertised = advertised.and_then(|status| status.addr.rsplit_once(':'));

@@ -33,8 +33,8 @@
 //!   `failover-networks` (Waxseal with and without networks), and `contents` (delivering new secret
 //!   data to running tasks, Waxseal only).
 //! - `one-socket` compares a Docker Engine behind the Waxseal daemon with the engine's own socket.
-//! - `console` loads each page of the web console with 1,000 nodes and 10,000 secrets. Set
-//!   `WAXSEAL_CONSOLE_NODES` for another size.
+//! - `console` loads each page of the web console, and runs `waxseal doctor`, with 1,000 nodes and
+//!   10,000 secrets. Set `WAXSEAL_CONSOLE_NODES` for another size.
 //! - `logs` reads a million lines with `docker service logs`.
 //! - `takeover` imports a large stock swarm, and measures the API outage of a live takeover.
 //! - `audit` compares writes with and without the audit log, and searches a million records. Set

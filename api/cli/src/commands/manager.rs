@@ -1,13 +1,12 @@
 //! `waxseal manager`: lists the managers and points this node to a manager's new address.
 
 use clap::Subcommand;
-use serde_json::Value;
 use waxseal_api_types::managers::{Manager, Managers, PeerRequest, Quorum};
 use waxseal_client::Client;
 
 use crate::{
     failure::Failure,
-    output::{self, Format, Table, decode_response, shown},
+    output::{self, ListFormat, Table, shown},
 };
 
 const ROUTE: &str = "/waxseal/v1/managers";
@@ -24,8 +23,8 @@ pub(crate) enum Command {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct ListArgs {
-    #[arg(long, value_enum, default_value_t, help = "Output format")]
-    format: Format,
+    #[command(flatten)]
+    shown: ListFormat,
 }
 
 #[derive(Debug, clap::Args)]
@@ -64,11 +63,14 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure
 }
 
 async fn list(client: &Client, args: ListArgs) -> Result<(), Failure> {
-    let raw: Value = client.get(ROUTE).await?;
-    if args.format == Format::Json {
-        return output::json(&raw);
+    let mut raw = client.managers().raw().await?;
+    if let Some(managers) = raw.get_mut("managers") {
+        *managers = output::by_name(managers.take(), "/hostname");
     }
-    let group: Managers = decode_response(raw)?;
+    let ids = |group: &Managers| group.managers.iter().map(|it| it.node_id.clone()).collect();
+    let Some(group) = args.shown.print_or_decode(raw, ids)? else {
+        return Ok(());
+    };
     let mut table = Table::new(&["ID", "", "HOSTNAME", "ADDRESS", "MANAGER"]);
     for manager in &group.managers {
         table.row([

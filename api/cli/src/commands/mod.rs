@@ -6,6 +6,7 @@ mod batch;
 pub(crate) mod ca;
 pub(crate) mod cert;
 pub(crate) mod completions;
+pub(crate) mod doctor;
 pub(crate) mod engine;
 pub(crate) mod events;
 pub(crate) mod identity;

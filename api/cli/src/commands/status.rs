@@ -18,7 +18,7 @@ use crate::{
 
 /// Show the local node's state and what to do next
 ///
-/// Exits with code 4 if this node is a locked manager.
+/// To check the whole cluster and get an exit code for it, run `waxseal doctor`. Exits with code 4 if this node is a locked manager.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[arg(long, value_enum, default_value_t, help = "Output format")]

@@ -294,6 +294,7 @@ impl Tls {
         match (self.verify, self.ca, self.cert, self.key) {
             (true, Some(ca), Some(cert), Some(key)) => {
                 let files = TlsFiles {
+                    expiration: std::sync::Arc::default(),
                     ca: absolute(PathBuf::from(ca))?,
                     cert: absolute(PathBuf::from(cert))?,
                     key: absolute(PathBuf::from(key))?,

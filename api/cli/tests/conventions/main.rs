@@ -74,10 +74,7 @@ fn every_command_is_classified_and_has_the_flags_of_its_kind() {
         }
         let lists = is(|it| matches!(it, Kind::Lists(_) | Kind::Chronological));
         assert!(lists || !name.ends_with(" ps"), "{name} is a list");
-        assert!(
-            lists || !name.ends_with(" ls") || *name == "manager ls",
-            "{name} is a list"
-        );
+        assert!(lists || !name.ends_with(" ls"), "{name} is a list");
         assert!(
             !lists || flag("quiet").is_some_and(|it| it.get_short() == Some('q')),
             "{name} -q"

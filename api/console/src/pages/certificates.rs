@@ -2,7 +2,7 @@
 
 use maud::{Markup, html};
 use waxseal_api_types::{
-    DateTime,
+    DateTime, WarningCode,
     ca::{NodeProgress, RootStatus},
     certificates::NodeCertificate,
     identity::IdentityStatus,
@@ -38,7 +38,10 @@ pub(super) async fn page(cx: &Context<'_>) -> Result<Page, Error> {
         cx.read_as_admin(cx.api.join_tokens()),
     )?;
     let needs_attention = |node: &NodeCertificate| {
-        !problem(node).is_empty() || dates::parse(&node.not_after).is_none_or(|end| end <= cx.now)
+        use WarningCode::{NodeCertificateExpiring, NodeRevoked, RenewalFailed};
+        let mut codes = cx.findings(&node.node_id).map(|it| it.code);
+        !problem(node).is_empty()
+            || codes.any(|it| matches!(it, NodeCertificateExpiring | NodeRevoked | RenewalFailed))
     };
     let troubled = nodes.iter().filter(|node| needs_attention(node)).count();
     let tabs = [

@@ -114,6 +114,9 @@ async fn load(cx: &mut Context<'_>, path: &str) -> Result<(StatusCode, Page), Er
     if section.children.contains(&path) && !is_name(cx.param("id")) {
         return Ok(states::not_found("the address doesn't name an object"));
     }
+    if !["audit", "logs"].contains(&path) {
+        cx.diagnosis = cx.read_for(STACK_READERS, cx.api.findings()).await?;
+    }
     let page = match path {
         "nodes" => nodes::list(cx).await,
         "node" => nodes::detail(cx).await,

@@ -10,7 +10,10 @@ use waxseal_api_types::{
 };
 use waxseal_client::Error;
 
-use super::{certificates, services};
+use super::{
+    attention::{notices, tone},
+    certificates, services,
+};
 use crate::{
     context::Context,
     docker::Node,
@@ -19,7 +22,7 @@ use crate::{
         layout::{Page, Refresh},
         link,
         list::{no_match, paged, table, toolbar},
-        note, number, sentence, shell, text,
+        note, number, sentence, text,
     },
 };
 
@@ -30,12 +33,7 @@ pub(super) async fn list(cx: &Context<'_>) -> Result<Page, Error> {
     let (mut nodes, certificates) =
         tokio::try_join!(cx.api.nodes(), cx.read_as_admin(cx.api.node_certificates()))?;
     let certificates: HashMap<_, _> = certificates.iter().map(|it| (&it.node_id, it)).collect();
-    let needs_attention = |node: &Node| {
-        let certificate = certificates.get(&node.id);
-        !node.is_up()
-            || clock_offset(node).is_some()
-            || certificate.is_some_and(|it| !certificates::problem(it).is_empty())
-    };
+    let needs_attention = |node: &Node| cx.problem(&node.id).is_some();
     let is_manager = |node: &Node| node.spec.role == NodeRole::Manager;
     let count = |test: &dyn Fn(&Node) -> bool| nodes.iter().filter(|node| test(node)).count();
     let (total, managers) = (nodes.len(), count(&is_manager));
@@ -59,15 +57,17 @@ pub(super) async fn list(cx: &Context<'_>) -> Result<Page, Error> {
     let mut tasks = cx.tasks("node", &ids).await?;
     tasks.retain(|task| task.status.state == TaskState::Running);
     let rows = shown.iter().map(|node| {
+        let [waxseal, engine] = versions(node);
         [
             html! { (link("node", &node.id, node.name())) (note(&node.status.addr)) },
             role(node),
-            status(node),
+            status(cx, node),
             text(&number(
                 tasks.iter().filter(|it| it.node_id == node.id).count(),
             )),
             clock(cx, node),
-            text(&node.description.engine.engine_version),
+            waxseal,
+            engine,
             certificates
                 .get(&node.id)
                 .map_or_else(restricted, |it| certificate(cx, it)),
@@ -79,7 +79,8 @@ pub(super) async fn list(cx: &Context<'_>) -> Result<Page, Error> {
         "Status",
         "Tasks",
         "Clock",
-        "Version",
+        "Waxseal",
+        "Engine",
         "Certificate expires",
     ];
     Ok(Page {
@@ -112,11 +113,13 @@ pub(super) async fn detail(cx: &Context<'_>) -> Result<Page, Error> {
     let newest = certificates.iter().find(|it| it.node_id == node.id);
     let timeline =
         certificates::node_timeline(cx, newest.map_or(&[], std::slice::from_ref)).await?;
+    let [waxseal, engine] = versions(&node);
     let details = facts(&[
-        ("Status", status(&node)),
+        ("Status", status(cx, &node)),
         ("Role", role(&node)),
         ("Address", text(&node.status.addr)),
-        ("Version", text(&node.description.engine.engine_version)),
+        ("Waxseal", waxseal),
+        ("Docker Engine", engine),
         ("Clock", clock(cx, &node)),
         ("Joined", dates::relative(cx, &node.created_at)),
         (
@@ -150,26 +153,9 @@ fn problems(cx: &Context, node: &Node, certificate: Option<&NodeCertificate>) ->
     let problem = certificate.map_or("", certificates::problem);
     let id = node.id.as_str();
     html! {
-        @if !node.is_up() {
-            (Tone::Bad.notice("This node is offline", html! {
-                (sentence(&node.status.message))
-                @if cx.is_admin() {
-                    p { "Start its daemon. If the node is permanently gone, remove it:" }
-                    (removal(cx, node))
-                }
-            }))
-        }
+        (notices(cx, cx.findings(id), false))
         @if !problem.is_empty() {
-            (Tone::Bad.notice("This node can't renew its certificate", html! {
-                (sentence(problem))
-                (command(cx, &["node", "renew", id]))
-            }))
-        }
-        @if clock_offset(node).is_some() {
-            (Tone::Warn.notice("This node's clock is wrong", html! {
-                p { "Certificates depend on the time. On that node, run:" }
-                (shell("timedatectl set-ntp true"))
-            }))
+            (Tone::Quiet.notice("The last certificate request didn't succeed", sentence(problem)))
         }
         @if node.spec.availability != Availability::Active && cx.is_admin() {
             (Tone::Quiet.notice("This node doesn't get new tasks", html! {
@@ -180,12 +166,9 @@ fn problems(cx: &Context, node: &Node, certificate: Option<&NodeCertificate>) ->
     }
 }
 
-/// Returns the commands that remove a node that is offline.
-pub(super) fn removal(cx: &Context, node: &Node) -> Markup {
-    html! {
-        @if node.spec.role == NodeRole::Manager { (command(cx, &["node", "demote", &node.id])) }
-        (command(cx, &["node", "rm", &node.id]))
-    }
+fn versions(node: &Node) -> [Markup; 2] {
+    let (waxseal, engine) = node.versions();
+    [waxseal, engine].map(|it| it.map_or_else(|| note("None"), text))
 }
 
 pub(super) fn role(node: &Node) -> Markup {
@@ -198,9 +181,12 @@ pub(super) fn role(node: &Node) -> Markup {
     }
 }
 
-pub(super) fn status(node: &Node) -> Markup {
+pub(super) fn status(cx: &Context, node: &Node) -> Markup {
     match (&node.status.state, &node.spec.availability) {
         (NodeState::Ready, _) if !node.is_up() => Tone::Bad.badge("unreachable"),
+        (NodeState::Ready, _) if let Some(problem) = cx.problem(&node.id) => {
+            tone(problem).badge("needs attention")
+        }
         (NodeState::Ready, Availability::Drain) => Tone::Quiet.badge("drained"),
         (NodeState::Ready, Availability::Pause) => Tone::Quiet.badge("paused"),
         (NodeState::Ready, _) => Tone::Good.badge("ready"),
@@ -223,7 +209,7 @@ fn clock(cx: &Context, node: &Node) -> Markup {
             } else {
                 "behind"
             };
-            Tone::Warn.badge(&format!("{} {direction}", dates::span(offset)))
+            text(&format!("{} {direction}", dates::span(offset)))
         }
         None if node.clock.is_some() => text("In sync"),
         None if cx.is_admin() => note("Unknown"),

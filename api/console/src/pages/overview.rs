@@ -1,31 +1,28 @@
 //! The overview: the quorum, the locks, the last backup, the next expirations, and all problems.
 
 use maud::{Markup, Render, html};
-use time::Duration;
 use waxseal_api_types::{
+    WarningCode,
     ca::RootStatus,
     certificates::NodeCertificate,
     docker::Reachability,
+    findings::{Coverage, Severity},
     identity::IdentityStatus,
-    sources::Origins,
     status::{GroupStatus, NodeStatus},
-    unlock::PeerUnlock,
     users::User,
-    versions::Rollout,
 };
 use waxseal_client::Error;
 
 use super::{
-    STACK_READERS,
-    attention::{Concern, from_warning},
+    attention::{notices, tone},
     certificates::newest_certificate,
-    nodes, secrets, services,
+    nodes,
 };
 use crate::{
     context::Context,
-    docker::{Node, Service},
+    docker::Node,
     html::{
-        Tone, capitalized, card, command, counted, dates, icon,
+        Tone, capitalized, card, counted, dates, icon,
         layout::{Page, Refresh},
         link,
         list::table,
@@ -33,21 +30,14 @@ use crate::{
     },
 };
 
-/// A backup that is older than this needs attention.
-const MAX_BACKUP_AGE: Duration = Duration::WEEK;
-/// A user's certificate needs attention this long before it expires, because nothing renews it.
-const USER_CERTIFICATE_NOTICE: Duration = Duration::WEEK;
 /// Maximum number of objects named in a notice or a short list.
 const MAX_NAMED: usize = 5;
 
 /// Everything that the overview shows. The parts that the role can't read are empty.
 struct Cluster {
     nodes: Vec<Node>,
-    services: Vec<Service>,
-    rollouts: Vec<Rollout>,
-    origins: Origins,
+    services: usize,
     status: NodeStatus,
-    peers: PeerUnlock,
     root: RootStatus,
     certificates: Vec<NodeCertificate>,
     identity: IdentityStatus,
@@ -56,36 +46,19 @@ struct Cluster {
 
 impl Cluster {
     async fn read(cx: &Context<'_>) -> Result<Cluster, Error> {
-        let (
-            nodes,
-            services,
-            rollouts,
-            origins,
-            status,
-            peers,
-            root,
-            certificates,
-            identity,
-            users,
-        ) = tokio::try_join!(
-            cx.get("/nodes"),
-            services::all(cx),
-            cx.get_for(STACK_READERS, secrets::ROLLOUTS),
-            cx.get_for(STACK_READERS, secrets::ORIGINS),
-            cx.get_as_admin("/waxseal/v1/status"),
-            cx.get_as_admin("/waxseal/v1/unlock-key/peers"),
-            cx.get_as_admin("/waxseal/v1/ca"),
-            cx.get_as_admin("/waxseal/v1/nodes/certificates"),
-            cx.get_as_admin("/waxseal/v1/identity"),
-            cx.get_as_admin("/waxseal/v1/users"),
+        let (nodes, services, status, root, certificates, identity, users) = tokio::try_join!(
+            cx.api.nodes(),
+            cx.api.services(),
+            cx.read_as_admin(cx.api.status()),
+            cx.read_as_admin(cx.api.root_status()),
+            cx.read_as_admin(cx.api.node_certificates()),
+            cx.read_as_admin(cx.api.identity_status()),
+            cx.read_as_admin(cx.api.users()),
         )?;
         Ok(Cluster {
             nodes,
-            services,
-            rollouts,
-            origins,
+            services: services.len(),
             status,
-            peers,
             root,
             certificates,
             identity,
@@ -110,21 +83,25 @@ impl Cluster {
 
 pub(super) async fn page(cx: &Context<'_>) -> Result<Page, Error> {
     let cluster = Cluster::read(cx).await?;
-    let concerns = concerns(cx, &cluster);
-    let is_busy = concerns.iter().any(|concern| concern.tone == Tone::Busy);
+    let findings = &cx.diagnosis.findings;
+    let is_busy = findings.iter().any(|it| it.in_progress);
     let body = html! {
-        div.tiles { (quorum(&cluster)) (workload(&cluster)) (protection(cx, &cluster)) }
+        div.tiles { (verdict(cx)) (quorum(cx, &cluster)) (workload(&cluster)) (protection(cx, &cluster)) }
         div.columns {
             div {
                 (card("Needs attention", html! {
-                    @for it in &concerns { (it.tone.notice(&it.title, &it.body)) }
-                    @if concerns.is_empty() {
+                    @if cx.diagnosis.checked_by.is_empty() {
+                        (Tone::Quiet.notice("The cluster's health is unknown", html! {
+                            p { "Your role can't check it, or the daemon needs an upgrade." }
+                        }))
+                    } @else if findings.iter().all(|it| it.severity == Severity::Notice) {
                         (Tone::Good.notice("Nothing needs your attention", html! {
                             p { "Problems appear here with the commands that fix them." }
                         }))
                     }
+                    (notices(cx, findings, true))
                 }))
-                (card("Managers", managers(&cluster)))
+                (card("Managers", managers(cx, &cluster)))
             }
             div {
                 @if cx.is_admin() {
@@ -140,8 +117,8 @@ pub(super) async fn page(cx: &Context<'_>) -> Result<Page, Error> {
         }
     };
     let summary = html! {
-        (counted(cluster.nodes.len(), "node")) " · " (counted(cluster.services.len(), "service"))
-        @if cx.is_admin() { " · Waxseal " (cluster.status.version) }
+        (counted(cluster.nodes.len(), "node")) " · " (counted(cluster.services, "service"))
+        @if cx.is_admin() { " · Waxseal " (cluster.status.version) " on " (text(&cx.diagnosis.checked_by)) }
     };
     Ok(Page {
         title: "Overview".to_owned(),
@@ -161,7 +138,28 @@ fn tile(title: &str, value: impl Render, tone: Tone, detail: &str) -> Markup {
     }
 }
 
-fn quorum(cluster: &Cluster) -> Markup {
+fn verdict(cx: &Context) -> Markup {
+    let findings = &cx.diagnosis.findings;
+    let count = |severity| findings.iter().filter(|it| it.severity == severity).count();
+    match (count(Severity::Critical), count(Severity::Warning)) {
+        _ if cx.diagnosis.checked_by.is_empty() => html! {},
+        (0, 0) => tile("Health", "Healthy", Tone::Good, "No problems found"),
+        (0, warnings) => tile(
+            "Health",
+            "At risk",
+            Tone::Warn,
+            &counted(warnings, "warning"),
+        ),
+        (critical, _) => tile(
+            "Health",
+            "Broken",
+            Tone::Bad,
+            &counted(critical, "critical finding"),
+        ),
+    }
+}
+
+fn quorum(cx: &Context, cluster: &Cluster) -> Markup {
     let voters = cluster.managers().count();
     let voters = cluster.group().map_or(voters, |group| group.quorum.voters);
     let statuses = cluster
@@ -171,7 +169,9 @@ fn quorum(cluster: &Cluster) -> Markup {
         .filter(|it| it.leader || it.reachability == Reachability::Reachable)
         .count();
     let (tone, detail) = match up.saturating_sub(voters / 2 + 1) {
-        0 if up < voters => (Tone::Bad, "Can't lose another manager".to_owned()),
+        _ if let Some(tone) = tone_of(cx, WarningCode::QuorumAtRisk) => {
+            (tone, "Can't lose another manager".to_owned())
+        }
         0 => (Tone::Quiet, "No spare manager".to_owned()),
         spare => (
             Tone::Good,
@@ -208,161 +208,31 @@ fn protection(cx: &Context, cluster: &Cluster) -> Markup {
             (tile("Autolock", "Off", Tone::Warn, "Keys are readable on disk"))
         }
         @let at = group.last_backup_at.as_deref().unwrap_or_default();
-        @match backup_age(cx, group) {
-            None => (tile("Last backup", "Never", Tone::Warn, "No backup is recorded")),
-            Some(age) if age > MAX_BACKUP_AGE => {
-                (tile("Last backup", dates::relative(cx, at), Tone::Warn, "Older than a week"))
-            }
-            Some(_) => (tile("Last backup", dates::relative(cx, at), Tone::Good, "Within a week")),
+        @let age = html! { @if at.is_empty() { "Never" } @else { (dates::relative(cx, at)) } };
+        @match tone_of(cx, WarningCode::BackupOverdue) {
+            Some(tone) => (tile("Last backup", age, tone, "A backup is due")),
+            None => (tile("Last backup", age, Tone::Good, "Within a day")),
         }
     }
 }
 
-fn backup_age(cx: &Context, group: &GroupStatus) -> Option<Duration> {
-    Some(cx.now - dates::parse(group.last_backup_at.as_deref()?)?)
+fn tone_of(cx: &Context, code: WarningCode) -> Option<Tone> {
+    let mut findings = cx.diagnosis.findings.iter();
+    findings.find(|it| it.code == code).map(tone)
 }
 
-/// Returns all problems, the most severe first.
-fn concerns(cx: &Context, cluster: &Cluster) -> Vec<Concern> {
-    let status = &cluster.status;
-    // An expiring root for services is both a warning and a concern.
-    let warnings = status.warning_details.iter();
-    let warnings = warnings.filter(|it| status.concerns.iter().all(|other| other.code != it.code));
-    let warnings = warnings.chain(&status.concerns);
-    let mut concerns: Vec<_> = warnings
-        .map(|it| from_warning(cx, it, &cluster.nodes))
-        .collect();
-    let mut add = |tone, title: &str, body: Markup| {
-        let title = title.to_owned();
-        if !body.0.is_empty() {
-            concerns.push(Concern { tone, title, body });
-        }
-    };
-    let down = cluster
-        .nodes
-        .iter()
-        .filter(|it| !it.is_up() && !cx.is_admin());
-    add(
-        Tone::Bad,
-        "Nodes are offline",
-        links("node", down.map(|it| (&*it.id, it.name()))),
-    );
-    let short = cluster.services.iter().filter(|it| it.needs_attention());
-    let short: Vec<_> = short.map(|it| (&*it.id, &*it.spec.name)).collect();
-    let names = short.iter().take(MAX_NAMED).map(|(_, name)| *name);
-    let words: Vec<&str> = ["service", "ps"].into_iter().chain(names).collect();
-    let short = html! {
-        @if !short.is_empty() { (links("service", short.iter().copied())) (command(cx, &words)) }
-    };
-    add(
-        Tone::Warn,
-        "Services are missing tasks or have paused updates",
-        short,
-    );
-    for (tone, title) in [
-        (Tone::Bad, "Secret versions were rejected"),
-        (Tone::Warn, "Tasks are stuck on old secret versions"),
-        (Tone::Busy, "Secrets are rolling out"),
-    ] {
-        let rollouts = cluster
-            .rollouts
-            .iter()
-            .filter(|it| secrets::tone(it) == tone);
-        add(
-            tone,
-            title,
-            links("secret", rollouts.map(|it| (&*it.id, &*it.name))),
-        );
-    }
-    // Administrators get the daemon's warning instead.
-    let failing = cluster
-        .origins
-        .secrets
-        .iter()
-        .filter(|it| it.status.failing && !cx.is_admin());
-    let failing = links("secret", failing.map(|it| (&*it.id, &*it.name)));
-    add(
-        Tone::Warn,
-        "Secrets can't be refreshed from their sources",
-        failing,
-    );
-    add(
-        Tone::Warn,
-        "User certificates are about to expire",
-        expiring_users(cx, &cluster.users),
-    );
-    if let Some(group) = cluster.group() {
-        add(
-            Tone::Warn,
-            "Autolock is off",
-            html! {
-                @if group.autolock == Some(false) {
-                    p { "A copy of a manager's disk exposes every key and secret." }
-                    (command(cx, &["swarm", "update", "--autolock", "true"]))
-                }
-            },
-        );
-        add(
-            Tone::Warn,
-            "There is no recent backup",
-            html! {
-                @if backup_age(cx, group).is_none_or(|age| age > MAX_BACKUP_AGE) {
-                    p {
-                    @if group.autolock == Some(false) { "Turn on autolock first. " }
-                    "This command encrypts a backup with the unlock key. Store it on another host."
-                }
-                    (command(cx, &["backup", "create", "."]))
-                }
-            },
-        );
-    }
-    concerns.sort_by_key(|concern| concern.tone);
-    concerns
-}
-
-/// Links to the first few objects, given their IDs and names. Returns nothing if there are none.
-fn links<'a>(page: &str, objects: impl Iterator<Item = (&'a str, &'a str)>) -> Markup {
-    let mut objects: Vec<_> = objects.collect();
-    objects.sort_by_key(|(_, name)| *name);
-    html! {
-        @if !objects.is_empty() {
-            p {
-                @for (index, (id, name)) in objects.iter().take(MAX_NAMED).enumerate() {
-                    @if index > 0 { ", " }
-                    (link(page, id, name))
-                }
-                @if objects.len() > MAX_NAMED {
-                    ", and " a href={ (page) "s?show=attention" } {
-                        (number(objects.len() - MAX_NAMED)) " more"
-                    }
-                }
-            }
-        }
-    }
-}
-
-fn expiring_users(cx: &Context, users: &[User]) -> Markup {
-    let expiring = users.iter().filter_map(|user| {
-        let end = &newest_certificate(user)?.expires_at;
-        (dates::parse(end)? - cx.now < USER_CERTIFICATE_NOTICE).then_some((&user.name, end))
-    });
-    html! {
-        @for (name, end) in expiring.take(MAX_NAMED) {
-            p {
-                "The certificate for " strong { (name) } " expires " (dates::relative(cx, end)) "."
-            }
-            (command(cx, &["user", "context", name, "--output", &format!("{name}.tar")]))
-        }
-    }
-}
-
-fn managers(cluster: &Cluster) -> Markup {
+fn managers(cx: &Context, cluster: &Cluster) -> Markup {
     let mut managers: Vec<_> = cluster.managers().collect();
     managers.sort_by_key(|node| node.name());
     let rows = managers.into_iter().map(|node| {
         let address = node.manager_status.as_ref().map_or("", |it| &it.addr);
         let name = link("node", &node.id, node.name());
-        [name, nodes::role(node), nodes::status(node), text(address)]
+        [
+            name,
+            nodes::role(node),
+            nodes::status(cx, node),
+            text(address),
+        ]
     });
     table(["Name", "Role", "Status", "Address"], rows)
 }
@@ -370,48 +240,38 @@ fn managers(cluster: &Cluster) -> Markup {
 /// Tells whether the managers would come back without an operator.
 fn reboot(cx: &Context, cluster: &Cluster) -> Markup {
     let methods = &cluster.status.unlock_ways;
-    let works = |names: &[&str]| {
-        methods
-            .iter()
-            .any(|it| it.works && names.contains(&&*it.way))
-    };
+    let findings = cx.diagnosis.findings.iter();
+    let locked = findings.filter(|it| it.code == WarningCode::ManagerWouldStayLocked);
+    let locked: Vec<_> = locked.map(|it| it.subject.name.as_str()).collect();
     let autolock = cluster.group().and_then(|group| group.autolock);
-    let (tone, title, detail) = match autolock {
-        None => (
-            Tone::Quiet,
-            "Unknown",
-            "The manager couldn't read the cluster's settings.",
-        ),
-        Some(false) => (
-            Tone::Warn,
-            "Managers start without a key",
-            "Autolock is off.",
-        ),
-        Some(true) if works(&["key file", "command"]) => (
-            Tone::Good,
-            "This manager unlocks automatically",
-            "Each manager has its own unlock settings.",
-        ),
-        Some(true) if works(&["managers"]) => (
-            Tone::Good,
-            "The other managers unlock this one",
-            "If most managers restart together, someone must enter the unlock key.",
-        ),
-        Some(true) => (
-            Tone::Warn,
-            "This manager stays locked",
-            "Tasks keep running, but someone must enter the unlock key.",
-        ),
-    };
-    let needs_peers = cluster.managers().count() >= 3 && !cluster.peers.enabled;
+    let (tone, title, detail) =
+        match autolock.filter(|_| cx.diagnosis.coverage == Coverage::Cluster) {
+            None => (
+                Tone::Quiet,
+                "Unknown",
+                "The manager couldn't check the other managers.".to_owned(),
+            ),
+            Some(false) => (
+                Tone::Warn,
+                "Managers start without a key",
+                "Autolock is off.".to_owned(),
+            ),
+            Some(true) if locked.is_empty() => (
+                Tone::Good,
+                "Each running manager would unlock automatically",
+                "Peer unlock works only if the managers restart one at a time.".to_owned(),
+            ),
+            Some(true) => (
+                tone_of(cx, WarningCode::ManagerWouldStayLocked).unwrap_or(Tone::Warn),
+                "A manager would stay locked",
+                format!(
+                    "Someone must enter the unlock key on {}.",
+                    locked.join(", ")
+                ),
+            ),
+        };
     html! {
-        (tone.notice(title, html! {
-            p { (detail) }
-            @if tone == Tone::Warn && autolock == Some(true) && needs_peers {
-                p { "To let the managers unlock each other, run:" }
-                (command(cx, &["unlock-key", "peers", "--enable"]))
-            }
-        }))
+        (tone.notice(title, html! { p { (text(&detail)) } }))
         @for method in methods {
             div.entry {
                 div { (capitalized(&method.from)) }

@@ -25,8 +25,6 @@ use crate::{
     },
 };
 
-pub(super) const ROLLOUTS: &str = "/waxseal/v1/secrets/rollouts";
-pub(super) const ORIGINS: &str = "/waxseal/v1/secrets/origins";
 /// Includes secrets no matter how recently they were used.
 const ANY_AGE: &str = "seconds=0";
 /// The driver name of a secret whose value the cluster generates.
@@ -53,10 +51,9 @@ pub(super) async fn list(cx: &Context<'_>) -> Result<Page, Error> {
     let rollouts: HashMap<_, _> = rollouts.iter().map(|it| (&it.id, it)).collect();
     let sources: HashMap<_, _> = origins.secrets.iter().map(|it| (&it.id, it)).collect();
     let unused: HashSet<_> = unused.iter().map(|it| &it.id).collect();
+    // A failing source is one finding, however many secrets it has.
     let needs_attention = |secret: &Secret| {
-        rollouts
-            .get(&secret.id)
-            .is_some_and(|it| tone(it) != Tone::Good)
+        cx.findings(&secret.id).next().is_some()
             || sources.get(&secret.id).is_some_and(|it| it.status.failing)
     };
     let total = secrets.len();

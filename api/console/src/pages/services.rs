@@ -1,6 +1,6 @@
 //! Services by stack, and one service with its tasks and their identities.
 
-use std::{cmp::Reverse, collections::HashMap};
+use std::cmp::Reverse;
 
 use maud::{Markup, html};
 use waxseal_api_types::{
@@ -9,24 +9,22 @@ use waxseal_api_types::{
 };
 use waxseal_client::{Error, Read, segment};
 
-use super::STACK_READERS;
+use super::{STACK_READERS, attention::notices};
 use crate::{
-    context::{Context, is_not_found},
+    context::Context,
     docker::{Node, Service, Task, stack},
     html::{
         Tone, card, clip, command, counted, dates, digest, empty, facts, labels,
         layout::{Page, Refresh},
         link,
         list::{no_match, paged, paged_by, table, toolbar},
-        note, number, sentence, text,
+        note, number, text,
     },
 };
 
 const IDENTITY_LABEL: &str = "waxseal.identity";
 /// Number of rows in each of a service's two tables.
 const ROWS: usize = 25;
-/// Maximum number of global services whose task history one page reads.
-const MAX_INSPECTED: usize = 50;
 
 /// Returns all services with their task counts.
 pub(super) async fn all(cx: &Context<'_>) -> Result<Vec<Service>, Error> {
@@ -38,13 +36,8 @@ async fn read(
     request: Read<'_, Vec<ServiceSummary>>,
 ) -> Result<Vec<Service>, Error> {
     let services = request.query("status=true").await?;
-    let tasks = match suspect_tasks(cx, &services).await {
-        // A service was removed between the requests.
-        Err(error) if is_not_found(&error) => Vec::new(),
-        result => result?,
-    };
     let services = services.into_iter().map(|summary| Service {
-        has_failed_tasks: summary.spec.mode.is_global() && has_failed_tasks(&summary.id, &tasks),
+        needs_attention: cx.problem(&summary.id).is_some(),
         summary,
     });
     Ok(services.collect())
@@ -58,55 +51,9 @@ fn has_identity(service: &Service) -> bool {
         .is_some_and(|it| it == "true")
 }
 
-/// Returns the tasks of the global services that may be failing.
-///
-/// The counts don't show these failures, because a failed task is no longer desired. A history can
-/// be large, so it is read only if a service has no running task or a restart is pending.
-async fn suspect_tasks(cx: &Context<'_>, services: &[ServiceSummary]) -> Result<Vec<Task>, Error> {
-    if !services.iter().any(|it| it.spec.mode.is_global()) {
-        return Ok(Vec::new());
-    }
-    let waiting = cx
-        .api
-        .tasks()
-        .filters(&[("desired-state", &["ready"])])
-        .await?;
-    let suspects = services.iter().filter(|service| {
-        service.spec.mode.is_global()
-            && (service.service_status.unwrap_or_default().running_tasks == 0
-                || waiting.iter().any(|task| task.service_id == service.id))
-    });
-    let ids: Vec<&str> = suspects.take(MAX_INSPECTED).map(|it| &*it.id).collect();
-    cx.tasks("service", &ids).await
-}
-
-/// Returns true if the newest task on any node failed. Replacements that haven't started and
-/// earlier runs of a job don't count.
-fn has_failed_tasks(service_id: &str, tasks: &[Task]) -> bool {
-    let iteration = |task: &Task| task.job_iteration.as_ref().map_or(0, |it| it.index);
-    let mut tasks: Vec<&Task> = tasks
-        .iter()
-        .filter(|it| it.service_id == service_id)
-        .collect();
-    let current = tasks.iter().map(|it| iteration(it)).max();
-    tasks.retain(|it| Some(iteration(it)) == current);
-    tasks.sort_by_cached_key(|it| dates::parse(&it.created_at));
-    let mut failed_by_node = HashMap::new();
-    for task in tasks {
-        use TaskState::{Complete, Failed, Orphaned, Rejected, Running, Shutdown};
-        let has_failed = match task.status.state {
-            Failed | Rejected => true,
-            Running | Complete | Shutdown | Orphaned => false,
-            _ => continue,
-        };
-        failed_by_node.insert(&task.node_id, has_failed);
-    }
-    failed_by_node.into_values().any(|has_failed| has_failed)
-}
-
 pub(super) async fn list(cx: &Context<'_>) -> Result<Page, Error> {
     let mut services = all(cx).await?;
-    let troubled = services.iter().filter(|it| it.needs_attention()).count();
+    let troubled = services.iter().filter(|it| it.needs_attention).count();
     let total = services.len();
     let tabs = [
         ("", "All", total),
@@ -115,14 +62,14 @@ pub(super) async fn list(cx: &Context<'_>) -> Result<Page, Error> {
     let running = size(services.iter().map(|it| it.counts().running_tasks).sum());
     services.retain(|it| {
         cx.matches(&[&it.spec.name, &it.id, image(it)], &it.spec.labels)
-            && (cx.param("show") != "attention" || it.needs_attention())
+            && (cx.param("show") != "attention" || it.needs_attention)
     });
     services.sort_by_cached_key(|it| {
         let stack = stack(&it.spec.labels);
         (stack.is_empty(), stack.to_owned(), it.spec.name.clone())
     });
     let (shown, pager) = paged(cx, &services);
-    let short = shown.iter().filter(|it| it.needs_attention());
+    let short = shown.iter().filter(|it| it.needs_attention);
     let short: Vec<&str> = short.map(|it| &*it.id).collect();
     let tasks = cx.tasks("service", &short).await?;
     let row = |service: &Service| {
@@ -174,7 +121,7 @@ pub(super) async fn find(cx: &Context<'_>) -> Result<Service, Error> {
     let request = cx.api.services().filters(&[("id", &[&summary.id])]);
     Ok(read(cx, request).await?.pop().unwrap_or(Service {
         summary,
-        has_failed_tasks: false,
+        needs_attention: false,
     }))
 }
 
@@ -228,15 +175,8 @@ pub(super) async fn detail(cx: &Context<'_>) -> Result<Page, Error> {
         ),
         ("Labels", labels(&service.spec.labels)),
     ]);
-    let name = service.spec.name.as_str();
     let body = html! {
-        @if service.needs_attention() {
-            (Tone::Warn.notice("This service needs attention", html! {
-                @if let Some(update) = &service.update_status { (sentence(&update.message)) }
-                (sentence(last_error(&service, &tasks)))
-                (command(cx, &["service", "ps", name]))
-            }))
-        }
+        (notices(cx, cx.findings(&service.id), false))
         (card("Details", details))
         (card("Tasks", html! {
             @if tasks.is_empty() {
@@ -247,7 +187,7 @@ pub(super) async fn detail(cx: &Context<'_>) -> Result<Page, Error> {
         }))
         @if !identities.is_empty() { (card("Identities", identity_table(cx, &identities))) }
     };
-    let is_busy = service.needs_attention() || service.is_updating();
+    let is_busy = service.needs_attention || service.is_updating();
     Ok(frame(&service, "service", body, Refresh::often_if(is_busy)))
 }
 
@@ -278,16 +218,23 @@ fn replicas(service: &Service) -> Markup {
 fn status(service: &Service) -> Markup {
     let status = service.counts();
     match service.update_state() {
+        Some(state) if state.is_paused() && status.running_tasks < service.desired_tasks() => {
+            Tone::Bad.badge("update paused")
+        }
         Some(state) if state.is_paused() => Tone::Warn.badge("update paused"),
         Some(UpdateState::Updating) => Tone::Busy.badge("updating"),
         Some(UpdateState::RollbackStarted) => Tone::Busy.badge("rolling back"),
-        _ if service.has_failed_tasks => Tone::Bad.badge("tasks failed"),
+        _ if service.needs_attention && service.spec.mode.is_job() => {
+            Tone::Warn.badge("tasks failed")
+        }
+        _ if service.needs_attention && status.running_tasks == 0 => Tone::Bad.badge("not running"),
+        _ if service.needs_attention => Tone::Bad.badge("missing tasks"),
         _ if service.desired_tasks() == 0 && status.completed_tasks > 0 => {
             Tone::Good.badge("completed")
         }
         _ if service.desired_tasks() == 0 => Tone::Quiet.badge("idle"),
-        _ if status.running_tasks == 0 => Tone::Bad.badge("not running"),
-        _ if service.needs_attention() => Tone::Warn.badge("missing tasks"),
+        _ if status.running_tasks == 0 => Tone::Quiet.badge("not running"),
+        _ if status.running_tasks < service.desired_tasks() => Tone::Quiet.badge("partly running"),
         _ => Tone::Good.badge("running"),
     }
 }
@@ -390,54 +337,30 @@ mod tests {
         }});
         Service {
             summary: serde_json::from_value(service).unwrap(),
-            has_failed_tasks: false,
+            needs_attention: false,
         }
     }
 
     #[test]
     fn a_job_needs_only_its_remaining_tasks() {
         let job = json!({"ReplicatedJob": {"MaxConcurrent": 2, "TotalCompletions": 3}});
-        for (mode, counts, badge, needs_attention) in [
-            (&job, [0, 2, 2], "Not running", true),
-            (&job, [1, 2, 0], "Missing tasks", true),
-            (&job, [1, 2, 2], "Running", false),
-            (&job, [0, 2, 3], "Completed", false),
-            (&json!({"GlobalJob": {}}), [0, 0, 3], "Completed", false),
-            (&json!({"Global": {}}), [0, 0, 0], "Idle", false),
+        for (mode, counts, badge) in [
+            (&job, [0, 2, 2], "Not running"),
+            (&job, [1, 2, 0], "Partly running"),
+            (&job, [1, 2, 2], "Running"),
+            (&job, [0, 2, 3], "Completed"),
+            (&json!({"GlobalJob": {}}), [0, 0, 3], "Completed"),
+            (&json!({"Global": {}}), [0, 0, 0], "Idle"),
         ] {
             let service = service(mode, counts);
             assert!(status(&service).0.contains(badge), "{mode} {counts:?}");
-            assert_eq!(service.needs_attention(), needs_attention, "{counts:?}");
         }
     }
 
     #[test]
     fn a_failed_global_job_is_not_completed() {
         let mut service = service(&json!({"GlobalJob": {}}), [0, 0, 2]);
-        service.has_failed_tasks = true;
+        service.needs_attention = true;
         assert!(status(&service).0.contains("Tasks failed"));
-        assert!(service.needs_attention());
-    }
-
-    #[test]
-    fn only_the_newest_task_on_each_node_counts() {
-        for (history, expected) in [
-            ([("a", 0, "failed"), ("a", 0, "ready")], true),
-            ([("a", 0, "rejected"), ("b", 0, "complete")], true),
-            ([("a", 0, "failed"), ("a", 0, "running")], false),
-            ([("a", 0, "failed"), ("a", 0, "shutdown")], false),
-            ([("a", 0, "failed"), ("b", 1, "complete")], false),
-        ] {
-            let tasks = history.iter().enumerate().rev().map(|(second, (node, run, state))| {
-                let task = json!({
-                    "ServiceID": "s1", "NodeID": node, "JobIteration": {"Index": run},
-                    "CreatedAt": format!("2026-03-01T12:00:0{second}Z"), "Status": {"State": state},
-                });
-                serde_json::from_value(task).unwrap()
-            });
-            let tasks: Vec<Task> = tasks.collect();
-            assert_eq!(has_failed_tasks("s1", &tasks), expected, "{history:?}");
-            assert!(!has_failed_tasks("s2", &tasks));
-        }
     }
 }

@@ -101,7 +101,7 @@ pub(super) fn failed(cx: &Context, error: &Error) -> Response {
         StatusCode::FORBIDDEN => state(*status, "lock", "Access denied", sentence(message)),
         _ if *reason == Some(ErrorReason::Locked) => {
             let body = html! {
-                p { "Tasks keep running. An administrator must unlock the manager on its host:" }
+                p { "An administrator must unlock the manager on its host:" }
                 (shell("waxseal unlock"))
             };
             outage("lock", LOCKED, body)
@@ -143,10 +143,18 @@ pub(super) async fn unavailable(cx: &Context<'_>, group: &Managers) -> Result<Re
         }
         _ if status.group.as_ref().is_some_and(|it| it.leader.is_none()) => {
             let rows = group.managers.iter().map(|manager| {
-                let this = html! { @if manager.is_self { (Tone::Good.badge("this manager")) } };
+                let name = Some(&manager.hostname).filter(|it| !it.is_empty());
+                let name = name.unwrap_or(&manager.node_id);
+                let tone = match manager.reachability.as_str() {
+                    "reachable" => Tone::Good,
+                    "unreachable" => Tone::Bad,
+                    _ => Tone::Quiet,
+                };
+                let this = html! { @if manager.is_self { (Tone::Quiet.badge("this manager")) } };
                 [
-                    html! { code { (manager.node_id) } " " (this) },
+                    html! { (text(name)) " " (this) },
                     text(&manager.addr),
+                    tone.badge(&manager.reachability),
                 ]
             });
             let body = html! {
@@ -154,9 +162,9 @@ pub(super) async fn unavailable(cx: &Context<'_>, group: &Managers) -> Result<Re
                     (NO_QUORUM_EFFECT) " It needs " (group.quorum.needed) " of its "
                     (counted(group.quorum.voters, "manager")) "."
                 }
-                (table(["Manager", "Address"], rows))
+                (table(["Manager", "Address", "Status"], rows))
                 (steps)
-                (command(cx, &["manager", "ls"]))
+                (command(cx, &["doctor"]))
             };
             outage("bad", NO_QUORUM, body)
         }
@@ -170,8 +178,8 @@ pub(super) async fn unavailable(cx: &Context<'_>, group: &Managers) -> Result<Re
 fn locked(cx: &Context, status: &NodeStatus) -> Markup {
     html! {
         p {
-            "Its state is encrypted, and it needs the unlock key after a restart. Tasks keep "
-            "running in the meantime."
+            "Its state is encrypted, and it needs the unlock key after a restart. In the meantime, "
+            "its tasks keep running unless the other managers move them."
         }
         @if let Some(shares) = &status.unlock_shares {
             p { (shares.collected) " of " (shares.threshold) " key shares have been entered." }

@@ -2,6 +2,7 @@
 
 pub(crate) mod demotion;
 mod engine;
+mod fence;
 pub(crate) mod init;
 mod join;
 mod leave;
@@ -73,7 +74,7 @@ pub(crate) enum Control {
     Member(Box<Member>),
     /// A locked manager. Stays connected to its tasks so that their shims don't act as orphans.
     Locked {
-        _tasks: Vec<Found>,
+        tasks: Arc<BTreeMap<String, Found>>,
     },
     Error,
 }
@@ -114,6 +115,11 @@ impl Daemon {
         self.watch_local_manager(&member.local_manager);
         self.assign_engine(&member.node_file);
         self.set_view(view);
+        let daemon = Arc::downgrade(self);
+        member.agent.set_reporter(move || {
+            let daemon = daemon.upgrade()?;
+            Some(daemon.health_report(&daemon.local_node()))
+        });
         self.follow_moves(&member.local_manager);
         *control = Control::Member(Box::new(member));
     }
@@ -291,12 +297,12 @@ impl Daemon {
     }
 
     /// Takes over the tasks that an earlier daemon left running.
-    pub(crate) async fn adopt_tasks(&self) -> Vec<Found> {
+    pub(crate) async fn adopt_tasks(&self) -> BTreeMap<String, Found> {
         match self.context.executor.adopt().await {
-            Ok(tasks) => tasks.into_iter().map(|(_, task)| task).collect(),
+            Ok(tasks) => tasks.into_iter().collect(),
             Err(error) => {
                 tracing::warn!(%error, "failed to list the tasks that an earlier daemon left running");
-                Vec::new()
+                BTreeMap::new()
             }
         }
     }

@@ -2,7 +2,7 @@
 //!
 //! Metrics named `swarm_*` and `engine_daemon_*` have the same meaning as in dockerd, so existing
 //! dashboards and alerts keep working. Waxseal's own metrics start with `waxseal_`. All values
-//! except durations are read on each request. Labels come from fixed sets or are this node's own
+//! except durations and findings are read on each request. Labels come from fixed sets or are this node's own
 //! IDs, and nothing here is secret.
 
 mod address;
@@ -10,11 +10,20 @@ mod process;
 mod serve;
 mod text_format;
 
+use std::{
+    collections::BTreeMap,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
 use time::OffsetDateTime;
+use waxseal_api::health::{Reach, Request, check};
+use waxseal_api_types::{WarningCode, findings::Severity};
 use waxseal_autolock::LocalNodeState;
 use waxseal_cluster::{
     State,
     objects::{NodeState, Reachability, TaskState},
+    plan::shown_state,
 };
 use waxseal_manager::{Leader, Manager, Measured};
 use waxseal_secrets::Kind;
@@ -23,13 +32,20 @@ pub use address::{InvalidMetricsAddress, MetricsAddress};
 pub(crate) use serve::serve;
 use text_format::Page;
 
-use crate::daemon::{
-    Daemon,
-    status::{expiry, view::View},
+use crate::{
+    cluster::DaemonCluster,
+    daemon::{
+        Daemon,
+        status::{expiry, view::View},
+    },
 };
 
-fn page(daemon: &Daemon) -> String {
+/// Anyone can request metrics, and a check asks the leader, so its result is reused for this long.
+const FINDINGS_LIFETIME: Duration = Duration::from_secs(2);
+
+async fn page(daemon: &Arc<Daemon>, cache: &FindingCounts) -> String {
     let mut page = Page::default();
+    findings(&mut page, daemon, cache).await;
     let view = daemon.view();
     let manager = view.manager();
     host(&mut page, daemon);
@@ -46,6 +62,35 @@ fn page(daemon: &Daemon) -> String {
     let started_at = daemon.context.info.started_at.unix_timestamp();
     process::describe(&mut page, started_at);
     page.finish()
+}
+
+/// The number of findings of each kind, and when they were counted.
+type FindingCounts =
+    tokio::sync::Mutex<Option<(Instant, BTreeMap<(WarningCode, Severity), usize>)>>;
+
+/// Counts the health model's findings. A manager reports them for the whole cluster.
+async fn findings(page: &mut Page, daemon: &Arc<Daemon>, cache: &FindingCounts) {
+    let mut cache = cache.lock().await;
+    cache.take_if(|(at, _)| at.elapsed() >= FINDINGS_LIFETIME);
+    if cache.is_none() {
+        let cluster = DaemonCluster(Arc::clone(daemon));
+        let findings = check(&cluster, &cluster, &Request::new(Reach::Managers)).await;
+        let mut counts = BTreeMap::new();
+        for finding in findings.into_list() {
+            *counts.entry((finding.code, finding.severity)).or_default() += 1;
+        }
+        *cache = Some((Instant::now(), counts));
+    }
+    let name = "waxseal_findings";
+    page.family(name, "gauge", "Number of findings shown by waxseal doctor");
+    for ((code, severity), count) in cache.iter().flat_map(|(_, counts)| counts) {
+        let code = code.name();
+        page.sample(
+            name,
+            &[("code", &code), ("severity", severity.name())],
+            count,
+        );
+    }
 }
 
 /// Adds host metrics, using dockerd's names.
@@ -188,10 +233,7 @@ const REACHABILITIES: [(Reachability, &str); 3] = [
 
 impl Objects {
     fn count(state: &State, now: OffsetDateTime) -> Objects {
-        let nodes = state.nodes().map(|node| {
-            let status = node.status.as_ref();
-            status.map_or(NodeState::Unknown, |status| status.state())
-        });
+        let nodes = state.nodes().map(|node| shown_state(node).0);
         let tasks = state.tasks().map(|task| {
             let status = task.status.as_ref();
             status.map_or(TaskState::New, |status| status.state())

@@ -8,7 +8,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::{net::TcpListener, sync::Semaphore, task::JoinSet};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{address::MetricsAddress, page, text_format};
+use super::{FindingCounts, address::MetricsAddress, page, text_format};
 use crate::{
     daemon::Daemon,
     sockets::{SocketError, listen_on},
@@ -55,7 +55,7 @@ pub(crate) async fn serve(
 
 async fn accept(listener: TcpListener, daemon: Arc<Daemon>) {
     let slots = Arc::new(Semaphore::new(CONNECTIONS));
-    let mut connections = JoinSet::new();
+    let (mut connections, cache) = (JoinSet::new(), Arc::<FindingCounts>::default());
     loop {
         while connections.try_join_next().is_some() {}
         let Ok(slot) = Arc::clone(&slots).acquire_owned().await else {
@@ -63,10 +63,13 @@ async fn accept(listener: TcpListener, daemon: Arc<Daemon>) {
         };
         match listener.accept().await {
             Ok((stream, _)) => {
-                let daemon = Arc::clone(&daemon);
+                let (daemon, cache) = (Arc::clone(&daemon), Arc::clone(&cache));
                 let service = service_fn(move |request: Request<Incoming>| {
-                    let answer = metrics_response(&daemon, request.uri().path());
-                    std::future::ready(Ok::<_, Infallible>(answer))
+                    let (daemon, uri) = (Arc::clone(&daemon), request.uri().clone());
+                    let cache = Arc::clone(&cache);
+                    async move {
+                        Ok::<_, Infallible>(metrics_response(&daemon, &cache, uri.path()).await)
+                    }
                 });
                 let connection = http1::Builder::new()
                     .timer(TokioTimer::new())
@@ -88,9 +91,17 @@ async fn accept(listener: TcpListener, daemon: Arc<Daemon>) {
     }
 }
 
-fn metrics_response(daemon: &Daemon, path: &str) -> Response<String> {
+async fn metrics_response(
+    daemon: &Arc<Daemon>,
+    cache: &FindingCounts,
+    path: &str,
+) -> Response<String> {
     let (status, media_type, body) = match path {
-        "/metrics" => (StatusCode::OK, text_format::CONTENT_TYPE, page(daemon)),
+        "/metrics" => (
+            StatusCode::OK,
+            text_format::CONTENT_TYPE,
+            page(daemon, cache).await,
+        ),
         _ => (
             StatusCode::NOT_FOUND,
             "text/plain; charset=utf-8",

@@ -7,6 +7,7 @@ use std::{
     sync::Arc,
 };
 
+use parking_lot::Mutex;
 use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, RootCertStore, ServerConfig,
     SignatureScheme,
@@ -38,6 +39,8 @@ pub struct TlsFiles {
     pub cert: PathBuf,
     /// The daemon's private key.
     pub key: PathBuf,
+    /// When the files that were last loaded stop working. Clones share this value.
+    pub expiration: Arc<Mutex<Option<OffsetDateTime>>>,
 }
 
 /// Errors from setting up TLS for the API.
@@ -108,6 +111,13 @@ impl TlsFiles {
         let provider = Arc::new(waxseal_key_exchange::provider());
         let anchors = self.anchors(clock.now(), &provider)?;
         let (chain, key) = self.identity()?;
+        let own = chain.iter().filter_map(|it| ForeignCertificate::read(it));
+        let last_ca = anchors
+            .anchors
+            .iter()
+            .map(|it| it.certificate.not_after)
+            .max();
+        let expiration = own.map(|it| it.not_after).chain(last_ca).min();
         let versions = if allow_tls12 {
             &[&rustls::version::TLS13, &rustls::version::TLS12][..]
         } else {
@@ -123,6 +133,7 @@ impl TlsFiles {
         server.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
+        *self.expiration.lock() = expiration;
         Ok(Arc::new(server))
     }
 
@@ -332,6 +343,7 @@ mod tests {
             path
         };
         TlsFiles {
+            expiration: Arc::default(),
             ca: write("ca.pem", ca),
             cert: write("cert.pem", cert),
             key: write("key.pem", key),

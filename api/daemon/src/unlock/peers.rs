@@ -141,7 +141,7 @@ impl DaemonContext {
     }
 
     /// Loads the files that verify other managers, which aren't encrypted.
-    fn locked_tls(&self) -> Result<Arc<LiveTls>, KeysError> {
+    pub(crate) fn locked_tls(&self) -> Result<Arc<LiveTls>, KeysError> {
         let (trust, rules) = Keys::public_trust(&self.root.swarm(), self.clock.now())?;
         let tls = LiveTls::new(Arc::new(trust), None, Arc::clone(&self.clock));
         tls.set_issuer_rules(rules);

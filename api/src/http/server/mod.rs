@@ -241,6 +241,7 @@ pub(crate) fn routes() -> Routes {
         .merge(distribution::routes())
         .merge(status::routes())
         .merge(health::routes())
+        .merge(crate::waxseal::findings::routes())
         .merge(root_ca::routes())
         .merge(renew::routes())
         .merge(rejoin::routes())

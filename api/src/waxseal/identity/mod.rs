@@ -21,7 +21,7 @@ use waxseal_cluster::{
     service_name,
 };
 
-use self::report::Report;
+pub(crate) use self::report::Report;
 use crate::http::{
     error::{ApiError, Problem, found},
     extract::{Caller, Id, Json, Visible},
@@ -76,12 +76,11 @@ pub(crate) fn routes() -> Routes {
         )
 }
 
-/// Returns the status, including the warnings that `waxseal status` also shows.
-pub(crate) async fn read_status(api: &ApiState) -> Result<IdentityStatus, ApiError> {
-    let (reports, now) = (reports(api, "").await?, api.node.now());
+async fn status(State(api): State<ApiState>) -> Result<Response, Problem> {
+    let (reports, now) = (reports(&api, "").await?, api.node.now());
     let unlocks_unattended = !api.node.local().unlock_ways.is_empty();
     let status = api.read(|state| Report::new(state, &reports, now).status(unlocks_unattended));
-    status.await
+    Ok(respond::ok(&status.await?)?)
 }
 
 async fn reports(api: &ApiState, service_id: &str) -> Result<Reports, ApiError> {
@@ -91,10 +90,6 @@ async fn reports(api: &ApiState, service_id: &str) -> Result<Reports, ApiError> 
     }
     let held = api.store.held_identities(service_id).await?.into_iter();
     Ok(held.map(|it| (it.task_id.clone(), it)).collect())
-}
-
-async fn status(State(api): State<ApiState>) -> Result<Response, Problem> {
-    Ok(respond::ok(&read_status(&api).await?)?)
 }
 
 async fn bundle(State(api): State<ApiState>) -> Result<Response, Problem> {

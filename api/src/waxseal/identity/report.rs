@@ -2,7 +2,8 @@
 
 use time::OffsetDateTime;
 use waxseal_api_types::{
-    Warning, WarningCode,
+    WarningCode,
+    findings::{Finding, Severity},
     identity::{IdentityRoot, IdentityStatus, JwtKey, TaskIdentity},
 };
 use waxseal_ca::{
@@ -16,17 +17,20 @@ use waxseal_cluster::{
     objects::{IdentityAuthority, NodeState, Task, TaskState},
     observed_state,
     plan::is_wanted,
-    shell_word, task_name,
+    task_name,
 };
 
-use crate::json::common::time_text;
+use crate::{
+    health::{Refine, finding},
+    json::common::time_text,
+};
 
 /// Maximum number of tasks in [`IdentityStatus::waiting_for`].
 const MAX_LISTED: usize = 20;
 /// With this lifetime, certificates outlast an outage from Friday evening to Monday morning.
 const WEEKEND_LIFETIME_SECS: u64 = 96 * 60 * 60;
 
-pub(super) struct Report<'a> {
+pub(crate) struct Report<'a> {
     state: &'a State,
     reports: &'a Reports,
     now: OffsetDateTime,
@@ -35,7 +39,7 @@ pub(super) struct Report<'a> {
 }
 
 impl<'a> Report<'a> {
-    pub(super) fn new(state: &'a State, reports: &'a Reports, now: OffsetDateTime) -> Report<'a> {
+    pub(crate) fn new(state: &'a State, reports: &'a Reports, now: OffsetDateTime) -> Report<'a> {
         let authority = state.identity_settings();
         Report {
             state,
@@ -54,12 +58,41 @@ impl<'a> Report<'a> {
         tasks.into_iter().map(|task| self.task(task)).collect()
     }
 
-    pub(super) fn status(&self, unlocks_unattended: bool) -> IdentityStatus {
-        let authority = &self.authority;
+    fn placed_tasks(&self) -> Vec<&Task> {
         let is_placed =
             |task: &&Task| is_wanted(task) && observed_state(task) >= TaskState::Assigned;
         let tasks = self.state.identity_tasks().map(|task| &**task);
-        let tasks: Vec<&Task> = tasks.filter(is_placed).collect();
+        tasks.filter(is_placed).collect()
+    }
+
+    /// Returns the health model's findings about certificates for services.
+    pub(crate) fn findings(&self, unlocks_unattended: bool) -> Vec<Finding> {
+        let tasks = self.placed_tasks();
+        let findings = [
+            self.overdue_finding(&tasks),
+            self.root_finding(),
+            self.clock_finding(&tasks),
+            self.outage_finding(&tasks).filter(|_| !unlocks_unattended),
+        ];
+        findings.into_iter().flatten().collect()
+    }
+
+    /// A rotation needs an operator if it is waiting for a task that reports an error.
+    pub(crate) fn rotation_finding(&self) -> Option<Finding> {
+        let blockers = (self.state).identity_rotation_blockers(self.reports, self.now);
+        let tasks = counted(blockers.len(), "task");
+        let text = format!("the rotation of the root for services is waiting for {tasks}");
+        let found = finding(WarningCode::IdentityRotationWaiting, text);
+        if blockers.iter().any(|it| !self.task(it).error.is_empty()) {
+            Some(found)
+        } else {
+            (!blockers.is_empty()).then(|| found.in_progress())
+        }
+    }
+
+    pub(super) fn status(&self, unlocks_unattended: bool) -> IdentityStatus {
+        let authority = &self.authority;
+        let tasks = self.placed_tasks();
         let pending = tasks
             .iter()
             .filter(|it| self.progress(it) != Progress::Current);
@@ -81,12 +114,7 @@ impl<'a> Report<'a> {
             RotationStep::Publishing => "publishing".to_owned(),
             RotationStep::Renewing => "renewing".to_owned(),
         });
-        let warnings = [
-            self.overdue_warning(&tasks),
-            self.root_warning(),
-            self.clock_warning(&tasks),
-            self.outage_warning(&tasks).filter(|_| !unlocks_unattended),
-        ];
+        let findings = self.findings(unlocks_unattended);
         let earliest = tasks.iter().filter_map(|task| self.not_after(task)).min();
         IdentityStatus {
             trust_domain: authority.trust_domain.clone(),
@@ -107,7 +135,7 @@ impl<'a> Report<'a> {
                 .filter(|it| self.is_on_down_node(it)))
             .count(),
             earliest_expiration: earliest.map(time_text),
-            warnings: warnings.into_iter().flatten().collect(),
+            warnings: findings.iter().map(Finding::to_warning).collect(),
         }
     }
 
@@ -158,7 +186,7 @@ impl<'a> Report<'a> {
 
     /// Certificates renew after about a third of their lifetime, so a certificate that is past half
     /// of its lifetime has failed to renew.
-    fn overdue_warning(&self, tasks: &[&Task]) -> Option<Warning> {
+    fn overdue_finding(&self, tasks: &[&Task]) -> Option<Finding> {
         // A certificate that ends with its root is shorter than its lifetime suggests.
         let root = CertificateInfo::from_pem(&self.authority.root.as_ref()?.cert)?;
         let overdue = tasks.iter().filter_map(|task| {
@@ -170,16 +198,15 @@ impl<'a> Report<'a> {
         });
         let overdue: Vec<_> = overdue.collect();
         let (not_after, service) = overdue.iter().min()?;
-        let service = shell_word(service);
-        Some(WarningCode::IdentitiesExpiring.warning(format!(
-            "run waxseal identity ps {service}, because the renewal of {} is overdue; the \
-             earliest expiration is {}",
+        let text = format!(
+            "the renewal of {} is overdue; the earliest expiration is {}",
             counted(overdue.len(), "service certificate"),
             time_text(*not_after).0
-        )))
+        );
+        Some(finding(WarningCode::IdentitiesExpiring, text).run(&["identity", "ps", service]))
     }
 
-    fn root_warning(&self) -> Option<Warning> {
+    fn root_finding(&self) -> Option<Finding> {
         let newest = self
             .authority
             .next_root
@@ -187,17 +214,28 @@ impl<'a> Report<'a> {
             .or(self.authority.root.as_ref());
         let root = CaValidity::all_from_pem(CaKind::Root, &newest?.cert).pop()?;
         let (start, end) = (time_text(root.not_before).0, time_text(root.not_after).0);
-        let replace = "correct the managers' clocks, or run waxseal identity rotate --compromised";
-        let message = if root.not_before > self.now {
-            format!("{replace}, because the newest root for services isn't valid until {start}")
+        let found = |text: String| finding(WarningCode::IdentityRootValidity, text);
+        if root.not_before > self.now {
+            let found = found(format!(
+                "the newest root for services isn't valid until {start}"
+            ));
+            let found = found
+                .run(&["identity", "status"])
+                .severity(Severity::Critical);
+            Some(
+                found.fix(
+                    "correct the managers' clocks, or run waxseal identity rotate --compromised",
+                ),
+            )
         } else if root.has_expired(self.now) {
-            format!("run waxseal identity rotate, because the root for services expired at {end}")
-        } else if root.needs_replacement(self.now) {
-            format!("run waxseal identity rotate before the root for services expires at {end}")
+            Some(
+                found(format!("the root for services expired at {end}"))
+                    .severity(Severity::Critical),
+            )
         } else {
-            return None;
-        };
-        Some(WarningCode::IdentityRootValidity.warning(message))
+            (root.needs_replacement(self.now))
+                .then(|| found(format!("the root for services expires at {end}")))
+        }
     }
 
     /// Returns true if a task's certificate was signed while the leader's clock was ahead, and
@@ -208,13 +246,14 @@ impl<'a> Report<'a> {
             && self.not_after(task) > Some(self.now + lifetime + BACKDATE)
     }
 
-    fn clock_warning(&self, tasks: &[&Task]) -> Option<Warning> {
+    fn clock_finding(&self, tasks: &[&Task]) -> Option<Finding> {
         let task = tasks.iter().find(|task| self.is_from_the_future(task))?;
-        let service = shell_word(&task.service_annotations.as_ref()?.name);
-        Some(WarningCode::IdentitiesNotYetValid.warning(format!(
-            "check the managers' clocks, and then run waxseal identity renew {service}, because \
-             that service has a certificate that isn't valid yet"
-        )))
+        let service = &task.service_annotations.as_ref()?.name;
+        let text = "that service has a certificate that isn't valid yet";
+        let found = finding(WarningCode::IdentitiesNotYetValid, text);
+        let found = found.run(&["identity", "renew", service]);
+        let fix = format!("check the managers' clocks, and then {}", found.fix);
+        Some(found.fix(fix))
     }
 
     fn is_on_down_node(&self, task: &Task) -> bool {
@@ -226,7 +265,7 @@ impl<'a> Report<'a> {
     }
 
     /// A lifetime that a service chose for itself doesn't cause this warning.
-    fn outage_warning(&self, tasks: &[&Task]) -> Option<Warning> {
+    fn outage_finding(&self, tasks: &[&Task]) -> Option<Finding> {
         let encryption = self.state.cluster()?.spec.as_ref()?.encryption_config?;
         let uses_default = |task: &&Task| task.identity.iter().any(|it| it.lifetime_secs == 0);
         let lifetime = self.authority.lifetime_secs;
@@ -238,11 +277,10 @@ impl<'a> Report<'a> {
             minutes => counted(usize::try_from(minutes / 60).ok()?, "hour"),
         };
         is_at_risk.then(|| {
-            WarningCode::IdentitiesNeedUnlock.warning(format!(
-                "set up unattended unlock, or run waxseal identity update --lifetime 96h to cover \
-                 a weekend, because service certificates start to expire if the managers stay \
-                 locked for about {margin}"
-            ))
+            let text = format!(
+                "service certificates start to expire if the managers stay locked for about {margin}"
+            );
+            finding(WarningCode::IdentitiesNeedUnlock, text)
         })
     }
 }

@@ -18,7 +18,7 @@ use waxseal_cluster::{
     version_of,
 };
 
-pub(crate) use self::origins::warnings;
+pub(crate) use self::origins::mismatch;
 use crate::{
     http::{
         error::{ApiError, Problem},

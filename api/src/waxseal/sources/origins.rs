@@ -6,7 +6,7 @@ use axum::{extract::State, response::Response};
 use http::StatusCode;
 use prost_types::Timestamp;
 use waxseal_api_types::{
-    DateTime, Warning, WarningCode,
+    DateTime,
     sources::{
         Origins, PurgeRequest, RefreshRequest, RefreshStatus, RetainedValue, SecretOrigin,
         SecretOutcome,
@@ -15,7 +15,6 @@ use waxseal_api_types::{
 use waxseal_cluster::{
     Lookup, State as ClusterState,
     access::Grant,
-    counted, node_name,
     objects::{
         Actor, PurgeSecret, RefreshReport, Role, Secret, command::Op, refresh_report::Outcome,
     },
@@ -231,7 +230,7 @@ pub(super) async fn refresh_groups(
     Ok(reports)
 }
 
-fn mismatch(secret: &Secret, report: &RefreshReport) -> Option<String> {
+pub(crate) fn mismatch(secret: &Secret, report: &RefreshReport) -> Option<String> {
     report.may_be_mismatched.then(|| {
         format!(
             "{} may not match the other secrets with the same ref, because the source's program \
@@ -313,65 +312,4 @@ async fn purge(
     }
     api.propose(actor, Op::PurgeSecret(op)).await?;
     Ok(respond::empty(StatusCode::NO_CONTENT))
-}
-
-/// Returns the warnings about sources for `waxseal status`.
-pub(crate) async fn warnings(api: &ApiState) -> Result<Vec<Warning>, ApiError> {
-    let reports = reports(api).await?;
-    api.read(|state| {
-        let mut warnings = Vec::new();
-        for (source, health) in state
-            .sources()
-            .zip(state.source_health(&reports).into_values())
-        {
-            let name = &source.name;
-            if let Some(report) = health.last_failure.filter(RefreshReport::is_failing) {
-                let success = match health.succeeded_at {
-                    Some(at) => format!("its last success was at {}", timestamp_text(Some(&at)).0),
-                    None => "no refresh has succeeded on the current leader".to_owned(),
-                };
-                warnings.push(WarningCode::SecretRefreshFailing.warning(format!(
-                    "run waxseal secret ls, because source {name} can't refresh {}; tasks keep \
-                     the last value, {success}, and the last error is: {}",
-                    counted(health.failing, "secret"),
-                    report.error
-                )));
-            }
-            let lacking: Vec<_> = state
-                .managers_without_program(source)
-                .map(node_name)
-                .collect();
-            if !lacking.is_empty() {
-                warnings.push(WarningCode::SourceProgramMissing.warning(format!(
-                    "add {name} to secret-commands in daemon.json and reload the daemon on {}, \
-                     because a manager can't read from that source without a program",
-                    lacking.join(", ")
-                )));
-            }
-        }
-        let mismatched = reports
-            .values()
-            .find_map(|it| mismatch(state.secret(&it.secret_id)?, it));
-        warnings.extend(mismatched.map(|it| {
-            WarningCode::SecretFieldsMismatched.warning(format!("check your secrets: {it}"))
-        }));
-        let generated = state
-            .secrets_with_origin()
-            .filter(|(_, it)| it.generated().is_some());
-        let mut failed = generated.filter_map(|(secret, _)| {
-            Some((
-                secret,
-                reports.get(&secret.id).filter(|it| it.is_failing())?,
-            ))
-        });
-        warnings.extend(failed.next().map(|(secret, report)| {
-            WarningCode::SecretRefreshFailing.warning(format!(
-                "run waxseal secret ls, because the scheduled rotation of {} failed: {}",
-                secret_name(secret),
-                report.error
-            ))
-        }));
-        warnings
-    })
-    .await
 }

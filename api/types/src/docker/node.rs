@@ -125,6 +125,23 @@ impl Node {
         }
     }
 
+    /// Returns the versions of Waxseal and of Docker Engine, for those that the node is running.
+    pub fn versions(&self) -> (Option<&str>, Option<&str>) {
+        let engine = &self.description.engine;
+        let reported = Some(engine.engine_version.as_str()).filter(|it| !it.is_empty());
+        let has = |name: &str| {
+            let mut plugins = engine.plugins.iter();
+            plugins.any(|it| it.r#type == "Waxseal" && it.name == name)
+        };
+        // A node without an engine reports Waxseal's version as the engine's.
+        match engine.labels.get("waxseal.version").map(String::as_str) {
+            Some(own) => (Some(own), reported.filter(|it| *it != own)),
+            None if has("engine") => (Some("unknown"), reported),
+            None if has("host") => (reported, None),
+            None => (None, reported),
+        }
+    }
+
     /// Returns true for a manager, including a node that is being promoted or demoted.
     pub fn is_manager(&self) -> bool {
         self.spec.role == NodeRole::Manager || self.manager_status.is_some()

@@ -48,6 +48,8 @@ const ROOT_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 const DEFAULT_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 /// Minimum heartbeat interval, which prevents a busy loop.
 const MIN_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a heartbeat waits for this node's health report.
+const REPORT_TIMEOUT: Duration = Duration::from_millis(200);
 /// How often to check the node description for changes.
 const DESCRIPTION_CHECK_INTERVAL: Duration = Duration::from_secs(20);
 
@@ -235,7 +237,7 @@ impl SessionLoop {
         let _lease = context.containers.lend_manager(&channel);
         tokio::select! {
             end = follow_messages(&context, &channel, first, messages) => end,
-            end = send_heartbeats(&channel, session_id) => end,
+            end = send_heartbeats(&context, &channel, session_id) => end,
             end = follow_assignments(&context, &channel, session_id, &self.assigned) => end,
             end = context.reports.send_all(&channel, session_id) => {
                 end.map_err(|status| SessionEnd::Call { call: "UpdateTaskStatus", status })
@@ -625,20 +627,33 @@ fn set_ignored(context: &AgentContext, what: &'static str, ignored: bool) {
 
 /// Sends a heartbeat immediately, then at the interval specified in each response.
 async fn send_heartbeats(
+    context: &Arc<AgentContext>,
     channel: &ManagerChannel,
     session_id: &str,
 ) -> Result<Infallible, SessionEnd> {
+    let mut reporting = None;
     loop {
+        // A report reads the disk, and a stalled disk must not stop the heartbeats.
+        let task = reporting.get_or_insert_with(|| {
+            let context = Arc::clone(context);
+            tokio::task::spawn_blocking(move || context.reporter.get()?())
+        });
+        let report = time::timeout(REPORT_TIMEOUT, task).await.ok();
+        reporting.take_if(|_| report.is_some());
         let request = HeartbeatRequest {
             session_id: session_id.to_owned(),
+            report: report.and_then(Result::ok).flatten(),
         };
         let mut dispatcher = channel.dispatcher();
-        let answer = call_with_timeout(request, |request| dispatcher.heartbeat(request))
-            .await
-            .map_err(|status| SessionEnd::Call {
-                call: "Heartbeat",
-                status,
-            })?;
+        let answer = call_with_timeout(request, |mut request| {
+            announce_time(&mut request, context.now());
+            dispatcher.heartbeat(request)
+        })
+        .await
+        .map_err(|status| SessionEnd::Call {
+            call: "Heartbeat",
+            status,
+        })?;
         let period = answer
             .period
             .and_then(|period| Duration::try_from(period).ok());

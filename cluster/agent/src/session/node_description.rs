@@ -14,8 +14,9 @@ use waxseal_cluster::{
         PluginDescription, Resources, generic_resources,
     },
     plan::{
-        LABEL_NATIVE_TASKS, PLUGIN_ENGINE, PLUGIN_ENGINE_OFFLINE, PLUGIN_HOST, PLUGIN_IDENTITY,
-        PLUGIN_LIMITS, PLUGIN_NO_OVERLAY, PLUGIN_ROOTLESS, PLUGIN_TYPE, PLUGIN_VERSIONS,
+        LABEL_NATIVE_TASKS, LABEL_VERSION, PLUGIN_ENGINE, PLUGIN_ENGINE_LOST,
+        PLUGIN_ENGINE_OFFLINE, PLUGIN_HOST, PLUGIN_IDENTITY, PLUGIN_LIMITS, PLUGIN_NO_OVERLAY,
+        PLUGIN_ROOTLESS, PLUGIN_TYPE, PLUGIN_VERSIONS,
     },
     sources::PLUGIN_SOURCE_PREFIX,
 };
@@ -101,12 +102,13 @@ impl HostFacts {
     }
 
     /// Builds the node description. It includes the current issuer and trust bundle, plus the
-    /// labels, resources, plugins, and version of this host's Docker Engine.
+    /// labels, resources, plugins, and version of this host's Docker Engine. `is_engine_lost` is
+    /// `None` if this node has no gate.
     pub(crate) fn describe(
         &self,
         tls: &LiveTls,
         engine: Option<&NodeDescription>,
-        has_gate: bool,
+        is_engine_lost: Option<bool>,
     ) -> NodeDescription {
         let declared = self.declared.borrow().clone();
         let dockerd = engine.and_then(|description| description.engine.as_ref());
@@ -115,6 +117,7 @@ impl HostFacts {
         let of_engine = resources.map_or(&[][..], |resources| &resources.generic);
         labels.extend(declared.labels);
         labels.insert(LABEL_NATIVE_TASKS.to_owned(), self.native_tasks.to_string());
+        labels.insert(LABEL_VERSION.to_owned(), self.engine_version.clone());
         NodeDescription {
             hostname: self.hostname.clone(),
             platform: Some(Platform {
@@ -131,7 +134,7 @@ impl HostFacts {
                     .map_or(&self.engine_version, |dockerd| &dockerd.engine_version)
                     .clone(),
                 labels,
-                plugins: self.plugins(dockerd, has_gate, &declared.source_programs),
+                plugins: self.plugins(dockerd, is_engine_lost, &declared.source_programs),
             }),
             tls_info: tls.credentials().map(|credentials| NodeTlsInfo {
                 trust_root: tls.trust().pem().to_vec(),
@@ -146,7 +149,7 @@ impl HostFacts {
     fn plugins(
         &self,
         dockerd: Option<&EngineDescription>,
-        has_gate: bool,
+        is_engine_lost: Option<bool>,
         source_programs: &[String],
     ) -> Vec<PluginDescription> {
         let sources = source_programs
@@ -163,8 +166,9 @@ impl HostFacts {
         let level = feature_level_plugin(self.feature_level);
         let engine = match dockerd {
             Some(_) => Some((PLUGIN_TYPE, PLUGIN_ENGINE)),
-            None => has_gate.then_some((PLUGIN_TYPE, PLUGIN_ENGINE_OFFLINE)),
+            None => is_engine_lost.map(|_| (PLUGIN_TYPE, PLUGIN_ENGINE_OFFLINE)),
         };
+        let lost = (is_engine_lost == Some(true)).then_some((PLUGIN_TYPE, PLUGIN_ENGINE_LOST));
         let of_dockerd = dockerd.iter().flat_map(|dockerd| &dockerd.plugins);
         let of_dockerd = of_dockerd.map(|plugin| (plugin.r#type.as_str(), plugin.name.as_str()));
         let mut all: BTreeSet<(&str, &str)> = STOCK_PLUGINS
@@ -176,6 +180,7 @@ impl HostFacts {
             .chain(identities)
             .chain(sources.iter().map(|name| (PLUGIN_TYPE, name.as_str())))
             .chain(engine)
+            .chain(lost)
             .chain(of_dockerd)
             .collect();
         if all.contains(&(PLUGIN_TYPE, PLUGIN_NO_OVERLAY)) {
@@ -228,7 +233,7 @@ mod tests {
         facts.is_root = true;
         let names = |facts: &HostFacts| {
             facts
-                .plugins(None, false, &[])
+                .plugins(None, None, &[])
                 .iter()
                 .map(|plugin| format!("{}/{}", plugin.r#type, plugin.name))
                 .collect::<Vec<_>>()
@@ -259,7 +264,7 @@ mod tests {
         let mut facts = HostFacts::read("0", declared, UserPolicy::Any, true);
         facts.is_root = false;
         let has = |engine, has_gate, name: &str| {
-            let plugins = facts.plugins(engine, has_gate, &[]);
+            let plugins = facts.plugins(engine, bool::then_some(has_gate, false), &[]);
             plugins.iter().any(|plugin| plugin.name == name)
         };
         assert!(has(None, false, PLUGIN_ROOTLESS));
@@ -306,7 +311,7 @@ mod tests {
             ..NodeDescription::default()
         };
         let tls = test_tls();
-        let merged = facts.describe(&tls, Some(&dockerd), true);
+        let merged = facts.describe(&tls, Some(&dockerd), Some(false));
         assert_eq!(merged.hostname, facts.hostname);
         let resources = merged.resources.unwrap();
         assert_eq!(resources.nano_cpus, facts.nano_cpus);

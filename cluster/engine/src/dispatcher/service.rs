@@ -97,6 +97,7 @@ impl GateContext {
         self.set_description(description);
         self.status.send_modify(|status| {
             status.connected = true;
+            status.is_lost = false;
             status.problem = None;
         });
         self.described.notify_one();

@@ -1,6 +1,9 @@
 //! Tracks the last known status of each of the engine's tasks.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use parking_lot::Mutex;
 use waxseal_cluster::{
@@ -32,6 +35,8 @@ struct StatusTable {
     /// The engine's tasks. `None` until the cluster has sent its assignments.
     assigned: Option<Arc<AssignedSet>>,
     receiver: Option<Arc<dyn StatusReceiver>>,
+    /// The tasks whose containers the daemon stopped without the engine's swarm agent.
+    stopped: BTreeSet<String>,
 }
 
 impl Statuses {
@@ -39,6 +44,10 @@ impl Statuses {
     /// state is earlier than the last recorded state.
     pub(crate) fn record(&self, task_id: &str, mut status: TaskStatus) {
         let mut known = self.0.lock();
+        if status.state >= i32::from(TaskState::Complete) && known.stopped.contains(task_id) {
+            status.set_state(TaskState::Shutdown);
+            (status.message, status.err) = ("shutdown".to_owned(), String::new());
+        }
         match known.last.get(task_id) {
             Some(last) if last.state > status.state => return,
             // When a running task is resent, the engine reports it again without its ports.
@@ -61,6 +70,11 @@ impl Statuses {
         if let Some(receiver) = known.receiver.clone().filter(|_| is_assigned) {
             receiver.report(task_id, status);
         }
+    }
+
+    /// Makes a task's exit count as a shutdown, whatever its exit code.
+    pub(crate) fn expect_stop(&self, task_id: &str) {
+        self.0.lock().stopped.insert(task_id.to_owned());
     }
 
     /// Returns the container's ID if a task with secrets or configs has just exited with 0. The
@@ -94,7 +108,9 @@ impl Statuses {
             last,
             assigned: before,
             receiver,
+            stopped,
         } = &mut *known;
+        stopped.retain(|id| assigned.tasks.contains_key(id));
         last.retain(|id, _| keeps_others || assigned.tasks.contains_key(id));
         if let Some(receiver) = receiver {
             let is_new = |id: &str| {

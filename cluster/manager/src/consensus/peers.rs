@@ -255,7 +255,8 @@ impl Peers {
         self.dial_as(addr, None).await
     }
 
-    async fn dial_as(
+    /// Like [`Peers::dial`], but fails if a manager other than `expected` responds.
+    pub(crate) async fn dial_as(
         &self,
         addr: &str,
         expected: Option<&str>,

@@ -97,7 +97,7 @@ fn clock_if_changed(
     })
 }
 
-fn millis(span: time::Duration) -> i64 {
+pub(super) fn millis(span: time::Duration) -> i64 {
     i64::try_from(span.whole_milliseconds()).unwrap_or(i64::MAX)
 }
 

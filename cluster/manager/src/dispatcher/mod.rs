@@ -5,6 +5,7 @@ mod clock;
 mod clones;
 mod description;
 pub(crate) mod engine_move;
+mod health;
 mod messages;
 mod networks;
 mod reports;

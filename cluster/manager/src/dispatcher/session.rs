@@ -16,7 +16,8 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use waxseal_cluster::{
     Record, SerialKey,
-    plan::{Contact, Heartbeat, MISSED_PERIODS},
+    objects::NodeReport,
+    plan::{Contact, Fence, Heartbeat, MISSED_PERIODS},
 };
 
 use super::{clock::SessionClock, networks::UnconfirmedKeys, reports::Reports};
@@ -69,6 +70,8 @@ pub(crate) struct Session {
     /// The node's reports that haven't been written yet.
     pub(crate) reports: Reports,
     pub(crate) clock: SessionClock,
+    /// What the node last reported about its health.
+    pub(super) health: Mutex<Option<Box<NodeReport>>>,
     /// True if the node presented no earlier session ID, which means that its process is new.
     pub(super) is_new_process: bool,
     pub(super) keys: UnconfirmedKeys,
@@ -228,6 +231,8 @@ pub(crate) struct Sessions {
     table: Mutex<Table>,
     /// Limits how many nodes receive a new root at the same time.
     pub(super) root_turns: Arc<Semaphore>,
+    /// The tasks that are running on nodes without a session.
+    fence: Mutex<Fence>,
     /// Cancels all sessions, including any that are opened later.
     stopped: CancellationToken,
     awake_clock: Arc<AwakeClock>,
@@ -263,6 +268,7 @@ impl Sessions {
         Sessions {
             awake_clock,
             table: Mutex::default(),
+            fence: Mutex::default(),
             root_turns: Arc::new(Semaphore::new(ROOT_TURNS)),
             stopped,
         }
@@ -313,6 +319,7 @@ impl Sessions {
             // Share the queue so that the previous session's reports can't overwrite newer ones.
             reports: before.map(|it| it.reports.clone()).unwrap_or_default(),
             clock: SessionClock::default(),
+            health: Mutex::new(before.and_then(|it| it.health.lock().clone())),
             is_new_process: shown_id.is_empty(),
             keys: UnconfirmedKeys::default(),
             recorded: AtomicBool::new(false),
@@ -360,6 +367,11 @@ impl Sessions {
 
     pub(crate) fn all(&self) -> Vec<Arc<Session>> {
         self.table.lock().sessions.values().cloned().collect()
+    }
+
+    /// Calls `change` with the fence and the current time on the fence's clock.
+    pub(crate) fn with_fence<R>(&self, change: impl FnOnce(&mut Fence, Duration) -> R) -> R {
+        change(&mut self.fence.lock(), self.awake_clock.now())
     }
 
     /// Returns the number of nodes that have a session.

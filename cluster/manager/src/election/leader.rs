@@ -240,7 +240,7 @@ impl RaftNode {
     }
 
     /// Returns true if this manager's disk is so slow that it wouldn't keep the leadership.
-    pub(crate) fn has_slow_disk(&self) -> bool {
+    pub fn has_slow_disk(&self) -> bool {
         self.log.median_sync_latency() > Some(SLOW_DISK_THRESHOLD)
     }
 

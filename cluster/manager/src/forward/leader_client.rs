@@ -15,7 +15,7 @@ use tonic::Code;
 use waxseal_ca::Clock;
 use waxseal_cluster::{
     Applied, CodecError, MAX_COMMAND_BYTES, State, Wiped, decode_command, encode_command,
-    objects::{Command, RefreshReport},
+    objects::{Command, NodeReport, RefreshReport},
     timestamp,
 };
 use waxseal_raft_store::{LogFull, Member};
@@ -23,7 +23,7 @@ use waxseal_wire::{
     LeaderRoute, RemoteLeader,
     swarmkit::{LogSelector, LogSubscriptionOptions},
     waxseal::{
-        HeldIdentitiesRequest, HeldIdentity, ProposeRequest, ReadIndexRequest,
+        HeldIdentitiesRequest, HeldIdentity, NodeReportsRequest, ProposeRequest, ReadIndexRequest,
         RefreshSecretsRequest,
     },
 };
@@ -454,6 +454,23 @@ impl LeaderClient {
         let asking = time::timeout(LEADER_TIMEOUT, control.held_identities(request));
         let response = leader.over.run_until_cancelled(asking).await?.ok()?.ok()?;
         Some(response.into_inner().tasks)
+    }
+
+    /// Fetches the nodes' health reports from the leader, which must be another manager.
+    pub(crate) async fn node_reports(&self) -> Option<Vec<NodeReport>> {
+        let route = self.route_until(Instant::now() + LEADER_TIMEOUT).await;
+        let LeaderRoute::Remote(leader) = route? else {
+            return None;
+        };
+        let incarnation = leader.incarnation;
+        let mut control = (leader.channel.control()).max_decoding_message_size(REPORTS_LIMIT);
+        let asking = control.node_reports(NodeReportsRequest { incarnation });
+        let asking = time::timeout(LEADER_TIMEOUT, asking);
+        match leader.over.run_until_cancelled(asking).await?.ok()? {
+            Ok(response) => Some(response.into_inner().reports),
+            // An older leader doesn't collect reports.
+            Err(status) => (status.code() == Code::Unimplemented).then(Vec::new),
+        }
     }
 
     /// Sends a request for refreshes to the leader, which must be another manager.

@@ -11,9 +11,10 @@ use waxseal_wire::{
     Peer,
     waxseal::{
         AuditRecordsRequest, AuditRecordsResponse, HeldIdentitiesRequest, IdentityReport,
-        LogsRequest, LogsResponse, Member, MembersRequest, MembersResponse, ProposeRequest,
-        ProposeResponse, ReadIndexRequest, ReadIndexResponse, RefreshSecretsRequest,
-        RefreshSecretsResponse, UnlockKeyRequest, UnlockKeyResponse, control_server,
+        LogsRequest, LogsResponse, Member, MembersRequest, MembersResponse, NodeReportsRequest,
+        NodeReportsResponse, ProposeRequest, ProposeResponse, ReadIndexRequest, ReadIndexResponse,
+        RefreshSecretsRequest, RefreshSecretsResponse, UnlockKeyRequest, UnlockKeyResponse,
+        control_server,
     },
 };
 
@@ -169,6 +170,16 @@ impl control_server::Control for ControlService {
         let leading = self.slot.leading().ok_or_else(not_leader_status)?;
         let tasks = leading.identities.held(&request.get_ref().service_id);
         Ok(Response::new(IdentityReport { tasks }))
+    }
+
+    async fn node_reports(
+        &self,
+        request: Request<NodeReportsRequest>,
+    ) -> Result<Response<NodeReportsResponse>, Status> {
+        self.check(&request, request.get_ref().incarnation)?;
+        let leading = self.slot.leading().ok_or_else(not_leader_status)?;
+        let reports = leading.sessions.health_reports();
+        Ok(Response::new(NodeReportsResponse { reports }))
     }
 
     async fn refresh_secrets(

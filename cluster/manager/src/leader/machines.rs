@@ -1,6 +1,8 @@
 //! Unlocks managers after a restart. A locked manager receives the cluster's half of the secret
 //! that decrypts its unlock key. The machine must prove its identity, no other process may be
 //! running as that node, and the policy must allow the unlock.
+//!
+//! Until it is unlocked, the manager also asks here which of its tasks it must stop.
 
 use std::{
     net::IpAddr,
@@ -13,11 +15,14 @@ use waxseal_async_impl::async_impl;
 use waxseal_ca::machine::{MachineProofError, MachineStatement};
 use waxseal_cluster::{
     objects::{MachineRecord, NodeState, UnlockMachine, command::Op},
+    plan::Fence,
     trust::peer_unlock,
 };
 use waxseal_wire::{
     Peer,
-    waxseal::{UnlockMachineRequest, UnlockMachineResponse, machines_server},
+    waxseal::{
+        FenceRequest, FenceResponse, UnlockMachineRequest, UnlockMachineResponse, machines_server,
+    },
 };
 
 use crate::{ca::RejectionLimiter, context::Core, dispatcher::Sessions, error::propose_status};
@@ -136,6 +141,38 @@ impl Machines {
 
 #[async_impl]
 impl machines_server::Machines for Machines {
+    async fn fence(
+        &self,
+        request: Request<FenceRequest>,
+    ) -> Result<Response<FenceResponse>, Status> {
+        let caller = Peer::from_request(&request)?.address.ip();
+        // A deposed leader's state may lack the node's newest tasks.
+        if !self.core.leader_client.holds_lease() {
+            return Err(Status::unavailable(
+                "the swarm does not have a leader; try again",
+            ));
+        }
+        let FenceRequest { node_id, task_ids } = request.get_ref();
+        // A node with a session stops its own tasks, so the caller must be something else.
+        if self
+            .sessions
+            .for_node(node_id)
+            .is_some_and(|it| it.is_alive())
+        {
+            return Ok(Response::new(FenceResponse::default()));
+        }
+        let orders = self.core.read(|state| {
+            let list = |fence: &mut Fence, now| fence.list(state, (node_id, caller), task_ids, now);
+            self.sessions.with_fence(list)
+        });
+        let orders = orders.ok_or_else(|| Status::unavailable("ask another manager"))?;
+        let stop = orders.stop.into_iter();
+        Ok(Response::new(FenceResponse {
+            stop: stop.map(|(id, grace)| (id, grace.as_secs())).collect(),
+            unknown: orders.unknown,
+        }))
+    }
+
     async fn unlock(
         &self,
         request: Request<UnlockMachineRequest>,

@@ -90,8 +90,11 @@ impl LeaderLoop for Reconciler {
             let (asked, node_wake) = self.plan_nodes().await?;
             let (ordered, version_wake) = self.plan_versions().await?;
             let (changed, service_wake) = self.plan_services().await?;
-            let scheduled = self.plan_placement().await?;
-            wake = node_wake.min(service_wake).min(version_wake);
+            let (scheduled, fence_wake) = self.plan_placement().await?;
+            wake = node_wake
+                .min(service_wake)
+                .min(version_wake)
+                .min(fence_wake);
             if !asked && !ordered && !changed && !scheduled {
                 self.idle_round_time = begin.elapsed();
                 return Ok(wake.min(MAX_INTERVAL));
@@ -136,7 +139,10 @@ impl Reconciler {
         let heartbeat = |node_id: &str| Some(self.sessions.for_node(node_id)?.heartbeat());
         let plan = self.core.read(|state| {
             let serving_for = signed(self.awake_clock.now().saturating_sub(self.serving_since));
-            plan::check_nodes(state, &heartbeat, serving_for, self.core.clock.now())
+            let mut plan = plan::check_nodes(state, &heartbeat, serving_for, self.core.clock.now());
+            let changes = &mut plan.task_changes;
+            (self.sessions).with_fence(|fence, now| fence.withhold(state, changes, now));
+            plan
         });
         let wake = plan
             .wake_after
@@ -216,10 +222,20 @@ impl Reconciler {
         Ok((asked, wake))
     }
 
-    async fn plan_placement(&self) -> Result<bool, ProposeError> {
+    async fn plan_placement(&self) -> Result<(bool, Duration), ProposeError> {
         let now = self.core.clock.now();
-        let changes = self.core.read(|state| plan::schedule(state, now));
-        self.change_tasks(changes).await
+        let (changes, is_waiting) = self.core.read(|state| {
+            let mut changes = plan::schedule(state, now);
+            let withhold = |fence: &mut plan::Fence, now| fence.withhold(state, &mut changes, now);
+            let is_waiting = self.sessions.with_fence(withhold);
+            (changes, is_waiting)
+        });
+        let wake = if is_waiting {
+            plan::FENCE_INTERVAL
+        } else {
+            MAX_INTERVAL
+        };
+        Ok((self.change_tasks(changes).await?, wake))
     }
 
     async fn change_tasks(&self, changes: Vec<TaskChange>) -> Result<bool, ProposeError> {

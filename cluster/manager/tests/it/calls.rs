@@ -34,6 +34,7 @@ async fn codes(channel: &ManagerChannel) -> Vec<(&'static str, Code)> {
     let mut logs = channel.log_broker();
     let session = dispatcher.session(SessionRequest::default()).await;
     let beat = HeartbeatRequest {
+        report: None,
         session_id: session_id(),
     };
     let beat = dispatcher.heartbeat(beat).await;

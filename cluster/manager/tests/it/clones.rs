@@ -20,6 +20,7 @@ use crate::{
 
 async fn beat(channel: &ManagerChannel, session_id: &str) -> Result<(), Status> {
     let request = HeartbeatRequest {
+        report: None,
         session_id: session_id.to_owned(),
     };
     channel.dispatcher().heartbeat(request).await.map(drop)

@@ -152,6 +152,7 @@ async fn a_node_is_served_through_a_follower() {
     assert!(first.managers.iter().all(|entry| entry.weight > 0));
     let session_id = first.session_id;
     let beat = HeartbeatRequest {
+        report: None,
         session_id: session_id.clone(),
     };
     worker.dispatcher().heartbeat(beat.clone()).await.unwrap();

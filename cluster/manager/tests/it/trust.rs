@@ -134,6 +134,7 @@ async fn a_revoked_certificate_is_disconnected_from_every_manager() {
     println!("cut off {:?} after the revocation began", begun.elapsed());
     // 3. Every manager rejects the certificate, even for renewals, and gives the reason.
     let beat = |session_id: &str| HeartbeatRequest {
+        report: None,
         session_id: session_id.to_owned(),
     };
     for site in 0..3 {
@@ -225,6 +226,7 @@ async fn certificates_of_an_aborted_root_are_refused_by_every_manager() {
         let addr = group.sites[site].addr();
         let again = dial(&group, &addr, Arc::clone(&made_up)).await;
         let beat = HeartbeatRequest {
+            report: None,
             session_id: first.session_id.clone(),
         };
         let refused = again.dispatcher().heartbeat(beat).await.unwrap_err();

@@ -78,7 +78,7 @@ pub(super) fn plan(view: &View<'_>, service: &Service, draft: &mut Draft<'_>) {
 /// Returns true if the service should have a task on a node. The node must be an accepted member,
 /// be neither down nor drained, satisfy the constraints, and be capable of running the task.
 /// Without the last check, a service that only some nodes can run would never converge.
-pub(super) fn is_eligible(service: &Service, node: &Node) -> bool {
+pub(in crate::plan) fn is_eligible(service: &Service, node: &Node) -> bool {
     let spec = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
     let Some(spec) = spec else { return false };
     let placement = spec.placement.as_ref();

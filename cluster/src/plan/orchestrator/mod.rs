@@ -12,6 +12,8 @@ mod restart;
 mod slot;
 mod update;
 
+pub(super) use global::is_eligible;
+
 #[cfg(test)]
 mod tests;
 

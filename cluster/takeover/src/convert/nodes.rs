@@ -12,7 +12,7 @@ use waxseal_cluster::{
         Certificate, CertificateRecord, Cluster, IssuanceState, IssuanceStatus, Membership,
         NetworkAttachment, Node, NodeRole, NodeState,
     },
-    plan::{LABEL_NATIVE_TASKS, PLUGIN_TYPE},
+    plan::{LABEL_NATIVE_TASKS, LABEL_VERSION, PLUGIN_TYPE},
     timestamp, version_of,
 };
 
@@ -140,6 +140,7 @@ pub(super) fn export(node: &Node, state: &State) -> Node {
     if let Some(engine) = engine.filter(|_| node.role() == NodeRole::Manager) {
         engine.plugins.retain(|it| it.r#type != PLUGIN_TYPE);
         engine.labels.remove(LABEL_NATIVE_TASKS);
+        engine.labels.remove(LABEL_VERSION);
     }
     stock
 }

@@ -38,13 +38,14 @@ pub const LEADER_SERVICES: [&str; 6] = [
     "docker.swarmkit.v1.LogBroker",
 ];
 /// The headers that services read. Other headers are not relayed.
-const HEADERS: [HeaderName; 6] = [
+const HEADERS: [HeaderName; 7] = [
     header::CONTENT_TYPE,
     header::TE,
     HeaderName::from_static("grpc-timeout"),
     HeaderName::from_static("grpc-encoding"),
     HeaderName::from_static("grpc-accept-encoding"),
     HeaderName::from_static("waxseal-features"),
+    HeaderName::from_static("waxseal-time"),
 ];
 
 const NO_LEADER: &str = "the swarm does not have a leader; try again";

@@ -204,6 +204,7 @@ pub(super) fn issue(
 
 async fn heartbeat(channel: &ManagerChannel) -> Result<(), Status> {
     let request = HeartbeatRequest {
+        report: None,
         session_id: "s".to_owned(),
     };
     channel.dispatcher().heartbeat(request).await.map(drop)
@@ -245,7 +246,10 @@ async fn dropping_a_channel_discards_a_request_that_is_stuck() {
         ended = copy_bidirectional(&mut client, &mut server) => panic!("{ended:?}"),
     };
     let session_id = "s".repeat(REQUEST_BYTES);
-    let call = dispatcher.heartbeat(HeartbeatRequest { session_id });
+    let call = dispatcher.heartbeat(HeartbeatRequest {
+        report: None,
+        session_id,
+    });
     assert!(timeout(Duration::from_millis(200), call).await.is_err());
     drop(dispatcher);
 

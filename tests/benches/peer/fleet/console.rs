@@ -1,11 +1,11 @@
-//! Measures how long the console's pages take in a large cluster, and how large they are. Docker
-//! has no equivalent.
+//! Measures how long the console's pages and `waxseal doctor` take in a large cluster, and how
+//! large the pages are. Docker has no equivalent.
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
-use waxseal_tests::{Console, DaemonOptions, Scene, Waxseal};
+use waxseal_tests::{Cli, Console, DaemonOptions, Scene, Waxseal};
 
 use super::{Host, contents::run_service, drain_manager, raise_descriptors};
 use crate::{
@@ -72,8 +72,26 @@ pub(crate) fn console(scene: &Scene, rounds: usize) -> Result<()> {
     );
     host.during("the pages load", PATIENCE, move || {
         load_pages(&console, &pages, rounds * LOADS_PER_ROUND)?;
+        time_doctor(&cli, &socket, rounds * LOADS_PER_ROUND)?;
         console.stop()
     })
+}
+
+/// Prints how long `waxseal doctor` takes with every check turned on, from start to exit.
+fn time_doctor(cli: &Cli, socket: &str, runs: usize) -> Result<()> {
+    let mut times = Vec::new();
+    for _ in 0..runs {
+        let begin = Instant::now();
+        let said = cli
+            .run(&["-H", socket, "doctor", "--production", "--at=90d"])?
+            .out();
+        times.push(begin.elapsed());
+        ensure!(said.contains("Checked the cluster"), "{said}");
+    }
+    times.sort_unstable();
+    let (middle, slowest) = (millis(median(&times)), millis(times[runs - 1]));
+    println!("waxseal doctor: median {middle:.1} ms, slowest {slowest:.1} ms; target: < 1 s\n");
+    Ok(())
 }
 
 /// Prints the time and size of each page, including its assets.

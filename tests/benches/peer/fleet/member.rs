@@ -236,7 +236,10 @@ impl Member {
             connection.open(ASSIGNMENTS, &request)?,
             connection.open(LISTEN, &ListenSubscriptionsRequest {})?,
         ];
-        let beat = HeartbeatRequest { session_id };
+        let beat = HeartbeatRequest {
+            report: None,
+            session_id,
+        };
         let mut beating = connection.open(HEARTBEAT, &beat)?;
         let mut next_beat: Option<Instant> = None;
         // Reports that are waiting for a response, each with its number of tasks.

@@ -124,7 +124,12 @@ fn deploy(scene: &Scene, swarm: &EngineSwarm) -> Result<String> {
 }
 
 /// Starts a program on the manager's host.
-fn start(scene: &Scene, swarm: &EngineSwarm, program: &str, words: &[String]) -> Result<Running> {
+pub(crate) fn start(
+    scene: &Scene,
+    swarm: &EngineSwarm,
+    program: &str,
+    words: &[String],
+) -> Result<Running> {
     let mut line = swarm.switch.space(0).enter();
     let path = installed(&format!("discovery/bin/{program}"), INSTALL)?;
     line.push(path.display().to_string());
@@ -132,7 +137,7 @@ fn start(scene: &Scene, swarm: &EngineSwarm, program: &str, words: &[String]) ->
     Running::start(&line, &[], &scene.dir().join(format!("{program}.log")))
 }
 
-fn fetch(swarm: &EngineSwarm, port: u16, path: &str) -> Result<Value> {
+pub(crate) fn fetch(swarm: &EngineSwarm, port: u16, path: &str) -> Result<Value> {
     let text = swarm.fetch_from(0, &format!("http://127.0.0.1:{port}{path}"))?;
     Ok(serde_json::from_str(&text)?)
 }

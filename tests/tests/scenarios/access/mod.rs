@@ -1,5 +1,5 @@
 //! Users, roles, confined stacks, and the audit log.
 
 mod deployer;
-mod discovery;
+pub(crate) mod discovery;
 mod users;

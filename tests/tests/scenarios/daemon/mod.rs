@@ -1,5 +1,6 @@
 //! The daemon as a process: its CLI, signals, metrics, and handling of bad input.
 
+mod alerts;
 mod cli;
 pub(crate) mod monitoring;
 mod process;

@@ -31,6 +31,7 @@ impl Daemon {
             self.start_from_data_root(&mut control).await;
         }
         self.settle();
+        self.start_fencing();
     }
 
     /// Retries a failed start, unless an operator has intervened in the meantime.
@@ -122,7 +123,7 @@ impl Daemon {
             Ok(member) => self.enter_member_state(control, member),
             Err(error) if error.needs_key() => {
                 *control = Control::Locked {
-                    _tasks: self.adopt_tasks().await,
+                    tasks: Arc::new(self.adopt_tasks().await),
                 };
                 self.set_view(View {
                     error: LOCKED_TEXT.to_owned(),

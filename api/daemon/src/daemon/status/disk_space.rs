@@ -1,28 +1,36 @@
-//! Checks free space on the data root's file system.
+//! Checks free space on the file systems that the daemon writes to.
 
 use std::path::Path;
 
-use rustix::fs::{StatVfs, statvfs};
+use rustix::fs::{StatVfs, StatVfsMountFlags, statvfs};
 
 /// With less free space than this, writing the Raft log or task output can fail at any time.
-const LOW_SPACE_BYTES: u64 = 16 << 20;
+pub(super) const LOW_SPACE_BYTES: u64 = 16 << 20;
+/// The exec root is usually a small tmpfs, and a task needs only a few small files there.
+pub(super) const LOW_EXEC_SPACE_BYTES: u64 = 256 << 10;
 
-/// Returns a warning if the disk is full or almost full.
-pub(crate) fn warning(data_root: &Path) -> Option<String> {
-    let room = statvfs(data_root).ok()?;
-    let left = low_space(&room, rustix::process::geteuid().is_root())?;
+/// Returns a warning if the disk is full, almost full, or read-only.
+pub(crate) fn warning(dir: &Path, min_bytes: u64) -> Option<String> {
+    let room = statvfs(dir).ok()?;
+    if room.f_flag.contains(StatVfsMountFlags::RDONLY) {
+        return Some(format!(
+            "the disk of {} is read-only, so tasks can't start; repair it, and mount it again",
+            dir.display()
+        ));
+    }
+    let left = low_space(&room, min_bytes, rustix::process::geteuid().is_root())?;
     Some(format!(
         "the disk of {} is full or almost full ({left}), so task output is being lost and changes \
          may fail; free up disk space",
-        data_root.display()
+        dir.display()
     ))
 }
 
 /// Describes the remaining space if it is low. Reserved blocks are available to root.
-fn low_space(room: &StatVfs, is_root: bool) -> Option<String> {
+fn low_space(room: &StatVfs, min_bytes: u64, is_root: bool) -> Option<String> {
     let blocks = if is_root { room.f_bfree } else { room.f_bavail };
     let bytes = blocks.saturating_mul(room.f_frsize);
-    if bytes < LOW_SPACE_BYTES {
+    if bytes < min_bytes {
         return Some(format!("{} KiB left", bytes >> 10));
     }
     // Some file systems do not count inodes and report 0 of 0.
@@ -41,7 +49,7 @@ mod tests {
             (room.f_files, room.f_ffree) = (files, free_files);
             room
         };
-        let left = |room, is_root| low_space(&room, is_root);
+        let left = |room, is_root| low_space(&room, LOW_SPACE_BYTES, is_root);
         assert_eq!(left(room(10, 0, 0, 0), true).unwrap(), "40 KiB left");
         let kept_back = || room(1 << 20, 0, 100, 5);
         assert!(left(kept_back(), false).is_some());

@@ -10,19 +10,20 @@ pub(crate) mod view;
 use waxseal_agent::{AgentStatus, SessionStatus};
 use waxseal_api::{
     HostEngine, LocalNode, ManagerGroup, UnlockMethodInfo, Warning, WarningCode,
-    authorization_warning,
+    authorization_warning, health::is_about_reporter,
 };
 use waxseal_autolock::LocalNodeState;
 use waxseal_cluster::{
     State, hostname,
-    objects::Node,
-    shell_word, timestamp,
+    objects::{Node, NodeProblem, NodeReport},
+    rounded_duration, shell_word, timestamp,
     trust::{rejoin, unlock_key},
 };
 use waxseal_engine::Gate;
 use waxseal_manager::{Leader, Manager, WarningKind};
 
 use self::{
+    disk_space::{LOW_EXEC_SPACE_BYTES, LOW_SPACE_BYTES},
     next_steps::StateCopy,
     view::{LEFT_BEHIND, LEFT_IN_TAKEOVER, View},
 };
@@ -30,6 +31,8 @@ use crate::{address::host_of, daemon::Daemon, unlock::UnlockMethod};
 
 const SET_CLOCK: &str =
     "check this host's clock and correct it if it is wrong; the node then resumes automatically";
+
+const SLOW_DISK: &str = "this manager's disk is so slow that it delays changes, and this manager can't remain the leader";
 
 /// Conditions that `waxseal status` reports with both a warning and a suggested fix.
 struct Problems {
@@ -116,6 +119,32 @@ impl Daemon {
         }
     }
 
+    /// Returns what this node tells the leader about its health.
+    pub(crate) fn health_report(&self, local: &LocalNode) -> NodeReport {
+        let config = &self.context.config;
+        let own = local.warnings.iter();
+        let problems = own
+            .filter(|it| is_about_reporter(it.code))
+            .map(|it| NodeProblem {
+                code: it.code.name(),
+                message: it.message.clone(),
+            });
+        let methods = &self.context.unlock_ways;
+        let configured: Vec<_> = config.live.borrow().unlock.ways().collect();
+        let expiration = config
+            .tcp
+            .as_ref()
+            .and_then(|(_, it)| *it.expiration.lock());
+        NodeReport {
+            problems: problems.collect(),
+            has_unlock_method: !configured.is_empty(),
+            unlock_method_works: configured.iter().any(|it| methods.problem(*it).is_none()),
+            api_certificate_expiration: expiration.map(timestamp),
+            serves_metrics: config.metrics_addr.is_some(),
+            ..NodeReport::default()
+        }
+    }
+
     fn host_warnings(
         &self,
         ways: &[UnlockMethodInfo],
@@ -125,7 +154,8 @@ impl Daemon {
         if self.context.config.allow_tls12 {
             warnings.push(WarningCode::Tls12Allowed.warning("TLS 1.2 is accepted (--tls12)"));
         }
-        let low_space = disk_space::warning(&self.context.config.data_root);
+        let low_space = disk_space::warning(&self.context.config.data_root, LOW_SPACE_BYTES)
+            .or_else(|| disk_space::warning(&self.context.config.exec_root, LOW_EXEC_SPACE_BYTES));
         warnings.extend(coded(WarningCode::LowDiskSpace, low_space));
         let failing = ways.iter().flat_map(|way| &way.problem);
         warnings.extend(coded(WarningCode::UnlockMethodFailing, failing));
@@ -166,6 +196,14 @@ impl Daemon {
             let weakness = manager.read(State::cipher_weakness);
             warnings.extend(coded(WarningCode::MemoryUnprotected, weakness));
             warnings.extend(raft_warnings(manager));
+            let loops = manager.failing_loops().into_iter();
+            let loops = loops.map(|it| {
+                let (name, time) = (it.name, rounded_duration(it.failing_for));
+                format!("this leader has not been {name} for {time}: {}", it.error)
+            });
+            warnings.extend(coded(WarningCode::LeaderLoopFailing, loops));
+            let slow = manager.raft.has_slow_disk().then_some(SLOW_DISK);
+            warnings.extend(coded(WarningCode::SlowDisk, slow));
         }
         warnings
     }

@@ -38,7 +38,7 @@ fn the_console_shows_a_cluster_in_a_browser() -> Result<()> {
         manager.init(&["--autolock"])?;
         browser.updates_to(&["Needs attention", "There is no recent backup"])?;
         run_suggested_command(scene, &manager, &browser, "")?;
-        browser.updates_to(&["Within a week", "Nothing needs your attention"])?;
+        browser.updates_to(&["Within a day", "Nothing needs your attention"])?;
         guards(&console, &manager)?;
         let hidden = deploy(&console, &manager, &browser)?;
         worker.join(&manager.worker_token()?, &manager.remote())?;
@@ -261,7 +261,7 @@ fn pages(console: &Console, manager: &Waxseal, browser: &Browser, hidden: &[Stri
             &[
                 "1 of 1 manager",
                 "2 of 2 ready",
-                "This manager stays locked",
+                "A manager would stay locked",
                 "bank_job",
             ],
         ),

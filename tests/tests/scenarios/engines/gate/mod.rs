@@ -3,6 +3,7 @@
 mod attachments;
 mod daemon_restarts;
 mod engine_restarts;
+mod health;
 mod killed_updates;
 mod managers_change;
 mod memberships;

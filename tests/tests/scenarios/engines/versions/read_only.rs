@@ -77,6 +77,7 @@ const READ_ONLY: &[(&str, &str, &str)] = &[
     ("stack confine", "--dry-run shop", "shop"),
     ("stack inspect", "shop", "8080"),
     ("stack ls", "", "shop"),
+    ("doctor", "--at 1d", "Checked the cluster"),
     ("status", "", "$VERSION"),
     ("swarm inspect", "", "Autolock"),
     ("swarm join-token", "worker", "SWMTKN-1-"),

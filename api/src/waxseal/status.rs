@@ -2,34 +2,34 @@
 //!
 //! Errors under `/waxseal/v1/` are problem documents (RFC 9457).
 
-mod absent;
-mod concerns;
-mod recovery;
-
-use std::time::Duration;
-
 use axum::{extract::State, response::Response};
+use http::StatusCode;
 use waxseal_api_types::{
     Warning, WarningCode,
+    findings::Coverage,
     status::{CollectedShares, GroupStatus, ManagerAddress, NodeStatus, UnlockMethod},
 };
 
-use self::concerns::Health;
+use waxseal_cluster::{
+    State as ClusterState,
+    objects::{SetRecovery, command::Op},
+    trust::unlock_key,
+};
+
 use crate::{
     cluster::{LocalNode, LocalNodeState},
     docker::{info::local_state_name, system::VERSION},
+    health::{Reach, Request, check, next_steps},
     http::{
         error::{LOCKED, Problem},
+        extract::Caller,
         respond,
         routes::{Permission, Routes, doc},
         state::ApiState,
     },
-    json::common::time_text,
-    waxseal::{identity, managers::quorum, sources},
+    json::common::{time_text, timestamp_text},
+    waxseal::managers::quorum,
 };
-
-/// Timeout for reading the cluster state. After a timeout, the response covers only this node.
-const STATE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) fn routes() -> Routes {
     Routes::new()
@@ -43,7 +43,7 @@ pub(crate) fn routes() -> Routes {
             "/waxseal/v1/recovery/dismiss",
             Permission::Admin,
             doc("End the warning about credentials after a recovery").empty(),
-            recovery::dismiss,
+            dismiss_recovery,
         )
 }
 
@@ -53,25 +53,23 @@ async fn status(State(api): State<ApiState>) -> Result<Response, Problem> {
         LOCKED.clone_into(&mut local.error);
     }
     let group = api.node.managers();
-    // Without a leader, the state may be stale and a read would only time out.
-    let health = match group.as_ref().and_then(|group| group.leader.as_ref()) {
-        Some(_) => health(&api, has_warning(&local, WarningCode::SplitCluster)).await,
-        None => None,
-    };
-    let group = group.map(|group| GroupStatus {
-        quorum: quorum(&group),
-        leader: group.leader,
-        lag: group.lag,
-        managers_up: health.as_ref().map(|health| health.managers_up),
-        autolock: health.as_ref().map(|health| health.autolock),
-        feature_level: health.as_ref().map(|health| health.feature_level),
-        supported_feature_level: Some(waxseal_cluster::FEATURE_LEVEL),
-        backup_at: health.as_ref().and_then(|health| health.backup_at.clone()),
-        last_backup_at: health
-            .as_ref()
-            .and_then(|health| health.last_backup_at.clone()),
-    });
+    let findings = check(&*api.node, &*api.store, &Request::new(Reach::Leader)).await;
+    // Without a leader, the state may be stale.
+    let is_current = findings.coverage == Coverage::Cluster;
     let steps = next_steps(&local, group.as_ref()).into_iter();
+    let group = group.map(|group| {
+        let mut status = GroupStatus {
+            quorum: quorum(&group),
+            leader: group.leader,
+            lag: group.lag,
+            supported_feature_level: Some(waxseal_cluster::FEATURE_LEVEL),
+            ..GroupStatus::default()
+        };
+        if is_current {
+            (api.store).with_applied_state(0, &mut |state| add_settings(&mut status, state));
+        }
+        status
+    });
     let steps = steps_for_warnings(&local).into_iter().chain(steps);
     let mut next: Vec<String> = steps.map(str::to_owned).collect();
     let shares = api.node.collected_shares();
@@ -81,7 +79,11 @@ async fn status(State(api): State<ApiState>) -> Result<Response, Problem> {
             "run waxseal unlock --share to enter another share".to_owned(),
         );
     }
-    let concerns = health.map_or_else(Vec::new, |health| health.steps);
+    let concerns = if is_current {
+        findings.concerns()
+    } else {
+        Vec::new()
+    };
     next.extend(Warning::messages(&concerns));
     let some = |text: String| (!text.is_empty()).then_some(text);
     let role = role(&local).map(str::to_owned);
@@ -118,20 +120,26 @@ async fn status(State(api): State<ApiState>) -> Result<Response, Problem> {
     })?)
 }
 
-/// Returns the cluster's health, or `None` if it can't be read in time.
-async fn health(api: &ApiState, two_swarms: bool) -> Option<Health> {
-    let now = api.node.now();
-    let look = api.read(move |state| Health::from_state(state, now, two_swarms));
-    let mut health = tokio::time::timeout(STATE_TIMEOUT, look).await.ok()?.ok()?;
-    if let Ok(Ok(identities)) =
-        tokio::time::timeout(STATE_TIMEOUT, identity::read_status(api)).await
-    {
-        health.steps.extend(identities.warnings);
+fn add_settings(status: &mut GroupStatus, state: &ClusterState) {
+    let reachable = state.nodes().filter(|it| unlock_key::is_reachable(it));
+    status.managers_up = Some(reachable.count());
+    status.last_backup_at = state.last_backup_at().map(|at| timestamp_text(Some(&at)));
+    if let Some(cluster) = state.cluster() {
+        let encryption = cluster.spec.as_ref().and_then(|it| it.encryption_config);
+        status.autolock = Some(encryption.is_some_and(|it| it.auto_lock_managers));
+        status.feature_level = Some(cluster.feature_level);
+        let restoration = cluster.restoration.as_ref();
+        status.backup_at = restoration.map(|it| timestamp_text(it.backup_at.as_ref()));
     }
-    if let Ok(Ok(warnings)) = tokio::time::timeout(STATE_TIMEOUT, sources::warnings(api)).await {
-        health.steps.extend(warnings);
-    }
-    Some(health)
+}
+
+async fn dismiss_recovery(
+    State(api): State<ApiState>,
+    Caller(actor): Caller,
+) -> Result<Response, Problem> {
+    let op = Op::SetRecovery(SetRecovery { cause: None });
+    api.propose(actor, op).await?;
+    Ok(respond::empty(StatusCode::OK))
 }
 
 /// Returns `manager`, `worker`, or a transition between them, or `None` if the role is unknown.
@@ -148,81 +156,25 @@ fn role(local: &LocalNode) -> Option<&'static str> {
 /// Returns advice for urgent warnings, which is shown before any other advice.
 fn steps_for_warnings(local: &LocalNode) -> Vec<&'static str> {
     let mut steps = Vec::new();
-    if has_warning(local, WarningCode::SplitCluster) {
+    if local.has_warning(WarningCode::SplitCluster) {
         steps.push(
             "decide which of the two swarms to keep; the warning above explains how, and what you \
              will lose",
         );
     }
-    if has_warning(local, WarningCode::LowDiskSpace)
-        || has_warning(local, WarningCode::RaftDiskFull)
+    if local.has_warning(WarningCode::LowDiskSpace) || local.has_warning(WarningCode::RaftDiskFull)
     {
         steps.push(
             "free up space on the disk named in the warning above; you don't need to restart the \
              daemon",
         );
     }
-    if has_warning(local, WarningCode::NodeCaExpiring)
-        || has_warning(local, WarningCode::UserCaExpiring)
+    if local.has_warning(WarningCode::NodeCaExpiring)
+        || local.has_warning(WarningCode::UserCaExpiring)
     {
         steps.push("replace the CA certificate named in the warning above");
     }
     steps
-}
-
-fn has_warning(local: &LocalNode, code: WarningCode) -> bool {
-    local.warnings.iter().any(|warning| warning.code == code)
-}
-
-fn next_steps<'a>(local: &'a LocalNode, group: Option<&GroupStatus>) -> Vec<&'a str> {
-    match local.state {
-        _ if !local.next.is_empty() => local.next.iter().map(String::as_str).collect(),
-        LocalNodeState::Inactive => vec![
-            "run waxseal swarm init --autolock to create a cluster on this node; without \
-             --autolock, a copy of a manager's disk exposes every key and secret",
-            "or run the waxseal swarm join command that waxseal swarm join-token worker prints on \
-             a manager",
-        ],
-        LocalNodeState::Pending => vec![
-            "wait while the node retries until a manager accepts it; check that the manager is \
-             running, and run waxseal ca status there to check for CA problems",
-            "or run waxseal swarm leave --force to stop trying",
-        ],
-        LocalNodeState::Locked => vec![
-            "run waxseal unlock and enter the unlock key; to get the key, run waxseal swarm \
-             unlock-key on an unlocked manager; if the key was rotated or autolock was turned off \
-             while this manager was offline, use the previous key",
-        ],
-        LocalNodeState::Error => vec![
-            "fix the problem above and restart the daemon",
-            "or run waxseal swarm leave --force to leave the cluster; the node must then join \
-             again",
-        ],
-        LocalNodeState::Active if local.entering => vec![
-            "wait until the other managers add this manager; a warning appears if something is \
-             blocking that",
-            "if the manager that this node joined through is offline, run waxseal manager peer \
-             HOST:PORT with another manager's address",
-            "to make this node a worker instead, run waxseal node demote NODE on another manager",
-            "if the managers reject this node, run waxseal swarm leave --force, fix the problem \
-             in the warning, and join again",
-        ],
-        LocalNodeState::Active if group.is_some_and(|group| group.leader.is_none()) => vec![
-            "start the other managers and unlock any that are locked; more than half of the \
-             managers must be online",
-            "if the other managers' addresses changed, run waxseal manager peer HOST:PORT with \
-             one of the new addresses",
-            "if the other managers are permanently lost, run waxseal swarm init \
-             --force-new-cluster on one manager only",
-        ],
-        LocalNodeState::Active if group.is_none() && has_warning(local, WarningCode::NoSession) => {
-            vec![
-                "if all of the managers above were replaced or moved, run waxseal manager peer \
-                 HOST:PORT with the address of a current manager",
-            ]
-        }
-        LocalNodeState::Active => Vec::new(),
-    }
 }
 
 #[cfg(test)]
@@ -253,9 +205,14 @@ mod tests {
             let coded = json!([{"code": "tls12_allowed", "message": "old"}]);
             assert_eq!(body["warning_details"], coded, "{path}");
         }
-        let now = crate::cluster::NodeControl::now(&*cluster);
-        let concerns = cluster.look(|state| Health::from_state(state, now, false).steps);
-        assert_eq!(concerns[0].code, WarningCode::NodeDown);
+        cluster.set_group(crate::ManagerGroup {
+            leader: Some("leader".to_owned()),
+            ..crate::ManagerGroup::default()
+        });
+        let body = client.get("/waxseal/v1/status").await.json();
+        assert_eq!(body["concerns"][0]["code"], "node_down");
+        let body = client.get("/waxseal/v1/healthz").await.json();
+        assert_eq!(body["findings"][0]["code"], "node_down");
     }
 
     #[tokio::test]

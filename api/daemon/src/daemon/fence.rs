@@ -1,0 +1,149 @@
+//! Stops the tasks that the other managers are replacing while this node is locked or has failed.
+//! See [`waxseal_cluster::plan::Fence`] for the leader's side.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use tokio::{
+    task::JoinHandle,
+    time::{sleep, timeout},
+};
+use waxseal_agent::{Found, connect_without_certificate};
+use waxseal_autolock::LocalNodeState;
+use waxseal_cluster::plan::FENCE_INTERVAL;
+use waxseal_engine::{DockerSocket, TaskContainer};
+use waxseal_wire::{
+    ManagerChannel,
+    waxseal::{FenceRequest, FenceResponse},
+};
+
+use crate::{
+    daemon::{Control, Daemon},
+    files::node_file::NodeFile,
+};
+
+/// Timeout for listing the containers, and for each call to a manager.
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum number of task IDs in a request, which keeps it within the managers' size limit.
+const TASKS_PER_CALL: usize = 1000;
+/// Grace period for a task whose spec the managers no longer have (Docker's default).
+const DEFAULT_GRACE_SECS: u64 = 10;
+
+#[derive(Default)]
+struct Fencing {
+    /// The connection to the manager that last responded.
+    channel: Option<ManagerChannel>,
+    /// The containers as of the engine's last response, by task ID.
+    containers: BTreeMap<String, TaskContainer>,
+    /// The tasks that were told to stop. A container has a request, which outlives an unlock.
+    stopping: BTreeMap<String, Option<JoinHandle<()>>>,
+}
+
+impl Daemon {
+    /// Starts fencing in the background. It acts only while this node is locked or has failed.
+    pub(super) fn start_fencing(self: &Arc<Daemon>) {
+        let daemon = Arc::downgrade(self);
+        let fencing = async move {
+            let mut fencing = Fencing::default();
+            loop {
+                sleep(FENCE_INTERVAL).await;
+                let Some(daemon) = daemon.upgrade() else {
+                    return;
+                };
+                let view = daemon.view();
+                match view.state {
+                    LocalNodeState::Locked | LocalNodeState::Error if !view.is_moving => {
+                        fencing.step(&daemon).await;
+                    }
+                    // An unlock attempt is in progress, and it may fail.
+                    LocalNodeState::Pending => {}
+                    _ => fencing = Fencing::default(),
+                }
+            }
+        };
+        tokio::spawn(self.stopped.clone().run_until_cancelled_owned(fencing));
+    }
+}
+
+impl Fencing {
+    async fn step(&mut self, daemon: &Daemon) -> Option<()> {
+        let context = &daemon.context;
+        let node = context.node_file().ok()?;
+        node.other_managers().first()?;
+        let native = match &*daemon.control.lock().await {
+            Control::Locked { tasks } => Arc::clone(tasks),
+            Control::Error => Arc::default(),
+            _ => return None,
+        };
+        let docker = (context.gate.as_ref()).map(|gate| DockerSocket::new(gate.socket()));
+        if let Some(docker) = &docker {
+            // A slow engine is still running its containers, but a stopped engine can't stop them.
+            if let Ok(listed) = timeout(CALL_TIMEOUT, docker.running_tasks()).await {
+                self.containers = listed.unwrap_or_default();
+            }
+        }
+        (self.stopping).retain(|_, request| request.as_ref().is_none_or(|it| !it.is_finished()));
+        let processes = native
+            .keys()
+            .filter(|id| context.executor.process(id).is_some());
+        let running: Vec<_> = processes.chain(self.containers.keys()).cloned().collect();
+        for task_ids in running.chunks(TASKS_PER_CALL) {
+            let FenceResponse { stop, unknown } = self.ask(daemon, &node, task_ids).await?;
+            // The engine may be in a different swarm, whose tasks are all unknown.
+            let is_ours =
+                |id: &String| (self.containers.get(id)).is_none_or(|it| it.node_id == node.node_id);
+            let removed = unknown.into_iter().filter(is_ours);
+            let removed: Vec<_> = removed.map(|id| (id, DEFAULT_GRACE_SECS)).collect();
+            for (id, grace_secs) in stop.into_iter().chain(removed) {
+                if self.stopping.contains_key(&id) {
+                    continue;
+                }
+                tracing::warn!(task = %id, "stopping a task that the managers have replaced or removed");
+                if let Some(Found::Running(execution)) = native.get(&id) {
+                    let told = execution.stop().await;
+                    self.stopping.extend(told.ok().map(|()| (id, None)));
+                } else if let Some((docker, container)) =
+                    docker.clone().zip(self.containers.get(&id).cloned())
+                {
+                    context.gate.iter().for_each(|gate| gate.expect_stop(&id));
+                    let request = tokio::spawn(async move {
+                        if let Err(error) = docker.stop_container(&container.id, grace_secs).await {
+                            tracing::warn!(container = %container.id, %error, "failed to stop a task, retrying");
+                        }
+                    });
+                    self.stopping.insert(id, Some(request));
+                }
+            }
+        }
+        Some(())
+    }
+
+    /// Returns the tasks that must stop, or `None` if no leader responded.
+    async fn ask(
+        &mut self,
+        daemon: &Daemon,
+        node: &NodeFile,
+        task_ids: &[String],
+    ) -> Option<FenceResponse> {
+        let (context, mut managers) = (&daemon.context, node.other_managers().into_iter());
+        loop {
+            if let Some(channel) = self.channel.take() {
+                let request = FenceRequest {
+                    node_id: node.node_id.clone(),
+                    task_ids: task_ids.to_vec(),
+                };
+                let mut machines = channel.machines();
+                if let Ok(Ok(response)) = timeout(CALL_TIMEOUT, machines.fence(request)).await {
+                    self.channel = Some(channel);
+                    return Some(response.into_inner());
+                }
+            }
+            let (address, tls) = (managers.next()?, context.locked_tls().ok()?);
+            let connecting =
+                connect_without_certificate(&tls, &context.clock, &node.cluster_id, &address);
+            self.channel = timeout(CALL_TIMEOUT, connecting)
+                .await
+                .ok()
+                .and_then(Result::ok);
+        }
+    }
+}

@@ -1,0 +1,232 @@
+//! Rules for the cluster as a whole: its CA, backups, recoveries, and changes that are on hold.
+
+use time::Duration;
+use waxseal_api_types::{
+    WarningCode as Code,
+    findings::{Finding, Severity},
+};
+use waxseal_cluster::{
+    State, awaits_approval, awaits_own_engine, counted, date_time,
+    objects::{Cluster, NodeRole, recovery::Cause},
+    plan::nodes_without_newest_keys,
+    timestamp,
+    trust::{
+        rejoin::pending_rejoin,
+        unlock_key::{self, name_or_id},
+    },
+};
+
+use super::{Inputs, Refine, finding, node_subject, time};
+use crate::{
+    json::common::timestamp_text,
+    waxseal::{identity::Report, root_ca::rotation_wait_reason},
+};
+
+/// A nightly backup is overdue after this long.
+const MAX_BACKUP_AGE: Duration = Duration::hours(26);
+/// A rotation that takes longer than this is probably waiting for an operator.
+const ROTATION_TIMEOUT: Duration = Duration::minutes(10);
+
+pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>) {
+    let Some(cluster) = state.cluster() else {
+        return;
+    };
+    findings.extend(cluster.signer_trouble.as_ref().map(|trouble| {
+        let (since, error) = (timestamp_text(trouble.since.as_ref()).0, &trouble.error);
+        let text = format!("no certificates have been signed since {since}: {error}");
+        finding(Code::ExternalCaFailing, text)
+    }));
+    findings.extend(recovery(state, cluster));
+    approvals(inputs, state, findings);
+    findings.extend(root_rotation(inputs, state, cluster));
+    findings.extend(network_keys(inputs, state, cluster));
+    findings.extend(takeover(state));
+    findings.extend(backup(inputs, state, cluster));
+    if !unlock_key::is_on(cluster) {
+        let text = "autolock is off, so a copy of a manager's disk exposes every key and secret";
+        findings.push(for_production(inputs, finding(Code::AutolockOff, text)));
+    }
+    if let Some(reports) = &inputs.reports {
+        let report = Report::new(state, &reports.identities, inputs.now);
+        findings.extend(report.findings(!inputs.local.unlock_ways.is_empty()));
+        findings.extend(report.rotation_finding());
+    }
+}
+
+/// Makes a finding critical if it fails the production checklist, and the client asked for that.
+fn for_production(inputs: &Inputs, finding: Finding) -> Finding {
+    if inputs.request.production {
+        finding.severity(Severity::Critical)
+    } else {
+        finding
+    }
+}
+
+/// A new cluster gets one night for its first backup.
+fn backup(inputs: &Inputs, state: &State, cluster: &Cluster) -> Option<Finding> {
+    let is_recent = |at| inputs.now - at <= MAX_BACKUP_AGE;
+    let created = cluster
+        .meta
+        .as_ref()?
+        .created_at
+        .as_ref()
+        .and_then(date_time);
+    let mut found = match state.last_backup_at().as_ref().and_then(date_time) {
+        Some(at) if is_recent(at) => return None,
+        Some(at) => finding(
+            Code::BackupOverdue,
+            format!("the last backup was created at {}", time(at)),
+        ),
+        None => finding(Code::BackupOverdue, "no backup is recorded"),
+    };
+    if state.last_backup_at().is_none() && created.is_some_and(is_recent) {
+        found.severity = Severity::Notice;
+    }
+    Some(with_backup_command(state, for_production(inputs, found)))
+}
+
+/// Without an unlock key, the operator has to choose how to encrypt a backup.
+pub(super) fn with_backup_command(state: &State, finding: Finding) -> Finding {
+    if state.cluster().is_some_and(|it| unlock_key::is_on(it)) {
+        return finding;
+    }
+    let finding = finding.run(&["backup", "create", "--help"]);
+    finding.fix("run waxseal backup create FILE with a recipient or a passphrase")
+}
+
+fn approvals(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>) {
+    let restored = state.nodes().filter(|it| awaits_approval(it)).count();
+    if restored > 0 {
+        let text = format!(
+            "{} can't rejoin without approval",
+            counted(restored, "node")
+        );
+        let found = finding(Code::NodesAwaitApproval, text).fix(
+            "run waxseal node approve --restored; first, use waxseal node rm --force to remove \
+             any that shouldn't rejoin",
+        );
+        findings.push(found);
+    }
+    for node in state.nodes() {
+        let name = name_or_id(node);
+        if !node.values_at_risk().is_empty() {
+            let text = format!(
+                "node {name} can't rejoin while its tasks have the only copy of a generated value"
+            );
+            findings.push(finding(Code::TaskHasNewerData, text).about(node_subject(node)));
+        }
+        if pending_rejoin(node, &timestamp(inputs.now)).is_some()
+            && node.return_approval.is_none()
+            && !awaits_approval(node)
+        {
+            let text = format!("node {name} is waiting for approval to rejoin");
+            findings.push(finding(Code::NodesAwaitApproval, text).about(node_subject(node)));
+        }
+    }
+}
+
+fn root_rotation(inputs: &Inputs, state: &State, cluster: &Cluster) -> Option<Finding> {
+    let rotation = cluster.root_ca.as_ref()?.root_rotation.as_ref()?;
+    let wait = rotation_wait_reason(state, inputs.now)?;
+    let text = format!("the root rotation is waiting for {wait}");
+    let found = finding(Code::RootRotationWaiting, text);
+    Some(unless_overdue(inputs, rotation.started_at.as_ref(), found))
+}
+
+fn network_keys(inputs: &Inputs, state: &State, cluster: &Cluster) -> Option<Finding> {
+    let keys = cluster.network_keys.as_ref()?;
+    let rotated_at = keys.rotated_at.as_ref().and_then(date_time)?;
+    let nodes = nodes_without_newest_keys(state);
+    let first = nodes.first()?;
+    // A node that has just joined lacks the keys too, but it holds nothing up.
+    let is_due = keys.rotations_left() > 0 || inputs.now - rotated_at > Duration::DAY;
+    is_due.then(|| {
+        let nodes = counted(nodes.len(), "node");
+        let text = format!("the next network keys are waiting for {nodes}, such as {first}");
+        let found = finding(Code::NetworkKeysWaiting, text);
+        let found = found.fix(format!("check the daemon and Docker Engine on {first}"));
+        unless_overdue(inputs, keys.rotated_at.as_ref(), found)
+    })
+}
+
+fn unless_overdue(
+    inputs: &Inputs,
+    since: Option<&prost_types::Timestamp>,
+    finding: Finding,
+) -> Finding {
+    match since.and_then(date_time) {
+        Some(since) if inputs.now - since > ROTATION_TIMEOUT => finding,
+        _ => finding.in_progress(),
+    }
+}
+
+fn takeover(state: &State) -> Option<Finding> {
+    let takeover = state.takeover()?;
+    let mut moving = state.nodes().filter(|node| {
+        node.role() == NodeRole::Manager
+            && (node.manager_status.is_none() || awaits_own_engine(node))
+    });
+    let found = |text: String| finding(Code::TakeoverUnfinished, text);
+    Some(if takeover.is_frozen() {
+        found("the cluster rejects changes while it is being handed back to Docker".to_owned())
+    } else if let Some(node) = moving.next() {
+        found(format!("the takeover is waiting for {}", name_or_id(node)))
+    } else {
+        let text = "the former managers' disks still hold Docker's copy of the keys and secrets";
+        let fix = "once you don't need the way back, run waxseal takeover finish";
+        found(text.to_owned()).severity(Severity::Notice).fix(fix)
+    })
+}
+
+/// Lists the kinds of credentials that the cluster has, and how to check or replace each kind.
+fn recovery(state: &State, cluster: &Cluster) -> Option<Finding> {
+    let recovery = cluster.recovery.filter(|it| !it.reviewed)?;
+    let cause = match recovery.cause() {
+        Cause::ForceNewCluster => "was re-created with --force-new-cluster",
+        Cause::Copy => "started from a copy of its data or from a shortened Raft log",
+        Cause::Import => "was imported from a Docker manager's files",
+    };
+    let steps = [
+        (
+            true,
+            "remove nodes that you had removed or revoked (`waxseal node ls`)",
+        ),
+        (
+            true,
+            "replace both join tokens (`waxseal swarm join-token --rotate ROLE`)",
+        ),
+        (
+            state.join_tokens().next().is_some(),
+            "check the limited tokens (`waxseal join-token ls`)",
+        ),
+        (
+            state.users().next().is_some(),
+            "check the users (`waxseal user ls`) and invalidate their certificates (`waxseal user \
+             rotate-ca`)",
+        ),
+        (
+            state.users().next().is_some() || state.confinements().next().is_some(),
+            "check the grants of stacks and secrets (`waxseal stack ls`, `waxseal secret allow NAME`)",
+        ),
+        (
+            state.sources().next().is_some(),
+            "check the grants of sources (`waxseal source ls`)",
+        ),
+        (
+            cluster
+                .unlock_key
+                .as_ref()
+                .is_some_and(|it| !it.key.is_empty()),
+            "replace the unlock key (`waxseal swarm unlock-key --rotate`)",
+        ),
+        (true, "repeat any rotation of a compromised root or key"),
+    ];
+    let steps = steps.iter().filter(|(applies, _)| *applies);
+    let steps: Vec<_> = steps.map(|(_, step)| *step).collect();
+    let text = format!(
+        "the cluster {cause}, and access that you revoked may work again: {}; then run `waxseal \
+         swarm dismiss-recovery`",
+        steps.join("; ")
+    );
+    Some(finding(Code::CredentialsMayBeStale, text))
+}

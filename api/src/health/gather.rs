@@ -1,0 +1,139 @@
+//! Collects the inputs of the health model from this node, the leader, and the other managers.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use tokio::time::{Instant, sleep, timeout};
+use waxseal_cluster::{State, access::Grant, objects::Actor, sources::RefreshOptions};
+
+use super::{Findings, Inputs, Reports, diagnose};
+use crate::cluster::{ClusterError, NodeControl, Store};
+
+/// Timeout for each call to the leader.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time for the managers to elect a leader and reconnect. A check must still finish within
+/// Prometheus's default timeout of 10 seconds.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(3);
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Which other nodes a check may contact.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reach {
+    /// None, so the check never waits.
+    Local,
+    /// The leader, if there is one.
+    Leader,
+    /// The leader, even if that means waiting for an election, or else each of the other managers.
+    Managers,
+}
+
+/// What to check, and for whom.
+#[derive(Clone, Debug)]
+pub struct Request {
+    /// Which other nodes to contact.
+    pub reach: Reach,
+    /// The client's role and scope.
+    pub grant: Grant,
+    /// Whether to check the production checklist too.
+    pub production: bool,
+    /// How far ahead to look for expirations.
+    pub ahead: time::Duration,
+}
+
+impl Request {
+    /// Returns an administrator's request for the current health.
+    pub fn new(reach: Reach) -> Request {
+        Request {
+            reach,
+            grant: Grant::ADMIN,
+            production: false,
+            ahead: time::Duration::ZERO,
+        }
+    }
+}
+
+/// Checks the health of the cluster, or of this node if it isn't a running manager.
+pub async fn check(node: &dyn NodeControl, store: &dyn Store, request: &Request) -> Findings {
+    let deadline = Instant::now() + ELECTION_TIMEOUT;
+    let reports = loop {
+        let group = node.managers().filter(|_| request.reach != Reach::Local);
+        let reports = match &group {
+            Some(group) if group.leader.is_some() => ask_leader(store).await,
+            _ => None,
+        };
+        // An ordinary election isn't a problem, so a thorough check waits for it to end.
+        let is_settled = reports.as_ref().is_some_and(|it| it.is_complete) && node.has_session();
+        if group.is_none()
+            || request.reach != Reach::Managers
+            || is_settled
+            || Instant::now() >= deadline
+        {
+            break reports;
+        }
+        sleep(RETRY_INTERVAL).await;
+    };
+    let mut probes = None;
+    if request.reach == Reach::Managers && reports.is_none() {
+        probes = node.probe_managers().await;
+    }
+    let local = node.local();
+    let inputs = Inputs {
+        request,
+        now: node.now(),
+        hostname: node.daemon().name,
+        own_report: node.report(&local),
+        local,
+        has_session: node.has_session(),
+        group: node.managers(),
+        reports,
+        probes,
+    };
+    let mut findings = None;
+    if inputs.group.is_some() {
+        store.with_applied_state(0, &mut |state| {
+            findings = Some(diagnose(&inputs, Some(state)));
+        });
+    }
+    findings.unwrap_or_else(|| diagnose(&inputs, None))
+}
+
+/// Brings this manager's state up to date, and fetches the reports that only the leader has. Returns
+/// `None` if the state may be outdated.
+async fn ask_leader(store: &dyn Store) -> Option<Reports> {
+    // An older leader may not know the calls for features that the cluster doesn't use.
+    let uses = |state: &State| {
+        let has_origins = state.secrets_with_origin().next().is_some();
+        (state.identity_authority().is_some(), has_origins)
+    };
+    let (has_identities, has_origins) =
+        timeout(LEADER_TIMEOUT, store.read(uses)).await.ok()?.ok()?;
+    let refreshes = store.refresh_secrets(Actor::default(), Vec::new(), RefreshOptions::default());
+    let (nodes, identities, refreshes) = tokio::join!(
+        fetch(true, store.node_reports(), |it| &it.node_id),
+        fetch(has_identities, store.held_identities(""), |it| &it.task_id),
+        fetch(has_origins, refreshes, |it| &it.secret_id),
+    );
+    Some(Reports {
+        is_complete: nodes.is_some() && identities.is_some() && refreshes.is_some(),
+        nodes: nodes.unwrap_or_default(),
+        identities: identities.into_iter().flatten().collect(),
+        refreshes: refreshes.unwrap_or_default(),
+    })
+}
+
+/// Returns one kind of report by ID, or `None` if the leader didn't respond.
+async fn fetch<T>(
+    is_needed: bool,
+    request: impl Future<Output = Result<Vec<T>, ClusterError>>,
+    id: fn(&T) -> &String,
+) -> Option<BTreeMap<String, T>> {
+    if !is_needed {
+        return Some(BTreeMap::new());
+    }
+    let reports = timeout(LEADER_TIMEOUT, request).await.ok()?.ok()?;
+    Some(
+        reports
+            .into_iter()
+            .map(|it| (id(&it).clone(), it))
+            .collect(),
+    )
+}

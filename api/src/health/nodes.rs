@@ -1,0 +1,137 @@
+//! Rules for connected nodes: their own reports, engines, clocks, and versions.
+
+use std::collections::BTreeSet;
+
+use waxseal_api_types::{
+    WarningCode as Code,
+    findings::{Finding, Severity},
+};
+use waxseal_cluster::{
+    State, counted, is_waxseal_node,
+    objects::{Node, NodeReport, NodeState},
+    plan::{
+        LABEL_VERSION, PLUGIN_ENGINE_LOST, PLUGIN_ENGINE_OFFLINE, PLUGIN_ISOLATED,
+        PLUGIN_NO_OVERLAY, has_limitation,
+    },
+    reported_feature_level,
+    trust::unlock_key::name_or_id,
+};
+
+use super::{
+    Inputs, Refine, absent::node_state, expirations, finding, is_about_reporter, node_subject,
+};
+
+/// A clock offset from this many seconds is a warning.
+const CLOCK_WARNING_SECS: u64 = 10;
+/// A node whose clock is this far behind rejects new certificates for services.
+const CLOCK_CRITICAL_SECS: u64 = 5 * 60;
+
+pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>) {
+    for node in state.nodes() {
+        if node_state(node) != Some(NodeState::Ready) {
+            continue;
+        }
+        let report = inputs.report(&node.id).filter(|_| inputs.is_admin());
+        let has = |code: Code| {
+            let mut problems = report.iter().flat_map(|it| &it.problems);
+            problems.any(|it| Code::from_name(&it.code) == code)
+        };
+        if let Some(report) = report.filter(|_| node.id != inputs.local.node_id) {
+            findings.extend(reported(node, report));
+            findings.extend(expirations::api_certificate(
+                inputs,
+                report,
+                node_subject(node),
+            ));
+        }
+        findings.extend(engine(node).filter(|_| !has(Code::EngineUnavailable)));
+        if !has(Code::ClockSkew) {
+            findings.extend(clock(inputs, node));
+        }
+    }
+    findings.extend(versions(state));
+}
+
+/// A node chooses the text of its report, so nothing in that text becomes a command.
+fn reported<'a>(node: &'a Node, report: &'a NodeReport) -> impl Iterator<Item = Finding> + 'a {
+    report.problems.iter().filter_map(|problem| {
+        let code = Code::from_name(&problem.code);
+        let text = format!("node {} reports: {}", name_or_id(node), problem.message);
+        is_about_reporter(code).then(|| finding(code, text).about(node_subject(node)))
+    })
+}
+
+fn engine(node: &Node) -> Option<Finding> {
+    let (_, problem) = [
+        (
+            PLUGIN_ENGINE_LOST,
+            "is not responding, and its containers may still be running",
+        ),
+        (PLUGIN_ENGINE_OFFLINE, "isn't connected to its daemon"),
+        (PLUGIN_NO_OVERLAY, "can't create overlay networks"),
+        (
+            PLUGIN_ISOLATED,
+            "can't reach other hosts over overlay networks",
+        ),
+    ]
+    .into_iter()
+    .find(|(plugin, _)| has_limitation(node, plugin))?;
+    let text = format!("the Docker Engine on {} {problem}", name_or_id(node));
+    Some(finding(Code::EngineUnavailable, text).about(node_subject(node)))
+}
+
+fn clock(inputs: &Inputs, node: &Node) -> Option<Finding> {
+    let reports = inputs.reports.as_ref()?;
+    let ahead_millis = match reports.nodes.get(&node.id) {
+        Some(report) => report.ahead_millis,
+        None if is_waxseal_node(node) => return None,
+        // A stock engine's reports can arrive late, which looks like a clock that is behind.
+        None => node.clock.as_ref()?.ahead_millis.max(0),
+    };
+    let seconds = ahead_millis.unsigned_abs() / 1000;
+    let severity = match seconds {
+        ..CLOCK_WARNING_SECS => return None,
+        CLOCK_WARNING_SECS..CLOCK_CRITICAL_SECS => Severity::Warning,
+        _ => Severity::Critical,
+    };
+    let direction = if ahead_millis > 0 {
+        "ahead of"
+    } else {
+        "behind"
+    };
+    let (name, offset) = (name_or_id(node), counted(seconds, "second"));
+    let text = format!("the clock on {name} is {offset} {direction} the leader's");
+    let mut fix = format!("synchronize the clocks on {name} and the leader");
+    if !is_waxseal_node(node) {
+        fix.push_str("; a stock engine is measured again when it starts a task after a restart");
+    }
+    let found = finding(Code::ClockSkew, text).about(node_subject(node));
+    Some(found.severity(severity).fix(fix))
+}
+
+/// Managers of different versions hold back features. An older worker is only worth a notice.
+fn versions(state: &State) -> Option<Finding> {
+    let version = |node: &Node| {
+        let level = reported_feature_level(node)?;
+        let labels = &node.description.as_ref()?.engine.as_ref()?.labels;
+        let version = labels
+            .get(LABEL_VERSION)
+            .map_or("an earlier version", |it| it);
+        Some(format!("{version} (feature level {level})"))
+    };
+    let nodes = || {
+        state
+            .nodes()
+            .filter(|it| node_state(it) != Some(NodeState::Down))
+    };
+    let all: BTreeSet<_> = nodes().filter_map(|it| version(it)).collect();
+    let managers = state.nodes().filter(|it| it.manager_status.is_some());
+    let of_managers: BTreeSet<_> = managers.filter_map(|it| version(it)).collect();
+    let (who, versions, severity) = match (of_managers.len(), all.len()) {
+        (2.., _) => ("managers", of_managers, Severity::Warning),
+        (_, 2..) => ("nodes", all, Severity::Notice),
+        _ => return None,
+    };
+    let versions = Vec::from_iter(versions.into_iter().take(4)).join(" and ");
+    Some(finding(Code::MixedVersions, format!("the {who} run {versions}")).severity(severity))
+}

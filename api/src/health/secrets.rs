@@ -1,0 +1,244 @@
+//! Rules for secrets and configs: their versions, their sources, and values that could be lost.
+
+use std::collections::BTreeSet;
+
+use waxseal_api_types::{
+    WarningCode as Code,
+    findings::{Finding, Severity, Subject},
+};
+use waxseal_cluster::{
+    State, counted, date_time, held_version, is_final, node_name,
+    objects::{Config, RefreshReport, Secret, Task, VersionHistory},
+    plan::{DeliveryState, delivery_state},
+    secret_name, shell_word,
+    sources::Reports,
+    task_name,
+    versions::{OverwriteBlocker, order_problem},
+};
+use waxseal_secrets::Kind;
+
+use super::{Inputs, Refine, cluster::with_backup_command, finding, subject};
+use crate::{json::common::timestamp_text, waxseal::sources::mismatch};
+
+/// A secret or config that has had more than one version.
+struct Versioned<'a> {
+    kind: Kind,
+    id: &'a str,
+    name: &'a str,
+    history: &'a VersionHistory,
+    /// The unfinished tasks that use it, and that the client can see.
+    tasks: Vec<&'a Task>,
+}
+
+pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>) {
+    for (kind, id) in state.versioned() {
+        if let Some(object) = Versioned::find(inputs, state, kind, id) {
+            let found = [
+                object.rejected(),
+                object.rolled_back(state),
+                object.invalid_value(state),
+                object.rollout(state),
+            ];
+            let found = found.into_iter().flatten();
+            findings.extend(found.map(|it| it.about(subject(kind.as_str(), id, object.name))));
+        }
+    }
+    newer_data(state, findings);
+    findings.extend(generated_without_backup(state));
+    if let Some(reports) = &inputs.reports {
+        sources(inputs, state, &reports.refreshes, findings);
+    }
+}
+
+impl<'a> Versioned<'a> {
+    fn find(inputs: &Inputs, state: &'a State, kind: Kind, id: &'a str) -> Option<Versioned<'a>> {
+        let scope = inputs.scope();
+        let is_visible = match kind {
+            Kind::Secret => scope.sees::<Secret>(state, state.secret(id)?),
+            Kind::Config => scope.sees::<Config>(state, state.config(id)?),
+        };
+        let tasks = state.tasks_with(kind, id).map(|it| &**it);
+        Some(Versioned {
+            kind,
+            id,
+            name: &state.payload_annotations(kind, id)?.name,
+            history: state.history(kind, id).filter(|_| is_visible)?,
+            tasks: tasks.filter(|it| scope.sees::<Task>(state, it)).collect(),
+        })
+    }
+
+    fn command(&self, finding: Finding, verb: &str) -> Finding {
+        finding.run(&[self.kind.as_str(), verb, self.name])
+    }
+
+    /// The reason names a task, which may belong to another stack, so only the history shows it.
+    fn rejected(&self) -> Option<Finding> {
+        let current = self.history.current().filter(|it| !it.problem.is_empty())?;
+        let (kind, name, version) = (self.kind, self.name, current.number);
+        let text = format!("a task failed with version {version} of {kind} {name}");
+        let word = shell_word(name);
+        let fix = format!(
+            "run waxseal {kind} history {word} to see the cause; then update the {kind}, or run \
+             waxseal {kind} rollback {word}"
+        );
+        let found = self.command(finding(Code::VersionRejected, text), "history");
+        Some(found.fix(fix))
+    }
+
+    /// Neither a scheduled refresh nor a detached deploy reports that its data was rolled back.
+    fn rolled_back(&self, state: &State) -> Option<Finding> {
+        let history = self.history;
+        let mut versions = history.versions.iter();
+        let last = versions
+            .find(|it| it.number == history.requested())
+            .filter(|it| it.number != history.present && !it.problem.is_empty())?;
+        let has_origin = state.secret(self.id).is_some_and(|it| it.origin.is_some());
+        let [decided, created] =
+            [history.decided_at, last.created_at].map(|it| it.as_ref().and_then(date_time));
+        (decided <= created).then(|| {
+            let (kind, name) = (self.kind, self.name);
+            let text =
+                format!("the latest version of {kind} {name} was rolled back after a task failed");
+            let found = self.command(finding(Code::SecretRolledBack, text), "history");
+            if last.deployed || has_origin {
+                found
+            } else {
+                found.severity(Severity::Notice)
+            }
+        })
+    }
+
+    fn invalid_value(&self, state: &State) -> Option<Finding> {
+        let task = self.tasks.iter().find(|task| {
+            held_version(task, self.id) < self.history.valid_from
+                && !delivery_state(state, task, self.kind, self.id).is_pending()
+        })?;
+        let text = format!(
+            "task {} keeps a value that its store has invalidated",
+            task_name(task)
+        );
+        Some(self.command(finding(Code::TaskHasInvalidValue, text), "ps"))
+    }
+
+    /// Tasks that a service pins to their versions are meant to keep them.
+    fn rollout(&self, state: &State) -> Option<Finding> {
+        use DeliveryState::{InPlace, Paused, Pinned, Replaced, Unable, UpdatePaused, Waiting};
+        let (mut blocked, mut pending, mut pinned) = (0, 0, 0);
+        let outdated = self.tasks.iter();
+        for task in outdated.filter(|it| held_version(it, self.id) != self.history.present) {
+            match delivery_state(state, task, self.kind, self.id) {
+                Unable | Paused | UpdatePaused => blocked += 1,
+                InPlace if order_problem(task).is_some() => blocked += 1,
+                InPlace | Replaced | Waiting => pending += 1,
+                Pinned => pinned += 1,
+                _ => {}
+            }
+        }
+        let (kind, name, version) = (self.kind, self.name, self.history.present);
+        let of = |count: usize| {
+            format!(
+                "version {version} of {kind} {name} hasn't reached {}",
+                counted(count, "task")
+            )
+        };
+        let found = match (blocked, pending) {
+            (0, 0) if pinned == 0 => return None,
+            (0, 0) => finding(Code::VersionBlocked, of(pinned) + " with pinned versions")
+                .severity(Severity::Notice),
+            (0, _) => finding(Code::VersionRollingOut, of(pending) + " yet").in_progress(),
+            _ if self.rejected().is_some() => return None,
+            _ => finding(
+                Code::VersionBlocked,
+                of(blocked) + ", and won't without help",
+            ),
+        };
+        Some(self.command(found, "ps"))
+    }
+}
+
+/// Reports each object whose latest data may exist only in a task.
+fn newer_data(state: &State, findings: &mut Vec<Finding>) {
+    let live = state.tasks().filter(|task| !is_final(task));
+    let blockers = live.flat_map(|task| state.overwrite_blockers(task));
+    let newer = blockers.filter(|(.., blocker)| *blocker == OverwriteBlocker::Newer);
+    let objects: BTreeSet<_> = newer.map(|(kind, id, _)| (kind, id)).collect();
+    findings.extend(objects.into_iter().filter_map(|(kind, id)| {
+        let name = &state.payload_annotations(kind, id)?.name;
+        let text = "a task holds newer data than the managers and will lose it when it restarts";
+        let found = finding(Code::TaskHasNewerData, text).run(&[kind.as_str(), "ps", name]);
+        Some(found.about(subject(kind.as_str(), id, name)))
+    }));
+}
+
+fn generated_without_backup(state: &State) -> Option<Finding> {
+    const MAX_NAMED: usize = 5;
+    let mut names = state.generated_without_backup();
+    let more = match names.len().saturating_sub(MAX_NAMED) {
+        0 => String::new(),
+        more => format!(", and {more} more"),
+    };
+    names.truncate(MAX_NAMED);
+    (!names.is_empty()).then(|| {
+        let names = names.join(", ");
+        let text = format!("no backup contains the generated value of {names}{more}");
+        with_backup_command(state, finding(Code::GeneratedValueWithoutBackup, text))
+    })
+}
+
+fn secret_subject(secret: &Secret) -> Subject {
+    subject("secret", &secret.id, secret_name(secret))
+}
+
+/// Administrators get one finding for each source. Other roles get one for each of their secrets.
+fn sources(inputs: &Inputs, state: &State, reports: &Reports, findings: &mut Vec<Finding>) {
+    for (secret, origin) in state.secrets_with_origin() {
+        let Some(report) = reports.get(&secret.id) else {
+            continue;
+        };
+        let (name, error) = (secret_name(secret), &report.error);
+        let text = match origin.generated() {
+            _ if !report.is_failing() || !inputs.scope().owns(name) => None,
+            Some(_) => Some(format!("the scheduled rotation of {name} failed: {error}")),
+            None if inputs.is_admin() => None,
+            None => Some(format!("secret {name} can't be refreshed: {error}")),
+        };
+        let failing = text.map(|text| finding(Code::SecretRefreshFailing, text));
+        let mismatched =
+            mismatch(secret, report).map(|it| finding(Code::SecretFieldsMismatched, it));
+        let found = failing.into_iter().chain(mismatched);
+        findings.extend(found.map(|it| it.about(secret_subject(secret))));
+    }
+    if !inputs.is_admin() {
+        return;
+    }
+    for (source, health) in state
+        .sources()
+        .zip(state.source_health(reports).into_values())
+    {
+        let name = &source.name;
+        if let Some(report) = health.last_failure.filter(RefreshReport::is_failing) {
+            let success = match health.succeeded_at {
+                Some(at) => format!("its last success was at {}", timestamp_text(Some(&at)).0),
+                None => "no refresh has succeeded on the current leader".to_owned(),
+            };
+            let text = format!(
+                "source {name} can't refresh {}; tasks keep the last value, {success}, and the \
+                 last error is: {}",
+                counted(health.failing, "secret"),
+                report.error
+            );
+            let found = finding(Code::SecretRefreshFailing, text);
+            findings.push(found.about(subject("source", "", name)));
+        }
+        let lacking = state.managers_without_program(source).map(node_name);
+        let lacking = lacking.collect::<Vec<_>>().join(", ");
+        if !lacking.is_empty() {
+            let text = "a manager can't read from that source without a program";
+            let fix = format!(
+                "add {name} to secret-commands in daemon.json and reload the daemon on {lacking}"
+            );
+            let found = finding(Code::SourceProgramMissing, text).fix(fix);
+            findings.push(found.about(subject("source", "", name)));
+        }
+    }
+}

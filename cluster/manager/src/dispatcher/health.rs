@@ -1,0 +1,75 @@
+//! Keeps what each connected node has reported about its own health.
+
+use time::OffsetDateTime;
+use tonic::Request;
+use waxseal_cluster::{escape_for_display, objects::NodeReport};
+use waxseal_wire::{announced_time, swarmkit::HeartbeatRequest};
+
+use super::{Session, Sessions, clock::millis};
+
+/// Maximum number of problems per node. A node has fewer kinds of problems than this.
+const MAX_PROBLEMS: usize = 16;
+/// Maximum length of a problem's code or message, in characters.
+const MAX_TEXT_CHARS: usize = 600;
+
+impl Session {
+    /// Stores the report in a heartbeat, if it has one.
+    pub(super) fn record_health(
+        &self,
+        mut request: Request<HeartbeatRequest>,
+        now: OffsetDateTime,
+    ) {
+        let ahead = announced_time(&request).map(|theirs| millis(theirs - now));
+        if let Some(mut report) = request.get_mut().report.take() {
+            report.node_id.clone_from(&self.node_id);
+            report.ahead_millis = ahead.unwrap_or(0);
+            sanitize(&mut report);
+            *self.health.lock() = Some(Box::new(report));
+        }
+    }
+}
+
+impl Sessions {
+    /// Returns the latest report of each node that has a session.
+    pub(crate) fn health_reports(&self) -> Vec<NodeReport> {
+        let report = |session: &Session| session.health.lock().as_deref().cloned();
+        self.all().iter().filter_map(|it| report(it)).collect()
+    }
+}
+
+/// Limits the size of a report, and makes it safe to print.
+fn sanitize(report: &mut NodeReport) {
+    report.problems.truncate(MAX_PROBLEMS);
+    report.problems.shrink_to_fit();
+    for problem in &mut report.problems {
+        for text in [&mut problem.code, &mut problem.message] {
+            let escaped = escape_for_display(text, &[]);
+            *text = escaped.chars().take(MAX_TEXT_CHARS).collect();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use waxseal_cluster::objects::NodeProblem;
+
+    use super::*;
+
+    #[test]
+    fn a_report_is_limited_and_escaped() {
+        let problem = NodeProblem {
+            code: "low_disk_space".to_owned(),
+            message: "\x1b[2J".repeat(1000),
+        };
+        let mut report = NodeReport {
+            problems: vec![problem; 100],
+            ..NodeReport::default()
+        };
+        sanitize(&mut report);
+        assert_eq!(report.problems.len(), MAX_PROBLEMS);
+        let problem = &report.problems[0];
+        assert_eq!(problem.code, "low_disk_space");
+        assert!(problem.message.starts_with("\\u{1b}[2J"));
+        assert_eq!(problem.message.len(), MAX_TEXT_CHARS);
+    }
+}

@@ -1,0 +1,326 @@
+//! Keeps a task from running twice while its node's daemon is locked or has failed.
+//!
+//! Such a daemon has no session, so its tasks are rescheduled although they are still running. It
+//! therefore lists them to the leader, which tells it to stop each task that is being replaced. The
+//! leader assigns the replacement only once that task has stopped. A host that is really gone lists
+//! nothing, so its failover isn't delayed.
+
+use std::{collections::BTreeMap, net::IpAddr, time::Duration};
+
+use super::task::stop_grace_period;
+use crate::{
+    State, is_final,
+    objects::{
+        NodeState, Task, TaskChange, TaskState,
+        nodes::{is_manager, node_state},
+        service_spec::Mode,
+        task_change::Change,
+        tasks::is_wanted,
+    },
+    trust::peer_unlock::known_addresses,
+};
+
+/// How often a daemon without a session lists its running tasks.
+pub const FENCE_INTERVAL: Duration = Duration::from_secs(1);
+/// A task counts as stopped once its node hasn't listed it for this long.
+const LISTING_LIFETIME: Duration = Duration::from_secs(4);
+/// How much longer than its grace period a task can delay its replacement.
+const STOP_MARGIN: Duration = Duration::from_secs(10);
+
+/// The tasks that are running on nodes without a session. Times count from the leader's election.
+#[derive(Debug, Default)]
+pub struct Fence(BTreeMap<String, Listed>);
+
+#[derive(Clone, Copy, Debug)]
+struct Listed {
+    at: Duration,
+    /// Kept here, because the task may be deleted before it has stopped.
+    grace: Duration,
+    /// When the task first delayed its replacement.
+    blocking_since: Option<Duration>,
+}
+
+/// The leader's response to a list of running tasks.
+#[derive(Debug, Default)]
+pub struct FenceOrders {
+    /// The tasks to stop, with their grace periods.
+    pub stop: BTreeMap<String, Duration>,
+    /// Tasks that were deleted before the node listed them, if they ever belonged to this cluster.
+    pub unknown: Vec<String>,
+}
+
+impl Listed {
+    fn is_fresh(&self, now: Duration) -> bool {
+        now < self.at + LISTING_LIFETIME
+    }
+}
+
+impl Fence {
+    /// Records the tasks that a node is running, and returns those that it must stop. Returns `None`
+    /// if the node is in the other half of a split cluster, which decides that.
+    ///
+    /// The caller can't authenticate, because its key is locked. For that reason, a listing delays
+    /// a replacement only if it comes from the node's own address, and only for a limited time.
+    pub fn list(
+        &mut self,
+        state: &State,
+        (node_id, caller): (&str, IpAddr),
+        task_ids: &[String],
+        now: Duration,
+    ) -> Option<FenceOrders> {
+        let node = state.node(node_id).filter(|it| it.parted_at.is_none())?;
+        let is_own = known_addresses(node).any(|it| it.to_canonical() == caller.to_canonical());
+        // After a recovery, an unknown task may be newer than the state.
+        let knows_all = node_state(node) == NodeState::Down && state.history_gap().is_none();
+        let mut orders = FenceOrders::default();
+        for id in task_ids {
+            let task = state.task(id);
+            if task.is_some_and(|it| it.node_id != node_id) {
+                continue;
+            }
+            let mut listed = self.0.get(id).copied().or(task.map(|task| Listed {
+                at: now,
+                grace: stop_grace_period(task).try_into().unwrap_or_default(),
+                blocking_since: None,
+            }));
+            let Some(listed) = &mut listed else {
+                orders
+                    .unknown
+                    .extend((is_own && knows_all).then(|| id.clone()));
+                continue;
+            };
+            if is_own {
+                listed.at = now;
+                self.0.insert(id.clone(), *listed);
+            }
+            if listed.blocking_since.is_some() || task.is_none_or(|it| is_superseded(state, it)) {
+                orders.stop.insert(id.clone(), listed.grace);
+            }
+        }
+        Some(orders)
+    }
+
+    /// Removes the changes that must wait for a task to stop: assigning its replacement, and giving
+    /// it up as orphaned. Returns true if there were any.
+    pub fn withhold(
+        &mut self,
+        state: &State,
+        changes: &mut Vec<TaskChange>,
+        now: Duration,
+    ) -> bool {
+        let is_stopping = |id: &str| {
+            state
+                .task(id)
+                .is_some_and(|it| !is_wanted(it) && !is_final(it))
+        };
+        self.0
+            .retain(|id, listed| listed.is_fresh(now) || is_stopping(id));
+        if self.0.is_empty() && now >= LISTING_LIFETIME {
+            return false;
+        }
+        let planned = changes.len();
+        changes.retain(|change| {
+            let Some(Change::Update(update)) = &change.change else {
+                return true;
+            };
+            let is_orphaned = (update.status.iter()).any(|it| it.state() == TaskState::Orphaned);
+            !state.task(&update.task_id).is_some_and(|task| {
+                is_orphaned && self.may_be_running(state, task, now)
+                    || update.node_id.is_some() && self.blocks(state, task, now)
+            })
+        });
+        changes.len() < planned
+    }
+
+    fn may_be_running(&self, state: &State, task: &Task, now: Duration) -> bool {
+        let Some(node) = state.node(&task.node_id) else {
+            return false;
+        };
+        let is_down = node_state(node) == NodeState::Down;
+        match self.0.get(&task.id) {
+            // Once the node is unlocked, it stops the task itself and reports that.
+            Some(listed) => listed.is_fresh(now) || !is_down && !is_final(task),
+            // A locked manager may not have found this leader yet.
+            None => now < LISTING_LIFETIME && is_down && is_manager(node) && !is_final(task),
+        }
+    }
+
+    fn blocks(&mut self, state: &State, replacement: &Task, now: Duration) -> bool {
+        let mut blocks = false;
+        for old in slot_of(state, replacement).filter(|it| !is_wanted(it)) {
+            if self.may_be_running(state, old, now) {
+                blocks |= self.0.get_mut(&old.id).is_none_or(|listed| {
+                    let since = *listed.blocking_since.get_or_insert(now);
+                    now.saturating_sub(since) < listed.grace.saturating_add(STOP_MARGIN)
+                });
+            }
+        }
+        blocks
+    }
+}
+
+/// Returns true if the task was removed, or if its replacement is assigned to another node. A task
+/// that no other node can take over keeps running.
+fn is_superseded(state: &State, task: &Task) -> bool {
+    let is_elsewhere = |it: &Task| !it.node_id.is_empty() && it.node_id != task.node_id;
+    task.desired_state() == TaskState::Remove
+        || !is_wanted(task) && slot_of(state, task).any(|it| is_wanted(it) && is_elsewhere(it))
+}
+
+/// Returns the other tasks in a replica's slot. A global task can't move. A job's task is left to
+/// finish, because stopping it could look like a successful completion.
+fn slot_of<'a>(state: &'a State, task: &'a Task) -> impl Iterator<Item = &'a Task> {
+    let service = state.service(&task.service_id);
+    let mode = service.and_then(|it| it.spec.as_ref()?.mode.as_ref());
+    let is_replica = matches!(mode, Some(Mode::Replicated(_)));
+    let tasks = state.tasks_of_service(&task.service_id).map(|it| &**it);
+    tasks.filter(move |it| is_replica && it.slot == task.slot && it.id != task.id)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::{
+        objects::{ChangeTasks, command::Op},
+        plan::{
+            check_nodes, schedule,
+            testing::{World, global, native_node, replicated},
+        },
+    };
+
+    const OWN: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1));
+
+    /// A cluster in which node n1 runs one task and has just been marked as down.
+    struct Scene {
+        world: World,
+        fence: Fence,
+        service: String,
+        task: String,
+        now: Duration,
+    }
+
+    impl Scene {
+        fn new(spec: crate::objects::ServiceSpec) -> Scene {
+            let mut world = World::new();
+            let mut node = native_node("n1");
+            node.status.as_mut().unwrap().addr = OWN.to_string();
+            world.add_node(node);
+            let service = world.add_service(spec);
+            world.run();
+            let task = world.only(&service).id;
+            world.set_node_state("n1", NodeState::Down);
+            Scene {
+                world,
+                fence: Fence::default(),
+                service,
+                task,
+                now: LISTING_LIFETIME,
+            }
+        }
+
+        fn must_stop(&mut self, caller: IpAddr) -> bool {
+            let (state, tasks) = (&self.world.state, [self.task.clone()]);
+            let to_stop = self.fence.list(state, ("n1", caller), &tasks, self.now);
+            to_stop.unwrap().stop.contains_key(&self.task)
+        }
+
+        /// Plans for one second, and returns true if the replacement is assigned.
+        fn tick(&mut self) -> bool {
+            self.now += FENCE_INTERVAL;
+            let planned = self.world.plan();
+            self.world.carry_out(planned);
+            let mut changes = schedule(&self.world.state, self.world.now);
+            (self.fence).withhold(&self.world.state, &mut changes, self.now);
+            if !changes.is_empty() {
+                self.world.apply(Op::ChangeTasks(ChangeTasks { changes }));
+            }
+            let wanted = self.world.wanted(&self.service);
+            wanted.iter().any(|it| !it.node_id.is_empty())
+        }
+    }
+
+    #[test]
+    fn a_task_keeps_running_unless_another_node_takes_it_over() {
+        let mut alone = Scene::new(replicated("db", 1));
+        let mut everywhere = Scene::new(global("agent"));
+        everywhere.world.add_node(native_node("n2"));
+        for _ in 0..30 {
+            for scene in [&mut alone, &mut everywhere] {
+                assert!(!scene.must_stop(OWN));
+                scene.tick();
+            }
+        }
+    }
+
+    #[test]
+    fn only_the_nodes_own_address_delays_a_failover() {
+        let mut scene = Scene::new(replicated("db", 1));
+        scene.world.add_node(native_node("n2"));
+        let other = IpAddr::from([192, 0, 2, 9]);
+        assert!(!scene.must_stop(other));
+        assert!(scene.tick());
+        assert!(scene.must_stop(other));
+    }
+
+    #[test]
+    fn a_node_cannot_list_another_nodes_task() {
+        let mut scene = Scene::new(replicated("db", 1));
+        let mut other = native_node("n2");
+        other.status.as_mut().unwrap().addr = OWN.to_string();
+        scene.world.add_node(other);
+        let (state, tasks) = (&scene.world.state, [scene.task.clone()]);
+        let to_stop = scene.fence.list(state, ("n2", OWN), &tasks, scene.now);
+        assert!(to_stop.unwrap().stop.is_empty() && scene.tick());
+    }
+
+    #[test]
+    fn a_pinned_task_stops_before_it_starts_again_after_the_unlock() {
+        let mut scene = Scene::new(replicated("db", 1));
+        assert!(!scene.must_stop(OWN) && !scene.tick());
+        scene.world.set_node_state("n1", NodeState::Ready);
+        assert!((0..9).all(|_| !scene.tick()));
+        scene.world.report(&scene.task, TaskState::Shutdown);
+        assert!(scene.tick());
+    }
+
+    #[test]
+    fn a_running_task_is_not_orphaned_but_a_removed_one_is_stopped() {
+        let mut scene = Scene::new(replicated("db", 1));
+        scene.world.pass(time::Duration::days(2));
+        assert!(!scene.must_stop(OWN) && !scene.tick());
+        let (state, now) = (&scene.world.state, scene.world.now);
+        let mut changes = check_nodes(state, &|_| None, time::Duration::DAY, now).task_changes;
+        assert!(scene.fence.withhold(state, &mut changes, scene.now) && changes.is_empty());
+        scene.world.scale(&scene.service, 0);
+        scene.world.settle();
+        assert!(scene.world.state.task(&scene.task).is_none() && scene.must_stop(OWN));
+    }
+
+    proptest! {
+        /// The default grace period is 10 seconds, so a slower task has ignored its kill signal.
+        #[test]
+        fn a_replacement_waits_for_the_task_but_not_forever(
+            new_node_at in 0..5_u64,
+            stop_takes in 0..40_u64,
+        ) {
+            let mut scene = Scene::new(replicated("db", 1));
+            let mut stops_at = u64::MAX;
+            for second in 0.. {
+                let is_running = second < stops_at;
+                if is_running && scene.must_stop(OWN) {
+                    stops_at = stops_at.min(second + stop_takes);
+                }
+                if second == new_node_at {
+                    scene.world.add_node(native_node("n2"));
+                }
+                if scene.tick() {
+                    prop_assert!(!is_running || stop_takes > 10);
+                    break;
+                }
+                prop_assert!(second < new_node_at + stop_takes.min(20) + 5);
+            }
+        }
+    }
+}

@@ -1,0 +1,339 @@
+//! Compares the tasks that a service should be running with the tasks that it is running.
+
+use std::collections::BTreeMap;
+
+use time::{Duration, OffsetDateTime};
+
+use super::{
+    is_current,
+    orchestrator::is_eligible,
+    task::{created_at, exited_on_its_own, status_time, stop_grace_period},
+    times::{clamped_duration, opt_date_time},
+};
+use crate::{
+    State, is_final,
+    objects::{
+        ExitHealth, NodeState, Service, Task, TaskState,
+        nodes::{node_state, takes_new_tasks},
+        restart_policy::Condition,
+        service_spec::Mode,
+        tasks::{is_job, is_wanted},
+    },
+    observed_state,
+};
+
+/// Time for a task to pull its image and start, in addition to the waits that its spec sets.
+const START_TIMEOUT: Duration = Duration::minutes(5);
+/// After repeated failures, a task counts as failing until it has run twice as long as its
+/// predecessor, and at least this long.
+const STABLE_AFTER: Duration = Duration::seconds(30);
+/// A task that ran for this long wasn't part of a crash loop.
+const MAX_LOOP_PERIOD: Duration = Duration::minutes(5);
+/// A program that ran for this long before it exited with 0 was probably a server.
+const SERVER_RUN_TIME: Duration = Duration::HOUR;
+/// With a longer restart delay than the default, a program that exits with 0 runs periodically.
+const DEFAULT_DELAY: Duration = Duration::seconds(5);
+
+/// The tasks that a service is missing.
+#[derive(Clone, Copy, Debug)]
+pub struct Shortfall<'a> {
+    /// The number of tasks that should be running or have completed.
+    pub desired: usize,
+    /// The number of tasks that are running steadily or have completed.
+    pub available: usize,
+    /// The most serious cause among the missing tasks.
+    pub cause: ShortfallCause<'a>,
+}
+
+/// The reason that a task is missing.
+#[derive(Clone, Copy, Debug)]
+pub enum ShortfallCause<'a> {
+    /// The task exited with 0, and was probably meant to run once or periodically.
+    Finished,
+    /// The task is starting, and nothing has gone wrong so far.
+    Starting,
+    /// The task has been starting for too long, or it was stopped and isn't being replaced.
+    Stalled,
+    /// No node can run this task.
+    Unscheduled(&'a Task),
+    /// This task is the latest of several that failed, and its replacement has only just started.
+    Restarting(&'a Task),
+    /// This task failed, and no replacement is running.
+    Failing(&'a Task),
+}
+
+impl ShortfallCause<'_> {
+    fn rank(self) -> u8 {
+        match self {
+            ShortfallCause::Finished => 0,
+            ShortfallCause::Starting => 1,
+            ShortfallCause::Stalled => 2,
+            ShortfallCause::Unscheduled(_) => 3,
+            ShortfallCause::Restarting(_) | ShortfallCause::Failing(_) => 4,
+        }
+    }
+}
+
+/// Returns what a service is missing, or `None` if all of its tasks are running or have completed.
+pub fn shortfall<'a>(
+    state: &'a State,
+    service: &Service,
+    now: OffsetDateTime,
+) -> Option<Shortfall<'a>> {
+    let mode = service.spec.as_ref()?.mode.as_ref()?;
+    let is_global = matches!(mode, Mode::Global(_) | Mode::GlobalJob(_));
+    let mut slots: BTreeMap<(u64, &str), Vec<&Task>> = BTreeMap::new();
+    for task in state.tasks_of_service(&service.id) {
+        let is_earlier_run = is_job(service) && !is_current(service, task, None);
+        if task.desired_state() != TaskState::Remove && !is_earlier_run {
+            let node = if is_global { &*task.node_id } else { "" };
+            slots.entry((task.slot, node)).or_default().push(task);
+        }
+    }
+    if is_global {
+        slots.retain(|(_, node), tasks| {
+            // A paused node keeps its task, but doesn't get another.
+            let newest = tasks.iter().max_by_key(|it| created_at(it));
+            let has_task = newest.is_some_and(|it| is_wanted(it) || exited_on_its_own(it));
+            let node = state.node(node);
+            node.is_some_and(|it| (takes_new_tasks(it) || has_task) && is_eligible(service, it))
+        });
+    }
+    let causes = slots.values_mut().filter_map(|tasks| {
+        tasks.sort_by_key(|task| (created_at(task), !is_final(task)));
+        slot_cause(state, tasks, is_job(service), now)
+    });
+    let causes: Vec<_> = causes.collect();
+    let desired = match mode {
+        Mode::Replicated(it) => usize::try_from(it.replicas).unwrap_or(usize::MAX),
+        _ => slots.len(),
+    };
+    let available = slots.len() - causes.len();
+    let changed = opt_date_time(service.meta.as_ref().and_then(|it| it.updated_at.as_ref()));
+    let cause = causes.into_iter().max_by_key(|it| it.rank());
+    (available < desired).then(|| Shortfall {
+        desired,
+        available,
+        cause: cause.unwrap_or_else(|| waiting_since(changed, Duration::ZERO, now)),
+    })
+}
+
+/// Returns why a slot has no task that is running steadily. `tasks` are ordered by age.
+fn slot_cause<'a>(
+    state: &State,
+    tasks: &[&'a Task],
+    is_job: bool,
+    now: OffsetDateTime,
+) -> Option<ShortfallCause<'a>> {
+    let newest = *tasks.last()?;
+    if is_job
+        && tasks
+            .iter()
+            .any(|it| observed_state(it) == TaskState::Complete)
+    {
+        return None;
+    }
+    let ended = (tasks.iter().rev()).skip_while(|task| !is_final(task) && is_wanted(task));
+    let is_alike = |task: &Task| task.spec_version == newest.spec_version;
+    let mut failures = ended.take_while(|task| is_alike(task) && has_failed(task));
+    let last_failure = failures.next().copied();
+    let is_running = |task: &Task| {
+        let node = state.node(&task.node_id);
+        is_wanted(task)
+            && observed_state(task) == TaskState::Running
+            && node.is_some_and(|it| node_state(it) != NodeState::Down)
+    };
+    if let Some(running) = tasks.iter().find(|task| is_running(task)) {
+        let failure = last_failure.filter(|it| run_time(it) < MAX_LOOP_PERIOD)?;
+        let age = now - opt_date_time(running.running_since.as_ref())?;
+        let is_loop = failures.next().is_some() && age < STABLE_AFTER.max(run_time(failure) * 2);
+        return is_loop.then_some(ShortfallCause::Restarting(failure));
+    }
+    let has_error = newest.status.as_ref().is_some_and(|it| !it.err.is_empty());
+    let container = newest.spec.as_ref().and_then(|it| it.container.as_ref());
+    let start_period = container.and_then(|it| it.healthcheck.as_ref()?.start_period.as_ref());
+    let start_period = start_period.map_or(Duration::ZERO, clamped_duration);
+    let waits = start_period.saturating_add(stop_grace_period(newest));
+    Some(match (observed_state(newest), last_failure) {
+        (TaskState::Pending, _) if has_error && is_wanted(newest) => {
+            ShortfallCause::Unscheduled(newest)
+        }
+        (_, Some(failure)) => ShortfallCause::Failing(failure),
+        (TaskState::Complete, None) => ShortfallCause::Finished,
+        _ if is_wanted(newest) => waiting_since(Some(created_at(newest)), waits, now),
+        _ => waiting_since(status_time(newest), waits, now),
+    })
+}
+
+fn waiting_since<'a>(
+    since: Option<OffsetDateTime>,
+    configured_waits: Duration,
+    now: OffsetDateTime,
+) -> ShortfallCause<'a> {
+    if since.is_some_and(|since| now - since < START_TIMEOUT.saturating_add(configured_waits)) {
+        ShortfallCause::Starting
+    } else {
+        ShortfallCause::Stalled
+    }
+}
+
+/// Returns how long a task that has ended was running.
+fn run_time(task: &Task) -> Duration {
+    let times = status_time(task).zip(opt_date_time(task.running_since.as_ref()));
+    times.map_or(Duration::ZERO, |(end, start)| end - start)
+}
+
+/// Returns the delay before a task that exited with 0 is restarted, if it is.
+fn restart_delay(task: &Task) -> Option<Duration> {
+    let Some(policy) = task.spec.as_ref().and_then(|spec| spec.restart.as_ref()) else {
+        return Some(Duration::ZERO);
+    };
+    let delay = policy
+        .delay
+        .as_ref()
+        .map_or(Duration::ZERO, clamped_duration);
+    (policy.condition() == Condition::Any).then_some(delay)
+}
+
+/// An exit with 0 is a failure too if the program was meant to keep running. Many servers exit with
+/// 0 when their engine stops them.
+fn has_failed(task: &Task) -> bool {
+    let health = task.status.as_ref().map(|it| it.exit_health());
+    match (observed_state(task), restart_delay(task)) {
+        (TaskState::Failed | TaskState::Rejected, _) => true,
+        (TaskState::Complete, Some(delay)) => delay <= DEFAULT_DELAY,
+        (TaskState::Complete, None) => {
+            matches!(health, Some(ExitHealth::Unhealthy | ExitHealth::Stopped))
+                || run_time(task) >= SERVER_RUN_TIME
+        }
+        _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        objects::RestartPolicy,
+        plan::testing::{World, global, replicated, replicated_job, task_spec},
+    };
+
+    fn summary(world: &World, id: &str) -> String {
+        let found = shortfall(&world.state, world.service(id), world.now);
+        found.map_or_else(String::new, |it| {
+            let cause = ["finished", "starting", "stalled", "unscheduled", "failing"];
+            let cause = cause[usize::from(it.cause.rank())];
+            format!("{}/{} {cause}", it.available, it.desired)
+        })
+    }
+
+    fn end_one(world: &mut World, id: &str, state: TaskState) {
+        let task = world.wanted(id)[0].id.clone();
+        world.report(&task, state);
+    }
+
+    #[test]
+    fn a_task_is_starting_until_it_runs_or_takes_too_long() {
+        let mut world = World::with_nodes(1);
+        let id = world.add_service(replicated("web", 2));
+        assert_eq!(summary(&world, &id), "0/2 starting");
+        world.settle();
+        world.pass(START_TIMEOUT * 2);
+        assert_eq!(summary(&world, &id), "0/2 stalled");
+        world.run();
+        assert_eq!(summary(&world, &id), "");
+        world.scale(&id, 0);
+        assert_eq!(summary(&world, &id), "");
+    }
+
+    #[test]
+    fn a_crash_loop_is_reported_even_while_its_task_runs() {
+        let mut world = World::with_nodes(1);
+        let id = world.add_service(replicated("web", 1));
+        world.run();
+        for (state, after_restart) in [
+            (TaskState::Failed, ""),
+            (TaskState::Complete, "0/1 failing"),
+        ] {
+            end_one(&mut world, &id, state);
+            assert_eq!(summary(&world, &id), "0/1 failing");
+            world.run_for(Duration::seconds(6));
+            assert_eq!(world.running(&id), 1);
+            assert_eq!(summary(&world, &id), after_restart);
+        }
+        world.pass(STABLE_AFTER);
+        assert_eq!(summary(&world, &id), "");
+    }
+
+    #[test]
+    fn a_service_that_is_meant_to_exit_has_not_failed() {
+        let periodic = RestartPolicy {
+            condition: Condition::Any.into(),
+            delay: Some(std::time::Duration::from_secs(3600).try_into().unwrap()),
+            ..RestartPolicy::default()
+        };
+        for policy in [RestartPolicy::default(), periodic] {
+            let mut world = World::with_nodes(1);
+            let mut spec = replicated("once", 1);
+            task_spec(&mut spec).restart = Some(policy);
+            let id = world.add_service(spec);
+            world.run();
+            end_one(&mut world, &id, TaskState::Complete);
+            world.run_for(Duration::minutes(30));
+            assert_eq!(summary(&world, &id), "0/1 finished");
+        }
+    }
+
+    #[test]
+    fn a_server_that_exits_with_0_and_is_not_restarted_has_failed() {
+        let mut world = World::with_nodes(1);
+        let mut spec = replicated("db", 1);
+        task_spec(&mut spec).restart = Some(RestartPolicy::default());
+        let id = world.add_service(spec);
+        world.run();
+        world.pass(SERVER_RUN_TIME);
+        end_one(&mut world, &id, TaskState::Complete);
+        world.run();
+        assert_eq!(summary(&world, &id), "0/1 failing");
+    }
+
+    #[test]
+    fn a_failure_is_remembered_without_a_history_but_not_blamed_for_a_later_move() {
+        for history in [0, 5] {
+            let mut world = World::with_nodes(2);
+            world.keep_history(history);
+            let id = world.add_service(replicated("web", 1));
+            world.run();
+            end_one(&mut world, &id, TaskState::Failed);
+            world.pass(Duration::seconds(6));
+            world.settle();
+            assert_eq!(summary(&world, &id), "0/1 failing");
+            world.run();
+            world.set_node_state(&world.only(&id).node_id, NodeState::Down);
+            world.settle();
+            assert_eq!(summary(&world, &id), "0/1 starting");
+        }
+    }
+
+    #[test]
+    fn a_lost_node_leaves_a_replica_missing_but_not_a_global_task() {
+        let mut world = World::with_nodes(1);
+        let ids = [replicated("web", 1), global("agent")].map(|it| world.add_service(it));
+        world.run();
+        world.set_node_state("n1", NodeState::Down);
+        world.run();
+        assert_eq!(ids.map(|id| summary(&world, &id)), ["0/1 unscheduled", ""]);
+    }
+
+    #[test]
+    fn a_job_is_missing_only_the_tasks_that_failed() {
+        let mut world = World::with_nodes(1);
+        let id = world.add_service(replicated_job("migrate", 2, 2));
+        world.run();
+        assert_eq!(summary(&world, &id), "");
+        let tasks: Vec<_> = world.wanted(&id).iter().map(|it| it.id.clone()).collect();
+        world.report(&tasks[0], TaskState::Complete);
+        world.report(&tasks[1], TaskState::Failed);
+        assert_eq!(summary(&world, &id), "1/2 failing");
+    }
+}

@@ -1,0 +1,155 @@
+//! Tests hosts on which only one of the daemon and the engine has failed.
+
+use std::{fs, time::Duration};
+
+use anyhow::{Result, ensure};
+use serde_json::Value;
+use waxseal_tests::{EngineSwarm, GatedLayout, Waxseal, eventually, holds_for, node_id, scenario};
+
+use super::{SOON, WAIT, create, pids, say};
+
+/// Time for the managers to mark a node as down and move its tasks, even after an election.
+const MOVED: Duration = Duration::from_secs(90);
+
+/// Returns the exit code of `waxseal doctor`, and its critical findings.
+fn doctor(node: &Waxseal) -> Result<(i32, Vec<Value>)> {
+    let output = node.cli.run(&["doctor", "--format", "json"])?;
+    let diagnosis: Value = serde_json::from_str(&output.out())?;
+    let findings = diagnosis["findings"].as_array().into_iter().flatten();
+    let critical = findings.filter(|it| it["severity"] == "critical");
+    Ok((output.code, critical.cloned().collect()))
+}
+
+fn is_healthy(node: &Waxseal) -> Result<()> {
+    eventually("nothing is broken", MOVED, || {
+        let (code, critical) = doctor(node)?;
+        ensure!(code == 0 && critical.is_empty(), "{critical:?}");
+        Ok(())
+    })
+}
+
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
+fn a_node_with_a_dead_engine_looks_broken_until_the_engine_is_back() -> Result<()> {
+    scenario("gate-health", |scene| {
+        let mut swarm = EngineSwarm::gated(scene, 1, 1, &[], &[])?;
+        let (docker, id) = (
+            swarm.docker().clone(),
+            node_id(&swarm.managers.nodes[1].engine)?,
+        );
+        let state_is = |expected: &str| {
+            eventually(format!("the node is {expected}"), SOON, || {
+                let state = say(
+                    &docker,
+                    &format!("node inspect -f {{{{.Status.State}}}} {id}"),
+                )?;
+                ensure!(state == expected, "{state}");
+                Ok(())
+            })
+        };
+        is_healthy(&swarm.managers.nodes[0])?;
+        swarm.engines[1].kill()?;
+        state_is("disconnected")?;
+        let (code, critical) = doctor(&swarm.managers.nodes[0])?;
+        let is_named = |it: &Value| it["code"] == "engine_unavailable" && it["subject"]["id"] == id;
+        ensure!(code == 1 && critical.iter().any(is_named), "{critical:?}");
+        swarm.engines[1].up()?;
+        state_is("ready")?;
+        is_healthy(&swarm.managers.nodes[0])
+    })
+}
+
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
+fn a_locked_manager_stops_a_task_before_its_replacement_starts() -> Result<()> {
+    scenario("gate-fence", |scene| {
+        let layout = GatedLayout {
+            managers: 3,
+            init: &["--autolock"],
+            ..GatedLayout::default()
+        };
+        let mut swarm = EngineSwarm::gated_with(scene, layout, |_, _| {})?;
+        let docker = swarm.docker().clone();
+        let key = swarm.managers.nodes[0].unlock_key()?;
+        let ids = swarm.managers.nodes.iter().map(|it| node_id(&it.engine));
+        let ids = ids.collect::<Result<Vec<_>>>()?;
+        let set_others = |availability: &str| {
+            let update = |id| {
+                say(
+                    &docker,
+                    &format!("node update --availability {availability} {id}"),
+                )
+            };
+            ids[..2].iter().map(update).collect::<Result<Vec<_>>>()
+        };
+        set_others("pause")?;
+        // Like a database, each task takes a while to stop.
+        let script = |log: &str| {
+            format!(
+                "trap 'sleep 4; echo stop >>{log}; exit' TERM; echo start >>{log}; while :; do sleep 1; done"
+            )
+        };
+        let logs = ["container", "native"].map(|name| scene.dir().join(name));
+        let out = format!(
+            "--network host --mount type=bind,src={},dst=/out",
+            scene.dir().display()
+        );
+        create(
+            &docker,
+            "db",
+            &out,
+            &["bb:1", "sh", "-c", &script("/out/container")],
+        )?;
+        let native = script(&logs[1].display().to_string());
+        create(
+            &docker,
+            "native",
+            "--replicas 1",
+            &["host", "sh", "-c", &native],
+        )?;
+        let pinned = format!("--network host --constraint node.id=={}", ids[2]);
+        create(&docker, "pinned", &pinned, &WAIT)?;
+        let logs_are = |expected: &str| {
+            eventually(format!("both logs have {expected:?}"), MOVED, || {
+                for log in &logs {
+                    let text = fs::read_to_string(log)?;
+                    ensure!(text == expected, "{}: {text}", log.display());
+                }
+                Ok(())
+            })
+        };
+        logs_are("start\n")?;
+        let pinned = swarm.containers("pinned", 1)?;
+        let before = pids(&pinned)?;
+        set_others("active")?;
+
+        swarm.managers.nodes[2].restart()?;
+        swarm.managers.nodes[2].reaches("locked")?;
+        logs_are("start\nstop\nstart\n")?;
+        holds_for(
+            "the pinned task keeps running",
+            Duration::from_secs(5),
+            || {
+                ensure!(pids(&pinned)? == before);
+                Ok(())
+            },
+        )?;
+        let (code, critical) = doctor(&swarm.managers.nodes[2])?;
+        ensure!(
+            code == 1 && critical[0]["code"] == "manager_locked",
+            "{critical:?}"
+        );
+        swarm.managers.nodes[2].unlock(&key)?;
+        is_healthy(&swarm.managers.nodes[0])?;
+        eventually("the stopped task didn't fail", SOON, || {
+            let states = say(&docker, "service ps --format {{.CurrentState}} db")?;
+            ensure!(states.contains("Shutdown"), "{states}");
+            Ok(())
+        })?;
+        say(&docker, "service rm native")?;
+        eventually("the native task has stopped", SOON, || {
+            ensure!(fs::read_to_string(&logs[1])?.ends_with("stop\n"));
+            Ok(())
+        })
+    })
+}
