@@ -7,7 +7,6 @@ use std::{
     process::Stdio,
 };
 
-use serde::de::IgnoredAny;
 use tempfile::NamedTempFile;
 use waxseal_client::{Client, Error, Socket};
 use waxseal_cluster::shell_word;
@@ -39,7 +38,7 @@ pub(crate) async fn run(
 ) -> Result<(), Failure> {
     let (client, context) = context::resolve(context, hosts.clone(), false).await?;
     // The pages explain why a daemon rejects a request, but there must be a daemon.
-    match client.get::<IgnoredAny>("/waxseal/v1/whoami").await {
+    match client.whoami().raw().await {
         Ok(_) | Err(Error::Rejected { .. }) => {}
         Err(error) => return Err(error.into()),
     }

@@ -3,7 +3,6 @@
 use std::{path::PathBuf, time::Duration};
 
 use clap::{Subcommand, ValueEnum};
-use serde_json::Value;
 use waxseal_api_types::{
     Concealed,
     ca::{NodeProgress, OpenIssuer, RootStatus, RotateRequest},
@@ -183,7 +182,7 @@ async fn change(client: &Client, args: &RotateArgs, body: &RotateRequest) -> Res
 }
 
 async fn preview(client: &Client, args: &RotateArgs) -> Result<(), Failure> {
-    let status: RootStatus = client.get(ROUTE).await?;
+    let status = client.root_status().await?;
     if (args.abort || args.running) && !status.rotating {
         return Err(Failure::refused("no rotation is in progress"));
     }
@@ -220,7 +219,7 @@ fn hindered(status: &RootStatus) -> usize {
 
 async fn print_json(client: &Client, format: Format) -> Result<(), Failure> {
     match format {
-        Format::Json => output::json(&client.get::<Value>(ROUTE).await?),
+        Format::Json => output::json(&client.root_status().raw().await?),
         Format::Table => Ok(()),
     }
 }
@@ -236,7 +235,7 @@ async fn await_renewals(client: &Client, timeout: Option<Duration>) -> Result<()
     let mut done = None;
     wait.until(async |wait| {
         // The managers may briefly reject each other while they switch.
-        let status = client.get::<RootStatus>(ROUTE).await;
+        let status = client.root_status().await;
         let status = status.map_err(|error| Failure::from(error).transient())?;
         let is_settled = |it: &NodeProgress| {
             it.progress == "done" || it.progress == "quarantined" || it.contact != "here"
@@ -264,7 +263,7 @@ async fn await_renewals(client: &Client, timeout: Option<Duration>) -> Result<()
 
 /// Rotates the root with the default settings, unless a rotation is already in progress.
 pub(crate) async fn start_rotation(client: &Client) -> Result<(), Failure> {
-    if !client.get::<RootStatus>(ROUTE).await?.rotating {
+    if !client.root_status().await?.rotating {
         let (path, body) = (format!("{ROUTE}/rotate"), RotateRequest::default());
         client.post_ignoring_response(&path, &body).await?;
     }
@@ -272,7 +271,7 @@ pub(crate) async fn start_rotation(client: &Client) -> Result<(), Failure> {
 }
 
 async fn plan(client: &Client, format: Format) -> Result<(), Failure> {
-    let raw: Value = client.get(ROUTE).await?;
+    let raw = client.root_status().raw().await?;
     if format == Format::Json {
         return output::json(&raw);
     }
@@ -299,7 +298,7 @@ async fn plan(client: &Client, format: Format) -> Result<(), Failure> {
 
 async fn status(client: &Client, args: &StatusArgs) -> Result<(), Failure> {
     // Only a wait retries, so a daemon that isn't running is reported immediately.
-    let raw: Value = client.get(ROUTE).await?;
+    let raw = client.root_status().raw().await?;
     if args.watch || args.wait.is_requested() {
         args.format.aside(watch(client, args.wait.timeout)).await?;
         return print_json(client, args.format).await;
@@ -392,7 +391,7 @@ fn print_pending_nodes(status: &RootStatus) -> Result<(), Failure> {
 pub(crate) async fn watch(client: &Client, timeout: Option<Duration>) -> Result<(), Failure> {
     let wait = Wait::new("the rotation", timeout).hint(FOLLOW);
     let root = wait.every(POLL_INTERVAL).until(async |wait| {
-        let status: RootStatus = client.get(ROUTE).await?;
+        let status = client.root_status().await?;
         if status.rotating {
             wait.line(progress_line(&status))?;
         }

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use clap::Subcommand;
-use serde_json::Value;
 use waxseal_api_types::certificates::{Certificate, Certificates, Revocation, RevokeRequest};
 use waxseal_client::Client;
 use waxseal_cluster::counted;
@@ -13,7 +12,6 @@ use crate::{
     dry_run,
     failure::Failure,
     flags::filter_query,
-    objects::Node,
     output::{self, Format, ListFormat, Pairs, Table, ago, decode_response, shown, until},
 };
 
@@ -102,9 +100,10 @@ async fn list(client: &Client, args: ListArgs) -> Result<(), Failure> {
     let mut filters = args.filters;
     filters.extend(args.node.map(|node| format!("node={node}")));
     let query = filter_query(&filters)?;
-    let raw: Value = client
-        .get(&format!("{ROUTE}?limit={}&{query}", args.limit))
-        .await?;
+    let request = client
+        .certificates()
+        .query(&format!("limit={}", args.limit));
+    let raw = request.query(&query).raw().await?;
     let list = args.shown.print_or_decode(raw, |list: &Certificates| {
         let certificates = list.certificates.iter();
         certificates.map(|one| one.serial.clone()).collect()
@@ -196,7 +195,7 @@ async fn revoke(client: &Client, args: RevokeArgs) -> Result<(), Failure> {
 async fn preview_revocation(client: &Client, args: &RevokeArgs) -> Result<(), Failure> {
     let valid_for = async |node: &str| {
         let query = filter_query(&[format!("node={node}"), "standing=valid".to_owned()])?;
-        let list: Certificates = client.get(&format!("{ROUTE}?{query}")).await?;
+        let list = client.certificates().query(&query).await?;
         Ok::<_, Failure>(list.certificates)
     };
     let mut chosen: Vec<Certificate> = Vec::new();
@@ -204,7 +203,7 @@ async fn preview_revocation(client: &Client, args: &RevokeArgs) -> Result<(), Fa
         chosen.push(client.get_one(ROUTE, serial).await?);
     }
     if let Some(node) = &args.node {
-        let node: Node = client.get_one("/nodes", node).await?;
+        let node = client.node(node).await?;
         chosen = valid_for(&node.id).await?;
     }
     let describe =

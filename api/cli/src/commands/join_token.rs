@@ -120,7 +120,7 @@ async fn create(client: &Client, args: CreateArgs) -> Result<(), Failure> {
 }
 
 async fn list(client: &Client, args: ListArgs) -> Result<(), Failure> {
-    let mut raw: Value = client.get(ROUTE).await?;
+    let mut raw = client.join_tokens().raw().await?;
     if let Some(tokens) = raw.as_array_mut() {
         tokens.sort_by_cached_key(|it| it["created_at"].as_str().map(str::to_owned));
     }
@@ -154,7 +154,7 @@ async fn list(client: &Client, args: ListArgs) -> Result<(), Failure> {
 
 async fn revoke(client: &Client, args: RevokeArgs) -> Result<(), Failure> {
     let check = async |id: &str| {
-        let tokens: Vec<JoinToken> = client.get(ROUTE).await?;
+        let tokens = client.join_tokens().await?;
         let matching = tokens
             .iter()
             .filter(|it| !id.is_empty() && it.id.starts_with(id));

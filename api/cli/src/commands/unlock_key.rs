@@ -142,10 +142,9 @@ async fn split(client: &Client, args: &SplitArgs) -> Result<(), Failure> {
 }
 
 async fn peers(client: &Client, args: PeersArgs) -> Result<(), Failure> {
-    const ROUTE: &str = "/waxseal/v1/unlock-key/peers";
     if args.enable || args.disable {
         // Start from the current policy, so that changing one limit doesn't reset the others.
-        let old: PeerUnlock = client.get(ROUTE).await?;
+        let old = client.peer_unlock().await?;
         let (max_absence_secs, per_day, networks) = if old.enabled {
             (old.max_absence_secs, old.per_day, old.networks)
         } else {
@@ -164,9 +163,11 @@ async fn peers(client: &Client, args: PeersArgs) -> Result<(), Failure> {
                 args.networks
             },
         };
-        client.post_ignoring_response(ROUTE, &body).await?;
+        client
+            .post_ignoring_response("/waxseal/v1/unlock-key/peers", &body)
+            .await?;
     }
-    let raw: serde_json::Value = client.get(ROUTE).await?;
+    let raw = client.peer_unlock().raw().await?;
     let is_enabled = raw["enabled"] == true;
     match args.format {
         Format::Json => output::json(&raw)?,

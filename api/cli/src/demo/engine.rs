@@ -57,13 +57,12 @@ async fn ensure_image(client: &Client, image: &str) -> Result<Outcome<()>, Failu
 
 async fn wait_for_engine(client: &Client) -> Result<Outcome<()>, Failure> {
     poll_until("the engine to join", async || {
-        let status: Value = client.get("/waxseal/v1/status").await?;
-        let engine = &status["engine"];
-        if engine["connected"] != true {
-            let problem = engine["problem"].as_str().unwrap_or("it hasn't connected");
+        let engine = client.status().await?.engine.unwrap_or_default();
+        if !engine.connected {
+            let problem = engine.problem.as_deref().unwrap_or("it hasn't connected");
             return Ok(Err(problem.to_owned()));
         }
-        let version = engine["version"].as_str().unwrap_or_default();
+        let version = engine.version.unwrap_or_default();
         Ok(Ok(Outcome::line(format!("Docker Engine {version} joined"))))
     })
     .await
@@ -82,8 +81,8 @@ async fn leave(client: &Client) -> Result<Outcome<()>, Failure> {
     cluster::leave(client).await?;
     // The engine leaves shortly after the node does.
     poll_until("the engine to leave", async || {
-        let status: Value = client.get("/waxseal/v1/status").await?;
-        if status["engine"]["version"].is_null() {
+        let engine = client.status().await?.engine.unwrap_or_default();
+        if engine.version.is_none() {
             return Ok(Ok(Outcome::line("the node and its engine have left")));
         }
         Ok(Err("it is still in the swarm".to_owned()))

@@ -1,6 +1,5 @@
 //! The steps that show how the cluster protects its keys: root rotation, backups, and autolock.
 
-use serde_json::Value;
 use waxseal_client::Client;
 
 use super::{
@@ -9,7 +8,7 @@ use super::{
     step_log::{Outcome, StepLog, poll_until},
 };
 use crate::{
-    commands::{secret::SECRET, status, unlock},
+    commands::{status, unlock},
     failure::{Exit, Failure},
     objects::{Named, Node},
 };
@@ -60,18 +59,9 @@ pub(super) async fn protect(
 
 async fn rotate_root(manager: &DemoNode, reader: &Reader) -> Result<Outcome<()>, Failure> {
     let client = &manager.client();
-    let root = async || {
-        let status: Value = client.get("/waxseal/v1/ca").await?;
-        Ok::<_, Failure>(
-            status["root_digest"]
-                .as_str()
-                .unwrap_or_default()
-                .to_owned(),
-        )
-    };
-    let old = root().await?;
+    let old = client.root_status().await?.root_digest;
     manager.run(&["ca", "rotate"], b"").await?;
-    let new = root().await?;
+    let new = client.root_status().await?.root_digest;
     if new == old {
         return Err(Failure::refused("the root certificate didn't change"));
     }
@@ -97,7 +87,7 @@ async fn restart(manager: &mut DemoNode) -> Result<Outcome<()>, Failure> {
 }
 
 async fn list_while_locked(client: &Client) -> Result<Outcome<()>, Failure> {
-    let result = client.get::<Value>(SECRET.route).await;
+    let result = client.secrets().await;
     match result.map_err(Failure::from) {
         Err(failure) if failure.exit == Exit::Locked => Ok(rejected(&failure)),
         Err(failure) => Err(failure),
@@ -121,7 +111,7 @@ fn rejected(failure: &Failure) -> Outcome<()> {
 async fn unlock_manager(client: &Client, key: &str) -> Result<Outcome<()>, Failure> {
     unlock::with_key(client, key).await?;
     poll_until("the manager to respond", async || {
-        Ok(match client.get::<Value>(SECRET.route).await {
+        Ok(match client.secrets().await {
             Ok(_) => Ok(Outcome::line("unlocked")),
             Err(error) => Err(error.to_string()),
         })

@@ -7,11 +7,10 @@ use std::{
 
 use serde_json::Value;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
-use waxseal_api_types::audit::{AuditPage, AuditRecord};
+use waxseal_api_types::audit::AuditRecord;
 use waxseal_client::{Client, segment};
 use waxseal_cluster::counted;
 
-use super::ROUTE;
 use crate::{
     commands::events::unix_time,
     failure::Failure,
@@ -90,9 +89,9 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     let (mut records, mut before, mut missing) = (Vec::new(), args.before, 0);
     loop {
         let wanted = (limit - records.len()).min(PAGE_RECORDS);
-        let mut path = format!("{ROUTE}/records?limit={wanted}{query}");
-        path.extend(before.map(|before| format!("&before={before}")));
-        let page: AuditPage = client.get(&path).await?;
+        let mut page_query = format!("limit={wanted}{query}");
+        page_query.extend(before.map(|before| format!("&before={before}")));
+        let page = client.audit_records().query(&page_query).await?;
         let is_short = page.records.len() < wanted;
         records.extend(page.records);
         (before, missing) = (page.before, page.missing.saturating_add(missing));
@@ -126,9 +125,8 @@ async fn removed_node_ids(client: &Client, name: &str) -> Result<String, Failure
     );
     let (mut ids, mut before) = (Vec::new(), Some(u64::MAX));
     while let Some(end) = before.filter(|_| ids.len() < MAX_REMOVED_NODES) {
-        let page: AuditPage = client
-            .get(&format!("{ROUTE}/records?{query}&before={end}"))
-            .await?;
+        let page_query = format!("{query}&before={end}");
+        let page = client.audit_records().query(&page_query).await?;
         let records = page
             .records
             .iter()

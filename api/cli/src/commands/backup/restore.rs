@@ -119,7 +119,7 @@ async fn readmit_nodes(
     if approves_later && waiting > 0 {
         unsaved::confirm_approval(client, None, false).await?;
         returns::approve_restored(client).await?;
-    } else if let Ok(returns) = client.get(returns::ROUTE).await {
+    } else if let Ok(returns) = client.returns().await {
         unsaved::warn_unreported(&returns);
     }
     if !wait.detach {

@@ -5,7 +5,6 @@ use waxseal_client::{Client, segment};
 
 use crate::{
     failure::Failure,
-    objects::Node,
     output::{self, Format},
     wait::{Wait, WaitFlags},
 };
@@ -23,7 +22,7 @@ pub(crate) struct Args {
 }
 
 pub(super) async fn run(client: &Client, args: &Args) -> Result<(), Failure> {
-    let node: Node = client.get_one("/nodes", &args.node).await?;
+    let node = client.node(&args.node).await?;
     let path = format!("/waxseal/v1/nodes/{}/adopt", segment(&node.id));
     let host: EngineHost = client.post_for(&path).await?;
     for warning in &host.warnings {
@@ -39,7 +38,7 @@ pub(super) async fn run(client: &Client, args: &Args) -> Result<(), Failure> {
          node {id}, whose daemon must run with --engine"
     ));
     wait.until(async |_| {
-        let nodes: Vec<Node> = client.get("/nodes").await?;
+        let nodes = client.nodes().await?;
         Ok(nodes.iter().all(|other| other.id != node.id).then_some(()))
     })
     .await?;

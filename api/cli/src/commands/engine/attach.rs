@@ -138,7 +138,7 @@ fn this_host(client: &Client) -> Result<Host, Failure> {
 
 /// Returns `None` if the daemon doesn't respond.
 async fn status(client: &Client) -> Option<NodeStatus> {
-    let status = timeout(STATUS_TIMEOUT, client.get("/waxseal/v1/status"));
+    let status = timeout(STATUS_TIMEOUT, client.status());
     status.await.ok()?.ok()
 }
 

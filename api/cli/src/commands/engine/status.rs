@@ -44,7 +44,7 @@ pub(super) async fn run(client: &Client, args: &Args) -> Result<(), Failure> {
     if host.as_ref().is_some_and(plan::is_partially_attached) {
         output::note(format!("warning: {HALFWAY}"));
     }
-    let mut raw = client.get::<Value>("/waxseal/v1/status").await?;
+    let mut raw = client.status().raw().await?;
     let mut raw = raw.get_mut("engine").map(Value::take).unwrap_or_default();
     let Some(engine) = decode_response::<Option<HostEngine>>(raw.clone())? else {
         return match args.format {

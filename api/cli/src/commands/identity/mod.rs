@@ -6,7 +6,6 @@ mod rotate;
 use std::time::Duration;
 
 use clap::Subcommand;
-use serde_json::Value;
 use waxseal_api_types::identity::{IdentityStatus, IdentityUpdateRequest, TaskIdentity};
 use waxseal_client::{Client, segment};
 use waxseal_cluster::{counted, exact_duration, shell_word};
@@ -105,7 +104,7 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure
 }
 
 async fn status(client: &Client, format: Format) -> Result<(), Failure> {
-    let raw: Value = client.get(ROUTE).await?;
+    let raw = client.identity_status().raw().await?;
     format.print(&raw, || print_status(&decode_response(raw.clone())?))
 }
 
@@ -150,12 +149,8 @@ fn lifetime(secs: u64) -> String {
     exact_duration(Duration::from_secs(secs))
 }
 
-fn tasks_route(service: &str) -> String {
-    format!("/waxseal/v1/services/{}/identities", segment(service))
-}
-
 async fn ps(client: &Client, service: &str, format: ListFormat) -> Result<(), Failure> {
-    let raw = output::by_name(client.get(&tasks_route(service)).await?, "/task");
+    let raw = output::by_name(client.task_identities(service).raw().await?, "/task");
     let tasks = format.print_or_decode(raw, |tasks: &Vec<TaskIdentity>| {
         tasks.iter().map(|task| task.task_id.clone()).collect()
     })?;
@@ -196,8 +191,9 @@ fn print_tasks(tasks: &[TaskIdentity]) -> Result<(), Failure> {
 
 /// Returns the tasks that have renewed.
 async fn renew(client: &Client, args: &RenewArgs) -> Result<Vec<TaskIdentity>, Failure> {
-    let route = tasks_route(&args.service);
-    client.post_empty(&format!("{route}/renew")).await?;
+    let service = segment(&args.service);
+    let path = format!("/waxseal/v1/services/{service}/identities/renew");
+    client.post_empty(&path).await?;
     let check = format!(
         "run `waxseal identity ps {}` to follow its progress",
         shell_word(&args.service)
@@ -209,7 +205,7 @@ async fn renew(client: &Client, args: &RenewArgs) -> Result<Vec<TaskIdentity>, F
     let hint = format!("the renewal continues; {check}");
     let wait = Wait::new("the renewal", args.wait.timeout).hint(&hint);
     wait.until(async |wait| {
-        let tasks: Vec<TaskIdentity> = client.get(&route).await?;
+        let tasks = client.task_identities(&args.service).await?;
         let stopping = tasks.iter().filter(|it| it.state == "stopping").count();
         // A task that isn't assigned yet gets a new certificate when it starts.
         let placed =
@@ -246,7 +242,7 @@ async fn renew(client: &Client, args: &RenewArgs) -> Result<Vec<TaskIdentity>, F
 
 async fn update(client: &Client, args: UpdateArgs) -> Result<(), Failure> {
     if let Some(new) = args.trust_domain.as_ref().filter(|_| args.dry_run) {
-        let old: IdentityStatus = client.get(ROUTE).await?;
+        let old = client.identity_status().await?;
         let action = match &old.trust_domain {
             same if same == new => format!("keep the trust domain {same} and its root"),
             _ if old.tasks > 0 => {

@@ -69,7 +69,7 @@ pub(super) async fn root(client: &Client, args: &RootArgs) -> Result<(), Failure
         let pair = signing_pair(("--cert", cert), ("--key", key))?;
         (body.cert, body.key) = (pair.cert_pem, Concealed(pair.key_pem));
     }
-    let before: IdentityStatus = client.get(ROUTE).await?;
+    let before = client.identity_status().await?;
     if args.dry_run {
         let tasks = counted(before.tasks, "task");
         let root = format!("replace the root for services, and renew the certificates of {tasks}");
@@ -102,7 +102,7 @@ async fn follow(client: &Client, args: &RootArgs) -> Result<(), Failure> {
     let hint = format!("the rotation continues; {FOLLOW}");
     let wait = Wait::new("the rotation", args.wait.timeout).hint(&hint);
     let finished = wait.until(async |wait| {
-        let status: IdentityStatus = client.get(ROUTE).await?;
+        let status = client.identity_status().await?;
         let renewing = (args.compromised && status.pending_tasks > 0)
             .then(|| format!("waiting for {}", counted(status.pending_tasks, "task")));
         let Some(line) = progress(&status).or(renewing) else {
@@ -157,7 +157,7 @@ pub(super) async fn jwt(client: &Client, args: &JwtArgs) -> Result<(), Failure> 
         body.key = Concealed(key.key_pem());
     }
     if args.dry_run {
-        let status: IdentityStatus = client.get(ROUTE).await?;
+        let status = client.identity_status().await?;
         let next = status.jwt_keys.iter().find(|key| key.state == "next");
         let action = match (next.map(|key| &key.key_id), args.activate) {
             (Some(id), true) => format!("sign tokens with key {id}, and retire the current key"),
@@ -172,7 +172,7 @@ pub(super) async fn jwt(client: &Client, args: &JwtArgs) -> Result<(), Failure> 
     }
     let path = format!("{ROUTE}/rotate-jwt");
     client.post_ignoring_response(&path, &body).await?;
-    let status: IdentityStatus = client.get(ROUTE).await?;
+    let status = client.identity_status().await?;
     let is = |state: &str, algorithm: &str| {
         (status.jwt_keys.iter()).any(|key| key.state == state && key.algorithm == algorithm)
     };

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use waxseal_api_types::networks::{NetworkKeyProgress, NetworkKeyRotation};
+use waxseal_api_types::networks::NetworkKeyRotation;
 use waxseal_client::Client;
 
 use crate::{
@@ -14,7 +14,6 @@ use crate::{
     wait::{Wait, WaitFlags},
 };
 
-const PROGRESS: &str = "/waxseal/v1/networks/keys";
 const ROTATE: &str = "/waxseal/v1/networks/keys/rotate";
 /// Polling interval. Nodes confirm new keys in heartbeats, sent every 5 seconds by default.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -43,7 +42,7 @@ pub(super) async fn run(client: &Client, args: RotateArgs) -> Result<(), Failure
             .report(rotate(client, args.once, args.wait))
             .await;
     }
-    let progress: NetworkKeyProgress = client.get(PROGRESS).await?;
+    let progress = client.network_keys().await?;
     let keys = if args.once {
         "the oldest network key"
     } else {
@@ -96,7 +95,7 @@ async fn wait(client: &Client, timeout: Duration) -> Result<Vec<String>, Failure
         .every(POLL_INTERVAL);
     wait.outage_exit = Some(Exit::Refused);
     wait.until(async |wait| {
-        let progress: NetworkKeyProgress = client.get(PROGRESS).await?;
+        let progress = client.network_keys().await?;
         if !progress.waiting.is_empty() {
             wait.note(format!("waiting for {}", progress.waiting.join(", ")));
         } else if progress.rotations_left > 0 {

@@ -151,7 +151,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
 }
 
 async fn certificates(client: &Client) -> Result<BTreeMap<String, NodeCertificate>, Failure> {
-    let listed: Vec<NodeCertificate> = client.get("/waxseal/v1/nodes/certificates").await?;
+    let listed = client.node_certificates().await?;
     let by_id = listed.into_iter().map(|node| (node.node_id.clone(), node));
     Ok(by_id.collect())
 }

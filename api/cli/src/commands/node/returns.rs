@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use serde_json::{Value, json};
+use serde_json::json;
 use waxseal_api_types::nodes::{
     Approval, Approvals, ApproveRequest, PossibleClone, ReturnWindowRequest, Returns, Waiting,
 };
@@ -19,7 +19,7 @@ use crate::{
     wait::WaitFlags,
 };
 
-pub(crate) const ROUTE: &str = "/waxseal/v1/returns";
+const ROUTE: &str = "/waxseal/v1/returns";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct ListArgs {
@@ -86,7 +86,7 @@ fn clone_text(clone: &PossibleClone) -> String {
 }
 
 pub(super) async fn list(client: &Client, args: ListArgs) -> Result<(), Failure> {
-    let mut raw: Value = client.get(ROUTE).await?;
+    let mut raw = client.returns().raw().await?;
     if let Some(nodes) = raw.get_mut("nodes") {
         *nodes = output::by_name(nodes.take(), "/hostname");
     }
@@ -173,12 +173,12 @@ pub(super) async fn approve(client: &Client, args: ApproveArgs) -> Result<(), Fa
 }
 
 async fn preview_approval(client: &Client, args: &ApproveArgs) -> Result<(), Failure> {
-    let mut returns: Returns = client.get(ROUTE).await?;
+    let mut returns = client.returns().await?;
     if let Some(name) = &args.node {
-        let found: Value = client.get_one("/nodes", name).await?;
+        let found = client.node(name).await?;
         returns.nodes.retain(|it| {
             let is_waiting = it.waiting.is_some() || it.restored || !it.unsaved_values.is_empty();
-            is_waiting && found["ID"] == it.node_id
+            is_waiting && found.id == it.node_id
         });
     } else {
         returns.nodes.retain(|it| it.restored);
@@ -254,7 +254,7 @@ pub(super) async fn window(client: &Client, args: WindowArgs) -> Result<(), Fail
             .post_ignoring_response(&format!("{ROUTE}/window"), &body)
             .await?;
     }
-    let returns: Returns = client.get(ROUTE).await?;
+    let returns = client.returns().await?;
     let result = json!({"window_secs": returns.window_secs});
     args.format
         .print(&result, || output::line(window_text(returns.window_secs)))

@@ -6,12 +6,10 @@ use std::{
     time::Duration,
 };
 
-use serde_json::Value;
 use waxseal_api_types::nodes::{Returns, UnsavedValue};
-use waxseal_client::{Client, segment};
+use waxseal_client::Client;
 use waxseal_cluster::shell_word;
 
-use super::returns::ROUTE;
 use crate::{
     failure::Failure,
     input,
@@ -60,10 +58,10 @@ pub(crate) async fn confirm_approval(
     node: Option<&str>,
     is_confirmed: bool,
 ) -> Result<(), Failure> {
-    let mut returns: Returns = client.get(ROUTE).await?;
+    let mut returns = client.returns().await?;
     if let Some(node) = node.filter(|_| returns.nodes.iter().any(|it| it.cannot_report_values)) {
-        let found: Value = client.get(&format!("/nodes/{}", segment(node))).await?;
-        returns.nodes.retain(|it| found["ID"] == it.node_id);
+        let found = client.node(node).await?;
+        returns.nodes.retain(|it| found.id == it.node_id);
     }
     if warn_unreported(&returns) && io::stdin().is_terminal() {
         input::confirm("Approve now?", is_confirmed).map_err(|_| {
@@ -86,7 +84,7 @@ pub(crate) async fn check(
     let wait = Wait::new("the nodes", timeout.or(Some(RECONNECT_TIMEOUT)))
         .hint("the nodes keep reconnecting; run `waxseal node returns` to check them");
     let waited = wait.until(async |wait| {
-        let mut returns: Returns = client.get(ROUTE).await?;
+        let mut returns = client.returns().await?;
         returns
             .nodes
             .retain(|it| is_selected(&it.node_id) && !it.unsaved_values.is_empty());

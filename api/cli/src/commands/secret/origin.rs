@@ -15,7 +15,6 @@ use crate::{
     output::{self, ListFormat, Pairs, Table, ago, shown, until},
 };
 
-pub(super) const ROUTE: &str = "/waxseal/v1/secrets/origins";
 /// The driver for generated secrets. Every other driver is a source.
 pub(super) const GENERATE: &str = "generate";
 
@@ -24,7 +23,7 @@ pub(super) async fn read_if_supported(client: &Client, kind: Kind) -> Origins {
     if kind.route != SECRET.route {
         return Origins::default();
     }
-    client.get(ROUTE).await.unwrap_or_else(|error| {
+    client.secret_origins().await.unwrap_or_else(|error| {
         // Older daemons don't have the route, and they deny unknown routes to most users.
         let is_unsupported = matches!(
             error,
@@ -75,7 +74,7 @@ pub(super) fn mention_retained(origins: &Origins) {
 }
 
 pub(super) async fn list_retained(client: &Client, shown: ListFormat) -> Result<(), Failure> {
-    let origins: Origins = client.get(ROUTE).await?;
+    let origins = client.secret_origins().await?;
     let raw = output::by_name(json!(origins.retained), "/name");
     let values = shown.print_or_decode(raw, |values: &Vec<RetainedValue>| {
         values.iter().map(|value| value.name.clone()).collect()

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use waxseal_api_types::{
-    sources::{Origins, RefreshRequest, SecretOutcome},
+    sources::{RefreshRequest, SecretOutcome},
     versions::CurrentVersion,
 };
 use waxseal_client::Client;
@@ -140,7 +140,7 @@ async fn refresh(
 
 /// Returns the IDs of the secrets from one source or all sources, ordered by reference.
 async fn select(client: &Client, source: Option<&str>) -> Result<Vec<String>, Failure> {
-    let mut secrets = client.get::<Origins>(origin::ROUTE).await?.secrets;
+    let mut secrets = client.secret_origins().await?.secrets;
     secrets
         .retain(|it| it.driver != origin::GENERATE && source.is_none_or(|name| it.driver == name));
     secrets.sort_by(|a, b| (&a.driver, &a.reference).cmp(&(&b.driver, &b.reference)));

@@ -1,11 +1,11 @@
 //! `waxseal secret rm` and `waxseal config rm`.
 
 use serde_json::Value;
-use waxseal_api_types::sources::{Origins, PurgeRequest};
+use waxseal_api_types::sources::PurgeRequest;
 use waxseal_client::Client;
 use waxseal_cluster::shell_word;
 
-use super::{CONFIG, Kind, RemoveArgs, SECRET, origin::ROUTE};
+use super::{CONFIG, Kind, RemoveArgs, SECRET};
 use crate::{
     commands::{batch::Removal, service::Service},
     failure::Failure,
@@ -31,7 +31,7 @@ pub(super) async fn secrets(client: &Client, args: &RemoveArgs) -> Result<(), Fa
         dry_run: args.dry_run,
     };
     // The arguments can be IDs, which can't be resolved after the removal.
-    let before: Origins = client.get(ROUTE).await.unwrap_or_default();
+    let before = client.secret_origins().await.unwrap_or_default();
     let check = async |name: &str| check_unused(client, SECRET, name).await;
     let outcome = removal
         .delete(client, SECRET.route, &args.names, check)
@@ -40,7 +40,7 @@ pub(super) async fn secrets(client: &Client, args: &RemoveArgs) -> Result<(), Fa
         return outcome;
     }
     let is_given = |name: &str| args.names.iter().any(|it| it.eq_ignore_ascii_case(name));
-    let after: Origins = client.get(ROUTE).await.unwrap_or_default();
+    let after = client.secret_origins().await.unwrap_or_default();
     for value in after.retained {
         if is_given(&value.name) || before.retained.iter().all(|it| it.name != value.name) {
             let name = shell_word(&value.name);
@@ -61,7 +61,7 @@ pub(super) async fn purge(
     retained_only: bool,
 ) -> Result<(), Failure> {
     let check = async |name: &str| {
-        let origins: Origins = client.get(ROUTE).await?;
+        let origins = client.secret_origins().await?;
         let is_retained = origins
             .retained
             .iter()

@@ -97,7 +97,7 @@ impl SealArgs {
 
     /// Seals the value with the cluster's current key.
     pub(super) async fn run(&self, client: &Client) -> Result<(), Failure> {
-        let keys: SecretKeys = client.get(KEYS_ROUTE).await.map_err(|error| {
+        let keys = client.secret_keys().await.map_err(|error| {
             let failure = Failure::from(error);
             if failure.exit != Exit::Unreachable {
                 return failure;
@@ -168,7 +168,7 @@ pub(super) async fn keys(client: &Client, args: KeyArgs) -> Result<(), Failure> 
         };
         client.post(KEYS_ROUTE, &change).await?
     } else {
-        client.get(KEYS_ROUTE).await?
+        client.secret_keys().await?
     };
     match (args.all, args.format) {
         (true, _) if args.quiet => {
@@ -201,12 +201,12 @@ The previous keys still open existing files. Next steps:
 
 async fn preview(client: &Client, args: &KeyArgs) -> Result<(), Failure> {
     let Some(key) = &args.remove else {
-        client.get::<SecretKeys>(KEYS_ROUTE).await?;
+        client.secret_keys().await?;
         let action = "generate a new key, and keep the current one for existing files";
         return dry_run::would(args.format, [action]);
     };
     parse_key(key)?;
-    let (key, keys) = (key.trim(), client.get::<SecretKeys>(KEYS_ROUTE).await?);
+    let (key, keys) = (key.trim(), client.secret_keys().await?);
     let mut keys = keys.sealing_keys.iter();
     match keys.position(|it| it.public_key.eq_ignore_ascii_case(key)) {
         None => Err(Failure::refused("the cluster doesn't have this key")

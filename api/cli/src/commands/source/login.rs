@@ -41,7 +41,7 @@ pub(crate) struct KeyArgs {
 
 pub(super) async fn keys(client: &Client, args: KeyArgs) -> Result<(), Failure> {
     if args.dry_run {
-        let keys: SecretKeys = client.get(KEYS_ROUTE).await?;
+        let keys = client.secret_keys().await?;
         let action = match (args.activate, keys.next_login_key.is_empty()) {
             (true, false) => "sign logins with the next key, and erase the current key",
             (false, true) => "generate the next key",
@@ -64,7 +64,7 @@ pub(super) async fn keys(client: &Client, args: KeyArgs) -> Result<(), Failure> 
         };
         client.post(KEYS_ROUTE, &change).await?
     } else {
-        client.get(KEYS_ROUTE).await?
+        client.secret_keys().await?
     };
     let (current, next) = (&keys.login_key, &keys.next_login_key);
     let result = json!({"login_key": current, "next_login_key": next});
@@ -91,8 +91,8 @@ pub(super) async fn explain_setup(client: &Client, source: &Source) {
         return;
     };
     // The source has already been saved, so a failure here must not fail the command.
-    let keys = client.get::<SecretKeys>(KEYS_ROUTE).await;
-    let sources = client.get::<Vec<Source>>(super::ROUTE).await;
+    let keys = client.secret_keys().await;
+    let sources = client.sources().await;
     let (Ok(keys), Ok(sources)) = (keys, sources) else {
         return output::note(format!(
             "warning: can't show the Vault commands; to try again, run `waxseal source update {} \
@@ -140,7 +140,7 @@ Then create a Vault policy named {role} that can read your paths: {mount}/data/P
 /// Prints the commands that make Vault trust exactly the keys that `waxseal source key` prints.
 async fn explain_trust(client: &Client, keys: &SecretKeys, purpose: &str) {
     // The key has already changed, so a failure here must not fail the command.
-    let Ok(sources) = client.get::<Vec<Source>>(super::ROUTE).await else {
+    let Ok(sources) = client.sources().await else {
         return output::note(format!("{purpose}."));
     };
     let vaults = sources.iter().filter_map(jwt_settings);

@@ -266,7 +266,7 @@ async fn allow(client: &Client, mut args: AllowArgs) -> Result<(), Failure> {
 }
 
 async fn list(client: &Client, args: ListArgs) -> Result<(), Failure> {
-    let raw = output::by_name(client.get(ROUTE).await?, "/name");
+    let raw = output::by_name(client.sources().raw().await?, "/name");
     let sources = args.shown.print_or_decode(raw, |sources: &Vec<Source>| {
         sources.iter().map(|source| source.name.clone()).collect()
     });

@@ -228,7 +228,7 @@ fn print_review(result: &ConfineResult, is_removal: bool, is_dry_run: bool) -> R
 }
 
 async fn list(client: &Client, args: ListArgs) -> Result<(), Failure> {
-    let raw = output::by_name(client.get(ROUTE).await?, "/name");
+    let raw = output::by_name(client.stacks().raw().await?, "/name");
     let stacks = args
         .shown
         .print_or_decode(raw, |stacks: &Vec<ConfinedStack>| {

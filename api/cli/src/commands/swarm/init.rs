@@ -4,7 +4,6 @@ use std::path::PathBuf;
 
 use serde::Serialize;
 use serde_json::{Value, json};
-use waxseal_api_types::managers::Managers;
 use waxseal_client::Client;
 
 use super::{AddressFlags, Swarm, settings::SettingFlags};
@@ -71,7 +70,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         return args.format.report(initialize(client, args)).await;
     }
     // This route works without a quorum.
-    let group: Managers = client.get("/waxseal/v1/managers").await?;
+    let group = client.managers().await?;
     let others = group.managers.iter().filter(|it| !it.is_self);
     let others = others.map(|it| format!("remove manager {} ({})", it.node_id, it.hostname));
     let own = "make this node the only manager, and lose any changes that it hasn't received";
@@ -156,7 +155,7 @@ async fn initialize(client: &Client, args: Args) -> Result<Value, Failure> {
 
 /// Returns a manager's advertised address.
 pub(crate) async fn manager_address(client: &Client, node_id: &str) -> Result<String, Failure> {
-    let node: Value = client.get_one("/nodes", node_id).await?;
-    let address = node.pointer("/ManagerStatus/Addr").and_then(Value::as_str);
-    Ok(address.unwrap_or("MANAGER:2377").to_owned())
+    let status = client.node(node_id).await?.manager_status;
+    let address = status.map(|it| it.addr).filter(|it| !it.is_empty());
+    Ok(address.unwrap_or_else(|| "MANAGER:2377".to_owned()))
 }

@@ -3,7 +3,7 @@
 use clap::ValueEnum;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use waxseal_api_types::{WarningCode, status::NodeStatus};
+use waxseal_api_types::WarningCode;
 use waxseal_client::Client;
 use waxseal_cluster::shell_word;
 use zeroize::Zeroizing;
@@ -184,7 +184,7 @@ async fn finish_rotation(client: &Client) -> Result<(), Failure> {
 /// Fails if a manager reported that it couldn't save the new key.
 async fn check_saved(client: &Client) -> Result<(), Failure> {
     // `warn_about_unlock` reports a daemon that can't be checked, such as a Docker Engine.
-    let status = client.get::<NodeStatus>("/waxseal/v1/status").await;
+    let status = client.status().await;
     let mut warnings = status.iter().flat_map(|status| &status.warning_details);
     if warnings.any(|warning| warning.code == WarningCode::UnlockKeyNotSaved) {
         let message = "the unlock key was rotated, but not every manager could save it";

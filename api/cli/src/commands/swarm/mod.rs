@@ -10,7 +10,6 @@ mod update;
 use clap::Subcommand;
 use serde::Deserialize;
 use serde_json::Value;
-use waxseal_api_types::status::NodeStatus;
 use waxseal_client::Client;
 
 use crate::{
@@ -90,7 +89,7 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure
 }
 
 async fn preview_leave(client: &Client, force: bool) -> Result<(), Failure> {
-    let status: NodeStatus = client.get("/waxseal/v1/status").await?;
+    let status = client.status().await?;
     if status.state == "inactive" {
         return Err(Failure::refused("this node is not part of a cluster"));
     }

@@ -2,10 +2,7 @@
 //! Docker's managers had, and delete their old directories.
 
 use serde_json::{Value, json};
-use waxseal_api_types::{
-    status::NodeStatus,
-    takeover::{FinishRequest, Finished, TakeoverStatus},
-};
+use waxseal_api_types::takeover::{FinishRequest, Finished, TakeoverStatus};
 use waxseal_client::Client;
 
 use super::ROUTE;
@@ -62,13 +59,8 @@ pub(crate) struct Args {
 }
 
 pub(super) async fn run(client: &Client, args: &Args) -> Result<(), Failure> {
-    let status: TakeoverStatus = client.get(ROUTE).await?;
-    let is_manager = client
-        .get::<NodeStatus>("/waxseal/v1/status")
-        .await?
-        .role
-        .as_deref()
-        == Some("manager");
+    let status = client.takeover_status().await?;
+    let is_manager = client.status().await?.role.as_deref() == Some("manager");
     if !is_manager && (args.rotate || !args.wipe) {
         return Err(Failure::refused(
             "this host isn't a Waxseal manager, so only --wipe works here",

@@ -133,7 +133,7 @@ async fn check(client: &Client, format: Format) -> Result<(), Failure> {
 }
 
 async fn take_over(client: &Client, args: &RunArgs) -> Result<(), Failure> {
-    let status: TakeoverStatus = client.get(ROUTE).await?;
+    let status = client.takeover_status().await?;
     if !RUN.has_started(&status) {
         let plan: TakeoverPlan = client.get(&format!("{ROUTE}/check")).await?;
         plan::review(&plan)?;
@@ -165,7 +165,7 @@ async fn take_over(client: &Client, args: &RunArgs) -> Result<(), Failure> {
 }
 
 async fn give_back(client: &Client, args: &BackArgs) -> Result<(), Failure> {
-    let status: TakeoverStatus = client.get(ROUTE).await?;
+    let status = client.takeover_status().await?;
     let path = format!("{ROUTE}/back");
     if args.dry_run || !BACK.has_started(&status) {
         let plan: TakeoverPlan = client.get(&path).await?;
@@ -203,10 +203,7 @@ async fn cancel(client: &Client, args: &CancelArgs) -> Result<(), Failure> {
     );
     client.post_ignoring_response(&path, &body).await?;
     output::line("the move was canceled")?;
-    let status = client
-        .get::<TakeoverStatus>(ROUTE)
-        .await
-        .unwrap_or_default();
+    let status = client.takeover_status().await.unwrap_or_default();
     if !args.force || status.phase != "none" {
         return Ok(());
     }
@@ -219,7 +216,7 @@ async fn cancel(client: &Client, args: &CancelArgs) -> Result<(), Failure> {
 }
 
 async fn status(client: &Client, format: Format) -> Result<(), Failure> {
-    let raw: Value = client.get(ROUTE).await?;
+    let raw = client.takeover_status().raw().await?;
     if format == Format::Json {
         return output::json(&raw);
     }
@@ -259,6 +256,6 @@ fn explain(phase: &str) -> &'static str {
 
 /// Returns true if the daemon restarted during a takeover and is waiting for the unlock key.
 pub(crate) async fn needs_unlock_key(client: &Client) -> bool {
-    let status = client.get::<TakeoverStatus>(ROUTE).await;
+    let status = client.takeover_status().await;
     status.is_ok_and(|status| status.phase.ends_with("locked"))
 }

@@ -1,6 +1,6 @@
 //! `waxseal takeover recover`: continues a move without managers whose hosts are lost.
 
-use waxseal_api_types::takeover::{RecoverRequest, TakeoverStatus};
+use waxseal_api_types::takeover::RecoverRequest;
 use waxseal_client::Client;
 
 use super::{
@@ -53,7 +53,7 @@ pub(crate) struct Args {
 }
 
 pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
-    let before: TakeoverStatus = client.get(ROUTE).await?;
+    let before = client.takeover_status().await?;
     if before.phase == "none" {
         return Err(Failure::refused("no move is in progress on this host")
             .hint("run this command on a host where `waxseal takeover status` shows a move"));
@@ -79,8 +79,8 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         return output::line(DETACHED);
     }
     let wait = Wait::new("the daemon", args.wait.timeout);
-    let status: TakeoverStatus = wait
-        .until(async |_| Ok(Some(client.get(ROUTE).await?)))
+    let status = wait
+        .until(async |_| Ok(Some(client.takeover_status().await?)))
         .await?;
     if BACK.covers(&status.phase) {
         BACK.follow(client, args.wait.timeout).await?;

@@ -9,7 +9,6 @@ use std::{
 use tokio::time::Instant;
 use waxseal_api_types::{
     Concealed,
-    status::NodeStatus,
     takeover::{RunRequest, TakeoverNode, TakeoverStatus},
 };
 use waxseal_autolock::EntryKind;
@@ -112,7 +111,7 @@ impl Move {
             self.command
         ));
         wait.until(async |_| {
-            let progress = match client.get::<TakeoverStatus>(ROUTE).await {
+            let progress = match client.takeover_status().await {
                 Ok(status) => {
                     let changes = report.changes(self, &status);
                     changes.iter().try_for_each(output::line)?;
@@ -265,7 +264,7 @@ fn print_warnings(status: &TakeoverStatus) -> Result<(), Failure> {
 }
 
 async fn is_locked(client: &Client) -> bool {
-    let status = client.get::<NodeStatus>("/waxseal/v1/status").await;
+    let status = client.status().await;
     status.is_ok_and(|status| status.state == "locked")
 }
 

@@ -203,7 +203,7 @@ fn print_change(raw: Value, format: Format) -> Result<(), Failure> {
 }
 
 async fn list(client: &Client, args: ListArgs) -> Result<(), Failure> {
-    let raw = output::by_name(client.get(ROUTE).await?, "/name");
+    let raw = output::by_name(client.users().raw().await?, "/name");
     let users = args.shown.print_or_decode(raw, |users: &Vec<User>| {
         users.iter().map(|user| user.id.clone()).collect()
     });
@@ -295,7 +295,7 @@ async fn preview_revocation(client: &Client, args: &RevokeArgs) -> Result<(), Fa
 
 async fn rotate_ca(client: &Client, args: &RotateArgs) -> Result<(), Failure> {
     if args.dry_run {
-        let users: Vec<User> = client.get(ROUTE).await?;
+        let users = client.users().await?;
         let certificates = users.iter().flat_map(|it| &it.certificates);
         let valid = counted(
             certificates.filter(|it| it.status == "valid").count(),
