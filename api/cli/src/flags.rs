@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use crate::failure::Failure;
+use waxseal_api_types::docker::Labels;
 use waxseal_client::{Socket, filters};
 
 /// Returns the client's socket from `-H` or the environment, or `None` if neither specifies one.
@@ -47,18 +48,15 @@ pub(crate) fn nanoseconds(text: &str) -> Result<i64, &'static str> {
 }
 
 /// Parses `KEY=VALUE` arguments. An argument without `=` gets an empty value.
-pub(crate) fn pairs(
-    texts: &[String],
-    flag: &str,
-) -> Result<serde_json::Map<String, serde_json::Value>, Failure> {
-    let mut map = serde_json::Map::new();
+pub(crate) fn pairs(texts: &[String], flag: &str) -> Result<Labels, Failure> {
+    let mut map = Labels::new();
     for text in texts {
         let (key, value) = text.split_once('=').unwrap_or((text, ""));
         if key.is_empty() {
             return Err(Failure::usage(format!("{flag} {text}: the key is empty"))
                 .hint(format!("use {flag} KEY=VALUE")));
         }
-        map.insert(key.to_owned(), value.into());
+        map.insert(key.to_owned(), value.to_owned());
     }
     Ok(map)
 }
@@ -110,10 +108,7 @@ mod tests {
     fn a_label_needs_a_key() {
         assert!(pairs(&["=x".to_owned()], "--label").is_err());
         let map = pairs(&["a=b=c".to_owned(), "d".to_owned()], "--label").unwrap();
-        assert_eq!(
-            (map["a"].as_str(), map["d"].as_str()),
-            (Some("b=c"), Some(""))
-        );
+        assert_eq!((map["a"].as_str(), map["d"].as_str()), ("b=c", ""));
     }
 
     #[test]

@@ -38,5 +38,5 @@ pub fn log_text<'a>(chunks: impl Iterator<Item = &'a [u8]>) -> String {
 
 /// Returns the API object for the value of a `--secret` flag.
 pub fn secret_reference(flag: &str) -> Option<Value> {
-    Some(Reference::parse(flag, SECRET).ok()?.object(SECRET, "id"))
+    serde_json::to_value(Reference::parse(flag, SECRET).ok()?.secret("id")).ok()
 }

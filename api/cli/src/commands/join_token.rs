@@ -92,7 +92,7 @@ async fn create(client: &Client, args: CreateArgs) -> Result<(), Failure> {
         ttl_secs: args.ttl.as_secs().try_into().unwrap_or(i64::MAX),
         uses: args.uses,
         cidrs: args.cidrs,
-        labels: decode_response(labels.into())?,
+        labels,
     };
     let raw: Value = client.post(ROUTE, &body).await?;
     if args.format == Format::Json && !args.quiet {

@@ -1,6 +1,7 @@
 //! The steps that create the demo cluster and remove it again.
 
 use serde_json::json;
+use waxseal_api_types::docker::{Node, NodeState};
 use waxseal_client::Client;
 use zeroize::Zeroizing;
 
@@ -11,7 +12,6 @@ use super::{
 use crate::{
     commands::{status, swarm},
     failure::Failure,
-    objects::Node,
 };
 
 /// Starts a manager and a worker, and forms a cluster from them. Returns the unlock key.
@@ -89,10 +89,14 @@ async fn join(manager: &Client, worker: &Client, address: &str) -> Result<Outcom
 
 async fn both_ready(client: &Client) -> Result<Outcome<()>, Failure> {
     poll_until("both nodes to be ready", async || {
-        let nodes: Vec<Node> = client.get("/nodes").await?;
+        let nodes = client.nodes().await?;
         let describe = |node: &Node| format!("{} {}", node.id, node.status.state);
         let lines: Vec<_> = nodes.iter().map(describe).collect();
-        if nodes.len() == 2 && nodes.iter().all(|node| node.status.state == "ready") {
+        if nodes.len() == 2
+            && nodes
+                .iter()
+                .all(|node| node.status.state == NodeState::Ready)
+        {
             return Ok(Ok(Outcome::new((), lines)));
         }
         Ok(Err(lines.join(", ")))

@@ -1,5 +1,6 @@
 //! The steps that show how the cluster protects its keys: root rotation, backups, and autolock.
 
+use waxseal_api_types::docker::NodeState;
 use waxseal_client::Client;
 
 use super::{
@@ -10,7 +11,6 @@ use super::{
 use crate::{
     commands::{status, unlock},
     failure::{Exit, Failure},
-    objects::{Named, Node},
 };
 
 /// A well-formed key of 32 zero bytes.
@@ -120,13 +120,15 @@ async fn unlock_manager(client: &Client, key: &str) -> Result<Outcome<()>, Failu
 }
 
 async fn check_unchanged(client: &Client, reader: &Reader) -> Result<Outcome<()>, Failure> {
-    let secret: Named = client.get(&format!("/secrets/{SECRET_NAME}")).await?;
+    let secret = client.secret(SECRET_NAME).await?;
     if secret.id != reader.secret_id {
         return Err(Failure::refused("the secret's ID changed"));
     }
     poll_until("all nodes to reconnect", async || {
-        let nodes: Vec<Node> = client.get("/nodes").await?;
-        let waiting = nodes.iter().find(|node| node.status.state != "ready");
+        let nodes = client.nodes().await?;
+        let waiting = nodes
+            .iter()
+            .find(|node| node.status.state != NodeState::Ready);
         Ok(waiting.map_or(Ok(()), |node| Err(format!("{} is not ready", node.id))))
     })
     .await?;

@@ -127,7 +127,7 @@ async fn terminate(left: impl Fn() -> Vec<Pid>, signal: Signal, timeout: Duratio
     let _ = exited.await;
 }
 
-pub(super) fn is_alive(pid: i64) -> bool {
+pub(super) fn is_alive(pid: i32) -> bool {
     Path::new("/proc").join(pid.to_string()).exists()
 }
 

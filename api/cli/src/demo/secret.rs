@@ -1,11 +1,11 @@
 //! The steps that deliver a secret to a task, change it while the task runs, and remove both.
 
-use std::collections::BTreeMap;
-
 use http_body_util::BodyExt;
-use serde_json::{Map, json};
 use sha2::{Digest, Sha256};
-use waxseal_client::{Client, filters};
+use waxseal_api_types::docker::{
+    ContainerSpec, Labels, NetworkAttachmentConfig, ServiceSpec, TaskState, TaskSummary,
+};
+use waxseal_client::Client;
 use waxseal_cluster::identity::DIRECTORY;
 use zeroize::Zeroizing;
 
@@ -19,10 +19,9 @@ use super::{
 use crate::{
     commands::{
         secret::{self, SECRET},
-        service::{self, reference::Reference, tasks::Task},
+        service::{self, reference::Reference},
     },
     failure::Failure,
-    objects::Named,
 };
 
 pub(super) const SECRET_NAME: &str = "demo_password";
@@ -74,7 +73,7 @@ pub(super) struct Reader {
 
 struct RunningTask {
     id: String,
-    pid: i64,
+    pid: i32,
 }
 
 /// Creates a secret and a service that reads it, and then changes the secret.
@@ -87,7 +86,8 @@ pub(super) async fn deliver(
     let data = random_data()?;
     let command = format!("head -c 32 /dev/urandom | docker secret create {SECRET_NAME} -");
     let work = async {
-        let created = secret::send(client, SECRET, SECRET_NAME, Map::new(), None, &*data).await?;
+        let labels = Labels::new();
+        let created = secret::send(client, SECRET, SECRET_NAME, labels, None, &*data).await?;
         let line = format!("created {}; the API never returns its data", created.id);
         Ok(Outcome::new(created.id, [line]))
     };
@@ -130,11 +130,12 @@ pub(super) async fn deliver(
 }
 
 /// Returns the service's labels.
-fn labels() -> BTreeMap<&'static str, &'static str> {
+fn labels() -> Labels {
     let identity = identity::is_available().then_some((identity::LABEL, "true"));
     identity
         .into_iter()
         .chain([(SIGNAL_LABEL, "HUP")])
+        .map(|(name, value)| (name.to_owned(), value.to_owned()))
         .collect()
 }
 
@@ -150,23 +151,27 @@ async fn create_service(
     secret_id: String,
     workload: &Workload<'_>,
 ) -> Result<Outcome<Reader>, Failure> {
-    let spec = json!({
-        "Name": SERVICE_NAME,
-        "Labels": labels(),
-        "TaskTemplate": {
-            "ContainerSpec": {
-                "Image": workload.image,
-                "Args": ["sh", "-c", workload.script()],
-                "StopGracePeriod": 1_000_000_000,
-                "Secrets": [Reference::parse(SECRET_NAME, SECRET)?.object(SECRET, &secret_id)],
-            },
-            "Placement": { "Constraints": [workload.constraint] },
-            "Networks": [{ "Target": "host" }],
-            "RestartPolicy": { "Condition": "none" },
-        },
-        "Mode": { "Replicated": { "Replicas": 1 } },
+    let mut spec = ServiceSpec {
+        name: SERVICE_NAME.to_owned(),
+        labels: labels(),
+        ..ServiceSpec::default()
+    };
+    spec.mode.replicated.get_or_insert_default().replicas = Some(1);
+    let template = &mut spec.task_template;
+    template.container_spec = Some(Box::new(ContainerSpec {
+        image: workload.image.to_owned(),
+        args: vec!["sh".to_owned(), "-c".to_owned(), workload.script()],
+        stop_grace_period: Some(1_000_000_000),
+        secrets: vec![Reference::parse(SECRET_NAME, SECRET)?.secret(&secret_id)],
+        ..ContainerSpec::default()
+    }));
+    template.placement.get_or_insert_default().constraints = vec![workload.constraint.to_owned()];
+    template.restart_policy.get_or_insert_default().condition = "none".to_owned();
+    template.networks.push(NetworkAttachmentConfig {
+        target: "host".to_owned(),
+        ..NetworkAttachmentConfig::default()
     });
-    let service_id = service::create(client, &spec, None).await?.id;
+    let service_id = service::create(client, &spec, None).await?;
     let task = running_task(client, &service_id, workload).await?;
     let line = format!("task {} is running as process {}", task.id, task.pid);
     let reader = Reader {
@@ -192,9 +197,13 @@ async fn running_task(
             "the task is {}: {} {}",
             status.state, status.err, status.message
         );
-        match status.state.as_str() {
-            "running" => Ok(Ok(task)),
-            "failed" | "rejected" | "complete" | "shutdown" | "orphaned" => {
+        match status.state {
+            TaskState::Running => Ok(Ok(task)),
+            TaskState::Failed
+            | TaskState::Rejected
+            | TaskState::Complete
+            | TaskState::Shutdown
+            | TaskState::Orphaned => {
                 let hint = workload.is_native().then(namespace_hint);
                 Err(Failure::refused(problem).hint(hint.unwrap_or(IMAGE_HINT)))
             }
@@ -212,15 +221,15 @@ async fn running_task(
 pub(super) const IMAGE_HINT: &str = "use --image to choose a local image that contains sh";
 
 /// Lists the service's tasks, except those that were stopped normally.
-async fn current_tasks(client: &Client, service_id: &str) -> Result<Vec<Task>, Failure> {
-    let query = filters(&[("service", &[service_id])]);
-    let mut tasks: Vec<Task> = client.get(&format!("/tasks?{query}")).await?;
-    tasks.retain(|task| task.desired_state != "shutdown" || !task.status.err.is_empty());
+async fn current_tasks(client: &Client, service_id: &str) -> Result<Vec<TaskSummary>, Failure> {
+    let request = client.tasks().filters(&[("service", &[service_id])]);
+    let mut tasks = request.await?;
+    tasks.retain(|task| task.desired_state != TaskState::Shutdown || !task.status.err.is_empty());
     Ok(tasks)
 }
 
 impl Reader {
-    pub(super) fn pid(&self) -> i64 {
+    pub(super) fn pid(&self) -> i32 {
         self.task.pid
     }
 
@@ -256,7 +265,7 @@ impl Reader {
     pub(super) async fn ensure_running(&self, client: &Client) -> Result<String, Failure> {
         let tasks = current_tasks(client, &self.service_id).await?;
         let is_running = matches!(&tasks[..], [task] if task.id == self.task.id
-            && task.status.state == "running" && task.desired_state == "running");
+            && task.status.state == TaskState::Running && task.desired_state == TaskState::Running);
         if !is_running || !is_alive(self.task.pid) {
             return Err(Failure::refused("the task stopped unexpectedly"));
         }
@@ -275,7 +284,7 @@ impl Reader {
             })
             .await?;
             client.delete(&format!("/secrets/{SECRET_NAME}")).await?;
-            if !client.get::<Vec<Named>>(SECRET.route).await?.is_empty() {
+            if !client.secrets().await?.is_empty() {
                 return Err(Failure::refused("the secret still exists"));
             }
             Ok(Outcome::line("the task and its tmpfs are gone"))

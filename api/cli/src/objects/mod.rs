@@ -1,7 +1,5 @@
 //! API response types that several commands share.
 
-mod node;
-
 use std::collections::BTreeMap;
 
 use serde::Deserialize;
@@ -13,8 +11,6 @@ use crate::{
     failure::Failure,
     output::{self, Format},
 };
-
-pub(crate) use node::Node;
 
 /// The fields of `GET /info` that the commands use.
 #[derive(Debug, Default, Deserialize)]
@@ -99,8 +95,6 @@ pub(crate) fn part<'a>(spec: &'a mut Value, path: &[&str]) -> &'a mut Value {
 pub(crate) struct Created {
     #[serde(rename = "ID", default)]
     pub(crate) id: String,
-    #[serde(rename = "Warnings", default)]
-    pub(crate) warnings: Option<Vec<String>>,
 }
 
 impl Created {

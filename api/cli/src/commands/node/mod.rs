@@ -7,8 +7,9 @@ pub(crate) mod unsaved;
 use std::time::Duration;
 
 use clap::Subcommand;
-use serde_json::{Value, json};
-use waxseal_client::{Client, filters, segment};
+use serde_json::json;
+use waxseal_api_types::docker::{Node, NodeRole, NodeState};
+use waxseal_client::{Client, segment};
 use waxseal_cluster::{rounded_duration, shell_word};
 
 use crate::{
@@ -19,11 +20,9 @@ use crate::{
     dry_run,
     failure::Failure,
     flags::{filter_query, pairs},
-    objects::{Node, SwarmInfo},
     output::{self, Format, ListFormat, Pairs, Table, decode_response, shown},
 };
 
-const ROUTE: &str = "/nodes";
 /// Smaller clock offsets are shown as `ok`, because they can't be measured for a Docker Engine.
 const MAX_CLOCK_OFFSET_SECONDS: u64 = 10;
 /// Warning shown after a demotion, because the manager's disk and memory may have been copied.
@@ -158,7 +157,7 @@ fn manager_text(node: &Node) -> &str {
     match &node.manager_status {
         None => "",
         Some(status) if status.leader => "leader",
-        Some(status) => &status.reachability,
+        Some(status) => status.reachability.as_str(),
     }
 }
 
@@ -180,11 +179,11 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure
         Command::Ls(args) => list(client, args).await,
         Command::Inspect(args) => inspect(client, args).await,
         Command::Update(args) => update(client, args).await,
-        Command::Promote(args) => change_roles(client, &args.nodes, "manager").await,
+        Command::Promote(args) => change_roles(client, &args.nodes, NodeRole::Manager).await,
         Command::Demote(args) if args.dry_run => {
-            preview_roles(client, &args.common.nodes, "worker", Format::Table).await
+            preview_roles(client, &args.common.nodes, NodeRole::Worker, Format::Table).await
         }
-        Command::Demote(args) => change_roles(client, &args.common.nodes, "worker").await,
+        Command::Demote(args) => change_roles(client, &args.common.nodes, NodeRole::Worker).await,
         Command::Rm(args) => remove(client, &args).await,
         Command::Ps(args) => ps(client, args).await,
         Command::Renew(args) => renew::run(client, args).await,
@@ -195,13 +194,11 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure
 }
 
 async fn list(client: &Client, args: ListArgs) -> Result<(), Failure> {
-    let raw: Value = client
-        .get(&format!("{ROUTE}?{}", filter_query(&args.filters)?))
-        .await?;
-    let mut raw = output::by_name(raw, "/Description/Hostname");
-    let own_id = match SwarmInfo::read(client).await {
-        Err(failure) if args.shown.is_table() => return Err(failure),
-        local => local.unwrap_or_default().node_id,
+    let request = client.nodes().query(&filter_query(&args.filters)?);
+    let mut raw = output::by_name(request.raw().await?, "/Description/Hostname");
+    let own_id = match client.info().await {
+        Err(error) if args.shown.is_table() => return Err(error.into()),
+        info => info.unwrap_or_default().swarm.node_id,
     };
     for node in raw.as_array_mut().into_iter().flatten() {
         node["Self"] = (node["ID"] == own_id).into();
@@ -236,8 +233,8 @@ async fn list(client: &Client, args: ListArgs) -> Result<(), Failure> {
             node.id,
             own.to_owned(),
             node.description.hostname,
-            node.status.state,
-            node.spec.availability,
+            node.status.state.to_string(),
+            node.spec.availability.to_string(),
             manager,
             clock,
             node.description.engine.engine_version,
@@ -251,24 +248,25 @@ async fn resolve_self(client: &Client, node: &str) -> Result<String, Failure> {
     if node != "self" {
         return Ok(node.to_owned());
     }
-    let local = SwarmInfo::read(client).await?;
+    let local = client.info().await?.swarm;
     if local.node_id.is_empty() {
         // This request fails with an error that explains why the node has no ID.
-        client.get::<Value>(ROUTE).await?;
+        client.nodes().await?;
         return Err(Failure::refused("this node doesn't have an ID yet")
             .hint("run `waxseal status` to see its state"));
     }
     Ok(local.node_id)
 }
 
-async fn read<T: serde::de::DeserializeOwned>(client: &Client, node: &str) -> Result<T, Failure> {
-    Ok(client
-        .get_one(ROUTE, &resolve_self(client, node).await?)
-        .await?)
+async fn read(client: &Client, node: &str) -> Result<Node, Failure> {
+    Ok(client.node(&resolve_self(client, node).await?).await?)
 }
 
 async fn inspect(client: &Client, args: InspectArgs) -> Result<(), Failure> {
-    let read = async |node: &str| read(client, node).await;
+    let read = async |node: &str| {
+        let name = resolve_self(client, node).await?;
+        Ok::<_, Failure>(client.node(&name).raw().await?)
+    };
     inspect_each(&args.nodes, args.format, read, |node| {
         print(&decode_response(node)?)
     })
@@ -278,24 +276,24 @@ async fn inspect(client: &Client, args: InspectArgs) -> Result<(), Failure> {
 fn print(node: &Node) -> Result<(), Failure> {
     let engine = &node.description.engine;
     let platform = &node.description.platform;
-    let plugins = engine.plugins.iter().flatten();
+    let plugins = engine.plugins.iter();
     let manager = node.manager_status.as_ref();
     let mut pairs = Pairs::default();
     pairs
         .add("ID", &node.id)
         .add("Hostname", &node.description.hostname)
-        .add("Joined", &node.created_at)
-        .add("State", &node.status.state)
+        .add("Joined", &*node.created_at)
+        .add("State", node.status.state.as_str())
         .add("Message", &node.status.message)
-        .add("Availability", &node.spec.availability)
-        .add("Role", &node.spec.role)
+        .add("Availability", node.spec.availability.as_str())
+        .add("Role", node.spec.role.as_str())
         .add("Manager", manager_text(node))
         .add_all("Manager address", manager.map(|status| &status.addr))
         .add("Address", &node.status.addr)
         .add("Clock", clock_text(node))
-        .add("Labels", output::labels(&node.spec.labels.0))
+        .add("Labels", output::labels(&node.spec.labels))
         .add("Engine", &engine.engine_version)
-        .add("Engine labels", output::labels(&engine.labels.0))
+        .add("Engine labels", output::labels(&engine.labels))
         .add(
             "Platform",
             format!("{}/{}", platform.os, platform.architecture),
@@ -307,28 +305,16 @@ fn print(node: &Node) -> Result<(), Failure> {
     pairs.print()
 }
 
-/// Reads a node and its complete spec, which an update must send back.
-async fn read_spec(client: &Client, node: &str) -> Result<(Node, Value), Failure> {
-    let raw: Value = read(client, node).await?;
-    let spec = raw.get("Spec").cloned().unwrap_or_else(|| json!({}));
-    Ok((decode_response(raw)?, spec))
-}
-
-async fn replace_spec(client: &Client, node: &Node, spec: &Value) -> Result<(), Failure> {
-    let (id, version) = (segment(&node.id), node.version.index);
-    let path = format!("{ROUTE}/{id}/update?version={version}");
-    Ok(client.post_ignoring_response(&path, spec).await?)
-}
-
 async fn update(client: &Client, args: UpdateArgs) -> Result<(), Failure> {
-    let (node, mut spec) = read_spec(client, &args.node).await?;
+    let mut node = read(client, &args.node).await?;
+    let old_role = node.spec.role.clone();
     if let Some(availability) = args.availability {
-        spec["Availability"] = availability.into();
+        node.spec.availability = availability.into();
     }
-    if let Some(role) = &args.role {
-        spec["Role"] = role.as_str().into();
+    if let Some(role) = args.role {
+        node.spec.role = role.into();
     }
-    let mut labels = spec["Labels"].as_object().cloned().unwrap_or_default();
+    let labels = &mut node.spec.labels;
     labels.extend(pairs(&args.label_add, "--label-add")?);
     for key in &args.label_rm {
         if labels.remove(key).is_none() {
@@ -340,13 +326,12 @@ async fn update(client: &Client, args: UpdateArgs) -> Result<(), Failure> {
             );
         }
     }
-    spec["Labels"] = labels.into();
-    if let Some(role) = args.role.filter(|_| args.dry_run) {
-        return preview_roles(client, &[args.node], &role, args.format).await;
+    if args.dry_run {
+        return preview_roles(client, &[args.node], node.spec.role, args.format).await;
     }
-    replace_spec(client, &node, &spec).await?;
-    if node.spec.role != spec["Role"] {
-        let role = spec["Role"].as_str().unwrap_or_default();
+    client.update_node(&node).await?;
+    let role = &node.spec.role;
+    if *role != old_role {
         output::note(shown(&format!("{} is becoming a {role}", args.node)));
     }
     let result = json!({"ID": node.id});
@@ -355,12 +340,12 @@ async fn update(client: &Client, args: UpdateArgs) -> Result<(), Failure> {
 
 async fn remove(client: &Client, args: &RemoveArgs) -> Result<(), Failure> {
     let check = async |name: &str| {
-        let node: Node = client.get_one(ROUTE, name).await?;
-        if node.spec.role == "manager" || node.manager_status.is_some() {
+        let node = client.node(name).await?;
+        if node.is_manager() {
             let failure = Failure::refused(format!("node {name} is a manager"));
             return Err(failure.hint("run `waxseal node demote` first"));
         }
-        if node.status.state == "ready" && !args.force {
+        if node.status.state == NodeState::Ready && !args.force {
             let failure = Failure::refused(format!("node {name} is not down"));
             return Err(
                 failure.hint("run `waxseal swarm leave` on that node first, or add --force")
@@ -371,7 +356,7 @@ async fn remove(client: &Client, args: &RemoveArgs) -> Result<(), Failure> {
     let query = if args.force { "?force=1" } else { "" };
     let remove = async |name: &str| {
         Ok(client
-            .delete(&format!("{ROUTE}/{}{query}", segment(name)))
+            .delete(&format!("/nodes/{}{query}", segment(name)))
             .await?)
     };
     let removal = Removal {
@@ -384,17 +369,17 @@ async fn remove(client: &Client, args: &RemoveArgs) -> Result<(), Failure> {
 async fn preview_roles(
     client: &Client,
     names: &[String],
-    role: &str,
+    role: NodeRole,
     format: Format,
 ) -> Result<(), Failure> {
-    let mut managers: Vec<Node> = client.get(ROUTE).await?;
-    managers.retain(|it| it.spec.role == "manager");
+    let mut managers = client.nodes().await?;
+    managers.retain(|it| it.spec.role == NodeRole::Manager);
     let mut actions = Vec::new();
     for name in names {
-        let node: Node = read(client, name).await?;
+        let node = read(client, name).await?;
         actions.push(if node.spec.role == role {
             format!("keep {name} as a {role}")
-        } else if role == "manager" {
+        } else if role == NodeRole::Manager {
             format!("promote {name}")
         } else {
             managers.retain(|it| it.id != node.id);
@@ -410,27 +395,27 @@ async fn preview_roles(
 
 /// Requests a role change. The daemon responds to a demotion once the node is out of the Raft
 /// group, or else explains what the demotion is waiting for.
-async fn change_roles(client: &Client, nodes: &[String], role: &str) -> Result<(), Failure> {
+async fn change_roles(client: &Client, nodes: &[String], role: NodeRole) -> Result<(), Failure> {
     let mut demoted = false;
     let mut nodes: Vec<_> = nodes.iter().collect();
-    if role == "worker" && nodes.len() > 1 {
+    if role == NodeRole::Worker && nodes.len() > 1 {
         // This node goes last, because a worker can't demote the others.
-        let own: Node = read(client, "self").await?;
+        let own = read(client, "self").await?;
         nodes.sort_by_key(|it| {
             *it == "self" || **it == own.description.hostname || own.id.starts_with(*it)
         });
     }
     for wanted in nodes {
-        let (node, mut spec) = read_spec(client, wanted).await?;
-        let is_waiting = role == "worker" && node.manager_status.is_some();
+        let mut node = read(client, wanted).await?;
+        let is_waiting = role == NodeRole::Worker && node.manager_status.is_some();
         if node.spec.role == role && !is_waiting {
             output::line(format!("{} is already a {role}", shown(wanted)))?;
             continue;
         }
-        spec["Role"] = role.into();
-        replace_spec(client, &node, &spec).await?;
+        node.spec.role = role.clone();
+        client.update_node(&node).await?;
         output::line(format!("{} is becoming a {role}", shown(wanted)))?;
-        demoted |= role == "worker";
+        demoted |= role == NodeRole::Worker;
     }
     if demoted {
         output::line(DEMOTION_WARNING)
@@ -442,9 +427,9 @@ async fn change_roles(client: &Client, nodes: &[String], role: &str) -> Result<(
 async fn ps(client: &Client, args: PsArgs) -> Result<(), Failure> {
     let mut ids = Vec::with_capacity(args.nodes.len());
     for node in &args.nodes {
-        ids.push(read::<Node>(client, node).await?.id);
+        ids.push(read(client, node).await?.id);
     }
     let ids: Vec<&str> = ids.iter().map(String::as_str).collect();
-    let path = format!("/tasks?{}", filters(&[("node", &ids)]));
-    tasks::show(client, &path, args.shown).await
+    let request = client.tasks().filters(&[("node", &ids)]);
+    tasks::show(client, request, args.shown).await
 }

@@ -13,7 +13,6 @@ use waxseal_client::{Client, segment};
 use super::read;
 use crate::{
     failure::Failure,
-    objects::Node,
     output::{self, Format, shown},
     wait::{Wait, WaitFlags},
 };
@@ -92,7 +91,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     } else {
         let mut wanted = Vec::with_capacity(args.nodes.len());
         for node in &args.nodes {
-            let id = read::<Node>(client, node).await?.id;
+            let id = read(client, node).await?.id;
             wanted.extend(known.get(&id).cloned());
         }
         wanted

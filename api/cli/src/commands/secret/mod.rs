@@ -15,7 +15,7 @@ pub(crate) use kind::{CONFIG, Kind, SECRET};
 use serde::Serialize;
 use serde_json::Value;
 use tokio::sync::OnceCell;
-use waxseal_api_types::{sources::Origins, versions::Unused};
+use waxseal_api_types::{docker::Labels, sources::Origins, versions::Unused};
 use waxseal_client::Client;
 use zeroize::Zeroizing;
 
@@ -210,7 +210,7 @@ pub(crate) struct RemoveArgs {
 #[serde(rename_all = "PascalCase")]
 struct Spec<'a> {
     name: &'a str,
-    labels: serde_json::Map<String, Value>,
+    labels: Labels,
     #[serde(skip_serializing_if = "str::is_empty")]
     data: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -223,13 +223,13 @@ struct Spec<'a> {
 #[serde(rename_all = "PascalCase")]
 struct Driver<'a> {
     name: &'a str,
-    #[serde(skip_serializing_if = "serde_json::Map::is_empty")]
-    options: serde_json::Map<String, Value>,
+    #[serde(skip_serializing_if = "Labels::is_empty")]
+    options: Labels,
 }
 
 impl Driver<'_> {
     fn without_options(name: &str) -> Driver<'_> {
-        let options = serde_json::Map::new();
+        let options = Labels::new();
         Driver { name, options }
     }
 }
@@ -306,7 +306,7 @@ pub(crate) async fn send(
     client: &Client,
     kind: Kind,
     name: &str,
-    labels: serde_json::Map<String, Value>,
+    labels: Labels,
     template_driver: Option<&str>,
     data: &[u8],
 ) -> Result<Created, Failure> {

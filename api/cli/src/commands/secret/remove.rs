@@ -1,16 +1,17 @@
 //! `waxseal secret rm` and `waxseal config rm`.
 
-use serde_json::Value;
-use waxseal_api_types::sources::PurgeRequest;
+use waxseal_api_types::{
+    docker::{PayloadSummary, Service},
+    sources::PurgeRequest,
+};
 use waxseal_client::Client;
 use waxseal_cluster::shell_word;
 
 use super::{CONFIG, Kind, RemoveArgs, SECRET};
 use crate::{
-    commands::{batch::Removal, service::Service},
+    commands::batch::Removal,
     failure::Failure,
-    objects::Named,
-    output::{self, shown, until},
+    output::{self, decode_response, shown, until},
 };
 
 pub(super) async fn configs(client: &Client, args: &RemoveArgs) -> Result<(), Failure> {
@@ -70,7 +71,7 @@ pub(super) async fn purge(
             return Err(Failure::refused(format!("retained value {name} not found")));
         }
         if is_retained {
-            let secrets: Vec<Named> = client.get(SECRET.route).await?;
+            let secrets = client.secrets().await?;
             if retained_only
                 || !secrets
                     .iter()
@@ -109,17 +110,18 @@ pub(super) async fn purge(
 
 /// Fails if the object doesn't exist, or if a service uses it.
 async fn check_unused(client: &Client, kind: Kind, name: &str) -> Result<(), Failure> {
-    let object: Named = client.get_one(kind.route, name).await?;
-    let services: Vec<Service> = client.get("/services").await?;
-    let (list, id) = match kind.noun {
-        "secret" => ("Secrets", "SecretID"),
-        _ => ("Configs", "ConfigID"),
-    };
+    let object: PayloadSummary = client.get_one(kind.route, name).await?;
+    // A service's summary doesn't include its configs.
+    let services: Vec<Service> = decode_response(client.services().raw().await?)?;
     let uses_it = |service: &&Service| {
-        let references = service.spec["TaskTemplate"]["ContainerSpec"][list].as_array();
-        references.is_some_and(|all| all.iter().any(|it: &Value| it[id] == object.id))
+        let container = service.spec.task_template.container_spec.as_ref();
+        container.is_some_and(|container| match kind.noun {
+            "secret" => container.secrets.iter().any(|it| it.secret_id == object.id),
+            _ => container.configs.iter().any(|it| it.config_id == object.id),
+        })
     };
-    let users: Vec<&str> = services.iter().filter(uses_it).map(Service::name).collect();
+    let users = services.iter().filter(uses_it);
+    let users: Vec<&str> = users.map(|it| it.spec.name.as_str()).collect();
     if users.is_empty() {
         return Ok(());
     }

@@ -1,25 +1,22 @@
 //! `waxseal service update` and `scale`.
 
-use serde_json::{Value, json};
+use serde_json::json;
+use waxseal_api_types::docker::ServiceSpec;
 use waxseal_client::Client;
 
 use super::{
-    ROUTE, Service, WaitArgs,
+    WaitArgs,
     credentials::Credentials,
-    flags::{RegistryFlags, TaskFlags, add_env, list, remove_env},
-    progress,
-    reference::{name_key, resolve},
+    flags::{RegistryFlags, TaskFlags, add_env, remove_env},
+    image, print_warnings, progress,
+    reference::{Reference, resolve},
 };
 use crate::{
     commands::secret::{CONFIG, Kind, SECRET},
     failure::Failure,
     flags::pairs,
-    objects::{Created, part},
-    output::{self, Format, note, shown},
+    output::{self, Format, shown},
 };
-
-const CONTAINER: [&str; 2] = ["TaskTemplate", "ContainerSpec"];
-const PLACEMENT: [&str; 2] = ["TaskTemplate", "Placement"];
 
 /// Update a service, replacing its tasks if necessary
 #[derive(Debug, clap::Args)]
@@ -95,26 +92,27 @@ pub(crate) struct ScaleArgs {
 }
 
 pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
-    let service = Service::read(client, &args.service).await?;
-    let mut spec = service.spec.clone();
-    let image = args.image.as_deref().unwrap_or(service.image());
+    let mut edited = client.editable_service(&args.service).await?;
+    let spec = &mut edited.service.spec;
+    let image = args.image.as_deref().unwrap_or(image::from_spec(spec));
     let credentials = args.registry.credentials(image).await?;
-    let suffix = if args.rollback {
-        "&rollback=previous"
-    } else {
-        edit(client, &service, &mut spec, &args).await?;
+    if !args.rollback {
+        edit(client, spec, &args).await?;
         if args.image.is_some() {
-            let credentials = credentials.as_ref();
-            args.registry.pin(client, &mut spec, credentials).await;
+            args.registry.pin(client, spec, credentials.as_ref()).await;
         }
-        ""
-    };
-    replace(client, &service, &spec, suffix, credentials.as_ref()).await?;
-    let result = json!({"ID": service.id});
+    }
+    let header = credentials.as_ref().map(Credentials::header).transpose()?;
+    let warnings = client
+        .update_service(&edited, args.rollback, header)
+        .await?;
+    print_warnings(warnings);
+    let id = &edited.service.id;
+    let result = json!({"ID": id});
     args.wait
         .format
-        .print(&result, || output::line(shown(&service.id)))?;
-    progress::wait(client, &service.id, &args.wait).await
+        .print(&result, || output::line(shown(id)))?;
+    progress::wait(client, id, &args.wait).await
 }
 
 pub(super) async fn scale(client: &Client, args: ScaleArgs) -> Result<(), Failure> {
@@ -132,14 +130,14 @@ pub(super) async fn scale(client: &Client, args: ScaleArgs) -> Result<(), Failur
         .collect::<Result<_, _>>()?;
     let (mut ids, mut results) = (Vec::new(), Vec::new());
     for (name, count) in parsed {
-        let service = Service::read(client, name).await?;
-        let mut spec = service.spec.clone();
-        set_replicas(&service, &mut spec, count)?;
-        replace(client, &service, &spec, "", None).await?;
+        let mut edited = client.editable_service(name).await?;
+        set_replicas(&mut edited.service.spec, count)?;
+        print_warnings(client.update_service(&edited, false, None).await?);
+        let service = edited.service;
         if args.wait.format == Format::Table {
-            output::line(format!("{} scaled to {count}", shown(service.name())))?;
+            output::line(format!("{} scaled to {count}", shown(&service.spec.name)))?;
         }
-        results.push(json!({"ID": service.id, "Name": service.name(), "Replicas": count}));
+        results.push(json!({"ID": service.id, "Name": service.spec.name, "Replicas": count}));
         ids.push(service.id);
     }
     args.wait.format.print(&results, || Ok(()))?;
@@ -149,111 +147,71 @@ pub(super) async fn scale(client: &Client, args: ScaleArgs) -> Result<(), Failur
     Ok(())
 }
 
-async fn replace(
-    client: &Client,
-    service: &Service,
-    spec: &Value,
-    suffix: &str,
-    credentials: Option<&Credentials>,
-) -> Result<(), Failure> {
-    let path = format!(
-        "{ROUTE}/{}/update?registryAuthFrom=spec&version={}{suffix}",
-        service.id, service.version.index
-    );
-    let credentials = credentials.map(Credentials::header).transpose()?;
-    let answer: Created = client.post_with(&path, spec, credentials).await?;
-    for warning in answer.warnings.iter().flatten() {
-        note(format!("warning: {}", shown(warning)));
-    }
-    Ok(())
-}
-
-fn set_replicas(service: &Service, spec: &mut Value, count: u64) -> Result<(), Failure> {
-    if let Some(Some(_)) = service.completions() {
-        part(spec, &["Mode", "ReplicatedJob"])["TotalCompletions"] = json!(count);
+fn set_replicas(spec: &mut ServiceSpec, count: u64) -> Result<(), Failure> {
+    if let Some(job) = &mut spec.mode.replicated_job {
+        job.total_completions = Some(count);
         return Ok(());
     }
-    if service.is_global() || service.completions().is_some() {
+    if spec.mode.is_global() {
         return Err(Failure::refused(format!(
             "{} is a global service, which runs one task on every node",
-            shown(service.name())
+            shown(&spec.name)
         ))
         .hint(
             "only replicated services can be scaled; use --constraint-add to limit where a global \
              service runs",
         ));
     }
-    part(spec, &["Mode", "Replicated"])["Replicas"] = json!(count);
+    spec.mode.replicated.get_or_insert_default().replicas = Some(count);
     Ok(())
 }
 
-async fn edit(
-    client: &Client,
-    service: &Service,
-    spec: &mut Value,
-    args: &Args,
-) -> Result<(), Failure> {
+async fn edit(client: &Client, spec: &mut ServiceSpec, args: &Args) -> Result<(), Failure> {
     if let Some(count) = args.replicas {
-        set_replicas(service, spec, count)?;
-    }
-    let container = part(spec, &CONTAINER);
-    if let Some(image) = &args.image {
-        container["Image"] = json!(image);
-    }
-    if let Some(command) = &args.args {
-        container["Args"] = command.split_whitespace().collect::<Vec<_>>().into();
+        set_replicas(spec, count)?;
     }
     args.task.write(spec);
-    let env = list(spec, &CONTAINER, "Env");
-    args.env_rm.iter().for_each(|name| remove_env(env, name));
-    add_env(env, &args.env_add)?;
-    let constraints = list(spec, &PLACEMENT, "Constraints");
-    constraints.retain(|constraint| !args.constraint_rm.iter().any(|gone| constraint == gone));
-    constraints.extend(
-        args.constraint_add
-            .iter()
-            .map(|constraint| json!(constraint)),
-    );
-    let added = pairs(&args.label_add, "--label-add")?;
-    let labels = part(spec, &["Labels"]);
-    if let Some(labels) = labels.as_object_mut() {
-        args.label_rm
-            .iter()
-            .for_each(|key| drop(labels.remove(key)));
-        labels.extend(added);
+    let task = &mut spec.task_template;
+    let container = task.container_spec.get_or_insert_default();
+    if let Some(image) = &args.image {
+        container.image = image.clone();
     }
-    update_references(client, spec, SECRET, &args.secret_rm, &args.secret_add).await?;
-    update_references(client, spec, CONFIG, &args.config_rm, &args.config_add).await?;
+    if let Some(command) = &args.args {
+        container.args = command.split_whitespace().map(str::to_owned).collect();
+    }
+    for name in &args.env_rm {
+        remove_env(&mut container.env, name);
+    }
+    add_env(&mut container.env, &args.env_add)?;
+    let constraints = &mut task.placement.get_or_insert_default().constraints;
+    constraints.retain(|constraint| !args.constraint_rm.contains(constraint));
+    constraints.extend_from_slice(&args.constraint_add);
+    spec.labels.retain(|key, _| !args.label_rm.contains(key));
+    spec.labels.extend(pairs(&args.label_add, "--label-add")?);
+
+    let secrets = &mut container.secrets;
+    let added = resolve(client, SECRET, &args.secret_add, Reference::secret).await?;
+    remove_references(secrets, SECRET, &args.secret_rm, |it| &it.secret_name)?;
+    secrets.extend(added);
+    let configs = &mut container.configs;
+    let added = resolve(client, CONFIG, &args.config_add, Reference::config).await?;
+    remove_references(configs, CONFIG, &args.config_rm, |it| &it.config_name)?;
+    configs.extend(added);
     if args.force {
-        let count = spec
-            .pointer("/TaskTemplate/ForceUpdate")
-            .and_then(Value::as_u64)
-            .unwrap_or(0);
-        part(spec, &["TaskTemplate"])["ForceUpdate"] = json!(count + 1);
+        task.force_update += 1;
     }
     Ok(())
 }
 
-async fn update_references(
-    client: &Client,
-    spec: &mut Value,
+fn remove_references<T>(
+    list: &mut Vec<T>,
     kind: Kind,
-    gone: &[String],
-    added: &[String],
+    names: &[String],
+    name_of: fn(&T) -> &String,
 ) -> Result<(), Failure> {
-    let added = resolve(client, kind, added).await?;
-    if gone.is_empty() && added.is_empty() {
-        return Ok(());
-    }
-    let key = if kind.noun == "secret" {
-        "Secrets"
-    } else {
-        "Configs"
-    };
-    let list = list(spec, &CONTAINER, key);
-    for name in gone {
+    for name in names {
         let before = list.len();
-        list.retain(|reference| reference[name_key(kind)] != json!(name));
+        list.retain(|reference| name_of(reference) != name);
         if list.len() == before {
             return Err(Failure::usage(format!(
                 "the service does not use the {} {name}",
@@ -262,6 +220,5 @@ async fn update_references(
             .hint("run `waxseal service inspect` to list its secrets and configs"));
         }
     }
-    list.extend(added);
     Ok(())
 }

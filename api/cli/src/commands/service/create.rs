@@ -1,21 +1,24 @@
 //! `waxseal service create`.
 
 use serde_json::{Value, json};
+use waxseal_api_types::docker::{
+    GlobalService, NetworkAttachmentConfig, ReplicatedJob, ReplicatedService, ServiceMode,
+    ServiceSpec,
+};
 use waxseal_client::{Client, segment};
 
 use super::{
-    HOST_IMAGE, ROUTE, WaitArgs,
+    HOST_IMAGE, WaitArgs,
     credentials::Credentials,
-    flags::{RegistryFlags, TaskFlags, add_env, list},
-    progress,
-    reference::resolve,
+    flags::{RegistryFlags, TaskFlags, add_env},
+    print_warnings, progress,
+    reference::{Reference, resolve},
 };
 use crate::{
     commands::secret::{CONFIG, SECRET},
     failure::Failure,
     flags::pairs,
-    objects::{Created, part},
-    output::{note, shown},
+    output::{self, note, shown},
 };
 
 /// Create a service that runs containers, or runs a command directly on the nodes
@@ -86,6 +89,22 @@ impl Args {
     fn image(&self) -> &str {
         self.image.as_deref().unwrap_or(HOST_IMAGE)
     }
+
+    fn service_mode(&self) -> ServiceMode {
+        let (mut mode, count) = (ServiceMode::default(), self.replicas.or(Some(1)));
+        match self.mode.as_str() {
+            "global" => mode.global = Some(GlobalService {}),
+            "global-job" => mode.global_job = Some(GlobalService {}),
+            "replicated-job" => {
+                mode.replicated_job = Some(ReplicatedJob {
+                    max_concurrent: self.max_concurrent.or(count),
+                    total_completions: count,
+                });
+            }
+            _ => mode.replicated = Some(ReplicatedService { replicas: count }),
+        }
+        mode
+    }
 }
 
 pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
@@ -103,26 +122,25 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     args.registry
         .pin(client, &mut spec, credentials.as_ref())
         .await;
-    let created = create(client, &spec, credentials.as_ref()).await?;
-    created.print(args.wait.format)?;
-    progress::wait(client, &created.id, &args.wait).await
+    let id = create(client, &spec, credentials.as_ref()).await?;
+    let result = json!({"ID": id});
+    args.wait.format.print(&result, || output::line(&id))?;
+    progress::wait(client, &id, &args.wait).await
 }
 
+/// Creates a service and returns its ID.
 pub(crate) async fn create(
     client: &Client,
-    spec: &Value,
+    spec: &ServiceSpec,
     credentials: Option<&Credentials>,
-) -> Result<Created, Failure> {
-    let path = format!("{ROUTE}/create");
+) -> Result<String, Failure> {
     let credentials = credentials.map(Credentials::header).transpose()?;
-    let created: Created = client.post_with(&path, spec, credentials).await?;
-    for warning in created.warnings.iter().flatten() {
-        note(format!("warning: {}", shown(warning)));
-    }
-    Ok(created)
+    let created = client.create_service(spec, credentials).await?;
+    print_warnings(created.warnings.unwrap_or_default());
+    Ok(created.id)
 }
 
-async fn spec(client: &Client, args: &Args) -> Result<Value, Failure> {
+async fn spec(client: &Client, args: &Args) -> Result<ServiceSpec, Failure> {
     if args.image() == HOST_IMAGE && args.command.is_empty() {
         return Err(Failure::usage("no command was specified").hint(
             "put the command after --, as in `waxseal service create --name web -- /usr/bin/web`",
@@ -147,44 +165,29 @@ async fn spec(client: &Client, args: &Args) -> Result<Value, Failure> {
         ))
         .hint("this flag requires --mode replicated-job"));
     }
-    let replicas = args.replicas.unwrap_or(1);
-    let mut spec = json!({
-        "Name": args.name.as_deref().unwrap_or_default(),
-        "Labels": pairs(&args.labels, "--label")?,
-        "TaskTemplate": { "ContainerSpec": { "Image": args.image(), "Args": args.command } },
-        "Mode": match args.mode.as_str() {
-            "global" => json!({ "Global": {} }),
-            "global-job" => json!({ "GlobalJob": {} }),
-            "replicated-job" => json!({ "ReplicatedJob": {
-                "MaxConcurrent": args.max_concurrent.unwrap_or(replicas),
-                "TotalCompletions": replicas,
-            } }),
-            _ => json!({ "Replicated": { "Replicas": replicas } }),
-        },
-    });
+    let mut spec = ServiceSpec {
+        name: args.name.clone().unwrap_or_default(),
+        labels: pairs(&args.labels, "--label")?,
+        mode: args.service_mode(),
+        ..ServiceSpec::default()
+    };
     args.task.write(&mut spec);
-    const CONTAINER: [&str; 2] = ["TaskTemplate", "ContainerSpec"];
-    if !args.env.is_empty() {
-        add_env(list(&mut spec, &CONTAINER, "Env"), &args.env)?;
-    }
+    let task = &mut spec.task_template;
+    let container = task.container_spec.get_or_insert_default();
+    container.image = args.image().to_owned();
+    container.args = args.command.clone();
+    add_env(&mut container.env, &args.env)?;
     if !args.constraints.is_empty() {
-        part(&mut spec, &["TaskTemplate", "Placement"])["Constraints"] = json!(args.constraints);
+        task.placement.get_or_insert_default().constraints = args.constraints.clone();
     }
     // Resolve references last, because the other checks don't need the cluster.
-    let secrets = resolve(client, SECRET, &args.secrets).await?;
-    let configs = resolve(client, CONFIG, &args.configs).await?;
-    let mut networks = Vec::with_capacity(args.networks.len());
+    container.secrets = resolve(client, SECRET, &args.secrets, Reference::secret).await?;
+    container.configs = resolve(client, CONFIG, &args.configs, Reference::config).await?;
     for network in &args.networks {
-        networks.push(json!({ "Target": network_id(client, network).await? }));
-    }
-    let container = part(&mut spec, &CONTAINER);
-    for (key, references) in [("Secrets", secrets), ("Configs", configs)] {
-        if !references.is_empty() {
-            container[key] = references.into();
-        }
-    }
-    if !networks.is_empty() {
-        part(&mut spec, &["TaskTemplate"])["Networks"] = networks.into();
+        task.networks.push(NetworkAttachmentConfig {
+            target: network_id(client, network).await?,
+            ..NetworkAttachmentConfig::default()
+        });
     }
     Ok(spec)
 }

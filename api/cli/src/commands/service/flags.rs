@@ -1,10 +1,10 @@
 //! Service flags that `create` and `update` share.
 
-use serde_json::{Value, json};
+use waxseal_api_types::docker::ServiceSpec;
 use waxseal_client::Client;
 
 use super::{HOST_IMAGE, credentials::Credentials};
-use crate::{failure::Failure, flags::nanoseconds, objects::part};
+use crate::{failure::Failure, flags::nanoseconds};
 
 /// Task settings. An omitted flag leaves its value unchanged.
 #[derive(Debug, Default, clap::Args)]
@@ -70,7 +70,7 @@ impl RegistryFlags {
     pub(super) async fn pin(
         &self,
         client: &Client,
-        spec: &mut Value,
+        spec: &mut ServiceSpec,
         credentials: Option<&Credentials>,
     ) {
         if !self.no_resolve_image {
@@ -81,39 +81,35 @@ impl RegistryFlags {
 
 impl TaskFlags {
     /// Applies the flags that are set to a spec.
-    pub(super) fn write(&self, spec: &mut Value) {
-        const CONTAINER: &str = "ContainerSpec";
-        const RESTART: &str = "RestartPolicy";
-        for (object, key, value) in [
-            (CONTAINER, "User", json!(self.user)),
-            (CONTAINER, "Dir", json!(self.dir)),
-            (CONTAINER, "StopSignal", json!(self.stop_signal)),
-            (CONTAINER, "StopGracePeriod", json!(self.stop_grace_period)),
-            (RESTART, "Condition", json!(self.restart_condition)),
-            (RESTART, "Delay", json!(self.restart_delay)),
-            (RESTART, "MaxAttempts", json!(self.restart_max_attempts)),
+    pub(super) fn write(&self, spec: &mut ServiceSpec) {
+        let task = &mut spec.task_template;
+        let container = task.container_spec.get_or_insert_default();
+        for (field, flag) in [
+            (&mut container.user, &self.user),
+            (&mut container.dir, &self.dir),
+            (&mut container.stop_signal, &self.stop_signal),
         ] {
-            if !value.is_null() {
-                part(spec, &["TaskTemplate", object])[key] = value;
+            if let Some(value) = flag {
+                field.clone_from(value);
             }
+        }
+        container.stop_grace_period = self.stop_grace_period.or(container.stop_grace_period);
+        // An empty policy differs from none, so only a restart flag creates one.
+        let policy = &mut task.restart_policy;
+        if let Some(condition) = &self.restart_condition {
+            policy.get_or_insert_default().condition = condition.clone();
+        }
+        if let Some(delay) = self.restart_delay {
+            policy.get_or_insert_default().delay = Some(delay);
+        }
+        if let Some(count) = self.restart_max_attempts {
+            policy.get_or_insert_default().max_attempts = Some(count);
         }
     }
 }
 
-/// Returns a list in a spec, creating it if necessary.
-pub(super) fn list<'a>(spec: &'a mut Value, path: &[&str], key: &str) -> &'a mut Vec<Value> {
-    let inner = &mut part(spec, path)[key];
-    if !inner.is_array() {
-        *inner = json!([]);
-    }
-    match inner {
-        Value::Array(list) => list,
-        _ => unreachable!("the value was set to an array above"),
-    }
-}
-
 /// Adds environment variables, replacing existing ones with the same name.
-pub(super) fn add_env(list: &mut Vec<Value>, entries: &[String]) -> Result<(), Failure> {
+pub(super) fn add_env(list: &mut Vec<String>, entries: &[String]) -> Result<(), Failure> {
     for entry in entries {
         let Some((name, _)) = entry.split_once('=').filter(|(name, _)| !name.is_empty()) else {
             return Err(
@@ -122,44 +118,60 @@ pub(super) fn add_env(list: &mut Vec<Value>, entries: &[String]) -> Result<(), F
             );
         };
         remove_env(list, name);
-        list.push(json!(entry));
+        list.push(entry.clone());
     }
     Ok(())
 }
 
-pub(super) fn remove_env(list: &mut Vec<Value>, name: &str) {
-    list.retain(|entry| {
-        let entry = entry.as_str().unwrap_or_default();
-        entry.split_once('=').map_or(entry, |(name, _)| name) != name
-    });
+pub(super) fn remove_env(list: &mut Vec<String>, name: &str) {
+    list.retain(|entry| entry.split('=').next() != Some(name));
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::{Value, from_value, json};
+
     use super::*;
+
+    /// Returns the task template after applying the flags to it.
+    fn written(flags: &TaskFlags, task: Value) -> Value {
+        let mut spec: ServiceSpec = from_value(json!({"TaskTemplate": task})).unwrap();
+        flags.write(&mut spec);
+        json!(spec.task_template)
+    }
 
     #[test]
     fn missing_flags_change_nothing() {
-        let mut spec = json!({"TaskTemplate": {"ContainerSpec": {"Dir": "/", "Image": "host"}}});
+        let container = json!({"Dir": "/", "Image": "host", "StopGracePeriod": 5});
+        let mut task = json!({"ContainerSpec": container, "ForceUpdate": 0});
         let flags = TaskFlags {
             user: Some("nobody".into()),
             ..TaskFlags::default()
         };
-        flags.write(&mut spec);
-        assert_eq!(
-            spec,
-            json!({"TaskTemplate": {"ContainerSpec": {"Dir": "/", "Image": "host", "User": "nobody"}}})
-        );
+        let changed = written(&flags, task.clone());
+        task["ContainerSpec"]["User"] = "nobody".into();
+        assert_eq!(changed, task);
+    }
+
+    #[test]
+    fn a_restart_flag_keeps_the_rest_of_the_policy() {
+        let flags = TaskFlags {
+            restart_delay: Some(0),
+            ..TaskFlags::default()
+        };
+        let task = written(&flags, json!({"RestartPolicy": {"Condition": "none"}}));
+        let expected = json!({"Condition": "none", "Delay": 0});
+        assert_eq!(task["RestartPolicy"], expected);
     }
 
     #[test]
     fn environment_entries_have_names_and_are_unique() {
-        let mut env = vec![json!("A=1"), json!("B=2")];
+        let mut env = vec!["A=1".to_owned(), "B=2".to_owned()];
         assert!(add_env(&mut env, &["=x".to_owned()]).is_err());
         assert!(add_env(&mut env, &["A".to_owned()]).is_err());
         add_env(&mut env, &["A=3".to_owned()]).unwrap();
-        assert_eq!(env, [json!("B=2"), json!("A=3")]);
+        assert_eq!(env, ["B=2", "A=3"]);
         remove_env(&mut env, "B");
-        assert_eq!(env, [json!("A=3")]);
+        assert_eq!(env, ["A=3"]);
     }
 }

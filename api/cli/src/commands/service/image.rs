@@ -4,14 +4,13 @@
 //! has been pushed again.
 
 use serde::Deserialize;
-use serde_json::{Value, json};
+use waxseal_api_types::docker::{self, ServiceSpec};
 use waxseal_client::Client;
 use waxseal_cluster::{ImageReference, plan::is_host_image};
 
 use super::credentials::Credentials;
 use crate::{
     failure::Failure,
-    objects::part,
     output::{note, shown},
 };
 
@@ -36,11 +35,20 @@ struct Platform {
     os: String,
 }
 
+/// Returns the spec's image, which is empty if the service has no container.
+pub(super) fn from_spec(spec: &ServiceSpec) -> &str {
+    let container = spec.task_template.container_spec.as_ref();
+    container.map_or("", |container| container.image.as_str())
+}
+
 /// Adds the image's digest and platforms to a spec. If the lookup fails, the spec is sent without
 /// them, and each node pulls the tag itself.
-pub(super) async fn pin(client: &Client, spec: &mut Value, credentials: Option<&Credentials>) {
-    let image = spec.pointer("/TaskTemplate/ContainerSpec/Image");
-    let image = image.and_then(Value::as_str).unwrap_or_default().to_owned();
+pub(super) async fn pin(
+    client: &Client,
+    spec: &mut ServiceSpec,
+    credentials: Option<&Credentials>,
+) {
+    let image = from_spec(spec).to_owned();
     let Some(reference) = ImageReference::parse(&image) else {
         // The manager will reject the reference and report the reason.
         return;
@@ -50,13 +58,15 @@ pub(super) async fn pin(client: &Client, spec: &mut Value, credentials: Option<&
     }
     match describe(client, &image, credentials).await {
         Ok(found) => {
-            let container = part(spec, &["TaskTemplate", "ContainerSpec"]);
-            container["Image"] = json!(reference.pinned(&found.descriptor.digest));
-            let platforms = found.platforms.unwrap_or_default();
-            let platforms = platforms
-                .iter()
-                .map(|on| json!({"Architecture": on.architecture, "OS": on.os}));
-            part(spec, &["TaskTemplate", "Placement"])["Platforms"] = platforms.collect();
+            let task = &mut spec.task_template;
+            let container = task.container_spec.get_or_insert_default();
+            container.image = reference.pinned(&found.descriptor.digest);
+            let platforms = found.platforms.into_iter().flatten();
+            let platforms = platforms.map(|on| docker::Platform {
+                architecture: on.architecture,
+                os: on.os,
+            });
+            task.placement.get_or_insert_default().platforms = platforms.collect();
         }
         Err(failure) => note(format!(
             "warning: failed to look up the digest of {}: {}; each node will pull the tag \

@@ -1,10 +1,10 @@
 //! `waxseal service ls`, `ps` and `inspect`.
 
-use serde_json::Value;
-use waxseal_client::{Client, filters};
+use waxseal_api_types::docker::{FileTarget, Service, ServiceMode, ServiceSummary};
+use waxseal_client::Client;
 use waxseal_cluster::counted;
 
-use super::{ROUTE, Service, tasks};
+use super::{completions, replicas, tasks};
 use crate::{
     commands::batch::inspect_each,
     failure::Failure,
@@ -44,23 +44,27 @@ pub(crate) struct InspectArgs {
 }
 
 pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
-    let path = format!("{ROUTE}?status=true&{}", filter_query(&args.filters)?);
-    let raw = by_name(client.get(&path).await?, "/Spec/Name");
-    let services = args.shown.print_or_decode(raw, |services: &Vec<Service>| {
-        services.iter().map(|service| service.id.clone()).collect()
-    });
+    let filters = filter_query(&args.filters)?;
+    let request = client.services().query("status=true").query(&filters);
+    let raw = by_name(request.raw().await?, "/Spec/Name");
+    let services = args
+        .shown
+        .print_or_decode(raw, |services: &Vec<ServiceSummary>| {
+            services.iter().map(|service| service.id.clone()).collect()
+        });
     let Some(services) = services? else {
         return Ok(());
     };
     let mut table = Table::new(&["ID", "NAME", "MODE", "TASKS", "IMAGE"]);
     for service in &services {
+        let spec = &service.spec;
         let tasks = service
             .service_status
             .as_ref()
             .map_or(String::new(), |status| {
                 let running = format!("{}/{}", status.running_tasks, status.desired_tasks);
                 let done = status.completed_tasks;
-                match service.completions() {
+                match completions(&spec.mode) {
                     Some(Some(all)) => format!("{running} ({done}/{all} completed)"),
                     Some(None) => format!("{running} ({done} completed)"),
                     None => running,
@@ -68,13 +72,22 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
             });
         table.row([
             service.id.clone(),
-            service.name().to_owned(),
-            service.mode().to_owned(),
+            spec.name.clone(),
+            mode_text(&spec.mode).to_owned(),
             tasks,
-            without_digest(service.image()).to_owned(),
+            without_digest(&spec.task_template.container_spec.image).to_owned(),
         ]);
     }
     table.print()
+}
+
+fn mode_text(mode: &ServiceMode) -> &'static str {
+    match (mode.is_global(), mode.is_job()) {
+        (false, false) => "replicated",
+        (false, true) => "replicated job",
+        (true, false) => "global",
+        (true, true) => "global job",
+    }
 }
 
 /// Strips the digest, which is too long for the table. `inspect` still shows it.
@@ -85,83 +98,57 @@ fn without_digest(image: &str) -> &str {
 pub(super) async fn ps(client: &Client, args: PsArgs) -> Result<(), Failure> {
     let mut ids = Vec::with_capacity(args.services.len());
     for name in &args.services {
-        ids.push(Service::read(client, name).await?.id);
+        ids.push(client.service(name).await?.id);
     }
     let ids: Vec<&str> = ids.iter().map(String::as_str).collect();
-    let path = format!("/tasks?{}", filters(&[("service", &ids)]));
-    tasks::show(client, &path, args.shown).await
+    let request = client.tasks().filters(&[("service", &ids)]);
+    tasks::show(client, request, args.shown).await
 }
 
 pub(super) async fn inspect(client: &Client, args: InspectArgs) -> Result<(), Failure> {
-    let read = async |name: &str| client.get_one(ROUTE, name).await;
+    let read = async |name: &str| client.service(name).raw().await;
     inspect_each(&args.services, args.format, read, |raw| {
-        print(&decode_response(raw)?)
+        print(decode_response(raw)?)
     })
     .await
 }
 
-fn print(service: &Service) -> Result<(), Failure> {
-    let texts = |pointer: &str| -> Vec<String> {
-        let list = service.spec.pointer(pointer).and_then(Value::as_array);
-        list.into_iter()
-            .flatten()
-            .filter_map(|text| text.as_str().map(str::to_owned))
-            .collect()
-    };
-    let references = |pointer: &str, name: &str| -> Vec<String> {
-        let list = service.spec.pointer(pointer).and_then(Value::as_array);
-        let shown = |reference: &Value| {
-            let text = |pointer| {
-                reference
-                    .pointer(pointer)
-                    .and_then(Value::as_str)
-                    .unwrap_or_default()
-            };
-            format!("{} as {}", text(name), text("/File/Name"))
-        };
-        list.into_iter().flatten().map(shown).collect()
-    };
-    let replicas = service
-        .replicas()
+fn print(service: Service) -> Result<(), Failure> {
+    let spec = service.spec;
+    let container = spec.task_template.container_spec.unwrap_or_default();
+    let placement = spec.task_template.placement.unwrap_or_default();
+    let secrets = container.secrets.iter();
+    let secrets = secrets.map(|it| reference_text(&it.secret_name, it.file.as_ref()));
+    let configs = container.configs.iter();
+    let configs = configs.map(|it| reference_text(&it.config_name, it.file.as_ref()));
+    let count = replicas(&spec.mode)
         .map(|count| format!(", {}", counted(count, "task")))
         .unwrap_or_default();
-    let update = service.update_status.as_ref();
+    let update = service.update_status;
     let update = update.map(|update| format!("{} ({})", update.state, update.message));
+    let previous = service.previous_spec.map(|_| "available for --rollback");
     let mut pairs = Pairs::default();
     pairs
         .add("ID", &service.id)
-        .add("Name", service.name())
+        .add("Name", &spec.name)
         .add("Created", ago(&service.created_at))
         .add("Updated", ago(&service.updated_at))
-        .add("Mode", format!("{}{replicas}", service.mode()))
-        .add("Image", service.image())
-        .add(
-            "Command",
-            texts("/TaskTemplate/ContainerSpec/Command").join(" "),
-        )
-        .add(
-            "Arguments",
-            texts("/TaskTemplate/ContainerSpec/Args").join(" "),
-        )
-        .add("User", service.text("/TaskTemplate/ContainerSpec/User"))
-        .add("Directory", service.text("/TaskTemplate/ContainerSpec/Dir"))
-        .add_all("Environment", texts("/TaskTemplate/ContainerSpec/Env"))
-        .add_all(
-            "Secrets",
-            references("/TaskTemplate/ContainerSpec/Secrets", "/SecretName"),
-        )
-        .add_all(
-            "Configs",
-            references("/TaskTemplate/ContainerSpec/Configs", "/ConfigName"),
-        )
-        .add_all("Constraints", texts("/TaskTemplate/Placement/Constraints"))
+        .add("Mode", format!("{}{count}", mode_text(&spec.mode)))
+        .add("Image", &container.image)
+        .add("Command", container.command.join(" "))
+        .add("Arguments", container.args.join(" "))
+        .add("User", &container.user)
+        .add("Directory", &container.dir)
+        .add_all("Environment", &container.env)
+        .add_all("Secrets", secrets)
+        .add_all("Configs", configs)
+        .add_all("Constraints", &placement.constraints)
         .add_all("Last change", update)
-        .add_all(
-            "Former version",
-            service
-                .previous_spec
-                .as_ref()
-                .map(|_| "available for --rollback"),
-        );
+        .add_all("Former version", previous);
     pairs.print()
+}
+
+fn reference_text(name: &str, file: Option<&FileTarget>) -> String {
+    let target = file.map_or("", |file| file.name.as_str());
+    format!("{name} as {target}")
 }

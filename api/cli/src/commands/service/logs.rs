@@ -6,12 +6,9 @@ use std::{
 };
 
 use hyper::body::Incoming;
-use waxseal_client::{Client, filters, next_body_chunk, segment};
+use waxseal_client::{Client, next_body_chunk, segment};
 
-use super::{
-    ROUTE, Service,
-    tasks::{Names, Task},
-};
+use super::{ROUTE, tasks::Names};
 use crate::{failure::Failure, output};
 
 /// Size of a frame header: the stream number, three zero bytes, and a big-endian u32 length.
@@ -123,7 +120,7 @@ pub(crate) async fn open(client: &Client, service: &str, query: &str) -> Result<
 }
 
 pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
-    let service = Service::read(client, &args.service).await?;
+    let service = client.service(&args.service).await?;
     let tail = args
         .tail
         .map_or_else(|| "all".to_owned(), |count| count.to_string());
@@ -136,7 +133,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     );
     let mut prefixes = TaskPrefixer {
         client,
-        service: &service,
+        service_id: &service.id,
         names: None,
         tasks: HashMap::new(),
     };
@@ -197,7 +194,7 @@ pub(crate) fn escape_control_chars(text: &[u8]) -> String {
 /// Replaces the log attributes at the start of each line with the task's name.
 struct TaskPrefixer<'a> {
     client: &'a Client,
-    service: &'a Service,
+    service_id: &'a str,
     names: Option<Names>,
     tasks: HashMap<String, String>,
 }
@@ -237,8 +234,8 @@ impl TaskPrefixer<'_> {
         if self.names.is_none() {
             self.names = Some(Names::read(self.client).await?);
         }
-        let path = format!("/tasks?{}", filters(&[("service", &[&self.service.id])]));
-        let tasks: Vec<Task> = self.client.get(&path).await?;
+        let request = self.client.tasks();
+        let tasks = request.filters(&[("service", &[self.service_id])]).await?;
         if let Some(names) = &self.names {
             for task in &tasks {
                 let name = format!("{}@{}", names.task(task), names.node(&task.node_id));

@@ -12,16 +12,14 @@ pub(crate) mod reference;
 pub(crate) mod tasks;
 
 use clap::Subcommand;
-use serde::Deserialize;
-use serde_json::Value;
+use waxseal_api_types::docker::{ServiceMode, Warnings};
 use waxseal_client::Client;
 
 use crate::{
     commands::batch::{Removal, exists},
     dry_run,
     failure::Failure,
-    objects::Version,
-    output::Format,
+    output::{Format, note, shown},
     wait::WaitFlags,
 };
 
@@ -67,92 +65,6 @@ struct WaitArgs {
     format: Format,
 }
 
-/// The service fields that the CLI displays, plus the complete spec, which updates require.
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub(crate) struct Service {
-    #[serde(rename = "ID")]
-    pub(crate) id: String,
-    version: Version,
-    created_at: String,
-    updated_at: String,
-    pub(crate) spec: Value,
-    previous_spec: Option<Value>,
-    service_status: Option<ServiceStatus>,
-    update_status: Option<UpdateStatus>,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct ServiceStatus {
-    running_tasks: u64,
-    desired_tasks: u64,
-    completed_tasks: u64,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct UpdateStatus {
-    state: String,
-    message: String,
-}
-
-impl Service {
-    async fn read(client: &Client, name: &str) -> Result<Service, Failure> {
-        Ok(client.get_one(ROUTE, name).await?)
-    }
-
-    pub(crate) fn name(&self) -> &str {
-        self.text("/Name")
-    }
-
-    fn image(&self) -> &str {
-        self.text("/TaskTemplate/ContainerSpec/Image")
-    }
-
-    fn is_global(&self) -> bool {
-        self.spec
-            .pointer("/Mode/Global")
-            .is_some_and(|global| !global.is_null())
-    }
-
-    /// Returns the desired number of tasks, or `None` if the service isn't replicated.
-    fn replicas(&self) -> Option<u64> {
-        self.spec
-            .pointer("/Mode/Replicated/Replicas")
-            .and_then(Value::as_u64)
-    }
-
-    /// Returns a job's desired completions: `Some(None)` for a global job, or `None` if not a job.
-    fn completions(&self) -> Option<Option<u64>> {
-        let part = |name: &str| self.spec.pointer(name).filter(|part| !part.is_null());
-        match part("/Mode/ReplicatedJob") {
-            Some(job) => Some(Some(
-                job.pointer("/TotalCompletions")
-                    .and_then(Value::as_u64)
-                    .unwrap_or(1),
-            )),
-            None => part("/Mode/GlobalJob").map(|_| None),
-        }
-    }
-
-    fn mode(&self) -> &'static str {
-        match self.completions() {
-            Some(Some(_)) => "replicated job",
-            Some(None) => "global job",
-            None if self.is_global() => "global",
-            None => "replicated",
-        }
-    }
-
-    fn text(&self, pointer: &str) -> &str {
-        self.spec
-            .pointer(pointer)
-            .and_then(Value::as_str)
-            .unwrap_or_default()
-    }
-}
-
 pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure> {
     match command {
         Command::Create(args) => create::run(client, *args).await,
@@ -170,5 +82,23 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure
             let check = async |name: &str| exists(client, ROUTE, name).await;
             removal.delete(client, ROUTE, &args.services, check).await
         }
+    }
+}
+
+/// Returns the desired number of tasks, or `None` if the service isn't replicated.
+fn replicas(mode: &ServiceMode) -> Option<u64> {
+    mode.replicated.as_ref()?.replicas
+}
+
+/// Returns a job's desired completions: `Some(None)` for a global job, or `None` if not a job.
+fn completions(mode: &ServiceMode) -> Option<Option<u64>> {
+    let job = mode.replicated_job.as_ref();
+    let total = job.map(|job| job.total_completions.unwrap_or(1));
+    mode.is_job().then_some(total)
+}
+
+fn print_warnings(response: Warnings) {
+    for warning in response.warnings.unwrap_or_default() {
+        note(format!("warning: {}", shown(&warning)));
     }
 }

@@ -3,10 +3,11 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use tokio::time::Instant;
-use waxseal_client::{Client, filters};
+use waxseal_api_types::docker::{ServiceSummary, TaskState, TaskSummary};
+use waxseal_client::Client;
 use waxseal_cluster::{counted, shell_word};
 
-use super::{Service, WaitArgs, tasks::Task};
+use super::{WaitArgs, completions, replicas};
 use crate::{
     failure::{Exit, Failure},
     output::{note, shown},
@@ -48,14 +49,13 @@ pub(super) async fn wait(client: &Client, id: &str, args: &WaitArgs) -> Result<(
     wait.until(async |wait| {
         // Both periods start again after a failed request.
         let (steady, ended) = (steady_since.take(), ended_since.take());
-        let service = Service::read(client, id).await?;
-        let path = format!(
-            "/tasks?{}",
-            filters(&[("service", &[&service.id]), ("_up-to-date", &["true"])])
-        );
-        let tasks: Vec<Task> = client.get(&path).await?;
+        let service = client.service(id).await?;
+        let tasks = client
+            .tasks()
+            .filters(&[("service", &[&service.id]), ("_up-to-date", &["true"])])
+            .await?;
         printed.tasks(&service, &tasks);
-        let name = shell_word(service.name());
+        let name = shell_word(&service.spec.name);
         match progress_of(&service, &tasks) {
             Progress::Stopped { message } => {
                 let failure = Failure::refused(format!("the update stopped: {}", shown(&message)));
@@ -95,55 +95,58 @@ pub(super) async fn wait(client: &Client, id: &str, args: &WaitArgs) -> Result<(
     .await
 }
 
-fn ended_tasks_result(service: &Service, error: Option<String>) -> Result<(), Failure> {
+fn ended_tasks_result(service: &ServiceSummary, error: Option<String>) -> Result<(), Failure> {
     let Some(error) = error else { return Ok(()) };
-    let name = shown(service.name());
+    let name = shown(&service.spec.name);
     Err(
         Failure::refused(format!("the tasks of {name} failed: {}", shown(&error))).hint(format!(
             "run `waxseal service logs {}` to see their output",
-            shell_word(service.name())
+            shell_word(&service.spec.name)
         )),
     )
 }
 
-fn progress_of(service: &Service, tasks: &[Task]) -> Progress {
+fn progress_of(service: &ServiceSummary, tasks: &[TaskSummary]) -> Progress {
     if let Some(update) = &service.update_status
-        && matches!(update.state.as_str(), "paused" | "rollback_paused")
+        && update.state.is_paused()
     {
         return Progress::Stopped {
             message: update.message.clone(),
         };
     }
-    if let Some(completions) = service.completions() {
+    let mode = &service.spec.mode;
+    if let Some(completions) = completions(mode) {
         return job_progress(completions, tasks);
     }
-    let live: Vec<&Task> = tasks
+    let live: Vec<&TaskSummary> = tasks
         .iter()
         .filter(|task| {
             matches!(
-                task.desired_state.as_str(),
-                "running" | "ready" | "accepted"
+                task.desired_state,
+                TaskState::Running | TaskState::Ready | TaskState::Accepted
             )
         })
         .collect();
-    if live.is_empty() && service.replicas() != Some(0) {
-        let failed = |task: &&Task| matches!(task.status.state.as_str(), "failed" | "rejected");
-        let is_over = |task: &Task| task.status.state == "complete" || failed(&task);
+    if live.is_empty() && replicas(mode) != Some(0) {
+        let is_over =
+            |task: &TaskSummary| task.status.state == TaskState::Complete || has_failed(task);
         if !tasks.is_empty() && tasks.iter().all(is_over) {
             let error = tasks
                 .iter()
-                .find(failed)
+                .find(|task| has_failed(task))
                 .map(|task| task.status.err.clone());
             return Progress::Ended { error };
         }
     }
-    let wanted = match service.replicas() {
+    let wanted = match replicas(mode) {
         Some(replicas) => replicas,
         None => u64::try_from(live.len()).unwrap_or(u64::MAX).max(1),
     };
     let running = live
         .iter()
-        .filter(|task| task.desired_state == "running" && task.status.state == "running")
+        .filter(|task| {
+            task.desired_state == TaskState::Running && task.status.state == TaskState::Running
+        })
         .count();
     Progress::Under {
         running: u64::try_from(running).unwrap_or(u64::MAX),
@@ -152,18 +155,19 @@ fn progress_of(service: &Service, tasks: &[Task]) -> Progress {
 }
 
 /// Returns a job's progress. `tasks` must belong to the job's current run.
-fn job_progress(completions: Option<u64>, tasks: &[Task]) -> Progress {
-    let count = |what: &dyn Fn(&&Task) -> bool| {
+fn job_progress(completions: Option<u64>, tasks: &[TaskSummary]) -> Progress {
+    let count = |what: &dyn Fn(&&TaskSummary) -> bool| {
         u64::try_from(tasks.iter().filter(what).count()).unwrap_or(u64::MAX)
     };
-    let completed = count(&|task| task.status.state == "complete");
-    let live = count(&|task| task.desired_state == "complete" && task.status.state != "complete");
+    let completed = count(&|task| task.status.state == TaskState::Complete);
+    let live = count(&|task| {
+        task.desired_state == TaskState::Complete && task.status.state != TaskState::Complete
+    });
     let wanted = completions.unwrap_or_else(|| completed.saturating_add(live).max(1));
     if completed >= wanted {
         return Progress::Completed;
     }
-    let failed = |task: &&Task| matches!(task.status.state.as_str(), "failed" | "rejected");
-    match tasks.iter().rfind(failed) {
+    match tasks.iter().rfind(|task| has_failed(task)) {
         Some(task) if live == 0 => Progress::Ended {
             error: Some(task.status.err.clone()),
         },
@@ -174,6 +178,10 @@ fn job_progress(completions: Option<u64>, tasks: &[Task]) -> Progress {
     }
 }
 
+fn has_failed(task: &TaskSummary) -> bool {
+    matches!(task.status.state, TaskState::Failed | TaskState::Rejected)
+}
+
 /// Tracks printed task states so that only changes are printed.
 #[derive(Debug, Default)]
 struct ProgressPrinter {
@@ -182,7 +190,7 @@ struct ProgressPrinter {
 }
 
 impl ProgressPrinter {
-    fn tasks(&mut self, service: &Service, tasks: &[Task]) {
+    fn tasks(&mut self, service: &ServiceSummary, tasks: &[TaskSummary]) {
         for task in tasks {
             let status = &task.status;
             let error = if status.err.is_empty() {
@@ -198,7 +206,7 @@ impl ProgressPrinter {
                 } else {
                     task.slot.to_string()
                 };
-                self.line(&format!("{}.{slot} {state}", service.name()));
+                self.line(&format!("{}.{slot} {state}", service.spec.name));
             }
         }
     }
@@ -217,11 +225,11 @@ mod tests {
 
     use super::*;
 
-    fn service(spec: serde_json::Value) -> Service {
+    fn service(spec: serde_json::Value) -> ServiceSummary {
         from_value(json!({"ID": "s", "Spec": spec})).unwrap()
     }
 
-    fn task(desired: &str, state: &str) -> Task {
+    fn task(desired: &str, state: &str) -> TaskSummary {
         from_value(json!({"ID": "t", "DesiredState": desired, "Status": {"State": state}})).unwrap()
     }
 
@@ -315,7 +323,7 @@ mod tests {
 
     #[test]
     fn a_paused_update_ends_the_wait() {
-        let service: Service =
+        let service: ServiceSummary =
             from_value(json!({"UpdateStatus": {"State": "paused", "Message": "why"}})).unwrap();
         assert_eq!(
             progress_of(&service, &[]),

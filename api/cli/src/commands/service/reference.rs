@@ -1,10 +1,10 @@
 //! Service references to secrets and configs: `NAME` or `source=NAME,target=…`.
 
-use serde_json::{Value, json};
+use waxseal_api_types::docker::{ConfigReference, FileTarget, PayloadSummary, SecretReference};
 use waxseal_client::{Client, filters};
 use waxseal_cluster::shell_word;
 
-use crate::{commands::secret::Kind, failure::Failure, objects::Named};
+use crate::{commands::secret::Kind, failure::Failure};
 
 /// Default file mode, which lets every user in the task read the file.
 const DEFAULT_MODE: u32 = 0o444;
@@ -63,36 +63,42 @@ impl Reference {
         Ok(reference)
     }
 
-    /// Converts the reference to its JSON form in a spec, given the resolved ID.
-    pub(crate) fn object(&self, kind: Kind, id: &str) -> Value {
-        let file = json!({
-            "Name": self.target.as_ref().unwrap_or(&self.source),
-            "UID": self.uid,
-            "GID": self.gid,
-            "Mode": self.mode,
-        });
-        match kind.noun {
-            "secret" => json!({ "File": file, "SecretID": id, "SecretName": self.source }),
-            _ => json!({ "File": file, "ConfigID": id, "ConfigName": self.source }),
+    /// Converts the reference for a spec, given the secret's ID.
+    pub(crate) fn secret(&self, id: &str) -> SecretReference {
+        SecretReference {
+            file: Some(self.file()),
+            secret_id: id.to_owned(),
+            secret_name: self.source.clone(),
+        }
+    }
+
+    /// Converts the reference for a spec, given the config's ID.
+    pub(super) fn config(&self, id: &str) -> ConfigReference {
+        ConfigReference {
+            file: Some(self.file()),
+            runtime: None,
+            config_id: id.to_owned(),
+            config_name: self.source.clone(),
+        }
+    }
+
+    fn file(&self) -> FileTarget {
+        FileTarget {
+            name: self.target.as_ref().unwrap_or(&self.source).clone(),
+            uid: self.uid.clone(),
+            gid: self.gid.clone(),
+            mode: self.mode,
         }
     }
 }
 
-/// Returns the JSON key that holds a reference's name.
-pub(super) fn name_key(kind: Kind) -> &'static str {
-    if kind.noun == "secret" {
-        "SecretName"
-    } else {
-        "ConfigName"
-    }
-}
-
-/// Resolves all references with a single request.
-pub(super) async fn resolve(
+/// Resolves all references with a single request. `convert` gets each reference and its ID.
+pub(super) async fn resolve<T>(
     client: &Client,
     kind: Kind,
     texts: &[String],
-) -> Result<Vec<Value>, Failure> {
+    convert: fn(&Reference, &str) -> T,
+) -> Result<Vec<T>, Failure> {
     if texts.is_empty() {
         return Ok(Vec::new());
     }
@@ -106,7 +112,7 @@ pub(super) async fn resolve(
         .collect();
     let path = format!("{}?{}", kind.route, filters(&[("name", &names)]));
     // The filter matches name prefixes, so look for an exact match.
-    let found: Vec<Named> = client.get(&path).await?;
+    let found: Vec<PayloadSummary> = client.get(&path).await?;
     references
         .iter()
         .map(|reference| {
@@ -114,7 +120,7 @@ pub(super) async fn resolve(
                 .iter()
                 .find(|object| object.spec.name == reference.source);
             object
-                .map(|object| reference.object(kind, &object.id))
+                .map(|object| convert(reference, &object.id))
                 .ok_or_else(|| {
                     Failure::refused(format!("{} {} does not exist", kind.noun, reference.source))
                         .hint(format!(
@@ -130,8 +136,10 @@ pub(super) async fn resolve(
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
-    use crate::commands::secret::SECRET;
+    use crate::commands::secret::{CONFIG, SECRET};
 
     #[test]
     fn empty_and_misspelt_references_are_refused() {
@@ -148,22 +156,25 @@ mod tests {
 
     #[test]
     fn the_default_target_is_the_name() {
-        let object = Reference::parse("db", SECRET)
-            .unwrap()
-            .object(SECRET, "id1");
+        let secret = Reference::parse("db", SECRET).unwrap().secret("id1");
+        let config = Reference::parse("db", CONFIG).unwrap().config("id1");
         let file = json!({"Name": "db", "UID": "0", "GID": "0", "Mode": 292});
         assert_eq!(
-            object,
+            json!(secret),
             json!({"File": file, "SecretID": "id1", "SecretName": "db"})
+        );
+        assert_eq!(
+            json!(config),
+            json!({"File": file, "ConfigID": "id1", "ConfigName": "db"})
         );
     }
 
     #[test]
     fn all_fields_are_taken() {
         let text = "source=db,target=/etc/pw,uid=1,gid=2,mode=0400";
-        let object = Reference::parse(text, SECRET).unwrap().object(SECRET, "i");
+        let secret = Reference::parse(text, SECRET).unwrap().secret("i");
         assert_eq!(
-            object["File"],
+            json!(secret.file),
             json!({"Name": "/etc/pw", "UID": "1", "GID": "2", "Mode": 256})
         );
     }

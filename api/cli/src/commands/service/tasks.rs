@@ -2,48 +2,14 @@
 
 use std::collections::HashMap;
 
-use serde::Deserialize;
 use serde_json::Value;
-use waxseal_client::Client;
+use waxseal_api_types::docker::TaskSummary;
+use waxseal_client::{Client, Read};
 
-use super::Service;
 use crate::{
     failure::Failure,
-    objects::Node,
     output::{ListFormat, Table, ago, by_name, decode_response},
 };
-
-/// The task fields that the CLI displays.
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub(crate) struct Task {
-    #[serde(rename = "ID")]
-    pub(crate) id: String,
-    #[serde(rename = "ServiceID")]
-    service_id: String,
-    pub(crate) slot: u64,
-    #[serde(rename = "NodeID")]
-    pub(crate) node_id: String,
-    pub(crate) status: TaskStatus,
-    pub(crate) desired_state: String,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub(crate) struct TaskStatus {
-    timestamp: String,
-    pub(crate) state: String,
-    pub(crate) message: String,
-    pub(crate) err: String,
-    pub(crate) container_status: Option<ContainerStatus>,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-pub(crate) struct ContainerStatus {
-    #[serde(rename = "PID")]
-    pub(crate) pid: i64,
-}
 
 /// Service and node names by ID, used to build task names.
 #[derive(Debug, Default)]
@@ -54,12 +20,12 @@ pub(super) struct Names {
 
 impl Names {
     pub(super) async fn read(client: &Client) -> Result<Names, Failure> {
-        let services: Vec<Service> = client.get("/services").await?;
-        let nodes: Vec<Node> = client.get("/nodes").await?;
+        let services = client.services().await?;
+        let nodes = client.nodes().await?;
         Ok(Names {
             services: services
                 .into_iter()
-                .map(|service| (service.id.clone(), service.name().to_owned()))
+                .map(|service| (service.id, service.spec.name))
                 .collect(),
             nodes: nodes
                 .into_iter()
@@ -81,7 +47,7 @@ impl Names {
     }
 
     /// Returns a task name such as `web.2`, or `web.<node>` for a global service.
-    pub(super) fn task(&self, task: &Task) -> String {
+    pub(super) fn task(&self, task: &TaskSummary) -> String {
         let service = self.service(&task.service_id);
         match task.slot {
             0 => format!("{service}.{}", task.node_id),
@@ -90,21 +56,30 @@ impl Names {
     }
 }
 
-pub(crate) async fn show(client: &Client, path: &str, format: ListFormat) -> Result<(), Failure> {
-    let mut tasks: Vec<Value> = client.get(path).await?;
+pub(crate) async fn show(
+    client: &Client,
+    request: Read<'_, Vec<TaskSummary>>,
+    format: ListFormat,
+) -> Result<(), Failure> {
+    let Value::Array(mut tasks) = request.raw().await? else {
+        return Err(Failure::refused(
+            "the daemon didn't respond with a list of tasks",
+        ));
+    };
     let names = match Names::read(client).await {
         Err(failure) if format.is_table() => return Err(failure),
         // A role may be allowed to list tasks but not nodes.
         names => names.unwrap_or_default(),
     };
     for raw in &mut tasks {
-        let task: Task = decode_response(raw.clone())?;
+        let task: TaskSummary = decode_response(raw.clone())?;
         raw["TaskName"] = names.task(&task).into();
         raw["NodeName"] = names.node(&task.node_id).into();
     }
     // The newest task in each slot comes first.
     tasks.sort_by(|a, b| b["CreatedAt"].as_str().cmp(&a["CreatedAt"].as_str()));
-    let tasks = format.print_or_decode(by_name(tasks.into(), "/TaskName"), |tasks: &Vec<Task>| {
+    let raw = by_name(tasks.into(), "/TaskName");
+    let tasks = format.print_or_decode(raw, |tasks: &Vec<TaskSummary>| {
         tasks.iter().map(|task| task.id.clone()).collect()
     });
     let Some(tasks) = tasks? else {
@@ -116,7 +91,7 @@ pub(crate) async fn show(client: &Client, path: &str, format: ListFormat) -> Res
             task.id.clone(),
             names.task(task),
             names.node(&task.node_id).to_owned(),
-            task.desired_state.clone(),
+            task.desired_state.to_string(),
             format!("{} {}", task.status.state, ago(&task.status.timestamp)),
             task.status.err.clone(),
         ]);
