@@ -21,7 +21,6 @@ mod flags;
 pub mod fuzz;
 mod input;
 mod memory;
-mod objects;
 mod output;
 mod wait;
 

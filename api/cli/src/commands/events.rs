@@ -2,12 +2,12 @@
 
 use serde::Deserialize;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
+use waxseal_api_types::docker::{Labels, null_as_empty};
 use waxseal_client::{Client, next_body_chunk, segment};
 
 use crate::{
     failure::Failure,
     flags::{duration, filter_query},
-    objects::Labels,
     output::{self, Format},
 };
 
@@ -50,7 +50,7 @@ struct Event {
 struct Actor {
     #[serde(rename = "ID")]
     id: String,
-    #[serde(rename = "Attributes")]
+    #[serde(rename = "Attributes", deserialize_with = "null_as_empty")]
     attributes: Labels,
 }
 
@@ -102,7 +102,7 @@ fn show(format: Format, line: &[u8]) -> Result<(), Failure> {
         .ok()
         .and_then(|time| time.format(&Rfc3339).ok())
         .unwrap_or_default();
-    let attributes = output::labels(&event.actor.attributes.0);
+    let attributes = output::labels(&event.actor.attributes);
     output::line(output::shown(&format!(
         "{time} {} {} {} ({attributes})",
         event.kind, event.action, event.actor.id

@@ -16,7 +16,6 @@ use crate::{
     dry_run,
     failure::Failure,
     flags::{self, pairs},
-    objects::SwarmInfo,
     output::{self, Format, ListFormat, Table, ago, decode_response, shown, until},
 };
 
@@ -106,7 +105,7 @@ async fn create(client: &Client, args: CreateArgs) -> Result<(), Failure> {
     if args.quiet {
         return output::line(&*token);
     }
-    let local = SwarmInfo::read(client).await?;
+    let local = client.info().await?.swarm;
     let address = manager_address(client, &local.node_id).await?;
     output::line(format!(
         "created token {}, which is shown only once; to add a node, run this command on it:\n",

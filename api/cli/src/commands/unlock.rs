@@ -5,12 +5,13 @@ use std::ffi::OsString;
 use serde::Serialize;
 use waxseal_api_types::{
     Concealed,
+    docker::LocalNodeState,
     unlock::{ShareProgress, ShareRequest},
 };
 use waxseal_autolock::EntryKind;
 use waxseal_client::Client;
 
-use crate::{failure::Failure, input::KeyFile, objects::SwarmInfo, output};
+use crate::{failure::Failure, input::KeyFile, output};
 
 /// Unlock a manager with the cluster's unlock key
 ///
@@ -46,10 +47,10 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         ));
     }
     // Don't prompt unless a key is needed.
-    match SwarmInfo::read(client).await?.state.as_str() {
-        "locked" => {}
-        "pending" if super::takeover::needs_unlock_key(client).await => {}
-        "inactive" => {
+    match client.info().await?.swarm.local_node_state {
+        LocalNodeState::Locked => {}
+        LocalNodeState::Pending if super::takeover::needs_unlock_key(client).await => {}
+        LocalNodeState::Inactive => {
             return Err(Failure::refused(
                 "this node is not part of a cluster, so there is nothing to unlock",
             )

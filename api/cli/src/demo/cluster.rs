@@ -75,7 +75,7 @@ pub(super) async fn init(
 }
 
 async fn join(manager: &Client, worker: &Client, address: &str) -> Result<Outcome<()>, Failure> {
-    let token = Zeroizing::new(swarm::Swarm::read(manager).await?.join_tokens.worker);
+    let token = manager.swarm().await?.join_tokens.worker.0;
     let join = swarm::Join {
         listen_addr: address,
         advertise_addr: "127.0.0.1",

@@ -16,6 +16,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use waxseal_api_types::{
     Concealed,
     backup::{RestoreOptions, Restored},
+    docker::LocalNodeState,
 };
 use waxseal_client::{Client, StreamingBody};
 use zeroize::Zeroizing;
@@ -28,7 +29,6 @@ use crate::{
         swarm::{AddressFlags, keys},
     },
     failure::Failure,
-    objects::SwarmInfo,
     output::{self, Format, shown},
     wait::WaitFlags,
 };
@@ -74,7 +74,7 @@ pub(crate) struct Args {
 
 pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     // Check for an existing cluster before prompting for a key.
-    if SwarmInfo::read(client).await?.state != "inactive" {
+    if client.info().await?.swarm.local_node_state != LocalNodeState::Inactive {
         return Err(
             Failure::refused("this node is already part of a cluster").hint(
                 "restore on a node that isn't part of a cluster, or make this node leave its \

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use clap::Subcommand;
 use serde::Deserialize;
 use serde_json::Value;
-use waxseal_api_types::networks::NetworkMtu;
+use waxseal_api_types::{docker::Labels, networks::NetworkMtu};
 use waxseal_client::{Client, segment};
 use waxseal_cluster::counted;
 
@@ -15,7 +15,6 @@ use crate::{
     commands::batch::inspect_each,
     failure::Failure,
     flags::filter_query,
-    objects::Labels,
     output::{self, Format, ListFormat, Pairs, Table, decode_response},
 };
 
@@ -164,7 +163,7 @@ impl Network {
 
     /// Lists the network's special properties, such as ingress or encrypted.
     fn traits(&self) -> String {
-        let is_encrypted = self.options.0.contains_key("encrypted");
+        let is_encrypted = self.options.contains_key("encrypted");
         let traits = [
             (self.ingress, "ingress"),
             (self.attachable, "attachable"),
@@ -233,8 +232,8 @@ fn print(raw: Value) -> Result<(), Failure> {
         .add("Driver", network.driver.as_str())
         .add("Kind", network.traits())
         .add_all("Subnets", network.subnet_lines())
-        .add("Options", output::labels(&network.options.0))
-        .add("Labels", output::labels(&network.labels.0))
+        .add("Options", output::labels(&network.options))
+        .add("Labels", output::labels(&network.labels))
         .add("Created", network.created.as_str())
         .add_all("Services", services)
         .add_all("Nodes", network.peers.iter().map(|peer| peer.ip.as_str()));

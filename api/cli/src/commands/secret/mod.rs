@@ -12,10 +12,14 @@ pub(crate) mod versions;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use clap::Subcommand;
 pub(crate) use kind::{CONFIG, Kind, SECRET};
-use serde::Serialize;
-use serde_json::Value;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 use tokio::sync::OnceCell;
-use waxseal_api_types::{docker::Labels, sources::Origins, versions::Unused};
+use waxseal_api_types::{
+    docker::{Labels, PayloadSummary},
+    sources::{Origins, SecretOrigin},
+    versions::Unused,
+};
 use waxseal_client::Client;
 use zeroize::Zeroizing;
 
@@ -26,7 +30,6 @@ use crate::{
     failure::Failure,
     flags::{self, filter_query, pairs},
     input,
-    objects::{Created, Named},
     output::{self, Format, ListFormat, Pairs, Table, ago, decode_response},
 };
 
@@ -234,6 +237,28 @@ impl Driver<'_> {
     }
 }
 
+/// Response to a create request.
+#[derive(Debug, Deserialize)]
+pub(crate) struct Created {
+    #[serde(rename = "ID", default)]
+    pub(crate) id: String,
+}
+
+impl Created {
+    fn print(&self, format: Format) -> Result<(), Failure> {
+        format.print(&json!({"ID": self.id}), || output::line(&self.id))
+    }
+}
+
+/// A secret or config, with the field that the CLI adds to secrets that have a driver.
+#[derive(Debug, Deserialize)]
+struct Listed {
+    #[serde(flatten)]
+    payload: PayloadSummary,
+    #[serde(rename = "Origin")]
+    origin: Option<SecretOrigin>,
+}
+
 pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure> {
     match command {
         Command::Create(args) => create_secret(client, args).await,
@@ -331,8 +356,8 @@ async fn list(client: &Client, kind: Kind, args: ListArgs) -> Result<(), Failure
     let mut raw = output::by_name(client.get(&path).await?, "/Spec/Name");
     let origins = origin::read_if_supported(client, kind).await;
     origin::attach(raw.as_array_mut().into_iter().flatten(), &origins);
-    let objects = args.shown.print_or_decode(raw, |objects: &Vec<Named>| {
-        objects.iter().map(|object| object.id.clone()).collect()
+    let objects = args.shown.print_or_decode(raw, |objects: &Vec<Listed>| {
+        objects.iter().map(|it| it.payload.id.clone()).collect()
     });
     let Some(objects) = objects? else {
         return Ok(());
@@ -340,19 +365,19 @@ async fn list(client: &Client, kind: Kind, args: ListArgs) -> Result<(), Failure
     print_list(objects, &origins)
 }
 
-fn print_list(objects: Vec<Named>, origins: &Origins) -> Result<(), Failure> {
+fn print_list(objects: Vec<Listed>, origins: &Origins) -> Result<(), Failure> {
     let mut headings = vec!["ID", "NAME", "CREATED", "UPDATED"];
     if objects.iter().any(|object| object.origin.is_some()) {
         headings.extend(["SOURCE", "LAST SUCCESS", "LAST ERROR"]);
     }
     let mut table = Table::new(&headings);
-    for object in objects {
-        let (created, updated) = (ago(&object.created_at), ago(&object.updated_at));
-        let origin = object.origin.unwrap_or_default();
+    for Listed { payload, origin } in objects {
+        let (created, updated) = (ago(&payload.created_at), ago(&payload.updated_at));
+        let origin = origin.unwrap_or_default();
         let [success, error] = status_cells(&origin.status);
         table.row([
-            object.id,
-            object.spec.name,
+            payload.id,
+            payload.spec.name,
             created,
             updated,
             origin.driver,
@@ -409,15 +434,15 @@ async fn list_unused(
 fn print(raw: Value) -> Result<(), Failure> {
     let data = raw.pointer("/Spec/Data").and_then(|data| data.as_str());
     let data = data.and_then(|data| STANDARD.decode(data).ok());
-    let object = decode_response::<Named>(raw)?;
+    let Listed { payload, origin } = decode_response(raw)?;
     let mut pairs = Pairs::default();
     pairs
-        .add("ID", object.id)
-        .add("Name", object.spec.name)
-        .add("Labels", output::labels(&object.spec.labels.0))
-        .add("Created", object.created_at)
-        .add("Updated", object.updated_at);
-    if let Some(origin) = &object.origin {
+        .add("ID", payload.id)
+        .add("Name", payload.spec.name)
+        .add("Labels", output::labels(&payload.spec.labels))
+        .add("Created", payload.created_at.0)
+        .add("Updated", payload.updated_at.0);
+    if let Some(origin) = &origin {
         origin::describe(&mut pairs, origin);
     }
     if let Some(data) = data {

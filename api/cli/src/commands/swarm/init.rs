@@ -6,7 +6,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use waxseal_client::Client;
 
-use super::{AddressFlags, Swarm, settings::SettingFlags};
+use super::{AddressFlags, is_auto_locked, settings::SettingFlags};
 use crate::{
     commands::status::warn_about_recovery,
     commands::swarm::keys,
@@ -117,10 +117,10 @@ async fn initialize(client: &Client, args: Args) -> Result<Value, Failure> {
     if init.force_new_cluster {
         warn_about_recovery(client).await;
     }
-    let swarm = Swarm::read(client).await?;
+    let swarm = client.swarm().await?;
     let address = manager_address(client, &node_id).await?;
     output::line("\nto add a worker, run this command on it:\n")?;
-    let token = &swarm.join_tokens.worker;
+    let token = swarm.join_tokens.worker.0.as_str();
     output::secret_line(keys::join_commands(token, &address))?;
     let mut result = json!({"node_id": node_id, "address": address, "worker_token": token});
     if init.auto_lock_managers {
@@ -129,14 +129,14 @@ async fn initialize(client: &Client, args: Args) -> Result<Value, Failure> {
              `waxseal unlock` after each restart:\n",
         )?;
         keys::show_unlock_key(client, &mut result).await?;
-    } else if swarm.is_auto_locked() {
+    } else if is_auto_locked(&swarm) {
         output::line(
             "\nautolock stays on, because --force-new-cluster never turns it off; to turn it off, \
              run:\n",
         )?;
         output::line("    waxseal swarm update --autolock=false")?;
     }
-    if !swarm.is_auto_locked() {
+    if !is_auto_locked(&swarm) {
         output::line(
             "\nautolock is off, so a copy of this host's disk exposes every key and secret; to \
              encrypt them, run:\n",

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use serde_json::Value;
-use waxseal_api_types::versions::SecretRollout;
+use waxseal_api_types::{docker::SwarmSummary, versions::SecretRollout};
 use waxseal_client::Client;
 use waxseal_cluster::exact_duration;
 
-use super::Swarm;
+use super::is_auto_locked;
 use crate::{
     failure::Failure,
     output::{self, Format, Pairs, decode_response},
@@ -21,7 +21,7 @@ pub(crate) struct Args {
 }
 
 pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
-    let mut raw: Value = client.get("/swarm").await?;
+    let mut raw = client.swarm().raw().await?;
     // Docker and older daemons don't have this setting.
     let rollout = client
         .get::<SecretRollout>(super::update::ROLLOUT_ROUTE)
@@ -36,12 +36,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         }
         return output::json(&raw);
     }
-    let root = raw
-        .pointer("/TLSInfo/TrustRoot")
-        .and_then(Value::as_str)
-        .unwrap_or_default()
-        .to_owned();
-    let swarm: Swarm = decode_response(raw)?;
+    let swarm: SwarmSummary = decode_response(raw)?;
     let span = |pointer: &str| {
         let nanoseconds = swarm.spec.pointer(pointer).and_then(Value::as_u64);
         nanoseconds.map(|nanoseconds| exact_duration(Duration::from_nanos(nanoseconds)))
@@ -53,10 +48,10 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     let mut pairs = Pairs::default();
     pairs
         .add("ID", &swarm.id)
-        .add("Created", &swarm.created_at)
+        .add("Created", &*swarm.created_at)
         .add(
             "Autolock",
-            if swarm.is_auto_locked() {
+            if is_auto_locked(&swarm) {
                 "on"
             } else {
                 "off: keys are stored unencrypted on the managers' disks"
@@ -74,5 +69,6 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
             swarm.root_rotation_in_progress.then_some("in progress"),
         );
     pairs.print()?;
-    output::line(format!("Root certificate:\n{}", root.trim_end()))
+    let root = swarm.tls_info.trust_root.trim_end();
+    output::line(format!("Root certificate:\n{root}"))
 }

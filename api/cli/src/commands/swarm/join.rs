@@ -11,7 +11,6 @@ use super::AddressFlags;
 use crate::{
     failure::Failure,
     input::KeyFile,
-    objects::SwarmInfo,
     output::{self, Format, shown},
 };
 
@@ -71,7 +70,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         availability: &args.availability,
     };
     enter(client, &join).await?;
-    let local = SwarmInfo::read(client).await?;
+    let local = client.info().await?.swarm;
     let role = if local.control_available {
         "manager"
     } else {

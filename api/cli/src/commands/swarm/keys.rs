@@ -1,18 +1,16 @@
 //! `waxseal swarm join-token` and `unlock-key`, which print and rotate the tokens and the key.
 
 use clap::ValueEnum;
-use serde::Deserialize;
 use serde_json::{Value, json};
 use waxseal_api_types::WarningCode;
 use waxseal_client::Client;
 use waxseal_cluster::shell_word;
 use zeroize::Zeroizing;
 
-use super::{Rotate, Swarm, init::manager_address, replace};
+use super::{Rotate, init::manager_address, is_auto_locked, replace};
 use crate::{
     dry_run,
     failure::Failure,
-    objects::SwarmInfo,
     output::{self, Format, shown},
 };
 
@@ -56,19 +54,13 @@ pub(crate) struct UnlockKeyArgs {
     format: Format,
 }
 
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct UnlockKeyReply {
-    unlock_key: String,
-}
-
 pub(super) async fn join_token(client: &Client, args: JoinTokenArgs) -> Result<(), Failure> {
     let (role, rotate) = match args.role {
         Role::Worker => ("worker", Rotate::WorkerToken),
         Role::Manager => ("manager", Rotate::ManagerToken),
     };
     if args.rotate {
-        let swarm = Swarm::read(client).await?;
+        let swarm = client.swarm().await?;
         if args.dry_run {
             let action = format!("replace the {role} token, so that the current one stops working");
             return dry_run::would(args.format, [action]);
@@ -81,24 +73,24 @@ pub(super) async fn join_token(client: &Client, args: JoinTokenArgs) -> Result<(
             output::line(message)?;
         }
     }
-    let tokens = Swarm::read(client).await?.join_tokens;
+    let tokens = client.swarm().await?.join_tokens;
     let token = match args.role {
-        Role::Worker => tokens.worker,
-        Role::Manager => tokens.manager,
+        Role::Worker => tokens.worker.0.as_str(),
+        Role::Manager => tokens.manager.0.as_str(),
     };
     if args.quiet {
         return output::line(token);
     }
-    let local = SwarmInfo::read(client).await?;
+    let local = client.info().await?.swarm;
     let address = manager_address(client, &local.node_id).await?;
     if args.format == Format::Json {
         return output::json(&json!({"role": role, "token": token, "address": address}));
     }
     output::line(format!("to add a {role}, run this command on it:\n"))?;
     let command = match args.role {
-        Role::Worker => join_commands(&token, &address),
+        Role::Worker => join_commands(token, &address),
         // A Docker Engine can only be a worker.
-        Role::Manager => waxseal_join_command(&token, &address),
+        Role::Manager => waxseal_join_command(token, &address),
     };
     output::line(command)
 }
@@ -120,8 +112,8 @@ pub(crate) fn waxseal_join_command(token: &str, address: &str) -> String {
 
 pub(crate) async fn unlock_key(client: &Client, args: UnlockKeyArgs) -> Result<(), Failure> {
     if args.rotate {
-        let swarm = Swarm::read(client).await?;
-        if !swarm.is_auto_locked() {
+        let swarm = client.swarm().await?;
+        if !is_auto_locked(&swarm) {
             return Err(
                 Failure::refused("autolock is off, so there is no unlock key to rotate")
                     .hint("turn it on with `waxseal swarm update --autolock true`"),
@@ -158,7 +150,7 @@ pub(crate) async fn unlock_key(client: &Client, args: UnlockKeyArgs) -> Result<(
 
 /// Rotates the unlock key as one step of another command, and adds the new key to its result.
 pub(crate) async fn rotate_unlock_key(client: &Client, result: &mut Value) -> Result<(), Failure> {
-    replace(client, &Swarm::read(client).await?, Rotate::UnlockKey).await?;
+    replace(client, &client.swarm().await?, Rotate::UnlockKey).await?;
     let key = read_unlock_key(client).await?;
     result["unlock_key"] = key.as_str().into();
     print_unlock_key(&key, true)?;
@@ -230,6 +222,5 @@ fn print_unlock_key(key: &str, is_new: bool) -> Result<(), Failure> {
 
 /// Returns the cluster's unlock key, which is empty while autolock is off.
 pub(crate) async fn read_unlock_key(client: &Client) -> Result<Zeroizing<String>, Failure> {
-    let shown: UnlockKeyReply = client.get("/swarm/unlockkey").await?;
-    Ok(Zeroizing::new(shown.unlock_key))
+    Ok(client.unlock_key().await?.unlock_key.0)
 }

@@ -8,15 +8,14 @@ mod settings;
 mod update;
 
 use clap::Subcommand;
-use serde::Deserialize;
 use serde_json::Value;
+use waxseal_api_types::docker::SwarmSummary;
 use waxseal_client::Client;
 
 use crate::{
     commands::unlock,
     dry_run,
     failure::Failure,
-    objects::Version,
     output::{self, Format},
 };
 
@@ -113,45 +112,8 @@ pub(crate) async fn leave(client: &Client, force: bool) -> Result<(), Failure> {
     Ok(client.post_empty(&format!("/swarm/leave{query}")).await?)
 }
 
-/// Response of `GET /swarm`. The spec is kept as raw JSON because an update sends all of it back.
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-pub(crate) struct Swarm {
-    #[serde(rename = "ID", default)]
-    pub(crate) id: String,
-    #[serde(default)]
-    pub(crate) version: Version,
-    #[serde(default)]
-    pub(crate) created_at: String,
-    #[serde(default)]
-    pub(crate) spec: Value,
-    #[serde(default)]
-    pub(crate) join_tokens: JoinTokens,
-    #[serde(default)]
-    pub(crate) root_rotation_in_progress: bool,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub(crate) struct JoinTokens {
-    pub(crate) worker: String,
-    pub(crate) manager: String,
-}
-
-impl std::fmt::Debug for JoinTokens {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("JoinTokens(..)")
-    }
-}
-
-impl Swarm {
-    pub(crate) async fn read(client: &Client) -> Result<Swarm, Failure> {
-        Ok(client.get("/swarm").await?)
-    }
-
-    pub(crate) fn is_auto_locked(&self) -> bool {
-        self.spec.pointer("/EncryptionConfig/AutoLockManagers") == Some(&Value::Bool(true))
-    }
+pub(crate) fn is_auto_locked(swarm: &SwarmSummary) -> bool {
+    swarm.spec.pointer("/EncryptionConfig/AutoLockManagers") == Some(&Value::Bool(true))
 }
 
 /// The token or key to rotate as part of a cluster update.
@@ -163,7 +125,7 @@ enum Rotate {
     UnlockKey,
 }
 
-async fn replace(client: &Client, swarm: &Swarm, rotate: Rotate) -> Result<(), Failure> {
+async fn replace(client: &Client, swarm: &SwarmSummary, rotate: Rotate) -> Result<(), Failure> {
     let path = format!(
         "/swarm/update?version={}&rotateWorkerToken={}&rotateManagerToken={}&rotateManagerUnlockKey={}",
         swarm.version.index,

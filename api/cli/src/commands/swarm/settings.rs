@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::{flags::nanoseconds, objects::part};
+use crate::flags::nanoseconds;
 
 /// Cluster settings. An omitted flag leaves its value unchanged.
 #[derive(Debug, Default, clap::Args)]
@@ -31,6 +31,20 @@ impl SettingFlags {
             }
         }
     }
+}
+
+/// Returns the nested object at `path` in a spec, creating it if necessary.
+pub(super) fn part<'a>(spec: &'a mut Value, path: &[&str]) -> &'a mut Value {
+    path.iter().fold(spec, |value, key| {
+        if !value.is_object() {
+            *value = json!({});
+        }
+        let inner = &mut value[*key];
+        if !inner.is_object() {
+            *inner = json!({});
+        }
+        inner
+    })
 }
 
 #[cfg(test)]

@@ -1,14 +1,16 @@
 //! `waxseal swarm update`.
 
 use serde_json::{Value, json};
-use waxseal_api_types::versions::SecretRollout;
+use waxseal_api_types::{docker::SwarmSummary, versions::SecretRollout};
 use waxseal_client::Client;
 
-use super::{Rotate, Swarm, keys, replace, settings::SettingFlags};
+use super::{
+    Rotate, is_auto_locked, keys, replace,
+    settings::{SettingFlags, part},
+};
 use crate::{
     dry_run,
     failure::Failure,
-    objects::part,
     output::{self, Format},
 };
 
@@ -41,11 +43,11 @@ enum Rollout {
 pub(super) const ROLLOUT_ROUTE: &str = "/waxseal/v1/secret-rollout";
 
 pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
-    let swarm = Swarm::read(client).await?;
+    let swarm = client.swarm().await?;
     if !args.dry_run {
         return args.format.report(update(client, swarm, &args)).await;
     }
-    let action = match (swarm.is_auto_locked(), args.autolock) {
+    let action = match (is_auto_locked(&swarm), args.autolock) {
         (true, Some(false)) => {
             "turn autolock off, discard the unlock key, and store the managers' keys unencrypted"
         }
@@ -55,32 +57,32 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     dry_run::would(args.format, [action])
 }
 
-async fn update(client: &Client, mut swarm: Swarm, args: &Args) -> Result<Value, Failure> {
+async fn update(client: &Client, mut swarm: SwarmSummary, args: &Args) -> Result<Value, Failure> {
     if let Some(rollout) = args.secret_rollout {
         let body = SecretRollout {
             safe: Some(rollout == Rollout::Safe),
         };
         client.post_ignoring_response(ROLLOUT_ROUTE, &body).await?;
     }
-    let was_locked = swarm.is_auto_locked();
+    let was_locked = is_auto_locked(&swarm);
     if let Some(autolock) = args.autolock {
         part(&mut swarm.spec, &["EncryptionConfig"])["AutoLockManagers"] = json!(autolock);
     }
     args.settings.write(&mut swarm.spec);
     replace(client, &swarm, Rotate::Nothing).await?;
     output::line("the cluster was updated")?;
-    let mut result = json!({"autolock": swarm.is_auto_locked()});
-    if was_locked && !swarm.is_auto_locked() {
+    let mut result = json!({"autolock": is_auto_locked(&swarm)});
+    if was_locked && !is_auto_locked(&swarm) {
         output::note("autolock is now off, and the unlock key was discarded");
     }
-    if swarm.is_auto_locked() && !was_locked {
+    if is_auto_locked(&swarm) && !was_locked {
         output::line(
             "\nautolock is now on; store this unlock key somewhere other than the managers' \
              disks:\n",
         )?;
         keys::show_unlock_key(client, &mut result).await?;
     }
-    if swarm.is_auto_locked() != was_locked {
+    if is_auto_locked(&swarm) != was_locked {
         keys::warn_about_unlock(client).await;
     }
     Ok(result)

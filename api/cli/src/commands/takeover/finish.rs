@@ -10,7 +10,7 @@ use crate::{
     commands::{
         ca,
         network::keys as network_keys,
-        swarm::{Swarm, keys},
+        swarm::{is_auto_locked, keys},
     },
     dry_run,
     failure::Failure,
@@ -159,7 +159,7 @@ async fn rotate(client: &Client, wait: WaitFlags, result: &mut Value) -> Result<
     )?;
     ca::start_rotation(client).await?;
     ca::watch(client, wait.timeout).await?;
-    if Swarm::read(client).await?.is_auto_locked() {
+    if is_auto_locked(&client.swarm().await?) {
         output::line("\nRotating the unlock key.")?;
         keys::rotate_unlock_key(client, result).await?;
     }

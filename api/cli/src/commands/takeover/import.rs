@@ -16,6 +16,7 @@ use waxseal_api::takeover_plan;
 use waxseal_api_types::{
     Concealed,
     backup::Restored,
+    docker::LocalNodeState,
     takeover::{Finding, ImportOptions},
 };
 use waxseal_autolock::{
@@ -45,7 +46,6 @@ use crate::{
     failure::{Exit, Failure, chain},
     input::{KeyFile, confirm},
     memory,
-    objects::SwarmInfo,
     output::{self, Format, shown},
 };
 
@@ -83,7 +83,7 @@ pub(crate) struct Args {
 pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     ensure_stopped(&args.path)?;
     // Check for an existing cluster before prompting for a key.
-    if !args.dry_run && SwarmInfo::read(client).await?.state != "inactive" {
+    if !args.dry_run && client.info().await?.swarm.local_node_state != LocalNodeState::Inactive {
         return Err(Failure::refused("this node is already part of a cluster")
             .hint("import on a node that isn't part of a cluster"));
     }
