@@ -7,7 +7,7 @@ pub(crate) mod unsaved;
 use std::time::Duration;
 
 use clap::Subcommand;
-use serde_json::json;
+use serde_json::{Value, json};
 use waxseal_api_types::docker::{Node, NodeRole, NodeState};
 use waxseal_client::{Client, segment};
 use waxseal_cluster::{rounded_duration, shell_word};
@@ -174,6 +174,16 @@ fn clock_text(node: &Node) -> String {
     format!("{sign}{}", rounded_duration(Duration::from_secs(seconds)))
 }
 
+/// Adds the versions of Waxseal and Docker Engine to a node's JSON.
+fn add_versions(raw: &mut Value) {
+    // JSON output also works for a node that can't be decoded.
+    if let Ok(node) = decode_response::<Node>(raw.clone()) {
+        let (waxseal, docker) = node.versions();
+        raw["WaxsealVersion"] = json!(waxseal);
+        raw["DockerVersion"] = json!(docker);
+    }
+}
+
 pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure> {
     match command {
         Command::Ls(args) => list(client, args).await,
@@ -202,6 +212,7 @@ async fn list(client: &Client, args: ListArgs) -> Result<(), Failure> {
     };
     for node in raw.as_array_mut().into_iter().flatten() {
         node["Self"] = (node["ID"] == own_id).into();
+        add_versions(node);
     }
     let nodes = args.shown.print_or_decode(raw, |nodes: &Vec<Node>| {
         nodes.iter().map(|node| node.id.clone()).collect()
@@ -217,7 +228,8 @@ async fn list(client: &Client, args: ListArgs) -> Result<(), Failure> {
         "AVAILABILITY",
         "MANAGER",
         "CLOCK",
-        "VERSION",
+        "WAXSEAL",
+        "ENGINE",
     ];
     let mut table = Table::new(&headings);
     let messages: Vec<_> = nodes
@@ -225,19 +237,19 @@ async fn list(client: &Client, args: ListArgs) -> Result<(), Failure> {
         .filter(|node| !node.status.message.is_empty())
         .map(|node| format!("{}: {}", shown(&node.id), shown(&node.status.message)))
         .collect();
-    for node in nodes {
+    for node in &nodes {
         let own = if node.id == own_id { "*" } else { "" };
-        let manager = manager_text(&node).to_owned();
-        let clock = clock_text(&node);
+        let (waxseal, docker) = node.versions();
         table.row([
-            node.id,
+            node.id.clone(),
             own.to_owned(),
-            node.description.hostname,
+            node.description.hostname.clone(),
             node.status.state.to_string(),
             node.spec.availability.to_string(),
-            manager,
-            clock,
-            node.description.engine.engine_version,
+            manager_text(node).to_owned(),
+            clock_text(node),
+            waxseal.unwrap_or("-").to_owned(),
+            docker.unwrap_or("-").to_owned(),
         ]);
     }
     table.print()?;
@@ -265,7 +277,9 @@ async fn read(client: &Client, node: &str) -> Result<Node, Failure> {
 async fn inspect(client: &Client, args: InspectArgs) -> Result<(), Failure> {
     let read = async |node: &str| {
         let name = resolve_self(client, node).await?;
-        Ok::<_, Failure>(client.node(&name).raw().await?)
+        let mut raw = client.node(&name).raw().await?;
+        add_versions(&mut raw);
+        Ok::<_, Failure>(raw)
     };
     inspect_each(&args.nodes, args.format, read, |node| {
         print(&decode_response(node)?)
@@ -278,6 +292,7 @@ fn print(node: &Node) -> Result<(), Failure> {
     let platform = &node.description.platform;
     let plugins = engine.plugins.iter();
     let manager = node.manager_status.as_ref();
+    let (waxseal, docker) = node.versions();
     let mut pairs = Pairs::default();
     pairs
         .add("ID", &node.id)
@@ -292,7 +307,8 @@ fn print(node: &Node) -> Result<(), Failure> {
         .add("Address", &node.status.addr)
         .add("Clock", clock_text(node))
         .add("Labels", output::labels(&node.spec.labels))
-        .add("Engine", &engine.engine_version)
+        .add_all("Waxseal", waxseal)
+        .add_all("Engine", docker)
         .add("Engine labels", output::labels(&engine.labels))
         .add(
             "Platform",
@@ -432,4 +448,17 @@ async fn ps(client: &Client, args: PsArgs) -> Result<(), Failure> {
     let ids: Vec<&str> = ids.iter().map(String::as_str).collect();
     let request = client.tasks().filters(&[("node", &ids)]);
     tasks::show(client, request, args.shown).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stock_engine_has_no_waxseal_version() {
+        let mut node = json!({"Description": {"Engine": {"EngineVersion": "28.5.1"}}});
+        add_versions(&mut node);
+        assert_eq!(node.get("WaxsealVersion"), Some(&Value::Null));
+        assert_eq!(node["DockerVersion"], "28.5.1");
+    }
 }
