@@ -3,6 +3,8 @@
 //! The checks make no allowance for what this operator does, so advice that costs the quorum or
 //! loses data fails the run. Advice with a command that isn't handled here fails the run too.
 
+use std::collections::BTreeSet;
+
 use anyhow::{Context, Result, ensure};
 
 use super::{
@@ -14,6 +16,8 @@ use super::{
 use crate::Space;
 
 const NODE_ID_LENGTH: usize = 25;
+/// Precedes the text of another node's report.
+const REPORT: &str = " reports: ";
 const OVERDUE: &str = "a manager came back after the return window";
 
 #[derive(Clone, Copy)]
@@ -21,6 +25,8 @@ enum Action {
     Unlock,
     FreeSpace,
     SetClock,
+    /// Correct the clocks on the leader and on the hosts that the advice names.
+    SynchronizeClocks,
     Restart,
     /// Leave the cluster, and join again if the advice includes that.
     Rejoin,
@@ -40,6 +46,8 @@ const ACTIONS: &[(&str, Action)] = &[
     ("free up space", Action::FreeSpace),
     ("check this host's clock", Action::SetClock),
     ("correct the managers' clocks", Action::SetClock),
+    ("correct the clock on that host", Action::SetClock),
+    ("synchronize the clocks", Action::SynchronizeClocks),
     ("fix the problem above and restart", Action::Restart),
     ("restart the daemon", Action::Restart),
     (
@@ -63,6 +71,7 @@ const ACTIONS: &[(&str, Action)] = &[
     ("run waxseal node", Action::RunCommands),
     ("run waxseal ca status", Action::RunCommands),
     ("run waxseal identity rotate", Action::RunCommands),
+    ("start or ", Action::Nothing),
     ("start ", Action::RunCommandsIfGone),
     // `Cluster::recover` follows this advice.
     (
@@ -77,6 +86,16 @@ const ACTIONS: &[(&str, Action)] = &[
     ("or run the waxseal swarm join command", Action::Nothing),
     ("run waxseal swarm join-token manager", Action::Nothing),
     ("run waxseal secret ps", Action::Nothing),
+    ("run waxseal secret history", Action::Nothing),
+    ("run waxseal service ps", Action::Nothing),
+    ("run waxseal manager ls", Action::Nothing),
+    ("see waxseal status on", Action::Nothing),
+    ("wait a moment", Action::Nothing),
+    ("check the policy with", Action::Nothing),
+    // The schedule decides when to create a backup.
+    ("run waxseal backup create", Action::Nothing),
+    // The operator uses only the daemons' sockets.
+    ("run waxseal user context", Action::Nothing),
     ("review the credentials", Action::Nothing),
     ("keep this node running", Action::Nothing),
     ("wait while the node retries", Action::Nothing),
@@ -156,10 +175,13 @@ impl Cluster {
     }
 
     fn act(&mut self, name: HostName, action: Action, advice: &str) -> Result<()> {
-        let named = advice
+        let named = without_report(advice)
             .split([' ', ','])
             .flat_map(|it| HostName::try_from(it.to_owned()));
-        let named: Vec<_> = named.collect();
+        let named: BTreeSet<_> = named.collect();
+        // Advice about another node's report applies to that node's host.
+        let reporter = named.first().filter(|_| advice.contains(REPORT));
+        let host = self.members[reporter.unwrap_or(&name)].node.host;
         let are_gone = !named.is_empty()
             && named
                 .iter()
@@ -168,8 +190,16 @@ impl Cluster {
         let member = self.members.get_mut(&name).context("the host is missing")?;
         match action {
             Action::Unlock => self.keyring.unlock(member, false)?,
-            Action::FreeSpace => member.node.host.set_space(Space::Free),
-            Action::SetClock => member.node.host.set_clock(time::Duration::ZERO),
+            Action::FreeSpace => host.set_space(Space::Free),
+            Action::SetClock => host.set_clock(time::Duration::ZERO),
+            Action::SynchronizeClocks => {
+                let leader = member.status.group.clone().and_then(|it| it.leader);
+                for (name, member) in &self.members {
+                    if named.contains(name) || leader.as_deref() == Some(member.id()) {
+                        member.node.host.set_clock(time::Duration::ZERO);
+                    }
+                }
+            }
             Action::Restart => {
                 member.node.host.set_space(Space::Free);
                 member.node.restart()?;
@@ -232,6 +262,11 @@ impl Cluster {
     }
 }
 
+/// Removes the text of another node's report, which explains the advice but isn't part of it.
+fn without_report(advice: &str) -> &str {
+    advice.split(REPORT).next().unwrap_or_default()
+}
+
 /// Returns the complete commands in a piece of advice, without the program's name.
 fn commands(advice: &str) -> Vec<String> {
     let command = |text: &str| {
@@ -244,7 +279,7 @@ fn commands(advice: &str) -> Vec<String> {
         let lacks_node = matches!(words, ["node", _] | ["node", _, "--force"]);
         (words[0] != "unlock" && !lacks_node).then(|| words.join(" "))
     };
-    advice
+    without_report(advice)
         .split("waxseal ")
         .skip(1)
         .filter_map(command)

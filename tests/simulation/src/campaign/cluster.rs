@@ -43,6 +43,10 @@ pub(super) struct Cluster {
     pub(super) cut_off: Vec<HostName>,
     /// The time of the last step that set a clock.
     pub(super) clock_set_at: Option<Instant>,
+    /// The number of days that the date has jumped since the cluster was created.
+    pub(super) skipped_days: u32,
+    /// True if a backup was restored, or a new cluster was forced.
+    pub(super) has_recovered: bool,
     /// The commands that are running in the background. Each returns its step if it succeeded.
     pub(super) commands: Vec<JoinHandle<Option<Step>>>,
     /// The recent steps whose commands succeeded.
@@ -115,6 +119,8 @@ impl Cluster {
             backup_managers: Vec::new(),
             cut_off: Vec::new(),
             clock_set_at: None,
+            skipped_days: 0,
+            has_recovered: false,
             commands: Vec::new(),
             acknowledged: Vec::new(),
             has_failed_command: false,
@@ -204,7 +210,10 @@ impl Cluster {
                 .fault(name)?
                 .host
                 .set_clock(time::Duration::seconds(seconds)),
-            Step::SkipDays(days) => crate::skip(Duration::from_hours(24) * days.into()),
+            Step::SkipDays(days) => {
+                self.skipped_days += u32::from(days);
+                crate::skip(Duration::from_hours(24) * days.into());
+            }
             Step::Mend(from, to) => self.mend(from, to)?,
             Step::Start(name) => self.start(name)?,
             Step::Heal(name) => self.heal(name)?,
@@ -215,6 +224,8 @@ impl Cluster {
             Step::Advice(name) => self.follow_advice(name)?,
             Step::Majority if self.must_have_quorum() => self.check_majority()?,
             Step::Majority | Step::Settle => self.settle()?,
+            Step::ExpectFindings => self.expect_findings()?,
+            Step::ExpectHealth => self.settle().and_then(|()| self.expect_health())?,
         }
         Ok(())
     }

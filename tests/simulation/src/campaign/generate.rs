@@ -86,6 +86,24 @@ impl Generator {
         std::mem::take(&mut self.steps)
     }
 
+    /// Returns a lasting fault for the final check of the findings, unless there already are some.
+    pub(super) fn closing(&mut self, cluster: &Cluster) -> Vec<Step> {
+        if !cluster.recent_steps.is_empty() {
+            return Vec::new();
+        }
+        let name = self.pick(&cluster.names(|it| it.role.is_some()));
+        let seconds = self.pick(&[200, -200, 2_000, -2_000, 2 * DAY]);
+        vec![self.pick(&[
+            Step::Kill(name),
+            Step::Stop(name),
+            Step::Pause(name),
+            Step::PowerOff(name),
+            Step::Isolate(name),
+            Step::ExhaustDisk(name),
+            Step::Skew(name, seconds),
+        ])]
+    }
+
     fn fault_during_changes(&mut self) {
         self.changes();
         self.steps.push(Step::Burst);

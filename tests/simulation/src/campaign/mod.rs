@@ -6,6 +6,7 @@ mod authority;
 mod changes;
 mod cluster;
 mod faults;
+mod findings;
 mod generate;
 mod load;
 mod recovery;
@@ -72,8 +73,15 @@ pub(crate) fn play(seed: u64, schedule: Option<Schedule>) -> Result<()> {
                 perform(&mut cluster, step)?;
             }
         }
+        if rounds > 0 {
+            for step in generator.closing(&cluster) {
+                perform(&mut cluster, step)?;
+            }
+        }
+        cluster.expect_findings()?;
         cluster.settle()?;
         cluster.finish_load()?;
+        cluster.expect_health()?;
         check_logs(&cluster)
     };
     run().or_else(|error| {

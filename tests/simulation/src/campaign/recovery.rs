@@ -131,6 +131,7 @@ impl Cluster {
 
     /// Makes one host the only manager, and tells the workers its address.
     fn start_over(&mut self, manager: HostName) -> Result<()> {
+        self.has_recovered = true;
         let recorded = self.markers.last().map_or(&[][..], |it| &it.nodes);
         for (name, member) in &mut self.members {
             (member.vote, member.membership) = match member.vote {

@@ -94,6 +94,10 @@ pub enum Step {
     Majority,
     /// Heals all hosts, recovers from losses, and requires that all nodes agree.
     Settle,
+    /// Requires that every healthy manager has a finding for each lasting fault.
+    ExpectFindings,
+    /// Like `settle`, and then requires that no problem is reported.
+    ExpectHealth,
 }
 
 /// A host, from `n1` to `n200`. It exists once a step mentions it.
@@ -153,7 +157,8 @@ impl Schedule {
     /// Returns the number of rounds, each of which ends with a check.
     #[must_use]
     pub fn rounds(&self) -> usize {
-        let is_check = |step: &&Step| matches!(step, Step::Settle | Step::Majority);
+        let is_check =
+            |step: &&Step| matches!(step, Step::Settle | Step::Majority | Step::ExpectHealth);
         // A schedule ends with an implicit `settle`.
         self.0.iter().rev().skip(1).filter(is_check).count() + 1
     }

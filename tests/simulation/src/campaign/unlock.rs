@@ -41,6 +41,10 @@ impl Keyring {
         self.method != Unlock::NoAutolock
     }
 
+    pub(super) fn uses_peers(&self) -> bool {
+        self.method == Unlock::Peers
+    }
+
     pub(super) fn init_flag(&self) -> &'static str {
         if self.is_used() { "--autolock" } else { "" }
     }

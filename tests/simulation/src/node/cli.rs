@@ -45,7 +45,17 @@ impl Cli {
         let parsed = PARSER
             .lock()
             .try_get_matches_from_mut(prefix.iter().chain(words));
-        let parsed = parsed.unwrap_or_else(|error| panic!("{words:?}: {error}"));
+        let parsed = match parsed {
+            Ok(parsed) => parsed,
+            Err(help) if !help.use_stderr() => {
+                return Ok(Output {
+                    code: 0,
+                    stdout: help.to_string().into_bytes(),
+                    stderr: Vec::new(),
+                });
+            }
+            Err(error) => panic!("{words:?}: {error}"),
+        };
         let (sender, exited) = mpsc::channel();
         let process = Process::spawn(self.host, input, None, move || {
             let code = waxseal::run_parsed(parsed);

@@ -1,20 +1,20 @@
-//! Tasks that have no process. Each keeps its secrets in memory and runs until it's stopped.
+//! Tasks that have no process. Each keeps its secrets in memory and runs until it's stopped, unless
+//! its environment or its files ask for something else. See the constants of [`Tasks`].
 
-use std::{collections::BTreeMap, future::ready, io, path::PathBuf, sync::Arc};
+use std::{collections::BTreeMap, future::ready, io, path::PathBuf, sync::Arc, time::Duration};
 
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use tokio::sync::{mpsc, watch};
+use tokio::{
+    sync::{mpsc, watch},
+    time::sleep,
+};
 use waxseal_agent::{Execution, Executor, Found, TaskProcess};
 use waxseal_mount::{ChangeError, FileOrigin, NewContent};
 use waxseal_native::{Exit, LaunchError, LogOptions, LogRecord, TaskLaunch, is_native_image};
 
-const STOPPED: Exit = Exit {
-    code: 0,
-    signal: None,
-    oom: false,
-    message: None,
-};
+/// The time that a slow task takes to start or to stop. It's within the default grace period.
+const SLOW_DELAY: Duration = Duration::from_secs(8);
 
 /// A task's secrets and configs, by path.
 type Files = BTreeMap<PathBuf, Vec<u8>>;
@@ -23,15 +23,27 @@ type Files = BTreeMap<PathBuf, Vec<u8>>;
 #[derive(Clone, Debug, Default)]
 pub struct Tasks(Arc<Mutex<BTreeMap<String, Task>>>);
 
-/// Holds `None` once the task has stopped.
 #[derive(Clone, Debug)]
-struct Task(watch::Sender<Option<Files>>);
+struct Task {
+    /// Holds the exit code once the task has ended.
+    state: watch::Sender<Result<Files, i32>>,
+    is_slow: bool,
+}
 
 impl Tasks {
+    /// A task with this environment variable exits with 1 as soon as it starts.
+    pub const FAIL: &str = "SIMULATE=fail";
+    /// A task with this environment variable exits with 0 as soon as it starts.
+    pub const COMPLETE: &str = "SIMULATE=complete";
+    /// A task with this environment variable takes eight seconds to start, and as long to stop.
+    pub const SLOW: &str = "SIMULATE=slow";
+    /// A task exits with 1 as soon as one of its secrets or configs has this value.
+    pub const POISON: &[u8] = b"poison";
+
     /// Returns the files of each running task, by task ID.
     #[must_use]
     pub fn running(&self) -> BTreeMap<String, Files> {
-        let files = |(id, task): (&String, &Task)| Some((id.clone(), task.0.borrow().clone()?));
+        let files = |(id, task): (&String, &Task)| Some((id.clone(), task.files().ok()?));
         self.0.lock().iter().filter_map(files).collect()
     }
 
@@ -42,7 +54,35 @@ impl Tasks {
 
 impl Task {
     fn is_running(&self) -> bool {
-        self.0.borrow().is_some()
+        self.state.borrow().is_ok()
+    }
+
+    fn files(&self) -> Result<Files, ChangeError> {
+        self.state.borrow().clone().map_err(|_| ChangeError::Ended)
+    }
+
+    fn exit(&self) -> Exit {
+        Exit {
+            code: self.state.borrow().as_ref().err().copied().unwrap_or(0),
+            signal: None,
+            oom: false,
+            message: None,
+        }
+    }
+
+    fn end(&self) {
+        if self.is_running() {
+            self.state.send_modify(|state| *state = Err(0));
+        }
+    }
+}
+
+/// Returns the state of a task that has read these files.
+fn state_with(files: Files) -> Result<Files, i32> {
+    if files.values().any(|data| data == Tasks::POISON) {
+        Err(1)
+    } else {
+        Ok(files)
     }
 }
 
@@ -60,13 +100,27 @@ impl Executor for Tasks {
             .files
             .iter()
             .map(|it| (it.path.clone(), it.data.to_vec()));
-        let task = Task(watch::Sender::new(Some(files.collect())));
+        let has = |variable: &str| launch.spec.env.iter().any(|it| it == variable);
+        let state = if has(Tasks::FAIL) || has(Tasks::COMPLETE) {
+            Err(has(Tasks::FAIL).into())
+        } else {
+            state_with(files.collect())
+        };
+        let task = Task {
+            state: watch::Sender::new(state),
+            is_slow: has(Tasks::SLOW),
+        };
         let earlier = self.0.lock().insert(launch.task_id, task.clone());
         assert!(
             !earlier.is_some_and(|it| it.is_running()),
             "a running task was started again"
         );
-        Box::pin(ready(Ok(Box::new(task) as Box<dyn Execution>)))
+        Box::pin(async move {
+            if task.is_slow {
+                sleep(SLOW_DELAY).await;
+            }
+            Ok(Box::new(task) as Box<dyn Execution>)
+        })
     }
 
     fn adopt(&self) -> BoxFuture<'_, io::Result<Vec<(String, Found)>>> {
@@ -74,7 +128,7 @@ impl Executor for Tasks {
             if task.is_running() {
                 (id, Found::Running(Box::new(task)))
             } else {
-                (id, Found::Ended(STOPPED))
+                (id, Found::Ended(task.exit()))
             }
         });
         Box::pin(ready(Ok(found.collect())))
@@ -87,7 +141,7 @@ impl Executor for Tasks {
 
     fn remove<'a>(&'a self, task_id: &'a str) -> BoxFuture<'a, io::Result<()>> {
         if let Some(task) = self.0.lock().remove(task_id) {
-            task.0.send_replace(None);
+            task.end();
         }
         Box::pin(ready(Ok(())))
     }
@@ -105,13 +159,21 @@ impl Execution for Task {
     fn wait(&self) -> BoxFuture<'_, Exit> {
         Box::pin(async {
             // This can't fail, because the task holds the sender.
-            let _ = self.0.subscribe().wait_for(Option::is_none).await;
-            STOPPED
+            let _ = self.state.subscribe().wait_for(Result::is_err).await;
+            self.exit()
         })
     }
 
     fn stop(&self) -> BoxFuture<'_, io::Result<()>> {
-        self.0.send_replace(None);
+        if self.is_slow {
+            let task = self.clone();
+            tokio::spawn(async move {
+                sleep(SLOW_DELAY).await;
+                task.end();
+            });
+        } else {
+            self.end();
+        }
         Box::pin(ready(Ok(())))
     }
 }
@@ -122,14 +184,14 @@ impl TaskProcess for Task {
     }
 
     fn change_files(&self, _: FileOrigin, new: &[NewContent]) -> Result<(), ChangeError> {
-        let mut files = self.0.borrow().clone().ok_or(ChangeError::Ended)?;
+        let mut files = self.files()?;
         files.extend(new.iter().map(|it| (it.path.clone(), it.data.to_vec())));
-        self.0.send_replace(Some(files));
+        self.state.send_modify(|state| *state = state_with(files));
         Ok(())
     }
 
     fn differing_files(&self, _: FileOrigin, new: &[NewContent]) -> Result<Vec<bool>, ChangeError> {
-        let files = self.0.borrow().clone().ok_or(ChangeError::Ended)?;
+        let files = self.files()?;
         Ok(new
             .iter()
             .map(|it| files.get(&it.path) != Some(&it.data))

@@ -8,7 +8,11 @@ mod swarm;
 use std::{
     fs::File,
     path::PathBuf,
-    sync::{Arc, mpsc},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+        mpsc,
+    },
     time::Duration,
 };
 
@@ -56,6 +60,7 @@ pub struct Node {
 #[derive(Debug)]
 struct Daemon {
     process: Process,
+    is_paused: AtomicBool,
     stop: Arc<Notify>,
     live: watch::Sender<LiveConfig>,
     /// Receives one result when the socket is open, and another when the daemon exits.
@@ -126,6 +131,7 @@ impl Node {
         let progress = progress.into();
         self.daemon = Some(Daemon {
             process,
+            is_paused: AtomicBool::new(false),
             stop,
             live,
             progress,
@@ -186,16 +192,18 @@ impl Node {
 
     /// Pauses the daemon as SIGSTOP would.
     pub fn pause(&self) {
-        self.daemon
-            .iter()
-            .for_each(|it| it.process.set_paused(true));
+        self.set_paused(true);
     }
 
     /// Lets a paused daemon continue.
     pub fn resume(&self) {
-        self.daemon
-            .iter()
-            .for_each(|it| it.process.set_paused(false));
+        self.set_paused(false);
+    }
+
+    /// Returns true if the daemon is paused.
+    #[must_use]
+    pub fn is_paused(&self) -> bool {
+        (self.daemon.iter()).any(|it| it.is_paused.load(Ordering::Relaxed))
     }
 
     /// Returns true if the daemon is running or paused.
@@ -223,6 +231,13 @@ impl Node {
     #[must_use]
     pub fn log(&self) -> PathBuf {
         self.host.dir().join("log")
+    }
+
+    fn set_paused(&self, is_paused: bool) {
+        if let Some(daemon) = &self.daemon {
+            daemon.is_paused.store(is_paused, Ordering::Relaxed);
+            daemon.process.set_paused(is_paused);
+        }
     }
 
     fn config(&self) -> Result<DaemonConfig> {

@@ -54,6 +54,12 @@ impl Host {
         self.with(|host| host.address = address(last));
     }
 
+    /// Returns the difference between this host's wall clock and the true time.
+    #[must_use]
+    pub fn clock_offset(self) -> time::Duration {
+        self.with(|host| host.clock_offset)
+    }
+
     /// Sets the difference between this host's wall clock and the true time.
     pub fn set_clock(self, offset: time::Duration) {
         self.with(|host| host.clock_offset = offset);
@@ -91,6 +97,13 @@ impl Host {
             self.cut_to(other);
             other.cut_to(self);
         }
+    }
+
+    /// Returns true if no packets pass between this host and any other.
+    #[must_use]
+    pub fn is_isolated(self) -> bool {
+        let is_cut = |from: Host, to: Host| from.with(|host| host.cut_to.contains(&to));
+        Host::all().all(|other| is_cut(self, other) && is_cut(other, self))
     }
 
     /// Drops the data that this host sends on connections that it accepted. Requests still arrive.

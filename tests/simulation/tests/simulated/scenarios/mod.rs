@@ -3,6 +3,7 @@
 
 mod certificates;
 mod erasure;
+mod health;
 mod managers;
 mod own_ca;
 mod support;

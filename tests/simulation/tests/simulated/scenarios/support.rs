@@ -3,7 +3,7 @@
 use std::{fs, path::Path, time::Duration};
 
 use anyhow::{Result, ensure};
-use waxseal_simulation::Node;
+use waxseal_simulation::{Node, ROOT};
 use waxseal_tests::{Engine, Workload, leader, settled};
 use x509_parser::{certificate::X509Certificate, pem::parse_x509_pem};
 
@@ -14,6 +14,9 @@ pub(super) const FAILOVER: Duration = Duration::from_secs(15);
 /// Limits each client to about ten requests per second. Requests take almost no simulated time, so
 /// faster clients would use most of a test's CPU time.
 const SLOWDOWN: u32 = 25;
+/// The campaign's age key pair, which protects only simulated backups.
+pub(super) const RECIPIENT: &str = "age1d3a9a40rqxv4r258v7gat2zqrhh7ps3yqs2rmn2t8wfcan8g3a7qrds80l";
+const IDENTITY: &str = "AGE-SECRET-KEY-1F93QVHQLCGMT33WEL6KVV4D7K8S3788TWCJKZ7EZVLFL3SRSR34S0ZSSC7";
 
 /// The managers of a cluster, in the order in which they joined.
 pub(super) struct Managers {
@@ -71,6 +74,16 @@ impl Managers {
 /// Starts `clients` clients for each manager.
 pub(super) fn start_load(managers: &[Engine], clients: usize) -> Result<Workload> {
     Workload::start_slowly(managers, clients, SLOWDOWN)
+}
+
+/// Creates a backup, and returns the arguments that open it.
+pub(super) fn back_up(manager: &Node) -> Result<String> {
+    let (path, key) = (format!("{ROOT}/a.backup"), format!("{ROOT}/backup.key"));
+    fs::write(&key, IDENTITY)?;
+    manager
+        .cli
+        .ok(&["backup", "create", "--recipient", RECIPIENT, &path])?;
+    Ok(format!("--identity {key} {path}"))
 }
 
 /// Sends a GET request that must fail, and returns the message that Docker clients get. The

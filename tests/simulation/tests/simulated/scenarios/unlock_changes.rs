@@ -10,7 +10,10 @@ use waxseal_tests::{
     fault::{Effect, Op, Rule},
 };
 
-use crate::scenarios::support::{Managers, SOON};
+use crate::scenarios::{
+    health::{Code, Doctor, Warning},
+    support::{Managers, SOON},
+};
 
 #[test]
 fn a_rotation_fails_if_another_manager_cannot_save_the_key() -> Result<()> {
@@ -32,12 +35,15 @@ fn a_rotation_fails_if_another_manager_cannot_save_the_key() -> Result<()> {
             "{error}"
         );
         ensure!(rotated.out() == first.unlock_key()?, "the key is missing");
+        let (doctor, step) = (Doctor::on(first), "waxseal status");
+        let found = doctor.finds(Code::UnlockKeyNotSaved, Warning, "cluster", step)?;
         second.faults.clear();
         eventually("the warning disappears", SOON, || {
             let status = first.cli.ok(&["status"])?;
             ensure!(!status.contains("could not save"), "{status}");
             Ok(())
         })?;
+        found.says("manager m1")?.clears()?;
         first.cli.ok_line("unlock-key --rotate").map(drop)
     })
 }

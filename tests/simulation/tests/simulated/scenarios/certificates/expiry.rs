@@ -13,7 +13,11 @@ use waxseal_ca::{Clock, SystemClock};
 use waxseal_simulation::{Node, ROOT, simulate, skip};
 use waxseal_tests::eventually;
 
-use crate::scenarios::{own_ca::Ca, support::certificate};
+use crate::scenarios::{
+    health::{Code, Critical, Doctor, Warning},
+    own_ca::Ca,
+    support::certificate,
+};
 
 /// Long enough for a manager to trust its clock again after a jump.
 const SOON: std::time::Duration = std::time::Duration::from_secs(300);
@@ -108,10 +112,13 @@ fn an_intermediate_is_announced_until_it_is_replaced() -> Result<()> {
         let issuer = Ca::new("issuer", 400, Some(&root))?;
         let nodes = cluster(&issuer)?;
         is_announced(&nodes, "intermediate", "issuer", issuer.end)?;
+        let doctor = Doctor::on(&nodes[0]);
+        let found = doctor.finds(Code::NodeCaExpiring, Warning, "cluster", "replace")?;
         let next = Ca::new("next", 400, Some(&root))?;
         nodes[0]
             .cli
             .ok_line(&format!("ca rotate {}", next.flags("--")))?;
+        found.says("`waxseal ca rotate --cert FILE")?.clears()?;
         nodes.iter().try_for_each(is_quiet)
     })
 }
@@ -199,7 +206,9 @@ fn the_ca_for_users_is_announced_and_can_be_replaced_after_it_expires() -> Resul
             error.to_string().contains("for users expired at"),
             "{error}"
         );
-        cli.ok_line("user rotate-ca --yes")?;
+        Doctor::on(&manager)
+            .finds(Code::UserCaExpiring, Critical, "cluster", "user rotate-ca")?
+            .clears()?;
         context("new")?;
         is_quiet(&manager)
     })
@@ -237,7 +246,14 @@ fn the_root_for_services_is_announced_and_can_be_extended_or_replaced() -> Resul
 
         skip_to(extended.end + Duration::DAY)?;
         prints(&manager, "status", &["for services expired at"])?;
-        rotate("")?;
+        Doctor::on(&manager)
+            .finds(
+                Code::IdentityRootValidity,
+                Critical,
+                "cluster",
+                "identity rotate",
+            )?
+            .clears()?;
         is_quiet(&manager)
     })
 }

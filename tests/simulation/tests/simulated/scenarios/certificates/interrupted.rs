@@ -3,10 +3,13 @@
 use std::{fs, thread::sleep, time::Duration};
 
 use anyhow::{Result, ensure};
-use waxseal_simulation::{Node, simulate};
+use waxseal_simulation::{Node, simulate, skip};
 use waxseal_tests::{eventually, node_id};
 
-use crate::scenarios::support::{SOON, certificate, copy_dir};
+use crate::scenarios::{
+    health::{Code, Critical, Doctor},
+    support::{SOON, certificate, copy_dir},
+};
 
 #[test]
 #[ignore = "slow; run tests/run"]
@@ -40,6 +43,12 @@ fn an_interrupted_renewal_is_repeated_once_and_retires_the_old_certificate() -> 
             let status = manager.cli.ok(&["status"])?;
             ensure!(status.contains("may have been cloned"), "{status}");
             Ok(())
-        })
+        })?;
+        let doctor = Doctor::on(&manager);
+        let found = doctor.finds(Code::PossibleClone, Critical, "cluster", "node returns")?;
+        // The finding lasts until the copy hasn't been seen for 20 minutes.
+        copy.power_off();
+        skip(Duration::from_mins(20));
+        found.says("(worker)")?.clears()
     })
 }

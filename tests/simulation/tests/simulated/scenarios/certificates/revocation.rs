@@ -36,7 +36,8 @@ fn a_revoked_manager_is_told_to_join_again_and_nothing_else() -> Result<()> {
             sleep(Duration::from_millis(200));
         }
         let said = leader.cli.ok(&["status"])?;
-        ensure!(said.contains("certificate was revoked"), "{said}");
+        let reason = format!("the certificate of {} was revoked", revoked.name);
+        ensure!(said.contains(&reason), "{said}");
         ensure!(!said.contains("  start "), "{said}");
         // Follow the advice from `cert revoke`.
         leader.cli.ok(&["node", "demote", &id])?;

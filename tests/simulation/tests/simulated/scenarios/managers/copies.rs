@@ -6,7 +6,10 @@ use anyhow::{Result, ensure};
 use waxseal_simulation::{Node, ROOT, simulate};
 use waxseal_tests::{eventually, next_write, node_id};
 
-use crate::scenarios::support::{FAILOVER, Managers, SOON, copy_dir};
+use crate::scenarios::{
+    health::{Code, Critical, Doctor},
+    support::{FAILOVER, Managers, SOON, copy_dir},
+};
 
 /// Timeout for a copy to take over, which requires the original host to be marked as down first.
 const TAKE_OVER: Duration = Duration::from_secs(60);
@@ -56,7 +59,10 @@ fn a_copied_manager_takes_the_first_ones_place_only_when_that_has_left() -> Resu
             Ok(())
         })?;
         // 2. The copy leaves, and nothing changes for the original.
+        let (doctor, step) = (Doctor::on(&copy), "waxseal status");
+        let found = doctor.finds(Code::ManagerIdentityInUse, Critical, "node copy", step)?;
         copy.cli.ok(&["swarm", "leave", "--force"])?;
+        found.clears()?;
         group.settled()?;
         let leader = group.leader(0)?;
         ensure!(address(&group.nodes[leader], &id)? == group.nodes[first].remote());

@@ -10,7 +10,10 @@ use anyhow::{Context, Result, ensure};
 use waxseal_simulation::{Node, simulate};
 use waxseal_tests::{eventually, holds_for, next_write, node_id, standings};
 
-use crate::scenarios::support::{FAILOVER, Managers, SOON};
+use crate::scenarios::{
+    health::{Code, Critical, Doctor},
+    support::{FAILOVER, Managers, SOON},
+};
 
 /// Deletes the Raft log files and waits until the manager reports that the log is missing.
 fn delete_log(node: &Node) -> Result<()> {
@@ -161,6 +164,8 @@ fn the_manager_with_the_only_intact_log_is_not_demoted() -> Result<()> {
             ensure!(nodes.iter().any(|it| it.id == id && it.leader), "{nodes:?}");
             Ok(())
         })?;
+        let doctor = Doctor::on(intact);
+        let found = doctor.finds(Code::RaftLogProblem, Critical, "cluster", "manager ls")?;
         // The advice from `status` still works.
         intact.cli.ok(&["node", "promote", &id])?;
         intact
@@ -176,6 +181,7 @@ fn the_manager_with_the_only_intact_log_is_not_demoted() -> Result<()> {
             .cli
             .ok(&["node", "promote", &node_id(&damaged.engine)?])?;
         group.settled()?;
+        found.says(&damaged.name)?.clears()?;
         next_write(&damaged.engine, "later", SOON).map(drop)
     })
 }

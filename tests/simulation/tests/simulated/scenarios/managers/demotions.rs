@@ -10,7 +10,10 @@ use waxseal_tests::{
     next_write, node_id,
 };
 
-use crate::scenarios::support::{FAILOVER, Managers, SOON};
+use crate::scenarios::{
+    health::{Code, Critical, Doctor, Warning},
+    support::{FAILOVER, Managers, SOON},
+};
 
 const ROTATIONS: [&str; 9] = [
     "swarm unlock-key --rotate",
@@ -122,7 +125,9 @@ fn a_demotion_waits_for_a_full_disk() -> Result<()> {
         }
         is_held(first, "node demote m1", "the disk of m2 is full")?;
         is_held(first, ROTATIONS[0], "the disk of m2 is full")?;
+        let full = Doctor::on(first).finds(Code::RaftDiskFull, Critical, "cluster", "free up")?;
         group.nodes[2].host.set_space(Space::Free);
+        full.says("m2")?.clears()?;
         becomes_worker(&group.nodes[1])
     })
 }
@@ -176,7 +181,10 @@ fn canceling_a_demotion_allows_new_keys() -> Result<()> {
     simulate(|| {
         let mut group = Managers::start(3, &[])?;
         hold_demotion(&mut group, 1)?;
+        let doctor = Doctor::on(&group.nodes[0]);
+        let found = doctor.finds(Code::DemotionWaiting, Warning, "cluster", "manager ls")?;
         group.nodes[0].cli.ok_line("node promote m1")?;
+        found.says("`waxseal node promote")?.clears()?;
         group.nodes[0].cli.ok_line("ca rotate -d").map(drop)
     })
 }

@@ -6,7 +6,10 @@ use anyhow::{Result, ensure};
 use waxseal_simulation::{Node, simulate};
 use waxseal_tests::{eventually, next_write, node_id};
 
-use crate::scenarios::support::{FAILOVER, Managers, SOON, api_error};
+use crate::scenarios::{
+    health::{Code, Critical, Doctor},
+    support::{FAILOVER, Managers, SOON, api_error},
+};
 
 /// Time within which managers that can elect a leader have done so.
 const ELECTION: Duration = Duration::from_secs(6);
@@ -101,6 +104,8 @@ fn two_swarms_say_so_and_neither_stops() -> Result<()> {
         next_write(&group.nodes[2].engine, "restarted", SOON)?;
         says(&group.nodes[2], "there are two swarms")?;
         // 3. Follow the advice and keep the majority.
+        let doctor = Doctor::on(&group.nodes[0]);
+        let found = doctor.finds(Code::SplitCluster, Critical, "cluster", "decide which")?;
         let id = node_id(&group.nodes[1].engine)?;
         group.nodes[1].cli.ok(&["swarm", "leave", "--force"])?;
         let kept = &group.nodes[0];
@@ -111,6 +116,7 @@ fn two_swarms_say_so_and_neither_stops() -> Result<()> {
         let token = kept.manager_token()?;
         group.nodes[1].join(&token, &kept.remote())?;
         group.settled()?;
+        found.clears()?;
         eventually("nothing is said any more", SOON, || {
             let said = kept.cli.ok(&["status"])?;
             ensure!(!said.contains("swarms"), "{said}");

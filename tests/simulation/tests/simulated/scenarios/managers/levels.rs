@@ -7,7 +7,10 @@ use waxseal_cluster::{FEATURE_LEVEL, feature_level_plugin};
 use waxseal_simulation::{Node, ROOT, simulate};
 use waxseal_tests::{eventually, next_write, node_id};
 
-use crate::scenarios::support::{FAILOVER, Managers, SOON, start_load};
+use crate::scenarios::{
+    health::{Code, Doctor, Warning},
+    support::{FAILOVER, Managers, SOON, start_load},
+};
 
 /// The feature level of a future binary.
 const NEXT: u32 = FEATURE_LEVEL + 1;
@@ -49,6 +52,13 @@ fn managers_of_two_levels_serve_until_all_have_the_newer() -> Result<()> {
             group.settled()?;
             next_write(&all[index], &format!("mixed{index}"), FAILOVER)?;
         }
+        let doctor = Doctor::on(&group.nodes[0]);
+        let mixed = doctor.finds(
+            Code::MixedVersions,
+            Warning,
+            "cluster",
+            "finish the upgrade",
+        )?;
         replaced(&mut group.nodes[1], FEATURE_LEVEL)?;
         group.settled()?;
         next_write(&all[1], "back", FAILOVER)?;
@@ -68,6 +78,7 @@ fn managers_of_two_levels_serve_until_all_have_the_newer() -> Result<()> {
             ensure!(cluster()? != before, "the cluster is as it was");
             Ok(())
         })?;
+        mixed.clears()?;
         // 3. From then on, the older binary stops with an explanation and does no harm.
         let old = group.followers()?[0];
         replaced(&mut group.nodes[old], FEATURE_LEVEL)?;

@@ -13,7 +13,10 @@ use waxseal_tests::{
     long_run, next_write, settled,
 };
 
-use crate::scenarios::support::{FAILOVER, Managers, SOON, api_error};
+use crate::scenarios::{
+    health::{Code, Critical, Doctor},
+    support::{FAILOVER, Managers, SOON, api_error},
+};
 
 /// Delays between the request and the interruption.
 const MOMENTS_MS: [u64; 3] = [30, 250, 600];
@@ -140,8 +143,11 @@ fn a_manager_that_has_its_certificate_finishes_joining_after_an_outage() -> Resu
             ensure!(expected.iter().all(|it| status.contains(it)), "{status}");
             Ok(())
         })?;
+        let (doctor, step) = (Doctor::on(&node), "waxseal status");
+        let found = doctor.finds(Code::ManagerNotRunning, Critical, "node node", step)?;
         // 3. The join completes automatically.
         first.up()?;
+        found.clears()?;
         let nodes = vec![first, node];
         Managers { nodes }.settled()
     })

@@ -6,7 +6,10 @@ use anyhow::{Result, ensure};
 use waxseal_simulation::{Node, simulate, skip};
 use waxseal_tests::{eventually, next_write};
 
-use crate::scenarios::support::{FAILOVER, Managers, SOON, certificate};
+use crate::scenarios::{
+    health::{Code, Critical, Doctor},
+    support::{FAILOVER, Managers, SOON, certificate},
+};
 
 /// Longer than a certificate's lifetime.
 const OUTAGE: Duration = Duration::from_secs(160 * 24 * 60 * 60);
@@ -96,6 +99,8 @@ fn a_missing_log_is_damage_and_such_a_manager_does_not_vote() -> Result<()> {
         }
         let refused = group.nodes[1].cli.fails(&["secret", "ls"])?;
         ensure!(refused.contains("leader"), "{refused}");
+        let doctor = Doctor::on(&group.nodes[lost]);
+        let failed = doctor.finds(Code::NodeFailed, Critical, "node m2", "restart the daemon")?;
         // 2. With its log restored, the manager has all of its data again.
         group.nodes[lost].stop()?;
         fs::remove_dir(&log)?;
@@ -109,7 +114,7 @@ fn a_missing_log_is_damage_and_such_a_manager_does_not_vote() -> Result<()> {
         })?;
         group.nodes[precious].up()?;
         group.settled()?;
-        Ok(())
+        failed.says("Make sure that the disk is mounted")?.clears()
     })
 }
 

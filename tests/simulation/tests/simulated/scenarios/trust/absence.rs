@@ -5,7 +5,11 @@ use waxseal_simulation::{Node, Space, simulate};
 use waxseal_tests::{eventually, holds_for};
 
 use super::{cluster, recovers, set_role, skip_days, status};
-use crate::scenarios::{own_ca::Ca, support::SOON};
+use crate::scenarios::{
+    health::{Code, Critical, Doctor},
+    own_ca::Ca,
+    support::SOON,
+};
 
 /// Stops one of three managers during `change`, and then replaces a failed manager with it.
 fn majority_after(flags: &str, change: impl FnOnce(&Node, &Node) -> Result<()>) -> Result<()> {
@@ -232,10 +236,15 @@ fn a_node_restarts_between_learning_a_root_and_rejoining() -> Result<()> {
             );
             Ok(())
         })?;
+        let (node, step) = ("node w1", "node returns");
+        let pending = Doctor::on(&worker).finds(Code::RejoinPending, Critical, node, step)?;
+        let waiting = Doctor::on(&manager).finds(Code::NodesAwaitApproval, Critical, node, step)?;
         worker.power_off();
         worker.up()?;
         manager.cli.ok(&["node", "approve", &worker.name])?;
-        recovers(&[&manager, &worker])
+        recovers(&[&manager, &worker])?;
+        pending.clears()?;
+        waiting.clears()
     })
 }
 

@@ -1,28 +1,12 @@
 //! Tests CA changes and expiration together with peer unlock and backups.
 
-use std::fs;
-
 use anyhow::{Result, ensure};
-use waxseal_simulation::{Node, ROOT, simulate};
+use waxseal_simulation::{Node, simulate};
 use waxseal_tests::holds_for;
 use waxseal_tests::{eventually, next_write};
 
 use super::{RECOVERY, are_healthy, cluster, recovers, set_role, skip_days, status};
-use crate::scenarios::own_ca::Ca;
-
-/// The campaign's age key pair, which protects only simulated backups.
-const RECIPIENT: &str = "age1d3a9a40rqxv4r258v7gat2zqrhh7ps3yqs2rmn2t8wfcan8g3a7qrds80l";
-const IDENTITY: &str = "AGE-SECRET-KEY-1F93QVHQLCGMT33WEL6KVV4D7K8S3788TWCJKZ7EZVLFL3SRSR34S0ZSSC7";
-
-/// Creates a backup, and returns the arguments that open it.
-fn back_up(manager: &Node) -> Result<String> {
-    let (path, key) = (format!("{ROOT}/a.backup"), format!("{ROOT}/backup.key"));
-    fs::write(&key, IDENTITY)?;
-    manager
-        .cli
-        .ok(&["backup", "create", "--recipient", RECIPIENT, &path])?;
-    Ok(format!("--identity {key} {path}"))
-}
+use crate::scenarios::{own_ca::Ca, support::back_up};
 
 fn restore(backup: &str) -> Result<Node> {
     let node = Node::start("restored")?;

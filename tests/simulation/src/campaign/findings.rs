@@ -1,0 +1,165 @@
+//! Checks the health model in both directions: a lasting fault always has a finding, and a healed
+//! cluster has none.
+
+use anyhow::{Context, Result, ensure};
+use time::Duration;
+use waxseal_api_types::{
+    WarningCode as Code,
+    findings::{Coverage, Diagnosis, Finding, Severity},
+};
+
+use super::{
+    changes::report,
+    cluster::{Cluster, Member, Membership, Vote},
+    say,
+};
+use crate::Space;
+
+/// A check may wait for an election, then for the leader, and then for each manager.
+const CHECK_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(15);
+/// A clock that is wrong by this much must be reported.
+const LARGE_OFFSET: Duration = Duration::MINUTE;
+/// The operator's certificate lasts 30 days, and the warning starts a week before it expires.
+const USER_WARNING_DAYS: u32 = 23;
+
+/// A fault that doesn't end until the operator acts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Fault {
+    /// The daemon isn't running or is paused, or its host is isolated.
+    Absent,
+    FullDisk,
+    WrongClock,
+}
+
+impl Cluster {
+    /// Requires that every healthy manager reports each lasting fault.
+    pub(super) fn expect_findings(&mut self) -> Result<()> {
+        let is_observer = |it: &Member| it.is_healthy() && it.vote == Vote::Certain;
+        if self.faults().next().is_none() || self.names(is_observer).is_empty() {
+            return Ok(());
+        }
+        self.wait_until(|cluster| {
+            // A manager notices a full disk when it writes.
+            if cluster.faults().any(|(_, fault)| fault == Fault::FullDisk) {
+                report(cluster.write_marker());
+            }
+            let mut observers = cluster.members.values().filter(|it| is_observer(it));
+            observers.try_for_each(|it| cluster.check_faults_are_reported(it))
+        })?;
+        for (member, fault) in self.faults() {
+            say(format_args!(
+                "  {} is reported: {fault:?}",
+                member.node.name
+            ));
+        }
+        Ok(())
+    }
+
+    /// Requires that no node of a settled cluster reports a problem, except for the operator's own
+    /// choices.
+    pub(super) fn expect_health(&mut self) -> Result<()> {
+        self.wait_until(|cluster| {
+            for member in cluster.healthy().filter(|it| it.role.is_some()) {
+                let (name, diagnosis) = (&member.node.name, diagnose(member)?);
+                let mut problems = problems(&diagnosis);
+                problems.retain(|it| !cluster.is_chosen(it.code));
+                ensure!(
+                    problems.is_empty(),
+                    "health: {name} still reports {}",
+                    list(&problems)
+                );
+                ensure!(
+                    (diagnosis.coverage == Coverage::Cluster) == member.is_manager(),
+                    "health: the coverage on {name} is {:?}",
+                    diagnosis.coverage
+                );
+            }
+            Ok(())
+        })
+    }
+
+    /// Returns the lasting faults of the hosts that are known to be in the cluster.
+    fn faults(&self) -> impl Iterator<Item = (&Member, Fault)> {
+        let members = self.members.values();
+        let members = members.filter(|it| it.membership == Membership::Required);
+        members.filter_map(|member| Some((member, lasting_fault(member)?)))
+    }
+
+    fn check_faults_are_reported(&self, observer: &Member) -> Result<()> {
+        let diagnosis = diagnose(observer)?;
+        let problems = problems(&diagnosis);
+        let group = observer.status.group.as_ref();
+        let leader = group.and_then(|it| it.leader.as_deref());
+        for (member, fault) in self.faults() {
+            let name = &member.node.name;
+            let explains = |it: &&Finding| match it.code {
+                Code::NoQuorum => true,
+                // Without a healthy majority, the leader may be a faulty host.
+                Code::CheckIncomplete => !self.must_have_quorum(),
+                // These findings don't depend on a fault.
+                Code::ManagerWouldStayLocked | Code::NodeCertificateExpiring => false,
+                Code::RaftDiskFull => it.explanation.split(' ').any(|word| word == name),
+                // Clocks are compared with the leader's.
+                Code::ClockSkew if leader == Some(member.id()) => fault == Fault::WrongClock,
+                _ => it.subject.id == member.id() && it.subject.name == *name,
+            };
+            ensure!(
+                problems.iter().any(explains),
+                "findings: {} doesn't report {name} ({fault:?}), only {}",
+                observer.node.name,
+                list(&problems)
+            );
+        }
+        Ok(())
+    }
+
+    /// Returns true if a finding with this code follows from what the operator did or didn't do.
+    fn is_chosen(&self, code: Code) -> bool {
+        let managers = self.healthy().filter(|it| it.is_manager()).count();
+        match code {
+            Code::TwoManagers => managers == 2,
+            // Peer unlock needs a quorum without the manager that restarts.
+            Code::PeerUnlockUnavailable | Code::ManagerWouldStayLocked => {
+                self.keyring.uses_peers() && managers < 3
+            }
+            // The operator doesn't create backups or replace certificates as the date advances.
+            Code::BackupOverdue => self.skipped_days > 1,
+            Code::UserCertificateExpiring => self.skipped_days >= USER_WARNING_DAYS,
+            // The operator never runs `swarm dismiss-recovery`.
+            Code::CredentialsMayBeStale => self.has_recovered,
+            _ => false,
+        }
+    }
+}
+
+fn diagnose(member: &Member) -> Result<Diagnosis> {
+    let engine = member.node.engine.clone().with_limit(CHECK_TIMEOUT);
+    let response = engine.get("/waxseal/v1/findings");
+    let response = response.with_context(|| format!("read: findings on {}", member.node.name))?;
+    Ok(serde_json::from_value(response)?)
+}
+
+fn lasting_fault(member: &Member) -> Option<Fault> {
+    let (node, host) = (&member.node, member.node.host);
+    if !node.is_running() || node.is_paused() || host.is_isolated() {
+        Some(Fault::Absent)
+    } else if host.clock_offset().abs() >= LARGE_OFFSET {
+        Some(Fault::WrongClock)
+    } else {
+        // `low_disk_space` describes the real disk, so only a failed Raft write shows this fault.
+        (host.space() == Space::Exhausted && member.vote == Vote::Certain)
+            .then_some(Fault::FullDisk)
+    }
+}
+
+fn problems(diagnosis: &Diagnosis) -> Vec<&Finding> {
+    let findings = diagnosis.findings.iter();
+    findings
+        .filter(|it| it.severity != Severity::Notice)
+        .collect()
+}
+
+fn list(findings: &[&Finding]) -> String {
+    let describe = |it: &&Finding| format!("{}: {}", it.code.name(), it.explanation);
+    format!("{:?}", findings.iter().map(describe).collect::<Vec<_>>())
+}

@@ -1,0 +1,68 @@
+//! Requires a test for every code.
+
+use std::{fs, path::Path};
+
+use anyhow::{Context, Result, ensure};
+use waxseal_simulation::{Node, simulate};
+
+use super::Code;
+
+/// The codes that the simulator can't produce. They need tests with real processes or unit tests.
+const NOT_SIMULATED: &[Code] = &[
+    // These need a Docker Engine.
+    Code::EngineUnavailable,
+    Code::EngineAuthorizationBypassed,
+    Code::OverlayPortsClosed,
+    Code::IngressNetworkFull,
+    Code::NetworkKeysWaiting,
+    Code::TakeoverUnfinished,
+    // These describe the real kernel and file system.
+    Code::LowDiskSpace,
+    Code::MemoryUnprotected,
+    // These need a task with a service identity, which is delivered through a real mount.
+    Code::IdentityRenewalOverdue,
+    Code::IdentityRotationWaiting,
+    Code::IdentitiesExpiring,
+    Code::IdentitiesNotYetValid,
+    Code::IdentitiesNeedUnlock,
+    // These need Vault or a source's program.
+    Code::SecretRefreshFailing,
+    Code::SecretFieldsMismatched,
+    Code::TaskHasInvalidValue,
+    // These need a peer that sends something that this version never sends.
+    Code::InstructionIgnored,
+    Code::Unknown,
+];
+
+/// Returns the text of all files in a directory tree, without whitespace.
+fn read_tree(path: &Path) -> Result<String> {
+    if path.is_file() {
+        return Ok(fs::read_to_string(path)?.split_whitespace().collect());
+    }
+    let entries = fs::read_dir(path)?;
+    entries.map(|entry| read_tree(&entry?.path())).collect()
+}
+
+#[test]
+fn every_code_is_triggered_or_listed() -> Result<()> {
+    simulate(|| {
+        let node = Node::start("node")?;
+        let document = node.engine.get("/waxseal/v1/openapi.json")?;
+        let variants = document["components"]["schemas"]["WarningCode"]["oneOf"].as_array();
+        let codes = variants.context("the schema has no codes")?.iter();
+        let codes = codes.map(|it| Ok(Code::from_name(it["const"].as_str().context("no name")?)));
+        let codes = codes.collect::<Result<Vec<_>>>()?;
+        ensure!(NOT_SIMULATED.iter().all(|it| codes.contains(it)));
+        let sources = read_tree(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests"))?;
+        let is_triggered = |code: &Code| sources.contains(&format!(".finds(Code::{code:?},"));
+        let wrong = codes.iter();
+        let wrong = wrong.filter(|it| is_triggered(it) == NOT_SIMULATED.contains(it));
+        let wrong: Vec<_> = wrong.collect();
+        ensure!(
+            wrong.is_empty(),
+            "each of these codes needs either a call to `Doctor::finds` or an entry in \
+             NOT_SIMULATED: {wrong:?}"
+        );
+        Ok(())
+    })
+}

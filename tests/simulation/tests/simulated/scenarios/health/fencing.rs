@@ -1,0 +1,150 @@
+//! Tests what happens to the tasks on a manager that is locked or gone.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use waxseal_simulation::{Node, Tasks, simulate};
+use waxseal_tests::{eventually, holds_for, node_id};
+
+use super::pair;
+use crate::scenarios::support::{Managers, SOON};
+
+/// Long enough to mark a node as down, and then to stop and replace its task.
+const REPLACEMENT: Duration = Duration::from_secs(60);
+/// The time from marking a node as down until a replacement that waits for nothing is running.
+const PROMPTLY: Duration = Duration::from_millis(500);
+
+/// Starts the one-replica service `db` on a manager. The task can move to any other manager.
+fn place(group: &Managers, index: usize, flags: &str) -> Result<()> {
+    let cli = &group.nodes[index].cli;
+    let set_others = |availability: &str| {
+        let mut others = (0..group.nodes.len()).filter(|it| *it != index);
+        others.try_for_each(|it| {
+            let line = format!("node update --availability {availability} m{it}");
+            eventually("the node is updated", SOON, || cli.ok_line(&line).map(drop))
+        })
+    };
+    set_others("pause")?;
+    cli.ok_line(&format!(
+        "service create --name db --restart-delay 0s {flags} -- db"
+    ))?;
+    set_others("active")?;
+    ensure!(holders(group) == [index]);
+    Ok(())
+}
+
+/// Returns the index of the manager that runs each task.
+fn holders(group: &Managers) -> Vec<usize> {
+    let nodes = group.nodes.iter().enumerate();
+    let tasks = nodes.flat_map(|(index, node)| vec![index; node.tasks.running().len()]);
+    tasks.collect()
+}
+
+fn lock(node: &mut Node) -> Result<()> {
+    node.restart()?;
+    node.reaches("locked")
+}
+
+/// Requires that a node's tasks neither stop nor restart while it is locked, and then unlocks it.
+fn keeps_its_tasks(node: &mut Node) -> Result<()> {
+    let (key, tasks) = (node.unlock_key()?, node.tasks.clone());
+    let before = tasks.running();
+    ensure!(before.len() == 1, "{before:?}");
+    let is_unchanged = || {
+        ensure!(tasks.running() == before, "{:?}", tasks.running());
+        Ok(())
+    };
+    lock(node)?;
+    holds_for("the task keeps running", REPLACEMENT, is_unchanged)?;
+    node.unlock(&key).map(drop)
+}
+
+fn never_runs_twice(is_leader: bool) -> Result<()> {
+    let mut group = Managers::start(3, &["--autolock"])?;
+    let index = (group.leader(0)? + usize::from(!is_leader)) % 3;
+    let key = group.nodes[index].unlock_key()?;
+    place(&group, index, &format!("-e {}", Tasks::SLOW))?;
+    lock(&mut group.nodes[index])?;
+    let runs_once = || {
+        ensure!(holders(&group).len() <= 1, "{:?}", holders(&group));
+        Ok(())
+    };
+    holds_for("the task runs at most once", REPLACEMENT, runs_once)?;
+    let moved = holders(&group);
+    ensure!(moved.len() == 1 && moved != [index], "{moved:?}");
+    group.nodes[index].unlock(&key)?;
+    holds_for("the task stays on its new node", SOON / 3, || {
+        ensure!(holders(&group) == moved, "{:?}", holders(&group));
+        Ok(())
+    })
+}
+
+#[test]
+fn a_locked_followers_task_never_runs_twice() -> Result<()> {
+    simulate(|| never_runs_twice(false))
+}
+
+#[test]
+fn a_locked_leaders_task_never_runs_twice() -> Result<()> {
+    simulate(|| never_runs_twice(true))
+}
+
+fn fails_over_promptly(was_locked: bool) -> Result<()> {
+    let mut group = Managers::start(3, &["--autolock"])?;
+    let (leader, index) = (group.leader(0)?, group.followers()?[0]);
+    let path = format!("/nodes/{}", node_id(&group.nodes[index].engine)?);
+    place(&group, index, "--stop-grace-period 5m")?;
+    if was_locked {
+        // The manager tells the leader about its task before its host dies.
+        lock(&mut group.nodes[index])?;
+        std::thread::sleep(Duration::from_secs(3));
+    }
+    group.nodes[index].power_off();
+    eventually("the node is down", SOON, || {
+        ensure!(group.nodes[leader].engine.get(&path)?["Status"]["State"] == "down");
+        Ok(())
+    })?;
+    let down_at = Instant::now();
+    eventually("the task is replaced", REPLACEMENT, || {
+        ensure!(holders(&group).len() == 1);
+        Ok(())
+    })?;
+    ensure!(down_at.elapsed() < PROMPTLY, "{:?}", down_at.elapsed());
+    Ok(())
+}
+
+#[test]
+fn a_dead_hosts_task_is_replaced_without_a_delay() -> Result<()> {
+    simulate(|| fails_over_promptly(false))
+}
+
+#[test]
+fn a_host_that_dies_while_it_is_locked_does_not_delay_the_failover() -> Result<()> {
+    simulate(|| fails_over_promptly(true))
+}
+
+#[test]
+fn a_single_locked_manager_keeps_its_tasks() -> Result<()> {
+    simulate(|| {
+        let (mut manager, worker) = pair("--autolock")?;
+        let cli = manager.cli.clone();
+        cli.ok_line("node update --availability pause worker")?;
+        cli.ok_line("service create --name db -- db")?;
+        cli.ok_line("node update --availability active worker")?;
+        let before = manager.tasks.running();
+        keeps_its_tasks(&mut manager)?;
+        holds_for("the task stays after the unlock", REPLACEMENT, || {
+            ensure!(manager.tasks.running() == before && worker.tasks.running().is_empty());
+            Ok(())
+        })
+    })
+}
+
+#[test]
+fn a_locked_manager_keeps_a_task_that_no_other_node_can_run() -> Result<()> {
+    simulate(|| {
+        let mut group = Managers::start(3, &["--autolock"])?;
+        place(&group, 2, "--constraint node.hostname==m2")?;
+        keeps_its_tasks(&mut group.nodes[2])
+    })
+}

@@ -1,0 +1,202 @@
+//! Tests the findings about the quorum, the leader, and the managers' disks.
+
+use std::{fs, thread::sleep, time::Duration};
+
+use anyhow::{Result, ensure};
+use waxseal_api_types::{findings::Coverage, managers};
+use waxseal_simulation::{Node, Tasks, simulate};
+use waxseal_tests::{
+    fault::{Effect, Op, Rule},
+    next_write, node_id,
+};
+
+use super::{Code, Critical, Doctor, Warning, add_worker};
+use crate::scenarios::support::{Managers, SOON};
+
+/// Returns each manager's hostname and reachability, as `manager ls` shows them.
+fn reachability(node: &Node) -> Result<Vec<String>> {
+    let list = node.cli.ok_line("manager ls --format json")?;
+    let list: managers::Managers = serde_json::from_str(&list)?;
+    let describe = |it: &managers::Manager| format!("{} {}", it.hostname, it.reachability);
+    Ok(list.managers.iter().map(describe).collect())
+}
+
+#[test]
+fn a_third_manager_is_added_and_goes_down() -> Result<()> {
+    simulate(|| {
+        let group = Managers::start(2, &[])?;
+        let (first, doctor) = (&group.nodes[0], Doctor::on(&group.nodes[1]));
+        let two = doctor.finds(Code::TwoManagers, Warning, "cluster", "add a third manager")?;
+        let mut third = add_worker(first)?;
+        let stall = Rule::new(Effect::Delay(SOON), Op::Sync, "raft/");
+        third.faults.add(stall);
+        first.cli.ok_line("node promote worker")?;
+        let found = doctor.finds(Code::PromotionWaiting, Warning, "node worker", "wait")?;
+        third.faults.clear();
+        found.clears()?;
+        two.clears()?;
+        doctor.is_green()?;
+
+        third.power_off();
+        let down = doctor.finds(Code::NodeDown, Critical, "node worker", "start worker")?;
+        let step = "before you stop another one";
+        let risk = doctor.finds(Code::QuorumAtRisk, Warning, "cluster", step)?;
+        // Nothing suggests removing the manager, even after it's marked as down.
+        sleep(SOON);
+        for command in ["doctor", "status"] {
+            let text = first.cli.run(&[command])?.out();
+            let removes = text.contains("node rm") || text.contains("node demote");
+            ensure!(text.contains("worker has been down") && !removes, "{text}");
+        }
+        third.up()?;
+        down.clears()?;
+        risk.says("only 2 of 3 managers")?.clears()?;
+        doctor.is_green()
+    })
+}
+
+#[test]
+fn without_a_quorum_running_managers_are_told_apart_from_dead_ones() -> Result<()> {
+    simulate(|| {
+        let mut group = Managers::start(4, &[])?;
+        let doctor = Doctor::on(&group.nodes[1]);
+        group.nodes[0].kill();
+        group.nodes[3].power_off();
+        let step = "start the other managers";
+        let lost = doctor.finds(Code::NoQuorum, Critical, "node m1", step)?;
+        let diagnosis = doctor.run()?;
+        let down = diagnosis.findings.iter();
+        let down = down.filter(|it| it.code == Code::NodeDown && !it.fix.contains("node rm"));
+        let down: Vec<_> = down.map(|it| it.subject.name.as_str()).collect();
+        ensure!(
+            down == ["m0", "m3"] && diagnosis.coverage == Coverage::LocalState,
+            "{diagnosis:#?}"
+        );
+        let listed = reachability(&group.nodes[1])?.join(", ");
+        let expected = "m0 unreachable, m1 reachable, m2 reachable, m3 unreachable";
+        ensure!(listed == expected, "{listed}");
+        let dead = doctor.finds(Code::NodeDown, Critical, "node m0", "start m0")?;
+        group.nodes[0].up()?;
+        lost.says("3 of 4 managers must be up")?.clears()?;
+        dead.clears()?;
+        group.nodes[3].up()?;
+        doctor.is_green()
+    })
+}
+
+#[test]
+fn a_forced_cluster_takes_back_the_manager_that_it_left_behind() -> Result<()> {
+    simulate(|| {
+        let mut group = Managers::start(2, &[])?;
+        let [kept, left] = &mut group.nodes[..] else {
+            unreachable!("there are two managers");
+        };
+        let (doctor, id) = (Doctor::on(kept), node_id(&left.engine)?);
+        left.kill();
+        let found = doctor.finds(Code::NoQuorum, Critical, "node m0", "--force-new-cluster")?;
+        kept.cli.ok_line("swarm init --force-new-cluster")?;
+        found.clears()?;
+
+        let step = "swarm leave --force on m1, then join it";
+        let parted = doctor.finds(Code::NodeInOtherCluster, Warning, "node m1", step)?;
+        left.up()?;
+        let step = "waxseal status";
+        let behind = Doctor::on(left).finds(Code::ManagerLeftBehind, Critical, "node m1", step)?;
+        let status = left.cli.ok_line("status")?;
+        ensure!(status.contains("swarm leave --force"), "{status}");
+        left.cli.ok_line("swarm leave --force")?;
+        left.join(&kept.worker_token()?, &kept.remote())?;
+        behind.clears()?;
+        parted.clears()?;
+
+        let found = doctor.finds(Code::NodeReplaced, Warning, "node m1", "node rm")?;
+        ensure!(found.finding.command.contains(&id), "{:?}", found.finding);
+        // The record of a manager is demoted first.
+        if let Some((_, removal)) = found.finding.fix.split_once("then waxseal ") {
+            kept.cli.ok_line(removal)?;
+        }
+        found.clears()?;
+
+        let found = doctor.finds(Code::CredentialsMayBeStale, Warning, "cluster", "review")?;
+        kept.cli.ok_line("swarm dismiss-recovery")?;
+        found.says("`waxseal swarm dismiss-recovery`")?.clears()?;
+        doctor.is_green()
+    })
+}
+
+#[test]
+fn a_leader_that_does_not_respond_is_not_mistaken_for_a_healthy_cluster() -> Result<()> {
+    simulate(|| {
+        let group = Managers::start(2, &[])?;
+        let leader = &group.nodes[group.leader(0)?];
+        let doctor = Doctor::on(&group.nodes[group.followers()?[0]]);
+        leader.host.lose_responses();
+        let found = doctor.finds(Code::CheckIncomplete, Critical, "cluster", "check again")?;
+        leader.host.reconnect();
+        found.clears()
+    })
+}
+
+#[test]
+fn a_leader_reports_work_that_keeps_failing() -> Result<()> {
+    simulate(|| {
+        let mut node = Node::start("node")?;
+        node.init(&[])?;
+        let fail = Tasks::FAIL;
+        node.cli.ok_line(&format!(
+            "service create -d --name web --restart-delay 10s -e {fail} -- web"
+        ))?;
+        sleep(Duration::from_secs(3));
+        // The disk hangs before the leader can restart the task.
+        let hang = Effect::Delay(Duration::from_hours(1));
+        node.faults.add(Rule::new(hang, Op::Sync, "raft/log-"));
+        let step = "restart its daemon";
+        let found =
+            Doctor::on(&node).finds(Code::LeaderLoopFailing, Critical, "node node", step)?;
+        node.faults.clear();
+        node.restart()?;
+        next_write(&node.engine, "again", SOON)?;
+        found.clears()
+    })
+}
+
+#[test]
+fn another_manager_shows_a_slow_disk_until_it_is_fast_again() -> Result<()> {
+    simulate(|| {
+        let group = Managers::start(2, &[])?;
+        let (first, slow) = (&group.nodes[0], &group.nodes[1]);
+        let change = |name: &str| {
+            let write = |index| next_write(&first.engine, &format!("{name}{index}"), SOON);
+            (0..15).map(write).try_for_each(|result| result.map(drop))
+        };
+        slow.host.set_sync_delay(Duration::from_millis(600));
+        change("slow")?;
+        let step = "use a faster one; this is measured over the last 15 changes";
+        let found = Doctor::on(first).finds(Code::SlowDisk, Warning, "node m1", step)?;
+        slow.host.set_sync_delay(Duration::ZERO);
+        change("fast")?;
+        found.clears()
+    })
+}
+
+#[test]
+fn missing_audit_records_are_fetched_when_another_manager_returns() -> Result<()> {
+    simulate(|| {
+        let mut group = Managers::start(2, &["--autolock"])?;
+        // A rotation compacts the Raft log, so a restart can't rebuild the earlier records.
+        let key = group.nodes[0].cli.ok_line("unlock-key --rotate -q")?;
+        sleep(Duration::from_secs(5));
+        group.nodes.iter_mut().try_for_each(Node::stop)?;
+        let start = |node: &mut Node| {
+            node.up()?;
+            node.reaches("locked")?;
+            node.unlock(&key)
+        };
+        fs::remove_dir_all(group.nodes[1].data_root().join("swarm/raft/audit"))?;
+        start(&mut group.nodes[1])?;
+        let (doctor, step) = (Doctor::on(&group.nodes[1]), "start the other managers");
+        let found = doctor.finds(Code::AuditLogIncomplete, Warning, "node m1", step)?;
+        start(&mut group.nodes[0])?;
+        found.says("the other managers are online")?.clears()
+    })
+}

@@ -1,0 +1,85 @@
+//! Tests `doctor --production`.
+
+use anyhow::{Result, ensure};
+use serde_json::json;
+use waxseal_simulation::{Node, simulate};
+
+use super::{Code, Critical, Doctor, Notice, Warning, add_worker};
+
+const MANAGER: &str = "node manager";
+
+fn harden(node: &mut Node) {
+    node.settings["native-tasks"] = "nonroot".into();
+    node.settings["metrics-addr"] = format!("{}:9323", node.host.address()).into();
+}
+
+fn create_network(manager: &Node, options: &serde_json::Value) -> Result<()> {
+    let body = json!({"Name": "backend", "Driver": "overlay", "Options": options});
+    let response = manager
+        .engine
+        .call("POST", "/networks/create", Some(&body))?;
+    response.expect(201).map(drop)
+}
+
+#[test]
+fn following_every_fix_completes_the_production_checklist() -> Result<()> {
+    simulate(|| {
+        let mut manager = Node::start("manager")?;
+        manager.init(&[])?;
+        let (doctor, cli) = (Doctor::with(&manager, "--production"), manager.cli.clone());
+        cli.ok_line("service create --name web --user 1000 -- web")?;
+        create_network(&manager, &json!({}))?;
+        // None of this is a problem unless you ask for the checklist.
+        Doctor::on(&manager).is_green()?;
+
+        let root = doctor.finds(Code::RootNativeTasks, Critical, MANAGER, "off or nonroot")?;
+        let metrics = doctor.finds(Code::MetricsOff, Warning, MANAGER, "set metrics-addr")?;
+        harden(&mut manager);
+        manager.restart()?;
+        manager.reaches("active")?;
+        root.clears()?;
+        metrics.clears()?;
+
+        let mut worker = add_worker(&manager)?;
+        let metrics = doctor.finds(Code::MetricsOff, Warning, "node worker", "set metrics-addr")?;
+        harden(&mut worker);
+        worker.restart()?;
+        metrics.clears()?;
+
+        let found = doctor.finds(Code::TasksOnManager, Warning, MANAGER, "node.role==worker")?;
+        cli.ok_line("service update --constraint-add node.role==worker web")?;
+        found.clears()?;
+
+        let step = "create it again with --opt encrypted";
+        let found = doctor.finds(Code::UnencryptedNetwork, Notice, "network backend", step)?;
+        let removed = manager.engine.call("DELETE", "/networks/backend", None)?;
+        removed.expect(204)?;
+        create_network(&manager, &json!({"encrypted": ""}))?;
+        found.clears()?;
+
+        doctor
+            .finds(Code::AutolockOff, Critical, "cluster", "--autolock true")?
+            .clears()?;
+        doctor
+            .finds(Code::BackupOverdue, Critical, "cluster", "backup create")?
+            .clears()?;
+
+        let few = doctor.finds(Code::TooFewManagers, Critical, "cluster", "add managers")?;
+        let mut others = ["second", "third"].map(Node::prepare);
+        for node in &mut others {
+            harden(node);
+            node.up()?;
+            node.join(&manager.manager_token()?, &manager.remote())?;
+        }
+        few.clears()?;
+
+        let enable = "unlock-key peers --enable";
+        let found = doctor.finds(Code::ManagerWouldStayLocked, Warning, MANAGER, enable)?;
+        cli.ok_line(enable)?;
+        found.clears()?;
+        doctor.is_green()?;
+        let findings = doctor.run()?.findings;
+        ensure!(findings.is_empty(), "{findings:#?}");
+        Ok(())
+    })
+}

@@ -1,0 +1,105 @@
+//! Tests the findings about what would happen if a manager restarted now.
+
+use std::{fs, os::unix::fs::PermissionsExt};
+
+use anyhow::Result;
+use serde_json::json;
+use waxseal_cluster::UNLOCK_LEVEL;
+use waxseal_simulation::{Node, simulate};
+
+use super::{Code, Doctor, Notice, Warning};
+use crate::scenarios::support::Managers;
+
+#[test]
+fn peer_unlock_is_judged_by_what_would_happen_now() -> Result<()> {
+    simulate(|| {
+        let group = Managers::start(2, &[])?;
+        let (first, doctor) = (&group.nodes[0], Doctor::on(&group.nodes[0]));
+        doctor
+            .finds(Code::AutolockOff, Notice, "cluster", "--autolock true")?
+            .clears()?;
+
+        let enable = "unlock-key peers --enable";
+        let manual = doctor.finds(Code::ManagerWouldStayLocked, Notice, "node m1", enable)?;
+        first.cli.ok_line(enable)?;
+        let step = "unlock-key peers";
+        let few = doctor.finds(Code::PeerUnlockUnavailable, Warning, "cluster", step)?;
+        let mut third = Node::start("m2")?;
+        third.join(&first.manager_token()?, &first.remote())?;
+        few.says("add managers")?.clears()?;
+        manual.clears()?;
+        doctor.is_green()?;
+
+        // While one manager is down, the others can't unlock each other.
+        let (split, previous) = (
+            "unlock-key split --shares 3 --threshold 2",
+            first.unlock_key()?,
+        );
+        first.cli.ok_line(split)?;
+        third.kill();
+        let step = "start or add managers";
+        let stuck = doctor.finds(Code::ManagerWouldStayLocked, Warning, "node m1", step)?;
+        first.cli.ok_line("unlock-key --rotate")?;
+        let found = doctor.finds(Code::UnlockSharesInvalid, Warning, "cluster", "split")?;
+        first.cli.ok_line(split)?;
+        found.clears()?;
+        let step = "unlock that manager, and keep the previous key";
+        let outdated = doctor.finds(Code::UnlockKeyOutdated, Warning, "cluster", step)?;
+        third.up()?;
+        third.reaches("locked")?;
+        third.unlock(&previous)?;
+        outdated.says("manager m2")?.clears()?;
+        stuck.clears()?;
+        doctor.is_green()
+    })
+}
+
+#[test]
+fn another_manager_shows_a_key_file_that_stopped_working() -> Result<()> {
+    simulate(|| {
+        let mut group = Managers::start(2, &["--autolock"])?;
+        let (doctor, file) = (
+            Doctor::on(&group.nodes[0]),
+            group.nodes[1].host.dir().join("key"),
+        );
+        let set_mode = |mode| fs::set_permissions(&file, fs::Permissions::from_mode(mode));
+        let step = "set unlock-key-file";
+        let found = doctor.finds(Code::ManagerWouldStayLocked, Notice, "node m1", step)?;
+        fs::write(&file, group.nodes[0].unlock_key()?)?;
+        set_mode(0o600)?;
+        group.nodes[1].settings["unlock-key-file"] = json!(file);
+        group.nodes[1].reload()?;
+        found.clears()?;
+
+        set_mode(0o666)?;
+        let step = "repair the method";
+        let failing = doctor.finds(Code::UnlockMethodFailing, Warning, "node m1", step)?;
+        let step = "waxseal status";
+        let stuck = doctor.finds(Code::ManagerWouldStayLocked, Warning, "node m1", step)?;
+        set_mode(0o600)?;
+        failing.clears()?;
+        stuck.clears()?;
+        group.nodes[1].restart()?;
+        group.nodes[1].reaches("active")
+    })
+}
+
+#[test]
+fn peer_unlock_asks_for_an_upgrade() -> Result<()> {
+    simulate(|| {
+        let mut node = Node::prepare("node");
+        node.feature_level = Some(UNLOCK_LEVEL);
+        node.up()?;
+        node.init(&["--autolock"])?;
+        node.cli.ok_line("unlock-key peers --enable")?;
+        let (doctor, key) = (Doctor::on(&node), node.unlock_key()?);
+        let step = "upgrade all managers, and then rotate the unlock key";
+        let found = doctor.finds(Code::PeerUnlockNeedsUpgrade, Warning, "cluster", step)?;
+        node.feature_level = None;
+        node.restart()?;
+        node.reaches("locked")?;
+        node.unlock(&key)?;
+        node.cli.ok_line("unlock-key --rotate")?;
+        found.clears()
+    })
+}
