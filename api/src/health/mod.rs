@@ -15,6 +15,8 @@ mod nodes;
 mod production;
 mod secrets;
 mod services;
+#[cfg(test)]
+mod tests;
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,6 @@
-//! Assertions: bounded waits, golden files, plaintext searches, and consistency of histories.
+//! Assertions: bounded waits, findings, golden files, plaintext searches, and consistent histories.
 
+mod findings;
 pub(crate) mod golden;
 pub mod history;
 pub(crate) mod search;

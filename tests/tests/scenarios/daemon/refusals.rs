@@ -293,6 +293,7 @@ fn full(scene: &Scene, disk: &Path) -> Result<()> {
     let mut file = fs::File::create(&filler)?;
     while file.write(&[0; 4096]).is_ok_and(|written| written > 0) {}
     drop(file);
+    node.finds("low_disk_space")?;
     // 2. The log's preallocated space lasts for a while, and then a write is rejected.
     let data = STANDARD.encode(vec![b'x'; 400_000]);
     let mut made = vec!["before".to_owned()];
@@ -341,6 +342,7 @@ fn full(scene: &Scene, disk: &Path) -> Result<()> {
         .ok_with_input(&["secret", "create", "after", "-"], b"x")?;
     // 5. Startup needs enough space for one log file.
     mount_remount(disk, MountFlags::empty(), c"size=128m")?;
+    node.clears("low_disk_space")?;
     node.restart()?;
     node.reaches("active")?;
     let list = node.docker.ok(&["secret", "ls", "--format", "{{.Name}}"])?;

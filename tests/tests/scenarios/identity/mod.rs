@@ -1,6 +1,7 @@
 //! Tests the certificates and tokens that tasks get with the `waxseal.identity` label.
 
 pub(crate) mod files;
+mod health;
 mod isolation;
 mod kills;
 mod lifecycle;

@@ -52,6 +52,11 @@ fn each_socket_serves_its_own_identity_even_while_the_daemon_is_locked() -> Resu
         node.unlock(&key)?;
         eventually("tokens are signed again", SOON, || Ok(web.token(&web.id)??))?;
         web.check_with_python(&db.id)?;
+        // 4. A longer lifetime keeps the certificates valid through a locked weekend.
+        let finding = node.finds("identities_need_unlock")?;
+        let fix: Vec<String> = serde_json::from_value(finding["command"].clone())?;
+        node.cli.ok_line(&fix.join(" "))?;
+        node.clears("identities_need_unlock")?;
         leave(&node)
     })
 }

@@ -212,6 +212,7 @@ fn join_worker(scene: &Scene, swarm: &mut StockSwarm, token: &str) -> Result<()>
 
 /// Closes the way back, and deletes the stock managers' directories on every host.
 fn finish(swarm: &StockSwarm) -> Result<()> {
+    swarm.daemons[0].finds("takeover_unfinished")?;
     for (host, daemon) in swarm.daemons.iter().enumerate() {
         let status = daemon.engine.get("/waxseal/v1/takeover")?;
         let leftovers: Vec<String> = serde_json::from_value(status["leftovers"].clone())?;
@@ -224,6 +225,7 @@ fn finish(swarm: &StockSwarm) -> Result<()> {
         ensure!(!raft.exists(), "{} still exists", raft.display());
         ensure!(swarm.phase(host)? == "none", "e{host} isn't finished");
     }
+    swarm.daemons[0].clears("takeover_unfinished")?;
     let cli = &swarm.daemons[0].cli;
     cli.fails(&["takeover", "back", "--yes"]).map(drop)
 }

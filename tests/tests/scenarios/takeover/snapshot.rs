@@ -248,10 +248,11 @@ fn normalize(object: &mut Value) {
     if let Some(Value::Array(ports)) = object.pointer_mut("/Status/PortStatus/Ports") {
         ports.dedup();
     }
-    // A Waxseal node adds its own capabilities to its engine's.
+    // A Waxseal node adds its own version and capabilities to its engine's.
     if let Some(Value::Object(engine)) = object.pointer_mut("/Description/Engine") {
         if let Value::Object(labels) = engine.entry("Labels").or_insert(json!({})) {
             labels.remove("waxseal.native-tasks");
+            labels.remove("waxseal.version");
         }
         if let Some(Value::Array(plugins)) = engine.get_mut("Plugins") {
             plugins.retain(|plugin| plugin["Type"] != "Waxseal");

@@ -182,7 +182,14 @@ fn a_container_follows_a_static_role(scene: &Scene, swarm: &EngineSwarm) -> Resu
         &node.docker,
         "service update -d --no-resolve-image --label-add waxseal.secrets=pin shop_client",
     )?;
-    warns(node, "task_has_invalid_value", true)
+    warns(node, "task_has_invalid_value", true)?;
+    let finding = node.finds("task_has_invalid_value")?;
+    ensure!(finding["subject"]["name"] == "shop_password", "{finding}");
+    ok(
+        &node.docker,
+        "service update -d --no-resolve-image --label-rm waxseal.secrets shop_client",
+    )?;
+    node.clears("task_has_invalid_value")
 }
 
 fn container(swarm: &EngineSwarm, service: &str) -> Result<String> {

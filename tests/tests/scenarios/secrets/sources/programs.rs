@@ -84,9 +84,11 @@ fn a_new_field_brings_the_others_up_to_date(group: &Managers, store: &Store) -> 
         "{refresh:?}"
     );
     warns(node, "secret_fields_mismatched", true)?;
+    node.finds("secret_fields_mismatched")?;
     store.put("pair", "stable")?;
     ok(&node.cli, "secret refresh key")?;
     warns(node, "secret_fields_mismatched", false)?;
+    node.clears("secret_fields_mismatched")?;
     ok(&node.cli, "secret rm cert key").map(drop)
 }
 

@@ -330,6 +330,7 @@ impl Test<'_> {
         let is_shown = row.is_some_and(|row| row.contains("corp") && row.contains("sealed"));
         ensure!(is_shown, listed);
         warns(node, "secret_refresh_failing", true)?;
+        node.finds("secret_refresh_failing")?;
         ensure!(source_metric("secrets")? == 2.0 && source_metric("failing_secrets")? == 2.0);
         ensure!(source_metric("last_success_timestamp_seconds")? >= success);
         ensure!(source_metric("last_error_timestamp_seconds")? >= success);
@@ -343,6 +344,7 @@ impl Test<'_> {
         self.vault.unseal()?;
         self.refresh("--all")?;
         warns(node, "secret_refresh_failing", false)?;
+        node.clears("secret_refresh_failing")?;
         ensure!(source_metric("failing_secrets")? == 0.0);
         Ok(())
     }

@@ -1,0 +1,233 @@
+//! Tests the findings that are too expensive to produce with real processes, and who sees what.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use serde_json::json;
+use time::Duration;
+use waxseal_api_types::{
+    WarningCode as Code,
+    findings::{Finding, Severity},
+};
+use waxseal_cluster::{
+    access::{Grant, Scope},
+    identity,
+    objects::{
+        NodeProblem, NodeReport, RefreshReport, Role, UpdateStatus, refresh_report::Outcome,
+        update_status,
+    },
+    timestamp,
+};
+
+use super::{Inputs, Reach, Reports, Request, diagnose};
+use crate::{
+    cluster::{ManagerGroup, NodeControl},
+    testing::{Client, FakeCluster},
+};
+
+/// The text of every warning and report in these tests.
+const TEXT: &str = "text from a node";
+
+/// A leader and a worker, with the reports that the leader holds.
+struct World {
+    cluster: Arc<FakeCluster>,
+    worker: String,
+    /// The names of the codes that the worker reports.
+    reported: Vec<String>,
+    refreshes: BTreeMap<String, RefreshReport>,
+}
+
+impl World {
+    async fn new() -> World {
+        let cluster = FakeCluster::manager().await;
+        World {
+            worker: cluster.add_worker("worker", true),
+            cluster,
+            reported: Vec::new(),
+            refreshes: BTreeMap::new(),
+        }
+    }
+
+    /// Sets the leader's own warnings.
+    fn warn(&self, codes: &[Code]) {
+        let warnings = codes.iter().map(|code| code.warning(TEXT)).collect();
+        self.cluster.set_local(|local| local.warnings = warnings);
+    }
+
+    fn findings(&self, grant: Grant) -> Vec<Finding> {
+        let problem = |code: &String| NodeProblem {
+            code: code.clone(),
+            message: TEXT.to_owned(),
+        };
+        let report = NodeReport {
+            node_id: self.worker.clone(),
+            problems: self.reported.iter().map(problem).collect(),
+            ..NodeReport::default()
+        };
+        let local = self.cluster.local();
+        let inputs = Inputs {
+            request: &Request {
+                grant,
+                ..Request::new(Reach::Leader)
+            },
+            now: self.cluster.now(),
+            hostname: "leader".to_owned(),
+            own_report: NodeReport::default(),
+            has_session: true,
+            group: Some(ManagerGroup {
+                leader: Some(local.node_id.clone()),
+                ..ManagerGroup::default()
+            }),
+            local,
+            reports: Some(Reports {
+                is_complete: true,
+                nodes: [(self.worker.clone(), report)].into(),
+                identities: identity::Reports::new(),
+                refreshes: self.refreshes.clone(),
+            }),
+            probes: None,
+        };
+        let findings = self.cluster.look(|state| diagnose(&inputs, Some(state)));
+        findings.into_list()
+    }
+
+    /// Returns the finding with this code that an administrator sees.
+    fn find(&self, code: Code) -> Option<Finding> {
+        let mut findings = self.findings(Grant::ADMIN).into_iter();
+        findings.find(|it| it.code == code)
+    }
+}
+
+#[tokio::test]
+async fn a_problem_on_a_host_is_found_until_its_node_stops_reporting_it() {
+    let mut world = World::new().await;
+    for (name, code) in [
+        (
+            "engine_authorization_bypassed",
+            Code::EngineAuthorizationBypassed,
+        ),
+        ("overlay_ports_closed", Code::OverlayPortsClosed),
+        ("memory_unprotected", Code::MemoryUnprotected),
+        ("instruction_ignored", Code::InstructionIgnored),
+        ("code_from_a_newer_version", Code::Unknown),
+    ] {
+        world.reported = vec![name.to_owned()];
+        let found = world.find(code).expect(name);
+        assert_eq!(found.subject.id, world.worker);
+        assert_eq!(found.explanation, format!("node worker reports: {TEXT}"));
+        world.reported.clear();
+        assert!(world.find(code).is_none(), "{name}");
+
+        world.warn(&[code]);
+        assert_eq!(world.find(code).expect(name).subject.name, "leader");
+        world.warn(&[]);
+        assert!(world.find(code).is_none(), "{name}");
+    }
+}
+
+#[tokio::test]
+async fn a_full_ingress_network_is_found_until_the_manager_stops_warning() {
+    let world = World::new().await;
+    world.warn(&[Code::IngressNetworkFull]);
+    let found = world.find(Code::IngressNetworkFull).unwrap();
+    assert_eq!(found.subject.kind, "cluster");
+    assert_eq!(found.severity, Severity::Critical);
+    world.warn(&[]);
+    assert!(world.find(Code::IngressNetworkFull).is_none());
+}
+
+#[tokio::test]
+async fn overdue_network_keys_wait_until_the_last_engine_confirms_them() {
+    let world = World::new().await;
+    let engine = world.cluster.add_worker("engine", false);
+    let rotated = |ago: Duration| {
+        let at = timestamp(world.cluster.now() - ago);
+        world.cluster.edit(|snapshot| {
+            let keys = &mut snapshot.cluster.as_mut().unwrap().network_keys;
+            keys.as_mut().unwrap().rotated_at = Some(at);
+            for node in snapshot.nodes.iter_mut().filter(|it| it.id != engine) {
+                node.network_keys_seen = u64::MAX;
+            }
+        });
+    };
+    rotated(Duration::HOUR);
+    assert!(world.find(Code::NetworkKeysWaiting).is_none());
+    rotated(Duration::days(2));
+    let found = world.find(Code::NetworkKeysWaiting).unwrap();
+    assert_eq!(found.severity, Severity::Warning);
+    assert_eq!(found.fix, "check the daemon and Docker Engine on engine");
+    world.cluster.edit(|snapshot| {
+        let node = snapshot.nodes.iter_mut().find(|it| it.id == engine);
+        node.unwrap().network_keys_seen = u64::MAX;
+    });
+    assert!(world.find(Code::NetworkKeysWaiting).is_none());
+}
+
+#[tokio::test]
+async fn a_worker_cannot_report_a_problem_of_the_cluster() {
+    let mut world = World::new().await;
+    let before = world.findings(Grant::ADMIN).len();
+    for code in [
+        Code::SplitCluster,
+        Code::NoQuorum,
+        Code::NodeDown,
+        Code::CredentialsMayBeStale,
+        Code::IngressNetworkFull,
+        Code::SecretRefreshFailing,
+    ] {
+        world.reported = vec![code.name()];
+        let findings = world.findings(Grant::ADMIN);
+        let is_reported = |it: &Finding| it.code == code || it.explanation.contains(TEXT);
+        assert!(!findings.iter().any(is_reported), "{findings:?}");
+        assert_eq!(findings.len(), before, "{findings:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_viewer_of_one_stack_sees_neither_other_stacks_nor_text_from_nodes() {
+    let mut world = World::new().await;
+    let client = Client::of(&world.cluster);
+    for stack in ["shop", "bank"] {
+        let service = json!({
+            "Name": format!("{stack}_web"),
+            "TaskTemplate": {"ContainerSpec": {"Image": "web"}},
+        });
+        let secret = json!({"Name": format!("{stack}_key"), "Driver": {"Name": "generate"}});
+        for (path, body) in [("/services/create", service), ("/secrets/create", secret)] {
+            let answer = client.post(path, &body).await;
+            assert_eq!(answer.status, 201, "{}", answer.text);
+        }
+    }
+    // Each service has a paused update, and each secret has failed to rotate.
+    world.cluster.edit(|snapshot| {
+        for service in &mut snapshot.services {
+            let mut status = UpdateStatus::default();
+            status.set_state(update_status::State::Paused);
+            service.update_status = Some(status);
+        }
+        for secret in &snapshot.secrets {
+            let mut report = RefreshReport::default();
+            report.set_outcome(Outcome::Failed);
+            world.refreshes.insert(secret.id.clone(), report);
+        }
+    });
+    // Viewers may see findings with the first code, but not a node's text for it.
+    let codes = [Code::EngineUnavailable, Code::LowDiskSpace];
+    world.reported = codes.map(Code::name).into();
+    world.warn(&[codes[0], codes[1], Code::NoSession]);
+
+    let all = serde_json::to_string(&world.findings(Grant::ADMIN)).unwrap();
+    for part in ["bank_web", "bank_key", "worker reports", TEXT] {
+        assert!(all.contains(part), "no {part}: {all}");
+    }
+    let viewer = Grant {
+        role: Role::Viewer,
+        scope: Scope::Stacks(["shop".to_owned()].into()),
+        unconfined: Vec::new(),
+    };
+    let seen = serde_json::to_string(&world.findings(viewer)).unwrap();
+    assert!(
+        seen.contains("shop_web") && seen.contains("shop_key"),
+        "{seen}"
+    );
+    assert!(!seen.contains("bank") && !seen.contains(TEXT), "{seen}");
+}
