@@ -172,8 +172,8 @@ fn takeover(state: &State) -> Option<Finding> {
     } else if let Some(node) = moving.next() {
         found(format!("the takeover is waiting for {}", name_or_id(node)))
     } else {
-        let text = "the former managers' disks still hold Docker's copy of the keys and secrets";
-        let fix = "once you don't need the way back, run waxseal takeover finish";
+        let text = "the managers' disks still hold Docker's copy of the keys and secrets";
+        let fix = "if you won't move back to Docker, run waxseal takeover finish";
         found(text.to_owned()).severity(Severity::Notice).fix(fix)
     })
 }

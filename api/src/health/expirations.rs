@@ -80,7 +80,8 @@ pub(super) fn api_certificate(
     )
 }
 
-/// Returns a critical finding if `end` has passed at the horizon, or a warning within `notice`.
+/// Returns a critical finding if `end` is at or before the time being checked. Otherwise, returns a
+/// warning if `end` is less than `notice` from now.
 fn expiring(
     inputs: &Inputs,
     code: Code,
@@ -162,7 +163,7 @@ fn user_certificate(inputs: &Inputs, user: &User) -> Option<Finding> {
     }
     let found = found.run(&["user", "context", name, "--output", &file]);
     let fix = format!(
-        "{} with a long enough --ttl, or if nobody needs it, waxseal user rm {}",
+        "{} with a long enough --ttl; if nobody needs the user, run waxseal user rm {}",
         found.fix,
         shell_word(name)
     );

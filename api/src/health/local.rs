@@ -51,7 +51,7 @@ fn state(inputs: &Inputs) -> Option<Finding> {
         (LocalNodeState::Active, Some(group)) if group.leader.is_none() => {
             let voters = group.members.iter().filter(|it| it.voter).count();
             let text = format!(
-                "{name} knows no leader, so you can't make changes; {} of {voters} managers must \
+                "{name} can't find a leader, so you can't make changes; {} of {voters} managers must \
                  be up",
                 voters / 2 + 1
             );

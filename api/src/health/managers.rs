@@ -25,7 +25,7 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
     );
     let has_spare = up > total / 2 + 1;
     if total == 2 {
-        let text = "with only two, losing either one blocks all changes";
+        let text = "the cluster has only two managers, so losing either one blocks all changes";
         findings.push(finding(Code::TwoManagers, text));
     }
     if !inputs.has_leader() {

@@ -103,7 +103,7 @@ fn clock(inputs: &Inputs, node: &Node) -> Option<Finding> {
     let text = format!("the clock on {name} is {offset} {direction} the leader's");
     let mut fix = format!("synchronize the clocks on {name} and the leader");
     if !is_waxseal_node(node) {
-        fix.push_str("; a stock engine is measured again when it starts a task after a restart");
+        fix.push_str("; to update this result, restart the engine and run a task on it");
     }
     let found = finding(Code::ClockSkew, text).about(node_subject(node));
     Some(found.severity(severity).fix(fix))

@@ -71,7 +71,7 @@ impl<'a> Versioned<'a> {
         finding.run(&[self.kind.as_str(), verb, self.name])
     }
 
-    /// The reason names a task, which may belong to another stack, so only the history shows it.
+    /// The finding omits the reason, because that names a task that may belong to another stack.
     fn rejected(&self) -> Option<Finding> {
         let current = self.history.current().filter(|it| !it.problem.is_empty())?;
         let (kind, name, version) = (self.kind, self.name, current.number);
@@ -149,7 +149,7 @@ impl<'a> Versioned<'a> {
             _ if self.rejected().is_some() => return None,
             _ => finding(
                 Code::VersionBlocked,
-                of(blocked) + ", and won't without help",
+                of(blocked) + ", and the rollout is stuck",
             ),
         };
         Some(self.command(found, "ps"))

@@ -140,7 +140,7 @@ pub enum WarningCode {
     NodeFailed,
     /// This manager needs the unlock key.
     ManagerLocked,
-    /// This manager knows no leader, so it can't make changes.
+    /// This manager can't find a leader, so it can't make changes.
     NoQuorum,
     /// The leader didn't respond, so some checks couldn't run.
     CheckIncomplete,

@@ -1,9 +1,9 @@
 //! Keeps a task from running twice while its node's daemon is locked or has failed.
 //!
 //! Such a daemon has no session, so its tasks are rescheduled although they are still running. It
-//! therefore lists them to the leader, which tells it to stop each task that is being replaced. The
-//! leader assigns the replacement only once that task has stopped. A host that is really gone lists
-//! nothing, so its failover isn't delayed.
+//! therefore sends a list of them to the leader, which tells it to stop each task that is being
+//! replaced. The leader assigns the replacement only once that task has stopped. A host that is
+//! actually down doesn't send a list, so its failover isn't delayed.
 
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
@@ -27,7 +27,8 @@ const LISTING_LIFETIME: Duration = Duration::from_secs(4);
 /// How much longer than its grace period a task can delay its replacement.
 const STOP_MARGIN: Duration = Duration::from_secs(10);
 
-/// The tasks that are running on nodes without a session. Times count from the leader's election.
+/// The tasks that are running on nodes without a session. Times are measured from the leader's
+/// election.
 #[derive(Debug, Default)]
 pub struct Fence(BTreeMap<String, Listed>);
 
@@ -38,6 +39,8 @@ struct Listed {
     grace: Duration,
     /// When the task first delayed its replacement.
     blocking_since: Option<Duration>,
+    /// True once another node could take the task over.
+    must_stop: bool,
 }
 
 /// The leader's response to a list of running tasks.
@@ -57,7 +60,8 @@ impl Listed {
 
 impl Fence {
     /// Records the tasks that a node is running, and returns those that it must stop. Returns `None`
-    /// if the node is in the other half of a split cluster, which decides that.
+    /// if the node is in the other half of a split cluster, because that half decides which tasks
+    /// it must stop.
     ///
     /// The caller can't authenticate, because its key is locked. For that reason, a listing delays
     /// a replacement only if it comes from the node's own address, and only for a limited time.
@@ -82,6 +86,7 @@ impl Fence {
                 at: now,
                 grace: stop_grace_period(task).try_into().unwrap_or_default(),
                 blocking_since: None,
+                must_stop: false,
             }));
             let Some(listed) = &mut listed else {
                 orders
@@ -93,7 +98,7 @@ impl Fence {
                 listed.at = now;
                 self.0.insert(id.clone(), *listed);
             }
-            if listed.blocking_since.is_some() || task.is_none_or(|it| is_superseded(state, it)) {
+            if listed.must_stop || task.is_none_or(|it| is_superseded(state, it)) {
                 orders.stop.insert(id.clone(), listed.grace);
             }
         }
@@ -126,7 +131,7 @@ impl Fence {
             let is_orphaned = (update.status.iter()).any(|it| it.state() == TaskState::Orphaned);
             !state.task(&update.task_id).is_some_and(|task| {
                 is_orphaned && self.may_be_running(state, task, now)
-                    || update.node_id.is_some() && self.blocks(state, task, now)
+                    || (update.node_id.iter()).any(|target| self.blocks(state, task, target, now))
             })
         });
         changes.len() < planned
@@ -145,11 +150,16 @@ impl Fence {
         }
     }
 
-    fn blocks(&mut self, state: &State, replacement: &Task, now: Duration) -> bool {
+    fn blocks(&mut self, state: &State, replacement: &Task, target: &str, now: Duration) -> bool {
         let mut blocks = false;
         for old in slot_of(state, replacement).filter(|it| !is_wanted(it)) {
             if self.may_be_running(state, old, now) {
                 blocks |= self.0.get_mut(&old.id).is_none_or(|listed| {
+                    listed.must_stop |= old.node_id != target;
+                    if !listed.must_stop && listed.is_fresh(now) {
+                        // The replacement is for the same node, which can't start it yet anyway.
+                        return true;
+                    }
                     let since = *listed.blocking_since.get_or_insert(now);
                     now.saturating_sub(since) < listed.grace.saturating_add(STOP_MARGIN)
                 });
@@ -186,7 +196,7 @@ mod tests {
         objects::{ChangeTasks, command::Op},
         plan::{
             check_nodes, schedule,
-            testing::{World, global, native_node, replicated},
+            testing::{World, global, native_node, replicated, task_spec},
         },
     };
 
@@ -283,6 +293,14 @@ mod tests {
         assert!((0..9).all(|_| !scene.tick()));
         scene.world.report(&scene.task, TaskState::Shutdown);
         assert!(scene.tick());
+    }
+
+    #[test]
+    fn an_update_does_not_stop_a_pinned_task_while_its_node_still_looks_ready() {
+        let mut scene = Scene::new(replicated("db", 1));
+        scene.world.set_node_state("n1", NodeState::Ready);
+        (scene.world).change_service(&scene.service, |spec| task_spec(spec).force_update += 1);
+        assert!((0..30).all(|_| !scene.must_stop(OWN) && !scene.tick()));
     }
 
     #[test]

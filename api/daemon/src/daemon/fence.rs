@@ -10,7 +10,7 @@ use tokio::{
 use waxseal_agent::{Found, connect_without_certificate};
 use waxseal_autolock::LocalNodeState;
 use waxseal_cluster::plan::FENCE_INTERVAL;
-use waxseal_engine::{DockerSocket, TaskContainer};
+use waxseal_engine::{DockerSocket, EngineCallError, TaskContainer};
 use waxseal_wire::{
     ManagerChannel,
     waxseal::{FenceRequest, FenceResponse},
@@ -21,7 +21,7 @@ use crate::{
     files::node_file::NodeFile,
 };
 
-/// Timeout for listing the containers, and for each call to a manager.
+/// Timeout for each call to a manager.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of task IDs in a request, which keeps it within the managers' size limit.
 const TASKS_PER_CALL: usize = 1000;
@@ -32,9 +32,14 @@ const DEFAULT_GRACE_SECS: u64 = 10;
 struct Fencing {
     /// The connection to the manager that last responded.
     channel: Option<ManagerChannel>,
+    /// The native tasks that were running when the node was found locked.
+    native: Arc<BTreeMap<String, Found>>,
+    /// The request for the running containers, until the engine responds.
+    listing: Option<JoinHandle<Result<BTreeMap<String, TaskContainer>, EngineCallError>>>,
     /// The containers as of the engine's last response, by task ID.
     containers: BTreeMap<String, TaskContainer>,
-    /// The tasks that were told to stop. A container has a request, which outlives an unlock.
+    /// The tasks that were told to stop. For a container, the value is the pending stop request,
+    /// which continues even if the node is unlocked.
     stopping: BTreeMap<String, Option<JoinHandle<()>>>,
 }
 
@@ -50,13 +55,12 @@ impl Daemon {
                     return;
                 };
                 let view = daemon.view();
-                match view.state {
-                    LocalNodeState::Locked | LocalNodeState::Error if !view.is_moving => {
-                        fencing.step(&daemon).await;
-                    }
-                    // An unlock attempt is in progress, and it may fail.
-                    LocalNodeState::Pending => {}
-                    _ => fencing = Fencing::default(),
+                let is_stuck = matches!(view.state, LocalNodeState::Locked | LocalNodeState::Error);
+                // After an unlock, the leader must keep waiting for the tasks that are stopping.
+                if is_stuck && !view.is_moving || !fencing.stopping.is_empty() {
+                    fencing.step(&daemon).await;
+                } else if view.state != LocalNodeState::Pending {
+                    fencing = Fencing::default();
                 }
             }
         };
@@ -67,21 +71,34 @@ impl Daemon {
 impl Fencing {
     async fn step(&mut self, daemon: &Daemon) -> Option<()> {
         let context = &daemon.context;
-        let node = context.node_file().ok()?;
-        node.other_managers().first()?;
-        let native = match &*daemon.control.lock().await {
-            Control::Locked { tasks } => Arc::clone(tasks),
-            Control::Error => Arc::default(),
-            _ => return None,
+        let Some(node) = context
+            .node_file()
+            .ok()
+            .filter(|it| !it.other_managers().is_empty())
+        else {
+            self.stopping.clear();
+            return None;
         };
+        if let Ok(Control::Locked { tasks }) = daemon.control.try_lock().as_deref() {
+            self.native = Arc::clone(tasks);
+        }
+        let native = Arc::clone(&self.native);
         let docker = (context.gate.as_ref()).map(|gate| DockerSocket::new(gate.socket()));
         if let Some(docker) = &docker {
-            // A slow engine is still running its containers, but a stopped engine can't stop them.
-            if let Ok(listed) = timeout(CALL_TIMEOUT, docker.running_tasks()).await {
-                self.containers = listed.unwrap_or_default();
+            let docker = docker.clone();
+            let listing = (self.listing)
+                .get_or_insert_with(|| tokio::spawn(async move { docker.running_tasks().await }));
+            // While the engine is slow, keep the previous list, because those containers are still
+            // running. If the engine is down, clear the list, because nothing can stop them.
+            if let Ok(listed) = timeout(FENCE_INTERVAL, listing).await {
+                self.containers = listed.ok().and_then(Result::ok).unwrap_or_default();
+                self.listing = None;
             }
         }
-        (self.stopping).retain(|_, request| request.as_ref().is_none_or(|it| !it.is_finished()));
+        self.stopping.retain(|id, request| match request {
+            Some(request) => !request.is_finished(),
+            None => context.executor.process(id).is_some(),
+        });
         let processes = native
             .keys()
             .filter(|id| context.executor.process(id).is_some());

@@ -213,8 +213,11 @@ impl Reconciler {
         if random_failed {
             return Err(StepError::Random("task IDs"));
         }
-        let wake = time_until(plan.wake_at, now);
-        let mut asked = self.change_tasks(plan.changes).await?;
+        let (mut wake, mut changes) = (time_until(plan.wake_at, now), plan.changes);
+        if self.withhold(&mut changes) {
+            wake = wake.min(plan::FENCE_INTERVAL);
+        }
+        let mut asked = self.change_tasks(changes).await?;
         for update in plan.service_updates {
             asked = true;
             self.propose(update).await?;
@@ -224,18 +227,20 @@ impl Reconciler {
 
     async fn plan_placement(&self) -> Result<(bool, Duration), ProposeError> {
         let now = self.core.clock.now();
-        let (changes, is_waiting) = self.core.read(|state| {
-            let mut changes = plan::schedule(state, now);
-            let withhold = |fence: &mut plan::Fence, now| fence.withhold(state, &mut changes, now);
-            let is_waiting = self.sessions.with_fence(withhold);
-            (changes, is_waiting)
-        });
+        let mut changes = self.core.read(|state| plan::schedule(state, now));
+        let is_waiting = self.withhold(&mut changes);
         let wake = if is_waiting {
             plan::FENCE_INTERVAL
         } else {
             MAX_INTERVAL
         };
         Ok((self.change_tasks(changes).await?, wake))
+    }
+
+    /// Removes the changes that must wait for a task on a locked manager to stop.
+    fn withhold(&self, changes: &mut Vec<TaskChange>) -> bool {
+        (self.core)
+            .read(|state| (self.sessions).with_fence(|it, now| it.withhold(state, changes, now)))
     }
 
     async fn change_tasks(&self, changes: Vec<TaskChange>) -> Result<bool, ProposeError> {
