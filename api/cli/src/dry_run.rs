@@ -9,6 +9,9 @@ use crate::{
 
 pub(crate) const HELP: &str = "Show what would happen, without changing anything";
 
+/// An action for the settings of an update that don't destroy anything.
+pub(crate) const OTHER_SETTINGS: &str = "apply any other settings in this command";
+
 /// Prints what a command would do. Each action completes the phrase "would".
 pub(crate) fn would<T: AsRef<str>>(
     format: Format,

@@ -243,7 +243,12 @@ pub(crate) fn confirm(question: &str, is_confirmed: bool) -> Result<(), Failure>
 fn prompt_hidden(prompt: &str) -> Result<Zeroizing<String>, Failure> {
     rpassword::prompt_password(prompt)
         .map(|line| Zeroizing::new(line.trim().to_owned()))
-        .map_err(|error| Failure::usage(format!("cannot read from the terminal: {error}")))
+        .map_err(|error| match error.kind() {
+            std::io::ErrorKind::Interrupted => {
+                Failure::new(crate::failure::Exit::Interrupted, "interrupted")
+            }
+            _ => Failure::usage(format!("cannot read from the terminal: {error}")),
+        })
 }
 
 #[cfg(test)]

@@ -390,10 +390,18 @@ fn print_pending_nodes(status: &RootStatus) -> Result<(), Failure> {
 /// Prints progress until the rotation finishes.
 pub(crate) async fn watch(client: &Client, timeout: Option<Duration>) -> Result<(), Failure> {
     let wait = Wait::new("the rotation", timeout).hint(FOLLOW);
+    let mut old_root = None;
     let root = wait.every(POLL_INTERVAL).until(async |wait| {
         let status = client.root_status().await?;
         if status.rotating {
+            old_root = Some(status.root_digest.clone())
+                .filter(|it| status.target_digest.iter().any(|target| target != it));
             wait.line(progress_line(&status))?;
+        } else if old_root.as_ref() == Some(&status.root_digest) {
+            return Err(
+                Failure::refused("the rotation was aborted, so the root is unchanged")
+                    .hint("run `waxseal ca rotate` to start another rotation"),
+            );
         }
         Ok((!status.rotating).then_some(status.root_digest))
     });

@@ -28,7 +28,7 @@ pub(crate) struct Args {
     /// Also check the production checklist
     #[arg(long)]
     production: bool,
-    /// Also show what will have expired after this long if nobody acts, such as 90d
+    /// Also show what will expire within this period (such as 90d) unless you take action
     #[arg(long, value_name = "DURATION", value_parser = flags::duration)]
     at: Option<Duration>,
     #[arg(long, value_enum, default_value_t, help = "Output format")]

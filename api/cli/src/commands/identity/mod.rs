@@ -254,7 +254,7 @@ async fn update(client: &Client, args: UpdateArgs) -> Result<(), Failure> {
                 format!("change the trust domain from {old} to {new}, and replace a generated root")
             }
         };
-        return dry_run::would(args.format, [action]);
+        return dry_run::would(args.format, [&action, dry_run::OTHER_SETTINGS]);
     }
     let body = IdentityUpdateRequest {
         trust_domain: args.trust_domain,

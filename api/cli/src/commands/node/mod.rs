@@ -343,6 +343,10 @@ async fn update(client: &Client, args: UpdateArgs) -> Result<(), Failure> {
         }
     }
     if args.dry_run {
+        let availability = &node.spec.availability;
+        output::note(shown(&format!(
+            "the node's availability would be {availability}, and any label changes would apply"
+        )));
         return preview_roles(client, &[args.node], node.spec.role, args.format).await;
     }
     client.update_node(&node).await?;
@@ -361,7 +365,11 @@ async fn remove(client: &Client, args: &RemoveArgs) -> Result<(), Failure> {
             let failure = Failure::refused(format!("node {name} is a manager"));
             return Err(failure.hint("run `waxseal node demote` first"));
         }
-        if node.status.state == NodeState::Ready && !args.force {
+        if matches!(
+            node.status.state,
+            NodeState::Ready | NodeState::Disconnected
+        ) && !args.force
+        {
             let failure = Failure::refused(format!("node {name} is not down"));
             return Err(
                 failure.hint("run `waxseal swarm leave` on that node first, or add --force")

@@ -20,6 +20,8 @@ use crate::{
 /// Maximum number of concurrent renewals, far fewer than a manager can sign per second.
 const MAX_CONCURRENT: usize = 64;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Maximum time that one check spends on new requests, so that it ends within its own timeout.
+const MAX_SENDING_TIME: Duration = Duration::from_secs(1);
 
 /// Arguments of `waxseal node renew`.
 #[derive(Debug, clap::Args)]
@@ -127,7 +129,9 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
             }
         }
         // 2. Start renewals, up to the concurrency limit.
+        let began = Instant::now();
         while under_way.len() < MAX_CONCURRENT
+            && began.elapsed() < MAX_SENDING_TIME
             && let Some(node) = queued.pop_front()
         {
             match request_node_renewal(client, &node).await {
@@ -143,7 +147,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
                 }
             }
         }
-        Ok(under_way.is_empty().then_some(()))
+        Ok((under_way.is_empty() && queued.is_empty()).then_some(()))
     })
     .await?;
     summary(&outcomes, args.format)

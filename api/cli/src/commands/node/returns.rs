@@ -198,6 +198,10 @@ async fn preview_approval(client: &Client, args: &ApproveArgs) -> Result<(), Fai
             )
         }));
     }
+    if let Some(node) = args.node.as_ref().filter(|_| actions.is_empty()) {
+        let failure = Failure::refused(format!("node {} isn't waiting to rejoin", shown(node)));
+        return Err(failure.hint("run `waxseal node returns` to see the nodes that are"));
+    }
     if actions.is_empty() {
         actions.push("approve nothing, because no such node is waiting".to_owned());
     }

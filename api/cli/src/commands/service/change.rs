@@ -2,6 +2,7 @@
 
 use serde_json::json;
 use waxseal_api_types::docker::ServiceSpec;
+use waxseal_api_types::docker::UpdateState;
 use waxseal_client::Client;
 
 use super::{
@@ -112,7 +113,29 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     args.wait
         .format
         .print(&result, || output::line(shown(id)))?;
-    progress::wait(client, id, &args.wait).await
+    progress::wait(client, id, &args.wait).await?;
+    if args.rollback || args.wait.flags.detach {
+        return Ok(());
+    }
+    // After an automatic rollback, all tasks are running too.
+    let earlier = edited.service.update_status.map(|it| it.started_at);
+    let update = client.service(id).await?.update_status;
+    match update.filter(|it| earlier.as_ref() != Some(&it.started_at)) {
+        Some(update)
+            if matches!(
+                update.state,
+                UpdateState::RollbackStarted | UpdateState::RollbackCompleted
+            ) =>
+        {
+            Err(
+                Failure::refused("the update failed and was rolled back").hint(format!(
+                    "run `waxseal service ps {}` to see the failed tasks",
+                    waxseal_cluster::shell_word(&args.service)
+                )),
+            )
+        }
+        _ => Ok(()),
+    }
 }
 
 pub(super) async fn scale(client: &Client, args: ScaleArgs) -> Result<(), Failure> {
@@ -134,8 +157,10 @@ pub(super) async fn scale(client: &Client, args: ScaleArgs) -> Result<(), Failur
         set_replicas(&mut edited.service.spec, count)?;
         print_warnings(client.update_service(&edited, false, None).await?);
         let service = edited.service;
-        if args.wait.format == Format::Table {
-            output::line(format!("{} scaled to {count}", shown(&service.spec.name)))?;
+        let done = format!("{} scaled to {count}", shown(&service.spec.name));
+        match args.wait.format {
+            Format::Table => output::line(done)?,
+            Format::Json => output::note(done),
         }
         results.push(json!({"ID": service.id, "Name": service.spec.name, "Replicas": count}));
         ids.push(service.id);

@@ -54,7 +54,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         (false, Some(true)) => "turn autolock on, and generate an unlock key",
         _ => "leave autolock unchanged",
     };
-    dry_run::would(args.format, [action])
+    dry_run::would(args.format, [action, dry_run::OTHER_SETTINGS])
 }
 
 async fn update(client: &Client, mut swarm: SwarmSummary, args: &Args) -> Result<Value, Failure> {

@@ -68,10 +68,18 @@ pub(super) async fn run(client: &Client, args: &Args) -> Result<(), Failure> {
         .hint("to finish the takeover or replace the keys, run this command on a manager"));
     }
     if !args.dry_run {
-        return args
-            .format
-            .report(finish(client, args, &status, is_manager))
-            .await;
+        let mut result = Value::Null;
+        let finishing = finish(client, args, &status, is_manager, &mut result);
+        let outcome = args.format.aside(finishing).await;
+        // The result may have the new unlock key, so print it before anything else can fail.
+        if !result.is_null() {
+            args.format.print(&result, || Ok(()))?;
+        }
+        outcome?;
+        if is_manager {
+            args.format.aside(conclude(client, args)).await?;
+        }
+        return Ok(());
     }
     let mut actions = Vec::new();
     if status.phase == "taken" {
@@ -94,7 +102,8 @@ async fn finish(
     args: &Args,
     status: &TakeoverStatus,
     is_manager: bool,
-) -> Result<Value, Failure> {
+    result: &mut Value,
+) -> Result<(), Failure> {
     if status.phase == "taken" {
         output::line("After you finish, you can't give this swarm back to Docker.")?;
     }
@@ -127,19 +136,23 @@ async fn finish(
         "Run `waxseal takeover finish --wipe` on these hosts too, if you haven't yet:",
         &finished.other_hosts,
     )?;
-    let mut result = json!(finished);
-    if !is_manager {
-        return Ok(result);
-    } else if args.rotate {
-        rotate(client, args.wait, &mut result).await?;
-    } else {
-        output::line(ROTATION_ADVICE)?;
+    *result = json!(finished);
+    match (is_manager, args.rotate) {
+        (false, _) => Ok(()),
+        (true, true) => rotate(client, args.wait, result).await,
+        (true, false) => output::line(ROTATION_ADVICE),
+    }
+}
+
+async fn conclude(client: &Client, args: &Args) -> Result<(), Failure> {
+    if args.rotate && !args.wait.detach {
+        output::line("\nRotating the network keys.")?;
+        network_keys::rotate(client, false, args.wait).await?;
     }
     output::line(
         "\nThe takeover is finished. If a copy of an old directory may have leaked, also change \
          your\nsecrets' values.",
-    )?;
-    Ok(result)
+    )
 }
 
 /// Rotates the root first, because anyone with its key could otherwise fetch the other new keys.
@@ -163,8 +176,7 @@ async fn rotate(client: &Client, wait: WaitFlags, result: &mut Value) -> Result<
         output::line("\nRotating the unlock key.")?;
         keys::rotate_unlock_key(client, result).await?;
     }
-    output::line("\nRotating the network keys.")?;
-    network_keys::rotate(client, false, wait).await.map(drop)
+    Ok(())
 }
 
 pub(super) fn print_list(heading: &str, items: &[String]) -> Result<(), Failure> {
