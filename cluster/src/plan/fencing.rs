@@ -64,7 +64,8 @@ impl Fence {
     /// it must stop.
     ///
     /// The caller can't authenticate, because its key is locked. For that reason, a listing delays
-    /// a replacement only if it comes from the node's own address, and only for a limited time.
+    /// a replacement only if it comes from the node's own address. Except for a job, the delay is
+    /// also limited.
     pub fn list(
         &mut self,
         state: &State,
@@ -155,9 +156,9 @@ impl Fence {
         for old in slot_of(state, replacement).filter(|it| !is_wanted(it)) {
             if self.may_be_running(state, old, now) {
                 blocks |= self.0.get_mut(&old.id).is_none_or(|listed| {
-                    listed.must_stop |= old.node_id != target;
+                    listed.must_stop |= old.node_id != target && !is_job(old);
                     if !listed.must_stop && listed.is_fresh(now) {
-                        // The replacement is for the same node, which can't start it yet anyway.
+                        // A job is left to finish, and the same node can't start anything yet.
                         return true;
                     }
                     let since = *listed.blocking_since.get_or_insert(now);
@@ -174,15 +175,21 @@ impl Fence {
 fn is_superseded(state: &State, task: &Task) -> bool {
     let is_elsewhere = |it: &Task| !it.node_id.is_empty() && it.node_id != task.node_id;
     task.desired_state() == TaskState::Remove
-        || !is_wanted(task) && slot_of(state, task).any(|it| is_wanted(it) && is_elsewhere(it))
+        || !is_wanted(task)
+            && !is_job(task)
+            && slot_of(state, task).any(|it| is_wanted(it) && is_elsewhere(it))
 }
 
-/// Returns the other tasks in a replica's slot. A global task can't move. A job's task is left to
-/// finish, because stopping it could look like a successful completion.
+/// A job's task is left to finish, because stopping it could look like a successful completion.
+fn is_job(task: &Task) -> bool {
+    task.job_iteration.is_some()
+}
+
+/// Returns the other tasks in a replica's slot. A global task can't move.
 fn slot_of<'a>(state: &'a State, task: &'a Task) -> impl Iterator<Item = &'a Task> {
     let service = state.service(&task.service_id);
     let mode = service.and_then(|it| it.spec.as_ref()?.mode.as_ref());
-    let is_replica = matches!(mode, Some(Mode::Replicated(_)));
+    let is_replica = matches!(mode, Some(Mode::Replicated(_) | Mode::ReplicatedJob(_)));
     let tasks = state.tasks_of_service(&task.service_id).map(|it| &**it);
     tasks.filter(move |it| is_replica && it.slot == task.slot && it.id != task.id)
 }
@@ -196,7 +203,7 @@ mod tests {
         objects::{ChangeTasks, command::Op},
         plan::{
             check_nodes, schedule,
-            testing::{World, global, native_node, replicated, task_spec},
+            testing::{World, global, native_node, replicated, replicated_job, task_spec},
         },
     };
 
@@ -247,7 +254,7 @@ mod tests {
                 self.world.apply(Op::ChangeTasks(ChangeTasks { changes }));
             }
             let wanted = self.world.wanted(&self.service);
-            wanted.iter().any(|it| !it.node_id.is_empty())
+            (wanted.iter()).any(|it| it.id != self.task && !it.node_id.is_empty())
         }
     }
 
@@ -262,6 +269,17 @@ mod tests {
                 scene.tick();
             }
         }
+    }
+
+    #[test]
+    fn a_job_is_left_to_finish_before_its_replacement_starts() {
+        let mut scene = Scene::new(replicated_job("migrate", 1, 1));
+        scene.world.add_node(native_node("n2"));
+        for _ in 0..60 {
+            scene.world.pass(time::Duration::SECOND);
+            assert!(!scene.must_stop(OWN) && !scene.tick());
+        }
+        assert!((0..5).any(|_| scene.tick()));
     }
 
     #[test]
@@ -301,6 +319,7 @@ mod tests {
         scene.world.set_node_state("n1", NodeState::Ready);
         (scene.world).change_service(&scene.service, |spec| task_spec(spec).force_update += 1);
         assert!((0..30).all(|_| !scene.must_stop(OWN) && !scene.tick()));
+        assert_ne!(scene.world.only(&scene.service).id, scene.task);
     }
 
     #[test]
