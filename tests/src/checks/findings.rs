@@ -16,7 +16,15 @@ impl Waxseal {
     /// # Errors
     /// Fails if the finding doesn't appear in time.
     pub fn finds(&self, code: &str) -> Result<Value> {
-        eventually(format!("{code} is found"), SOON, || {
+        self.finds_within(code, SOON)
+    }
+
+    /// Like [`Waxseal::finds`], for a problem that takes longer to notice.
+    ///
+    /// # Errors
+    /// Fails if the finding doesn't appear in time.
+    pub fn finds_within(&self, code: &str, timeout: Duration) -> Result<Value> {
+        eventually(format!("{code} is found"), timeout, || {
             let findings = self.findings()?;
             let found = findings.iter().find(|it| it["code"] == code);
             found.cloned().with_context(|| format!("{findings:?}"))

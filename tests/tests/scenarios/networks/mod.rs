@@ -1,5 +1,6 @@
 //! Overlay networks.
 
+mod health;
 mod mesh;
 pub(crate) mod overlay;
 mod stacks;
