@@ -26,6 +26,8 @@ pub trait Takeover: Send + Sync {
     async fn back(&self, actor: Actor) -> Result<(), ClusterError>;
     /// Withdraws this host from a move that is still waiting.
     async fn cancel(&self, actor: Actor, request: CancelRequest) -> Result<(), ClusterError>;
+    /// Inspects what continuing without these managers would do, without changing anything.
+    async fn check_recover(&self, lost: Vec<String>) -> Result<TakeoverPlan, ClusterError>;
     /// Removes managers whose hosts are permanently lost, so that the move can continue.
     async fn recover(&self, actor: Actor, request: RecoverRequest) -> Result<(), ClusterError>;
     /// Closes the way back, if it is still open, and deletes leftover directories on request.

@@ -18,7 +18,7 @@ use crate::{
     cluster::{RestoreRequest, RestoreSource, StockManager},
     http::{
         error::{ApiError, Problem},
-        extract::{Caller, Json},
+        extract::{Caller, Json, Params},
         respond,
         routes::{Permission, Routes, doc},
         state::ApiState,
@@ -63,6 +63,14 @@ pub(crate) fn routes() -> Routes {
             Permission::Audited("takeover.cancel"),
             doc("Withdraw from a move that is waiting for other managers").empty(),
             cancel,
+        )
+        .get(
+            "/waxseal/v1/takeover/recover",
+            Permission::Admin,
+            doc("Check whether a move can continue without these managers")
+                .query(&["lost"])
+                .returns::<TakeoverPlan>(),
+            check_recover,
         )
         .post(
             "/waxseal/v1/takeover/recover",
@@ -120,6 +128,12 @@ async fn cancel(
     let canceled = api.takeover.cancel(actor, body).await;
     canceled.map_err(ApiError::from)?;
     Ok(respond::empty(StatusCode::OK))
+}
+
+async fn check_recover(State(api): State<ApiState>, params: Params) -> Result<Response, Problem> {
+    let lost = params.all("lost").map(str::to_owned).collect();
+    let plan = api.takeover.check_recover(lost).await;
+    Ok(respond::ok(&plan.map_err(ApiError::from)?)?)
 }
 
 async fn recover(

@@ -337,6 +337,10 @@ impl Takeover for InMemory {
         Err(no_engine())
     }
 
+    async fn check_recover(&self, _: Vec<String>) -> Result<TakeoverPlan, ClusterError> {
+        Err(no_engine())
+    }
+
     async fn recover(&self, _: Actor, _: RecoverRequest) -> Result<(), ClusterError> {
         Err(no_engine())
     }

@@ -188,6 +188,7 @@ fn response(request: &str, command: &str, has_changed: bool) -> Value {
             let serial = if has_changed { "02" } else { "01" };
             json!([{"node_id": "id-x2", "ready": true, "state": "issued", "serial": serial}])
         }
+        ("GET", "/takeover/recover") => json!({"changes": ["remove manager x2"]}),
         (_, "/takeover") => {
             let phase = match (command.split(' ').nth(1), has_changed) {
                 (Some("run"), false) => "none",

@@ -227,6 +227,12 @@ fn play(scene: &Scene, direction: Move, moment: Moment, host: Host, autolock: bo
         }
         Ok(())
     })?;
+    let cli = &swarm.daemons[survivors[0]].cli;
+    let misspelled = ["takeover", "recover", "--dry-run", "--lost", "typo"];
+    cli.refused(&misspelled, "doesn't identify one manager")?;
+    let plan = say(cli, &format!("takeover recover --dry-run --lost e{lost}"))?;
+    let removal = format!("would remove manager e{lost} ");
+    ensure!(plan.contains(&removal), "{plan}");
     // 2. The operator follows the instructions, and the survivors agree on who is in control.
     let (old, [first, second]) = (u8::try_from(lost)?, [0, 1].map(|it| survivors[it] as u8));
     swarm.switch.redirect_manager(WORKER as u8, old, first)?;

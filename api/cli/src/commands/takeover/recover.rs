@@ -1,7 +1,7 @@
 //! `waxseal takeover recover`: continues a move without managers whose hosts are lost.
 
-use waxseal_api_types::takeover::RecoverRequest;
-use waxseal_client::Client;
+use waxseal_api_types::takeover::{RecoverRequest, TakeoverPlan};
+use waxseal_client::{Client, segment};
 
 use super::{
     DETACHED, ROUTE,
@@ -59,12 +59,11 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
             .hint("run this command on a host where `waxseal takeover status` shows a move"));
     }
     if args.dry_run {
+        let names = args.lost.iter().map(|it| format!("lost={}", segment(it)));
+        let query = names.collect::<Vec<_>>().join("&");
+        let plan: TakeoverPlan = client.get(&format!("{ROUTE}/recover?{query}")).await?;
         output::note(WARNING);
-        let actions = args
-            .lost
-            .iter()
-            .map(|it| format!("remove manager {it} from the swarm"));
-        return dry_run::would(Format::Table, actions);
+        return dry_run::would(Format::Table, plan.changes);
     }
     output::line(WARNING)?;
     confirm("Continue without these managers?", args.yes)?;

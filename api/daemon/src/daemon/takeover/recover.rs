@@ -72,12 +72,12 @@ struct Recovery {
 }
 
 impl Daemon {
-    /// Removes the managers that `names` identifies, so that the move can continue.
-    pub(super) async fn recover_move(
+    /// Checks that `names` identifies lost managers, and prepares to continue without them.
+    async fn prepare_recovery(
         self: Arc<Daemon>,
         actor: Actor,
         names: Vec<String>,
-    ) -> Result<(), ClusterError> {
+    ) -> Result<Recovery, ClusterError> {
         self.settled.cancelled().await;
         let (view, progress) = (
             self.view(),
@@ -105,6 +105,29 @@ impl Daemon {
             let name = &peer.hostname;
             return Err(refused(format!("{name} isn't lost: its manager responds")));
         }
+        Ok(recovery)
+    }
+
+    /// Returns what [`Daemon::recover_move`] would do.
+    pub(super) async fn check_recovery(
+        self: Arc<Daemon>,
+        names: Vec<String>,
+    ) -> Result<Vec<String>, ClusterError> {
+        let recovery = self.prepare_recovery(Actor::default(), names).await?;
+        let removal = |it: &Peer| {
+            let (name, id) = (&it.hostname, &it.node_id);
+            format!("remove manager {name} ({id}) from the swarm")
+        };
+        Ok(recovery.lost.iter().map(removal).collect())
+    }
+
+    /// Removes the managers that `names` identifies, so that the move can continue.
+    pub(super) async fn recover_move(
+        self: Arc<Daemon>,
+        actor: Actor,
+        names: Vec<String>,
+    ) -> Result<(), ClusterError> {
+        let recovery = self.prepare_recovery(actor, names).await?;
         loop {
             match recovery.step().await.map_err(refused)? {
                 Outcome::Done => return Ok(()),

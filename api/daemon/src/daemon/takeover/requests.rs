@@ -149,6 +149,15 @@ impl Takeover for DaemonCluster {
         self.propose(actor, back::step(step)).await.map(drop)
     }
 
+    async fn check_recover(&self, lost: Vec<String>) -> Result<TakeoverPlan, ClusterError> {
+        let check = async |daemon: Arc<Daemon>| daemon.check_recovery(lost).await;
+        let changes = detached(&self.0, check).await?;
+        Ok(TakeoverPlan {
+            changes,
+            ..TakeoverPlan::default()
+        })
+    }
+
     async fn recover(&self, actor: Actor, request: RecoverRequest) -> Result<(), ClusterError> {
         let recover = async |daemon: Arc<Daemon>| daemon.recover_move(actor, request.lost).await;
         detached(&self.0, recover).await
