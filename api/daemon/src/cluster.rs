@@ -88,9 +88,7 @@ impl NodeControl for DaemonCluster {
     }
 
     fn has_session(&self) -> bool {
-        let view = self.0.view();
-        let agent = view.agent.as_ref();
-        agent.is_some_and(|agent| agent.borrow().session.is_registered())
+        self.0.view().has_session()
     }
 
     fn managers(&self) -> Option<ManagerGroup> {

@@ -23,19 +23,27 @@ use crate::{
 
 /// Timeout for each call to a manager.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the engine has to list its containers. This is shorter than the client's own timeout,
+/// whose error looks like that of a stopped engine.
+const LISTING_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of task IDs in a request, which keeps it within the managers' size limit.
 const TASKS_PER_CALL: usize = 1000;
 /// Grace period for a task whose spec the managers no longer have (Docker's default).
 const DEFAULT_GRACE_SECS: u64 = 10;
 
+/// The result of listing the running containers, or `None` if the engine didn't respond in time.
+type Listing = Option<Result<BTreeMap<String, TaskContainer>, EngineCallError>>;
+
 #[derive(Default)]
 struct Fencing {
+    /// True once the node has been locked or has failed, until it has a session again.
+    has_begun: bool,
     /// The connection to the manager that last responded.
     channel: Option<ManagerChannel>,
     /// The native tasks that were running when the node was found locked.
     native: Arc<BTreeMap<String, Found>>,
     /// The request for the running containers, until the engine responds.
-    listing: Option<JoinHandle<Result<BTreeMap<String, TaskContainer>, EngineCallError>>>,
+    listing: Option<JoinHandle<Listing>>,
     /// The containers as of the engine's last response, by task ID.
     containers: BTreeMap<String, TaskContainer>,
     /// The tasks that were told to stop. For a container, the value is the pending stop request,
@@ -44,7 +52,8 @@ struct Fencing {
 }
 
 impl Daemon {
-    /// Starts fencing in the background. It acts only while this node is locked or has failed.
+    /// Starts fencing in the background. It acts while this node is locked or has failed, and
+    /// afterward until the node has a session.
     pub(super) fn start_fencing(self: &Arc<Daemon>) {
         let daemon = Arc::downgrade(self);
         let fencing = async move {
@@ -55,11 +64,15 @@ impl Daemon {
                     return;
                 };
                 let view = daemon.view();
-                let is_stuck = matches!(view.state, LocalNodeState::Locked | LocalNodeState::Error);
+                fencing.has_begun = match view.state {
+                    LocalNodeState::Locked | LocalNodeState::Error => true,
+                    LocalNodeState::Inactive => false,
+                    _ => fencing.has_begun && !view.has_session(),
+                } && !view.is_moving;
                 // After an unlock, the leader must keep waiting for the tasks that are stopping.
-                if is_stuck && !view.is_moving || !fencing.stopping.is_empty() {
+                if fencing.has_begun || !fencing.stopping.is_empty() {
                     fencing.step(&daemon).await;
-                } else if view.state != LocalNodeState::Pending {
+                } else {
                     fencing = Fencing::default();
                 }
             }
@@ -86,12 +99,14 @@ impl Fencing {
         let docker = (context.gate.as_ref()).map(|gate| DockerSocket::new(gate.socket()));
         if let Some(docker) = &docker {
             let docker = docker.clone();
-            let listing = (self.listing)
-                .get_or_insert_with(|| tokio::spawn(async move { docker.running_tasks().await }));
+            let list = async move { timeout(LISTING_TIMEOUT, docker.running_tasks()).await.ok() };
+            let listing = self.listing.get_or_insert_with(|| tokio::spawn(list));
             // While the engine is slow, keep the previous list, because those containers are still
             // running. If the engine is down, clear the list, because nothing can stop them.
             if let Ok(listed) = timeout(FENCE_INTERVAL, listing).await {
-                self.containers = listed.ok().and_then(Result::ok).unwrap_or_default();
+                if let Ok(Some(containers)) = listed {
+                    self.containers = containers.unwrap_or_default();
+                }
                 self.listing = None;
             }
         }

@@ -41,6 +41,12 @@ impl View {
         self.local_manager.as_ref()?.manager()
     }
 
+    /// Returns true if this node's agent has a session with a manager.
+    pub(crate) fn has_session(&self) -> bool {
+        let agent = self.agent.as_ref();
+        agent.is_some_and(|agent| agent.borrow().session.is_registered())
+    }
+
     /// Returns true if this node has the manager role, even if the manager is not running.
     pub(crate) fn is_manager(&self) -> bool {
         self.local_manager

@@ -28,9 +28,11 @@ fn place(group: &Managers, index: usize, flags: &str) -> Result<()> {
     cli.ok_line(&format!(
         "service create --name db --restart-delay 0s {flags} -- db"
     ))?;
-    set_others("active")?;
-    ensure!(holders(group) == [index]);
-    Ok(())
+    eventually("the task runs", SOON, || {
+        ensure!(holders(group) == [index]);
+        Ok(())
+    })?;
+    set_others("active")
 }
 
 /// Returns the index of the manager that runs each task.
@@ -87,6 +89,37 @@ fn a_locked_followers_task_never_runs_twice() -> Result<()> {
 #[test]
 fn a_locked_leaders_task_never_runs_twice() -> Result<()> {
     simulate(|| never_runs_twice(true))
+}
+
+#[test]
+fn a_job_never_runs_twice_even_if_the_unlock_is_slow() -> Result<()> {
+    simulate(|| {
+        let mut group = Managers::start(3, &["--autolock"])?;
+        let index = group.followers()?[0];
+        let key = group.nodes[index].unlock_key()?;
+        let flags = format!("--detach --mode replicated-job -e {}", Tasks::SLOW);
+        place(&group, index, &flags)?;
+        lock(&mut group.nodes[index])?;
+        holds_for("the job keeps running", REPLACEMENT, || {
+            ensure!(holders(&group) == [index], "{:?}", holders(&group));
+            Ok(())
+        })?;
+        let node = &group.nodes[index];
+        node.host.set_sync_delay(Duration::from_secs(5));
+        std::thread::scope(|scope| {
+            let unlocking = scope.spawn(|| node.unlock(&key));
+            holds_for("the job runs at most once", 2 * REPLACEMENT, || {
+                ensure!(holders(&group).len() <= 1, "{:?}", holders(&group));
+                Ok(())
+            })?;
+            unlocking.join().expect("the unlock doesn't panic")
+        })?;
+        node.host.set_sync_delay(Duration::ZERO);
+        eventually("the replacement runs", REPLACEMENT, || {
+            ensure!(holders(&group).len() == 1);
+            Ok(())
+        })
+    })
 }
 
 fn fails_over_promptly(was_locked: bool) -> Result<()> {
