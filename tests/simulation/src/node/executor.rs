@@ -47,6 +47,13 @@ impl Tasks {
         self.0.lock().iter().filter_map(files).collect()
     }
 
+    /// Makes every running task exit with 1.
+    pub fn crash(&self) {
+        for task in self.0.lock().values().filter(|it| it.is_running()) {
+            task.state.send_modify(|state| *state = Err(1));
+        }
+    }
+
     pub(super) fn clear(&self) {
         self.0.lock().clear();
     }

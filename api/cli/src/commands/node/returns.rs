@@ -198,6 +198,10 @@ async fn preview_approval(client: &Client, args: &ApproveArgs) -> Result<(), Fai
             )
         }));
     }
+    if args.discard_generated {
+        let unreported = "discard any generated values that the node hasn't reported yet";
+        actions.push(unreported.to_owned());
+    }
     if let Some(node) = args.node.as_ref().filter(|_| actions.is_empty()) {
         let failure = Failure::refused(format!("node {} isn't waiting to rejoin", shown(node)));
         return Err(failure.hint("run `waxseal node returns` to see the nodes that are"));

@@ -2,7 +2,6 @@
 
 use serde_json::json;
 use waxseal_api_types::docker::ServiceSpec;
-use waxseal_api_types::docker::UpdateState;
 use waxseal_client::Client;
 
 use super::{
@@ -117,25 +116,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     if args.rollback || args.wait.flags.detach {
         return Ok(());
     }
-    // After an automatic rollback, all tasks are running too.
-    let earlier = edited.service.update_status.map(|it| it.started_at);
-    let update = client.service(id).await?.update_status;
-    match update.filter(|it| earlier.as_ref() != Some(&it.started_at)) {
-        Some(update)
-            if matches!(
-                update.state,
-                UpdateState::RollbackStarted | UpdateState::RollbackCompleted
-            ) =>
-        {
-            Err(
-                Failure::refused("the update failed and was rolled back").hint(format!(
-                    "run `waxseal service ps {}` to see the failed tasks",
-                    waxseal_cluster::shell_word(&args.service)
-                )),
-            )
-        }
-        _ => Ok(()),
-    }
+    progress::monitor(client, &edited.service, &args.wait).await
 }
 
 pub(super) async fn scale(client: &Client, args: ScaleArgs) -> Result<(), Failure> {

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use tokio::time::Instant;
-use waxseal_api_types::docker::{ServiceSummary, TaskState, TaskSummary};
+use waxseal_api_types::docker::{Service, ServiceSummary, TaskState, TaskSummary, UpdateState};
 use waxseal_client::Client;
 use waxseal_cluster::{counted, shell_word};
 
@@ -57,13 +57,7 @@ pub(super) async fn wait(client: &Client, id: &str, args: &WaitArgs) -> Result<(
         printed.tasks(&service, &tasks);
         let name = shell_word(&service.spec.name);
         match progress_of(&service, &tasks) {
-            Progress::Stopped { message } => {
-                let failure = Failure::refused(format!("the update stopped: {}", shown(&message)));
-                return Err(failure.hint(format!(
-                    "run `waxseal service ps {name}` to see the tasks, or `waxseal service update \
-                     --rollback {name}` to restore the previous settings"
-                )));
-            }
+            Progress::Stopped { message } => return Err(stopped(&name, &message)),
             Progress::Under { running, wanted } if running >= wanted => {
                 let since = steady_since.insert(steady.unwrap_or_else(Instant::now));
                 if since.elapsed() >= STABLE_TIME || wanted == 0 {
@@ -93,6 +87,48 @@ pub(super) async fn wait(client: &Client, id: &str, args: &WaitArgs) -> Result<(
         Ok(None)
     })
     .await
+}
+
+/// Waits until the managers have finished monitoring an update whose tasks are all running. They can
+/// still pause it or roll it back until then. `before` is the service from before the update.
+pub(super) async fn monitor(
+    client: &Client,
+    before: &Service,
+    args: &WaitArgs,
+) -> Result<(), Failure> {
+    let name = shell_word(&before.spec.name);
+    let see_tasks = format!("run `waxseal service ps {name}` to see the tasks");
+    let earlier = before.update_status.as_ref().map(|it| &it.started_at);
+    let mut wait = Wait::new("the update to complete", args.flags.timeout)
+        .hint(see_tasks.clone())
+        .quiet(args.quiet);
+    wait.interrupt_exit = Exit::Stopped;
+    wait.until(async |wait| {
+        let update = client.service(&before.id).await?.update_status;
+        let Some(update) = update.filter(|it| earlier != Some(&it.started_at)) else {
+            return Ok(Some(()));
+        };
+        match update.state {
+            UpdateState::Updating => {
+                wait.note("waiting for the update's monitoring period to end");
+                // All tasks are running, so a period that outlasts the timeout isn't a failure.
+                Ok(wait.is_late().then_some(()))
+            }
+            UpdateState::RollbackStarted | UpdateState::RollbackCompleted => {
+                Err(Failure::refused("the update failed and was rolled back").hint(&see_tasks))
+            }
+            _ if update.state.is_paused() => Err(stopped(&name, &update.message)),
+            _ => Ok(Some(())),
+        }
+    })
+    .await
+}
+
+fn stopped(name: &str, message: &str) -> Failure {
+    Failure::refused(format!("the update stopped: {}", shown(message))).hint(format!(
+        "run `waxseal service ps {name}` to see the tasks, or `waxseal service update --rollback \
+         {name}` to restore the previous settings"
+    ))
 }
 
 fn ended_tasks_result(service: &ServiceSummary, error: Option<String>) -> Result<(), Failure> {

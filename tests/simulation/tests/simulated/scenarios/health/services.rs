@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use waxseal_simulation::{Tasks, simulate};
-use waxseal_tests::holds_for;
+use waxseal_simulation::{Node, Tasks, simulate};
+use waxseal_tests::{eventually, holds_for};
 
 use super::{Code, Critical, Doctor, Notice, Warning, pair};
 
@@ -62,5 +62,29 @@ fn a_service_is_reported_until_its_tasks_run() -> Result<()> {
         run(&format!("service update --env-add {} job", Tasks::COMPLETE))?;
         found.clears()?;
         doctor.is_green()
+    })
+}
+
+#[test]
+fn an_update_fails_if_its_task_crashes_while_it_is_monitored() -> Result<()> {
+    simulate(|| {
+        let manager = Node::start("manager")?;
+        manager.init(&[])?;
+        manager.cli.ok_line("service create --name web -- web")?;
+        manager.cli.ok_line("service update --force web")?;
+        let (old, tasks) = (manager.tasks.running(), &manager.tasks);
+        std::thread::scope(|scope| {
+            let update =
+                scope.spawn(|| manager.cli.fails(&["service", "update", "--force", "web"]));
+            eventually("the new task runs", Duration::from_secs(30), || {
+                ensure!(!tasks.running().is_empty() && tasks.running() != old);
+                Ok(())
+            })?;
+            std::thread::sleep(Duration::from_secs(4));
+            tasks.crash();
+            let error = update.join().expect("the command doesn't panic")?;
+            ensure!(error.contains("the update stopped"), "{error}");
+            Ok(())
+        })
     })
 }
