@@ -1,4 +1,4 @@
-//! The health model. One pure function, [`diagnose`], turns the cluster's state and the nodes'
+//! The health model. One pure function, `diagnose`, turns the cluster's state and the nodes'
 //! reports into findings, and every interface shows those findings.
 //!
 //! `gather` collects the inputs, `catalog` describes each code, and the other modules hold the
@@ -74,7 +74,7 @@ pub(crate) struct Reports {
     pub(crate) refreshes: sources::Reports,
 }
 
-/// The result of [`diagnose`].
+/// The result of a health check.
 #[derive(Debug, Default)]
 pub struct Findings {
     /// What the findings are based on.
