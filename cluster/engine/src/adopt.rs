@@ -13,11 +13,12 @@ use std::{
 };
 
 use serde_json::Value;
+use tokio::time::Instant;
 use waxseal_ca::TrustBundle;
 use waxseal_cluster::objects::NodeDescription;
 use waxseal_raft_store::{OsDisk, write_atomically};
 
-use crate::{Gate, context::GateContext};
+use crate::{Gate, context::GateContext, presence::ARRIVAL_TIMEOUT};
 
 /// The file in an engine's `swarm` directory that has its addresses.
 const STATE_FILE: &str = "docker-state.json";
@@ -47,6 +48,10 @@ impl Gate {
     ) -> Result<GateOffer, waxseal_ca::TrustError> {
         let context = &self.context;
         trust(context, roots)?;
+        if context.former_roots().is_empty() {
+            // The engine's silence until now doesn't count, because it had no reason to call.
+            *context.heard.lock() = Instant::now() + ARRIVAL_TIMEOUT;
+        }
         context.change_record(|record| {
             former_id.clone_into(&mut record.former_id);
             record.former_roots = roots.to_vec();

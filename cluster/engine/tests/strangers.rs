@@ -16,13 +16,16 @@ use tokio::{
     net::{TcpStream, UnixListener, UnixStream},
     process::Command,
     sync::mpsc,
-    time::timeout,
+    time::{sleep, timeout},
 };
 use tonic::Code;
-use waxseal_ca::{Clock, JoinToken, LiveTls, NodeCredentials, NodeKey, SystemClock, TrustBundle};
+use waxseal_ca::{
+    Clock, JoinToken, LiveTls, NodeCredentials, NodeKey, RootAuthority, SystemClock, TrustBundle,
+};
 use waxseal_engine::{Gate, GateConfig, GateStore, Membership};
 use waxseal_wire::{
     Credentials, GOSSIP_PORT, ManagerChannel,
+    assignments::AssignedSet,
     swarmkit::{
         AssignmentsRequest, AttachNetworkRequest, GetRootCaCertificateRequest, HeartbeatRequest,
         IssueNodeCertificateRequest, ListenSubscriptionsRequest, NodeCertificateStatusRequest,
@@ -193,4 +196,26 @@ async fn only_the_engine_of_this_host_is_served() {
     assert!(gate.has_adopted("node") && !gate.has_adopted("other"));
     let offer = gate.expect_unless_adopted("node", "node", &root).unwrap();
     assert!(offer.is_none() && !gate.is_engine_moving());
+}
+
+#[tokio::test(start_paused = true)]
+#[ignore = "needs root; run tests/run"]
+async fn an_expected_engine_has_time_to_arrive_even_if_its_tasks_are_assigned_at_once() {
+    let dir = tempfile::tempdir().unwrap();
+    let gate = Gate::start(GateConfig {
+        clock: Arc::new(SystemClock),
+        store: Arc::new(Kept::default()),
+        docker: dir.path().join("docker.sock"),
+        allow_tls12: false,
+    });
+    let gate = gate.unwrap();
+    sleep(Duration::from_secs(60)).await;
+    let root = RootAuthority::generate(SystemClock.now()).unwrap();
+    gate.expect("node", "node", root.cert_pem().as_bytes())
+        .unwrap();
+    gate.assign(AssignedSet::default());
+    sleep(Duration::from_secs(60)).await;
+    assert!(!gate.status().borrow().is_lost);
+    sleep(Duration::from_secs(300)).await;
+    assert!(gate.status().borrow().is_lost);
 }
