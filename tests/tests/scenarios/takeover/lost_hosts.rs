@@ -229,7 +229,8 @@ fn play(scene: &Scene, direction: Move, moment: Moment, host: Host, autolock: bo
     })?;
     let cli = &swarm.daemons[survivors[0]].cli;
     let misspelled = ["takeover", "recover", "--dry-run", "--lost", "typo"];
-    cli.refused(&misspelled, "doesn't identify one manager")?;
+    let error = cli.fails_with_input(&misspelled, b"")?;
+    ensure!(error.contains("doesn't identify one manager"), "{error}");
     let plan = say(cli, &format!("takeover recover --dry-run --lost e{lost}"))?;
     let removal = format!("would remove manager e{lost} ");
     ensure!(plan.contains(&removal), "{plan}");

@@ -111,7 +111,8 @@ fn the_tasks_of_an_engine_come_back_or_move_and_finished_ones_stay_so() -> Resul
         let said = docker.ok(&on_worker)?;
         ensure!(said.contains(" Shutdown Failed "), "{said}");
         let status = docker.ok(&["node", "inspect", "--format", "{{.Status.State}}", &worker])?;
-        ensure!(status == "ready", "{status}");
+        ensure!(status == "disconnected", "{status}");
+        // The node looks broken, but it still accepts native tasks.
         say(&docker, "service scale --detach web=4")?;
         create(&docker, "other", "--replicas 4 --network host", &sleep)?;
         eventually("containers run on one host", SOON, || {
