@@ -163,7 +163,8 @@ fn entry(code: Code) -> (Severity, Audience, &'static str, &'static str, &'stati
         Code::ClockSkew => (Critical, Host, "",
             "A clock is wrong", "correct the clock on that host"),
         Code::PossibleClone => (Critical, Admin, "node returns", "A node may have been copied",
-            "find the copy with waxseal node returns, and shut it down; this clears within 20 minutes"),
+            "run waxseal node returns to find the copy, and shut the copy down; this finding then \
+             clears within 20 minutes"),
         Code::RaftDiskFull => (Critical, Admin, "",
             "A manager's disk is full", "free up space on that disk"),
         Code::RaftLogProblem => (Critical, Admin, "manager ls", "A Raft log has a problem", ""),

@@ -17,8 +17,8 @@ use waxseal_cluster::{
 };
 use waxseal_secrets::Kind;
 
-use super::{Inputs, Refine, cluster::with_backup_command, finding, subject};
-use crate::{json::common::timestamp_text, waxseal::sources::mismatch};
+use super::{Inputs, Refine, cluster::with_backup_command, finding, subject, time};
+use crate::waxseal::sources::mismatch;
 
 /// A secret or config that has had more than one version.
 struct Versioned<'a> {
@@ -217,8 +217,8 @@ fn sources(inputs: &Inputs, state: &State, reports: &Reports, findings: &mut Vec
     {
         let name = &source.name;
         if let Some(report) = health.last_failure.filter(RefreshReport::is_failing) {
-            let success = match health.succeeded_at {
-                Some(at) => format!("its last success was at {}", timestamp_text(Some(&at)).0),
+            let success = match health.succeeded_at.as_ref().and_then(date_time) {
+                Some(at) => format!("its last success was at {}", time(at)),
                 None => "no refresh has succeeded on the current leader".to_owned(),
             };
             let text = format!(

@@ -49,7 +49,7 @@ impl Gate {
         let context = &self.context;
         trust(context, roots)?;
         if context.former_roots().is_empty() {
-            // The engine's silence until now doesn't count, because it had no reason to call.
+            // The engine had no reason to connect before now, so give it the full timeout.
             *context.heard.lock() = Instant::now() + ARRIVAL_TIMEOUT;
         }
         context.change_record(|record| {

@@ -64,8 +64,8 @@ impl Fence {
     /// it must stop.
     ///
     /// The caller can't authenticate, because its key is locked. For that reason, a listing delays
-    /// a replacement only if it comes from the node's own address. Except for a job, the delay is
-    /// also limited.
+    /// a replacement only if it comes from the node's own address. The delay also has a time limit,
+    /// unless the task belongs to a job.
     pub fn list(
         &mut self,
         state: &State,
@@ -158,7 +158,8 @@ impl Fence {
                 blocks |= self.0.get_mut(&old.id).is_none_or(|listed| {
                     listed.must_stop |= old.node_id != target && !is_job(old);
                     if !listed.must_stop && listed.is_fresh(now) {
-                        // A job is left to finish, and the same node can't start anything yet.
+                        // Wait without a time limit in two cases. A job's task must be allowed to
+                        // finish, and a replacement on the same locked node can't start yet anyway.
                         return true;
                     }
                     let since = *listed.blocking_since.get_or_insert(now);

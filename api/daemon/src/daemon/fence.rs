@@ -24,7 +24,7 @@ use crate::{
 /// Timeout for each call to a manager.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the engine has to list its containers. This is shorter than the client's own timeout,
-/// whose error looks like that of a stopped engine.
+/// because a client timeout looks like the error from a stopped engine.
 const LISTING_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of task IDs in a request, which keeps it within the managers' size limit.
 const TASKS_PER_CALL: usize = 1000;

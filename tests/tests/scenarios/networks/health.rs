@@ -22,7 +22,7 @@ fn findings_about_networks_clear_after_their_fixes() -> Result<()> {
     scenario("network-health", |scene| {
         let swarm = EngineSwarm::start(scene, 1, 2, &[])?;
         let manager = &swarm.managers.nodes[0];
-        // This is the first engine's host. The manager notices while the other steps run.
+        // Host 1 runs the first engine. The manager detects the closed port during the other steps.
         swarm.switch.close_port(1, 7946)?;
 
         replace_ingress(&swarm, "10.99.0.0/30")?;

@@ -89,8 +89,9 @@ pub(super) async fn wait(client: &Client, id: &str, args: &WaitArgs) -> Result<(
     .await
 }
 
-/// Waits until the managers have finished monitoring an update whose tasks are all running. They can
-/// still pause it or roll it back until then. `before` is the service from before the update.
+/// Waits until the managers have finished monitoring an update whose tasks are all running. Until
+/// then, the managers can still pause the update or roll it back. `before` is the service from
+/// before the update.
 pub(super) async fn monitor(
     client: &Client,
     before: &Service,
