@@ -245,7 +245,7 @@ impl Disk for OsDisk {
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        File::open(dir)?.sync_all()
+        wait_for_disk(|| File::open(dir)?.sync_all())
     }
 
     fn identity(&self, path: &Path) -> io::Result<Option<FileIdentity>> {
@@ -281,7 +281,7 @@ impl DiskFile for File {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        File::sync_data(self)
+        wait_for_disk(|| File::sync_data(self))
     }
 
     fn allocate(&self, len: u64) -> io::Result<()> {
@@ -300,6 +300,17 @@ impl DiskFile for File {
 
     fn len(&self) -> io::Result<u64> {
         self.metadata().map(|meta| meta.len())
+    }
+}
+
+/// Runs a sync. On a runtime's worker, it first moves the worker's tasks to another thread, because
+/// a slow disk could otherwise stall all of the daemon's timers and connections.
+fn wait_for_disk(sync: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+    use tokio::runtime::{Handle, RuntimeFlavor};
+    if Handle::try_current().is_ok_and(|it| it.runtime_flavor() == RuntimeFlavor::MultiThread) {
+        tokio::task::block_in_place(sync)
+    } else {
+        sync()
     }
 }
 

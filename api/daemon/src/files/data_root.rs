@@ -10,6 +10,7 @@ use std::{
 
 use rustix::fs::{FlockOperation, flock};
 use time::OffsetDateTime;
+use waxseal_raft_store::{Disk, OsDisk};
 
 /// A data root, locked for this process.
 #[derive(Debug)]
@@ -155,7 +156,7 @@ impl DataRoot {
             known if known == self.read_role_marker() => Ok(()),
             Some(is_manager) => {
                 std::fs::write(&path, if is_manager { MANAGER } else { b"" })?;
-                File::open(&self.path)?.sync_all()
+                OsDisk.sync_dir(&self.path)
             }
         }
     }
@@ -181,9 +182,9 @@ impl DataRoot {
                 remove_file_if_exists(&path)?;
             }
         }
-        File::open(&swarm)?.sync_all()?;
+        OsDisk.sync_dir(&swarm)?;
         remove_file_if_exists(&swarm.join(NODE_FILE))?;
-        File::open(&swarm)?.sync_all()
+        OsDisk.sync_dir(&swarm)
     }
 
     /// Renames the cluster state directory instead of removing it, and returns its new path.
@@ -199,7 +200,7 @@ impl DataRoot {
         }
         std::fs::rename(self.swarm(), &aside)?;
         make_dir(&self.swarm())?;
-        File::open(&self.path)?.sync_all()?;
+        OsDisk.sync_dir(&self.path)?;
         Ok(aside)
     }
 
@@ -254,7 +255,7 @@ pub(crate) fn make_dir(path: &Path) -> io::Result<()> {
 /// Removes a file if it exists, so that it doesn't come back after a power failure.
 pub(crate) fn remove_durably(dir: &Path, name: &str) -> io::Result<()> {
     match std::fs::remove_file(dir.join(name)) {
-        Ok(()) => File::open(dir)?.sync_all(),
+        Ok(()) => OsDisk.sync_dir(dir),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         Err(error) => Err(error),
     }
