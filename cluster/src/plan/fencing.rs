@@ -11,7 +11,8 @@ use super::task::stop_grace_period;
 use crate::{
     State, is_final,
     objects::{
-        NodeState, Task, TaskChange, TaskState,
+        NodeState, Task, TaskChange, TaskState, TaskUpdate,
+        names::node_name,
         nodes::{is_manager, node_state},
         service_spec::Mode,
         task_change::Change,
@@ -107,7 +108,8 @@ impl Fence {
     }
 
     /// Removes the changes that must wait for a task to stop: assigning its replacement, and giving
-    /// it up as orphaned. Returns true if there were any.
+    /// it up as orphaned. A waiting replacement gets a status that names the task. Returns true if
+    /// any change must wait.
     pub fn withhold(
         &mut self,
         state: &State,
@@ -124,18 +126,27 @@ impl Fence {
         if self.0.is_empty() && now >= LISTING_LIFETIME {
             return false;
         }
-        let planned = changes.len();
-        changes.retain(|change| {
-            let Some(Change::Update(update)) = &change.change else {
+        let mut is_waiting = false;
+        changes.retain_mut(|change| {
+            let Some(Change::Update(update)) = &mut change.change else {
+                return true;
+            };
+            let Some(task) = state.task(&update.task_id) else {
                 return true;
             };
             let is_orphaned = (update.status.iter()).any(|it| it.state() == TaskState::Orphaned);
-            !state.task(&update.task_id).is_some_and(|task| {
-                is_orphaned && self.may_be_running(state, task, now)
-                    || (update.node_id.iter()).any(|target| self.blocks(state, task, target, now))
-            })
+            if is_orphaned && self.may_be_running(state, task, now) {
+                is_waiting = true;
+                return false;
+            }
+            let target = update.node_id.as_deref();
+            let Some(old) = target.and_then(|it| self.blocker(state, task, it, now)) else {
+                return true;
+            };
+            is_waiting = true;
+            self.0.contains_key(&old.id) && explain_wait(state, task, old, update)
         });
-        changes.len() < planned
+        is_waiting
     }
 
     fn may_be_running(&self, state: &State, task: &Task, now: Duration) -> bool {
@@ -151,11 +162,18 @@ impl Fence {
         }
     }
 
-    fn blocks(&mut self, state: &State, replacement: &Task, target: &str, now: Duration) -> bool {
-        let mut blocks = false;
+    /// Returns a task that must stop before `replacement` can be assigned to the node `target`.
+    fn blocker<'a>(
+        &mut self,
+        state: &'a State,
+        replacement: &'a Task,
+        target: &str,
+        now: Duration,
+    ) -> Option<&'a Task> {
+        let mut blocker = None;
         for old in slot_of(state, replacement).filter(|it| !is_wanted(it)) {
-            if self.may_be_running(state, old, now) {
-                blocks |= self.0.get_mut(&old.id).is_none_or(|listed| {
+            let blocks = self.may_be_running(state, old, now)
+                && self.0.get_mut(&old.id).is_none_or(|listed| {
                     listed.must_stop |= old.node_id != target && !is_job(old);
                     if !listed.must_stop && listed.is_fresh(now) {
                         // Wait without a time limit in two cases. A job's task must be allowed to
@@ -165,10 +183,27 @@ impl Fence {
                     let since = *listed.blocking_since.get_or_insert(now);
                     now.saturating_sub(since) < listed.grace.saturating_add(STOP_MARGIN)
                 });
-            }
+            blocker = blocker.or(blocks.then_some(old));
         }
-        blocks
+        blocker
     }
+}
+
+/// Turns a task's assignment into a status that explains why it must wait for `old`. Returns false
+/// if the task already has that status.
+fn explain_wait(state: &State, task: &Task, old: &Task, update: &mut TaskUpdate) -> bool {
+    let node = state.node(&old.node_id).map_or("", |it| node_name(it));
+    let mut status = update.status.take().unwrap_or_default();
+    status.set_state(TaskState::Pending);
+    "pending task scheduling".clone_into(&mut status.message);
+    status.err = format!(
+        "waiting for task {} to exit on node {node}, whose daemon was locked or had failed",
+        old.id
+    );
+    let is_new = task.status.as_ref().is_none_or(|it| it.err != status.err);
+    (update.node_id, update.status) = (None, Some(status));
+    update.assigned_generic_resources.clear();
+    is_new
 }
 
 /// Returns true if the task was removed, or if its replacement is assigned to another node. A task
@@ -280,7 +315,22 @@ mod tests {
             scene.world.pass(time::Duration::SECOND);
             assert!(!scene.must_stop(OWN) && !scene.tick());
         }
+        let waiting = scene.world.only(&scene.service);
+        let reason = &waiting.status.as_ref().unwrap().err;
+        assert!(reason.contains(&scene.task), "{reason}");
+        assert!(!scene.tick() && scene.world.only(&scene.service) == waiting);
         assert!((0..5).any(|_| scene.tick()));
+        assert_eq!(scene.world.only(&scene.service).status.unwrap().err, "");
+    }
+
+    #[test]
+    fn running_a_job_again_stops_its_task_and_ends_the_wait() {
+        let mut scene = Scene::new(replicated_job("migrate", 1, 1));
+        scene.world.add_node(native_node("n2"));
+        assert!(!scene.must_stop(OWN) && !scene.tick());
+        (scene.world).change_service(&scene.service, |spec| task_spec(spec).force_update += 1);
+        scene.tick();
+        assert!((0..5).any(|_| scene.must_stop(OWN) && scene.tick()));
     }
 
     #[test]

@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use futures::future::select_ok;
 use tokio::{
     task::JoinHandle,
     time::{sleep, timeout},
@@ -21,7 +22,7 @@ use crate::{
     files::node_file::NodeFile,
 };
 
-/// Timeout for each call to a manager.
+/// Timeout for connecting to a manager and calling it.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the engine has to list its containers. This is shorter than the client's own timeout,
 /// because a client timeout looks like the error from a stopped engine.
@@ -58,8 +59,11 @@ impl Daemon {
         let daemon = Arc::downgrade(self);
         let fencing = async move {
             let mut fencing = Fencing::default();
+            let mut pause = sleep(FENCE_INTERVAL);
             loop {
-                sleep(FENCE_INTERVAL).await;
+                pause.await;
+                // A slow step shortens the next pause, so that the leader's list doesn't expire.
+                pause = sleep(FENCE_INTERVAL);
                 let Some(daemon) = daemon.upgrade() else {
                     return;
                 };
@@ -149,33 +153,43 @@ impl Fencing {
         Some(())
     }
 
-    /// Returns the tasks that must stop, or `None` if no leader responded.
+    /// Returns the tasks that must stop, or `None` if no leader responded. `node` must know at least
+    /// one other manager.
     async fn ask(
         &mut self,
         daemon: &Daemon,
         node: &NodeFile,
         task_ids: &[String],
     ) -> Option<FenceResponse> {
-        let (context, mut managers) = (&daemon.context, node.other_managers().into_iter());
-        loop {
-            if let Some(channel) = self.channel.take() {
-                let request = FenceRequest {
-                    node_id: node.node_id.clone(),
-                    task_ids: task_ids.to_vec(),
-                };
-                let mut machines = channel.machines();
-                if let Ok(Ok(response)) = timeout(CALL_TIMEOUT, machines.fence(request)).await {
-                    self.channel = Some(channel);
-                    return Some(response.into_inner());
-                }
-            }
-            let (address, tls) = (managers.next()?, context.locked_tls().ok()?);
-            let connecting =
-                connect_without_certificate(&tls, &context.clock, &node.cluster_id, &address);
-            self.channel = timeout(CALL_TIMEOUT, connecting)
-                .await
-                .ok()
-                .and_then(Result::ok);
+        let call = async |channel: ManagerChannel| {
+            let request = FenceRequest {
+                node_id: node.node_id.clone(),
+                task_ids: task_ids.to_vec(),
+            };
+            let response = channel.machines().fence(request).await.map_err(drop)?;
+            Ok::<_, ()>((channel, response.into_inner()))
+        };
+        let mut outcome = Err(());
+        if let Some(channel) = self.channel.take() {
+            outcome = (timeout(FENCE_INTERVAL, call(channel)).await).unwrap_or(Err(()));
         }
+        if outcome.is_err() {
+            // Try all managers concurrently. Waiting for a dead host would let the leader's list
+            // expire.
+            let (context, call) = (&daemon.context, &call);
+            let (clock, tls) = (&context.clock, &context.locked_tls().ok()?);
+            let calls = node.other_managers().into_iter().map(|address| {
+                Box::pin(async move {
+                    let channel =
+                        connect_without_certificate(tls, clock, &node.cluster_id, &address).await;
+                    call(channel.map_err(drop)?).await
+                })
+            });
+            let first = timeout(CALL_TIMEOUT, select_ok(calls)).await.ok()?;
+            outcome = first.map(|(first, _)| first);
+        }
+        let (channel, response) = outcome.ok()?;
+        self.channel = Some(channel);
+        Some(response)
     }
 }

@@ -122,6 +122,37 @@ fn a_job_never_runs_twice_even_if_the_unlock_is_slow() -> Result<()> {
     })
 }
 
+#[test]
+fn a_job_never_runs_twice_while_other_managers_are_cut_off() -> Result<()> {
+    simulate(|| {
+        let mut group = Managers::start(5, &["--autolock"])?;
+        place(&group, 4, "--detach --mode replicated-job")?;
+        lock(&mut group.nodes[4])?;
+        let keeps_running = |group: &Managers| {
+            holds_for("the job keeps running", REPLACEMENT / 3, || {
+                ensure!(holders(group) == [4], "{:?}", holders(group));
+                Ok(())
+            })
+        };
+        std::thread::sleep(REPLACEMENT / 2);
+        // The first manager leads at first. After a restart, the locked manager sends its list
+        // through the manager that it tries first, which must also fail as a follower.
+        for index in [0, 1, 2, 3, 0] {
+            lock(&mut group.nodes[4])?;
+            std::thread::sleep(Duration::from_secs(3));
+            group.nodes[index].host.isolate();
+            keeps_running(&group)?;
+            group.nodes[index].host.reconnect();
+            keeps_running(&group)?;
+        }
+        // The replacement was never assigned, not even to a manager that couldn't start it.
+        let tasks = group.nodes[0].cli.ok_line("service ps db")?;
+        let is_waiting = tasks.contains("waiting for task");
+        ensure!(is_waiting && tasks.lines().count() == 3, "{tasks}");
+        Ok(())
+    })
+}
+
 fn fails_over_promptly(was_locked: bool) -> Result<()> {
     let mut group = Managers::start(3, &["--autolock"])?;
     let (leader, index) = (group.leader(0)?, group.followers()?[0]);
