@@ -112,11 +112,11 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     args.wait
         .format
         .print(&result, || output::line(shown(id)))?;
-    progress::wait(client, id, &args.wait).await?;
-    if args.rollback || args.wait.flags.detach {
-        return Ok(());
-    }
-    progress::monitor(client, &edited.service, &args.wait).await
+    let update = progress::Update {
+        sent: &edited.service,
+        is_rollback: args.rollback,
+    };
+    progress::wait(client, id, Some(update), &args.wait).await
 }
 
 pub(super) async fn scale(client: &Client, args: ScaleArgs) -> Result<(), Failure> {
@@ -148,7 +148,7 @@ pub(super) async fn scale(client: &Client, args: ScaleArgs) -> Result<(), Failur
     }
     args.wait.format.print(&results, || Ok(()))?;
     for id in ids {
-        progress::wait(client, &id, &args.wait).await?;
+        progress::wait(client, &id, None, &args.wait).await?;
     }
     Ok(())
 }

@@ -1,6 +1,9 @@
 //! Waits for the tasks of a service and prints their progress.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use tokio::time::Instant;
 use waxseal_api_types::docker::{Service, ServiceSummary, TaskState, TaskSummary, UpdateState};
@@ -16,6 +19,8 @@ use crate::{
 
 /// How long all tasks must keep running before the service is considered stable.
 const STABLE_TIME: Duration = Duration::from_secs(2);
+/// How long the managers monitor a new task by default.
+const DEFAULT_MONITOR: Duration = Duration::from_secs(5);
 
 #[derive(Debug, PartialEq, Eq)]
 enum Progress {
@@ -29,8 +34,58 @@ enum Progress {
     Ended { error: Option<String> },
 }
 
-/// Waits until all tasks are running and stable, unless `--detach` is set.
-pub(super) async fn wait(client: &Client, id: &str, args: &WaitArgs) -> Result<(), Failure> {
+/// An update or rollback that this command has requested.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Update<'a> {
+    /// The service that was sent, which still has the status of the previous update.
+    pub(super) sent: &'a Service,
+    pub(super) is_rollback: bool,
+}
+
+impl Update<'_> {
+    /// Returns `None` if the managers haven't started an update, because no task has changed.
+    fn state(self, service: &ServiceSummary) -> Option<&UpdateState> {
+        let earlier = self.sent.update_status.as_ref().map(|it| &it.started_at);
+        let status = service.update_status.as_ref()?;
+        (earlier != Some(&status.started_at)).then_some(&status.state)
+    }
+
+    fn is_in_progress(self, service: &ServiceSummary) -> bool {
+        match self.state(service) {
+            Some(UpdateState::RollbackStarted) => self.is_rollback,
+            state => state == Some(&UpdateState::Updating),
+        }
+    }
+
+    fn was_undone(self, service: &ServiceSummary) -> bool {
+        use UpdateState::{RollbackCompleted, RollbackStarted};
+        !self.is_rollback
+            && matches!(
+                self.state(service),
+                Some(RollbackStarted | RollbackCompleted)
+            )
+    }
+
+    /// Returns how long after its start a task's failure can pause or undo the update.
+    fn monitoring_period(self) -> Duration {
+        let config = if self.is_rollback {
+            (self.sent.previous_spec.as_ref()).and_then(|it| it.rollback_config.as_ref())
+        } else {
+            self.sent.spec.update_config.as_ref()
+        };
+        let nanos = config.and_then(|it| u64::try_from(it.monitor).ok());
+        (nanos.filter(|it| *it > 0)).map_or(DEFAULT_MONITOR, Duration::from_nanos)
+    }
+}
+
+/// Waits until all tasks are running and stable, unless `--detach` is set. After an update, also
+/// waits until every task has been replaced and monitored.
+pub(super) async fn wait(
+    client: &Client,
+    id: &str,
+    update: Option<Update<'_>>,
+    args: &WaitArgs,
+) -> Result<(), Failure> {
     if args.flags.detach {
         return Ok(());
     }
@@ -46,8 +101,10 @@ pub(super) async fn wait(client: &Client, id: &str, args: &WaitArgs) -> Result<(
         .quiet(args.quiet);
     // As in the Docker CLI, Ctrl-C only detaches.
     wait.interrupt_exit = Exit::Stopped;
-    wait.until(async |wait| {
-        // Both periods start again after a failed request.
+    let mut replaced_since: Option<Instant> = None;
+    let waiting = wait.until(async |wait| {
+        // These periods start again after a failed request.
+        let replaced = replaced_since.take();
         let (steady, ended) = (steady_since.take(), ended_since.take());
         let service = client.service(id).await?;
         let tasks = client
@@ -60,21 +117,33 @@ pub(super) async fn wait(client: &Client, id: &str, args: &WaitArgs) -> Result<(
             Progress::Stopped { message } => return Err(stopped(&name, &message)),
             Progress::Under { running, wanted } if running >= wanted => {
                 let since = steady_since.insert(steady.unwrap_or_else(Instant::now));
-                if since.elapsed() >= STABLE_TIME || wanted == 0 {
+                let mut is_done = since.elapsed() >= STABLE_TIME || wanted == 0;
+                if let Some(update) = update.filter(|it| is_done && it.is_in_progress(&service)) {
+                    is_done = is_replaced(client, &service, &tasks).await?;
+                    replaced_since = is_done.then(|| replaced.unwrap_or_else(Instant::now));
+                    if replaced_since.is_some_and(|it| it.elapsed() < update.monitoring_period()) {
+                        if !wait.is_late() {
+                            wait.note("waiting for the update's monitoring period to end");
+                            return Ok(None);
+                        }
+                        note("warning: all tasks are running, but the update can still fail");
+                    }
+                }
+                if is_done {
                     printed.line(&format!("{} running", counted(wanted, "task")));
-                    return Ok(Some(()));
+                    return Ok(Some(service));
                 }
             }
             Progress::Under { .. } => {}
             Progress::Completed => {
                 printed.line("the job is complete");
-                return Ok(Some(()));
+                return Ok(Some(service));
             }
             // Wait briefly, because a replacement task may be about to start.
             Progress::Ended { error } => {
                 let since = ended_since.insert(ended.unwrap_or_else(Instant::now));
                 if since.elapsed() >= STABLE_TIME {
-                    return ended_tasks_result(&service, error).map(Some);
+                    return ended_tasks_result(&service, error).map(|()| Some(service));
                 }
             }
         }
@@ -85,44 +154,31 @@ pub(super) async fn wait(client: &Client, id: &str, args: &WaitArgs) -> Result<(
             .hint(format!("run `waxseal service ps {name}` to see the tasks")));
         }
         Ok(None)
-    })
-    .await
+    });
+    let service = waiting.await?;
+    if update.is_some_and(|it| it.was_undone(&service)) {
+        let name = shell_word(&service.spec.name);
+        return Err(Failure::refused("the update failed and was rolled back")
+            .hint(format!("run `waxseal service ps {name}` to see the tasks")));
+    }
+    Ok(())
 }
 
-/// Waits until the managers have finished monitoring an update whose tasks are all running. Until
-/// then, the managers can still pause the update or roll it back. `before` is the service from
-/// before the update.
-pub(super) async fn monitor(
+/// Returns true if all of the tasks that should be running are among `up_to_date`.
+async fn is_replaced(
     client: &Client,
-    before: &Service,
-    args: &WaitArgs,
-) -> Result<(), Failure> {
-    let name = shell_word(&before.spec.name);
-    let see_tasks = format!("run `waxseal service ps {name}` to see the tasks");
-    let earlier = before.update_status.as_ref().map(|it| &it.started_at);
-    let mut wait = Wait::new("the update to complete", args.flags.timeout)
-        .hint(see_tasks.clone())
-        .quiet(args.quiet);
-    wait.interrupt_exit = Exit::Stopped;
-    wait.until(async |wait| {
-        let update = client.service(&before.id).await?.update_status;
-        let Some(update) = update.filter(|it| earlier != Some(&it.started_at)) else {
-            return Ok(Some(()));
-        };
-        match update.state {
-            UpdateState::Updating => {
-                wait.note("waiting for the update's monitoring period to end");
-                // All tasks are running, so a period that outlasts the timeout isn't a failure.
-                Ok(wait.is_late().then_some(()))
-            }
-            UpdateState::RollbackStarted | UpdateState::RollbackCompleted => {
-                Err(Failure::refused("the update failed and was rolled back").hint(&see_tasks))
-            }
-            _ if update.state.is_paused() => Err(stopped(&name, &update.message)),
-            _ => Ok(Some(())),
-        }
-    })
-    .await
+    service: &ServiceSummary,
+    up_to_date: &[TaskSummary],
+) -> Result<bool, Failure> {
+    let ids: BTreeSet<&str> = up_to_date.iter().map(|it| &*it.id).collect();
+    let wanted = client
+        .tasks()
+        .filters(&[
+            ("service", &[&service.id]),
+            ("desired-state", &["ready", "running"]),
+        ])
+        .await?;
+    Ok(wanted.iter().all(|it| ids.contains(&*it.id)))
 }
 
 fn stopped(name: &str, message: &str) -> Failure {

@@ -1,8 +1,9 @@
 //! Tests the findings about services and jobs.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use serde_json::json;
 use waxseal_simulation::{Node, Tasks, simulate};
 use waxseal_tests::{eventually, holds_for};
 
@@ -65,26 +66,63 @@ fn a_service_is_reported_until_its_tasks_run() -> Result<()> {
     })
 }
 
+/// Runs a command that replaces the service's task, and crashes the new task after four seconds.
+fn fails_after_a_crash(manager: &Node, words: &[&str]) -> Result<()> {
+    let (old, tasks) = (manager.tasks.running(), &manager.tasks);
+    std::thread::scope(|scope| {
+        let update = scope.spawn(|| manager.cli.fails(words));
+        eventually("the new task runs", Duration::from_secs(30), || {
+            ensure!(!tasks.running().is_empty() && tasks.running() != old);
+            Ok(())
+        })?;
+        std::thread::sleep(Duration::from_secs(4));
+        tasks.crash();
+        let error = update.join().expect("the command doesn't panic")?;
+        ensure!(error.contains("the update stopped"), "{error}");
+        Ok(())
+    })
+}
+
 #[test]
-fn an_update_fails_if_its_task_crashes_while_it_is_monitored() -> Result<()> {
+fn an_update_or_rollback_fails_if_its_task_crashes_while_it_is_monitored() -> Result<()> {
     simulate(|| {
         let manager = Node::start("manager")?;
         manager.init(&[])?;
         manager.cli.ok_line("service create --name web -- web")?;
-        manager.cli.ok_line("service update --force web")?;
-        let (old, tasks) = (manager.tasks.running(), &manager.tasks);
-        std::thread::scope(|scope| {
-            let update =
-                scope.spawn(|| manager.cli.fails(&["service", "update", "--force", "web"]));
-            eventually("the new task runs", Duration::from_secs(30), || {
-                ensure!(!tasks.running().is_empty() && tasks.running() != old);
-                Ok(())
-            })?;
-            std::thread::sleep(Duration::from_secs(4));
-            tasks.crash();
-            let error = update.join().expect("the command doesn't panic")?;
-            ensure!(error.contains("the update stopped"), "{error}");
-            Ok(())
-        })
+        manager.cli.ok_line("service update --env-add A=1 web")?;
+        fails_after_a_crash(&manager, &["service", "update", "--rollback", "web"])?;
+        manager.cli.ok_line("service update --env-add A=2 web")?;
+        manager.cli.ok_line("service update --rollback web")?;
+        fails_after_a_crash(&manager, &["service", "update", "--force", "web"])
+    })
+}
+
+#[test]
+fn an_update_waits_for_every_node_but_not_for_the_last_delay() -> Result<()> {
+    simulate(|| {
+        let (manager, worker) = pair("")?;
+        let cli = &manager.cli;
+        cli.ok_line("service create --name web --mode global -- web")?;
+        let mut service = manager.engine.get("/services/web")?;
+        let path = format!(
+            "/services/web/update?version={}",
+            service["Version"]["Index"]
+        );
+        service["Spec"]["UpdateConfig"] = json!({"Parallelism": 1, "Delay": 60_000_000_000_u64});
+        let response = manager.engine.call("POST", &path, Some(&service["Spec"]))?;
+        response.expect(200)?;
+
+        let (old, started) = (
+            [&manager, &worker].map(|it| it.tasks.running()),
+            Instant::now(),
+        );
+        cli.ok_line("service update --force web")?;
+        ensure!(manager.tasks.running() != old[0] && worker.tasks.running() != old[1]);
+        let seconds = started.elapsed().as_secs();
+        ensure!((60..90).contains(&seconds), "{seconds}");
+
+        let error = cli.fails(&["service", "update", "--force", "--timeout=30s", "web"])?;
+        ensure!(error.contains("timed out"), "{error}");
+        Ok(())
     })
 }
