@@ -45,7 +45,8 @@ pub(crate) async fn watch(context: Arc<GateContext>, clock: Arc<dyn Clock>) {
         if now - mem::replace(&mut checked, now) > PAUSE_THRESHOLD {
             // Heartbeats were missed during the pause, so let the engine reconnect as after a
             // restart.
-            *context.heard.lock() = now + START_TIMEOUT;
+            let mut heard = context.heard.lock();
+            *heard = (*heard).max(now + START_TIMEOUT);
         }
         let is_starting =
             mem::take(&mut is_first_check) || context.cluster.borrow().assigned.is_none();

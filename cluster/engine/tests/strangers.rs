@@ -214,6 +214,8 @@ async fn an_expected_engine_has_time_to_arrive_even_if_its_tasks_are_assigned_at
     gate.expect("node", "node", root.cert_pem().as_bytes())
         .unwrap();
     gate.assign(AssignedSet::default());
+    // A stall of this process doesn't shorten the time.
+    tokio::time::advance(Duration::from_secs(10)).await;
     sleep(Duration::from_secs(60)).await;
     assert!(!gate.status().borrow().is_lost);
     sleep(Duration::from_secs(300)).await;
