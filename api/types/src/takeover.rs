@@ -20,7 +20,7 @@ pub struct TakeoverPlan {
     pub replaced: Vec<Finding>,
     pub notices: Vec<Finding>,
     /// For the way back, the objects that were created, changed, or removed since the takeover.
-    /// For a dry run of `takeover recover`, the steps that the command would take.
+    /// For a dry run of `takeover recover`, the managers that the command would remove.
     pub changes: Vec<String>,
 }
 

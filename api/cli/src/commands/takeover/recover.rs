@@ -63,7 +63,9 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         let query = names.collect::<Vec<_>>().join("&");
         let plan: TakeoverPlan = client.get(&format!("{ROUTE}/recover?{query}")).await?;
         output::note(WARNING);
-        return dry_run::would(Format::Table, plan.changes);
+        let cancel = "cancel the way back, unless a Docker manager has survived".to_owned();
+        let cancel = BACK.covers(&before.phase).then_some(cancel);
+        return dry_run::would(Format::Table, plan.changes.into_iter().chain(cancel));
     }
     output::line(WARNING)?;
     confirm("Continue without these managers?", args.yes)?;

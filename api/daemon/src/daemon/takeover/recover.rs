@@ -83,7 +83,7 @@ impl Daemon {
             self.view(),
             Progress::read(&self.context).map_err(internal)?,
         );
-        if view.state == LocalNodeState::Locked {
+        if view.state == LocalNodeState::Locked || self.is_move_locked() {
             return Err(ClusterError::Locked);
         }
         let progress = progress.filter(|it| self.is_part_of(it));
