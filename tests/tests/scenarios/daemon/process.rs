@@ -148,3 +148,52 @@ fn a_cluster_is_joined_where_it_says_that_it_is() -> Result<()> {
         Ok(())
     })
 }
+
+/// Runs its arguments with a seccomp filter under which `memfd_secret` (system call 447) fails with
+/// `ENOSYS`, as it does on older kernels. Without arguments, it checks whether the call works.
+const WITHOUT_MEMFD_SECRET: &str = r#"
+import ctypes, os, struct, sys
+libc = ctypes.CDLL(None)
+if len(sys.argv) == 1:
+    sys.exit(libc.syscall(447, 0) < 0)
+steps = [(0x20, 0, 0, 0), (0x15, 0, 1, 447), (0x06, 0, 0, 0x50026), (0x06, 0, 0, 0x7FFF0000)]
+code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *step) for step in steps))
+assert libc.prctl(22, 2, struct.pack("HP", len(steps), ctypes.addressof(code))) == 0
+os.execv(sys.argv[1], sys.argv[1:])
+"#;
+
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
+fn a_manager_reports_a_kernel_without_memfd_secret() -> Result<()> {
+    scenario("no-memfd-secret", |scene| {
+        let python = require("python3", "python3")?.display().to_string();
+        let wrapper = [&python, "-c", WITHOUT_MEMFD_SECRET];
+        let options = DaemonOptions {
+            wrapper: wrapper.map(str::to_owned).to_vec(),
+            ..DaemonOptions::default()
+        };
+        let mut node = Waxseal::start(scene, "old-kernel", &options)?;
+        node.init(&[])?;
+        let create = ["secret", "create", "kept", "-"];
+        node.docker.ok_with_input(&create, b"value")?;
+        let finding = node.finds("memory_unprotected")?.to_string();
+        ensure!(finding.contains("secretmem.enable=1"), "{finding}");
+        node.stop()?;
+
+        let options = DaemonOptions {
+            data_root: Some(node.data_root().to_owned()),
+            address: Some(node.address),
+            ..DaemonOptions::default()
+        };
+        let node = Waxseal::start(scene, "new-kernel", &options)?;
+        node.reaches("active")?;
+        // The finding clears only if this machine's kernel has the system call.
+        if run(Command::new(&python).args(&wrapper[1..]), SOON)?.code == 0 {
+            node.clears("memory_unprotected")?;
+        } else {
+            node.finds("memory_unprotected")?;
+        }
+        ensure!(node.secret_names()? == ["kept"]);
+        Ok(())
+    })
+}

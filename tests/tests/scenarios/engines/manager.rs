@@ -71,11 +71,33 @@ fn our_agent_serves_a_stock_manager() -> Result<()> {
         let id = joined(&manager, &worker, &remote)?;
         small_task(&manager, &worker)?;
         large_set(&manager, &mut worker)?;
+
+        // The worker ignores a promotion, and its finding explains how to undo the promotion.
+        manager.docker.ok(&["node", "promote", &id])?;
+        reports_promotion(&worker, true)?;
+        manager.docker.ok(&["node", "rm", "--force", &id])?;
+        worker.docker.ok(&["swarm", "leave"])?;
+        worker.join(&token, &remote)?;
+        let id = joined(&manager, &worker, &remote)?;
+        reports_promotion(&worker, false)?;
+
         worker.docker.ok(&["swarm", "leave"])?;
         worker.reaches("inactive")?;
         eventually("the manager sees it leave", SOON, || {
             status_is(&manager, &id, "Down")
         })?;
+        Ok(())
+    })
+}
+
+/// Waits until `waxseal doctor` does or doesn't report an ignored promotion. The worker has no
+/// engine, so it always reports that it ignores the network keys.
+fn reports_promotion(worker: &Waxseal, is_expected: bool) -> Result<()> {
+    eventually("the findings match the node's role", SOON, || {
+        let output = worker.cli.ok(&["doctor", "--format", "json"])?;
+        ensure!(output.contains("instruction_ignored"), "{output}");
+        let is_reported = output.contains("docker node rm --force");
+        ensure!(is_reported == is_expected, "{output}");
         Ok(())
     })
 }

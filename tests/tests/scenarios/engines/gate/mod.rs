@@ -1,6 +1,7 @@
 //! Tests hosts whose Docker Engine runs the node's containers behind the daemon's gate.
 
 mod attachments;
+mod authorization;
 mod daemon_restarts;
 mod engine_restarts;
 mod health;

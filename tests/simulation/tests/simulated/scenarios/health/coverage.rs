@@ -12,6 +12,7 @@ const NOT_SIMULATED: &[Code] = &[
     // These need a Docker Engine.
     Code::EngineUnavailable,
     Code::EngineAuthorizationBypassed,
+    Code::InstructionIgnored,
     Code::OverlayPortsClosed,
     Code::IngressNetworkFull,
     Code::NetworkKeysWaiting,
@@ -29,8 +30,7 @@ const NOT_SIMULATED: &[Code] = &[
     Code::SecretRefreshFailing,
     Code::SecretFieldsMismatched,
     Code::TaskHasInvalidValue,
-    // These need a peer that sends something that this version never sends.
-    Code::InstructionIgnored,
+    // This needs a peer from a later release.
     Code::Unknown,
 ];
 
