@@ -70,6 +70,8 @@ pub(crate) fn run(
         .thread_name("waxseal")
         .on_thread_start(scrub_registers)
         .on_thread_park(scrub_registers)
+        // An idle thread in the blocking pool isn't scrubbed, and it may have been a worker.
+        .thread_keep_alive(std::time::Duration::from_millis(500))
         .enable_all()
         .build()
         .map_err(|error| runtime_failure(&error))?;
