@@ -164,21 +164,23 @@ pub(super) async fn wait(
     Ok(())
 }
 
-/// Returns true if all of the tasks that should be running are among `up_to_date`.
+/// Returns true if the update has no more tasks to replace.
 async fn is_replaced(
     client: &Client,
     service: &ServiceSummary,
     up_to_date: &[TaskSummary],
 ) -> Result<bool, Failure> {
     let ids: BTreeSet<&str> = up_to_date.iter().map(|it| &*it.id).collect();
-    let wanted = client
+    let nodes: BTreeSet<&str> = up_to_date.iter().map(|it| &*it.node_id).collect();
+    let all = client
         .tasks()
-        .filters(&[
-            ("service", &[&service.id]),
-            ("desired-state", &["ready", "running"]),
-        ])
+        .filters(&[("service", &[&service.id])])
         .await?;
-    Ok(wanted.iter().all(|it| ids.contains(&*it.id)))
+    Ok(all.iter().all(|task| match task.desired_state {
+        TaskState::Ready | TaskState::Running => ids.contains(&*task.id),
+        // A global service also gets a new task on each node where its task has exited.
+        _ => !(service.spec.mode.is_global() && has_exited(task)) || nodes.contains(&*task.node_id),
+    }))
 }
 
 fn stopped(name: &str, message: &str) -> Failure {
@@ -220,16 +222,13 @@ fn progress_of(service: &ServiceSummary, tasks: &[TaskSummary]) -> Progress {
             )
         })
         .collect();
-    if live.is_empty() && replicas(mode) != Some(0) {
-        let is_over =
-            |task: &TaskSummary| task.status.state == TaskState::Complete || has_failed(task);
-        if !tasks.is_empty() && tasks.iter().all(is_over) {
-            let error = tasks
-                .iter()
-                .find(|task| has_failed(task))
-                .map(|task| task.status.err.clone());
-            return Progress::Ended { error };
-        }
+    let is_over = !tasks.is_empty() && tasks.iter().all(has_exited);
+    if live.is_empty() && replicas(mode) != Some(0) && is_over {
+        let error = tasks
+            .iter()
+            .find(|task| has_failed(task))
+            .map(|task| task.status.err.clone());
+        return Progress::Ended { error };
     }
     let wanted = match replicas(mode) {
         Some(replicas) => replicas,
@@ -269,6 +268,10 @@ fn job_progress(completions: Option<u64>, tasks: &[TaskSummary]) -> Progress {
             wanted,
         },
     }
+}
+
+fn has_exited(task: &TaskSummary) -> bool {
+    task.status.state == TaskState::Complete || has_failed(task)
 }
 
 fn has_failed(task: &TaskSummary) -> bool {

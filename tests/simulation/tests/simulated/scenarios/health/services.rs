@@ -102,7 +102,7 @@ fn an_update_waits_for_every_node_but_not_for_the_last_delay() -> Result<()> {
     simulate(|| {
         let (manager, worker) = pair("")?;
         let cli = &manager.cli;
-        cli.ok_line("service create --name web --mode global -- web")?;
+        cli.ok_line("service create --name web --mode global --restart-condition none -- web")?;
         let mut service = manager.engine.get("/services/web")?;
         let path = format!(
             "/services/web/update?version={}",
@@ -120,6 +120,13 @@ fn an_update_waits_for_every_node_but_not_for_the_last_delay() -> Result<()> {
         ensure!(manager.tasks.running() != old[0] && worker.tasks.running() != old[1]);
         let seconds = started.elapsed().as_secs();
         ensure!((60..90).contains(&seconds), "{seconds}");
+
+        // The update also waits for a node whose task has already failed.
+        manager.tasks.crash();
+        worker.tasks.crash();
+        std::thread::sleep(Duration::from_secs(70));
+        cli.ok_line("service update --force web")?;
+        ensure!([&manager, &worker].map(|it| it.tasks.running().len()) == [1, 1]);
 
         let error = cli.fails(&["service", "update", "--force", "--timeout=30s", "web"])?;
         ensure!(error.contains("timed out"), "{error}");
