@@ -27,6 +27,8 @@ pub const FENCE_INTERVAL: Duration = Duration::from_secs(1);
 const LISTING_LIFETIME: Duration = Duration::from_secs(4);
 /// How much longer than its grace period a task can delay its replacement.
 const STOP_MARGIN: Duration = Duration::from_secs(10);
+/// How much of a node's name appears in a waiting task's status.
+const MAX_NAME_CHARS: usize = 64;
 
 /// The tasks that are running on nodes without a session. Times are measured from the leader's
 /// election.
@@ -193,6 +195,8 @@ impl Fence {
 /// if the task already has that status.
 fn explain_wait(state: &State, task: &Task, old: &Task, update: &mut TaskUpdate) -> bool {
     let node = state.node(&old.node_id).map_or("", |it| node_name(it));
+    // A node chooses its own name, and a long name could make the command too large to commit.
+    let node: String = node.chars().take(MAX_NAME_CHARS).collect();
     let mut status = update.status.take().unwrap_or_default();
     status.set_state(TaskState::Pending);
     "pending task scheduling".clone_into(&mut status.message);
@@ -239,7 +243,9 @@ mod tests {
         objects::{ChangeTasks, command::Op},
         plan::{
             check_nodes, schedule,
-            testing::{World, global, native_node, replicated, replicated_job, task_spec},
+            testing::{
+                World, description, global, native_node, replicated, replicated_job, task_spec,
+            },
         },
     };
 
@@ -259,6 +265,7 @@ mod tests {
             let mut world = World::new();
             let mut node = native_node("n1");
             node.status.as_mut().unwrap().addr = OWN.to_string();
+            description(&mut node).hostname = "long".repeat(100);
             world.add_node(node);
             let service = world.add_service(spec);
             world.run();
@@ -318,6 +325,10 @@ mod tests {
         let waiting = scene.world.only(&scene.service);
         let reason = &waiting.status.as_ref().unwrap().err;
         assert!(reason.contains(&scene.task), "{reason}");
+        assert!(
+            reason.contains("node long") && reason.len() < 200,
+            "{reason}"
+        );
         assert!(!scene.tick() && scene.world.only(&scene.service) == waiting);
         assert!((0..5).any(|_| scene.tick()));
         assert_eq!(scene.world.only(&scene.service).status.unwrap().err, "");

@@ -22,8 +22,8 @@ use crate::{
     files::node_file::NodeFile,
 };
 
-/// Timeout for connecting to a manager and calling it.
-const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for connecting to a manager and calling it. A new leader waits 4 seconds for the list.
+const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the engine has to list its containers. This is shorter than the client's own timeout,
 /// because a client timeout looks like the error from a stopped engine.
 const LISTING_TIMEOUT: Duration = Duration::from_secs(30);
