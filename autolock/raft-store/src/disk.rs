@@ -303,8 +303,9 @@ impl DiskFile for File {
     }
 }
 
-/// Runs a sync. On a runtime's worker, it first moves the worker's tasks to another thread, because
-/// a slow disk could otherwise stall all of the daemon's timers and connections.
+/// Runs a disk sync. On a Tokio worker thread, this function first moves the thread's async tasks
+/// to another thread. Otherwise, a slow disk could stall all of the daemon's timers and
+/// connections.
 fn wait_for_disk(sync: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
     use tokio::runtime::{Handle, RuntimeFlavor};
     if Handle::try_current().is_ok_and(|it| it.runtime_flavor() == RuntimeFlavor::MultiThread) {

@@ -214,7 +214,7 @@ async fn an_expected_engine_has_time_to_arrive_even_if_its_tasks_are_assigned_at
     gate.expect("node", "node", root.cert_pem().as_bytes())
         .unwrap();
     gate.assign(AssignedSet::default());
-    // A stall of this process doesn't shorten the time.
+    // If this process stalls, the engine still gets the full time to connect.
     tokio::time::advance(Duration::from_secs(10)).await;
     sleep(Duration::from_secs(60)).await;
     assert!(!gate.status().borrow().is_lost);

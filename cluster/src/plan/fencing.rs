@@ -27,7 +27,7 @@ pub const FENCE_INTERVAL: Duration = Duration::from_secs(1);
 const LISTING_LIFETIME: Duration = Duration::from_secs(4);
 /// How much longer than its grace period a task can delay its replacement.
 const STOP_MARGIN: Duration = Duration::from_secs(10);
-/// How much of a node's name appears in a waiting task's status.
+/// Maximum length of the node name in a waiting task's status.
 const MAX_NAME_CHARS: usize = 64;
 
 /// The tasks that are running on nodes without a session. Times are measured from the leader's
@@ -109,9 +109,9 @@ impl Fence {
         Some(orders)
     }
 
-    /// Removes the changes that must wait for a task to stop: assigning its replacement, and giving
-    /// it up as orphaned. A waiting replacement gets a status that names the task. Returns true if
-    /// any change must wait.
+    /// Removes the changes that must wait for a task to stop: assigning its replacement, and
+    /// marking the task as orphaned. A replacement gets a status that identifies the task it is
+    /// waiting for. Returns true if any change must wait.
     pub fn withhold(
         &mut self,
         state: &State,
@@ -191,17 +191,18 @@ impl Fence {
     }
 }
 
-/// Turns a task's assignment into a status that explains why it must wait for `old`. Returns false
-/// if the task already has that status.
+/// Replaces the assignment in `update` with a status that explains why `task` must wait for `old`.
+/// Returns false if the task already has that status.
 fn explain_wait(state: &State, task: &Task, old: &Task, update: &mut TaskUpdate) -> bool {
     let node = state.node(&old.node_id).map_or("", |it| node_name(it));
-    // A node chooses its own name, and a long name could make the command too large to commit.
+    // A node chooses its own name, and a long name could make the Raft log entry too large to
+    // commit.
     let node: String = node.chars().take(MAX_NAME_CHARS).collect();
     let mut status = update.status.take().unwrap_or_default();
     status.set_state(TaskState::Pending);
     "pending task scheduling".clone_into(&mut status.message);
     status.err = format!(
-        "waiting for task {} to exit on node {node}, whose daemon was locked or had failed",
+        "waiting for task {} to exit on node {node}, whose daemon was locked or has failed",
         old.id
     );
     let is_new = task.status.as_ref().is_none_or(|it| it.err != status.err);

@@ -70,7 +70,8 @@ pub(crate) fn run(
         .thread_name("waxseal")
         .on_thread_start(scrub_registers)
         .on_thread_park(scrub_registers)
-        // An idle thread in the blocking pool isn't scrubbed, and it may have been a worker.
+        // Stop idle threads in the blocking pool quickly, because their registers aren't scrubbed.
+        // Such a thread may have been a worker thread that handled secrets.
         .thread_keep_alive(std::time::Duration::from_millis(500))
         .enable_all()
         .build()

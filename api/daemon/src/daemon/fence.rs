@@ -22,7 +22,8 @@ use crate::{
     files::node_file::NodeFile,
 };
 
-/// Timeout for connecting to a manager and calling it. A new leader waits 4 seconds for the list.
+/// Timeout for connecting to a manager and calling it. This must be shorter than the 4 seconds that
+/// a new leader waits for this node's task list.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the engine has to list its containers. This is shorter than the client's own timeout,
 /// because a client timeout looks like the error from a stopped engine.
@@ -62,7 +63,8 @@ impl Daemon {
             let mut pause = sleep(FENCE_INTERVAL);
             loop {
                 pause.await;
-                // A slow step shortens the next pause, so that the leader's list doesn't expire.
+                // A slow step shortens the next pause, so that the task list doesn't expire on the
+                // leader.
                 pause = sleep(FENCE_INTERVAL);
                 let Some(daemon) = daemon.upgrade() else {
                     return;
@@ -153,8 +155,8 @@ impl Fencing {
         Some(())
     }
 
-    /// Returns the tasks that must stop, or `None` if no leader responded. `node` must know at least
-    /// one other manager.
+    /// Returns the tasks that must stop, or `None` if no leader responded. `node` must contain the
+    /// address of at least one other manager.
     async fn ask(
         &mut self,
         daemon: &Daemon,
@@ -174,8 +176,8 @@ impl Fencing {
             outcome = (timeout(FENCE_INTERVAL, call(channel)).await).unwrap_or(Err(()));
         }
         if outcome.is_err() {
-            // Try all managers concurrently. Waiting for a dead host would let the leader's list
-            // expire.
+            // Try all managers concurrently. Waiting for a dead host would let the task list expire
+            // on the leader.
             let (context, call) = (&daemon.context, &call);
             let (clock, tls) = (&context.clock, &context.locked_tls().ok()?);
             let calls = node.other_managers().into_iter().map(|address| {

@@ -53,11 +53,11 @@ const REPORT_TIMEOUT: Duration = Duration::from_millis(200);
 /// How often to check the node description for changes.
 const DESCRIPTION_CHECK_INTERVAL: Duration = Duration::from_secs(20);
 
-const IGNORED_KEYS: &str = "network keys: this node has no Docker Engine, so it has no overlay networks; if its tasks \
-     need them, start the daemon with --engine";
+const IGNORED_KEYS: &str = "network keys: this node has no Docker Engine, so it has no overlay networks; if tasks on this \
+     node need overlay networks, start the daemon with --engine";
 const IGNORED_ROLE: &str = "promotion to manager by a Docker Engine: this node remains a worker; Docker cannot \
-     demote it or renew its certificate, so run `docker node rm --force` on a manager, then run \
-     `docker swarm leave` on this node and join again";
+     demote it or renew its certificate; to undo the promotion, run `docker node rm --force` on a \
+     manager, run `docker swarm leave` on this node, and join again";
 const IGNORED_ISSUERS: &str =
     "invalid certificate issuer rules: the previous rules still apply; upgrade the managers";
 const IGNORED_ROOT: &str = "a root certificate that this node's certificate does not chain to: check the root rotation \

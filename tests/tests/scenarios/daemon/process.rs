@@ -149,8 +149,9 @@ fn a_cluster_is_joined_where_it_says_that_it_is() -> Result<()> {
     })
 }
 
-/// Runs its arguments with a seccomp filter under which `memfd_secret` (system call 447) fails with
-/// `ENOSYS`, as it does on older kernels. Without arguments, it checks whether the call works.
+/// A Python script that runs a command under a seccomp filter. The filter makes `memfd_secret`
+/// (system call 447) fail with `ENOSYS`, as it does on older kernels. Without arguments, the script
+/// checks whether the call works.
 const WITHOUT_MEMFD_SECRET: &str = r#"
 import ctypes, os, struct, sys
 libc = ctypes.CDLL(None)

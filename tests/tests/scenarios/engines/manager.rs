@@ -90,8 +90,8 @@ fn our_agent_serves_a_stock_manager() -> Result<()> {
     })
 }
 
-/// Waits until `waxseal doctor` does or doesn't report an ignored promotion. The worker has no
-/// engine, so it always reports that it ignores the network keys.
+/// Waits until `waxseal doctor` reports an ignored promotion or, if `is_expected` is false, stops
+/// reporting it. The worker has no engine, so it always reports that it ignores the network keys.
 fn reports_promotion(worker: &Waxseal, is_expected: bool) -> Result<()> {
     eventually("the findings match the node's role", SOON, || {
         let output = worker.cli.ok(&["doctor", "--format", "json"])?;

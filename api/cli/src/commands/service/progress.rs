@@ -37,13 +37,14 @@ enum Progress {
 /// An update or rollback that this command has requested.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Update<'a> {
-    /// The service that was sent, which still has the status of the previous update.
+    /// The service as sent in the request. Its status still describes the previous update.
     pub(super) sent: &'a Service,
     pub(super) is_rollback: bool,
 }
 
 impl Update<'_> {
-    /// Returns `None` if the managers haven't started an update, because no task has changed.
+    /// Returns this update's state, or `None` if the managers haven't started an update. They don't
+    /// start one if no task has changed.
     fn state(self, service: &ServiceSummary) -> Option<&UpdateState> {
         let earlier = self.sent.update_status.as_ref().map(|it| &it.started_at);
         let status = service.update_status.as_ref()?;
@@ -66,7 +67,8 @@ impl Update<'_> {
             )
     }
 
-    /// Returns how long after its start a task's failure can pause or undo the update.
+    /// Returns how long the managers monitor a new task. A failure during this period can pause the
+    /// update or roll it back.
     fn monitoring_period(self) -> Duration {
         let config = if self.is_rollback {
             (self.sent.previous_spec.as_ref()).and_then(|it| it.rollback_config.as_ref())
@@ -79,7 +81,7 @@ impl Update<'_> {
 }
 
 /// Waits until all tasks are running and stable, unless `--detach` is set. After an update, also
-/// waits until every task has been replaced and monitored.
+/// waits until every task has been replaced and the monitoring period has ended.
 pub(super) async fn wait(
     client: &Client,
     id: &str,

@@ -1,4 +1,4 @@
-//! Tests an engine with an authorization plugin, which never sees the cluster's requests.
+//! Tests an engine that has an authorization plugin. The plugin never sees cluster requests.
 
 use std::{
     fs,

@@ -135,8 +135,8 @@ fn a_job_never_runs_twice_while_other_managers_are_cut_off() -> Result<()> {
             })
         };
         std::thread::sleep(REPLACEMENT / 2);
-        // The first manager leads at first. After a restart, the locked manager sends its list
-        // through the manager that it tries first, which must also fail as a follower.
+        // After a restart, the locked manager sends its task list through the first manager that
+        // responds. Manager 0 is the initial leader, so isolate it again once it is a follower.
         for index in [0, 1, 2, 3, 0] {
             lock(&mut group.nodes[4])?;
             std::thread::sleep(Duration::from_secs(3));
