@@ -18,6 +18,9 @@ fn an_interrupted_renewal_is_repeated_once_and_retires_the_old_certificate() -> 
         let (manager, mut worker) = (Node::start("manager")?, Node::start("worker")?);
         manager.init(&[])?;
         worker.join(&manager.worker_token()?, &manager.remote())?;
+        // Let the worker finish the writes that follow a join, so that the slow sync is the one
+        // that saves the new certificate.
+        sleep(Duration::from_secs(1));
         let (id, old) = (node_id(&worker.engine)?, certificate(&worker)?);
         let mut copy = Node::prepare("copy");
         copy_dir(&worker.data_root(), &copy.data_root())?;
