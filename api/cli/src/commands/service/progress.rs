@@ -166,7 +166,7 @@ pub(super) async fn wait(
     Ok(())
 }
 
-/// Returns true if the update has no more tasks to replace.
+/// Returns true if the update has replaced every outdated task.
 async fn is_replaced(
     client: &Client,
     service: &ServiceSummary,
