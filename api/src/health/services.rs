@@ -90,11 +90,14 @@ fn paused_update(service: &Service) -> Option<Finding> {
     let name = service_name(service);
     matches!(status.state(), Paused | RollbackPaused).then(|| {
         let text = format!("the update of service {name} is paused: {}", status.message);
-        let fix = format!(
-            "run waxseal service ps {0} to see the cause; then update the service again, or roll it \
-             back with docker service rollback {0}",
-            shell_word(name)
+        let word = shell_word(name);
+        let mut fix = format!(
+            "run waxseal service ps {word} to see the cause; then update the service again"
         );
+        // Undoing a rollback would restore the settings that failed in the first place.
+        if status.state() == Paused && service.previous_spec.is_some() {
+            fix += &format!(", or roll it back with docker service rollback {word}");
+        }
         let found = finding(Code::ServiceUpdatePaused, text);
         found.run(&["service", "ps", name]).fix(fix)
     })

@@ -116,7 +116,7 @@ pub(super) async fn wait(
         printed.tasks(&service, &tasks);
         let name = shell_word(&service.spec.name);
         match progress_of(&service, &tasks) {
-            Progress::Stopped { message } => return Err(stopped(&name, &message)),
+            Progress::Stopped { message } => return Err(stopped(&service, &message)),
             Progress::Under { running, wanted } if running >= wanted => {
                 let since = steady_since.insert(steady.unwrap_or_else(Instant::now));
                 let mut is_done = since.elapsed() >= STABLE_TIME || wanted == 0;
@@ -124,11 +124,8 @@ pub(super) async fn wait(
                     is_done = is_replaced(client, &service, &tasks).await?;
                     replaced_since = is_done.then(|| replaced.unwrap_or_else(Instant::now));
                     if replaced_since.is_some_and(|it| it.elapsed() < update.monitoring_period()) {
-                        if !wait.is_late() {
-                            wait.note("waiting for the update's monitoring period to end");
-                            return Ok(None);
-                        }
-                        note("warning: all tasks are running, but the update can still fail");
+                        wait.note("waiting for the update's monitoring period to end");
+                        return Ok(None);
                     }
                 }
                 if is_done {
@@ -185,10 +182,17 @@ async fn is_replaced(
     }))
 }
 
-fn stopped(name: &str, message: &str) -> Failure {
+fn stopped(service: &ServiceSummary, message: &str) -> Failure {
+    let name = shell_word(&service.spec.name);
+    // Undoing a rollback would restore the settings that failed in the first place.
+    let is_update = (service.update_status.iter()).any(|it| it.state == UpdateState::Paused);
+    let next = if is_update && service.previous_spec.is_some() {
+        format!("or `waxseal service update --rollback {name}` to restore the previous settings")
+    } else {
+        "and then update the service again".to_owned()
+    };
     Failure::refused(format!("the update stopped: {}", shown(message))).hint(format!(
-        "run `waxseal service ps {name}` to see the tasks, or `waxseal service update --rollback \
-         {name}` to restore the previous settings"
+        "run `waxseal service ps {name}` to see the tasks, {next}"
     ))
 }
 

@@ -79,6 +79,15 @@ fn fails_after_a_crash(manager: &Node, words: &[&str]) -> Result<()> {
         tasks.crash();
         let error = update.join().expect("the command doesn't panic")?;
         ensure!(error.contains("the update stopped"), "{error}");
+        // Neither the command nor the finding offers to undo a rollback.
+        let is_rollback = words.contains(&"--rollback");
+        ensure!(error.contains("--rollback") != is_rollback, "{error}");
+        let findings = manager.engine.get("/waxseal/v1/findings")?.to_string();
+        ensure!(findings.contains("service_update_paused"), "{findings}");
+        ensure!(
+            findings.contains("roll it back") != is_rollback,
+            "{findings}"
+        );
         Ok(())
     })
 }
@@ -93,6 +102,13 @@ fn an_update_or_rollback_fails_if_its_task_crashes_while_it_is_monitored() -> Re
         fails_after_a_crash(&manager, &["service", "update", "--rollback", "web"])?;
         manager.cli.ok_line("service update --env-add A=2 web")?;
         manager.cli.ok_line("service update --rollback web")?;
+        let error =
+            (manager.cli).fails(&["service", "update", "--force", "--timeout=4s", "web"])?;
+        ensure!(
+            error.contains("timed out") && error.contains("monitoring period"),
+            "{error}"
+        );
+        std::thread::sleep(Duration::from_secs(10));
         fails_after_a_crash(&manager, &["service", "update", "--force", "web"])
     })
 }
