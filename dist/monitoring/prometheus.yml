@@ -9,6 +9,9 @@ rule_files:
 
 scrape_configs:
   - job_name: waxseal
+    # Without a quorum, a scrape can take several seconds. The timeout defaults to 10 seconds, but
+    # is never longer than the interval.
+    scrape_interval: 15s
     # List every node that runs the Waxseal daemon. Don't discover the targets through the cluster,
     # because they would disappear during an outage.
     static_configs:
