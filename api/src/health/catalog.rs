@@ -92,6 +92,8 @@ fn entry(code: Code) -> (Severity, Audience, &'static str, &'static str, &'stati
             "A global service has no tasks", ""),
         Code::ServiceUpdatePaused => (Warning, Public, "service ls",
             "A service's update is paused", ""),
+        Code::ServiceUpdateStalled => (Critical, Public, "service ls",
+            "A service's update can't finish", ""),
         Code::JobFailing => (Warning, Public, "service ls", "A job isn't completing", ""),
         Code::VersionRejected => (Critical, Public, "secret ls",
             "A secret or config was rejected", ""),

@@ -8,7 +8,7 @@ use waxseal_cluster::{
     State, counted,
     objects::{Service, Task, TaskState, service_spec::Mode, update_status},
     observed_state,
-    plan::{Shortfall, ShortfallCause, is_job, is_wanted, shortfall, unplaceable},
+    plan::{Shortfall, ShortfallCause, is_job, is_wanted, shortfall, stalled_update, unplaceable},
     service_name, shell_word,
 };
 
@@ -20,15 +20,17 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
         let name = service_name(service);
         let missing = match shortfall(state, service, inputs.now) {
             Some(shortfall) => Some(missing_tasks(service, shortfall)),
-            None => without_nodes(inputs, state, service),
+            None => {
+                without_nodes(inputs, state, service).or_else(|| stalled(inputs, state, service))
+            }
         };
         let found = missing.into_iter().chain(paused_update(service));
         findings.extend(found.map(|it| it.about(subject("service", &service.id, name))));
     }
 }
 
-fn missing_tasks(service: &Service, shortfall: Shortfall) -> Finding {
-    let cause = match shortfall.cause {
+fn describe(cause: ShortfallCause) -> String {
+    match cause {
         ShortfallCause::Finished => "a task has exited with 0".to_owned(),
         ShortfallCause::Starting => "a task is starting".to_owned(),
         ShortfallCause::Stalled => "a task is taking too long to start".to_owned(),
@@ -38,7 +40,18 @@ fn missing_tasks(service: &Service, shortfall: Shortfall) -> Finding {
             error(task)
         ),
         ShortfallCause::Failing(task) => format!("a task failed: {}", error(task)),
-    };
+    }
+}
+
+fn stalled(inputs: &Inputs, state: &State, service: &Service) -> Option<Finding> {
+    let cause = describe(stalled_update(state, service, inputs.now)?);
+    let name = service_name(service);
+    let text = format!("the update of service {name} is stalled because {cause}");
+    Some(finding(Code::ServiceUpdateStalled, text).run(&["service", "ps", name]))
+}
+
+fn missing_tasks(service: &Service, shortfall: Shortfall) -> Finding {
+    let cause = describe(shortfall.cause);
     let (code, noun) = if is_job(service) {
         (Code::JobFailing, "job")
     } else {

@@ -172,6 +172,8 @@ pub enum WarningCode {
     ServiceWithoutNodes,
     /// A service's update or rollback was paused because a task failed.
     ServiceUpdatePaused,
+    /// A service's update or rollback is waiting for a task that can't start.
+    ServiceUpdateStalled,
     /// A job's tasks have failed or can't be scheduled.
     JobFailing,
     /// The current version of a secret or config made a task fail.
@@ -341,6 +343,7 @@ mod tests {
         (WarningCode::ServiceStarting, "service_starting"),
         (WarningCode::ServiceWithoutNodes, "service_without_nodes"),
         (WarningCode::ServiceUpdatePaused, "service_update_paused"),
+        (WarningCode::ServiceUpdateStalled, "service_update_stalled"),
         (WarningCode::JobFailing, "job_failing"),
         (WarningCode::VersionRejected, "version_rejected"),
         (WarningCode::VersionBlocked, "version_blocked"),

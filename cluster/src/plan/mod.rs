@@ -57,7 +57,7 @@ pub use scheduler::{
     constraint::{Constraint, ConstraintError, Operator, parse_constraints},
     schedule, unplaceable,
 };
-pub use shortfall::{Shortfall, ShortfallCause, shortfall};
+pub use shortfall::{Shortfall, ShortfallCause, shortfall, stalled_update};
 pub use task::{Place, attachments, build_task, is_current};
 pub use versions::{
     Contact, Contacts, DeliveryState, ImageLookup, ServiceImage, VersionPlan, check_version_labels,

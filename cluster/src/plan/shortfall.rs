@@ -18,6 +18,7 @@ use crate::{
         restart_policy::Condition,
         service_spec::Mode,
         tasks::{is_job, is_wanted},
+        update_status,
     },
     observed_state,
 };
@@ -118,6 +119,23 @@ pub fn shortfall<'a>(
     })
 }
 
+/// Returns why an update can't continue, if it is waiting for a task that isn't about to start.
+/// With `start-first`, the old task keeps running, so the service isn't missing a task.
+pub fn stalled_update<'a>(
+    state: &'a State,
+    service: &Service,
+    now: OffsetDateTime,
+) -> Option<ShortfallCause<'a>> {
+    use update_status::State::{RollbackStarted, Updating};
+    let status = service.update_status.as_ref();
+    status.filter(|it| matches!(it.state(), Updating | RollbackStarted))?;
+    let tasks = state.tasks_of_service(&service.id).map(|it| &**it);
+    tasks
+        .filter(|it| is_wanted(it) && observed_state(it) < TaskState::Running)
+        .filter_map(|it| slot_cause(state, &[it], false, now))
+        .find(|it| matches!(it, ShortfallCause::Stalled | ShortfallCause::Unscheduled(_)))
+}
+
 /// Returns why a slot has no task that is running steadily. `tasks` are ordered by age.
 fn slot_cause<'a>(
     state: &State,
@@ -134,7 +152,8 @@ fn slot_cause<'a>(
         return None;
     }
     let ended = (tasks.iter().rev()).skip_while(|task| !is_final(task) && is_wanted(task));
-    let is_alike = |task: &Task| task.spec_version == newest.spec_version;
+    // The version also changes with the service's labels, which don't affect its tasks.
+    let is_alike = |it: &Task| it.spec_version == newest.spec_version || it.spec == newest.spec;
     let mut failures = ended.take_while(|task| is_alike(task) && has_failed(task));
     let last_failure = failures.next().copied();
     let is_running = |task: &Task| {
@@ -205,6 +224,7 @@ fn has_failed(task: &Task) -> bool {
         (TaskState::Complete, None) => {
             matches!(health, Some(ExitHealth::Unhealthy | ExitHealth::Stopped))
                 || run_time(task) >= SERVER_RUN_TIME
+                || task.endpoint.iter().any(|it| !it.ports.is_empty())
         }
         _ => false,
     }
@@ -214,7 +234,7 @@ fn has_failed(task: &Task) -> bool {
 mod tests {
     use super::*;
     use crate::{
-        objects::RestartPolicy,
+        objects::{PortConfig, RestartPolicy},
         plan::testing::{World, global, replicated, replicated_job, task_spec},
     };
 
@@ -263,6 +283,35 @@ mod tests {
         }
         world.pass(STABLE_AFTER);
         assert_eq!(summary(&world, &id), "");
+    }
+
+    #[test]
+    fn a_new_label_does_not_hide_a_crash_loop() {
+        let mut world = World::with_nodes(1);
+        let id = world.add_service(replicated("web", 1));
+        world.run();
+        end_one(&mut world, &id, TaskState::Failed);
+        world.run_for(Duration::seconds(6));
+        world.change_service(&id, |spec| {
+            let labels = &mut spec.annotations.get_or_insert_default().labels;
+            labels.insert("team".into(), "shop".into());
+        });
+        end_one(&mut world, &id, TaskState::Failed);
+        world.run_for(Duration::seconds(6));
+        assert_eq!(world.running(&id), 1);
+        assert_eq!(summary(&world, &id), "0/1 failing");
+    }
+
+    #[test]
+    fn a_task_with_a_published_port_is_a_server_however_briefly_it_ran() {
+        let mut task = Task::default();
+        task.spec.get_or_insert_default().restart = Some(RestartPolicy::default());
+        task.status
+            .get_or_insert_default()
+            .set_state(TaskState::Complete);
+        assert!(!has_failed(&task));
+        task.endpoint.get_or_insert_default().ports = vec![PortConfig::default()];
+        assert!(has_failed(&task));
     }
 
     #[test]

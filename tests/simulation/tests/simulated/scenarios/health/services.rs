@@ -66,6 +66,32 @@ fn a_service_is_reported_until_its_tasks_run() -> Result<()> {
     })
 }
 
+#[test]
+fn an_update_that_cannot_start_its_task_is_reported_while_the_old_task_runs() -> Result<()> {
+    simulate(|| {
+        let (manager, _worker) = pair("")?;
+        manager.cli.ok_line("service create --name web -- web")?;
+        let mut service = manager.engine.get("/services/web")?;
+        let path = format!(
+            "/services/web/update?version={}",
+            service["Version"]["Index"]
+        );
+        let spec = &mut service["Spec"];
+        spec["UpdateConfig"] = json!({"Parallelism": 1, "Order": "start-first"});
+        spec["TaskTemplate"]["Resources"] = json!({"Reservations": {"MemoryBytes": 1_u64 << 50}});
+        manager
+            .engine
+            .call("POST", &path, Some(spec))?
+            .expect(200)?;
+        let doctor = Doctor::on(&manager);
+        let found = doctor.finds(Code::ServiceUpdateStalled, Critical, WEB, "service ps web")?;
+        doctor.lacks(Code::ServiceBelowReplicas)?;
+        manager.cli.ok_line("service update --rollback web")?;
+        found.says("can't be scheduled")?.clears()?;
+        doctor.is_green()
+    })
+}
+
 /// Runs a command that replaces the service's task, and crashes the new task after four seconds.
 fn fails_after_a_crash(manager: &Node, words: &[&str]) -> Result<()> {
     let (old, tasks) = (manager.tasks.running(), &manager.tasks);
