@@ -95,6 +95,12 @@ fn entry(code: Code) -> (Severity, Audience, &'static str, &'static str, &'stati
         Code::ServiceUpdateStalled => (Critical, Public, "service ls",
             "A service's update can't finish", ""),
         Code::JobFailing => (Warning, Public, "service ls", "A job isn't completing", ""),
+        Code::ContainerNotRunning => (Critical, Public, "",
+            "A task's container isn't running",
+            "replace the task with waxseal service update --force SERVICE; if that doesn't help, \
+             restart that node's Docker Engine"),
+        Code::ContainerUnmanaged => (Critical, Public, "",
+            "Docker Engine has lost track of a container", "stop the container"),
         Code::VersionRejected => (Critical, Public, "secret ls",
             "A secret or config was rejected", ""),
         Code::VersionBlocked => (Warning, Public, "secret ls",

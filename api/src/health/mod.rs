@@ -7,6 +7,7 @@
 mod absent;
 mod catalog;
 mod cluster;
+mod containers;
 mod expirations;
 mod gather;
 mod local;
@@ -103,6 +104,7 @@ pub(crate) fn diagnose(inputs: &Inputs, state: Option<&State>) -> Findings {
             production::check(inputs, state, &mut all);
         }
     }
+    containers::check(inputs, state, &mut all);
     own.extend(expirations::api_certificate(
         inputs,
         &inputs.own_report,

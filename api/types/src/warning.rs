@@ -176,6 +176,10 @@ pub enum WarningCode {
     ServiceUpdateStalled,
     /// A job's tasks have failed or can't be scheduled.
     JobFailing,
+    /// A task is listed as running, but its container is paused or has stopped.
+    ContainerNotRunning,
+    /// A task's container was renamed, or is still running after the task has ended.
+    ContainerUnmanaged,
     /// The current version of a secret or config made a task fail.
     VersionRejected,
     /// Tasks won't get the current version of a secret or config without help.
@@ -345,6 +349,8 @@ mod tests {
         (WarningCode::ServiceUpdatePaused, "service_update_paused"),
         (WarningCode::ServiceUpdateStalled, "service_update_stalled"),
         (WarningCode::JobFailing, "job_failing"),
+        (WarningCode::ContainerNotRunning, "container_not_running"),
+        (WarningCode::ContainerUnmanaged, "container_unmanaged"),
         (WarningCode::VersionRejected, "version_rejected"),
         (WarningCode::VersionBlocked, "version_blocked"),
         (WarningCode::VersionRollingOut, "version_rolling_out"),

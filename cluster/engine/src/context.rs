@@ -16,7 +16,7 @@ use tokio::{
 };
 use tonic::{Request, Status};
 use waxseal_ca::{JoinToken, Role};
-use waxseal_cluster::objects::{Node, NodeDescription};
+use waxseal_cluster::objects::{ContainerProblem, Node, NodeDescription};
 use waxseal_wire::{
     ManagerChannel, Peer,
     assignments::AssignedSet,
@@ -58,6 +58,7 @@ pub(crate) struct GateContext {
     pub(crate) wanted: watch::Sender<Wanted>,
     pub(crate) status: watch::Sender<EngineStatus>,
     pub(crate) statuses: Statuses,
+    pub(crate) container_problems: Mutex<Vec<ContainerProblem>>,
     pub(crate) identities: Mutex<Arc<IdentityDirectories>>,
     pub(crate) logs: Subscriptions,
     /// The engine's latest session, which may have ended.
@@ -180,6 +181,7 @@ impl GateContext {
             wanted: watch::Sender::default(),
             status: watch::Sender::new(status),
             statuses: Statuses::default(),
+            container_problems: Mutex::default(),
             identities: Mutex::default(),
             logs: Subscriptions::default(),
             session: Mutex::default(),

@@ -132,12 +132,15 @@ pub(crate) struct Join<'a> {
 }
 
 /// The container that runs a task.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct TaskContainer {
     /// The container's ID.
     pub id: String,
     /// The node that the engine belonged to when it created the container.
     pub node_id: String,
+    pub(crate) task_name: String,
+    pub(crate) is_renamed: bool,
+    pub(crate) is_paused: bool,
 }
 
 /// The state of a container.
@@ -342,7 +345,7 @@ impl DockerSocket {
         self.parse(&self.call(Method::GET, path, Bytes::new()).await?)
     }
 
-    /// Returns the running containers of tasks, by task ID.
+    /// Returns the running and paused containers of tasks, by task ID.
     ///
     /// # Errors
     /// See [`DockerError`].
@@ -352,18 +355,25 @@ impl DockerSocket {
         struct Listed {
             id: String,
             names: Vec<String>,
+            state: String,
             labels: BTreeMap<String, String>,
         }
-        let filters = serde_json::json!({"label": ["com.docker.swarm.task.id"]});
+        // Labels can't identify a task's container, because a copy of the container has them too.
+        let filters = serde_json::json!({"is-task": ["true"]});
         let filters = serde_urlencoded::to_string([("filters", filters.to_string())]);
         let filters = filters.map_err(|error| self.unreachable(&error))?;
         let listed: Vec<Listed> = self.get(&format!("/containers/json?{filters}")).await?;
         let task = |mut it: Listed| {
             let mut label = |name: &str| it.labels.remove(&format!("com.docker.swarm.{name}"));
-            let (task_id, node_id) = (label("task.id")?, label("node.id")?);
-            // An image that was committed from a task passes its labels on to other containers.
-            let is_task = it.names.contains(&format!("/{}", label("task.name")?));
-            is_task.then_some((task_id, TaskContainer { id: it.id, node_id }))
+            let task_name = label("task.name")?;
+            let container = TaskContainer {
+                id: it.id,
+                node_id: label("node.id")?,
+                is_renamed: !it.names.contains(&format!("/{task_name}")),
+                is_paused: it.state == "paused",
+                task_name,
+            };
+            Some((label("task.id")?, container))
         };
         Ok(listed.into_iter().filter_map(task).collect())
     }

@@ -9,6 +9,7 @@
 
 mod adopt;
 mod certificates;
+mod containers;
 mod context;
 mod description;
 mod dispatcher;
@@ -35,7 +36,7 @@ use tokio::{sync::watch, time::sleep};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::service::Routes;
 use waxseal_ca::{ClientCertificates, Clock, TlsOptions, server_tls};
-use waxseal_cluster::objects::Node;
+use waxseal_cluster::objects::{ContainerProblem, Node};
 use waxseal_wire::{
     Acceptor, Connections, GOSSIP_PORT, Listening, ManagerChannel, Relay,
     assignments::AssignedSet,
@@ -146,6 +147,7 @@ impl Gate {
             tokio::spawn(serve(Arc::clone(&context), acceptor, address)),
             tokio::spawn(gossip::introduce_engine(Arc::clone(&context))),
             tokio::spawn(presence::watch(Arc::clone(&context), clock)),
+            tokio::spawn(containers::watch(Arc::clone(&context))),
             tokio::spawn(restart::keep(Arc::clone(&context), docker.clone())),
             tokio::spawn(membership::keep(Arc::clone(&context), docker)),
         ];
@@ -270,6 +272,11 @@ impl Gate {
     /// reported as a failure.
     pub fn expect_stop(&self, task_id: &str) {
         self.context.statuses.expect_stop(task_id);
+    }
+
+    /// Returns the containers that didn't match their tasks' statuses at the last check.
+    pub fn container_problems(&self) -> Vec<ContainerProblem> {
+        self.context.container_problems.lock().clone()
     }
 
     /// Returns the state of a container.

@@ -228,7 +228,10 @@ fn status(service: &Service) -> Markup {
             Tone::Warn.badge("tasks failed")
         }
         _ if service.needs_attention && status.running_tasks == 0 => Tone::Bad.badge("not running"),
-        _ if service.needs_attention => Tone::Bad.badge("missing tasks"),
+        _ if service.needs_attention && status.running_tasks < service.desired_tasks() => {
+            Tone::Bad.badge("missing tasks")
+        }
+        _ if service.needs_attention => Tone::Bad.badge("needs attention"),
         _ if service.desired_tasks() == 0 && status.completed_tasks > 0 => {
             Tone::Good.badge("completed")
         }

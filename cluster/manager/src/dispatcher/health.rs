@@ -11,6 +11,10 @@ use super::{Session, Sessions, clock::millis};
 const MAX_PROBLEMS: usize = 16;
 /// Maximum length of a problem's code or message, in characters.
 const MAX_TEXT_CHARS: usize = 600;
+/// Maximum number of container problems per node. The rest appear as these are fixed.
+const MAX_CONTAINERS: usize = 32;
+/// Maximum length of an ID or a task's name, which consists of a service name and two IDs.
+const MAX_NAME_CHARS: usize = 128;
 
 impl Session {
     /// Stores the report in a heartbeat, if it has one.
@@ -47,11 +51,25 @@ fn sanitize(report: &mut NodeReport) {
             *text = escaped.chars().take(MAX_TEXT_CHARS).collect();
         }
     }
+    report.containers.truncate(MAX_CONTAINERS);
+    report.containers.shrink_to_fit();
+    for it in &mut report.containers {
+        // These values appear in commands that an operator may paste into a shell.
+        for name in [&mut it.task_id, &mut it.task_name, &mut it.container_id] {
+            let plain = name
+                .chars()
+                .filter(|c| c.is_ascii_alphanumeric() || "._-".contains(*c));
+            *name = plain
+                .skip_while(|c| *c == '-')
+                .take(MAX_NAME_CHARS)
+                .collect();
+        }
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use waxseal_cluster::objects::NodeProblem;
+    use waxseal_cluster::objects::{ContainerProblem, NodeProblem};
 
     use super::*;
 
@@ -61,12 +79,19 @@ mod tests {
             code: "low_disk_space".to_owned(),
             message: "\x1b[2J".repeat(1000),
         };
+        let container = ContainerProblem {
+            container_id: " --x; $(y)".to_owned(),
+            ..ContainerProblem::default()
+        };
         let mut report = NodeReport {
+            containers: vec![container; 100],
             problems: vec![problem; 100],
             ..NodeReport::default()
         };
         sanitize(&mut report);
         assert_eq!(report.problems.len(), MAX_PROBLEMS);
+        assert_eq!(report.containers.len(), MAX_CONTAINERS);
+        assert_eq!(report.containers[0].container_id, "xy");
         let problem = &report.problems[0];
         assert_eq!(problem.code, "low_disk_space");
         assert!(problem.message.starts_with("\\u{1b}[2J"));

@@ -140,6 +140,9 @@ impl Daemon {
             has_unlock_method: !configured.is_empty(),
             unlock_method_works: configured.iter().any(|it| methods.problem(*it).is_none()),
             api_certificate_expiration: expiration.map(timestamp),
+            containers: (self.context.gate.iter())
+                .flat_map(|gate| gate.container_problems())
+                .collect(),
             serves_metrics: config.metrics_addr.is_some(),
             ..NodeReport::default()
         }

@@ -2,7 +2,7 @@
 
 use std::{fs, time::Duration};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use waxseal_tests::{EngineSwarm, GatedLayout, Waxseal, eventually, holds_for, node_id, scenario};
 
@@ -56,6 +56,48 @@ fn a_node_with_a_dead_engine_looks_broken_until_the_engine_is_back() -> Result<(
         swarm.engines[1].up()?;
         state_is("ready")?;
         is_healthy(&swarm.managers.nodes[0])
+    })
+}
+
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
+fn a_container_that_does_not_match_its_task_is_reported_until_it_is_fixed() -> Result<()> {
+    scenario("gate-containers", |scene| {
+        let swarm = EngineSwarm::gated(scene, 1, 1, &[], &[])?;
+        let (manager, worker) = (&swarm.managers.nodes[0], &swarm.managers.nodes[1]);
+        let on_worker = |line: &str| say(&swarm.engines[1].docker, line);
+        let flags = "--network host --constraint node.role==worker --stop-grace-period 1s";
+        create(swarm.docker(), "db", flags, &WAIT)?;
+        swarm.containers("db", 1)?;
+        let id = on_worker("ps -q")?;
+        // A copy has the task's labels, but it must never be reported.
+        on_worker(&format!("commit {id} copy:1"))?;
+        on_worker("run -d --network host --stop-timeout 1 copy:1")?;
+        let follow_fix = |code: &str, severity: &str| {
+            let found = eventually(format!("{code} is {severity}"), MOVED, || {
+                let found = manager.finds(code)?;
+                ensure!(found["severity"] == severity, "{found}");
+                Ok(found)
+            })?;
+            ensure!(found["subject"]["name"] == "db", "{found}");
+            worker.finds(code)?;
+            let fix = found["fix"]
+                .as_str()
+                .and_then(|it| it.split_once("run docker "));
+            let (command, _) = fix
+                .and_then(|it| it.1.split_once(" on "))
+                .context("no command")?;
+            on_worker(command)?;
+            manager.clears(code)
+        };
+        on_worker(&format!("pause {id}"))?;
+        follow_fix("container_not_running", "critical")?;
+        on_worker(&format!("rename {id} other"))?;
+        follow_fix("container_unmanaged", "warning")?;
+        on_worker(&format!("rename {id} other"))?;
+        say(swarm.docker(), "service update -d --force db")?;
+        follow_fix("container_unmanaged", "critical")?;
+        is_healthy(manager)
     })
 }
 
@@ -122,6 +164,10 @@ fn a_locked_manager_stops_a_task_before_its_replacement_starts() -> Result<()> {
         let pinned = swarm.containers("pinned", 1)?;
         let before = pids(&pinned)?;
         set_others("active")?;
+        // The container must stop even if it no longer has its task's name.
+        let engine = &swarm.engines[2].docker;
+        let id = say(engine, "ps -q -f label=com.docker.swarm.service.name=db")?;
+        say(engine, &format!("rename {id} renamed"))?;
 
         swarm.managers.nodes[2].restart()?;
         swarm.managers.nodes[2].reaches("locked")?;

@@ -12,6 +12,8 @@ const NOT_SIMULATED: &[Code] = &[
     // These need a Docker Engine.
     Code::EngineUnavailable,
     Code::EngineAuthorizationBypassed,
+    Code::ContainerNotRunning,
+    Code::ContainerUnmanaged,
     Code::InstructionIgnored,
     Code::OverlayPortsClosed,
     Code::IngressNetworkFull,

@@ -1,0 +1,78 @@
+//! Rules for containers that don't match the statuses of their tasks.
+
+use waxseal_api_types::{
+    WarningCode as Code,
+    findings::{Finding, Severity, Subject},
+};
+use waxseal_cluster::{
+    State,
+    objects::{ContainerProblem, Service, container_problem::Kind},
+    service_name,
+};
+
+use super::{Inputs, Refine, finding, node_subject, subject};
+
+/// The length of a container ID in `docker ps`.
+const SHORT_ID_CHARS: usize = 12;
+
+pub(super) fn check(inputs: &Inputs, state: Option<&State>, findings: &mut Vec<Finding>) {
+    let Some(state) = state else {
+        let own = inputs
+            .own_report
+            .containers
+            .iter()
+            .filter(|_| inputs.is_admin());
+        findings.extend(own.filter_map(|it| describe(it, inputs.own_subject())));
+        return;
+    };
+    for node in state.nodes() {
+        for problem in inputs.report(&node.id).iter().flat_map(|it| &it.containers) {
+            let task = state
+                .task(&problem.task_id)
+                .filter(|it| it.node_id == node.id);
+            let service = task.and_then(|it| state.service(&it.service_id));
+            let service = service.filter(|it| inputs.scope().sees::<Service>(state, it));
+            let found = describe(problem, node_subject(node));
+            findings.extend(match service {
+                Some(it) => {
+                    found.map(|found| found.about(subject("service", &it.id, service_name(it))))
+                }
+                None => found.filter(|_| inputs.is_admin()),
+            });
+        }
+    }
+}
+
+fn describe(problem: &ContainerProblem, node: Subject) -> Option<Finding> {
+    let id: String = problem.container_id.chars().take(SHORT_ID_CHARS).collect();
+    let (task, host) = (&problem.task_name, &node.name);
+    let found = |code, text| {
+        finding(
+            code,
+            format!("the container of task {task} on {host} {text}"),
+        )
+    };
+    let found = match problem.kind() {
+        Kind::Paused => found(Code::ContainerNotRunning, "is paused")
+            .fix(format!("run docker unpause {id} on {host}")),
+        Kind::Missing => found(
+            Code::ContainerNotRunning,
+            "has stopped, but the engine still reports the task as running",
+        ),
+        Kind::LeftRunning => found(
+            Code::ContainerUnmanaged,
+            "is still running although the task has ended",
+        )
+        .fix(format!(
+            "if the container isn't already shutting down, run docker stop {id} on {host}"
+        )),
+        Kind::Renamed => found(
+            Code::ContainerUnmanaged,
+            "was renamed, so it would keep running next to its replacement",
+        )
+        .fix(format!("run docker rename {id} {task} on {host}"))
+        .severity(Severity::Warning),
+        Kind::Unknown => return None,
+    };
+    Some(found.about(node))
+}
