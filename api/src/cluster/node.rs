@@ -119,6 +119,8 @@ pub struct LocalNode {
     pub control_available: bool,
     /// True if the node has a manager certificate, but its manager is not serving yet.
     pub entering: bool,
+    /// True if the managers permanently reject this node, for example because it was removed.
+    pub is_rejected: bool,
     /// The cause of the error state, or the lock message if the node is locked.
     pub error: String,
     /// Known managers as (node ID, address), including this node.

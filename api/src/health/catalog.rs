@@ -58,6 +58,7 @@ fn entry(code: Code) -> (Severity, Audience, &'static str, &'static str, &'stati
             "This node isn't in a cluster", "create a cluster, or join one"),
         Code::NodeStarting => (Critical, Public, "status", "This node isn't ready", ""),
         Code::NodeFailed => (Critical, Public, "status", "This node isn't running", ""),
+        Code::NodeRejected => (Critical, Public, "status", "The managers reject this node", ""),
         Code::ManagerLocked => (Critical, Public, "", "This manager is locked", "unlock the manager"),
         Code::NoQuorum => (Critical, Public, "manager ls", "The cluster has no leader", ""),
         Code::CheckIncomplete => (Critical, Public, "manager ls",

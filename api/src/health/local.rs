@@ -9,7 +9,8 @@ pub(super) fn findings(inputs: &Inputs) -> Vec<Finding> {
     let warnings = inputs.local.warnings.iter().filter(|_| inputs.is_admin());
     // Without a quorum, no manager has a session.
     let lacks_quorum = inputs.group.is_some() && !inputs.has_leader();
-    let warnings = warnings.filter(|it| it.code != Code::NoSession || !lacks_quorum);
+    let has_cause = lacks_quorum || inputs.local.is_rejected;
+    let warnings = warnings.filter(|it| it.code != Code::NoSession || !has_cause);
     let warnings = warnings.map(|warning| {
         let found = finding(warning.code, &warning.message);
         match warning.code {
@@ -35,6 +36,12 @@ fn state(inputs: &Inputs) -> Option<Finding> {
             format!("{name} isn't running: {}", local.error),
         ),
         (LocalNodeState::Error, _) => (Code::NodeFailed, format!("{name} isn't running")),
+        _ if local.is_rejected => {
+            let mut warnings = local.warnings.iter().filter(|_| inputs.is_admin());
+            let cause = warnings.find(|it| it.code == Code::NoSession);
+            let cause = cause.map_or("no session with a manager", |it| &it.message);
+            (Code::NodeRejected, format!("{name} has {cause}"))
+        }
         (LocalNodeState::Pending, _) => (
             Code::NodeStarting,
             format!("{name} is starting or joining a cluster"),
@@ -130,8 +137,8 @@ pub(crate) fn next_steps<'a>(local: &'a LocalNode, group: Option<&ManagerGroup>)
         ],
         LocalNodeState::Active if group.is_none() && local.has_warning(Code::NoSession) => {
             vec![
-                "if all of the managers above were replaced or moved, run waxseal manager peer \
-                 HOST:PORT with the address of a current manager",
+                "if all of the managers that this node knows were replaced or moved, run waxseal \
+                 manager peer HOST:PORT with the address of a current manager",
             ]
         }
         LocalNodeState::Active => Vec::new(),

@@ -89,6 +89,8 @@ pub struct Findings {
 /// Returns the findings that the client may see. `state` is `None` unless this node is a running
 /// manager.
 pub(crate) fn diagnose(inputs: &Inputs, state: Option<&State>) -> Findings {
+    // A removed manager's state is outdated, and advice based on it could harm the cluster.
+    let state = state.filter(|_| !inputs.local.is_rejected);
     let mut own = local::findings(inputs);
     let mut all = Vec::new();
     if let Some(state) = state {

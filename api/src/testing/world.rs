@@ -85,6 +85,7 @@ pub(super) fn local(swarm: &Value) -> LocalNode {
         node_id: text(&swarm["NodeID"]),
         node_addr: text(&swarm["NodeAddr"]),
         control_available: swarm["ControlAvailable"] == true,
+        is_rejected: false,
         entering: false,
         error: text(&swarm["Error"]),
         engine: None,

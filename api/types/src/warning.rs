@@ -138,6 +138,8 @@ pub enum WarningCode {
     NodeStarting,
     /// This node stopped because of an error.
     NodeFailed,
+    /// The managers reject this node, because it was removed or its certificate was revoked.
+    NodeRejected,
     /// This manager needs the unlock key.
     ManagerLocked,
     /// This manager can't find a leader, so it can't make changes.
@@ -324,6 +326,7 @@ mod tests {
         (WarningCode::NotInCluster, "not_in_cluster"),
         (WarningCode::NodeStarting, "node_starting"),
         (WarningCode::NodeFailed, "node_failed"),
+        (WarningCode::NodeRejected, "node_rejected"),
         (WarningCode::ManagerLocked, "manager_locked"),
         (WarningCode::NoQuorum, "no_quorum"),
         (WarningCode::CheckIncomplete, "check_incomplete"),

@@ -146,6 +146,7 @@ impl NodeControl for InMemory {
             node_addr: "10.77.0.1".to_owned(),
             control_available: true,
             entering: false,
+            is_rejected: false,
             error: String::new(),
             remote_managers: vec![(MANAGER.to_owned(), "10.77.0.1:2377".to_owned())],
             warnings: Vec::new(),

@@ -111,6 +111,7 @@ impl Daemon {
             ),
             control_available: manager.is_some(),
             entering: manager.is_none() && view.is_manager(),
+            is_rejected: problems.refusal.is_some() && !view.is_left_behind(),
             error: view.error.clone(),
             engine,
             remote_managers: remote_managers(&view, manager.as_deref(), agent.as_ref()),
@@ -410,8 +411,7 @@ fn next_steps(view: &View, problems: &Problems) -> Vec<String> {
         ],
         _ if problems.refusal.is_some() => vec![
             "run waxseal swarm leave --force on this node, then the waxseal swarm join command \
-             that waxseal swarm join-token prints on a manager; the managers reject this node \
-             (see the warning above)"
+             that waxseal swarm join-token prints on a manager; the managers reject this node"
                 .to_owned(),
         ],
         LocalNodeState::Pending | LocalNodeState::Active if problems.is_joining_voter => vec![

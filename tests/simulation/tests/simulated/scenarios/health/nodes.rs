@@ -182,3 +182,29 @@ fn a_follower_shows_the_problems_on_a_workers_host() -> Result<()> {
         found.says("No space left")?.clears()
     })
 }
+
+#[test]
+fn a_removed_manager_does_not_blame_the_quorum() -> Result<()> {
+    simulate(|| {
+        let mut group = Managers::start(3, &[])?;
+        group.nodes[2].kill();
+        group.nodes[0].cli.ok_line("node demote m2")?;
+        std::thread::sleep(std::time::Duration::from_secs(30));
+        group.nodes[0].cli.ok_line("node rm --force m2")?;
+        group.nodes[2].up()?;
+        let (first, removed) = (&group.nodes[0], &group.nodes[2]);
+        let doctor = Doctor::on(removed);
+        let found = doctor.finds(
+            Code::NodeRejected,
+            Critical,
+            "node m2",
+            "swarm leave --force",
+        )?;
+        doctor.lacks(Code::NoQuorum)?;
+        doctor.lacks(Code::NodeDown)?;
+        removed.cli.ok_line("swarm leave --force")?;
+        removed.join(&first.manager_token()?, &first.remote())?;
+        found.says("removed")?.clears()?;
+        doctor.is_green()
+    })
+}
