@@ -103,6 +103,13 @@ impl NodeControl for DaemonCluster {
         Some(self.0.view().manager()?.probe_managers().await)
     }
 
+    async fn test_unlock(&self) -> Vec<NodeReport> {
+        match self.0.view().manager() {
+            Some(manager) if self.0.context.unlock_ways.is_sealed() => manager.test_unlock().await,
+            _ => Vec::new(),
+        }
+    }
+
     async fn contact_manager(&self, addr: String) -> Result<(), ClusterError> {
         match self.0.manager() {
             Ok(manager) => {

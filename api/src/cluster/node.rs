@@ -54,6 +54,10 @@ pub trait NodeControl: Send + Sync {
     async fn probe_managers(&self) -> Option<BTreeMap<String, String>> {
         None
     }
+    /// Has the managers test their unlock methods, and returns their updated reports.
+    async fn test_unlock(&self) -> Vec<NodeReport> {
+        Vec::new()
+    }
     /// Gives this manager the address (`host:port`) of another manager to connect to.
     async fn contact_manager(&self, addr: String) -> Result<(), ClusterError>;
     /// Returns true if an external CA at one of these URLs responds with a server certificate that

@@ -35,6 +35,9 @@ pub struct Request {
     pub grant: Grant,
     /// Whether to check the production checklist too.
     pub production: bool,
+    /// Whether the managers run their unlock key commands first. Each run may cost money, so
+    /// periodic checks use the last result instead.
+    pub test_unlock: bool,
     /// How far ahead to look for expirations.
     pub ahead: time::Duration,
 }
@@ -46,6 +49,7 @@ impl Request {
             reach,
             grant: Grant::ADMIN,
             production: false,
+            test_unlock: false,
             ahead: time::Duration::ZERO,
         }
     }
@@ -53,8 +57,13 @@ impl Request {
 
 /// Checks the health of the cluster, or of this node if it isn't a running manager.
 pub async fn check(node: &dyn NodeControl, store: &dyn Store, request: &Request) -> Findings {
+    let tested = if request.test_unlock {
+        node.test_unlock().await
+    } else {
+        Vec::new()
+    };
     let deadline = Instant::now() + ELECTION_TIMEOUT;
-    let reports = loop {
+    let mut reports = loop {
         let group = node.managers().filter(|_| request.reach != Reach::Local);
         let reports = match &group {
             Some(group) if group.leader.is_some() => ask_leader(store).await,
@@ -71,6 +80,13 @@ pub async fn check(node: &dyn NodeControl, store: &dyn Store, request: &Request)
         }
         sleep(RETRY_INTERVAL).await;
     };
+    if let Some(reports) = &mut reports {
+        for mut report in tested {
+            let known = reports.nodes.entry(report.node_id.clone()).or_default();
+            report.ahead_millis = known.ahead_millis;
+            *known = report;
+        }
+    }
     let mut probes = None;
     if request.reach == Reach::Managers && reports.is_none() {
         probes = node.probe_managers().await;

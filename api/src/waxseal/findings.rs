@@ -26,7 +26,7 @@ pub(crate) fn routes() -> Routes {
         "/waxseal/v1/findings",
         Permission::ReadFindings,
         doc("Check the cluster's health, even without a quorum")
-            .query(&["production", "ahead_secs"])
+            .query(&["production", "ahead_secs", "test_unlock"])
             .returns::<Diagnosis>(),
         list,
     )
@@ -50,6 +50,8 @@ async fn list(
     })?;
     let request = Request {
         reach: Reach::Managers,
+        // Only administrators can see the result.
+        test_unlock: params.flag("test_unlock")? && grant.role == Role::Admin,
         grant,
         production,
         ahead,

@@ -13,7 +13,7 @@ use waxseal_cluster::{
 use waxseal_sources::Programs;
 use waxseal_wire::FEATURE_LEVEL;
 
-use crate::ImageReader;
+use crate::{ImageReader, UnlockTest};
 
 /// Configuration of a manager.
 pub struct ManagerConfig {
@@ -45,6 +45,8 @@ pub struct ManagerConfig {
     pub programs: Programs,
     /// Reads the health checks of images for safe rollouts.
     pub images: ImageReader,
+    /// Tests this node's unlock methods when a health check asks for that.
+    pub unlock_test: UnlockTest,
 }
 
 impl ManagerConfig {

@@ -11,8 +11,8 @@ use waxseal_cluster::{
 };
 
 use crate::{
-    error::ProposeError, forward::LeaderClient, health::timings::Timings, sources::Stores,
-    unknown_nodes::UnknownNodes,
+    UnlockTest, error::ProposeError, forward::LeaderClient, health::timings::Timings,
+    sources::Stores, unknown_nodes::UnknownNodes,
 };
 
 /// Context shared by the manager's services and loops.
@@ -32,6 +32,7 @@ pub(crate) struct Core {
     pub(crate) closed_ports: Mutex<BTreeSet<String>>,
     pub(crate) unknown_nodes: UnknownNodes,
     pub(crate) stores: Stores,
+    pub(crate) unlock_test: UnlockTest,
 }
 
 impl Core {

@@ -3,6 +3,7 @@
 pub(crate) mod conditions;
 pub(crate) mod metrics;
 pub(crate) mod timings;
+pub(crate) mod unlock_test;
 
 use std::{
     collections::{BTreeMap, BTreeSet},

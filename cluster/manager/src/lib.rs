@@ -47,7 +47,7 @@ pub use error::{
     TooOld,
 };
 pub use forward::{LogsError, ReadError};
-pub use health::{metrics::Measured, timings::Timings};
+pub use health::{metrics::Measured, timings::Timings, unlock_test::UnlockTest};
 pub use leader::{
     images::{ImageError, ImageReader},
     runner::FailingLoop,

@@ -32,7 +32,7 @@ use crate::{
     election::{Leader, leader::CLOCK_WARNING},
     error::{Failure, ProposeError},
     forward::{LogsError, ReadError, across_leaders},
-    health::metrics::Measured,
+    health::{metrics::Measured, unlock_test::test_managers},
     leader::LeaderSlot,
     log_broker::LogLines,
     warning::WarningKind,
@@ -211,6 +211,12 @@ impl Manager {
             Some(leading) => Some(leading.sessions.health_reports()),
             None => self.core.leader_client.node_reports().await,
         }
+    }
+
+    /// Has each manager test its unlock methods, and returns the updated reports of those that
+    /// responded. This doesn't need a leader.
+    pub fn test_unlock(&self) -> BoxFuture<'_, Vec<NodeReport>> {
+        Box::pin(test_managers(&self.core, &self.raft))
     }
 
     /// Connects to each of the other managers. Returns the error for each one that didn't respond,

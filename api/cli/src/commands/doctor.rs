@@ -13,8 +13,8 @@ use crate::{
     output::{self, Format, decode_response, shown},
 };
 
-/// The daemon responds within 10 seconds even without a quorum.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
+/// The daemon responds within 20 seconds, even without a quorum and with a slow unlock key command.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of findings with the same code and severity in the text output.
 const MAX_ALIKE: usize = 10;
 
@@ -37,7 +37,7 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     let (production, ahead) = (args.production, args.at.unwrap_or_default().as_secs());
-    let query = format!("production={production}&ahead_secs={ahead}");
+    let query = format!("production={production}&ahead_secs={ahead}&test_unlock=true");
     let asked = timeout(RESPONSE_TIMEOUT, client.findings().query(&query).raw()).await;
     let raw = asked.map_err(|_| {
         let text = format!(

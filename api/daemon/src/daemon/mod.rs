@@ -120,6 +120,7 @@ impl Daemon {
             let daemon = daemon.upgrade()?;
             Some(daemon.health_report(&daemon.local_node()))
         });
+        self.serve_unlock_tests();
         self.follow_moves(&member.local_manager);
         *control = Control::Member(Box::new(member));
     }

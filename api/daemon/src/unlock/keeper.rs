@@ -43,7 +43,9 @@ pub(crate) struct SavedKeyKeeper {
 
 /// State from the last run of the key command.
 struct CommandCheck {
-    next_at: Instant,
+    at: Instant,
+    /// Time until the next run, unless the command is failing.
+    interval: Duration,
     /// The key that the command should print.
     key: UnlockKey,
     /// The number of obsolete keys that the command should no longer print.
@@ -130,27 +132,26 @@ impl SavedKeyKeeper {
         }
         let checked = checked.ok_or(Behind)?;
         let is_changed = |last: &CommandCheck| last.key != *held || last.obsolete != obsolete.len();
+        let problem = self
+            .local_manager
+            .context
+            .unlock_ways
+            .problem(UnlockMethod::Command);
+        let limit = problem.map_or(COMMAND_INTERVAL, |_| FAILED_COMMAND_INTERVAL);
         let is_due = checked
             .as_ref()
-            .is_none_or(|last| is_changed(last) || Instant::now() >= last.next_at);
+            .is_none_or(|last| is_changed(last) || last.at.elapsed() >= last.interval.min(limit));
         if settings.command.is_some() && is_due {
             self.check_method(&settings, UnlockMethod::Command, held, &obsolete)
                 .await?;
             let interval = if checked.as_ref().is_some_and(is_changed) {
                 FOLLOW_UP_DELAY
-            } else if self
-                .local_manager
-                .context
-                .unlock_ways
-                .problem(UnlockMethod::Command)
-                .is_some()
-            {
-                FAILED_COMMAND_INTERVAL
             } else {
                 COMMAND_INTERVAL
             };
             *checked = Some(CommandCheck {
-                next_at: Instant::now() + interval,
+                at: Instant::now(),
+                interval,
                 key: held.duplicate(),
                 obsolete: obsolete.len(),
             });

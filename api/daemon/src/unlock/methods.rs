@@ -6,6 +6,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
+use waxseal_manager::UnlockTest;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum UnlockMethod {
@@ -42,6 +43,7 @@ pub(crate) struct UnlockMethodStates {
     is_sealed: AtomicBool,
     /// True if the other managers may unlock this one.
     has_peers: AtomicBool,
+    pub(crate) test: UnlockTest,
 }
 
 impl UnlockMethodStates {

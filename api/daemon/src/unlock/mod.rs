@@ -14,6 +14,7 @@ mod key_file;
 mod methods;
 mod open;
 mod peers;
+mod probe;
 mod readiness;
 mod running_save;
 mod settings;

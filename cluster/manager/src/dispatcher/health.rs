@@ -27,7 +27,7 @@ impl Session {
         if let Some(mut report) = request.get_mut().report.take() {
             report.node_id.clone_from(&self.node_id);
             report.ahead_millis = ahead.unwrap_or(0);
-            sanitize(&mut report);
+            sanitize_report(&mut report);
             *self.health.lock() = Some(Box::new(report));
         }
     }
@@ -42,7 +42,7 @@ impl Sessions {
 }
 
 /// Limits the size of a report, and makes it safe to print.
-fn sanitize(report: &mut NodeReport) {
+pub(crate) fn sanitize_report(report: &mut NodeReport) {
     report.problems.truncate(MAX_PROBLEMS);
     report.problems.shrink_to_fit();
     for problem in &mut report.problems {
@@ -88,7 +88,7 @@ mod tests {
             problems: vec![problem; 100],
             ..NodeReport::default()
         };
-        sanitize(&mut report);
+        sanitize_report(&mut report);
         assert_eq!(report.problems.len(), MAX_PROBLEMS);
         assert_eq!(report.containers.len(), MAX_CONTAINERS);
         assert_eq!(report.containers[0].container_id, "xy");

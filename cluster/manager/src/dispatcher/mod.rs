@@ -13,5 +13,6 @@ mod service;
 mod session;
 mod unsaved;
 
+pub(crate) use health::sanitize_report;
 pub(crate) use service::{Dispatcher, notify, notify_all};
 pub(crate) use session::{RATE_LIMIT, Session, Sessions, invalid_session, try_record_call};

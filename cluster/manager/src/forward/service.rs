@@ -6,15 +6,15 @@ use futures::StreamExt;
 use tokio_stream::Stream;
 use tonic::{Request, Response, Status};
 use waxseal_async_impl::async_impl;
-use waxseal_cluster::{Wiped, audit::Stored};
+use waxseal_cluster::{Wiped, audit::Stored, objects::NodeReport};
 use waxseal_wire::{
     Peer,
     waxseal::{
         AuditRecordsRequest, AuditRecordsResponse, HeldIdentitiesRequest, IdentityReport,
         LogsRequest, LogsResponse, Member, MembersRequest, MembersResponse, NodeReportsRequest,
         NodeReportsResponse, ProposeRequest, ProposeResponse, ReadIndexRequest, ReadIndexResponse,
-        RefreshSecretsRequest, RefreshSecretsResponse, UnlockKeyRequest, UnlockKeyResponse,
-        control_server,
+        RefreshSecretsRequest, RefreshSecretsResponse, TestUnlockRequest, UnlockKeyRequest,
+        UnlockKeyResponse, control_server,
     },
 };
 
@@ -180,6 +180,15 @@ impl control_server::Control for ControlService {
         let leading = self.slot.leading().ok_or_else(not_leader_status)?;
         let reports = leading.sessions.health_reports();
         Ok(Response::new(NodeReportsResponse { reports }))
+    }
+
+    async fn test_unlock(
+        &self,
+        request: Request<TestUnlockRequest>,
+    ) -> Result<Response<NodeReport>, Status> {
+        self.check(&request, 0)?;
+        let report = self.core.unlock_test.run().await.map(Response::new);
+        report.ok_or_else(|| Status::unavailable("this manager is starting or stopping"))
     }
 
     async fn refresh_secrets(

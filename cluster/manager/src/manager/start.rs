@@ -127,6 +127,7 @@ impl Manager {
             cluster_id: config.owner.cluster_id.clone(),
             advertise_addr: config.advertise_addr.clone(),
             feature_level: config.feature_level(),
+            unlock_test: config.unlock_test.clone(),
             stores: sources::Stores::new(config.programs.clone()),
             state,
             leader_client: Arc::new(leader_client),

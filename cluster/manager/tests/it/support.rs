@@ -122,6 +122,7 @@ impl World {
             danger_feature_level: self.level,
             recover_log: false,
             programs: Programs::default(),
+            unlock_test: Default::default(),
             images: Arc::new(|_, _| {
                 Box::pin(async {
                     Err(waxseal_manager::ImageError::Permanent(

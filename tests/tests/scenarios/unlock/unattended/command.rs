@@ -56,6 +56,37 @@ fn a_manager_unlocks_itself_with_a_command() -> Result<()> {
 }
 
 #[test]
+fn doctor_runs_the_key_command_of_every_manager() -> Result<()> {
+    local_scenario("unlock-doctor", |scene| {
+        let vaults = ["first", "second"].map(|name| scene.dir().join(name));
+        let options = vaults
+            .iter()
+            .map(|it| traced(&[&format!("--unlock-key-command=/bin/cat {}", it.display())]));
+        let group = Managers::with(scene, options.collect(), &["--autolock"])?;
+        let key = group.nodes[0].unlock_key()?;
+        let failing = || -> Result<usize> {
+            let output = group.nodes[0]
+                .cli
+                .run(&["doctor", "--format", "json"])?
+                .out();
+            ensure!(output.contains("two_managers") && !output.contains(&key));
+            Ok(output.matches("unlock_method_failing").count())
+        };
+        for vault in &vaults {
+            write(vault, &key, 0o600)?;
+        }
+        ensure!(failing()? == 0);
+        for vault in &vaults {
+            fs::remove_file(vault)?;
+            ensure!(failing()? == 1, "{}", vault.display());
+            write(vault, &key, 0o600)?;
+            ensure!(failing()? == 0, "{}", vault.display());
+        }
+        Ok(())
+    })
+}
+
+#[test]
 fn a_save_command_finishes_after_the_daemon_is_killed() -> Result<()> {
     local_scenario("unlock-save-killed", |scene| {
         let path = |name: &str| scene.dir().join(name);

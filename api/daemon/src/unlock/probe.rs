@@ -1,0 +1,67 @@
+//! Runs the key command when a health check asks for it, because the last scheduled run may be an
+//! hour old. This only reads the stored keys. Repairs are left to the keeper.
+
+use std::sync::Arc;
+
+use tokio::{sync::Mutex, time::timeout};
+use waxseal_cluster::rounded_duration;
+use waxseal_manager::UnlockTest;
+
+use super::UnlockMethod::Command;
+use crate::{daemon::Daemon, member::local_manager::LocalManager};
+
+impl Daemon {
+    /// Lets the managers test this node's key command.
+    pub(crate) fn serve_unlock_tests(self: &Arc<Daemon>) {
+        let (daemon, running) = (Arc::downgrade(self), Arc::<Mutex<()>>::default());
+        self.context.unlock_ways.test.set(Box::new(move || {
+            let (daemon, running) = (daemon.upgrade(), Arc::clone(&running));
+            Box::pin(async move {
+                let daemon = daemon?;
+                let local_manager = daemon.view().local_manager.clone()?;
+                if local_manager.unlock_settings().command.is_some() {
+                    local_manager.probe_command(running).await;
+                }
+                Some(daemon.health_report(&daemon.local_node()))
+            })
+        }));
+    }
+}
+
+impl LocalManager {
+    /// Concurrent callers share one run, which holds `running`. A slow run continues in the
+    /// background, and counts as a problem until it succeeds.
+    async fn probe_command(self: Arc<Self>, running: Arc<Mutex<()>>) {
+        if let Ok(guard) = Arc::clone(&running).try_lock_owned() {
+            let this = Arc::clone(&self);
+            tokio::spawn(self.stopped.clone().run_until_cancelled_owned(async move {
+                this.record_command_result().await;
+                drop(guard);
+            }));
+        }
+        if timeout(UnlockTest::TIMEOUT, running.lock()).await.is_err() {
+            let limit = rounded_duration(UnlockTest::TIMEOUT);
+            let problem = format!("the unlock key command didn't finish within {limit}");
+            self.report_unlock_problem(Command, Some(problem));
+        }
+    }
+
+    async fn record_command_result(&self) {
+        let Some(held) = self.held_key().await.key else {
+            return;
+        };
+        let settings = self.unlock_settings();
+        let problem = match settings.fetch(Command).await {
+            Ok(keys) if keys.contains(&held) => None,
+            Ok(_) => Some(settings.outdated(Command, false)),
+            Err(problem) => Some(problem),
+        };
+        // After a rotation or a reload, the keeper has a newer result. It also has the cause of a
+        // failed save.
+        let is_current =
+            self.held_key().await.key == Some(held) && self.unlock_settings() == settings;
+        if is_current && (problem.is_none() || !self.stores.unsaved.lock().contains(&Command)) {
+            self.report_unlock_problem(Command, problem);
+        }
+    }
+}
