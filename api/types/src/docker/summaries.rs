@@ -8,8 +8,8 @@ use serde::{Deserialize, de::IgnoredAny};
 use serde_json::Value;
 
 use super::{
-    Labels, LocalNodeState, SecretReference, Service, ServiceMode, Task, TlsInfo, Version,
-    null_as_empty,
+    Labels, LocalNodeState, SecretReference, Service, ServiceMode, Task, TlsInfo, UpdateConfig,
+    Version, null_as_empty,
 };
 use crate::{Concealed, DateTime};
 
@@ -38,6 +38,7 @@ summaries! {
         labels: Labels,
         mode: ServiceMode,
         task_template: TaskSpecSummary,
+        update_config: Option<UpdateConfig>,
     }
 
     struct TaskSpecSummary {

@@ -5,8 +5,11 @@ use std::{
     time::Duration,
 };
 
+use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 use tokio::time::Instant;
-use waxseal_api_types::docker::{Service, ServiceSummary, TaskState, TaskSummary, UpdateState};
+use waxseal_api_types::docker::{
+    Service, ServiceSummary, TaskState, TaskSummary, UpdateConfig, UpdateState,
+};
 use waxseal_client::Client;
 use waxseal_cluster::{counted, shell_word};
 
@@ -17,7 +20,7 @@ use crate::{
     wait::Wait,
 };
 
-/// How long all tasks must keep running before the service is considered stable.
+/// The minimum time that the tasks must stay unchanged, which lets the managers act on a change.
 const STABLE_TIME: Duration = Duration::from_secs(2);
 /// How long the managers monitor a new task by default.
 const DEFAULT_MONITOR: Duration = Duration::from_secs(5);
@@ -75,13 +78,33 @@ impl Update<'_> {
         } else {
             self.sent.spec.update_config.as_ref()
         };
-        let nanos = config.and_then(|it| u64::try_from(it.monitor).ok());
-        (nanos.filter(|it| *it > 0)).map_or(DEFAULT_MONITOR, Duration::from_nanos)
+        monitoring_period(config)
     }
 }
 
-/// Waits until all tasks are running and stable, unless `--detach` is set. After an update, also
-/// waits until every task has been replaced and the monitoring period has ended.
+fn monitoring_period(config: Option<&UpdateConfig>) -> Duration {
+    let nanos = config.and_then(|it| u64::try_from(it.monitor).ok());
+    (nanos.filter(|it| *it > 0)).map_or(DEFAULT_MONITOR, Duration::from_nanos)
+}
+
+/// Returns how long all of the running tasks had been running when the service was changed. The
+/// leader sets both timestamps, so this host's clock doesn't matter.
+fn time_already_run(service: &ServiceSummary, tasks: &[TaskSummary]) -> Duration {
+    let parse = |text: &str| OffsetDateTime::parse(text, &Rfc3339).ok();
+    let age = |task: &TaskSummary| {
+        (parse(&service.updated_at)? - parse(&task.updated_at)?)
+            .try_into()
+            .ok()
+    };
+    let running = tasks.iter().filter(|it| is_running(it));
+    running
+        .map(|it| age(it).unwrap_or_default())
+        .min()
+        .unwrap_or(Duration::MAX)
+}
+
+/// Waits until every task has run for the monitoring period and the surplus tasks have stopped,
+/// unless `--detach` is set. After an update, also waits until every task has been replaced.
 pub(super) async fn wait(
     client: &Client,
     id: &str,
@@ -95,7 +118,9 @@ pub(super) async fn wait(
         quiet: args.quiet,
         ..ProgressPrinter::default()
     };
-    let (mut steady_since, mut ended_since): (Option<Instant>, Option<Instant>) = (None, None);
+    // A task can be replaced between two checks, so counting the running tasks isn't enough.
+    let mut steady_tasks: Option<(BTreeSet<String>, Instant)> = None;
+    let mut ended_since: Option<Instant> = None;
     let mut wait = Wait::new("all tasks to run", args.flags.timeout)
         .hint(format!(
             "the cluster keeps trying; run `waxseal service ps {id}` to see the tasks"
@@ -103,11 +128,9 @@ pub(super) async fn wait(
         .quiet(args.quiet);
     // As in the Docker CLI, Ctrl-C only detaches.
     wait.interrupt_exit = Exit::Stopped;
-    let mut replaced_since: Option<Instant> = None;
     let waiting = wait.until(async |wait| {
         // These periods start again after a failed request.
-        let replaced = replaced_since.take();
-        let (steady, ended) = (steady_since.take(), ended_since.take());
+        let (steady, ended) = (steady_tasks.take(), ended_since.take());
         let service = client.service(id).await?;
         let tasks = client
             .tasks()
@@ -118,17 +141,29 @@ pub(super) async fn wait(
         match progress_of(&service, &tasks) {
             Progress::Stopped { message } => return Err(stopped(&service, &message)),
             Progress::Under { running, wanted } if running >= wanted => {
-                let since = steady_since.insert(steady.unwrap_or_else(Instant::now));
-                let mut is_done = since.elapsed() >= STABLE_TIME || wanted == 0;
-                if let Some(update) = update.filter(|it| is_done && it.is_in_progress(&service)) {
-                    is_done = is_replaced(client, &service, &tasks).await?;
-                    replaced_since = is_done.then(|| replaced.unwrap_or_else(Instant::now));
-                    if replaced_since.is_some_and(|it| it.elapsed() < update.monitoring_period()) {
-                        wait.note("waiting for the update's monitoring period to end");
-                        return Ok(None);
-                    }
+                let ids = tasks.iter().filter(|it| is_running(it));
+                let ids = ids.map(|it| it.id.clone()).collect();
+                let steady = steady.filter(|(before, _)| *before == ids);
+                let (_, since) = steady_tasks.insert(steady.unwrap_or((ids, Instant::now())));
+                let period = match update {
+                    Some(update) => update.monitoring_period(),
+                    None => monitoring_period(service.spec.update_config.as_ref()),
+                };
+                let period = period.saturating_sub(time_already_run(&service, &tasks));
+                if wanted > 0 && since.elapsed() < period.max(STABLE_TIME) {
+                    wait.note("waiting for the monitoring period to end");
+                    return Ok(None);
                 }
-                if is_done {
+                let all = client
+                    .tasks()
+                    .filters(&[("service", &[&service.id])])
+                    .await?;
+                let is_updating = update.is_some_and(|it| it.is_in_progress(&service));
+                if has_surplus(&service, &all) {
+                    wait.note("waiting for the removed tasks to stop");
+                    return Ok(None);
+                }
+                if !is_updating || is_replaced(&service, &tasks, &all) {
                     printed.line(&format!("{} running", counted(wanted, "task")));
                     return Ok(Some(service));
                 }
@@ -164,22 +199,33 @@ pub(super) async fn wait(
 }
 
 /// Returns true if the update has replaced every outdated task.
-async fn is_replaced(
-    client: &Client,
-    service: &ServiceSummary,
-    up_to_date: &[TaskSummary],
-) -> Result<bool, Failure> {
+fn is_replaced(service: &ServiceSummary, up_to_date: &[TaskSummary], all: &[TaskSummary]) -> bool {
     let ids: BTreeSet<&str> = up_to_date.iter().map(|it| &*it.id).collect();
     let nodes: BTreeSet<&str> = up_to_date.iter().map(|it| &*it.node_id).collect();
-    let all = client
-        .tasks()
-        .filters(&[("service", &[&service.id])])
-        .await?;
-    Ok(all.iter().all(|task| match task.desired_state {
+    all.iter().all(|task| match task.desired_state {
         TaskState::Ready | TaskState::Running => ids.contains(&*task.id),
         // A global service also gets a new task on each node where its task has exited.
         _ => !(service.spec.mode.is_global() && has_exited(task)) || nodes.contains(&*task.node_id),
-    }))
+    })
+}
+
+/// Returns true while a task that was scaled away is still running. The managers delete such a task
+/// if its node is down.
+fn has_surplus(service: &ServiceSummary, all: &[TaskSummary]) -> bool {
+    let slots: BTreeSet<u64> = all
+        .iter()
+        .filter(|it| is_running(it))
+        .map(|it| it.slot)
+        .collect();
+    let is_stopping = |it: &TaskSummary| {
+        it.desired_state == TaskState::Remove && it.status.state == TaskState::Running
+    };
+    replicas(&service.spec.mode).is_some_and(|it| slots.len() as u64 > it)
+        || all.iter().any(is_stopping)
+}
+
+fn is_running(task: &TaskSummary) -> bool {
+    task.desired_state == TaskState::Running && task.status.state == TaskState::Running
 }
 
 fn stopped(service: &ServiceSummary, message: &str) -> Failure {
@@ -240,12 +286,7 @@ fn progress_of(service: &ServiceSummary, tasks: &[TaskSummary]) -> Progress {
         Some(replicas) => replicas,
         None => u64::try_from(live.len()).unwrap_or(u64::MAX).max(1),
     };
-    let running = live
-        .iter()
-        .filter(|task| {
-            task.desired_state == TaskState::Running && task.status.state == TaskState::Running
-        })
-        .count();
+    let running = live.iter().filter(|task| is_running(task)).count();
     Progress::Under {
         running: u64::try_from(running).unwrap_or(u64::MAX),
         wanted,

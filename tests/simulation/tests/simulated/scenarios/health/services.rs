@@ -175,3 +175,33 @@ fn an_update_waits_for_every_node_but_not_for_the_last_delay() -> Result<()> {
         Ok(())
     })
 }
+
+#[test]
+fn no_command_succeeds_while_its_tasks_crash_every_three_seconds() -> Result<()> {
+    simulate(|| {
+        let manager = Node::start("manager")?;
+        manager.init(&[])?;
+        for line in [
+            "service create --timeout 20s --restart-delay 1ms --name web -- web",
+            "service scale --timeout 20s web=2",
+            "service update --timeout 20s --replicas 3 web",
+        ] {
+            let words: Vec<_> = line.split(' ').collect();
+            let error = std::thread::scope(|scope| {
+                let command = scope.spawn(|| manager.cli.fails(&words));
+                while !command.is_finished() {
+                    std::thread::sleep(Duration::from_secs(3));
+                    manager.tasks.crash();
+                }
+                command.join().expect("the command doesn't panic")
+            })?;
+            ensure!(error.contains("timed out"), "{error}");
+        }
+        manager.cli.ok_line("service scale web=3")?;
+        // Tasks that have already run for the monitoring period aren't monitored again.
+        manager.cli.ok_line("service scale --timeout 4s web=1")?;
+        manager.cli.ok_line("service scale web=0")?;
+        ensure!(manager.tasks.running().is_empty());
+        Ok(())
+    })
+}
