@@ -6,6 +6,7 @@ use time::OffsetDateTime;
 
 use super::{
     changes::Changes,
+    shortfall::crash_evidence,
     task::{created_at, status_time},
     versions::awaits_verdict,
 };
@@ -58,14 +59,20 @@ pub(super) fn orphaned(task: &Task, now: OffsetDateTime) -> TaskStatus {
 
 /// Deletes a slot's oldest terminated tasks that exceed the limit. Always keeps the newest task
 /// and, if nothing is running, the task that terminated last. The next plan needs these to
-/// determine the slot's state. Also keeps a failed task until its replacement is running, and any
-/// task whose exit may still cause the leader to reject a version.
-pub(super) fn trim_history(state: &State, tasks: &[&Task], retention: u64, changes: &mut Changes) {
+/// determine the slot's state. Also keeps the failures that reveal a crash loop, and any task whose
+/// exit may still cause the leader to reject a version. Returns when to trim the slot again.
+pub(super) fn trim_history(
+    state: &State,
+    tasks: &[&Task],
+    retention: u64,
+    now: OffsetDateTime,
+    changes: &mut Changes,
+) -> Option<OffsetDateTime> {
     let kept = tasks.iter().map(|task| attempts_kept(task)).max();
     let kept = kept.unwrap_or(0).max(retention).max(1);
     let kept = usize::try_from(kept).unwrap_or(usize::MAX);
     if tasks.len() <= kept {
-        return;
+        return None;
     }
     let mut newest_first = tasks.to_vec();
     newest_first.sort_by_key(|task| Reverse((created_at(task), !is_final(task))));
@@ -78,20 +85,12 @@ pub(super) fn trim_history(state: &State, tasks: &[&Task], retention: u64, chang
     } else {
         None
     };
-    let is_down = tasks
-        .iter()
-        .all(|it| observed_state(it) != TaskState::Running);
-    let has_failed = |task: &&&Task| {
-        matches!(
-            observed_state(task),
-            TaskState::Failed | TaskState::Rejected
-        )
-    };
-    let last_failure = newest_first.get(1).filter(|it| is_down && has_failed(it));
+    let oldest_first: Vec<_> = newest_first.iter().rev().copied().collect();
+    let (failures, needed_until) = crash_evidence(&oldest_first, now);
     let is_last = |task: &Task| {
         last_to_end
-            .iter()
-            .chain(&last_failure)
+            .into_iter()
+            .chain(&failures)
             .any(|it| it.id == task.id)
     };
     let surplus = newest_first
@@ -102,10 +101,11 @@ pub(super) fn trim_history(state: &State, tasks: &[&Task], retention: u64, chang
         .take(tasks.len() - kept);
     for task in surplus.filter(|task| !awaits_verdict(state, task)) {
         if !changes.has_capacity() {
-            return;
+            break;
         }
         changes.remove(task);
     }
+    needed_until
 }
 
 /// Returns how many tasks must be kept to enforce the limit on restart attempts.

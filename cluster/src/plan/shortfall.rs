@@ -151,11 +151,8 @@ fn slot_cause<'a>(
     {
         return None;
     }
-    let ended = (tasks.iter().rev()).skip_while(|task| !is_final(task) && is_wanted(task));
-    // The version also changes with the service's labels, which don't affect its tasks.
-    let is_alike = |it: &Task| it.spec_version == newest.spec_version || it.spec == newest.spec;
-    let mut failures = ended.take_while(|task| is_alike(task) && has_failed(task));
-    let last_failure = failures.next().copied();
+    let mut failures = latest_failures(tasks);
+    let last_failure = failures.next();
     let is_running = |task: &Task| {
         let node = state.node(&task.node_id);
         is_wanted(task)
@@ -163,9 +160,8 @@ fn slot_cause<'a>(
             && node.is_some_and(|it| node_state(it) != NodeState::Down)
     };
     if let Some(running) = tasks.iter().find(|task| is_running(task)) {
-        let failure = last_failure.filter(|it| run_time(it) < MAX_LOOP_PERIOD)?;
-        let age = now - opt_date_time(running.running_since.as_ref())?;
-        let is_loop = failures.next().is_some() && age < STABLE_AFTER.max(run_time(failure) * 2);
+        let failure = last_failure?;
+        let is_loop = failures.next().is_some() && now < stable_at(running, failure)?;
         return is_loop.then_some(ShortfallCause::Restarting(failure));
     }
     let has_error = newest.status.as_ref().is_some_and(|it| !it.err.is_empty());
@@ -182,6 +178,45 @@ fn slot_cause<'a>(
         _ if is_wanted(newest) => waiting_since(Some(created_at(newest)), waits, now),
         _ => waiting_since(status_time(newest), waits, now),
     })
+}
+
+/// Returns a slot's latest consecutive failures, newest first. `tasks` are ordered by age.
+fn latest_failures<'a>(tasks: &[&'a Task]) -> impl Iterator<Item = &'a Task> {
+    let ended = (tasks.iter().rev().copied()).skip_while(|task| !is_final(task) && is_wanted(task));
+    // The version also changes with the service's labels, which don't affect its tasks.
+    let is_alike = |it: &Task| {
+        tasks
+            .last()
+            .is_some_and(|newest| it.spec_version == newest.spec_version || it.spec == newest.spec)
+    };
+    ended.take_while(move |task| is_alike(task) && has_failed(task))
+}
+
+/// Returns when a running task has outlived the crash loop that `failure` may be part of.
+fn stable_at(running: &Task, failure: &Task) -> Option<OffsetDateTime> {
+    let period = Some(run_time(failure)).filter(|it| *it < MAX_LOOP_PERIOD)?;
+    let since = opt_date_time(running.running_since.as_ref())?;
+    Some(since.saturating_add(STABLE_AFTER.max(period * 2)))
+}
+
+/// Returns the failed tasks that are needed to recognize a crash loop, and the time at which they
+/// stop being needed, if that is known. `tasks` belong to one slot, and are ordered by age.
+pub(super) fn crash_evidence<'a>(
+    tasks: &[&'a Task],
+    now: OffsetDateTime,
+) -> (Vec<&'a Task>, Option<OffsetDateTime>) {
+    let failures: Vec<_> = latest_failures(tasks).take(2).collect();
+    let running = tasks
+        .iter()
+        .find(|it| observed_state(it) == TaskState::Running);
+    match running
+        .zip(failures.first())
+        .map(|(it, failure)| stable_at(it, failure))
+    {
+        None => (failures, None),
+        Some(Some(until)) if now < until => (failures, Some(until)),
+        Some(_) => (Vec::new(), None),
+    }
 }
 
 fn waiting_since<'a>(
@@ -268,21 +303,26 @@ mod tests {
 
     #[test]
     fn a_crash_loop_is_reported_even_while_its_task_runs() {
-        let mut world = World::with_nodes(1);
-        let id = world.add_service(replicated("web", 1));
-        world.run();
-        for (state, after_restart) in [
-            (TaskState::Failed, ""),
-            (TaskState::Complete, "0/1 failing"),
-        ] {
-            end_one(&mut world, &id, state);
-            assert_eq!(summary(&world, &id), "0/1 failing");
-            world.run_for(Duration::seconds(6));
-            assert_eq!(world.running(&id), 1);
-            assert_eq!(summary(&world, &id), after_restart);
+        for history in [0, 1, 2, 5] {
+            let mut world = World::with_nodes(1);
+            world.keep_history(history);
+            let id = world.add_service(replicated("web", 1));
+            world.run();
+            for (state, after_restart) in [
+                (TaskState::Failed, ""),
+                (TaskState::Complete, "0/1 failing"),
+            ] {
+                end_one(&mut world, &id, state);
+                assert_eq!(summary(&world, &id), "0/1 failing");
+                world.run_for(Duration::seconds(6));
+                assert_eq!(world.running(&id), 1);
+                assert_eq!(summary(&world, &id), after_restart);
+            }
+            assert_eq!(world.settle().is_some(), history < 3);
+            world.run_for(STABLE_AFTER);
+            assert_eq!(summary(&world, &id), "");
+            assert_eq!(world.state.tasks().count() as i64, history.clamp(1, 3));
         }
-        world.pass(STABLE_AFTER);
-        assert_eq!(summary(&world, &id), "");
     }
 
     #[test]

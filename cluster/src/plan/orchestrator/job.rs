@@ -150,7 +150,13 @@ fn current_iteration_slots<'a>(
                 _ => draft.changes.want(task, TaskState::Remove),
             }
         }
-        reaper::trim_history(view.state, &slot.tasks, retention, &mut draft.changes);
+        reaper::trim_history(
+            view.state,
+            &slot.tasks,
+            retention,
+            view.now,
+            &mut draft.changes,
+        );
     }
     slots_of(
         tasks().filter(|task| is_in_current_iteration(service, task)),

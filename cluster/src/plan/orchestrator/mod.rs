@@ -261,7 +261,12 @@ fn maintain(
             }
             SlotState::Due(_) | SlotState::Ended(_) => {}
         }
-        reaper::trim_history(view.state, &slot.tasks, retention, &mut draft.changes);
+        let changes = &mut draft.changes;
+        if let Some(at) =
+            reaper::trim_history(view.state, &slot.tasks, retention, view.now, changes)
+        {
+            draft.wake(at);
+        }
     }
     update::plan(view, service, settled, takes_new, draft);
 }
