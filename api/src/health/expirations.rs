@@ -178,7 +178,11 @@ fn join_token(inputs: &Inputs, token: &LimitedToken) -> Option<Finding> {
     let end = date_time(token.expires_at.as_ref()?)?;
     let what = format!("join token {}", token.id);
     let found = expiring(inputs, Code::JoinTokenExpiring, &what, end, Duration::ZERO)?;
-    let found = found.fix("if nodes will join after that, run waxseal join-token create");
+    let found = found.fix(format!(
+        "if nodes will join after that, run waxseal join-token create; once you no longer need \
+         this token, run waxseal join-token revoke {}",
+        token.id
+    ));
     let found = found.about(subject("join-token", &token.id, &token.id));
     Some(found.severity(Severity::Notice))
 }

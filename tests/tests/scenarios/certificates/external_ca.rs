@@ -221,7 +221,9 @@ fn cfssl_signs_with_the_operators_root_and_the_key_leaves_the_cluster() -> Resul
         );
         is_shown_down(&manager, true)?;
         are_ready(&manager, 2)?;
+        manager.finds("external_ca_failing")?;
         cfssl.start()?;
+        manager.clears("external_ca_failing")?;
         is_shown_down(&manager, false)?;
         eventually("the worker has renewed", SOON, || {
             ensure!(fs::read(certificate(&worker))? != before, "as before");

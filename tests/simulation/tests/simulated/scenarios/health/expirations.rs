@@ -48,7 +48,9 @@ fn a_forecast_lists_only_what_nobody_renews() -> Result<()> {
             "join-token create",
         )?;
         manager.cli.ok_line("join-token create --ttl 4d")?;
-        manager.cli.ok(&["join-token", "revoke", &id])?;
+        let revoke = format!("join-token revoke {id}");
+        ensure!(found.finding.fix.contains(&revoke));
+        manager.cli.ok_line(&revoke)?;
         found.clears()?;
 
         // 3. Nobody replaces the root automatically.
