@@ -2,14 +2,22 @@
 //!
 //! The cluster's own root, managers, and roles never reach the engine.
 
-use std::{net::IpAddr, time::Duration};
+use std::{
+    io::ErrorKind,
+    net::{IpAddr, TcpListener},
+    time::Duration,
+};
 
 use tokio::time::Instant;
 use waxseal_cluster::{
     objects::{Certificate, IssuanceState, IssuanceStatus, Node, NodeRole, NodeSpec},
     plan::check_outgoing_networks,
+    runs_containers,
 };
-use waxseal_wire::swarmkit::{SessionMessage, WeightedPeer};
+use waxseal_wire::{
+    GOSSIP_PORT,
+    swarmkit::{SessionMessage, WeightedPeer},
+};
 
 use crate::{
     context::{ClusterUpdates, GateContext},
@@ -21,7 +29,10 @@ use crate::{
 const REPEAT_AFTER: Duration = Duration::from_secs(5);
 /// A label that makes the repeated message differ, since the engine ignores identical messages.
 pub(crate) const REPEAT_LABEL: &str = "waxseal.gate";
-/// How often to check whether the host has the engine's address yet.
+/// How long this host's manager gets to release the gossip port once the cluster knows about the
+/// engine. If the port is still in use after that, the engine itself may be using it.
+const PORT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often to check whether the engine can listen on its gossip address yet.
 const ADDRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Generates the messages for one session.
@@ -35,6 +46,8 @@ pub(crate) struct SessionMessages {
     mesh: Option<String>,
     wake_at: Option<Instant>,
     repeats: u32,
+    /// When to stop waiting for the gossip port.
+    port_deadline: Option<Instant>,
 }
 
 pub(crate) struct Next {
@@ -65,6 +78,7 @@ impl SessionMessages {
             mesh: None,
             wake_at: None,
             repeats: 0,
+            port_deadline: None,
         }
     }
 
@@ -108,6 +122,25 @@ impl SessionMessages {
         }
         self.last = Some(message.clone());
         Some(Next { message, keys })
+    }
+
+    /// Returns true while this host's manager may be holding the gossip port. A manager uses that
+    /// port until its node's record shows an engine. If so, this also schedules the next check.
+    pub(crate) fn awaits_port(&mut self, node: &Node, listen: Option<IpAddr>) -> bool {
+        let now = Instant::now();
+        let is_late =
+            runs_containers(node) && now >= *self.port_deadline.get_or_insert(now + PORT_TIMEOUT);
+        let is_busy = |address| {
+            TcpListener::bind((address, GOSSIP_PORT))
+                .is_err_and(|it| it.kind() == ErrorKind::AddrInUse)
+        };
+        // An engine that is being taken over already has the port.
+        let must_wait =
+            self.certified == CertificateOrigin::Here && !is_late && listen.is_some_and(is_busy);
+        if must_wait {
+            self.wake_at = Some(now + ADDRESS_INTERVAL);
+        }
+        must_wait
     }
 
     /// Schedules a repeat of the message when there is a new ingress network.

@@ -215,6 +215,11 @@ async fn send_session_messages(
         }
         let given = *context.keys_given.lock();
         let listen = context.wanted.borrow().address();
+        // A new engine tries to open its gossip port only once, when it receives its first keys. Its
+        // tasks must wait too, or other engines would never learn about them.
+        if given.is_none() && (from_cluster.node.iter()).any(|it| news.awaits_port(it, listen)) {
+            from_cluster = ClusterUpdates::default();
+        }
         if let Some(message) = news.next(&from_cluster, given, listen) {
             let has_node = message.message.node.is_some();
             if sender.send(Ok(message.message)).await.is_err() {

@@ -199,3 +199,32 @@ fn a_locked_manager_stops_a_task_before_its_replacement_starts() -> Result<()> {
         })
     })
 }
+
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
+fn a_restarted_engine_gets_the_gossip_port_back_from_its_manager() -> Result<()> {
+    scenario("gate-gossip-port", |scene| {
+        let mut swarm = EngineSwarm::gated(scene, 2, 0, &[], &[])?;
+        let pid = swarm.managers.nodes[0].pid()?;
+        // Ignores the gate's listener, which has a loopback address.
+        let listens = |protocol: &str| -> Result<bool> {
+            let table = fs::read_to_string(format!("/proc/{pid}/net/{protocol}"))?;
+            Ok(table
+                .lines()
+                .any(|it| it.contains(":1F0A 00000000:0000") && !it.contains("7F:1F0A")))
+        };
+        swarm.engines[0].kill()?;
+        eventually("the manager has the port", MOVED, || {
+            ensure!(listens("tcp")? && !listens("udp")?);
+            Ok(())
+        })?;
+        // Without a quorum, the manager can't learn that its engine is back.
+        swarm.managers.nodes[1].kill()?;
+        swarm.engines[0].up()?;
+        swarm.managers.nodes[1].up()?;
+        eventually("the engine has the port", MOVED, || {
+            ensure!(listens("udp")?);
+            Ok(())
+        })
+    })
+}
