@@ -7,6 +7,7 @@ use bytes::Bytes;
 use futures::stream::BoxStream;
 use time::OffsetDateTime;
 use tokio_util::sync::CancellationToken;
+use waxseal_api_types::backup::RootOutcome;
 pub use waxseal_api_types::{Warning, WarningCode, status::HostEngine, unlock::ShareProgress};
 pub use waxseal_autolock::LocalNodeState;
 use waxseal_autolock::backup::FileKey;
@@ -309,7 +310,7 @@ pub struct Restored {
     /// The number of workers that are waiting for approval.
     pub waiting: usize,
     /// The root CA's status: `kept`, `rotating`, or `replaced` (by a root that no node trusts yet).
-    pub root: &'static str,
+    pub root: RootOutcome,
     /// True if there is a new unlock key.
     pub autolock: bool,
     /// Messages that describe any other differences between the cluster and the backup.

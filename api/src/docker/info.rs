@@ -287,7 +287,7 @@ fn swarm_info<'a>(
     }
 }
 
-pub(crate) fn local_state_name(state: LocalNodeState) -> &'static str {
+pub(super) fn local_state_name(state: LocalNodeState) -> &'static str {
     match state {
         LocalNodeState::Inactive => "inactive",
         LocalNodeState::Pending => "pending",

@@ -1,16 +1,22 @@
-//! The names of enum values in the Engine API.
+//! The names of enum values in the Engine API and in Waxseal's own API.
 
-use waxseal_api_types::docker;
-use waxseal_cluster::objects::{
-    Availability, NodeRole, NodeState, Reachability, TaskState,
-    container_spec::Isolation,
-    endpoint_spec::ResolutionMode,
-    mount::{self, bind_options::Propagation},
-    port_config::{Protocol, PublishMode},
-    privileges::{app_armor_opts::AppArmorMode, seccomp_opts::SeccompMode},
-    restart_policy::Condition,
-    update_config::{FailureAction, Order},
+use waxseal_api_types::{ca, certificates, docker, identity, join_tokens};
+use waxseal_cluster::{
+    CertificateStatus, LimitedTokenStatus,
+    identity::{Progress, RotationStep},
+    objects::{
+        Availability, NodeRole, NodeState, Reachability, TaskState,
+        container_spec::Isolation,
+        endpoint_spec::ResolutionMode,
+        mount::{self, bind_options::Propagation},
+        port_config::{Protocol, PublishMode},
+        privileges::{app_armor_opts::AppArmorMode, seccomp_opts::SeccompMode},
+        restart_policy::Condition,
+        update_config::{FailureAction, Order},
+    },
 };
+
+use crate::cluster::LocalNodeState;
 
 /// An enum that appears as a string in JSON.
 pub(crate) trait JsonName: Sized {
@@ -104,29 +110,29 @@ json_names! {
     }
 }
 
-/// A stored enum whose JSON form is an enum that clients also use.
+/// An internal enum whose JSON form is an enum that clients also use.
 pub(crate) trait SharedEnum: Sized {
     type Json;
     fn to_json(self) -> Self::Json;
     fn from_json(json: &Self::Json) -> Option<Self>;
 }
 
-/// Implements `SharedEnum` for enums that have the same name and variants in both forms.
+/// Implements `SharedEnum` for enums that have the same variant names in both forms.
 macro_rules! shared_enums {
-    ($($type:ident { $($variant:ident),* $(,)? })*) => {$(
+    ($($type:ty => $json:ty { $($variant:ident),* $(,)? })*) => {$(
         impl SharedEnum for $type {
-            type Json = docker::$type;
+            type Json = $json;
 
-            fn to_json(self) -> docker::$type {
+            fn to_json(self) -> $json {
                 match self {
-                    $(Self::$variant => docker::$type::$variant,)*
+                    $(Self::$variant => Self::Json::$variant,)*
                 }
             }
 
-            fn from_json(json: &docker::$type) -> Option<Self> {
+            fn from_json(json: &$json) -> Option<Self> {
                 match json {
-                    $(docker::$type::$variant => Some(Self::$variant),)*
-                    docker::$type::Other(_) => None,
+                    $(Self::Json::$variant => Some(Self::$variant),)*
+                    _ => None,
                 }
             }
         }
@@ -134,12 +140,22 @@ macro_rules! shared_enums {
 }
 
 shared_enums! {
-    Availability { Active, Pause, Drain }
-    NodeRole { Worker, Manager }
-    NodeState { Unknown, Down, Ready, Disconnected }
-    Reachability { Unknown, Unreachable, Reachable }
-    TaskState {
+    Availability => docker::Availability { Active, Pause, Drain }
+    NodeRole => docker::NodeRole { Worker, Manager }
+    NodeState => docker::NodeState { Unknown, Down, Ready, Disconnected }
+    Reachability => docker::Reachability { Unknown, Unreachable, Reachable }
+    TaskState => docker::TaskState {
         New, Pending, Assigned, Accepted, Preparing, Ready, Starting, Running, Complete, Shutdown,
         Failed, Rejected, Remove, Orphaned,
     }
+    LocalNodeState => docker::LocalNodeState { Inactive, Pending, Active, Locked, Error }
+    CertificateStatus => certificates::CertificateStatus {
+        Requested, Valid, Superseded, Revoked, Expired,
+    }
+    LimitedTokenStatus => join_tokens::TokenStatus { Open, Reserved, Spent, Expired, Revoked }
+    waxseal_ca::rotation::Progress => ca::RotationState {
+        Done, Queued, Asked, Renewing, Silent, Failed, Away, NeverSeen, Quarantined,
+    }
+    Progress => identity::IdentityState { Current, Renewing, Waiting, Expired, Stopping }
+    RotationStep => identity::RotationStep { Publishing, Renewing }
 }

@@ -8,7 +8,7 @@ use time::OffsetDateTime;
 use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
 use waxseal_api_types::takeover::{
-    CancelRequest, FinishRequest, Finished, RecoverRequest, RunRequest, TakeoverPlan,
+    CancelRequest, FinishRequest, Finished, Phase, RecoverRequest, RunRequest, TakeoverPlan,
     TakeoverStatus,
 };
 use waxseal_async_impl::async_impl;
@@ -82,6 +82,7 @@ impl FakeCluster {
                     node_id: String::new(),
                     node_addr: String::new(),
                     control_available: false,
+                    is_rejected: false,
                     entering: false,
                     error: String::new(),
                     engine: None,
@@ -736,7 +737,7 @@ impl Registry for FakeCluster {
 impl Takeover for FakeCluster {
     async fn status(&self) -> Result<TakeoverStatus, ClusterError> {
         Ok(TakeoverStatus {
-            phase: "none".to_owned(),
+            phase: Phase::None,
             ..TakeoverStatus::default()
         })
     }

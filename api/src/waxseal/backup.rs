@@ -342,7 +342,7 @@ pub(super) async fn start_cluster(
         former_managers: restored.former_managers,
         workers: restored.workers,
         waiting: restored.waiting,
-        root: restored.root.to_owned(),
+        root: restored.root,
         autolock: restored.autolock,
         changes: restored.changes,
     };

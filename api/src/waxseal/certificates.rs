@@ -22,7 +22,7 @@ use crate::{
         routes::{Permission, Routes, doc},
         state::ApiState,
     },
-    json::common::time_text,
+    json::{common::time_text, enums::SharedEnum},
 };
 
 const KIND: &str = "certificate";
@@ -200,8 +200,8 @@ fn describe(state: &ClusterState, record: &Record, now: i64) -> Certificate {
         serial: hex::encode(record.serial),
         node_id: record.node_id.to_string(),
         hostname: node.map_or(String::new(), |node| hostname(node).to_owned()),
-        role: role(record.role).to_owned(),
-        standing: record.status_at(now).as_str().to_owned(),
+        role: record.role.to_json(),
+        standing: record.status_at(now).to_json(),
         origin: origin(record.origin).to_owned(),
         address: record.address.map(|address| address.to_string()),
         token: record.token.as_deref().map(str::to_owned),
@@ -250,7 +250,7 @@ impl<'a> NodeSelector<'a> {
 }
 
 fn passes(filters: &Filters, record: &Record, now: i64) -> bool {
-    filters.any("role", |wanted| role(record.role) == wanted)
+    filters.any("role", |wanted| record.role.to_json().as_str() == wanted)
         && filters.any("standing", |wanted| {
             record.status_at(now).as_str() == wanted
         })
@@ -293,13 +293,6 @@ fn parse_full_serial(text: &str) -> Result<Vec<u8>, ApiError> {
     is_whole
         .then(|| digits.as_bytes().chunks(2).filter_map(byte).collect())
         .ok_or_else(|| ApiError::not_found(KIND, text))
-}
-
-fn role(role: NodeRole) -> &'static str {
-    match role {
-        NodeRole::Worker => "worker",
-        NodeRole::Manager => "manager",
-    }
 }
 
 fn origin(origin: CertificateOrigin) -> &'static str {

@@ -7,7 +7,7 @@ use http::StatusCode;
 use prost_types::Timestamp;
 use waxseal_api_types::{
     Concealed,
-    join_tokens::{JoinToken, JoinTokenRequest, NewJoinToken, Reservation},
+    join_tokens::{JoinToken, JoinTokenRequest, NewJoinToken, Reservation, TokenStatus},
 };
 use waxseal_ca::{BundleDigest, generate_limited, token::TOKEN_SECRET_BYTES};
 use waxseal_cluster::{
@@ -25,7 +25,10 @@ use crate::{
         routes::{Permission, Routes, doc},
         state::ApiState,
     },
-    json::common::{Meta, new_id, timestamp_text},
+    json::{
+        common::{Meta, new_id, timestamp_text},
+        enums::SharedEnum,
+    },
 };
 
 const KIND: &str = "join token";
@@ -161,16 +164,11 @@ fn describe(state: &ClusterState, token: &LimitedToken, now: i64) -> JoinToken {
     });
     JoinToken {
         id: token.id.clone(),
-        role: match token.role() {
-            NodeRole::Worker => "worker",
-            NodeRole::Manager => "manager",
-        }
-        .to_owned(),
+        role: token.role().to_json(),
         standing: match token.status_at(now) {
-            standing if is_current || !standing.is_live() => standing.as_str(),
-            _ => "replaced root",
-        }
-        .to_owned(),
+            standing if is_current || !standing.is_live() => standing.to_json(),
+            _ => TokenStatus::ReplacedRoot,
+        },
         created_at: timestamp_text(token.meta.and_then(|meta| meta.created_at).as_ref()),
         created_by: token.created_by.clone(),
         expires_at: timestamp_text(token.expires_at.as_ref()),

@@ -9,12 +9,10 @@ use axum::{extract::State, response::Response};
 use http::StatusCode;
 use waxseal_api_types::{
     Warning,
+    docker::Reachability,
     managers::{Manager, Managers, PeerRequest, Quorum},
 };
-use waxseal_cluster::{
-    hostname,
-    objects::{ManagerStatus, Reachability},
-};
+use waxseal_cluster::{hostname, objects::ManagerStatus};
 
 use crate::{
     cluster::{ClusterError, ManagerGroup},
@@ -26,6 +24,7 @@ use crate::{
         routes::{Permission, Routes, doc},
         state::ApiState,
     },
+    json::enums::SharedEnum,
 };
 
 pub(crate) fn routes() -> Routes {
@@ -84,11 +83,13 @@ async fn list(State(api): State<ApiState>) -> Result<Response, Problem> {
                 voter: member.voter,
                 leader: is_leader,
                 reachability: match &probes {
-                    Some(failed) if failed.contains_key(&member.node_id) => "unreachable",
-                    Some(_) => "reachable",
-                    None => reachability(is_leader || is_self, status.as_ref()),
-                }
-                .to_owned(),
+                    Some(failed) if failed.contains_key(&member.node_id) => {
+                        Reachability::Unreachable
+                    }
+                    Some(_) => Reachability::Reachable,
+                    None if is_leader || is_self => Reachability::Reachable,
+                    None => status.map_or(Reachability::Unknown, |it| it.reachability().to_json()),
+                },
                 addr: member.addr,
                 node_id: member.node_id,
                 is_self,
@@ -114,15 +115,6 @@ fn recorded_managers(state: &waxseal_cluster::State) -> RecordedManagers {
             (node.id.clone(), seen)
         })
         .collect()
-}
-
-fn reachability(certain: bool, status: Option<&ManagerStatus>) -> &'static str {
-    match status.map(ManagerStatus::reachability) {
-        _ if certain => "reachable",
-        Some(Reachability::Reachable) => "reachable",
-        Some(Reachability::Unreachable) => "unreachable",
-        Some(Reachability::Unknown) | None => "unknown",
-    }
 }
 
 /// Adds another manager's address, for when the known addresses no longer work. Returns 202, after

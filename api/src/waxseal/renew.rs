@@ -7,7 +7,7 @@
 use axum::{extract::State, response::Response};
 use http::StatusCode;
 use time::OffsetDateTime;
-use waxseal_api_types::certificates::NodeCertificate;
+use waxseal_api_types::certificates::{NodeCertificate, RenewalState};
 use waxseal_cluster::{
     hostname, is_waxseal_node,
     objects::{
@@ -77,13 +77,12 @@ fn newest(
         hostname: hostname(node).to_owned(),
         ready: node_state == Some(NodeState::Ready),
         state: match issuance_state(node) {
-            IssuanceState::Unknown => "none",
-            IssuanceState::Renew | IssuanceState::Pending => "requested",
-            IssuanceState::Issued => "issued",
-            IssuanceState::Failed => "failed",
-            IssuanceState::Rotate => "marked",
-        }
-        .to_owned(),
+            IssuanceState::Unknown => RenewalState::None,
+            IssuanceState::Renew | IssuanceState::Pending => RenewalState::Requested,
+            IssuanceState::Issued => RenewalState::Issued,
+            IssuanceState::Failed => RenewalState::Failed,
+            IssuanceState::Rotate => RenewalState::Marked,
+        },
         serial: hex::encode(&certificate.serial),
         not_after: timestamp_text(not_after.as_ref()),
         in_use: node

@@ -7,7 +7,8 @@ use axum::{extract::State, response::Response};
 use http::StatusCode;
 use time::{Duration, OffsetDateTime};
 use waxseal_api_types::ca::{
-    CaCertificate, NodeProgress, OpenIssuer, PastRoot, RootStatus, RotateRequest, SignerError,
+    CaCertificate, NodeContact, NodeProgress, OpenIssuer, PastRoot, RootStatus, RotateRequest,
+    RotationState, SignerError,
 };
 use waxseal_ca::{
     BundleDigest, CaKind, CaValidity, IssuerInfo, Role,
@@ -34,6 +35,7 @@ use crate::{
     },
     json::{
         common::{time_text, timestamp_text},
+        enums::SharedEnum,
         swarm::Concealed,
     },
 };
@@ -200,9 +202,9 @@ fn ca_certificate(ca: &ClusterCa, now: OffsetDateTime) -> CaCertificate {
 /// Offline nodes don't keep a compromised issuer trusted.
 fn open_issuer(past: &PastIssuer, nodes: &[NodeProgress]) -> OpenIssuer {
     let holds_open = |node: &&NodeProgress| {
-        let waits =
-            !past.compromised || !matches!(&*node.progress, AWAY | NEVER_SEEN | QUARANTINED);
-        node.progress != DONE && waits
+        use RotationState::{Away, Done, NeverSeen, Quarantined};
+        let waits = !past.compromised || !matches!(node.progress, Away | NeverSeen | Quarantined);
+        node.progress != Done && waits
     };
     let holders = nodes.iter().filter(holds_open);
     OpenIssuer {
@@ -311,33 +313,13 @@ fn node_of(member: &Member<'_>, context: &NodeContext<'_>, hostname: String) -> 
         }
         .to_owned(),
         contact: match member.contact {
-            Contact::Here => "here",
-            Contact::Away(_) => "away",
-            Contact::Never => "never seen",
-        }
-        .to_owned(),
-        progress: progress_name(context.progress).to_owned(),
+            Contact::Here => NodeContact::Here,
+            Contact::Away(_) => NodeContact::Away,
+            Contact::Never => NodeContact::NeverSeen,
+        },
+        progress: context.progress.to_json(),
         reason: reason(member, matters, context.error, context.now),
         since: since.map(time_text),
-    }
-}
-
-const DONE: &str = "done";
-const AWAY: &str = "away";
-const NEVER_SEEN: &str = "never seen";
-const QUARANTINED: &str = "quarantined";
-
-fn progress_name(progress: Progress) -> &'static str {
-    match progress {
-        Progress::Done => DONE,
-        Progress::Queued => "queued",
-        Progress::Asked => "asked",
-        Progress::Renewing => "renewing",
-        Progress::Silent => "silent",
-        Progress::Failed => "failed",
-        Progress::Away => AWAY,
-        Progress::NeverSeen => NEVER_SEEN,
-        Progress::Quarantined => QUARANTINED,
     }
 }
 

@@ -7,7 +7,7 @@ use http::StatusCode;
 use waxseal_api_types::{
     Warning, WarningCode,
     findings::Coverage,
-    status::{CollectedShares, GroupStatus, ManagerAddress, NodeStatus, UnlockMethod},
+    status::{CollectedShares, GroupStatus, LocalRole, ManagerAddress, NodeStatus, UnlockMethod},
 };
 
 use waxseal_cluster::{
@@ -18,7 +18,7 @@ use waxseal_cluster::{
 
 use crate::{
     cluster::{LocalNode, LocalNodeState},
-    docker::{info::local_state_name, system::VERSION},
+    docker::system::VERSION,
     health::{Reach, Request, check, next_steps},
     http::{
         error::{LOCKED, Problem},
@@ -27,7 +27,10 @@ use crate::{
         routes::{Permission, Routes, doc},
         state::ApiState,
     },
-    json::common::{time_text, timestamp_text},
+    json::{
+        common::{time_text, timestamp_text},
+        enums::SharedEnum,
+    },
     waxseal::managers::quorum,
 };
 
@@ -86,7 +89,7 @@ async fn status(State(api): State<ApiState>) -> Result<Response, Problem> {
     };
     next.extend(Warning::messages(&concerns));
     let some = |text: String| (!text.is_empty()).then_some(text);
-    let role = role(&local).map(str::to_owned);
+    let role = role(&local);
     let managers = local.remote_managers.into_iter();
     let unlock_ways = local.unlock_ways.into_iter().map(|way| UnlockMethod {
         way: way.way.to_owned(),
@@ -96,7 +99,7 @@ async fn status(State(api): State<ApiState>) -> Result<Response, Problem> {
     });
     Ok(respond::ok(&NodeStatus {
         version: VERSION.to_owned(),
-        state: local_state_name(local.state).to_owned(),
+        state: local.state.to_json(),
         error: local.error,
         node_id: some(local.node_id),
         node_addr: some(local.node_addr),
@@ -143,12 +146,12 @@ async fn dismiss_recovery(
 }
 
 /// Returns `manager`, `worker`, or a transition between them, or `None` if the role is unknown.
-fn role(local: &LocalNode) -> Option<&'static str> {
+fn role(local: &LocalNode) -> Option<LocalRole> {
     match local.state {
-        LocalNodeState::Locked => Some("manager"),
-        LocalNodeState::Active if local.control_available => Some("manager"),
-        LocalNodeState::Active if local.entering => Some("becoming a manager"),
-        LocalNodeState::Active => Some("worker"),
+        LocalNodeState::Locked => Some(LocalRole::Manager),
+        LocalNodeState::Active if local.control_available => Some(LocalRole::Manager),
+        LocalNodeState::Active if local.entering => Some(LocalRole::BecomingManager),
+        LocalNodeState::Active => Some(LocalRole::Worker),
         LocalNodeState::Inactive | LocalNodeState::Pending | LocalNodeState::Error => None,
     }
 }

@@ -54,9 +54,17 @@ pub struct Restored {
     /// The number of workers that are waiting for approval.
     pub waiting: usize,
     /// The root CA's status: `kept`, `rotating`, or `replaced` (by a root that no node trusts yet).
-    pub root: String,
+    pub root: RootOutcome,
     /// True if the restore generated a new unlock key.
     pub autolock: bool,
     /// Descriptions of any other changes that the restore made to the backed-up state.
     pub changes: Vec<String>,
+}
+
+string_enums! {
+    enum RootOutcome {
+        Kept = "kept",
+        Rotating = "rotating",
+        Replaced = "replaced",
+    }
 }

@@ -114,15 +114,35 @@ pub struct NodeProgress {
     /// `waxseal`, `docker engine`, or `unknown`.
     pub kind: String,
     /// The node's connection status: `here`, `away`, or `never seen`.
-    pub contact: String,
+    pub contact: NodeContact,
     /// `done`, `queued`, `asked`, `renewing`, `silent`, `failed`, `away`, `never seen`, or
     /// `quarantined`.
-    pub progress: String,
+    pub progress: RotationState,
     /// The reason that the node hasn't renewed its certificate.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub reason: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub since: Option<DateTime>,
+}
+
+string_enums! {
+    enum NodeContact {
+        Here = "here",
+        Away = "away",
+        NeverSeen = "never seen",
+    }
+
+    enum RotationState {
+        Done = "done",
+        Queued = "queued",
+        Asked = "asked",
+        Renewing = "renewing",
+        Silent = "silent",
+        Failed = "failed",
+        Away = "away",
+        NeverSeen = "never seen",
+        Quarantined = "quarantined",
+    }
 }
 
 /// Starts a root rotation, or changes the one in progress.

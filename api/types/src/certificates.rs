@@ -3,7 +3,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::DateTime;
+use crate::{DateTime, docker::NodeRole};
 
 /// A certificate in a response. Unknown times are `None`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
@@ -13,9 +13,9 @@ pub struct Certificate {
     pub node_id: String,
     /// Empty if the node has been removed.
     pub hostname: String,
-    pub role: String,
+    pub role: NodeRole,
     /// `valid`, `revoked`, `superseded`, `expired`, or `requested`.
-    pub standing: String,
+    pub standing: CertificateStatus,
     /// The request's origin: `join`, `renewal`, `operator`, `rotation`, `return`, `founding`, or
     /// `unknown`.
     pub origin: String,
@@ -87,7 +87,7 @@ pub struct NodeCertificate {
     /// True if the node has a session.
     pub ready: bool,
     /// `none`, `marked` for renewal, `requested`, `issued`, or `failed`.
-    pub state: String,
+    pub state: RenewalState,
     pub serial: String,
     pub not_after: DateTime,
     /// True if the node has connected with this certificate. Omitted for a Docker Engine so that
@@ -100,4 +100,22 @@ pub struct NodeCertificate {
     /// The problem that blocks renewal, and how to fix it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub standing: Option<String>,
+}
+
+string_enums! {
+    enum CertificateStatus {
+        Requested = "requested",
+        Valid = "valid",
+        Superseded = "superseded",
+        Revoked = "revoked",
+        Expired = "expired",
+    }
+
+    enum RenewalState {
+        None = "none",
+        Marked = "marked",
+        Requested = "requested",
+        Issued = "issued",
+        Failed = "failed",
+    }
 }

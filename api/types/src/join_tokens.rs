@@ -5,16 +5,16 @@ use std::collections::BTreeMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::{Concealed, DateTime};
+use crate::{Concealed, DateTime, docker::NodeRole};
 
 /// A token in a response. It omits the secret, which is never stored.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct JoinToken {
     pub id: String,
-    pub role: String,
+    pub role: NodeRole,
     /// `open`, `reserved`, `spent`, `expired`, `revoked`, or `replaced root`.
-    pub standing: String,
+    pub standing: TokenStatus,
     pub created_at: DateTime,
     pub created_by: String,
     pub expires_at: DateTime,
@@ -26,6 +26,17 @@ pub struct JoinToken {
     pub reserved: Vec<Reservation>,
     pub cidrs: Vec<String>,
     pub labels: BTreeMap<String, String>,
+}
+
+string_enums! {
+    enum TokenStatus {
+        Open = "open",
+        Reserved = "reserved",
+        Spent = "spent",
+        Expired = "expired",
+        Revoked = "revoked",
+        ReplacedRoot = "replaced root",
+    }
 }
 
 /// A join in progress.

@@ -3,7 +3,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::Warning;
+use crate::{Warning, docker::Reachability};
 
 /// The Raft group as one manager sees it.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
@@ -41,7 +41,7 @@ pub struct Manager {
     pub voter: bool,
     pub leader: bool,
     /// `reachable`, `unreachable`, or `unknown`.
-    pub reachability: String,
+    pub reachability: Reachability,
     /// True for the manager that sent this response.
     #[serde(rename = "self")]
     pub is_self: bool,

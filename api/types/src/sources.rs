@@ -161,13 +161,23 @@ pub struct SecretOutcome {
     pub name: String,
     /// `created`, `updated`, `unchanged`, `failed`, or `overridden`, which means that the secret
     /// keeps a rollback or manual update because the store's value hasn't changed.
-    pub outcome: String,
+    pub outcome: SyncOutcome,
     /// The current version.
     pub version: u64,
     pub error: String,
     /// A possible problem with the value after a successful refresh.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub warning: String,
+}
+
+string_enums! {
+    enum SyncOutcome {
+        Created = "created",
+        Updated = "updated",
+        Unchanged = "unchanged",
+        Overridden = "overridden",
+        Failed = "failed",
+    }
 }
 
 /// Creates or updates secrets atomically.

@@ -3,7 +3,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::{DateTime, Warning, findings::Finding, managers::Quorum};
+use crate::{DateTime, Warning, docker::LocalNodeState, findings::Finding, managers::Quorum};
 
 /// The status of the local node, with the next steps for an operator.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
@@ -12,13 +12,13 @@ pub struct NodeStatus {
     /// The daemon's version.
     pub version: String,
     /// `inactive`, `pending`, `active`, `locked`, or `error`.
-    pub state: String,
+    pub state: LocalNodeState,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub error: String,
     pub node_id: Option<String>,
     pub node_addr: Option<String>,
     /// `manager`, `worker`, or `becoming a manager`.
-    pub role: Option<String>,
+    pub role: Option<LocalRole>,
     pub certificate_expires_at: Option<DateTime>,
     pub certificate_renews_at: Option<DateTime>,
     pub managers: Vec<ManagerAddress>,
@@ -42,6 +42,14 @@ pub struct NodeStatus {
     /// The steps in `next` that address a problem in the cluster, each with a stable code. Only a
     /// manager that has a leader reports them.
     pub concerns: Vec<Warning>,
+}
+
+string_enums! {
+    enum LocalRole {
+        Manager = "manager",
+        Worker = "worker",
+        BecomingManager = "becoming a manager",
+    }
 }
 
 /// The state of the Raft group, as seen by this manager.

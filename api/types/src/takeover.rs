@@ -3,7 +3,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::{Concealed, DateTime};
+use crate::{Concealed, DateTime, docker::NodeRole};
 
 /// What a takeover, or the way back, would do.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
@@ -55,12 +55,12 @@ pub struct TakeoverNode {
     pub id: String,
     pub hostname: String,
     /// `manager` or `worker`.
-    pub role: String,
+    pub role: NodeRole,
     /// True for the node that served the request.
     pub local: bool,
     /// `unconfirmed` (a manager on whose host the command must still be run), `waiting`, `moving`,
     /// `done`, or `down` (a node that is offline, which the move doesn't wait for).
-    pub progress: String,
+    pub progress: MoveState,
 }
 
 /// How far a takeover, or the way back, has come on this host.
@@ -78,7 +78,7 @@ pub struct TakeoverStatus {
     /// - `back-locked`: the daemon restarted on the way back and needs the unlock key.
     /// - `back-switching`: control is passing to Docker.
     /// - `returned`: Docker controls the swarm again.
-    pub phase: String,
+    pub phase: Phase,
     /// What the daemon is doing or waiting for.
     pub activity: String,
     /// Why the last attempt failed. The daemon keeps trying.
@@ -91,6 +91,34 @@ pub struct TakeoverStatus {
     pub nodes: Vec<TakeoverNode>,
     /// Directories on this host that still hold the swarm's keys and secrets from before a move.
     pub leftovers: Vec<String>,
+}
+
+string_enums! {
+    enum Phase {
+        None = "none",
+        Waiting = "waiting",
+        Locked = "locked",
+        Switching = "switching",
+        Taken = "taken",
+        BackWaiting = "back-waiting",
+        BackLocked = "back-locked",
+        BackSwitching = "back-switching",
+        Returned = "returned",
+    }
+
+    enum MoveState {
+        Unconfirmed = "unconfirmed",
+        Waiting = "waiting",
+        Moving = "moving",
+        Done = "done",
+        Down = "down",
+    }
+}
+
+impl Phase {
+    pub fn is_locked(&self) -> bool {
+        matches!(self, Phase::Locked | Phase::BackLocked)
+    }
 }
 
 /// Starts or resumes a takeover on this host.

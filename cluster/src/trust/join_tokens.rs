@@ -111,17 +111,6 @@ pub enum LimitedTokenStatus {
 }
 
 impl LimitedTokenStatus {
-    /// Returns the status as a single word.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            LimitedTokenStatus::Open => "open",
-            LimitedTokenStatus::Reserved => "reserved",
-            LimitedTokenStatus::Spent => "spent",
-            LimitedTokenStatus::Expired => "expired",
-            LimitedTokenStatus::Revoked => "revoked",
-        }
-    }
-
     /// Returns true if the token can allow joins now or in the future.
     pub fn is_live(self) -> bool {
         matches!(

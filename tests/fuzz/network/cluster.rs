@@ -15,7 +15,7 @@ use waxseal_api::{
     Store, Takeover, Unlocked,
 };
 use waxseal_api_types::takeover::{
-    CancelRequest, FinishRequest, Finished, RecoverRequest, RunRequest, TakeoverPlan,
+    CancelRequest, FinishRequest, Finished, Phase, RecoverRequest, RunRequest, TakeoverPlan,
     TakeoverStatus,
 };
 use waxseal_ca::{JoinToken, JoinTokens, RootAuthority, rotation::UnsignedRoot};
@@ -313,7 +313,7 @@ impl Store for InMemory {
 impl Takeover for InMemory {
     async fn status(&self) -> Result<TakeoverStatus, ClusterError> {
         Ok(TakeoverStatus {
-            phase: "none".to_owned(),
+            phase: Phase::None,
             ..TakeoverStatus::default()
         })
     }

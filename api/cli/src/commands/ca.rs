@@ -5,7 +5,7 @@ use std::{path::PathBuf, time::Duration};
 use clap::{Subcommand, ValueEnum};
 use waxseal_api_types::{
     Concealed,
-    ca::{NodeProgress, OpenIssuer, RootStatus, RotateRequest},
+    ca::{NodeContact, NodeProgress, OpenIssuer, RootStatus, RotateRequest, RotationState},
 };
 use waxseal_client::Client;
 use waxseal_cluster::counted;
@@ -213,7 +213,9 @@ async fn preview(client: &Client, args: &RotateArgs) -> Result<(), Failure> {
 
 /// Counts the nodes that would delay a rotation.
 fn hindered(status: &RootStatus) -> usize {
-    let trouble = |node: &&NodeProgress| node.contact != "here" || node.progress == "silent";
+    let trouble = |node: &&NodeProgress| {
+        node.contact != NodeContact::Here || node.progress == RotationState::Silent
+    };
     status.nodes.iter().filter(trouble).count()
 }
 
@@ -238,7 +240,9 @@ async fn await_renewals(client: &Client, timeout: Option<Duration>) -> Result<()
         let status = client.root_status().await;
         let status = status.map_err(|error| Failure::from(error).transient())?;
         let is_settled = |it: &NodeProgress| {
-            it.progress == "done" || it.progress == "quarantined" || it.contact != "here"
+            it.progress == RotationState::Done
+                || it.progress == RotationState::Quarantined
+                || it.contact != NodeContact::Here
         };
         if status.rotating || status.nodes.iter().all(is_settled) {
             if done.is_some() {
@@ -288,7 +292,7 @@ async fn plan(client: &Client, format: Format) -> Result<(), Failure> {
             node.hostname.clone(),
             node.role.clone(),
             node.kind.clone(),
-            node.contact.clone(),
+            node.contact.to_string(),
             node.since.clone().unwrap_or_default().0,
             node.reason.clone(),
         ]);
@@ -374,12 +378,13 @@ fn show(status: &RootStatus) -> Result<(), Failure> {
 /// Lists the nodes that don't have a certificate from the current issuer yet, with the reason.
 fn print_pending_nodes(status: &RootStatus) -> Result<(), Failure> {
     let mut table = Table::new(&["ID", "HOSTNAME", "ROLE", "PROGRESS", "SINCE", "REASON"]);
-    for node in status.nodes.iter().filter(|node| node.progress != "done") {
+    let nodes = status.nodes.iter();
+    for node in nodes.filter(|node| node.progress != RotationState::Done) {
         table.row([
             node.id.clone(),
             node.hostname.clone(),
             node.role.clone(),
-            node.progress.clone(),
+            node.progress.to_string(),
             node.since.clone().unwrap_or_default().0,
             node.reason.clone(),
         ]);

@@ -3,7 +3,10 @@
 use std::collections::BTreeSet;
 
 use clap::Subcommand;
-use waxseal_api_types::certificates::{Certificate, Certificates, Revocation, RevokeRequest};
+use waxseal_api_types::{
+    certificates::{Certificate, CertificateStatus, Certificates, Revocation, RevokeRequest},
+    docker::NodeRole,
+};
 use waxseal_client::Client;
 use waxseal_cluster::counted;
 
@@ -123,8 +126,8 @@ async fn list(client: &Client, args: ListArgs) -> Result<(), Failure> {
             } else {
                 one.hostname
             },
-            one.role,
-            one.standing,
+            one.role.to_string(),
+            one.standing.to_string(),
             one.origin,
             one.requested_at.as_deref().map_or(String::new(), ago),
             one.not_after.as_deref().map_or(String::new(), until),
@@ -153,8 +156,8 @@ fn details(certificate: Certificate) -> Pairs {
         .add("Serial", certificate.serial)
         .add("Node", certificate.node_id)
         .add("Hostname", certificate.hostname)
-        .add("Role", certificate.role)
-        .add("Standing", certificate.standing)
+        .add("Role", certificate.role.as_str())
+        .add("Standing", certificate.standing.as_str())
         .add("Asked by", certificate.origin)
         .add_all("Address", certificate.address)
         .add_all("Token", certificate.token)
@@ -209,14 +212,16 @@ async fn preview_revocation(client: &Client, args: &RevokeArgs) -> Result<(), Fa
     let describe =
         |it: &Certificate| format!("revoke certificate {} of node {}", it.serial, it.node_id);
     let mut actions: Vec<String> = chosen.iter().map(describe).collect();
-    let in_use = chosen.iter().filter(|it| it.standing == "valid");
+    let in_use = chosen
+        .iter()
+        .filter(|it| it.standing == CertificateStatus::Valid);
     for node in in_use.map(|it| &it.node_id).collect::<BTreeSet<_>>() {
         let valid = valid_for(node).await?;
         let is_chosen = |it: &Certificate| chosen.iter().any(|other| other.serial == it.serial);
         let Some(newest) = valid.first().filter(|it| is_chosen(it)) else {
             continue;
         };
-        if newest.role == "manager" && !args.force {
+        if newest.role == NodeRole::Manager && !args.force {
             let failure =
                 Failure::refused(format!("this is the newest certificate of manager {node}"));
             return Err(failure.hint("to disconnect the manager anyway, add --force"));

@@ -139,8 +139,8 @@ async fn list(client: &Client, args: ListArgs) -> Result<(), Failure> {
         };
         table.row([
             token.id,
-            token.role,
-            token.standing,
+            token.role.to_string(),
+            token.standing.to_string(),
             format!("{}/{}{joining}", token.spent, token.uses),
             ago(&token.created_at),
             until(&token.expires_at),

@@ -51,7 +51,7 @@ fn standing(manager: &Manager) -> &str {
     match (manager.leader, manager.voter) {
         (true, _) => "leader",
         (false, false) => "learner",
-        (false, true) => &manager.reachability,
+        (false, true) => manager.reachability.as_str(),
     }
 }
 
@@ -111,7 +111,7 @@ mod tests {
         let manager = |leader, voter| Manager {
             leader,
             voter,
-            reachability: "unreachable".to_owned(),
+            reachability: waxseal_api_types::docker::Reachability::Unreachable,
             ..Manager::default()
         };
         assert_eq!(standing(&manager(true, true)), "leader");

@@ -2,7 +2,8 @@
 
 use waxseal_api_types::{
     WarningCode,
-    status::{GroupStatus, NodeStatus},
+    docker::LocalNodeState,
+    status::{GroupStatus, LocalRole, NodeStatus},
 };
 use waxseal_client::Client;
 use waxseal_cluster::counted;
@@ -37,7 +38,7 @@ pub(crate) async fn warn_about_recovery(client: &Client) {
 
 pub(crate) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     let raw: serde_json::Value = client.get("/waxseal/v1/status").await?;
-    let is_locked = raw["state"] == "locked";
+    let is_locked = raw["state"] == LocalNodeState::Locked.as_str();
     match args.format {
         Format::Json => output::json(&raw)?,
         Format::Table => print(&decode_response(raw)?)?,
@@ -50,7 +51,7 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
 }
 
 /// Returns the local node's state, such as `active` or `locked`.
-pub(crate) async fn state(client: &Client) -> Result<String, Failure> {
+pub(crate) async fn state(client: &Client) -> Result<LocalNodeState, Failure> {
     Ok(client.get::<NodeStatus>("/waxseal/v1/status").await?.state)
 }
 
@@ -66,9 +67,9 @@ fn print(status: &NodeStatus) -> Result<(), Failure> {
     let group = status.group.as_ref();
     let behind = group.and_then(|group| group.lag).filter(|lag| *lag > 0);
     pairs
-        .add("State", &status.state)
+        .add("State", status.state.as_str())
         .add("Cause", &status.error)
-        .add_all("Role", &status.role)
+        .add_all("Role", status.role.as_ref().map(LocalRole::as_str))
         .add_all("Node ID", &status.node_id)
         .add_all("Address", &status.node_addr)
         .add_all(
@@ -184,13 +185,13 @@ fn suggested_steps(status: &NodeStatus) -> Vec<String> {
         ];
     }
     let is_only = |group: &GroupStatus| group.quorum.voters == 1;
-    let usual: &[&str] = match status.role.as_deref() {
-        Some("manager") if status.group.as_ref().is_some_and(is_only) => &[
+    let usual: &[&str] = match status.role {
+        Some(LocalRole::Manager) if status.group.as_ref().is_some_and(is_only) => &[
             "to add a node: waxseal swarm join-token worker",
             "to survive the loss of a manager, add two more: waxseal swarm join-token manager",
             CREATE,
         ],
-        Some("manager") => &["to add a node: waxseal swarm join-token worker", CREATE],
+        Some(LocalRole::Manager) => &["to add a node: waxseal swarm join-token worker", CREATE],
         _ => &["run cluster commands on a manager"],
     };
     let attach = (status.role.is_some() && status.engine.is_none()).then_some(&ATTACH);
@@ -212,7 +213,7 @@ mod tests {
     #[test]
     fn a_disconnected_node_is_not_shown_as_healthy() {
         let mut status = NodeStatus {
-            role: Some("worker".to_owned()),
+            role: Some(LocalRole::Worker),
             ..NodeStatus::default()
         };
         assert!(suggested_steps(&status)[0].starts_with("run cluster commands"));

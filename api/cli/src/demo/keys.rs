@@ -1,6 +1,6 @@
 //! The steps that show how the cluster protects its keys: root rotation, backups, and autolock.
 
-use waxseal_api_types::docker::NodeState;
+use waxseal_api_types::docker::{LocalNodeState, NodeState};
 use waxseal_client::Client;
 
 use super::{
@@ -78,8 +78,8 @@ async fn restart(manager: &mut DemoNode) -> Result<Outcome<()>, Failure> {
     let pid = manager.start().await?;
     let client = manager.client();
     poll_until("the manager to be locked", async || {
-        Ok(match status::state(&client).await?.as_str() {
-            "locked" => Ok(Outcome::line(format!("process {pid} is locked"))),
+        Ok(match status::state(&client).await? {
+            LocalNodeState::Locked => Ok(Outcome::line(format!("process {pid} is locked"))),
             state => Err(format!("it is {state}")),
         })
     })
@@ -97,9 +97,11 @@ async fn list_while_locked(client: &Client) -> Result<Outcome<()>, Failure> {
 
 async fn try_wrong_key(client: &Client) -> Result<Outcome<()>, Failure> {
     let result = unlock::with_key(client, WRONG_KEY).await;
-    match (result, status::state(client).await?.as_str()) {
-        (Err(failure), "locked") if failure.exit == Exit::Refused => Ok(rejected(&failure)),
-        (Err(failure), "locked") => Err(failure),
+    match (result, status::state(client).await?) {
+        (Err(failure), LocalNodeState::Locked) if failure.exit == Exit::Refused => {
+            Ok(rejected(&failure))
+        }
+        (Err(failure), LocalNodeState::Locked) => Err(failure),
         _ => Err(Failure::refused("the manager accepted the wrong key")),
     }
 }

@@ -3,10 +3,10 @@
 use maud::{Markup, html};
 use waxseal_api_types::{
     DateTime, WarningCode,
-    ca::{NodeProgress, RootStatus},
+    ca::{NodeProgress, RootStatus, RotationState},
     certificates::NodeCertificate,
-    identity::IdentityStatus,
-    join_tokens::JoinToken,
+    identity::{IdentityStatus, KeyState},
+    join_tokens::{JoinToken, TokenStatus},
     users::{User, UserCertificate},
 };
 use waxseal_client::Error;
@@ -90,7 +90,7 @@ pub(super) fn problem(certificate: &NodeCertificate) -> &str {
 
 /// Returns the user's valid certificate that expires last.
 pub(super) fn newest_certificate(user: &User) -> Option<&UserCertificate> {
-    let valid = user.certificates.iter().filter(|it| it.status == "valid");
+    let valid = user.certificates.iter().filter(|it| it.is_valid());
     valid.max_by_key(|it| dates::parse(&it.expires_at))
 }
 
@@ -173,24 +173,24 @@ fn user_timeline(cx: &Context, users: &[User]) -> Markup {
 }
 
 fn rotation(cx: &Context, root: &RootStatus) -> Markup {
-    let tone = |node: &NodeProgress| match node.progress.as_str() {
-        "queued" | "asked" | "renewing" => Tone::Busy,
-        "failed" | "away" => Tone::Bad,
+    let tone = |node: &NodeProgress| match node.progress {
+        RotationState::Queued | RotationState::Asked | RotationState::Renewing => Tone::Busy,
+        RotationState::Failed | RotationState::Away => Tone::Bad,
         _ => Tone::Warn,
     };
     let mut waiting: Vec<_> = root
         .nodes
         .iter()
-        .filter(|it| it.progress != "done")
+        .filter(|it| it.progress != RotationState::Done)
         .collect();
     waiting.sort_by_key(|node| (tone(node), &node.hostname));
     let is_held_up = waiting.iter().any(|node| tone(node) != Tone::Busy);
     let (shown, pager) = paged_by(cx, "waiting", ROWS, &waiting);
     let rows = shown.iter().map(|node| {
-        let state = if node.progress == "away" {
+        let state = if node.progress == RotationState::Away {
             "offline"
         } else {
-            &node.progress
+            node.progress.as_str()
         };
         [
             link("node", &node.id, &node.hostname),
@@ -296,9 +296,9 @@ fn service_chain(cx: &Context, identity: &IdentityStatus) -> Markup {
             h3 { "Services" }
             ol.chain {
                 @for root in &identity.roots {
-                    @let title = match root.state.as_str() {
-                        "signing" => "Root CA".to_owned(),
-                        state => format!("{} root", capitalized(state)),
+                    @let title = match &root.state {
+                        KeyState::Signing => "Root CA".to_owned(),
+                        state => format!("{} root", capitalized(state.as_str())),
                     };
                     (level(&title, html! {
                         (digest(&root.fingerprint)) br; (expires(cx, &root.not_after))
@@ -348,22 +348,22 @@ fn join_tokens(cx: &Context, mut tokens: Vec<JoinToken>) -> Markup {
     }
     tokens.sort_by_cached_key(|it| {
         (
-            it.standing != "open",
+            it.standing != TokenStatus::Open,
             std::cmp::Reverse(dates::parse(&it.created_at)),
         )
     });
     let (shown, pager) = paged_by(cx, "tokens", ROWS, &tokens);
     let rows = shown.iter().map(|token| {
-        let tone = match token.standing.as_str() {
-            "open" => Tone::Good,
-            "reserved" => Tone::Busy,
+        let tone = match token.standing {
+            TokenStatus::Open => Tone::Good,
+            TokenStatus::Reserved => Tone::Busy,
             _ => Tone::Quiet,
         };
         let networks = token.cidrs.join(", ");
         [
             html! { code { (token.id) } (note(&format!("Created by {}", token.created_by))) },
-            text(&capitalized(&token.role)),
-            tone.badge(&token.standing),
+            text(&capitalized(token.role.as_str())),
+            tone.badge(token.standing.as_str()),
             html! { (token.spent) " of " (token.uses) },
             text(if networks.is_empty() {
                 "Any"

@@ -7,7 +7,7 @@ use waxseal_api_types::{
     certificates::NodeCertificate,
     docker::Reachability,
     findings::{Coverage, Severity},
-    identity::IdentityStatus,
+    identity::{IdentityStatus, KeyState},
     status::{GroupStatus, NodeStatus},
     users::User,
 };
@@ -307,7 +307,10 @@ fn expirations(cx: &Context, cluster: &Cluster) -> Markup {
     let identity = &cluster.identity;
     let first_task = identity.earliest_expiration.as_deref();
     all.extend(first_task.map(|end| (end, text("Service identities"), "Earliest task")));
-    let roots = identity.roots.iter().filter(|root| root.state == "signing");
+    let roots = identity
+        .roots
+        .iter()
+        .filter(|root| root.state == KeyState::Signing);
     all.extend(roots.map(|root| (&*root.not_after, text("Root for services"), "CA")));
     let root = cluster.root.root_expires_at.as_deref();
     all.extend(root.map(|end| (end, text("Root for nodes"), "CA")));

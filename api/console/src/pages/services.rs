@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use maud::{Markup, html};
 use waxseal_api_types::{
     docker::{NodeState, ServiceSummary, TaskState, UpdateState},
-    identity::TaskIdentity,
+    identity::{IdentityState, TaskIdentity},
 };
 use waxseal_client::{Error, Read, segment};
 
@@ -306,10 +306,10 @@ fn task_badge(task: &Task, node: Option<&Node>) -> Markup {
 fn identity_table(cx: &Context, identities: &[TaskIdentity]) -> Markup {
     let (shown, pager) = paged_by(cx, "identities", ROWS, identities);
     let rows = shown.iter().map(|identity| {
-        let tone = match identity.state.as_str() {
-            "current" => Tone::Good,
-            "expired" => Tone::Bad,
-            "stopping" => Tone::Quiet,
+        let tone = match identity.state {
+            IdentityState::Current => Tone::Good,
+            IdentityState::Expired => Tone::Bad,
+            IdentityState::Stopping => Tone::Quiet,
             _ => Tone::Busy,
         };
         let name = identity
@@ -317,7 +317,7 @@ fn identity_table(cx: &Context, identities: &[TaskIdentity]) -> Markup {
             .strip_suffix(&format!(".{}", identity.task_id));
         [
             text(name.unwrap_or(&identity.task)),
-            html! { (tone.badge(&identity.state)) (note(&identity.error)) },
+            html! { (tone.badge(identity.state.as_str())) (note(&identity.error)) },
             digest(&identity.serial),
             dates::expiration(cx, identity.not_after.as_deref().unwrap_or_default()),
         ]

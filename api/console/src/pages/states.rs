@@ -2,7 +2,13 @@
 
 use http::StatusCode;
 use maud::{Markup, html};
-use waxseal_api_types::{ErrorReason, managers::Managers, status::NodeStatus, users::Role};
+use waxseal_api_types::{
+    ErrorReason,
+    docker::{LocalNodeState, Reachability},
+    managers::Managers,
+    status::{LocalRole, NodeStatus},
+    users::Role,
+};
 use waxseal_client::Error;
 
 use crate::{
@@ -121,9 +127,9 @@ pub(super) async fn unavailable(cx: &Context<'_>, group: &Managers) -> Result<Re
         @for step in &status.next { (sentence(step)) }
         @for warning in &status.warnings { div.note { (sentence(warning)) } }
     };
-    Ok(match (status.state.as_str(), status.role.as_deref()) {
-        ("locked", _) => outage("lock", LOCKED, locked(cx, &status)),
-        ("inactive", _) => {
+    Ok(match (&status.state, &status.role) {
+        (LocalNodeState::Locked, _) => outage("lock", LOCKED, locked(cx, &status)),
+        (LocalNodeState::Inactive, _) => {
             let body = html! {
                 p { "To create a cluster whose managers encrypt their state, run:" }
                 (command(cx, &["swarm", "init", "--autolock"]))
@@ -132,7 +138,7 @@ pub(super) async fn unavailable(cx: &Context<'_>, group: &Managers) -> Result<Re
             };
             outage("nodes", "This node isn't in a cluster", body)
         }
-        (_, Some("worker")) => {
+        (_, Some(LocalRole::Worker)) => {
             let managers = status.managers.iter().map(|manager| manager.addr.as_str());
             let body = html! {
                 p { "Only managers have the cluster's state. Start the console on a manager:" }
@@ -145,16 +151,16 @@ pub(super) async fn unavailable(cx: &Context<'_>, group: &Managers) -> Result<Re
             let rows = group.managers.iter().map(|manager| {
                 let name = Some(&manager.hostname).filter(|it| !it.is_empty());
                 let name = name.unwrap_or(&manager.node_id);
-                let tone = match manager.reachability.as_str() {
-                    "reachable" => Tone::Good,
-                    "unreachable" => Tone::Bad,
+                let tone = match manager.reachability {
+                    Reachability::Reachable => Tone::Good,
+                    Reachability::Unreachable => Tone::Bad,
                     _ => Tone::Quiet,
                 };
                 let this = html! { @if manager.is_self { (Tone::Quiet.badge("this manager")) } };
                 [
                     html! { (text(name)) " " (this) },
                     text(&manager.addr),
-                    tone.badge(&manager.reachability),
+                    tone.badge(manager.reachability.as_str()),
                 ]
             });
             let body = html! {

@@ -22,7 +22,7 @@ use waxseal_cluster::{
 
 use crate::{
     health::{Refine, finding},
-    json::common::time_text,
+    json::{common::time_text, enums::SharedEnum},
 };
 
 /// Maximum number of tasks in [`IdentityStatus::waiting_for`].
@@ -102,17 +102,13 @@ impl<'a> Report<'a> {
             Some(IdentityRoot {
                 fingerprint: hex::encode(root.sha256),
                 not_after: time_text(root.not_after),
-                state: state.to_owned(),
+                state: state.to_owned().into(),
             })
         });
         let jwt_keys = authority.jwt_keys().map(|(key, state)| JwtKey {
             key_id: key.key_id(),
             algorithm: key.algorithm().to_owned(),
-            state: state.to_owned(),
-        });
-        let rotation = authority.rotation_step().map(|step| match step {
-            RotationStep::Publishing => "publishing".to_owned(),
-            RotationStep::Renewing => "renewing".to_owned(),
+            state: state.to_owned().into(),
         });
         let findings = self.findings(unlocks_unattended);
         let earliest = tasks.iter().filter_map(|task| self.not_after(task)).min();
@@ -124,7 +120,7 @@ impl<'a> Report<'a> {
             dns_suffixes: authority.dns_suffixes.clone(),
             roots: roots.collect(),
             jwt_keys: jwt_keys.collect(),
-            rotation,
+            rotation: authority.rotation_step().map(RotationStep::to_json),
             blocking_tasks: blockers.len(),
             waiting_for: (blockers.iter().take(MAX_LISTED).map(|it| self.task(it))).collect(),
             tasks: tasks.len(),
@@ -151,13 +147,6 @@ impl<'a> Report<'a> {
             (Some(held), _) => &held.error,
             (None, status) => status.as_ref().map_or("", |status| &status.err),
         };
-        let state = match self.progress(task) {
-            Progress::Waiting => "waiting",
-            Progress::Current => "current",
-            Progress::Renewing => "renewing",
-            Progress::Expired => "expired",
-            Progress::Stopping => "stopping",
-        };
         let id = self.authority.spiffe_id_of(task);
         TaskIdentity {
             task_id: task.id.clone(),
@@ -170,7 +159,7 @@ impl<'a> Report<'a> {
                 .map(|held| hex::encode(&held.serial))
                 .unwrap_or_default(),
             not_after: self.not_after(task).map(time_text),
-            state: state.to_owned(),
+            state: self.progress(task).to_json(),
             error: error.to_owned(),
         }
     }

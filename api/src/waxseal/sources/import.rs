@@ -1,7 +1,10 @@
 //! `POST /waxseal/v1/secrets/import`: creates and updates several secrets atomically.
 
 use axum::{extract::State, response::Response};
-use waxseal_api_types::sources::{ImportRequest, ImportedSecret, SecretOutcome};
+use waxseal_api_types::sources::{
+    ImportRequest, ImportedSecret, SecretOutcome,
+    SyncOutcome::{self, Created, Unchanged, Updated},
+};
 use waxseal_cluster::{
     Refusal, State as ClusterState,
     objects::{
@@ -47,12 +50,12 @@ async fn import(
     }
     let (op, mut outcomes) = api.read(|state| plan(state, request.secrets)).await??;
     if request.dry_run {
-        let created = outcomes.iter_mut().filter(|it| it.outcome == "created");
+        let created = outcomes.iter_mut().filter(|it| it.outcome == Created);
         created.for_each(|it| it.id.clear());
         return Ok(respond::ok(&outcomes)?);
     }
     let applied = api.propose(actor, Op::ImportSecrets(op)).await?;
-    let existing = outcomes.iter_mut().filter(|it| it.outcome != "created");
+    let existing = outcomes.iter_mut().filter(|it| it.outcome != Created);
     for (outcome, version) in existing.zip(applied.current_versions) {
         outcome.outcome = update_outcome(outcome.version != version);
         outcome.version = version;
@@ -92,7 +95,7 @@ fn plan(
                 ..VersionChange::default()
             });
         } else {
-            (outcome.id, outcome.outcome) = (new_id()?, "created".to_owned());
+            (outcome.id, outcome.outcome) = (new_id()?, Created);
             created.push(Secret {
                 id: outcome.id.clone(),
                 spec: Some(SecretSpec {
@@ -111,13 +114,13 @@ fn plan(
         digest_key: random_bytes::<32>()?.into(),
     });
     let op = ImportSecrets { created, updated };
-    let existing = outcomes.iter_mut().filter(|it| it.outcome.is_empty());
+    let existing = outcomes.iter_mut().filter(|it| it.outcome != Created);
     for (outcome, is_changed) in existing.zip(state.check_import(&op)?) {
         outcome.outcome = update_outcome(is_changed);
     }
     Ok((op, outcomes))
 }
 
-fn update_outcome(is_changed: bool) -> String {
-    if is_changed { "updated" } else { "unchanged" }.to_owned()
+fn update_outcome(is_changed: bool) -> SyncOutcome {
+    if is_changed { Updated } else { Unchanged }
 }

@@ -9,7 +9,7 @@ use waxseal_api_types::{
     DateTime,
     sources::{
         Origins, PurgeRequest, RefreshRequest, RefreshStatus, RetainedValue, SecretOrigin,
-        SecretOutcome,
+        SecretOutcome, SyncOutcome,
     },
 };
 use waxseal_cluster::{
@@ -243,26 +243,24 @@ pub(crate) fn mismatch(secret: &Secret, report: &RefreshReport) -> Option<String
 
 fn outcome(secret: &Secret, report: &RefreshReport, grant: &Grant) -> SecretOutcome {
     let (outcome, error) = match report.outcome() {
-        Outcome::Unchanged => ("unchanged", String::new()),
-        Outcome::Updated => ("updated", String::new()),
-        Outcome::Overridden => ("overridden", String::new()),
+        Outcome::Unchanged => (SyncOutcome::Unchanged, String::new()),
+        Outcome::Updated => (SyncOutcome::Updated, String::new()),
+        Outcome::Overridden => (SyncOutcome::Overridden, String::new()),
         Outcome::Failed => {
             let is_admin = grant.role == Role::Admin;
-            (
-                "failed",
-                error_text(&report.error, &report.detail, is_admin),
-            )
+            let error = error_text(&report.error, &report.detail, is_admin);
+            (SyncOutcome::Failed, error)
         }
         Outcome::Unfinished => {
             let error = "the refresh didn't finish in time because the source is slow; try again, \
                          or wait for the next scheduled refresh";
-            ("failed", error.to_owned())
+            (SyncOutcome::Failed, error.to_owned())
         }
     };
     SecretOutcome {
         id: secret.id.clone(),
         name: secret_name(secret).to_owned(),
-        outcome: outcome.to_owned(),
+        outcome,
         warning: mismatch(secret, report).unwrap_or_default(),
         version: if error.is_empty() {
             report.version

@@ -6,8 +6,11 @@ use std::sync::Arc;
 
 use axum::{extract::State, response::Response};
 use http::StatusCode;
-use waxseal_api_types::users::{
-    ClientRole, NewUserCertificate, User, UserCertificate, UserRequest, UserUpdateRequest,
+use waxseal_api_types::{
+    certificates::CertificateStatus,
+    users::{
+        ClientRole, NewUserCertificate, User, UserCertificate, UserRequest, UserUpdateRequest,
+    },
 };
 use waxseal_cluster::{
     State as ClusterState,
@@ -218,11 +221,10 @@ fn describe(state: &ClusterState, user: &objects::User, now: i64) -> User {
     let certificates = user.certificates.iter().map(|it| UserCertificate {
         serial: hex::encode(&it.serial),
         status: match it.revoked_at {
-            Some(_) => "revoked",
-            None if it.is_valid_at(now) => "valid",
-            None => "expired",
-        }
-        .to_owned(),
+            Some(_) => CertificateStatus::Revoked,
+            None if it.is_valid_at(now) => CertificateStatus::Valid,
+            None => CertificateStatus::Expired,
+        },
         host: it.host.clone(),
         issued_at: timestamp_text(it.issued_at.as_ref()),
         expires_at: timestamp_text(it.not_after.as_ref()),
@@ -231,7 +233,7 @@ fn describe(state: &ClusterState, user: &objects::User, now: i64) -> User {
     User {
         id: user.id.clone(),
         name: user.name.clone(),
-        role: role_name(user.role()).to_owned(),
+        role: role_name(user.role()).to_owned().into(),
         stacks: user.stacks.clone(),
         unconfined_stacks: user.stacks.iter().filter(is_unconfined).cloned().collect(),
         created_at: timestamp_text(meta.created_at.as_ref()),

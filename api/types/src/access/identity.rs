@@ -21,7 +21,7 @@ pub struct IdentityStatus {
     pub roots: Vec<IdentityRoot>,
     pub jwt_keys: Vec<JwtKey>,
     /// The step of the root rotation, if one is in progress: `publishing` or `renewing`.
-    pub rotation: Option<String>,
+    pub rotation: Option<RotationStep>,
     /// The number of tasks that the rotation is waiting for.
     pub blocking_tasks: usize,
     /// The first 20 of those tasks.
@@ -45,7 +45,7 @@ pub struct IdentityRoot {
     pub fingerprint: String,
     pub not_after: DateTime,
     /// `signing`, `next`, or `previous`.
-    pub state: String,
+    pub state: KeyState,
 }
 
 /// A published key that verifies tokens.
@@ -56,7 +56,7 @@ pub struct JwtKey {
     /// `ES256` or `RS256`.
     pub algorithm: String,
     /// `signing`, `next`, or `previous`.
-    pub state: String,
+    pub state: KeyState,
 }
 
 /// A task's identity, as its node last reported it.
@@ -77,9 +77,30 @@ pub struct TaskIdentity {
     pub serial: String,
     pub not_after: Option<DateTime>,
     /// `current`, `renewing`, `waiting`, `expired`, or `stopping`.
-    pub state: String,
+    pub state: IdentityState,
     /// Why the task lacks a current identity, if that is known.
     pub error: String,
+}
+
+string_enums! {
+    enum RotationStep {
+        Publishing = "publishing",
+        Renewing = "renewing",
+    }
+
+    enum KeyState {
+        Signing = "signing",
+        Next = "next",
+        Previous = "previous",
+    }
+
+    enum IdentityState {
+        Current = "current",
+        Renewing = "renewing",
+        Waiting = "waiting",
+        Expired = "expired",
+        Stopping = "stopping",
+    }
 }
 
 /// What verifiers need, as the contents of files.

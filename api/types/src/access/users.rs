@@ -3,7 +3,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::DateTime;
+use crate::{DateTime, certificates::CertificateStatus};
 
 /// A user and the user's certificates.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
@@ -12,7 +12,7 @@ pub struct User {
     pub id: String,
     pub name: String,
     /// `admin`, `deployer`, `viewer`, `discovery`, or `auditor`.
-    pub role: String,
+    pub role: Role,
     /// The stacks that a deployer or viewer is limited to. A viewer without stacks sees all stacks.
     pub stacks: Vec<String>,
     /// A deployer's stacks that it can't use until they are confined.
@@ -52,12 +52,18 @@ pub struct UserCertificate {
     /// The serial number, in hex.
     pub serial: String,
     /// `valid`, `expired`, or `revoked`.
-    pub status: String,
+    pub status: CertificateStatus,
     /// The DNS name or IP address that the certificate's context connects to.
     pub host: String,
     pub issued_at: DateTime,
     pub expires_at: DateTime,
     pub revoked_at: Option<DateTime>,
+}
+
+impl UserCertificate {
+    pub fn is_valid(&self) -> bool {
+        self.status == CertificateStatus::Valid
+    }
 }
 
 /// The name and role of a new user.

@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
-use waxseal_api_types::sources::{Origins, SecretOutcome};
+use waxseal_api_types::sources::{Origins, SecretOutcome, SyncOutcome};
 use waxseal_tests::{DaemonOptions, Engine, Scene, eventually};
 
 use super::{
@@ -151,7 +151,9 @@ fn refresh(engine: &Engine, names: &[String]) -> Result<()> {
     for names in names.chunks(BATCH) {
         let outcomes = post(engine, REFRESH, &json!({"names": names}))?;
         let outcomes: Vec<SecretOutcome> = serde_json::from_value(outcomes)?;
-        let unchanged = outcomes.iter().filter(|one| one.outcome == "unchanged");
+        let unchanged = outcomes
+            .iter()
+            .filter(|one| one.outcome == SyncOutcome::Unchanged);
         ensure!(unchanged.count() == names.len(), "{outcomes:?}");
     }
     Ok(())

@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use waxseal_api_types::{WarningCode, managers::Managers};
+use waxseal_api_types::{
+    WarningCode, docker::LocalNodeState, managers::Managers, status::LocalRole,
+};
 use waxseal_ca::{Clock, SystemClock};
 use x509_parser::pem::parse_x509_pem;
 
@@ -65,13 +67,13 @@ impl Cluster {
 
     /// Requires that each acknowledged change took effect, unless something may have undone it.
     pub(super) fn check_effects(&self) -> Result<()> {
-        let has_role = |name: HostName, role: Option<&str>| {
+        let has_role = |name: HostName, role: Option<LocalRole>| {
             let requests = self
                 .recent_steps
                 .iter()
                 .filter(|it| it.changes_role_of(name));
             let member = &self.members[&name];
-            requests.count() > 1 || !member.is_healthy() || member.status.role.as_deref() == role
+            requests.count() > 1 || !member.is_healthy() || member.status.role == role
         };
         let has_renewed = |it: &Member| {
             !it.is_healthy() || it.is_inactive() || it.read_certificate() != it.certificate
@@ -79,9 +81,9 @@ impl Cluster {
         let is_aborted = self.recent_steps.contains(&Step::Rotate(Key::Abort));
         for step in self.acknowledged.iter().filter(|_| self.notes.is_empty()) {
             let took_effect = match *step {
-                Step::Join(name, role) => has_role(name, Some(role.as_str())),
-                Step::Promote(name) => has_role(name, Some("manager")),
-                Step::Demote(name) => has_role(name, Some("worker")),
+                Step::Join(name, role) => has_role(name, Some(role.as_str().to_owned().into())),
+                Step::Promote(name) => has_role(name, Some(LocalRole::Manager)),
+                Step::Demote(name) => has_role(name, Some(LocalRole::Worker)),
                 Step::Leave(name) | Step::Remove(name) => has_role(name, None),
                 Step::Renew(name) => has_renewed(&self.members[&name]),
                 Step::Rotate(Key::NodeCa | Key::CompromisedNodeCa) => {
@@ -99,7 +101,7 @@ impl Cluster {
         let is_cut_off =
             codes.any(|it| matches!(it, WarningCode::NoSession | WarningCode::RejoinPending));
         ensure!(
-            member.status.state == "active" && !is_cut_off,
+            member.status.state == LocalNodeState::Active && !is_cut_off,
             "session: {} has no session: {}",
             member.node.name,
             self.summarize(member)
@@ -126,7 +128,7 @@ fn check_record(member: &Member, record: &Value) -> Result<()> {
         "session: the leader lists a node as {state}"
     );
     ensure!(
-        role.as_str() == member.status.role.as_deref(),
+        role.as_str() == member.status.role.as_ref().map(LocalRole::as_str),
         "role: the recorded role is {role}"
     );
     let reachability = &record["ManagerStatus"]["Reachability"];
@@ -161,7 +163,7 @@ fn check_certificate(member: &Member, issued: &Value) -> Result<()> {
     let (_, pem) = parse_x509_pem(&file.context("certificate: the file is missing")?)
         .context("certificate")?;
     let certificate = pem.parse_x509().context("certificate")?;
-    let role = member.status.role.as_deref().unwrap_or_default();
+    let role = member.status.role.clone().unwrap_or_default();
     let subject = certificate.subject().to_string();
     ensure!(
         subject.contains(&format!("OU=swarm-{role}")) && subject.contains(member.id()),

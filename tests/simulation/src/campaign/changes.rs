@@ -6,6 +6,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
+use waxseal_api_types::docker::LocalNodeState;
 use waxseal_tests::eventually;
 
 use super::{
@@ -119,7 +120,10 @@ impl Cluster {
             return self.skip_step("the join was already canceled");
         }
         let member = self.member(name)?;
-        if member.role.is_none() && member.observe().is_ok() && member.status.state == "pending" {
+        if member.role.is_none()
+            && member.observe().is_ok()
+            && member.status.state == LocalNodeState::Pending
+        {
             let cli = member.node.cli.clone();
             let is_calm = self
                 .members

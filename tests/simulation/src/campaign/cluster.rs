@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::{Context, Result};
 use serde::de::DeserializeOwned;
-use waxseal_api_types::status::NodeStatus;
+use waxseal_api_types::{docker::LocalNodeState, status::NodeStatus};
 
 use super::{
     authority::Issuer,
@@ -319,13 +319,10 @@ impl Cluster {
             .iter()
             .filter_map(|it| host_at(&it.addr))
             .collect();
-        let mut parts = vec![
-            status
-                .role
-                .clone()
-                .filter(|_| status.state == "active")
-                .unwrap_or(status.state.clone()),
-        ];
+        let mut parts = vec![match (&status.state, &status.role) {
+            (LocalNodeState::Active, Some(role)) => role.to_string(),
+            (state, _) => state.to_string(),
+        }];
         if let Some(group) = &status.group {
             let standing = if member.is_leader() {
                 "leading"
@@ -393,7 +390,7 @@ impl Member {
     }
 
     pub(super) fn is_inactive(&self) -> bool {
-        self.status.state == "inactive"
+        self.status.state == LocalNodeState::Inactive
     }
 
     pub(super) fn is_manager(&self) -> bool {

@@ -3,6 +3,7 @@
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
+use waxseal_api_types::status::LocalRole;
 
 use super::{
     changes::report,
@@ -57,7 +58,7 @@ impl Cluster {
             survivors = cluster.names(|it| it.is_healthy() && advises(it));
             let has_state = cluster
                 .healthy()
-                .any(|it| it.status.role.as_deref() == Some("manager"));
+                .any(|it| it.status.role == Some(LocalRole::Manager));
             let has_advice = !survivors.is_empty() || !has_state;
             ensure!(
                 has_advice || cluster.write_marker().is_ok(),

@@ -7,6 +7,7 @@ use std::{
 
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
+use waxseal_api_types::{docker::LocalNodeState, status::LocalRole};
 
 use super::{
     changes::report,
@@ -146,8 +147,8 @@ impl Cluster {
             ));
             member.membership = Membership::Ended;
         }
-        match member.status.state.as_str() {
-            "locked" if member.membership != Membership::Ended => {
+        match member.status.state {
+            LocalNodeState::Locked if member.membership != Membership::Ended => {
                 self.keyring.unlock(member, has_leader)?
             }
             _ if member.membership == Membership::Ended => {
@@ -156,7 +157,7 @@ impl Cluster {
                 }
                 member.membership = Membership::Optional;
             }
-            "error" if std::mem::take(&mut member.had_full_disk) => {
+            LocalNodeState::Error if std::mem::take(&mut member.had_full_disk) => {
                 say(format_args!("  restarting {name} after its disk was full"));
                 member.node.restart()?;
             }
@@ -184,7 +185,7 @@ impl Cluster {
         }
         if let Some(member) = self
             .healthy()
-            .find(|it| it.status.state != "active" && !it.is_inactive())
+            .find(|it| it.status.state != LocalNodeState::Active && !it.is_inactive())
         {
             bail!("state: {} is {}", member.node.name, self.summarize(member));
         }
@@ -209,8 +210,10 @@ impl Cluster {
 
 impl Member {
     fn is_joining(&self) -> bool {
-        let is_entering = self.status.role.as_deref() == Some("becoming a manager");
-        self.is_healthy() && self.role.is_none() && (self.status.state == "pending" || is_entering)
+        let is_entering = self.status.role == Some(LocalRole::BecomingManager);
+        self.is_healthy()
+            && self.role.is_none()
+            && (self.status.state == LocalNodeState::Pending || is_entering)
     }
 }
 

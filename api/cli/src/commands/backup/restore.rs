@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use waxseal_api_types::{
     Concealed,
-    backup::{RestoreOptions, Restored},
+    backup::{RestoreOptions, Restored, RootOutcome},
     docker::LocalNodeState,
 };
 use waxseal_client::{Client, StreamingBody};
@@ -223,14 +223,14 @@ async fn print_restore_summary(
              peer ADDRESS\nworkers with a stock Docker Engine must leave and join again instead",
         )?;
     }
-    match restored.root.as_str() {
-        "replaced" => output::line(
+    match restored.root {
+        RootOutcome::Replaced => output::line(
             "\nthe backup's CA has expired or its key is external, so a new root was generated. \
              To go back to your own CA, run `waxseal ca rotate --cert CHAIN --key KEY` before you \
              add any stock Docker Engines. If the CA or the managers changed after the backup, \
              workers can't verify the new root, so they must leave the cluster and join again",
         )?,
-        "rotating" => output::line(
+        RootOutcome::Rotating => output::line(
             "\nthe root certificate is being rotated. The rotation finishes when all nodes have \
              reconnected or been removed; run `waxseal ca status` to check. If the cluster used \
              your own root, switch back to it with `waxseal ca rotate --cert CERT --key KEY`",

@@ -6,7 +6,7 @@ use std::{path::Path, time::Duration};
 use serde::Deserialize;
 use serde_json::Value;
 use tokio::time::timeout;
-use waxseal_api_types::status::NodeStatus;
+use waxseal_api_types::{docker::LocalNodeState, status::NodeStatus};
 use waxseal_client::{Client, DEFAULT_SOCKET, Socket};
 use waxseal_daemon::{ENGINE_SOCKET_BEHIND, authorization_warning};
 
@@ -171,7 +171,8 @@ fn warn_of_lock(steps: &[Step], status: Option<&NodeStatus>) {
     let may_lock = match status {
         Some(status) => {
             let autolock = status.group.as_ref().and_then(|group| group.autolock);
-            plan::restarts_daemon(steps) && (autolock == Some(true) || status.state == "locked")
+            plan::restarts_daemon(steps)
+                && (autolock == Some(true) || status.state == LocalNodeState::Locked)
         }
         None => !steps.is_empty(),
     };

@@ -6,7 +6,10 @@ mod rotate;
 use std::time::Duration;
 
 use clap::Subcommand;
-use waxseal_api_types::identity::{IdentityStatus, IdentityUpdateRequest, TaskIdentity};
+use waxseal_api_types::identity::{
+    IdentityState::{Current, Stopping},
+    IdentityStatus, IdentityUpdateRequest, TaskIdentity,
+};
 use waxseal_client::{Client, segment};
 use waxseal_cluster::{counted, exact_duration, shell_word};
 
@@ -155,7 +158,7 @@ async fn ps(client: &Client, service: &str, format: ListFormat) -> Result<(), Fa
         tasks.iter().map(|task| task.task_id.clone()).collect()
     })?;
     let Some(tasks) = tasks else { return Ok(()) };
-    let Some(first) = tasks.iter().min_by_key(|task| task.state == "stopping") else {
+    let Some(first) = tasks.iter().min_by_key(|task| task.state == Stopping) else {
         output::note(format!(
             "service {} has no unfinished tasks with an identity; only services with the label \
              waxseal.identity=true have identities",
@@ -177,7 +180,7 @@ fn print_tasks(tasks: &[TaskIdentity]) -> Result<(), Failure> {
         table.row([
             task.task.clone(),
             task.node.clone(),
-            task.state.clone(),
+            task.state.to_string(),
             task.serial.clone(),
             task.not_after
                 .as_deref()
@@ -206,12 +209,12 @@ async fn renew(client: &Client, args: &RenewArgs) -> Result<Vec<TaskIdentity>, F
     let wait = Wait::new("the renewal", args.wait.timeout).hint(&hint);
     wait.until(async |wait| {
         let tasks = client.task_identities(&args.service).await?;
-        let stopping = tasks.iter().filter(|it| it.state == "stopping").count();
+        let stopping = tasks.iter().filter(|it| it.state == Stopping).count();
         // A task that isn't assigned yet gets a new certificate when it starts.
         let placed =
-            (tasks.into_iter()).filter(|it| !it.node_id.is_empty() && it.state != "stopping");
+            (tasks.into_iter()).filter(|it| !it.node_id.is_empty() && it.state != Stopping);
         let (done, pending): (Vec<_>, Vec<_>) =
-            placed.partition(|task| task.state == "current" && task.error.is_empty());
+            placed.partition(|task| task.state == Current && task.error.is_empty());
         if pending.is_empty() {
             if stopping > 0 {
                 let tasks = counted(stopping, "task");
@@ -223,7 +226,7 @@ async fn renew(client: &Client, args: &RenewArgs) -> Result<Vec<TaskIdentity>, F
             return Ok(Some(done));
         }
         let waiting = counted(pending.len(), "task");
-        if pending.iter().all(|task| task.state == "current") {
+        if pending.iter().all(|task| task.state == Current) {
             print_tasks(&pending)?;
             return Err(Failure::refused(format!(
                 "the renewal caused an error in {waiting}"

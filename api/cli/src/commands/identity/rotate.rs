@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use waxseal_api_types::{
     Concealed,
-    identity::{IdentityRotateRequest, IdentityStatus, JwtRotateRequest},
+    identity::{IdentityRotateRequest, IdentityStatus, JwtRotateRequest, KeyState, RotationStep},
 };
 use waxseal_ca::service::JwtKey;
 use waxseal_client::Client;
@@ -134,10 +134,10 @@ async fn follow(client: &Client, args: &RootArgs) -> Result<(), Failure> {
 
 /// Describes the rotation, if one is in progress.
 pub(super) fn progress(status: &IdentityStatus) -> Option<String> {
-    let step = match status.rotation.as_deref()? {
-        "publishing" => "step 1 of 2, publishing the new root".to_owned(),
-        "renewing" => "step 2 of 2, renewing certificates".to_owned(),
-        other => shown(other),
+    let step = match status.rotation.as_ref()? {
+        RotationStep::Publishing => "step 1 of 2, publishing the new root".to_owned(),
+        RotationStep::Renewing => "step 2 of 2, renewing certificates".to_owned(),
+        RotationStep::Other(step) => shown(step),
     };
     Some(match status.blocking_tasks {
         0 => format!("{step}: giving programs time to reload"),
@@ -158,7 +158,10 @@ pub(super) async fn jwt(client: &Client, args: &JwtArgs) -> Result<(), Failure> 
     }
     if args.dry_run {
         let status = client.identity_status().await?;
-        let next = status.jwt_keys.iter().find(|key| key.state == "next");
+        let next = status
+            .jwt_keys
+            .iter()
+            .find(|key| key.state == KeyState::Next);
         let action = match (next.map(|key| &key.key_id), args.activate) {
             (Some(id), true) => format!("sign tokens with key {id}, and retire the current key"),
             (Some(id), false) => format!("publish a new key in place of the unused key {id}"),
@@ -173,16 +176,16 @@ pub(super) async fn jwt(client: &Client, args: &JwtArgs) -> Result<(), Failure> 
     let path = format!("{ROUTE}/rotate-jwt");
     client.post_ignoring_response(&path, &body).await?;
     let status = client.identity_status().await?;
-    let is = |state: &str, algorithm: &str| {
+    let is = |state: KeyState, algorithm: &str| {
         (status.jwt_keys.iter()).any(|key| key.state == state && key.algorithm == algorithm)
     };
-    if is("signing", "RS256") && is("next", "ES256") {
+    if is(KeyState::Signing, "RS256") && is(KeyState::Next, "ES256") {
         output::note(
             "the new key uses ES256 instead of RS256; if a verifier needs RS256, run this command \
              again with --key and a new RSA key",
         );
     }
-    let key_id = |state: &str| {
+    let key_id = |state: KeyState| {
         let key = status.jwt_keys.iter().find(|key| key.state == state);
         shown(key.map_or("", |key| &key.key_id))
     };
@@ -192,12 +195,12 @@ pub(super) async fn jwt(client: &Client, args: &JwtArgs) -> Result<(), Failure> 
     output::line(if args.activate {
         format!(
             "key {} now signs tokens; the previous key stays published until its tokens expire",
-            key_id("signing")
+            key_id(KeyState::Signing)
         )
     } else {
         format!(
             "published key {}; {REPUBLISH}, and then run `waxseal identity rotate-jwt --activate`",
-            key_id("next")
+            key_id(KeyState::Next)
         )
     })
 }

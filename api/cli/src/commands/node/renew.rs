@@ -7,7 +7,7 @@ use std::{
 
 use serde::Serialize;
 use tokio::time::Instant;
-use waxseal_api_types::certificates::NodeCertificate;
+use waxseal_api_types::certificates::{NodeCertificate, RenewalState};
 use waxseal_client::{Client, segment};
 
 use super::read;
@@ -174,10 +174,12 @@ fn outcome_of(
         let reason = "the node was removed from the cluster".to_owned();
         return Some(Outcome::with_reason(before, Some(reason)));
     };
-    let is_issued = now.state == "issued" && now.serial != before.serial;
-    match now.state.as_str() {
-        "issued" if is_issued && now.in_use != Some(false) => return Some(Outcome::renewed(now)),
-        "failed" if now.serial != before.serial => {
+    let is_issued = now.state == RenewalState::Issued && now.serial != before.serial;
+    match now.state {
+        RenewalState::Issued if is_issued && now.in_use != Some(false) => {
+            return Some(Outcome::renewed(now));
+        }
+        RenewalState::Failed if now.serial != before.serial => {
             return Some(Outcome::with_reason(now, Some(now.error.clone())));
         }
         _ => {}
@@ -221,7 +223,7 @@ mod tests {
         NodeCertificate {
             node_id: "n1".to_owned(),
             hostname: "host".to_owned(),
-            state: state.to_owned(),
+            state: state.to_owned().into(),
             serial: serial.to_owned(),
             not_after: waxseal_api_types::DateTime("2027-02-18T07:00:00Z".to_owned()),
             in_use: None,

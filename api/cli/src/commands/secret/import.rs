@@ -5,7 +5,7 @@ use std::io::{self, IsTerminal};
 use serde_json::Value;
 use waxseal_api_types::{
     Base64,
-    sources::{ImportRequest, ImportedSecret, SecretOutcome},
+    sources::{ImportRequest, ImportedSecret, SecretOutcome, SyncOutcome},
 };
 use waxseal_client::Client;
 use waxseal_secrets::{
@@ -88,8 +88,10 @@ pub(super) async fn run(client: &Client, args: ImportArgs) -> Result<(), Failure
             version,
             ..
         } = secret;
-        output::line(shown(&match outcome.as_str() {
-            "created" | "updated" if args.dry_run => format!("{name}: would be {outcome}"),
+        output::line(shown(&match outcome {
+            SyncOutcome::Created | SyncOutcome::Updated if args.dry_run => {
+                format!("{name}: would be {outcome}")
+            }
             _ => format!("{name}: {outcome}, version {version}"),
         }))?;
     }

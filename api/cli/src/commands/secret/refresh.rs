@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use waxseal_api_types::{
-    sources::{RefreshRequest, SecretOutcome},
+    sources::{RefreshRequest, SecretOutcome, SyncOutcome},
     versions::CurrentVersion,
 };
 use waxseal_client::Client;
@@ -94,8 +94,10 @@ async fn refresh(
         }
         for mut outcome in outcomes {
             let earlier = postponed.remove(&outcome.id);
-            if outcome.outcome == "unchanged" && earlier.is_some_and(|it| it.outcome == "updated") {
-                "updated".clone_into(&mut outcome.outcome);
+            if outcome.outcome == SyncOutcome::Unchanged
+                && earlier.is_some_and(|it| it.outcome == SyncOutcome::Updated)
+            {
+                outcome.outcome = SyncOutcome::Updated;
             }
             if !is_listed(batch, &outcome) && is_listed(later, &outcome) {
                 postponed.insert(outcome.id.clone(), outcome);
@@ -105,7 +107,7 @@ async fn refresh(
                 continue;
             }
             reported.push(outcome.clone());
-            if outcome.outcome == "failed" {
+            if outcome.outcome == SyncOutcome::Failed {
                 // If another field holds back a requested secret, that secret fails too.
                 let is_requested = is_listed(&names, &outcome);
                 let level = if is_requested { "error" } else { "warning" };
@@ -170,7 +172,7 @@ fn describe(secret: &SecretOutcome) -> String {
         version,
         ..
     } = secret;
-    let explanation = if outcome == "overridden" {
+    let explanation = if *outcome == SyncOutcome::Overridden {
         " (a rollback or manual update stays until the store's value changes; --force undoes it)"
     } else {
         ""

@@ -9,7 +9,10 @@ mod update;
 
 use clap::Subcommand;
 use serde_json::Value;
-use waxseal_api_types::docker::SwarmSummary;
+use waxseal_api_types::{
+    docker::{LocalNodeState, SwarmSummary},
+    status::LocalRole,
+};
 use waxseal_client::Client;
 
 use crate::{
@@ -89,11 +92,11 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure
 
 async fn preview_leave(client: &Client, force: bool) -> Result<(), Failure> {
     let status = client.status().await?;
-    if status.state == "inactive" {
+    if status.state == LocalNodeState::Inactive {
         return Err(Failure::refused("this node is not part of a cluster"));
     }
     let mut actions = vec!["leave the cluster, stop this node's tasks, and erase its keys"];
-    if status.state == "locked" || status.role.as_deref() == Some("manager") {
+    if status.state == LocalNodeState::Locked || status.role == Some(LocalRole::Manager) {
         if !force {
             return Err(Failure::refused("this node is a manager")
                 .hint("demote it first with `waxseal node demote`, or add --force"));

@@ -2,7 +2,10 @@
 //! Docker's managers had, and delete their old directories.
 
 use serde_json::{Value, json};
-use waxseal_api_types::takeover::{FinishRequest, Finished, TakeoverStatus};
+use waxseal_api_types::{
+    status::LocalRole,
+    takeover::{FinishRequest, Finished, Phase, TakeoverStatus},
+};
 use waxseal_client::Client;
 
 use super::ROUTE;
@@ -60,7 +63,7 @@ pub(crate) struct Args {
 
 pub(super) async fn run(client: &Client, args: &Args) -> Result<(), Failure> {
     let status = client.takeover_status().await?;
-    let is_manager = client.status().await?.role.as_deref() == Some("manager");
+    let is_manager = client.status().await?.role == Some(LocalRole::Manager);
     if !is_manager && (args.rotate || !args.wipe) {
         return Err(Failure::refused(
             "this host isn't a Waxseal manager, so only --wipe works here",
@@ -82,7 +85,7 @@ pub(super) async fn run(client: &Client, args: &Args) -> Result<(), Failure> {
         return Ok(());
     }
     let mut actions = Vec::new();
-    if status.phase == "taken" {
+    if status.phase == Phase::Taken {
         actions.push("finish the takeover, so that you can't give the swarm back".to_owned());
     }
     let wiped = status.leftovers.iter().filter(|_| args.wipe);
@@ -104,7 +107,7 @@ async fn finish(
     is_manager: bool,
     result: &mut Value,
 ) -> Result<(), Failure> {
-    if status.phase == "taken" {
+    if status.phase == Phase::Taken {
         output::line("After you finish, you can't give this swarm back to Docker.")?;
     }
     if args.rotate {
@@ -113,7 +116,7 @@ async fn finish(
     if args.wipe {
         print_list("These directories will be deleted:", &status.leftovers)?;
     }
-    if args.wipe && !is_manager && status.phase != "returned" && !status.leftovers.is_empty() {
+    if args.wipe && !is_manager && status.phase != Phase::Returned && !status.leftovers.is_empty() {
         output::line(
             "\nWarning: this host isn't a manager. Make sure that the swarm has a working manager \
              elsewhere, because\notherwise these directories may be the last copies of its secrets \

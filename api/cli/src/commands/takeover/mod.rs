@@ -11,7 +11,7 @@ mod watch;
 
 use clap::Subcommand;
 use serde_json::Value;
-use waxseal_api_types::takeover::{CancelRequest, RunRequest, TakeoverPlan, TakeoverStatus};
+use waxseal_api_types::takeover::{CancelRequest, Phase, RunRequest, TakeoverPlan, TakeoverStatus};
 use waxseal_client::Client;
 
 use self::watch::{BACK, RUN};
@@ -204,7 +204,7 @@ async fn cancel(client: &Client, args: &CancelArgs) -> Result<(), Failure> {
     client.post_ignoring_response(&path, &body).await?;
     output::line("the move was canceled")?;
     let status = client.takeover_status().await.unwrap_or_default();
-    if !args.force || status.phase != "none" {
+    if !args.force || status.phase != Phase::None {
         return Ok(());
     }
     finish::print_list(
@@ -235,27 +235,29 @@ async fn status(client: &Client, format: Format) -> Result<(), Failure> {
     plan::print_nodes(&status.nodes, true)
 }
 
-fn explain(phase: &str) -> &'static str {
+fn explain(phase: &Phase) -> &'static str {
     match phase {
-        "none" => " (no takeover is in progress on this host)",
-        "waiting" => " (Docker keeps control until you run `waxseal takeover run` on all managers)",
-        "locked" => " (run `waxseal takeover run` and enter the unlock key to continue)",
-        "switching" => " (control is passing to Waxseal)",
-        "taken" => {
+        Phase::None => " (no takeover is in progress on this host)",
+        Phase::Waiting => {
+            " (Docker keeps control until you run `waxseal takeover run` on all managers)"
+        }
+        Phase::Locked => " (run `waxseal takeover run` and enter the unlock key to continue)",
+        Phase::Switching => " (control is passing to Waxseal)",
+        Phase::Taken => {
             " (Waxseal controls the swarm, and you haven't run `waxseal takeover finish` yet)"
         }
-        "back-waiting" => {
+        Phase::BackWaiting => {
             " (Waxseal keeps control until you run `waxseal takeover back` on all managers)"
         }
-        "back-locked" => " (run `waxseal takeover back` and enter the unlock key to continue)",
-        "back-switching" => " (control is passing to Docker)",
-        "returned" => " (Docker controls the swarm again)",
-        _ => "",
+        Phase::BackLocked => " (run `waxseal takeover back` and enter the unlock key to continue)",
+        Phase::BackSwitching => " (control is passing to Docker)",
+        Phase::Returned => " (Docker controls the swarm again)",
+        Phase::Other(_) => "",
     }
 }
 
 /// Returns true if the daemon restarted during a takeover and is waiting for the unlock key.
 pub(crate) async fn needs_unlock_key(client: &Client) -> bool {
     let status = client.takeover_status().await;
-    status.is_ok_and(|status| status.phase.ends_with("locked"))
+    status.is_ok_and(|status| status.phase.is_locked())
 }

@@ -1,6 +1,6 @@
 //! Prints what a move would do.
 
-use waxseal_api_types::takeover::{Finding, TakeoverNode, TakeoverPlan};
+use waxseal_api_types::takeover::{Finding, MoveState, TakeoverNode, TakeoverPlan};
 use waxseal_cluster::counted;
 
 use crate::{
@@ -62,14 +62,14 @@ pub(super) fn print_nodes(nodes: &[TakeoverNode], has_progress: bool) -> Result<
     let mut table = Table::new(&["ID", "HOSTNAME", "ROLE", last]);
     for node in nodes {
         let mark = if node.local { " *" } else { "" };
-        let progress = match node.progress.as_str() {
-            progress if has_progress || progress == "down" => progress,
+        let progress = match &node.progress {
+            progress if has_progress || *progress == MoveState::Down => progress.as_str(),
             _ => "ready",
         };
         table.row([
             format!("{}{mark}", node.id),
             node.hostname.clone(),
-            node.role.clone(),
+            node.role.to_string(),
             progress.to_owned(),
         ]);
     }

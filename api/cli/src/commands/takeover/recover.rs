@@ -1,6 +1,6 @@
 //! `waxseal takeover recover`: continues a move without managers whose hosts are lost.
 
-use waxseal_api_types::takeover::{RecoverRequest, TakeoverPlan};
+use waxseal_api_types::takeover::{Phase, RecoverRequest, TakeoverPlan};
 use waxseal_client::{Client, segment};
 
 use super::{
@@ -54,7 +54,7 @@ pub(crate) struct Args {
 
 pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     let before = client.takeover_status().await?;
-    if before.phase == "none" {
+    if before.phase == Phase::None {
         return Err(Failure::refused("no move is in progress on this host")
             .hint("run this command on a host where `waxseal takeover status` shows a move"));
     }

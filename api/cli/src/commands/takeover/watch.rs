@@ -9,7 +9,8 @@ use std::{
 use tokio::time::Instant;
 use waxseal_api_types::{
     Concealed,
-    takeover::{RunRequest, TakeoverNode, TakeoverStatus},
+    docker::{LocalNodeState, NodeRole},
+    takeover::{MoveState, Phase, RunRequest, TakeoverNode, TakeoverStatus},
 };
 use waxseal_autolock::EntryKind;
 use waxseal_client::Client;
@@ -32,21 +33,21 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) struct Move {
     command: &'static str,
     /// The phases in which the move is in progress.
-    phases: &'static [&'static str],
+    phases: &'static [Phase],
     /// The phase once control has passed.
-    goal: &'static str,
+    goal: Phase,
 }
 
-pub(super) const RUN: Move = Move {
+pub(super) static RUN: Move = Move {
     command: "waxseal takeover run",
-    phases: &["waiting", "locked", "switching"],
-    goal: "taken",
+    phases: &[Phase::Waiting, Phase::Locked, Phase::Switching],
+    goal: Phase::Taken,
 };
 
-pub(super) const BACK: Move = Move {
+pub(super) static BACK: Move = Move {
     command: "waxseal takeover back",
-    phases: &["back-waiting", "back-locked", "back-switching"],
-    goal: "returned",
+    phases: &[Phase::BackWaiting, Phase::BackLocked, Phase::BackSwitching],
+    goal: Phase::Returned,
 };
 
 /// The state of a move, which determines whether the command keeps waiting.
@@ -64,12 +65,13 @@ enum Progress {
 impl Move {
     /// Returns true if the operator has already confirmed this move on this host.
     pub(super) fn has_started(&self, status: &TakeoverStatus) -> bool {
-        let is_unconfirmed = |node: &TakeoverNode| node.local && node.progress == "unconfirmed";
+        let is_unconfirmed =
+            |node: &TakeoverNode| node.local && node.progress == MoveState::Unconfirmed;
         self.covers(&status.phase) && !status.nodes.iter().any(is_unconfirmed)
     }
 
-    pub(super) fn covers(&self, phase: &str) -> bool {
-        phase == self.goal || self.phases.contains(&phase)
+    pub(super) fn covers(&self, phase: &Phase) -> bool {
+        *phase == self.goal || self.phases.contains(phase)
     }
 
     /// Waits for the move to complete. `before` is the status when the command started.
@@ -115,7 +117,7 @@ impl Move {
                 Ok(status) => {
                     let changes = report.changes(self, &status);
                     changes.iter().try_for_each(output::line)?;
-                    let needs_key = status.phase.ends_with("locked");
+                    let needs_key = status.phase.is_locked();
                     if needs_key {
                         send_key(client, &mut keys).await?;
                     }
@@ -149,16 +151,13 @@ impl Move {
             return Progress::Canceled;
         }
         // A worker that goes down during the move has failed to reconnect.
-        let pending = status
-            .nodes
-            .iter()
-            .filter(|node| match node.progress.as_str() {
-                "done" => false,
-                "down" => seen_online.contains(&node.id),
-                _ => true,
-            });
+        let pending = status.nodes.iter().filter(|node| match node.progress {
+            MoveState::Done => false,
+            MoveState::Down => seen_online.contains(&node.id),
+            _ => true,
+        });
         let (managers, workers): (Vec<_>, Vec<_>) =
-            pending.partition(|node| node.role == "manager");
+            pending.partition(|node| node.role == NodeRole::Manager);
         if status.phase != self.goal || !managers.is_empty() {
             Progress::Managers
         } else if workers.is_empty() && !status.nodes.is_empty() {
@@ -203,7 +202,7 @@ impl Move {
 struct Report {
     activity: String,
     problem: String,
-    progress: BTreeMap<String, String>,
+    progress: BTreeMap<String, MoveState>,
     /// IDs of the nodes that were online at some point.
     seen_online: BTreeSet<String>,
 }
@@ -224,16 +223,17 @@ impl Report {
             self.problem.clone_from(problem);
         }
         for node in &status.nodes {
-            if node.progress != "down" {
+            if node.progress != MoveState::Down {
                 self.seen_online.insert(node.id.clone());
             }
             let old = self.progress.insert(node.id.clone(), node.progress.clone());
             if old.as_ref() != Some(&node.progress) {
-                let text = match node.progress.as_str() {
-                    "unconfirmed" => format!("run `{}` on that host", direction.command),
-                    progress => shown(progress),
+                let text = match node.progress {
+                    MoveState::Unconfirmed => format!("run `{}` on that host", direction.command),
+                    _ => shown(node.progress.as_str()),
                 };
-                lines.push(format!("{} {}: {text}", shown(&node.role), name(node)));
+                let role = shown(node.role.as_str());
+                lines.push(format!("{role} {}: {text}", name(node)));
             }
         }
         lines
@@ -252,7 +252,8 @@ fn print_warnings(status: &TakeoverStatus) -> Result<(), Failure> {
     if let Some(warning) = &status.warning {
         output::line(format!("\nWarning: {}", shown(warning)))?;
     }
-    let offline = status.nodes.iter().filter(|node| node.progress == "down");
+    let nodes = status.nodes.iter();
+    let offline = nodes.filter(|node| node.progress == MoveState::Down);
     let offline: Vec<_> = offline.map(name).collect();
     if offline.is_empty() {
         return Ok(());
@@ -265,7 +266,7 @@ fn print_warnings(status: &TakeoverStatus) -> Result<(), Failure> {
 
 async fn is_locked(client: &Client) -> bool {
     let status = client.status().await;
-    status.is_ok_and(|status| status.state == "locked")
+    status.is_ok_and(|status| status.state == LocalNodeState::Locked)
 }
 
 /// Gives the unlock key to a daemon that restarted during the takeover. `keys` keeps the input for
@@ -311,17 +312,16 @@ mod tests {
                 id: format!("id-{name}"),
                 hostname: name.to_owned(),
                 role: if name.starts_with('w') {
-                    "worker"
+                    NodeRole::Worker
                 } else {
-                    "manager"
-                }
-                .to_owned(),
+                    NodeRole::Manager
+                },
                 local: name == "m1",
-                progress: progress.to_owned(),
+                progress: progress.to_owned().into(),
             }
         };
         TakeoverStatus {
-            phase: phase.to_owned(),
+            phase: phase.to_owned().into(),
             nodes: nodes.iter().map(node).collect(),
             ..TakeoverStatus::default()
         }

@@ -5,7 +5,7 @@ mod context;
 use clap::Subcommand;
 use serde_json::Value;
 use waxseal_api_types::users::{
-    User, UserCertificate, UserRequest, UserRevokeRequest, UserUpdateRequest,
+    Role, User, UserCertificate, UserRequest, UserRevokeRequest, UserUpdateRequest,
 };
 use waxseal_client::{Client, segment};
 use waxseal_cluster::{counted, shell_word};
@@ -212,12 +212,12 @@ async fn list(client: &Client, args: ListArgs) -> Result<(), Failure> {
     };
     let mut table = Table::new(&["ID", "NAME", "ROLE", "STACKS", "CERTIFICATES", "EXPIRES"]);
     for user in users {
-        let valid = || user.certificates.iter().filter(|it| it.status == "valid");
+        let valid = || user.certificates.iter().filter(|it| it.is_valid());
         let last = valid().map(|it| &*it.expires_at).max();
         table.row([
             user.id.clone(),
             user.name.clone(),
-            user.role.clone(),
+            user.role.to_string(),
             stacks_text(&user),
             valid().count().to_string(),
             last.map(until).unwrap_or_default(),
@@ -232,7 +232,7 @@ fn print_user(raw: Value) -> Result<(), Failure> {
     Pairs::default()
         .add("ID", &user.id)
         .add("Name", &user.name)
-        .add("Role", &user.role)
+        .add("Role", user.role.as_str())
         .add("Stacks", stacks_text(&user))
         .add("Not confined", user.unconfined_stacks.join(", "))
         .add("Created", ago(&user.created_at))
@@ -241,7 +241,7 @@ fn print_user(raw: Value) -> Result<(), Failure> {
 }
 
 fn stacks_text(user: &User) -> String {
-    if user.role == "viewer" && user.stacks.is_empty() {
+    if user.role == Role::Viewer && user.stacks.is_empty() {
         return "all stacks".to_owned();
     }
     user.stacks.join(", ")
@@ -283,7 +283,7 @@ async fn preview_revocation(client: &Client, args: &RevokeArgs) -> Result<(), Fa
             );
         }
     }
-    let valid = user.certificates.iter().filter(|it| it.status == "valid");
+    let valid = user.certificates.iter().filter(|it| it.is_valid());
     let mut actions: Vec<_> = valid
         .map(|it| format!("revoke certificate {} for user {}", it.serial, user.name))
         .collect();
@@ -297,10 +297,7 @@ async fn rotate_ca(client: &Client, args: &RotateArgs) -> Result<(), Failure> {
     if args.dry_run {
         let users = client.users().await?;
         let certificates = users.iter().flat_map(|it| &it.certificates);
-        let valid = counted(
-            certificates.filter(|it| it.status == "valid").count(),
-            "context",
-        );
+        let valid = counted(certificates.filter(|it| it.is_valid()).count(), "context");
         let action = format!("replace the CA for users, which invalidates {valid}");
         return dry_run::would(Format::Table, [action]);
     }

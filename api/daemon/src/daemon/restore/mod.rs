@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use time::OffsetDateTime;
 use waxseal_api::{ClusterError, RestoreRequest, RestoreSource, Restored};
+use waxseal_api_types::backup::RootOutcome;
 use waxseal_cluster::{
     FirstManager, RestoredRoot, awaits_approval,
     backup::restore_changes,
@@ -79,10 +80,10 @@ async fn restore_backup(
         .nodes()
         .filter(|node| node.role() == NodeRole::Manager);
     let former_managers = former.map(|node| hostname(node).to_owned()).collect();
-    let root_name = match trust.root {
-        RestoredRoot::Kept => "kept",
-        RestoredRoot::Rotated(_) => "rotating",
-        RestoredRoot::Replaced(_) => "replaced",
+    let root_outcome = match trust.root {
+        RestoredRoot::Kept => RootOutcome::Kept,
+        RestoredRoot::Rotated(_) => RootOutcome::Rotating,
+        RestoredRoot::Replaced(_) => RootOutcome::Replaced,
     };
     let backup = state.clone();
     let restarted = state.restart_with(FirstManager {
@@ -106,7 +107,7 @@ async fn restore_backup(
         former_managers,
         workers: state.nodes().count().saturating_sub(1),
         waiting,
-        root: root_name,
+        root: root_outcome,
         autolock: trust.unlock_key.is_some(),
         changes,
     };

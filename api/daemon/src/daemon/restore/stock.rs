@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use waxseal_api::{ClusterError, Restored, StockManager};
+use waxseal_api_types::backup::RootOutcome;
 use waxseal_autolock::UnlockKey;
 use waxseal_cluster::{
     State, Successor, chain_text, hostname, local_authority,
@@ -75,7 +76,7 @@ pub(super) async fn import(
         workers: state.nodes().count() - former_managers.len() - 1,
         former_managers,
         waiting: 0,
-        root: "kept",
+        root: RootOutcome::Kept,
         autolock: false,
         changes: Vec::new(),
     };

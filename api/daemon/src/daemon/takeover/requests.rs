@@ -4,9 +4,12 @@ use std::{io, path::PathBuf, sync::Arc};
 
 use tokio::task::block_in_place;
 use waxseal_api::{ClusterError, Store, Takeover};
-use waxseal_api_types::takeover::{
-    CancelRequest, FinishRequest, Finished, RecoverRequest, RunRequest, TakeoverPlan,
-    TakeoverStatus,
+use waxseal_api_types::{
+    docker::NodeRole,
+    takeover::{
+        CancelRequest, FinishRequest, Finished, MoveState, Phase, RecoverRequest, RunRequest,
+        TakeoverPlan, TakeoverStatus,
+    },
 };
 use waxseal_async_impl::async_impl;
 use waxseal_autolock::LocalNodeState;
@@ -33,7 +36,7 @@ use crate::{
     cluster::{DaemonCluster, detached},
     daemon::{Control, Daemon, join::cancel_join},
     error::{AnyError, internal},
-    files::node_file::Phase,
+    files::node_file,
 };
 
 pub(super) fn refused(error: impl Into<AnyError>) -> ClusterError {
@@ -46,11 +49,12 @@ fn texts(paths: Vec<PathBuf>) -> Vec<String> {
 
 /// Returns the managers that the move still needs.
 fn awaited(mut peers: Vec<Peer>, status: &TakeoverStatus) -> Vec<Peer> {
-    let has_moved = ["taken", "returned"].contains(&&*status.phase);
-    let managers = status.nodes.iter().filter(|it| it.role == "manager");
-    let pending = managers.filter(|it| !has_moved || it.progress != "done");
+    let has_moved = [Phase::Taken, Phase::Returned].contains(&status.phase);
+    let nodes = status.nodes.iter();
+    let managers = nodes.filter(|it| it.role == NodeRole::Manager);
+    let pending = managers.filter(|it| !has_moved || it.progress != MoveState::Done);
     let pending: Vec<_> = pending.map(|it| &it.id).collect();
-    let is_unknown = status.nodes.is_empty() && status.phase != "none";
+    let is_unknown = status.nodes.is_empty() && status.phase != Phase::None;
     peers.retain(|peer| is_unknown || pending.contains(&&peer.node_id));
     peers
 }
@@ -76,13 +80,13 @@ impl Takeover for DaemonCluster {
             _ => None,
         };
         let none = || TakeoverStatus {
-            phase: "none".to_owned(),
+            phase: Phase::None,
             ..TakeoverStatus::default()
         };
         let report = status.as_ref().map_or_else(Report::default, |_| report);
         let status = status.unwrap_or_else(none);
         let warning = match gate {
-            Some(gate) if ["taken", "returned"].contains(&&*status.phase) => {
+            Some(gate) if [Phase::Taken, Phase::Returned].contains(&status.phase) => {
                 let info = StockApi::new(gate).info().await.ok();
                 info.and_then(|info| info.swarm.degradation())
             }
@@ -166,9 +170,9 @@ impl Takeover for DaemonCluster {
     async fn finish(&self, actor: Actor, request: FinishRequest) -> Result<Finished, ClusterError> {
         let (context, status) = (&self.0.context, Takeover::status(self).await?);
         let mut finished = Finished::default();
-        match status.phase.as_str() {
-            "none" | "returned" => {}
-            "taken" => {
+        match status.phase {
+            Phase::None | Phase::Returned => {}
+            Phase::Taken => {
                 let takeover = self.0.manager()?.read(|state| state.takeover().cloned());
                 finished.other_hosts = takeover.unwrap_or_default().stock_managers;
                 finished
@@ -250,7 +254,8 @@ impl Daemon {
             // With `force`, this host can also give up as long as it has no part in a Raft group.
             let is_outside = force
                 && !self.context.has_vote_request()
-                && (self.context.node_file()).is_ok_and(|it| it.phase() == Phase::JoiningRaft);
+                && (self.context.node_file())
+                    .is_ok_and(|it| it.phase() == node_file::Phase::JoiningRaft);
             let can_cancel = |progress: &Progress| match progress.step() {
                 Step::Waiting => true,
                 Step::Stopping => is_outside && has_failed,

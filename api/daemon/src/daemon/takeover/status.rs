@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use waxseal_api_types::{
     docker,
-    takeover::{TakeoverNode, TakeoverStatus},
+    takeover::{MoveState, Phase, TakeoverNode, TakeoverStatus},
 };
 use waxseal_cluster::{
     State, awaits_own_engine, hostname,
@@ -19,19 +19,26 @@ use super::{
     stock_api::StockApi,
 };
 
-fn node(id: &str, hostname: &str, is_manager: bool, own_id: &str, progress: &str) -> TakeoverNode {
+fn node(
+    id: &str,
+    hostname: &str,
+    is_manager: bool,
+    own_id: &str,
+    progress: MoveState,
+) -> TakeoverNode {
+    use docker::NodeRole::{Manager, Worker};
     TakeoverNode {
         id: id.to_owned(),
         hostname: hostname.to_owned(),
-        role: if is_manager { "manager" } else { "worker" }.to_owned(),
+        role: if is_manager { Manager } else { Worker },
         local: id == own_id,
-        progress: progress.to_owned(),
+        progress,
     }
 }
 
 fn sorted(nodes: impl Iterator<Item = TakeoverNode>) -> Vec<TakeoverNode> {
     let mut nodes: Vec<_> = nodes.collect();
-    nodes.sort_by(|a, b| (&a.role, &a.hostname).cmp(&(&b.role, &b.hostname)));
+    nodes.sort_by(|a, b| (a.role.as_str(), &a.hostname).cmp(&(b.role.as_str(), &b.hostname)));
     nodes
 }
 
@@ -43,11 +50,15 @@ pub(super) fn stock_nodes(
 ) -> Vec<TakeoverNode> {
     sorted(nodes.iter().map(|it| {
         let progress = match (offers, &it.status.state) {
-            (_, docker::NodeState::Down) if offers.is_some() || !it.is_manager() => "down",
-            (Some(offers), _) if it.is_manager() && !offers.contains_key(&it.id) => "unconfirmed",
-            (Some(_), _) => "waiting",
-            (None, docker::NodeState::Ready) if it.is_reachable() || !it.is_manager() => "done",
-            (None, _) => "moving",
+            (_, docker::NodeState::Down) if offers.is_some() || !it.is_manager() => MoveState::Down,
+            (Some(offers), _) if it.is_manager() && !offers.contains_key(&it.id) => {
+                MoveState::Unconfirmed
+            }
+            (Some(_), _) => MoveState::Waiting,
+            (None, docker::NodeState::Ready) if it.is_reachable() || !it.is_manager() => {
+                MoveState::Done
+            }
+            (None, _) => MoveState::Moving,
         };
         node(
             &it.id,
@@ -65,14 +76,14 @@ pub(super) fn member_nodes(state: &State, own_id: &str, goes_back: bool) -> Vec<
         let is_manager = it.role() == NodeRole::Manager;
         let known = it.status.as_ref().map(|status| status.state());
         let progress = match known {
-            _ if awaits_own_engine(it) => "moving",
-            Some(NodeState::Down) => "down",
+            _ if awaits_own_engine(it) => MoveState::Moving,
+            Some(NodeState::Down) => MoveState::Down,
             _ if goes_back && state.unconfirmed_managers().any(|other| other.id == it.id) => {
-                "unconfirmed"
+                MoveState::Unconfirmed
             }
-            _ if goes_back => "waiting",
-            Some(NodeState::Ready) if is_reachable(it) || !is_manager => "done",
-            _ => "moving",
+            _ if goes_back => MoveState::Waiting,
+            Some(NodeState::Ready) if is_reachable(it) || !is_manager => MoveState::Done,
+            _ => MoveState::Moving,
         };
         node(&it.id, hostname(it), is_manager, own_id, progress)
     };
@@ -85,15 +96,15 @@ pub(super) fn of_manager(state: &State, own_id: &str, is_moving: bool) -> Option
     let goes_back = takeover.returning.iter().any(|it| it.node_id == own_id);
     let is_moving = is_moving || state.nodes().any(|node| awaits_own_engine(node));
     let phase = match (takeover.is_frozen(), goes_back, is_moving) {
-        (true, _, _) => "back-switching",
-        (_, true, _) => "back-waiting",
-        (_, _, true) => "switching",
-        _ => "taken",
+        (true, _, _) => Phase::BackSwitching,
+        (_, true, _) => Phase::BackWaiting,
+        (_, _, true) => Phase::Switching,
+        _ => Phase::Taken,
     };
     let warning = "another manager is waiting to give the swarm back to Docker; run `waxseal \
                    takeover back` or `waxseal takeover cancel`";
     Some(TakeoverStatus {
-        phase: phase.to_owned(),
+        phase,
         warning: (!goes_back && !takeover.returning.is_empty()).then(|| warning.to_owned()),
         taken_at: Some(waxseal_api::timestamp_text(takeover.at.as_ref())),
         nodes: member_nodes(state, own_id, goes_back),
@@ -105,22 +116,22 @@ pub(super) fn of_manager(state: &State, own_id: &str, is_moving: bool) -> Option
 pub(super) async fn of_stock(progress: &Progress, gate: &Gate, report: &Report) -> TakeoverStatus {
     let (api, own_id) = (StockApi::new(gate), &progress.node_id);
     let phase = match progress.step() {
-        Step::Waiting | Step::Stopping if report.is_locked => "locked",
-        Step::Waiting if !report.is_switching => "waiting",
-        Step::Waiting | Step::Stopping | Step::Taken => "switching",
-        Step::Returning if report.is_locked => "back-locked",
-        Step::Returning => "back-switching",
-        Step::Returned => "returned",
+        Step::Waiting | Step::Stopping if report.is_locked => Phase::Locked,
+        Step::Waiting if !report.is_switching => Phase::Waiting,
+        Step::Waiting | Step::Stopping | Step::Taken => Phase::Switching,
+        Step::Returning if report.is_locked => Phase::BackLocked,
+        Step::Returning => Phase::BackSwitching,
+        Step::Returned => Phase::Returned,
     };
     let nodes = async {
         let offers = match phase {
-            "waiting" => {
+            Phase::Waiting => {
                 let mut offers = api.offers().await.ok()?;
                 // This host is confirmed even if its offer isn't published yet.
                 offers.entry(own_id.clone()).or_default();
                 Some(offers)
             }
-            "returned" => None,
+            Phase::Returned => None,
             _ => return None,
         };
         Some(stock_nodes(
@@ -131,7 +142,7 @@ pub(super) async fn of_stock(progress: &Progress, gate: &Gate, report: &Report) 
     };
     let nodes = tokio::time::timeout(std::time::Duration::from_secs(3), nodes).await;
     TakeoverStatus {
-        phase: phase.to_owned(),
+        phase,
         nodes: nodes.ok().flatten().unwrap_or_default(),
         ..TakeoverStatus::default()
     }

@@ -10,7 +10,7 @@ use std::{thread::sleep, time::Duration};
 
 use anyhow::{Result, ensure};
 use serde_json::Value;
-use waxseal_api_types::WarningCode;
+use waxseal_api_types::{WarningCode, ca::RotationState};
 use waxseal_simulation::{Node, skip};
 use waxseal_tests::{eventually, next_write, node_id, standings};
 
@@ -88,7 +88,7 @@ fn are_healthy(nodes: &[&Node]) -> Result<()> {
         ensure!(
             ca.nodes
                 .iter()
-                .any(|it| it.id == id && it.progress == "done"),
+                .any(|it| it.id == id && it.progress == RotationState::Done),
             "{} hasn't renewed",
             node.name
         );
