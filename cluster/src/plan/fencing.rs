@@ -38,6 +38,8 @@ pub struct Fence(BTreeMap<String, Listed>);
 #[derive(Clone, Copy, Debug)]
 struct Listed {
     at: Duration,
+    /// The node's address, which is still needed after the node is removed.
+    from: IpAddr,
     /// Kept here, because the task may be deleted before it has stopped.
     grace: Duration,
     /// When the task first delayed its replacement.
@@ -76,10 +78,22 @@ impl Fence {
         task_ids: &[String],
         now: Duration,
     ) -> Option<FenceOrders> {
-        let node = state.node(node_id).filter(|it| it.parted_at.is_none())?;
-        let is_own = known_addresses(node).any(|it| it.to_canonical() == caller.to_canonical());
-        // After a recovery, an unknown task may be newer than the state.
-        let knows_all = node_state(node) == NodeState::Down && state.history_gap().is_none();
+        let node = state.node(node_id);
+        let is_own = match node {
+            Some(node) if node.parted_at.is_some() => return None,
+            Some(node) => {
+                known_addresses(node).any(|it| it.to_canonical() == caller.to_canonical())
+            }
+            None => (task_ids.iter().filter_map(|id| self.0.get(id))).any(|it| it.from == caller),
+        };
+        // After a recovery, an unknown task may be newer than the state, and a removed node may be
+        // in the other half of a split cluster.
+        let has_history = state.history_gap().is_none();
+        let knows_all = match node {
+            Some(node) => has_history && is_own && node_state(node) == NodeState::Down,
+            None if state.is_banned(node_id) && (is_own || has_history) => has_history,
+            None => return None,
+        };
         let mut orders = FenceOrders::default();
         for id in task_ids {
             let task = state.task(id);
@@ -88,14 +102,13 @@ impl Fence {
             }
             let mut listed = self.0.get(id).copied().or(task.map(|task| Listed {
                 at: now,
+                from: caller,
                 grace: stop_grace_period(task).try_into().unwrap_or_default(),
                 blocking_since: None,
                 must_stop: false,
             }));
             let Some(listed) = &mut listed else {
-                orders
-                    .unknown
-                    .extend((is_own && knows_all).then(|| id.clone()));
+                orders.unknown.extend(knows_all.then(|| id.clone()));
                 continue;
             };
             if is_own {
@@ -153,7 +166,7 @@ impl Fence {
 
     fn may_be_running(&self, state: &State, task: &Task, now: Duration) -> bool {
         let Some(node) = state.node(&task.node_id) else {
-            return false;
+            return self.0.get(&task.id).is_some_and(|it| it.is_fresh(now));
         };
         let is_down = node_state(node) == NodeState::Down;
         match self.0.get(&task.id) {
@@ -176,7 +189,8 @@ impl Fence {
         for old in slot_of(state, replacement).filter(|it| !is_wanted(it)) {
             let blocks = self.may_be_running(state, old, now)
                 && self.0.get_mut(&old.id).is_none_or(|listed| {
-                    listed.must_stop |= old.node_id != target && !is_job(old);
+                    listed.must_stop |=
+                        state.node(&old.node_id).is_none() || old.node_id != target && !is_job(old);
                     if !listed.must_stop && listed.is_fresh(now) {
                         // Wait without a time limit in two cases. A job's task must be allowed to
                         // finish, and a replacement on the same locked node can't start yet anyway.
@@ -194,7 +208,9 @@ impl Fence {
 /// Replaces the assignment in `update` with a status that explains why `task` must wait for `old`.
 /// Returns false if the task already has that status.
 fn explain_wait(state: &State, task: &Task, old: &Task, update: &mut TaskUpdate) -> bool {
-    let node = state.node(&old.node_id).map_or("", |it| node_name(it));
+    let node = state
+        .node(&old.node_id)
+        .map_or(&*old.node_id, |it| node_name(it));
     // A node chooses its own name, and a long name could make the Raft log entry too large to
     // commit.
     let node: String = node.chars().take(MAX_NAME_CHARS).collect();
@@ -217,11 +233,12 @@ fn is_superseded(state: &State, task: &Task) -> bool {
     let is_elsewhere = |it: &Task| !it.node_id.is_empty() && it.node_id != task.node_id;
     task.desired_state() == TaskState::Remove
         || !is_wanted(task)
-            && !is_job(task)
+            && (!is_job(task) || state.node(&task.node_id).is_none())
             && slot_of(state, task).any(|it| is_wanted(it) && is_elsewhere(it))
 }
 
 /// A job's task is left to finish, because stopping it could look like a successful completion.
+/// That doesn't apply once its node is removed, because the node can't report anything.
 fn is_job(task: &Task) -> bool {
     task.job_iteration.is_some()
 }

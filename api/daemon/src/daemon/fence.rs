@@ -167,6 +167,7 @@ impl Fencing {
             let request = FenceRequest {
                 node_id: node.node_id.clone(),
                 task_ids: task_ids.to_vec(),
+                incarnation: node.incarnation,
             };
             let response = channel.machines().fence(request).await.map_err(drop)?;
             Ok::<_, ()>((channel, response.into_inner()))

@@ -152,7 +152,11 @@ impl machines_server::Machines for Machines {
                 "the swarm does not have a leader; try again",
             ));
         }
-        let FenceRequest { node_id, task_ids } = request.get_ref();
+        let FenceRequest {
+            node_id,
+            task_ids,
+            incarnation,
+        } = request.get_ref();
         // A node with a session stops its own tasks, so the caller must be something else.
         if self
             .sessions
@@ -162,6 +166,10 @@ impl machines_server::Machines for Machines {
             return Ok(Response::new(FenceResponse::default()));
         }
         let orders = self.core.read(|state| {
+            // A node that has created its own cluster doesn't take orders from this one.
+            state
+                .cluster()
+                .filter(|it| it.incarnation >= *incarnation)?;
             let list = |fence: &mut Fence, now| fence.list(state, (node_id, caller), task_ids, now);
             self.sessions.with_fence(list)
         });

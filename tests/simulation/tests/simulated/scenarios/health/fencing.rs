@@ -212,3 +212,29 @@ fn a_locked_manager_keeps_a_task_that_no_other_node_can_run() -> Result<()> {
         keeps_its_tasks(&mut group.nodes[2])
     })
 }
+
+#[test]
+fn removing_a_locked_manager_stops_its_task_before_the_replacement_starts() -> Result<()> {
+    simulate(|| {
+        let mut group = Managers::start(3, &["--autolock"])?;
+        let (index, leader) = (group.followers()?[0], group.leader(0)?);
+        place(
+            &group,
+            index,
+            &format!("--detach --mode replicated-job -e {}", Tasks::SLOW),
+        )?;
+        lock(&mut group.nodes[index])?;
+        let cli = &group.nodes[leader].cli;
+        std::thread::sleep(REPLACEMENT / 2);
+        cli.ok_line(&format!("node demote m{index}"))?;
+        ensure!(holders(&group) == [index]);
+        cli.ok_line(&format!("node rm m{index}"))?;
+        holds_for("the task runs at most once", REPLACEMENT, || {
+            ensure!(holders(&group).len() <= 1, "{:?}", holders(&group));
+            Ok(())
+        })?;
+        let moved = holders(&group);
+        ensure!(moved.len() == 1 && moved != [index], "{moved:?}");
+        Ok(())
+    })
+}
