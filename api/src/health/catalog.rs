@@ -102,6 +102,14 @@ fn entry(code: Code) -> (Severity, Audience, &'static str, &'static str, &'stati
              restart that node's Docker Engine"),
         Code::ContainerUnmanaged => (Critical, Public, "",
             "Docker Engine has lost track of a container", "stop the container"),
+        Code::RaftLogDamaged => (Critical, Host, "",
+            "A manager's Raft files are damaged",
+            "keep that manager running while it rewrites the files from memory, which takes about \
+             two minutes; meanwhile, run waxseal backup create FILE, and check the disk"),
+        Code::ManagerLinkDown => (Warning, Host, "",
+            "Two managers can't reach each other",
+            "before you restart a manager, check that the routes and firewalls let every manager \
+             connect to every other manager"),
         Code::VersionRejected => (Critical, Public, "secret ls",
             "A secret or config was rejected", ""),
         Code::VersionBlocked => (Warning, Public, "secret ls",

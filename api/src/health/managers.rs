@@ -40,6 +40,10 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
     }
     findings.extend(state.nodes().filter_map(|it| promotion(it)));
     if state.cluster().is_some_and(|it| unlock_key::is_on(it)) {
+        let reports = managers.iter().filter_map(|it| inputs.report(&it.id));
+        let mut problems = reports.flat_map(|it| &it.problems);
+        let has_spare =
+            has_spare && !problems.any(|it| Code::from_name(&it.code) == Code::ManagerLinkDown);
         let running = managers.iter().filter(|it| is_reachable(it));
         findings.extend(running.filter_map(|it| restart(inputs, state, it, has_spare)));
     }
@@ -73,7 +77,8 @@ fn restart(inputs: &Inputs, state: &State, node: &Node, has_spare: bool) -> Opti
             None if has_spare => return None,
             None => (
                 "the other managers would have no quorum to unlock it".to_owned(),
-                "start or add managers before you restart this one",
+                "start or add managers, and check that they can reach each other, before you \
+                 restart this one",
             ),
         }
     } else if report.has_unlock_method {

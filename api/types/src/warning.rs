@@ -182,6 +182,10 @@ pub enum WarningCode {
     ContainerNotRunning,
     /// A task's container was renamed, or is still running after the task has ended.
     ContainerUnmanaged,
+    /// Two running managers can't connect to each other.
+    ManagerLinkDown,
+    /// A running manager's Raft files are damaged, so it would fail to restart.
+    RaftLogDamaged,
     /// The current version of a secret or config made a task fail.
     VersionRejected,
     /// Tasks won't get the current version of a secret or config without help.
@@ -354,6 +358,8 @@ mod tests {
         (WarningCode::JobFailing, "job_failing"),
         (WarningCode::ContainerNotRunning, "container_not_running"),
         (WarningCode::ContainerUnmanaged, "container_unmanaged"),
+        (WarningCode::ManagerLinkDown, "manager_link_down"),
+        (WarningCode::RaftLogDamaged, "raft_log_damaged"),
         (WarningCode::VersionRejected, "version_rejected"),
         (WarningCode::VersionBlocked, "version_blocked"),
         (WarningCode::VersionRollingOut, "version_rolling_out"),

@@ -81,6 +81,7 @@ pub struct StoredSnapshot(Arc<Stored>);
 #[derive(Debug)]
 struct Stored {
     path: PathBuf,
+    number: u64,
     file: Arc<dyn DiskFile>,
     cipher: SnapshotCipher,
     meta: Meta,
@@ -308,6 +309,18 @@ impl SnapshotStore {
                 }
             }
         }
+    }
+
+    /// Opens the latest snapshot as a restart would, and reads all of it.
+    pub(crate) fn verify(&self) -> Result<(), StoreError> {
+        let Some(StoredSnapshot(latest)) = self.latest() else {
+            return Ok(());
+        };
+        let (store, path) = (&self.0, latest.path.clone());
+        let opened = open_stored(&*store.disk, path, latest.number, &store.keys, &store.owner)?;
+        let mut reader = opened.reader();
+        while reader.next_chunk()?.is_some() {}
+        Ok(())
     }
 
     /// Re-encrypts the latest snapshot if it uses a retired key, and removes older snapshots that
@@ -686,6 +699,7 @@ fn open_stored(
     }
     let meta = meta.into();
     Ok(StoredSnapshot(Arc::new(Stored {
+        number,
         named: NamedFile::at(disk, &path),
         path,
         file,

@@ -11,8 +11,12 @@ use waxseal_cluster::{
 };
 
 use crate::{
-    UnlockTest, error::ProposeError, forward::LeaderClient, health::timings::Timings,
-    sources::Stores, unknown_nodes::UnknownNodes,
+    UnlockTest,
+    error::ProposeError,
+    forward::LeaderClient,
+    health::{latent::LatentFaults, timings::Timings},
+    sources::Stores,
+    unknown_nodes::UnknownNodes,
 };
 
 /// Context shared by the manager's services and loops.
@@ -30,6 +34,7 @@ pub(crate) struct Core {
     pub(crate) timings: Arc<Timings>,
     /// Names of the Docker Engines whose gossip port is unreachable.
     pub(crate) closed_ports: Mutex<BTreeSet<String>>,
+    pub(crate) latent: LatentFaults,
     pub(crate) unknown_nodes: UnknownNodes,
     pub(crate) stores: Stores,
     pub(crate) unlock_test: UnlockTest,

@@ -1,6 +1,7 @@
 //! Monitors a manager's log and disk and produces warnings for the operator.
 
 pub(crate) mod conditions;
+pub(crate) mod latent;
 pub(crate) mod metrics;
 pub(crate) mod timings;
 pub(crate) mod unlock_test;
@@ -11,6 +12,7 @@ use std::{
     time::Duration,
 };
 
+use futures::future::join_all;
 use tokio::time::{self, Instant};
 use tokio_util::sync::CancellationToken;
 use waxseal_cluster::{
@@ -157,6 +159,22 @@ impl RaftNode {
         }
     }
 
+    /// Connects to each of the other members, and returns the errors by node ID.
+    pub(crate) async fn probe_members(&self, own_id: &str) -> BTreeMap<String, String> {
+        let members = self.peers.members().into_iter();
+        let others = members.filter(|(_, member)| member.node_id != own_id);
+        let probes = others.map(async |(_, member)| {
+            let dialed = self
+                .peers
+                .dial_as(&member.addr, Some(&member.node_id))
+                .await;
+            dialed
+                .err()
+                .map(|error| (member.node_id, error.to_string()))
+        });
+        join_all(probes).await.into_iter().flatten().collect()
+    }
+
     /// Returns true if log files were deleted while this manager was running.
     pub(crate) fn has_lost_files(&self) -> bool {
         self.conditions
@@ -186,6 +204,7 @@ impl RaftNode {
     pub(crate) fn warnings(&self, core: &Core) -> BTreeMap<String, WarningKind> {
         let mut warnings = self.warnings_of_managers(core);
         warnings.extend(ports::warnings(core));
+        warnings.extend(latent::warnings(core));
         warnings.extend(self.audit.warnings());
         warnings.extend(self.demotion_warnings(core));
         warnings

@@ -4,7 +4,7 @@ mod start;
 
 use std::{collections::BTreeMap, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
 
-use futures::future::{BoxFuture, join_all};
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::{
@@ -222,17 +222,7 @@ impl Manager {
     /// Connects to each of the other managers. Returns the error for each one that didn't respond,
     /// by node ID. This doesn't need a leader, and takes at most a second.
     pub fn probe_managers(&self) -> BoxFuture<'_, BTreeMap<String, String>> {
-        let members = self.raft.peers.members().into_iter();
-        let others = members.filter(|(_, member)| member.node_id != self.core.node_id);
-        let probes = others.map(async |(_, member)| {
-            let peers = &self.raft.peers;
-            let error = peers
-                .dial_as(&member.addr, Some(&member.node_id))
-                .await
-                .err();
-            error.map(|error| (member.node_id, error.to_string()))
-        });
-        Box::pin(async { join_all(probes).await.into_iter().flatten().collect() })
+        Box::pin(self.raft.probe_members(&self.core.node_id))
     }
 
     /// Reads the value of one secret from its source, without involving the leader. The caller must

@@ -156,6 +156,7 @@ impl World {
         let state = Arc::new(RwLock::new(self.state));
         let clock = Arc::new(ManualClock::at(now));
         Arc::new(Core {
+            latent: Default::default(),
             unlock_test: Default::default(),
             stores: crate::sources::Stores::default(),
             node_id: "m1".into(),

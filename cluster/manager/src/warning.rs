@@ -7,6 +7,10 @@ pub enum WarningKind {
     DiskFull,
     /// A manager's Raft log is unwritable, damaged, or missing entries.
     RaftLog,
+    /// This manager's Raft files no longer contain what it wrote.
+    LogDamaged,
+    /// This manager can't connect to a manager that the leader can reach.
+    LinkDown,
     /// The original cluster and one created with `--force-new-cluster` are both running.
     SplitCluster,
     /// A Docker Engine's overlay network ports are unreachable.

@@ -98,6 +98,16 @@ impl<C: StoreConfig> LogStore<C> {
         self.core.check_files_exist(self.snapshots.latest_file())
     }
 
+    /// Reads the segments and the latest snapshot from disk, and authenticates them. Blocks.
+    ///
+    /// # Errors
+    /// Returns the first damage or read error.
+    pub fn verify(&self) -> Result<(), StoreError> {
+        let verify = || self.snapshots.verify().and_then(|()| self.core.verify());
+        // A file can be purged, or its key retired, during the first attempt.
+        verify().or_else(|_| verify())
+    }
+
     /// Writes the deferred commit record. Call this regularly, because a manager never discards an
     /// entry that is recorded as committed, even if a leader lacks it. If `note` is set, also saves
     /// the log's end position in the vote file.

@@ -19,6 +19,7 @@ mod segment_file;
 mod spare;
 #[cfg(test)]
 mod tests;
+mod verify;
 mod vote_file;
 mod write_latency;
 mod writer;

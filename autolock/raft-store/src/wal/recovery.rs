@@ -436,17 +436,17 @@ impl Replay {
 }
 
 /// Reads the records of a segment in order.
-struct Records<'a> {
-    bytes: &'a [u8],
-    cipher: &'a SegmentCipher,
-    offset: usize,
-    number: u64,
-    tag: Tag,
+pub(super) struct Records<'a> {
+    pub(super) bytes: &'a [u8],
+    pub(super) cipher: &'a SegmentCipher,
+    pub(super) offset: usize,
+    pub(super) number: u64,
+    pub(super) tag: Tag,
 }
 
 impl Records<'_> {
     /// Returns the next record if it is complete, correctly numbered, and authentic.
-    fn next(&mut self, scratch: &mut Zeroizing<Vec<u8>>) -> Option<RecordHeader> {
+    pub(super) fn next(&mut self, scratch: &mut Zeroizing<Vec<u8>>) -> Option<RecordHeader> {
         let rest = self.bytes.get(self.offset..)?;
         let header = RecordHeader::decode(rest, self.cipher.segment_id())?;
         if header.number != self.number {

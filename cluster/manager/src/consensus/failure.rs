@@ -35,6 +35,8 @@ pub(crate) struct Monitor {
     /// Updated while the state is locked, so that readers of the state see matching removals.
     pub(crate) removals: Arc<RecentRemovals>,
     pub(crate) last_removal: Arc<LastRemoval>,
+    /// True while the log or the snapshot is known to be damaged.
+    pub(crate) is_repairing: Arc<AtomicBool>,
 }
 
 impl Monitor {

@@ -7,7 +7,7 @@ use std::{
     mem::take,
     panic::{AssertUnwindSafe, catch_unwind},
     path::PathBuf,
-    sync::Arc,
+    sync::{Arc, atomic::Ordering},
     time::{Duration, Instant},
 };
 
@@ -428,6 +428,13 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
                 Ok(stored) => return Ok(stored.to_openraft()),
                 Err(error) => error,
             };
+            // While the files are damaged, stopping would lose the intact state in memory.
+            if self.monitor.is_repairing.load(Ordering::Relaxed)
+                && let Some(before) = self.snapshots.latest()
+            {
+                tracing::warn!(%error, "failed to replace the damaged Raft files");
+                return Ok(before.to_openraft());
+            }
             if !error.is_full() || self.monitor.stopped.is_cancelled() {
                 return Err(write_error(&self.monitor, error));
             }

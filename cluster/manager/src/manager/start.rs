@@ -38,6 +38,7 @@ use crate::{
     engines::{gossip::introduce_engines, ports::check_engine_ports},
     error::StartError,
     forward::{LeaderClient, LeaderConnection},
+    health::latent,
     leader::{LeaderSlot, LeaderTasks},
     manager::Manager,
     page_cipher::PageCipher,
@@ -127,6 +128,7 @@ impl Manager {
             cluster_id: config.owner.cluster_id.clone(),
             advertise_addr: config.advertise_addr.clone(),
             feature_level: config.feature_level(),
+            latent: latent::LatentFaults::default(),
             unlock_test: config.unlock_test.clone(),
             stores: sources::Stores::new(config.programs.clone()),
             state,
@@ -508,6 +510,11 @@ fn spawn_common_tasks(
         .clone()
         .keep_healthy(Arc::clone(core), stopped.clone());
     tasks.spawn(health);
+    tasks.spawn(latent::watch(
+        Arc::clone(core),
+        raft_node.clone(),
+        stopped.clone(),
+    ));
     let audit = raft_node
         .clone()
         .keep_audit_log(Arc::clone(core), stopped.clone());

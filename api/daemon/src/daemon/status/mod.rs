@@ -338,6 +338,8 @@ fn raft_warnings(manager: &Manager) -> Vec<Warning> {
         let code = match kind {
             WarningKind::DiskFull => WarningCode::RaftDiskFull,
             WarningKind::RaftLog => WarningCode::RaftLogProblem,
+            WarningKind::LogDamaged => WarningCode::RaftLogDamaged,
+            WarningKind::LinkDown => WarningCode::ManagerLinkDown,
             WarningKind::SplitCluster => WarningCode::SplitCluster,
             WarningKind::PortsClosed => WarningCode::OverlayPortsClosed,
             WarningKind::IngressFull => WarningCode::IngressNetworkFull,

@@ -1,8 +1,8 @@
 //! Tests the findings about the quorum, the leader, and the managers' disks.
 
-use std::{fs, thread::sleep, time::Duration};
+use std::{fs, os::unix::fs::FileExt, thread::sleep, time::Duration};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use waxseal_api_types::{findings::Coverage, managers};
 use waxseal_simulation::{Node, Tasks, simulate};
 use waxseal_tests::{
@@ -198,5 +198,61 @@ fn missing_audit_records_are_fetched_when_another_manager_returns() -> Result<()
         let found = doctor.finds(Code::AuditLogIncomplete, Warning, "node m1", step)?;
         start(&mut group.nodes[0])?;
         found.says("the other managers are online")?.clears()
+    })
+}
+
+#[test]
+fn two_followers_that_cannot_reach_each_other_are_reported() -> Result<()> {
+    simulate(|| {
+        let group = Managers::start(3, &[])?;
+        let (doctor, followers) = (
+            Doctor::on(&group.nodes[group.leader(0)?]),
+            group.followers()?,
+        );
+        let [one, other] = [0, 1].map(|it| &group.nodes[followers[it]]);
+        one.host.cut_to(other.host);
+        let subject = format!("node {}", one.name);
+        let found = doctor.finds(Code::ManagerLinkDown, Warning, &subject, "firewalls")?;
+        one.host.reconnect();
+        found
+            .says(&format!("to manager {}", other.name))?
+            .clears()?;
+        doctor.is_green()
+    })
+}
+
+#[test]
+fn damaged_raft_files_are_reported_and_rewritten_before_a_restart() -> Result<()> {
+    simulate(|| {
+        let mut node = Node::start("node")?;
+        node.init(&[])?;
+        next_write(&node.engine, "kept", SOON)?;
+        let secrets = node.cli.ok_line("secret ls -q")?;
+        for prefix in ["log-", "snap"] {
+            sleep(Duration::from_secs(150));
+            Doctor::on(&node).lacks(Code::RaftLogDamaged)?;
+            let files = fs::read_dir(node.data_root().join("swarm/raft"))?.flatten();
+            let files = files.filter(|it| it.file_name().to_string_lossy().starts_with(prefix));
+            let files = files.map(|it| it.path());
+            // The newest segment is still empty, and only the newest snapshot is in use.
+            let path = if prefix == "log-" {
+                files.min()
+            } else {
+                files.max()
+            }
+            .context("no file")?;
+            fs::File::options()
+                .write(true)
+                .open(path)?
+                .write_all_at(b"XXXXXXXX", 600)?;
+            let step = "keep that manager running";
+            Doctor::on(&node)
+                .finds(Code::RaftLogDamaged, Critical, "node node", step)?
+                .clears()?;
+            node.restart()?;
+            node.reaches("active")?;
+            ensure!(node.cli.ok_line("secret ls -q")? == secrets);
+        }
+        Ok(())
     })
 }

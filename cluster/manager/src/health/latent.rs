@@ -1,0 +1,116 @@
+//! Looks for faults that would otherwise show only after a restart or an election: a damaged Raft
+//! log, and two managers that can't connect to each other.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
+use waxseal_cluster::trust::unlock_key::{is_reachable, name_or_id};
+
+use crate::{consensus::node::RaftNode, context::Core, election::Leader, warning::WarningKind};
+
+/// Interval between checks while nothing is wrong.
+const INTERVAL: Duration = Duration::from_secs(60);
+/// Interval between checks after a failure.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// A large log is read less often, so that reading takes at most 1/500 of the time.
+const PAUSE_FACTOR: u32 = 500;
+/// Even a log on a stalled disk is read again after this long.
+const MAX_INTERVAL: Duration = Duration::from_secs(3600);
+/// A connection must fail this many times in a row. That outlasts a restart of the other manager.
+const MIN_FAILURES: u32 = 3;
+
+/// The results of the latest checks.
+#[derive(Default)]
+pub(crate) struct LatentFaults {
+    log_damage: Mutex<Option<String>>,
+    /// The number of consecutive failed connections and the latest error, by node ID.
+    links: Mutex<BTreeMap<String, (u32, String)>>,
+}
+
+/// Runs the checks until `stopped` is canceled.
+pub(crate) async fn watch(core: Arc<Core>, raft: RaftNode, stopped: CancellationToken) {
+    let both = async { tokio::join!(watch_log(&core, &raft), watch_links(&core, &raft)) };
+    stopped.run_until_cancelled(both).await;
+}
+
+async fn watch_log(core: &Core, raft: &RaftNode) {
+    let mut pause = INTERVAL;
+    loop {
+        sleep(pause).await;
+        let (log, started) = (raft.log.clone(), Instant::now());
+        let damage = raft.monitor.blocking(move || log.verify()).await.err();
+        // Files that were deleted have their own finding.
+        let damage = damage.filter(|_| !raft.has_lost_files());
+        raft.monitor
+            .is_repairing
+            .store(damage.is_some(), Ordering::Relaxed);
+        pause = (started.elapsed() * PAUSE_FACTOR).clamp(INTERVAL, MAX_INTERVAL);
+        if damage.is_some() {
+            // As after the removal of a secret, a snapshot from memory then replaces the files.
+            raft.monitor.last_removal.record();
+            pause = RECHECK_INTERVAL;
+        }
+        *core.latent.log_damage.lock() = damage.map(|error| cause(&error.to_string()));
+    }
+}
+
+/// Opens new connections, because a firewall may still allow the established ones.
+async fn watch_links(core: &Core, raft: &RaftNode) {
+    let mut pause = INTERVAL;
+    loop {
+        sleep(pause).await;
+        let mut failed = raft.probe_members(&core.node_id).await;
+        // A manager that is down, and a missing leader, have their own findings.
+        let has_leader = *raft.leader.borrow() != Leader::None;
+        failed.retain(|id, _| has_leader && reachable_name(core, id).is_some());
+        pause = if failed.is_empty() {
+            INTERVAL
+        } else {
+            RECHECK_INTERVAL
+        };
+        let mut links = core.latent.links.lock();
+        let before = std::mem::take(&mut *links);
+        for (id, error) in failed {
+            let count = before
+                .get(&id)
+                .map_or(1, |(count, _)| count.saturating_add(1));
+            links.insert(id, (count, cause(&error)));
+        }
+    }
+}
+
+/// Removes the advice from an error. It's meant for a manager that is starting or joining, and a
+/// restart would lose the intact state.
+fn cause(error: &str) -> String {
+    error.split("; ").next().unwrap_or(error).to_owned()
+}
+
+/// Returns a manager's name if the leader can reach that manager.
+fn reachable_name(core: &Core, node_id: &str) -> Option<String> {
+    core.read(|state| {
+        Some(name_or_id(state.node(node_id).filter(|it| is_reachable(it))?).to_owned())
+    })
+}
+
+pub(crate) fn warnings(core: &Core) -> Vec<(String, WarningKind)> {
+    let damage = core.latent.log_damage.lock().clone().map(|error| {
+        let text =
+            format!("this manager's Raft files are damaged, so it would fail to restart: {error}");
+        (text, WarningKind::LogDamaged)
+    });
+    let links = core.latent.links.lock().clone();
+    let links = links.into_iter().filter_map(|(id, (count, error))| {
+        let name = reachable_name(core, &id).filter(|_| count >= MIN_FAILURES)?;
+        let text = format!(
+            "this manager can't connect to manager {name}, so the next election may fail: {error}"
+        );
+        Some((text, WarningKind::LinkDown))
+    });
+    damage.into_iter().chain(links).collect()
+}
