@@ -148,7 +148,7 @@ fn entry(code: Code) -> (Severity, Audience, &'static str, &'static str, &'stati
             "TLS 1.2 is accepted",
             "remove --tls12 from that node's daemon once no engine needs it"),
         Code::LowDiskSpace => (Critical, Host, "",
-            "A disk is full or read-only", "free up space on that disk, or repair it"),
+            "A disk is full or failing", "free up space on that disk, or repair it"),
         Code::MemoryUnprotected => (Notice, Host, "",
             "Memory isn't fully protected", "turn on memfd_secret in that host's kernel"),
         Code::LeftoverState => (Warning, Host, "",

@@ -2,6 +2,7 @@
 
 use std::{
     net::{IpAddr, Ipv4Addr},
+    path::PathBuf,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -153,6 +154,8 @@ pub struct EngineStatus {
     /// The host's UID and GID for root in a container, which aren't 0 under `--userns-remap`.
     /// `None` until the first check.
     pub root_user: Option<(u32, u32)>,
+    /// The engine's data root. `None` until the first check.
+    pub data_root: Option<PathBuf>,
 }
 
 impl GateContext {
@@ -340,6 +343,11 @@ impl GateContext {
     pub(crate) fn set_root_user(&self, ids: (u32, u32)) {
         self.status
             .send_if_modified(|status| status.root_user.replace(ids) != Some(ids));
+    }
+
+    pub(crate) fn set_data_root(&self, path: &str) {
+        self.status
+            .send_if_modified(|it| it.data_root.replace(path.into()) != it.data_root);
     }
 
     pub(crate) fn set_is_in_docker_swarm(&self, value: bool) {

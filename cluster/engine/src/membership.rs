@@ -92,6 +92,7 @@ async fn step(context: &GateContext, docker: &DockerSocket) -> Result<StepOutcom
     };
     context.set_authorization_plugins(info.plugins.authorization.clone().unwrap_or_default());
     context.set_root_user(info.root_user());
+    context.set_data_root(&info.docker_root_dir);
     let known_id = context.node_id();
     let next = if *context.wanted.borrow() != wanted {
         // The engine's state may predate the change, such as its release to a stock swarm.

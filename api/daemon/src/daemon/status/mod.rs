@@ -1,6 +1,6 @@
 //! Builds the local node's status from the daemon's own state.
 
-mod disk_space;
+pub(super) mod disk_space;
 pub(crate) mod expiry;
 pub(crate) mod host;
 mod log;
@@ -159,7 +159,18 @@ impl Daemon {
             warnings.push(WarningCode::Tls12Allowed.warning("TLS 1.2 is accepted (--tls12)"));
         }
         let low_space = disk_space::warning(&self.context.config.data_root, LOW_SPACE_BYTES)
-            .or_else(|| disk_space::warning(&self.context.config.exec_root, LOW_EXEC_SPACE_BYTES));
+            .or_else(|| disk_space::warning(&self.context.config.exec_root, LOW_EXEC_SPACE_BYTES))
+            .or_else(|| {
+                let root = self
+                    .context
+                    .gate
+                    .as_ref()?
+                    .status()
+                    .borrow()
+                    .data_root
+                    .clone()?;
+                self.engine_disk.warning(root)
+            });
         warnings.extend(coded(WarningCode::LowDiskSpace, low_space));
         let failing = ways.iter().flat_map(|way| &way.problem);
         warnings.extend(coded(WarningCode::UnlockMethodFailing, failing));
