@@ -110,6 +110,7 @@ fn entry(code: Code) -> (Severity, Audience, &'static str, &'static str, &'stati
             "Two managers can't reach each other",
             "before you restart a manager, check that the routes and firewalls let every manager \
              connect to every other manager"),
+        Code::ServiceUnstable => (Warning, Public, "service ls", "A service keeps restarting", ""),
         Code::VersionRejected => (Critical, Public, "secret ls",
             "A secret or config was rejected", ""),
         Code::VersionBlocked => (Warning, Public, "secret ls",

@@ -35,7 +35,10 @@ fn describe(cause: ShortfallCause) -> String {
         ShortfallCause::Starting => "a task is starting".to_owned(),
         ShortfallCause::Stalled => "a task is taking too long to start".to_owned(),
         ShortfallCause::Unscheduled(task) => format!("a task can't be scheduled: {}", error(task)),
-        ShortfallCause::Restarting(task) => format!(
+        ShortfallCause::Ended => {
+            "its restart policy doesn't replace a task that has stopped".to_owned()
+        }
+        ShortfallCause::Restarting(task) | ShortfallCause::Unstable(task) => format!(
             "a task is running again, but it keeps failing: {}",
             error(task)
         ),
@@ -64,6 +67,15 @@ fn missing_tasks(service: &Service, shortfall: Shortfall) -> Finding {
     match shortfall.cause {
         ShortfallCause::Starting => found(Code::ServiceStarting).in_progress(),
         ShortfallCause::Finished => found(code).severity(Severity::Notice),
+        ShortfallCause::Ended => found(code).fix(format!(
+            "run waxseal service ps {0}; to restart all of its tasks, run waxseal service update \
+             --force {0}",
+            shell_word(name)
+        )),
+        ShortfallCause::Unstable(_) => {
+            finding(Code::ServiceUnstable, format!("in {noun} {name}, {cause}"))
+                .run(&["service", "ps", name])
+        }
         ShortfallCause::Failing(task) | ShortfallCause::Restarting(task)
             if task.running_since.is_some() =>
         {

@@ -182,6 +182,8 @@ pub enum WarningCode {
     ContainerNotRunning,
     /// A task's container was renamed, or is still running after the task has ended.
     ContainerUnmanaged,
+    /// A service's task is running, but its last two predecessors each failed within an hour.
+    ServiceUnstable,
     /// Two running managers can't connect to each other.
     ManagerLinkDown,
     /// A running manager's Raft files are damaged, so it would fail to restart.
@@ -358,6 +360,7 @@ mod tests {
         (WarningCode::JobFailing, "job_failing"),
         (WarningCode::ContainerNotRunning, "container_not_running"),
         (WarningCode::ContainerUnmanaged, "container_unmanaged"),
+        (WarningCode::ServiceUnstable, "service_unstable"),
         (WarningCode::ManagerLinkDown, "manager_link_down"),
         (WarningCode::RaftLogDamaged, "raft_log_damaged"),
         (WarningCode::VersionRejected, "version_rejected"),

@@ -6,7 +6,7 @@ use time::{Duration, OffsetDateTime};
 
 use super::{
     is_current,
-    orchestrator::is_eligible,
+    orchestrator::{has_ended, is_eligible},
     task::{created_at, exited_on_its_own, status_time, stop_grace_period},
     times::{clamped_duration, opt_date_time},
 };
@@ -29,7 +29,9 @@ const START_TIMEOUT: Duration = Duration::minutes(5);
 /// predecessor, and at least this long.
 const STABLE_AFTER: Duration = Duration::seconds(30);
 /// A task that ran for this long wasn't part of a crash loop.
-const MAX_LOOP_PERIOD: Duration = Duration::minutes(5);
+const MAX_LOOP_PERIOD: Duration = Duration::HOUR;
+/// If its tasks run for this long between crashes, a service is unstable instead of broken.
+const SLOW_LOOP_PERIOD: Duration = Duration::minutes(5);
 /// A program that ran for this long before it exited with 0 was probably a server.
 const SERVER_RUN_TIME: Duration = Duration::HOUR;
 /// With a longer restart delay than the default, a program that exits with 0 runs periodically.
@@ -53,8 +55,12 @@ pub enum ShortfallCause<'a> {
     Finished,
     /// The task is starting, and nothing has gone wrong so far.
     Starting,
-    /// The task has been starting for too long, or it was stopped and isn't being replaced.
+    /// The replacement of this task is running, but its predecessors failed after several minutes.
+    Unstable(&'a Task),
+    /// The task has been starting for too long, or its replacement is overdue.
     Stalled,
+    /// The task has stopped, and the restart policy doesn't allow another.
+    Ended,
     /// No node can run this task.
     Unscheduled(&'a Task),
     /// This task is the latest of several that failed, and its replacement has only just started.
@@ -68,9 +74,11 @@ impl ShortfallCause<'_> {
         match self {
             ShortfallCause::Finished => 0,
             ShortfallCause::Starting => 1,
-            ShortfallCause::Stalled => 2,
-            ShortfallCause::Unscheduled(_) => 3,
-            ShortfallCause::Restarting(_) | ShortfallCause::Failing(_) => 4,
+            ShortfallCause::Unstable(_) => 2,
+            ShortfallCause::Stalled => 3,
+            ShortfallCause::Ended => 4,
+            ShortfallCause::Unscheduled(_) => 5,
+            ShortfallCause::Restarting(_) | ShortfallCause::Failing(_) => 6,
         }
     }
 }
@@ -102,7 +110,7 @@ pub fn shortfall<'a>(
     }
     let causes = slots.values_mut().filter_map(|tasks| {
         tasks.sort_by_key(|task| (created_at(task), !is_final(task)));
-        slot_cause(state, tasks, is_job(service), now)
+        slot_cause(state, service, tasks, now)
     });
     let causes: Vec<_> = causes.collect();
     let desired = match mode {
@@ -132,19 +140,19 @@ pub fn stalled_update<'a>(
     let tasks = state.tasks_of_service(&service.id).map(|it| &**it);
     tasks
         .filter(|it| is_wanted(it) && observed_state(it) < TaskState::Running)
-        .filter_map(|it| slot_cause(state, &[it], false, now))
+        .filter_map(|it| slot_cause(state, service, &[it], now))
         .find(|it| matches!(it, ShortfallCause::Stalled | ShortfallCause::Unscheduled(_)))
 }
 
 /// Returns why a slot has no task that is running steadily. `tasks` are ordered by age.
 fn slot_cause<'a>(
     state: &State,
+    service: &Service,
     tasks: &[&'a Task],
-    is_job: bool,
     now: OffsetDateTime,
 ) -> Option<ShortfallCause<'a>> {
     let newest = *tasks.last()?;
-    if is_job
+    if is_job(service)
         && tasks
             .iter()
             .any(|it| observed_state(it) == TaskState::Complete)
@@ -160,9 +168,12 @@ fn slot_cause<'a>(
             && node.is_some_and(|it| node_state(it) != NodeState::Down)
     };
     if let Some(running) = tasks.iter().find(|task| is_running(task)) {
-        let failure = last_failure?;
-        let is_loop = failures.next().is_some() && now < stable_at(running, failure)?;
-        return is_loop.then_some(ShortfallCause::Restarting(failure));
+        let (failure, earlier) = last_failure.zip(failures.next())?;
+        stable_at(running, failure).filter(|it| now < *it)?;
+        if run_time(failure) < SLOW_LOOP_PERIOD {
+            return Some(ShortfallCause::Restarting(failure));
+        }
+        return (run_time(earlier) < MAX_LOOP_PERIOD).then_some(ShortfallCause::Unstable(failure));
     }
     let has_error = newest.status.as_ref().is_some_and(|it| !it.err.is_empty());
     let container = newest.spec.as_ref().and_then(|it| it.container.as_ref());
@@ -174,6 +185,8 @@ fn slot_cause<'a>(
             ShortfallCause::Unscheduled(newest)
         }
         (_, Some(failure)) => ShortfallCause::Failing(failure),
+        (TaskState::Complete, None) if restart_delay(newest).is_none() => ShortfallCause::Finished,
+        _ if has_ended(state, service, tasks, now) => ShortfallCause::Ended,
         (TaskState::Complete, None) => ShortfallCause::Finished,
         _ if is_wanted(newest) => waiting_since(Some(created_at(newest)), waits, now),
         _ => waiting_since(status_time(newest), waits, now),
@@ -255,10 +268,9 @@ fn has_failed(task: &Task) -> bool {
     let health = task.status.as_ref().map(|it| it.exit_health());
     match (observed_state(task), restart_delay(task)) {
         (TaskState::Failed | TaskState::Rejected, _) => true,
-        (TaskState::Complete, Some(delay)) => delay <= DEFAULT_DELAY,
-        (TaskState::Complete, None) => {
+        (TaskState::Complete, delay) => {
             matches!(health, Some(ExitHealth::Unhealthy | ExitHealth::Stopped))
-                || run_time(task) >= SERVER_RUN_TIME
+                || delay.map_or(run_time(task) >= SERVER_RUN_TIME, |it| it <= DEFAULT_DELAY)
                 || task.endpoint.iter().any(|it| !it.ports.is_empty())
         }
         _ => false,
@@ -276,7 +288,15 @@ mod tests {
     fn summary(world: &World, id: &str) -> String {
         let found = shortfall(&world.state, world.service(id), world.now);
         found.map_or_else(String::new, |it| {
-            let cause = ["finished", "starting", "stalled", "unscheduled", "failing"];
+            let cause = [
+                "finished",
+                "starting",
+                "unstable",
+                "stalled",
+                "ended",
+                "unscheduled",
+                "failing",
+            ];
             let cause = cause[usize::from(it.cause.rank())];
             format!("{}/{} {cause}", it.available, it.desired)
         })
@@ -352,16 +372,43 @@ mod tests {
         assert!(!has_failed(&task));
         task.endpoint.get_or_insert_default().ports = vec![PortConfig::default()];
         assert!(has_failed(&task));
+        task.spec.get_or_insert_default().restart = Some(periodic(0));
+        assert!(has_failed(&task));
+    }
+
+    fn periodic(max_attempts: u64) -> RestartPolicy {
+        RestartPolicy {
+            condition: Condition::Any.into(),
+            delay: Some(std::time::Duration::from_secs(3600).try_into().unwrap()),
+            max_attempts,
+            ..RestartPolicy::default()
+        }
+    }
+
+    #[test]
+    fn a_task_that_will_not_be_replaced_has_ended() {
+        let mut world = World::with_nodes(1);
+        let [limited, never] =
+            [("a", periodic(1)), ("b", RestartPolicy::default())].map(|(name, policy)| {
+                let mut spec = replicated(name, 1);
+                task_spec(&mut spec).restart = Some(policy);
+                world.add_service(spec)
+            });
+        for expected in ["0/1 finished", "0/1 ended"] {
+            world.pass(Duration::hours(2));
+            world.run();
+            end_one(&mut world, &limited, TaskState::Complete);
+            world.settle();
+            assert_eq!(summary(&world, &limited), expected);
+        }
+        world.set_node_state("n1", NodeState::Down);
+        world.settle();
+        assert_eq!(summary(&world, &never), "0/1 ended");
     }
 
     #[test]
     fn a_service_that_is_meant_to_exit_has_not_failed() {
-        let periodic = RestartPolicy {
-            condition: Condition::Any.into(),
-            delay: Some(std::time::Duration::from_secs(3600).try_into().unwrap()),
-            ..RestartPolicy::default()
-        };
-        for policy in [RestartPolicy::default(), periodic] {
+        for policy in [RestartPolicy::default(), periodic(0)] {
             let mut world = World::with_nodes(1);
             let mut spec = replicated("once", 1);
             task_spec(&mut spec).restart = Some(policy);

@@ -94,6 +94,22 @@ struct Settled<'a> {
     standing: SlotState<'a>,
 }
 
+/// Returns true if the slot with these tasks won't get another task until the service changes.
+pub(super) fn has_ended(
+    state: &State,
+    service: &Service,
+    tasks: &[&Task],
+    now: OffsetDateTime,
+) -> bool {
+    let view = View { state, now };
+    let slot = Slot {
+        tasks: tasks.to_vec(),
+        ..Slot::new(Place::Slot(0))
+    };
+    let settled = slot::settle(&view, service, &slot, &mut Changes::default());
+    matches!(settled, Some(SlotState::Ended(last)) if !view.runs_again(service, last))
+}
+
 /// Plans the tasks of all services. `ids` must return a new object ID on each call.
 pub fn orchestrate(state: &State, now: OffsetDateTime, ids: &mut dyn FnMut() -> String) -> Planned {
     let view = View { state, now };

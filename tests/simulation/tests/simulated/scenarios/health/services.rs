@@ -205,3 +205,23 @@ fn no_command_succeeds_while_its_tasks_crash_every_three_seconds() -> Result<()>
         Ok(())
     })
 }
+
+#[test]
+fn a_service_that_crashes_every_six_minutes_is_reported_between_crashes() -> Result<()> {
+    simulate(|| {
+        let manager = Node::start("manager")?;
+        manager.init(&[])?;
+        manager.cli.ok_line("service create --name web -- web")?;
+        manager.tasks.crash();
+        std::thread::sleep(Duration::from_mins(6));
+        let doctor = Doctor::on(&manager);
+        doctor.lacks(Code::ServiceUnstable)?;
+        manager.tasks.crash();
+        std::thread::sleep(Duration::from_mins(1));
+        let found = doctor.finds(Code::ServiceUnstable, Warning, WEB, "service ps web")?;
+        manager
+            .cli
+            .ok_line("service update --env-add FIXED=1 web")?;
+        found.clears()
+    })
+}
