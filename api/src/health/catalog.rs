@@ -111,6 +111,9 @@ fn entry(code: Code) -> (Severity, Audience, &'static str, &'static str, &'stati
             "before you restart a manager, check that the routes and firewalls let every manager \
              connect to every other manager"),
         Code::ServiceUnstable => (Warning, Public, "service ls", "A service keeps restarting", ""),
+        Code::ClusterPortPublished => (Critical, Public, "",
+            "A service publishes a port that the cluster needs",
+            "publish a different port, or remove the service, before you restart any node"),
         Code::VersionRejected => (Critical, Public, "secret ls",
             "A secret or config was rejected", ""),
         Code::VersionBlocked => (Warning, Public, "secret ls",

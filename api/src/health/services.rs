@@ -1,4 +1,4 @@
-//! Rules for services: missing tasks and paused updates.
+//! Rules for services: missing tasks, paused updates, and ports that the cluster needs.
 
 use waxseal_api_types::{
     WarningCode as Code,
@@ -6,7 +6,12 @@ use waxseal_api_types::{
 };
 use waxseal_cluster::{
     State, counted,
-    objects::{Service, Task, TaskState, service_spec::Mode, update_status},
+    objects::{
+        Service, Task, TaskState,
+        port_config::{Protocol, PublishMode},
+        service_spec::Mode,
+        update_status,
+    },
     observed_state,
     plan::{Shortfall, ShortfallCause, is_job, is_wanted, shortfall, stalled_update, unplaceable},
     service_name, shell_word,
@@ -14,7 +19,14 @@ use waxseal_cluster::{
 
 use super::{Inputs, Refine, finding, subject};
 
+/// The port on which engines exchange network information.
+const GOSSIP_PORT: u32 = 7946;
+/// The loopback port on which an attached engine connects to its daemon.
+const GATE_PORT: u32 = 237;
+const DEFAULT_DATA_PATH_PORT: u32 = 4789;
+
 pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>) {
+    let reserved = cluster_ports(state);
     let services = state.services().filter(|it| !it.pending_delete);
     for service in services.filter(|it| inputs.scope().sees::<Service>(state, it)) {
         let name = service_name(service);
@@ -24,7 +36,10 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
                 without_nodes(inputs, state, service).or_else(|| stalled(inputs, state, service))
             }
         };
-        let found = missing.into_iter().chain(paused_update(service));
+        let found = missing
+            .into_iter()
+            .chain(paused_update(service))
+            .chain(port_conflict(service, &reserved));
         findings.extend(found.map(|it| it.about(subject("service", &service.id, name))));
     }
 }
@@ -126,4 +141,32 @@ fn paused_update(service: &Service) -> Option<Finding> {
         let found = finding(Code::ServiceUpdatePaused, text);
         found.run(&["service", "ps", name]).fix(fix)
     })
+}
+
+/// Returns the ports on which the nodes communicate with each other.
+fn cluster_ports(state: &State) -> Vec<(Protocol, u32)> {
+    let managers = state.nodes().filter_map(|it| it.manager_status.as_ref());
+    let managers = managers.filter_map(|it| it.addr.rsplit_once(':')?.1.parse().ok());
+    let data_path = state
+        .cluster()
+        .map(|it| it.data_path_port)
+        .filter(|it| *it != 0);
+    let udp = [GOSSIP_PORT, data_path.unwrap_or(DEFAULT_DATA_PATH_PORT)];
+    let tcp = managers
+        .chain([GOSSIP_PORT, GATE_PORT])
+        .map(|it| (Protocol::Tcp, it));
+    tcp.chain(udp.map(|it| (Protocol::Udp, it))).collect()
+}
+
+/// The routing mesh redirects a published port on every node, even if a program is listening there.
+fn port_conflict(service: &Service, reserved: &[(Protocol, u32)]) -> Option<Finding> {
+    let port = service.endpoint.as_ref()?.ports.iter().find(|it| {
+        it.publish_mode() == PublishMode::Ingress
+            && reserved.contains(&(it.protocol(), it.published_port))
+    })?;
+    let (name, port) = (service_name(service), port.published_port);
+    let text = format!(
+        "service {name} publishes port {port}, which can block new connections between nodes"
+    );
+    Some(finding(Code::ClusterPortPublished, text))
 }

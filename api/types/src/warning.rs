@@ -182,6 +182,8 @@ pub enum WarningCode {
     ContainerNotRunning,
     /// A task's container was renamed, or is still running after the task has ended.
     ContainerUnmanaged,
+    /// A service publishes a port that the nodes use to reach each other.
+    ClusterPortPublished,
     /// A service's task is running, but its last two predecessors each failed within an hour.
     ServiceUnstable,
     /// Two running managers can't connect to each other.
@@ -360,6 +362,7 @@ mod tests {
         (WarningCode::JobFailing, "job_failing"),
         (WarningCode::ContainerNotRunning, "container_not_running"),
         (WarningCode::ContainerUnmanaged, "container_unmanaged"),
+        (WarningCode::ClusterPortPublished, "cluster_port_published"),
         (WarningCode::ServiceUnstable, "service_unstable"),
         (WarningCode::ManagerLinkDown, "manager_link_down"),
         (WarningCode::RaftLogDamaged, "raft_log_damaged"),

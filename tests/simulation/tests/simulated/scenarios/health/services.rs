@@ -225,3 +225,33 @@ fn a_service_that_crashes_every_six_minutes_is_reported_between_crashes() -> Res
         found.clears()
     })
 }
+
+#[test]
+fn a_service_that_publishes_the_managers_port_is_reported() -> Result<()> {
+    simulate(|| {
+        let manager = Node::start("manager")?;
+        manager.init(&[])?;
+        let publish = |name: &str, protocol: &str| {
+            let port = json!({"Protocol": protocol, "PublishedPort": 2377, "TargetPort": 80});
+            let task = json!({"ContainerSpec": {"Image": "nginx"}});
+            let spec =
+                json!({"Name": name, "TaskTemplate": task, "EndpointSpec": {"Ports": [port]}});
+            manager
+                .engine
+                .call("POST", "/services/create", Some(&spec))?
+                .expect(201)
+        };
+        let doctor = Doctor::on(&manager);
+        publish("harmless", "udp")?;
+        doctor.lacks(Code::ClusterPortPublished)?;
+        publish("web", "tcp")?;
+        let found = doctor.finds(
+            Code::ClusterPortPublished,
+            Critical,
+            WEB,
+            "remove the service",
+        )?;
+        manager.cli.ok_line("service rm web")?;
+        found.clears()
+    })
+}
