@@ -1,6 +1,8 @@
 //! `--dry-run`, which every command that destroys data or keys accepts.
 
 use serde_json::json;
+use waxseal_api_types::{docker::Reachability, managers::Manager};
+use waxseal_client::Client;
 
 use crate::{
     failure::Failure,
@@ -21,4 +23,41 @@ pub(crate) fn would<T: AsRef<str>>(
     format.print(&json!({"dry_run": true, "actions": actions}), || {
         (actions.iter()).try_for_each(|action| output::line(format!("would {action}")))
     })
+}
+
+/// What happens to a manager that a command takes away.
+#[derive(Clone, Copy)]
+pub(crate) enum Loss {
+    /// The manager leaves the Raft group, which lowers the size of a quorum.
+    Removed,
+    /// The manager remains a member, but can't vote.
+    CutOff,
+}
+
+/// Returns true if other managers would remain, but too few of them are reachable for a quorum.
+pub(crate) async fn loses_quorum(
+    client: &Client,
+    loss: Loss,
+    is_lost: impl Fn(&Manager) -> bool,
+) -> Result<bool, Failure> {
+    let mut voters = client.managers().await?.managers;
+    voters.retain(|it| it.voter);
+    let rest: Vec<_> = voters.iter().filter(|it| !is_lost(it)).collect();
+    let members = match loss {
+        Loss::Removed => rest.len(),
+        Loss::CutOff => voters.len(),
+    };
+    let reachable = rest
+        .iter()
+        .filter(|it| it.reachability == Reachability::Reachable);
+    Ok(!rest.is_empty() && reachable.count() <= members / 2)
+}
+
+/// Returns the error for a command that the managers would reject to protect their quorum.
+pub(crate) fn quorum_failure(name: &str) -> Failure {
+    Failure::refused(format!(
+        "the other managers would have no quorum without {}",
+        shown(name)
+    ))
+    .hint("run `waxseal manager ls`, and start, unlock, or add managers first")
 }

@@ -215,16 +215,26 @@ async fn preview_revocation(client: &Client, args: &RevokeArgs) -> Result<(), Fa
     let in_use = chosen
         .iter()
         .filter(|it| it.standing == CertificateStatus::Valid);
+    let mut cut_off = BTreeSet::new();
     for node in in_use.map(|it| &it.node_id).collect::<BTreeSet<_>>() {
         let valid = valid_for(node).await?;
         let is_chosen = |it: &Certificate| chosen.iter().any(|other| other.serial == it.serial);
         let Some(newest) = valid.first().filter(|it| is_chosen(it)) else {
             continue;
         };
+        cut_off.insert(node);
         if newest.role == NodeRole::Manager && !args.force {
             let failure =
                 Failure::refused(format!("this is the newest certificate of manager {node}"));
             return Err(failure.hint("to disconnect the manager anyway, add --force"));
+        }
+        if newest.role == NodeRole::Manager
+            && dry_run::loses_quorum(client, dry_run::Loss::CutOff, |it| {
+                cut_off.contains(&it.node_id)
+            })
+            .await?
+        {
+            return Err(dry_run::quorum_failure(node));
         }
         actions.push(format!("cut node {node} off from the cluster"));
     }

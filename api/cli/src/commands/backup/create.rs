@@ -56,14 +56,16 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
             "specify a file, or pipe the output: waxseal backup create - | ssh HOST 'cat >FILE'",
         ));
     }
+    let body = args.seal.body()?;
     if let Some(keep) = args.keep.filter(|_| args.dry_run) {
+        // This fails unless the daemon is a running manager.
+        client.managers().await?;
         let path = timestamped_path(&args.file)?;
         let old = remove_old(&args.file, &path, keep, true)?;
         let removals = old.iter().map(|it| format!("remove {}", it.display()));
         let write = [format!("write {}", path.display())];
         return dry_run::would(args.format, write.into_iter().chain(removals));
     }
-    let body = args.seal.body()?;
     let failed = |error: io::Error| {
         let file = args.file.display();
         Failure::refused(format!("cannot write {file}: {error}"))

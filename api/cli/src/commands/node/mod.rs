@@ -411,6 +411,13 @@ async fn preview_roles(
                 let failure = Failure::refused(format!("{name} is the last manager"));
                 return Err(failure.hint("promote another node first with `waxseal node promote`"));
             }
+            if dry_run::loses_quorum(client, dry_run::Loss::Removed, |it| {
+                managers.iter().all(|kept| kept.id != it.node_id)
+            })
+            .await?
+            {
+                return Err(dry_run::quorum_failure(name));
+            }
             format!("demote {name}, and delete its copy of the cluster state")
         });
     }

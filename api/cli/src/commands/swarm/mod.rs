@@ -101,6 +101,12 @@ async fn preview_leave(client: &Client, force: bool) -> Result<(), Failure> {
             return Err(Failure::refused("this node is a manager")
                 .hint("demote it first with `waxseal node demote`, or add --force"));
         }
+        if status.group.is_some()
+            && dry_run::loses_quorum(client, dry_run::Loss::Removed, |it| it.is_self).await?
+        {
+            actions
+                .push("leave the other managers without a quorum, because too few are reachable");
+        }
         actions.push(match status.group.map(|group| group.quorum.voters) {
             Some(1) => "erase the cluster and every secret in it, because this is the last manager",
             Some(_) => "erase this manager's copy of the cluster state",

@@ -48,6 +48,17 @@ fn a_third_manager_is_added_and_goes_down() -> Result<()> {
             let removes = text.contains("node rm") || text.contains("node demote");
             ensure!(text.contains("worker has been down") && !removes, "{text}");
         }
+        let id = node_id(&group.nodes[1].engine)?;
+        for words in [
+            &["node", "demote", "--dry-run", &id][..],
+            &["cert", "revoke", "--dry-run", "--force", "--node", &id],
+        ] {
+            let error = first.cli.fails(words)?;
+            ensure!(error.contains("no quorum"), "{error}");
+        }
+        first.cli.ok_line("node demote --dry-run worker")?;
+        let preview = first.cli.ok_line("swarm leave --force --dry-run")?;
+        ensure!(preview.contains("without a quorum"), "{preview}");
         third.up()?;
         down.clears()?;
         risk.says("only 2 of 3 managers")?.clears()?;
