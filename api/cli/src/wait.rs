@@ -99,6 +99,8 @@ pub(crate) struct Wait {
     pub(crate) interrupt_exit: Exit,
     /// Replaces the exit code of a request that is still failing at the deadline.
     pub(crate) outage_exit: Option<Exit>,
+    /// How long one check can take if there is no timeout.
+    pub(crate) check_timeout: Duration,
     started: Instant,
     is_late: bool,
     /// The last progress report.
@@ -115,6 +117,7 @@ impl Wait {
             is_quiet: false,
             interrupt_exit: Exit::Interrupted,
             outage_exit: None,
+            check_timeout: OUTAGE_TIMEOUT,
             started: Instant::now(),
             is_late: false,
             state: String::new(),
@@ -194,7 +197,10 @@ impl Wait {
             let left = self.timeout.unwrap_or(Duration::MAX);
             let left = left.saturating_sub(self.started.elapsed());
             self.is_late = left.is_zero();
-            let checked = timeout(left.saturating_add(LAST_CHECK_TIMEOUT), check(self)).await;
+            let limit = self.timeout.map_or(self.check_timeout, |_| {
+                left.saturating_add(LAST_CHECK_TIMEOUT)
+            });
+            let checked = timeout(limit, check(self)).await;
             match checked {
                 Ok(Ok(Some(value))) => return Ok(value),
                 Ok(Ok(None)) if self.is_late => return Err(self.timed_out(None)),
@@ -276,6 +282,8 @@ mod tests {
     async fn a_hung_request_does_not_outlast_the_deadline() {
         let (failure, seconds) = failure_of(Some(MINUTE), async |_| pending().await).await;
         assert_eq!((failure.exit, seconds), (Exit::Unreachable, 65));
+        let (failure, seconds) = failure_of(None, async |_| pending().await).await;
+        assert_eq!((failure.exit, seconds), (Exit::Unreachable, 120));
     }
 
     #[tokio::test(start_paused = true)]

@@ -108,10 +108,12 @@ impl Move {
         let mut report = Report::default();
         let mut keys = Vec::new();
         let mut since = (discriminant(&Progress::Managers), Instant::now());
-        let wait = Wait::new("the move", timeout).hint(format!(
+        let mut wait = Wait::new("the move", timeout).hint(format!(
             "the move continues while the daemon is running; run `{}` to watch it again",
             self.command
         ));
+        // A check may prompt for the unlock key.
+        wait.check_timeout = Duration::MAX;
         wait.until(async |_| {
             let progress = match client.takeover_status().await {
                 Ok(status) => {
