@@ -90,6 +90,12 @@ impl RenewError {
         matches!(self, RenewError::Unreachable(error) if error.is_certificate_failure())
     }
 
+    fn is_rate_limit(&self) -> bool {
+        use CertificateError::{Refused, Unavailable};
+        matches!(self, RenewError::Certificate(Refused(status) | Unavailable(status))
+            if status.code() == tonic::Code::ResourceExhausted)
+    }
+
     /// Returns true if this manager should assume that no manager can renew its certificate. Either
     /// it is the leader and can't issue a regular certificate, or it repeatedly failed to reach
     /// another manager that has a leader. A rejection from such a manager doesn't count as
@@ -120,7 +126,10 @@ pub(crate) async fn run_renewals(context: Arc<AgentContext>) {
             failures = failures.saturating_add(1);
             warn!(%error, failures, "failed to renew this node's certificate");
             context.status.send_modify(|status| {
-                status.renewal.error = Some(error.to_string());
+                // A rate limit results from the earlier failures, so it must not hide their cause.
+                if status.renewal.error.is_none() || !error.is_rate_limit() {
+                    status.renewal.error = Some(error.to_string());
+                }
                 status.renewal.is_unknown_node = error.is_unknown_node();
             });
             // No leader can be elected if every manager's certificate is expired or not yet valid.
