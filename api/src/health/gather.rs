@@ -3,9 +3,16 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use tokio::time::{Instant, sleep, timeout};
-use waxseal_cluster::{State, access::Grant, objects::Actor, sources::RefreshOptions};
+use waxseal_cluster::{
+    State,
+    access::Grant,
+    objects::{Actor, Node, NodeState},
+    plan::LABEL_VERSION,
+    sources::RefreshOptions,
+    trust::unlock_key::is_reachable,
+};
 
-use super::{Findings, Inputs, Reports, diagnose};
+use super::{Findings, Inputs, Reports, absent::node_state, diagnose};
 use crate::cluster::{ClusterError, NodeControl, Store};
 
 /// Timeout for each call to the leader.
@@ -70,7 +77,10 @@ pub async fn check(node: &dyn NodeControl, store: &dyn Store, request: &Request)
             _ => None,
         };
         // An ordinary election isn't a problem, so a thorough check waits for it to end.
-        let is_settled = reports.as_ref().is_some_and(|it| it.is_complete) && node.has_session();
+        let is_settled = reports
+            .as_ref()
+            .is_some_and(|it| it.is_complete && !it.awaits_nodes)
+            && node.has_session();
         if group.is_none()
             || request.reach != Reach::Managers
             || is_settled
@@ -128,12 +138,30 @@ async fn ask_leader(store: &dyn Store) -> Option<Reports> {
         fetch(has_identities, store.held_identities(""), |it| &it.task_id),
         fetch(has_origins, refreshes, |it| &it.secret_id),
     );
+    let mut awaits_nodes = false;
+    // A leader from an earlier release has no reports at all.
+    if let Some(nodes) = nodes.as_ref().filter(|it| !it.is_empty()) {
+        store.with_applied_state(0, &mut |state| {
+            awaits_nodes = state
+                .nodes()
+                .any(|it| !nodes.contains_key(&it.id) && should_report(it));
+        });
+    }
     Some(Reports {
+        awaits_nodes,
         is_complete: nodes.is_some() && identities.is_some() && refreshes.is_some(),
         nodes: nodes.unwrap_or_default(),
         identities: identities.into_iter().flatten().collect(),
         refreshes: refreshes.unwrap_or_default(),
     })
+}
+
+/// Returns true if the node sends reports and isn't known to be offline.
+fn should_report(node: &Node) -> bool {
+    let engine = node.description.as_ref().and_then(|it| it.engine.as_ref());
+    engine.is_some_and(|it| it.labels.contains_key(LABEL_VERSION))
+        && node_state(node) != Some(NodeState::Down)
+        && (node.manager_status.is_none() || is_reachable(node))
 }
 
 /// Returns one kind of report by ID, or `None` if the leader didn't respond.

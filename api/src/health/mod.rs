@@ -69,6 +69,8 @@ pub(crate) struct Inputs<'a> {
 pub(crate) struct Reports {
     /// False if the leader failed to send one kind of report.
     pub(crate) is_complete: bool,
+    /// True if some nodes haven't reported to this leader yet, as happens just after an election.
+    pub(crate) awaits_nodes: bool,
     /// By node ID.
     pub(crate) nodes: BTreeMap<String, NodeReport>,
     pub(crate) identities: identity::Reports,

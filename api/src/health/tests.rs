@@ -80,6 +80,7 @@ impl World {
             local,
             reports: Some(Reports {
                 is_complete: true,
+                awaits_nodes: false,
                 nodes: [(self.worker.clone(), report)].into(),
                 identities: identity::Reports::new(),
                 refreshes: self.refreshes.clone(),

@@ -208,3 +208,25 @@ fn a_removed_manager_does_not_blame_the_quorum() -> Result<()> {
         doctor.is_green()
     })
 }
+
+#[test]
+fn an_election_does_not_hide_a_workers_problem() -> Result<()> {
+    simulate(|| {
+        let mut group = Managers::start(3, &[])?;
+        let (leader, follower) = (group.leader(0)?, group.followers()?[0]);
+        let (doctor, worker) = (
+            Doctor::on(&group.nodes[follower]),
+            add_worker(&group.nodes[leader])?,
+        );
+        worker.host.set_clock(time::Duration::seconds(30));
+        let found = doctor.finds(Code::ClockSkew, Warning, WORKER, "synchronize")?;
+        group.nodes[leader].stop()?;
+        let findings = doctor.run()?.findings;
+        ensure!(
+            findings.iter().any(|it| it.code == Code::ClockSkew),
+            "{findings:#?}"
+        );
+        worker.host.set_clock(time::Duration::ZERO);
+        found.clears()
+    })
+}
