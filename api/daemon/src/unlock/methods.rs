@@ -44,6 +44,8 @@ pub(crate) struct UnlockMethodStates {
     /// True if the other managers may unlock this one.
     has_peers: AtomicBool,
     pub(crate) test: UnlockTest,
+    /// True while the key command is still running after a health check stopped waiting for it.
+    pub(crate) is_test_overdue: AtomicBool,
 }
 
 impl UnlockMethodStates {

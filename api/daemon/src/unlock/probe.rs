@@ -1,10 +1,9 @@
 //! Runs the key command when a health check asks for it, because the last scheduled run may be an
 //! hour old. This only reads the stored keys. Repairs are left to the keeper.
 
-use std::sync::Arc;
+use std::sync::{Arc, atomic::Ordering};
 
 use tokio::{sync::Mutex, time::timeout};
-use waxseal_cluster::rounded_duration;
 use waxseal_manager::UnlockTest;
 
 use super::UnlockMethod::Command;
@@ -30,19 +29,26 @@ impl Daemon {
 
 impl LocalManager {
     /// Concurrent callers share one run, which holds `running`. A slow run continues in the
-    /// background, and counts as a problem until it succeeds.
+    /// background, and causes a warning until it ends.
     async fn probe_command(self: Arc<Self>, running: Arc<Mutex<()>>) {
         if let Ok(guard) = Arc::clone(&running).try_lock_owned() {
             let this = Arc::clone(&self);
-            tokio::spawn(self.stopped.clone().run_until_cancelled_owned(async move {
-                this.record_command_result().await;
+            tokio::spawn(async move {
+                this.stopped
+                    .run_until_cancelled(this.record_command_result())
+                    .await;
+                this.context
+                    .unlock_ways
+                    .is_test_overdue
+                    .store(false, Ordering::Relaxed);
                 drop(guard);
-            }));
+            });
         }
         if timeout(UnlockTest::TIMEOUT, running.lock()).await.is_err() {
-            let limit = rounded_duration(UnlockTest::TIMEOUT);
-            let problem = format!("the unlock key command didn't finish within {limit}");
-            self.report_unlock_problem(Command, Some(problem));
+            self.context
+                .unlock_ways
+                .is_test_overdue
+                .store(true, Ordering::Relaxed);
         }
     }
 

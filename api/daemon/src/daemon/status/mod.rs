@@ -7,6 +7,8 @@ mod log;
 pub(crate) mod next_steps;
 pub(crate) mod view;
 
+use std::sync::atomic::Ordering;
+
 use waxseal_agent::{AgentStatus, SessionStatus};
 use waxseal_api::{
     HostEngine, LocalNode, ManagerGroup, UnlockMethodInfo, Warning, WarningCode,
@@ -31,6 +33,9 @@ use crate::{address::host_of, daemon::Daemon, unlock::UnlockMethod};
 
 const SET_CLOCK: &str =
     "check this host's clock and correct it if it is wrong; the node then resumes automatically";
+
+const SLOW_KEY_COMMAND: &str = "the unlock key command is slow, so its test hasn't finished; run \
+    `waxseal status` in 30 seconds to see whether it failed";
 
 const SLOW_DISK: &str = "this manager's disk is so slow that it delays changes, and this manager can't remain the leader";
 
@@ -174,6 +179,15 @@ impl Daemon {
         warnings.extend(coded(WarningCode::LowDiskSpace, low_space));
         let failing = ways.iter().flat_map(|way| &way.problem);
         warnings.extend(coded(WarningCode::UnlockMethodFailing, failing));
+        let is_slow = self
+            .context
+            .unlock_ways
+            .is_test_overdue
+            .load(Ordering::Relaxed);
+        warnings.extend(coded(
+            WarningCode::UnlockMethodFailing,
+            is_slow.then_some(SLOW_KEY_COMMAND),
+        ));
         warnings.extend(self.unlock_warnings());
         let overdue = self.context.identities.summary().warning;
         warnings.extend(coded(WarningCode::IdentityRenewalOverdue, overdue));
