@@ -3,7 +3,7 @@
 use http::StatusCode;
 use maud::{Markup, html};
 use waxseal_api_types::{
-    ErrorReason,
+    ErrorReason, WarningCode,
     docker::{LocalNodeState, Reachability},
     managers::Managers,
     status::{LocalRole, NodeStatus},
@@ -148,6 +148,14 @@ pub(super) async fn unavailable(cx: &Context<'_>, group: &Managers) -> Result<Re
             outage("nodes", "This node is a worker", body)
         }
         _ if status.group.as_ref().is_some_and(|it| it.leader.is_none()) => {
+            let findings = cx.read_as_admin(cx.api.findings()).await?.findings;
+            if let Some(found) = findings
+                .iter()
+                .find(|it| it.code == WarningCode::NodeRejected)
+            {
+                let body = html! { (sentence(&found.explanation)) (sentence(&found.fix)) };
+                return Ok(outage("bad", &found.title, body));
+            }
             let rows = group.managers.iter().map(|manager| {
                 let name = Some(&manager.hostname).filter(|it| !it.is_empty());
                 let name = name.unwrap_or(&manager.node_id);

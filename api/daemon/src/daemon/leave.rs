@@ -40,6 +40,10 @@ const LOSE_CONSENSUS: &str = "Doing so may lose the consensus of your cluster. "
 /// Docker Engine's message for leaving while locked.
 const LEAVE_LOCKED: &str = "Swarm is encrypted and locked. Please unlock it first or use `--force` to ignore this message.";
 
+/// Replaces Docker Engine's advice to force a new cluster, which would split a working cluster.
+const REJECTED: &str = "the other managers reject this manager; add `--force` to leave, which erases \
+    its copy of the cluster state";
+
 /// How long a warning about the quorum lets the operator leave anyway.
 const REPEAT_WINDOW: Duration = Duration::from_secs(60);
 const MAY_BE_VOTER: &str = "this node did not leave, because it may already count toward the \
@@ -74,6 +78,9 @@ impl Daemon {
                 return Err(ClusterError::LeaveRefused(LEAVE_LOCKED.to_owned()));
             }
             Control::Member(member) if member.local_manager.is_manager() && !force => {
+                if self.local_node().is_rejected {
+                    return Err(ClusterError::LeaveRefused(REJECTED.to_owned()));
+                }
                 return Err(manager_leave_error(
                     member.local_manager.manager().as_deref(),
                 ));

@@ -438,7 +438,8 @@ fn next_steps(view: &View, problems: &Problems) -> Vec<String> {
         ],
         _ if problems.refusal.is_some() => vec![
             "run waxseal swarm leave --force on this node, then the waxseal swarm join command \
-             that waxseal swarm join-token prints on a manager; the managers reject this node"
+             that waxseal swarm join-token ROLE prints on a manager; the managers reject this \
+             node"
                 .to_owned(),
         ],
         LocalNodeState::Pending | LocalNodeState::Active if problems.is_joining_voter => vec![

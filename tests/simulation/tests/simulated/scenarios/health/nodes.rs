@@ -202,6 +202,11 @@ fn a_removed_manager_does_not_blame_the_quorum() -> Result<()> {
         )?;
         doctor.lacks(Code::NoQuorum)?;
         doctor.lacks(Code::NodeDown)?;
+        let error = removed.cli.fails(&["swarm", "leave"])?;
+        ensure!(
+            error.contains("reject") && !error.contains("new-cluster"),
+            "{error}"
+        );
         removed.cli.ok_line("swarm leave --force")?;
         removed.join(&first.manager_token()?, &first.remote())?;
         found.says("removed")?.clears()?;
