@@ -214,7 +214,7 @@ pub(crate) async fn info(
         format!("WARNING: this manager can also be unlocked with {from}: {protection}")
     }));
     warnings.extend(swarm.warnings.iter().map(|&text| text.to_owned()));
-    if view.is_some() {
+    if view.is_some() || !local.control_available {
         let findings = check(&*api.node, &*api.store, &Request::new(Reach::Local)).await;
         // Docker's own text covers two managers.
         let summary = findings.summary().into_iter();

@@ -55,7 +55,10 @@ fn unresponsive(node: &Node, error: &str) -> Finding {
     let cause = error.split("; ").next().unwrap_or(error);
     let text = format!("manager {name} is not responding: {cause}");
     let found = finding(Code::NodeDown, text).run(&["manager", "ls"]);
-    found.fix(start(node))
+    found.fix(format!(
+        "{}; if it is running, check the network and the firewalls",
+        start(node)
+    ))
 }
 
 /// The leader waits for such a node, and then marks it as down.

@@ -53,8 +53,9 @@ fn describe(problem: &ContainerProblem, node: Subject) -> Option<Finding> {
         )
     };
     let found = match problem.kind() {
-        Kind::Paused => found(Code::ContainerNotRunning, "is paused")
-            .fix(format!("run docker unpause {id} on {host}")),
+        Kind::Paused => found(Code::ContainerNotRunning, "is paused").fix(format!(
+            "run docker unpause {id} on {host}, or ask an administrator to do that"
+        )),
         Kind::Missing => found(
             Code::ContainerNotRunning,
             "has stopped, but the engine still reports the task as running",

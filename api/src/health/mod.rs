@@ -163,6 +163,7 @@ impl Findings {
         let own = self.own.iter().filter(|it| {
             [
                 WarningCode::CheckIncomplete,
+                WarningCode::NodeRejected,
                 WarningCode::ApiCertificateExpiring,
             ]
             .contains(&it.code)

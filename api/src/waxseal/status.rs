@@ -82,12 +82,16 @@ async fn status(State(api): State<ApiState>) -> Result<Response, Problem> {
             "run waxseal unlock --share to enter another share".to_owned(),
         );
     }
-    let concerns = if is_current {
+    let concerns = if findings.coverage != Coverage::LocalState {
         findings.concerns()
     } else {
         Vec::new()
     };
-    next.extend(Warning::messages(&concerns));
+    // The steps for a rejected node are already in the list.
+    let others = concerns
+        .iter()
+        .filter(|it| it.code != WarningCode::NodeRejected);
+    next.extend(others.map(|it| it.message.clone()));
     let some = |text: String| (!text.is_empty()).then_some(text);
     let role = role(&local);
     let managers = local.remote_managers.into_iter();
@@ -159,6 +163,11 @@ fn role(local: &LocalNode) -> Option<LocalRole> {
 /// Returns advice for urgent warnings, which is shown before any other advice.
 fn steps_for_warnings(local: &LocalNode) -> Vec<&'static str> {
     let mut steps = Vec::new();
+    if local.has_warning(WarningCode::RaftLogDamaged) {
+        steps.push(
+            "keep this manager running until it has rewritten its files, and create a backup",
+        );
+    }
     if local.has_warning(WarningCode::SplitCluster) {
         steps.push(
             "decide which of the two swarms to keep; the warning above explains how, and what you \

@@ -172,6 +172,9 @@ fn quorum(cx: &Context, cluster: &Cluster) -> Markup {
         _ if let Some(tone) = tone_of(cx, WarningCode::QuorumAtRisk) => {
             (tone, "Can't lose another manager".to_owned())
         }
+        _ if let Some(tone) = tone_of(cx, WarningCode::ManagerLinkDown) => {
+            (tone, "An election may fail".to_owned())
+        }
         0 => (Tone::Quiet, "No spare manager".to_owned()),
         spare => (
             Tone::Good,

@@ -138,6 +138,13 @@ pub(super) async fn unavailable(cx: &Context<'_>, group: &Managers) -> Result<Re
             };
             outage("nodes", "This node isn't in a cluster", body)
         }
+        _ if status
+            .concerns
+            .iter()
+            .any(|it| it.code == WarningCode::NodeRejected) =>
+        {
+            outage("bad", "The managers reject this node", steps)
+        }
         (_, Some(LocalRole::Worker)) => {
             let managers = status.managers.iter().map(|manager| manager.addr.as_str());
             let body = html! {
@@ -148,14 +155,6 @@ pub(super) async fn unavailable(cx: &Context<'_>, group: &Managers) -> Result<Re
             outage("nodes", "This node is a worker", body)
         }
         _ if status.group.as_ref().is_some_and(|it| it.leader.is_none()) => {
-            let findings = cx.read_as_admin(cx.api.findings()).await?.findings;
-            if let Some(found) = findings
-                .iter()
-                .find(|it| it.code == WarningCode::NodeRejected)
-            {
-                let body = html! { (sentence(&found.explanation)) (sentence(&found.fix)) };
-                return Ok(outage("bad", &found.title, body));
-            }
             let rows = group.managers.iter().map(|manager| {
                 let name = Some(&manager.hostname).filter(|it| !it.is_empty());
                 let name = name.unwrap_or(&manager.node_id);

@@ -81,6 +81,10 @@ fn a_container_that_does_not_match_its_task_is_reported_until_it_is_fixed() -> R
             })?;
             ensure!(found["subject"]["name"] == "db", "{found}");
             worker.finds(code)?;
+            for path in ["/waxseal/v1/status", "/info"] {
+                let text = worker.engine.get(path)?.to_string();
+                ensure!(text.contains("the container of task db.1"), "{text}");
+            }
             let fix = found["fix"]
                 .as_str()
                 .and_then(|it| it.split_once("run docker "));
