@@ -25,10 +25,10 @@ pub(crate) fn would<T: AsRef<str>>(
     })
 }
 
-/// What happens to a manager that a command takes away.
+/// What happens to a manager when a command takes it out of service.
 #[derive(Clone, Copy)]
 pub(crate) enum Loss {
-    /// The manager leaves the Raft group, which lowers the size of a quorum.
+    /// The manager leaves the Raft group, which reduces the quorum size.
     Removed,
     /// The manager remains a member, but can't vote.
     CutOff,

@@ -55,7 +55,7 @@ pub trait NodeControl: Send + Sync {
     async fn probe_managers(&self) -> Option<BTreeMap<String, String>> {
         None
     }
-    /// Has the managers test their unlock methods, and returns their updated reports.
+    /// Asks the managers to test their unlock methods, and returns their updated reports.
     async fn test_unlock(&self) -> Vec<NodeReport> {
         Vec::new()
     }

@@ -139,12 +139,12 @@ fn entry(code: Code) -> (Severity, Audience, &'static str, &'static str, &'stati
         Code::RootNativeTasks => (Critical, Admin, "",
             "A node allows native tasks as root",
             "set native-tasks to off or nonroot in that node's daemon.json, and restart its \
-             daemon; restart managers one at a time, and unlock each before the next"),
+             daemon; restart managers one at a time, and unlock each one before you continue"),
         Code::TasksOnManager => (Warning, Admin, "", "A manager runs application tasks", "move the tasks"),
         Code::MetricsOff => (Warning, Admin, "",
             "A node doesn't serve metrics",
             "set metrics-addr in that node's daemon.json, and restart its daemon; restart managers \
-             one at a time, and unlock each before the next"),
+             one at a time, and unlock each one before you continue"),
         Code::UnencryptedNetwork => (Notice, Admin, "",
             "An overlay network isn't encrypted",
             "if you don't trust the network between your hosts, create it again with --opt \

@@ -69,7 +69,7 @@ fn describe(problem: &ContainerProblem, node: Subject) -> Option<Finding> {
         )),
         Kind::Renamed => found(
             Code::ContainerUnmanaged,
-            "was renamed, so it would keep running next to its replacement",
+            "was renamed, so it would keep running alongside its replacement",
         )
         .fix(format!("run docker rename {id} {task} on {host}"))
         .severity(Severity::Warning),

@@ -179,7 +179,7 @@ fn join_token(inputs: &Inputs, token: &LimitedToken) -> Option<Finding> {
     let what = format!("join token {}", token.id);
     let found = expiring(inputs, Code::JoinTokenExpiring, &what, end, Duration::ZERO)?;
     let found = found.fix(format!(
-        "if nodes will join after that, run waxseal join-token create; once you no longer need \
+        "to add nodes after it expires, run waxseal join-token create; once you no longer need \
          this token, run waxseal join-token revoke {}",
         token.id
     ));

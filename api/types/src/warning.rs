@@ -184,7 +184,7 @@ pub enum WarningCode {
     ContainerUnmanaged,
     /// A service publishes a port that the nodes use to reach each other.
     ClusterPortPublished,
-    /// A service's task is running, but its last two predecessors each failed within an hour.
+    /// A task is running, but the previous two tasks each failed within an hour of starting.
     ServiceUnstable,
     /// Two running managers can't connect to each other.
     ManagerLinkDown,

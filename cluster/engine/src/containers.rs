@@ -33,7 +33,7 @@ pub(crate) async fn watch(context: Arc<GateContext>) {
 
 /// Returns `None` if a connected engine didn't list its containers.
 async fn check(context: &GateContext) -> Option<Vec<ContainerProblem>> {
-    // During a takeover or the way back, another cluster may own the containers.
+    // During a takeover or `takeover back`, another cluster may own the containers.
     let is_moving = !context.former_roots().is_empty() || context.release.lock().is_some();
     if is_moving || !context.status.borrow().connected {
         return Some(Vec::new());

@@ -213,7 +213,7 @@ impl Manager {
         }
     }
 
-    /// Has each manager test its unlock methods, and returns the updated reports of those that
+    /// Asks each manager to test its unlock methods, and returns the updated reports of those that
     /// responded. This doesn't need a leader.
     pub fn test_unlock(&self) -> BoxFuture<'_, Vec<NodeReport>> {
         Box::pin(test_managers(&self.core, &self.raft))

@@ -55,7 +55,7 @@ pub enum ShortfallCause<'a> {
     Finished,
     /// The task is starting, and nothing has gone wrong so far.
     Starting,
-    /// The replacement of this task is running, but its predecessors failed after several minutes.
+    /// This task's replacement is running, but the previous tasks failed after several minutes.
     Unstable(&'a Task),
     /// The task has been starting for too long, or its replacement is overdue.
     Stalled,
@@ -205,7 +205,8 @@ fn latest_failures<'a>(tasks: &[&'a Task]) -> impl Iterator<Item = &'a Task> {
     ended.take_while(move |task| is_alike(task) && has_failed(task))
 }
 
-/// Returns when a running task has outlived the crash loop that `failure` may be part of.
+/// Returns the time at which a running task is considered stable, if `failure` may be part of a
+/// crash loop.
 fn stable_at(running: &Task, failure: &Task) -> Option<OffsetDateTime> {
     let period = Some(run_time(failure)).filter(|it| *it < MAX_LOOP_PERIOD)?;
     let since = opt_date_time(running.running_since.as_ref())?;

@@ -124,8 +124,8 @@ impl SessionMessages {
         Some(Next { message, keys })
     }
 
-    /// Returns true while this host's manager may be holding the gossip port. A manager uses that
-    /// port until its node's record shows an engine. If so, this also schedules the next check.
+    /// Returns true while this host's manager may be holding the gossip port. In that case, also
+    /// schedules the next check. A manager uses the port until its node's record shows an engine.
     pub(crate) fn awaits_port(&mut self, node: &Node, listen: Option<IpAddr>) -> bool {
         let now = Instant::now();
         let is_late =

@@ -22,7 +22,8 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 const PAUSE_FACTOR: u32 = 500;
 /// Even a log on a stalled disk is read again after this long.
 const MAX_INTERVAL: Duration = Duration::from_secs(3600);
-/// A connection must fail this many times in a row. That outlasts a restart of the other manager.
+/// A connection is reported after this many consecutive failures. That gives the other manager
+/// enough time to restart.
 const MIN_FAILURES: u32 = 3;
 
 /// The results of the latest checks.
@@ -52,7 +53,7 @@ async fn watch_log(core: &Core, raft: &RaftNode) {
             .store(damage.is_some(), Ordering::Relaxed);
         pause = (started.elapsed() * PAUSE_FACTOR).clamp(INTERVAL, MAX_INTERVAL);
         if damage.is_some() {
-            // As after the removal of a secret, a snapshot from memory then replaces the files.
+            // Replace the files with a snapshot from memory, just as removing a secret does.
             raft.monitor.last_removal.record();
             pause = RECHECK_INTERVAL;
         }
@@ -85,8 +86,8 @@ async fn watch_links(core: &Core, raft: &RaftNode) {
     }
 }
 
-/// Removes the advice from an error. It's meant for a manager that is starting or joining, and a
-/// restart would lose the intact state.
+/// Removes the advice from an error. That advice is meant for a manager that is starting or
+/// joining. Restarting a running manager would lose the intact state in memory.
 fn cause(error: &str) -> String {
     error.split("; ").next().unwrap_or(error).to_owned()
 }

@@ -166,7 +166,7 @@ impl machines_server::Machines for Machines {
             return Ok(Response::new(FenceResponse::default()));
         }
         let orders = self.core.read(|state| {
-            // A node that has created its own cluster doesn't take orders from this one.
+            // A node that has created its own cluster ignores this cluster's instructions.
             state
                 .cluster()
                 .filter(|it| it.incarnation >= *incarnation)?;

@@ -209,8 +209,8 @@ fn is_replaced(service: &ServiceSummary, up_to_date: &[TaskSummary], all: &[Task
     })
 }
 
-/// Returns true while a task that was scaled away is still running. The managers delete such a task
-/// if its node is down.
+/// Returns true while a task is still running after a scale-down removed it. The managers delete
+/// the task if its node is down.
 fn has_surplus(service: &ServiceSummary, all: &[TaskSummary]) -> bool {
     let slots: BTreeSet<u64> = all
         .iter()

@@ -37,7 +37,7 @@ impl EngineDisk {
         let mut last = self.0.lock();
         let age = last.started.map_or(Duration::MAX, |it| it.elapsed());
         if last.is_running && age >= CHECK_TIMEOUT {
-            return Some(format!("the disk of {} isn't responding", root.display()));
+            return Some(format!("the disk for {} isn't responding", root.display()));
         }
         if !last.is_running && age >= CHECK_INTERVAL {
             let this = Arc::clone(self);
