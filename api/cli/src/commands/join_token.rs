@@ -93,8 +93,11 @@ async fn create(client: &Client, args: CreateArgs) -> Result<(), Failure> {
         cidrs: args.cidrs,
         labels,
     };
-    let raw: Value = client.post(ROUTE, &body).await?;
+    let mut raw: Value = client.post(ROUTE, &body).await?;
+    let address = async { manager_address(client, &client.info().await?.swarm.node_id).await };
     if args.format == Format::Json && !args.quiet {
+        // The token is shown only once, so print it even if the address is unknown.
+        raw["address"] = address.await.ok().into();
         return output::json(&raw);
     }
     let NewJoinToken {
@@ -105,8 +108,7 @@ async fn create(client: &Client, args: CreateArgs) -> Result<(), Failure> {
     if args.quiet {
         return output::line(&*token);
     }
-    let local = client.info().await?.swarm;
-    let address = manager_address(client, &local.node_id).await?;
+    let address = address.await?;
     output::line(format!(
         "created token {}, which is shown only once; to add a node, run this command on it:\n",
         shown(&id)

@@ -61,6 +61,7 @@ pub(super) async fn run(client: &Client, args: &Args) -> Result<(), Failure> {
         let to_restart = to_restart(&host, Path::new(&engine.socket)).await;
         raw["is_attached"] = json!(host.is_engine_attached());
         raw["containers_to_restart"] = json!(to_restart.as_ref().ok());
+        raw["containers_to_restart_error"] = json!(to_restart.as_ref().err());
         let owner = if host.is_engine_attached() {
             "served by Waxseal, in front of the engine"
         } else {

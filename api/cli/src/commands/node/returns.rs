@@ -155,18 +155,19 @@ pub(super) async fn approve(client: &Client, args: ApproveArgs) -> Result<(), Fa
     if !args.discard_generated {
         unsaved::confirm_approval(client, args.node.as_deref(), args.yes).await?;
     }
-    let node_ids = args.format.aside(approve_nodes(client, &args)).await?;
-    args.format
-        .print(&json!({"node_ids": node_ids}), || Ok(()))?;
+    let result = args.format.aside(approve_nodes(client, &args)).await?;
+    args.format.print(&result, || Ok(()))?;
     if args.discard_generated {
         output::note("any generated values that only this node's tasks have will be discarded");
     }
     if args.wait.detach {
         return Ok(());
     }
-    let node_id = node_ids.first().filter(|_| args.node.is_some());
+    let node_id = result["node_ids"][0]
+        .as_str()
+        .filter(|_| args.node.is_some());
     let checks = async {
-        unsaved::check(client, node_id.map(String::as_str), args.wait.timeout).await?;
+        unsaved::check(client, node_id, args.wait.timeout).await?;
         restored::report(client, args.wait.timeout).await
     };
     args.format.aside(checks).await
@@ -226,10 +227,10 @@ pub(crate) async fn approve_restored(client: &Client) -> Result<Vec<String>, Fai
     Ok(node_ids)
 }
 
-/// Returns the IDs of the approved nodes.
-async fn approve_nodes(client: &Client, args: &ApproveArgs) -> Result<Vec<String>, Failure> {
+/// Returns the command's JSON result.
+async fn approve_nodes(client: &Client, args: &ApproveArgs) -> Result<serde_json::Value, Failure> {
     let Some(node) = &args.node else {
-        return approve_restored(client).await;
+        return Ok(json!({"node_ids": approve_restored(client).await?}));
     };
     let body = ApproveRequest {
         key: args.key.clone().unwrap_or_default(),
@@ -242,7 +243,7 @@ async fn approve_nodes(client: &Client, args: &ApproveArgs) -> Result<Vec<String
             "approved {}; it will rejoin within a few seconds",
             shown(&node_id)
         ))
-        .map(|()| vec![node_id]);
+        .map(|()| json!({"node_ids": [node_id]}));
     }
     output::line(format!(
         "approved {} to rejoin with key sha256:{} within one day; its last request came from {}",
@@ -250,7 +251,7 @@ async fn approve_nodes(client: &Client, args: &ApproveArgs) -> Result<Vec<String
         shown(&key),
         shown(&addr)
     ))?;
-    Ok(vec![node_id])
+    Ok(json!({"node_ids": [node_id], "key": key, "addr": addr}))
 }
 
 pub(super) async fn window(client: &Client, args: WindowArgs) -> Result<(), Failure> {

@@ -123,6 +123,7 @@ async fn initialize(client: &Client, args: Args) -> Result<Value, Failure> {
     let token = swarm.join_tokens.worker.0.as_str();
     output::secret_line(keys::join_commands(token, &address))?;
     let mut result = json!({"node_id": node_id, "address": address, "worker_token": token});
+    result["autolock"] = json!(is_auto_locked(&swarm));
     if init.auto_lock_managers {
         output::line(
             "\nstore this unlock key somewhere other than this host's disk; you need it for \
