@@ -90,13 +90,13 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
 
 fn show(format: Format, line: &[u8]) -> Result<(), Failure> {
     if format == Format::Json {
-        return output::raw(output::escape_json(&String::from_utf8_lossy(line)).as_bytes());
+        output::raw(output::escape_json(&String::from_utf8_lossy(line)).as_bytes())?;
     }
-    let Ok(event) = serde_json::from_slice::<Event>(line) else {
-        return match serde_json::from_slice::<StreamErrorLine>(line) {
-            Ok(StreamErrorLine { error }) => Err(Failure::refused(error)),
-            Err(_) => Ok(()),
-        };
+    if let Ok(StreamErrorLine { error }) = serde_json::from_slice(line) {
+        return Err(Failure::refused(error));
+    }
+    let (Format::Table, Ok(event)) = (format, serde_json::from_slice::<Event>(line)) else {
+        return Ok(());
     };
     let time = OffsetDateTime::from_unix_timestamp_nanos(event.time_nanos.into())
         .ok()
@@ -142,6 +142,15 @@ fn seconds(time: OffsetDateTime) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_error_in_the_stream_fails_in_every_format() {
+        for format in [Format::Table, Format::Json] {
+            let failure = show(format, b"{\"error\":\"too slow\"}\n").unwrap_err();
+            assert_eq!(failure.message, "too slow");
+            assert!(show(format, b"{}\n").is_ok());
+        }
+    }
 
     #[test]
     fn times_are_read_in_three_forms() {
