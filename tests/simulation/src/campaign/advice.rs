@@ -65,7 +65,7 @@ const ACTIONS: &[(&str, Action)] = &[
         "if the manager that this node joined through",
         Action::NamePeer,
     ),
-    ("if all of the managers above", Action::NamePeer),
+    ("if all of the managers that", Action::NamePeer),
     // `Cluster::name_peer_if_advised` follows this advice.
     (OVERDUE, Action::Nothing),
     ("run waxseal node", Action::RunCommands),
