@@ -7,13 +7,17 @@ use tokio::{
     io::copy_bidirectional,
     net::{TcpListener, TcpStream},
     sync::watch,
+    task::{JoinHandle, JoinSet},
 };
+use tokio_util::sync::CancellationToken;
 
 /// Forwards connections to a port.
 #[derive(Debug)]
 pub(crate) struct Proxy {
     address: SocketAddr,
     silenced: watch::Sender<u32>,
+    closing: CancellationToken,
+    accepting: JoinHandle<()>,
 }
 
 impl Proxy {
@@ -21,11 +25,15 @@ impl Proxy {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let address = listener.local_addr().unwrap();
         let (silenced, silent) = watch::channel(0);
-        tokio::spawn(async move {
-            while let Ok((mut near, _)) = listener.accept().await {
+        let closing = CancellationToken::new();
+        let closed = closing.clone();
+        let accepting = tokio::spawn(async move {
+            let mut connections = JoinSet::new();
+            while let Some(Ok((mut near, _))) = closed.run_until_cancelled(listener.accept()).await
+            {
                 let mut silent = silent.clone();
                 silent.mark_unchanged();
-                tokio::spawn(async move {
+                connections.spawn(async move {
                     let far = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await;
                     let Ok(mut far) = far else { return };
                     tokio::select! {
@@ -35,8 +43,20 @@ impl Proxy {
                     }
                 });
             }
+            connections.shutdown().await;
         });
-        Proxy { address, silenced }
+        Proxy {
+            address,
+            silenced,
+            closing,
+            accepting,
+        }
+    }
+
+    /// Closes the port and all connections.
+    pub(crate) async fn close(self) {
+        self.closing.cancel();
+        self.accepting.await.unwrap();
     }
 
     pub(crate) fn address(&self) -> SocketAddr {

@@ -277,8 +277,11 @@ async fn nodes_learn_of_new_managers() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; run tests/run"]
 async fn clients_of_other_managers_see_a_lost_leader_as_a_pause() {
-    let mut group = Group::of(3).await;
+    let mut first = Site::new(1);
+    first.proxy = Some(Proxy::to(first.port).await);
+    let mut group = Group::founded_at(first, 3).await;
     let leader = group.leader().await;
+    assert_eq!(leader, 0);
     let follower = group.followers().await[0];
     add_node(group.at(leader), "w1", NodeRole::Worker).await;
     let worker = group.world.worker(group.at(follower), "w1").await;
@@ -287,6 +290,8 @@ async fn clients_of_other_managers_see_a_lost_leader_as_a_pause() {
     let mut longest = Duration::ZERO;
     for number in 0..200 {
         if number == 100 {
+            // Unlike a killed process, a dropped manager could still close its sessions cleanly.
+            group.sites[leader].proxy.take().unwrap().close().await;
             group.kill(leader);
             killed = Some(Instant::now());
         }
