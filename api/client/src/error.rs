@@ -54,3 +54,18 @@ pub enum Error {
     #[error("a request failed, but the changes before it took effect")]
     AfterChange(#[source] Box<Error>),
 }
+
+impl Error {
+    /// Returns true if a request for a route without an ID failed because the server lacks that
+    /// route. Older daemons deny unknown routes to most users.
+    pub fn is_unsupported(&self) -> bool {
+        matches!(
+            self,
+            Error::PlainEngine(_)
+                | Error::Rejected {
+                    status: StatusCode::NOT_FOUND | StatusCode::FORBIDDEN,
+                    ..
+                }
+        )
+    }
+}

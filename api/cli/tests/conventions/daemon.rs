@@ -175,6 +175,7 @@ fn response(request: &str, command: &str, has_changed: bool) -> Value {
         (_, "/swarm/unlockkey") => json!({"UnlockKey": UNLOCK_KEY}),
         (_, "/swarm/init") => json!("id-a"),
         (_, "/identity") => json!({"jwt_keys": [{"state": "next"}]}),
+        (_, "/findings") => json!({"coverage": "cluster"}),
         (_, "/managers") => json!({"managers": list}),
         (_, "/returns") => json!({"nodes": list}),
         (_, "/secrets/origins") => json!({"retained": list}),

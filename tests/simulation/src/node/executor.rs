@@ -49,8 +49,13 @@ impl Tasks {
 
     /// Makes every running task exit with 1.
     pub fn crash(&self) {
+        self.exit(1);
+    }
+
+    /// Makes every running task exit with `code`.
+    pub fn exit(&self, code: i32) {
         for task in self.0.lock().values().filter(|it| it.is_running()) {
-            task.state.send_modify(|state| *state = Err(1));
+            task.state.send_modify(|state| *state = Err(code));
         }
     }
 

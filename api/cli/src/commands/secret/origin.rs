@@ -2,10 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use http::StatusCode;
 use serde_json::{Value, json};
 use waxseal_api_types::sources::{Origins, RetainedValue, SecretOrigin};
-use waxseal_client::{Client, Error};
+use waxseal_client::Client;
 use waxseal_cluster::counted;
 
 use super::{Kind, SECRET};
@@ -24,16 +23,7 @@ pub(super) async fn read_if_supported(client: &Client, kind: Kind) -> Origins {
         return Origins::default();
     }
     client.secret_origins().await.unwrap_or_else(|error| {
-        // Older daemons don't have the route, and they deny unknown routes to most users.
-        let is_unsupported = matches!(
-            error,
-            Error::PlainEngine(_)
-                | Error::Rejected {
-                    status: StatusCode::NOT_FOUND | StatusCode::FORBIDDEN,
-                    ..
-                }
-        );
-        if !is_unsupported {
+        if !error.is_unsupported() {
             let problem = shown(&Failure::from(error).message);
             output::note(format!(
                 "warning: can't show where secrets come from: {problem}"

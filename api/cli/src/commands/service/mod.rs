@@ -4,6 +4,7 @@ mod change;
 mod create;
 pub(crate) mod credentials;
 mod flags;
+mod health;
 mod image;
 mod list;
 pub(crate) mod logs;

@@ -6,14 +6,15 @@ use std::{
 };
 
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
-use tokio::time::Instant;
-use waxseal_api_types::docker::{
-    Service, ServiceSummary, TaskState, TaskSummary, UpdateConfig, UpdateState,
+use tokio::time::{Instant, sleep};
+use waxseal_api_types::{
+    WarningCode,
+    docker::{Service, ServiceSummary, TaskState, TaskSummary, UpdateConfig, UpdateState},
 };
 use waxseal_client::Client;
 use waxseal_cluster::{counted, shell_word};
 
-use super::{WaitArgs, completions, replicas};
+use super::{WaitArgs, completions, health::Health, replicas};
 use crate::{
     failure::{Exit, Failure},
     output::{note, shown},
@@ -24,6 +25,8 @@ use crate::{
 const STABLE_TIME: Duration = Duration::from_secs(2);
 /// How long the managers monitor a new task by default.
 const DEFAULT_MONITOR: Duration = Duration::from_secs(5);
+/// The minimum time between health checks, each of which covers the whole cluster.
+const HEALTH_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, PartialEq, Eq)]
 enum Progress {
@@ -33,7 +36,7 @@ enum Progress {
     Stopped { message: String },
     /// All tasks of a job have completed.
     Completed,
-    /// No tasks are running, and none will be restarted.
+    /// All tasks have exited, and none has been restarted yet.
     Ended { error: Option<String> },
 }
 
@@ -120,7 +123,6 @@ pub(super) async fn wait(
     };
     // A task can be replaced between two checks, so counting the running tasks isn't enough.
     let mut steady_tasks: Option<(BTreeSet<String>, Instant)> = None;
-    let mut ended_since: Option<Instant> = None;
     let mut wait = Wait::new("all tasks to run", args.flags.timeout)
         .hint(format!(
             "the cluster keeps trying; run `waxseal service ps {id}` to see the tasks"
@@ -129,73 +131,134 @@ pub(super) async fn wait(
     // As in the Docker CLI, Ctrl-C only detaches.
     wait.interrupt_exit = Exit::Stopped;
     let waiting = wait.until(async |wait| {
-        // These periods start again after a failed request.
-        let (steady, ended) = (steady_tasks.take(), ended_since.take());
+        // This period starts again after a failed request.
+        let steady = steady_tasks.take();
         let service = client.service(id).await?;
-        let tasks = client
-            .tasks()
-            .filters(&[("service", &[&service.id]), ("_up-to-date", &["true"])])
-            .await?;
+        let tasks = up_to_date_tasks(client, &service).await?;
         printed.tasks(&service, &tasks);
-        let name = shell_word(&service.spec.name);
-        match progress_of(&service, &tasks) {
-            Progress::Stopped { message } => return Err(stopped(&service, &message)),
-            Progress::Under { running, wanted } if running >= wanted => {
-                let ids = tasks.iter().filter(|it| is_running(it));
-                let ids = ids.map(|it| it.id.clone()).collect();
-                let steady = steady.filter(|(before, _)| *before == ids);
-                let (_, since) = steady_tasks.insert(steady.unwrap_or((ids, Instant::now())));
+        let progress = progress_of(&service, &tasks);
+        let period = match &progress {
+            Progress::Stopped { message } => return Err(stopped(&service, message)),
+            Progress::Under { running, wanted } if running < wanted => {
+                return keep_waiting(wait, &service);
+            }
+            Progress::Under { wanted: 0, .. } | Progress::Completed => Duration::ZERO,
+            Progress::Under { .. } => {
                 let period = match update {
                     Some(update) => update.monitoring_period(),
                     None => monitoring_period(service.spec.update_config.as_ref()),
                 };
-                let period = period.saturating_sub(time_already_run(&service, &tasks));
-                if wanted > 0 && since.elapsed() < period.max(STABLE_TIME) {
-                    wait.note("waiting for the monitoring period to end");
-                    return Ok(None);
-                }
-                let all = client
-                    .tasks()
-                    .filters(&[("service", &[&service.id])])
-                    .await?;
-                let is_updating = update.is_some_and(|it| it.is_in_progress(&service));
-                if has_surplus(&service, &all) {
-                    wait.note("waiting for the removed tasks to stop");
-                    return Ok(None);
-                }
-                if !is_updating || is_replaced(&service, &tasks, &all) {
-                    printed.line(&format!("{} running", counted(wanted, "task")));
-                    return Ok(Some(service));
-                }
+                (period.saturating_sub(time_already_run(&service, &tasks))).max(STABLE_TIME)
             }
-            Progress::Under { .. } => {}
-            Progress::Completed => {
-                printed.line("the job is complete");
-                return Ok(Some(service));
-            }
-            // Wait briefly, because a replacement task may be about to start.
-            Progress::Ended { error } => {
-                let since = ended_since.insert(ended.unwrap_or_else(Instant::now));
-                if since.elapsed() >= STABLE_TIME {
-                    return ended_tasks_result(&service, error).map(|()| Some(service));
-                }
-            }
+            // A replacement task may be about to start.
+            Progress::Ended { .. } => STABLE_TIME,
+        };
+        let ids = live_ids(&tasks);
+        let steady = steady.filter(|(before, _)| *before == ids);
+        let (_, since) = steady_tasks.insert(steady.unwrap_or((ids, Instant::now())));
+        if since.elapsed() < period {
+            wait.note("waiting for the monitoring period to end");
+            return Ok(None);
         }
-        if wait.is_late() {
-            return Err(Failure::refused(
-                "timed out waiting for all tasks to run; the cluster keeps trying",
-            )
-            .hint(format!("run `waxseal service ps {name}` to see the tasks")));
-        }
-        Ok(None)
+        let health = settled_health(client, wait, update, &service, &tasks, &progress).await?;
+        Ok(health.map(|health| (service, progress, health)))
     });
-    let service = waiting.await?;
+    let (service, progress, health) = waiting.await?;
     if update.is_some_and(|it| it.was_undone(&service)) {
         let name = shell_word(&service.spec.name);
         return Err(Failure::refused("the update failed and was rolled back")
             .hint(format!("run `waxseal service ps {name}` to see the tasks")));
     }
+    let outcome = match progress {
+        Progress::Ended { error: Some(error) } if !health.has_finished() => {
+            return Err(tasks_failed(&service, &error));
+        }
+        Progress::Under { wanted, .. } => format!("{} running", counted(wanted, "task")),
+        Progress::Completed => "the job is complete".to_owned(),
+        _ => "all tasks have exited with 0".to_owned(),
+    };
+    health.report()?;
+    printed.line(&outcome);
     Ok(())
+}
+
+/// Returns the health of a service whose up-to-date `tasks` have stopped changing, or `None` if
+/// there is something else to wait for.
+async fn settled_health(
+    client: &Client,
+    wait: &mut Wait,
+    update: Option<Update<'_>>,
+    service: &ServiceSummary,
+    tasks: &[TaskSummary],
+    progress: &Progress,
+) -> Result<Option<Health>, Failure> {
+    let is_job = completions(&service.spec.mode).is_some();
+    let all = client
+        .tasks()
+        .filters(&[("service", &[&service.id])])
+        .await?;
+    if !is_job && has_surplus(service, &all) {
+        wait.note("waiting for the removed tasks to stop");
+        return Ok(None);
+    }
+    if update.is_some_and(|it| it.is_in_progress(service)) && !is_replaced(service, tasks, &all) {
+        return keep_waiting(wait, service);
+    }
+    let health = Health::read(client, &service.id).await?;
+    // A task that was restarted in the meantime would hide the failure of its predecessor.
+    let state = |task: &TaskSummary| (task.id.clone(), task.status.state.clone());
+    let latest = up_to_date_tasks(client, service).await?;
+    if !latest.iter().map(state).eq(tasks.iter().map(state)) {
+        return keep_waiting(wait, service);
+    }
+    // If every task is running after a crash loop, the finding clears once they keep running.
+    let may_recover =
+        matches!(progress, Progress::Under { .. }) && !has_vacant_node(service, tasks);
+    if let Some(outage) = health.outage()
+        && outage.code == WarningCode::ServiceBelowReplicas
+        && may_recover
+    {
+        wait.note(format!("waiting, because {}", outage.explanation));
+        sleep(HEALTH_INTERVAL).await;
+        return Ok(None);
+    }
+    Ok(Some(health))
+}
+
+async fn up_to_date_tasks(
+    client: &Client,
+    service: &ServiceSummary,
+) -> Result<Vec<TaskSummary>, Failure> {
+    let tasks = client
+        .tasks()
+        .filters(&[("service", &[&service.id]), ("_up-to-date", &["true"])]);
+    Ok(tasks.await?)
+}
+
+fn keep_waiting<T>(wait: &Wait, service: &ServiceSummary) -> Result<Option<T>, Failure> {
+    if !wait.is_late() {
+        return Ok(None);
+    }
+    let name = shell_word(&service.spec.name);
+    Err(
+        Failure::refused("timed out waiting for all tasks to run; the cluster keeps trying")
+            .hint(format!("run `waxseal service ps {name}` to see the tasks")),
+    )
+}
+
+/// Returns the IDs of the tasks that are running or about to run.
+fn live_ids(tasks: &[TaskSummary]) -> BTreeSet<String> {
+    let live = tasks.iter().filter(|it| {
+        !has_exited(it) && !matches!(it.desired_state, TaskState::Shutdown | TaskState::Remove)
+    });
+    live.map(|it| it.id.clone()).collect()
+}
+
+/// Returns true if a global service's task has ended on a node, and hasn't been replaced there.
+fn has_vacant_node(service: &ServiceSummary, tasks: &[TaskSummary]) -> bool {
+    let running = tasks.iter().filter(|it| is_running(it));
+    let nodes: BTreeSet<&str> = running.map(|it| &*it.node_id).collect();
+    service.spec.mode.is_global() && tasks.iter().any(|it| !nodes.contains(&*it.node_id))
 }
 
 /// Returns true if the update has replaced every outdated task.
@@ -242,15 +305,12 @@ fn stopped(service: &ServiceSummary, message: &str) -> Failure {
     ))
 }
 
-fn ended_tasks_result(service: &ServiceSummary, error: Option<String>) -> Result<(), Failure> {
-    let Some(error) = error else { return Ok(()) };
+fn tasks_failed(service: &ServiceSummary, error: &str) -> Failure {
     let name = shown(&service.spec.name);
-    Err(
-        Failure::refused(format!("the tasks of {name} failed: {}", shown(&error))).hint(format!(
-            "run `waxseal service logs {}` to see their output",
-            shell_word(&service.spec.name)
-        )),
-    )
+    Failure::refused(format!("the tasks of {name} failed: {}", shown(error))).hint(format!(
+        "run `waxseal service logs {}` to see their output",
+        shell_word(&service.spec.name)
+    ))
 }
 
 fn progress_of(service: &ServiceSummary, tasks: &[TaskSummary]) -> Progress {

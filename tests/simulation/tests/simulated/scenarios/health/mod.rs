@@ -10,6 +10,7 @@ mod production;
 mod secrets;
 mod services;
 mod unlock;
+mod waits;
 
 use std::{
     thread::sleep,
