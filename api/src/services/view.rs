@@ -7,7 +7,8 @@ use waxseal_api_types::docker;
 use waxseal_cluster::{
     State,
     objects::{
-        JobStatus, Service, ServiceSpec, TaskState, UpdateStatus, service_spec, update_status,
+        JobStatus, NodeState, Service, ServiceSpec, TaskState, UpdateStatus, service_spec,
+        update_status,
     },
     observed_state,
     plan::{is_current, is_job, reported_update_status},
@@ -166,10 +167,9 @@ fn job_status(status: &JobStatus) -> docker::JobStatus {
 
 /// Counts a service's running, desired, and completed tasks.
 ///
-/// Only a task's observed state determines whether it is running, so an update can have more
-/// running than desired tasks. For a job, only the current iteration is counted. The desired count
-/// is the concurrency limit for a replicated job, or the number of unfinished tasks for a global
-/// job.
+/// A task counts as running until it stops or its node is down, so an update can have more running
+/// than desired tasks. For a job, only the current iteration is counted. The desired count is the
+/// concurrency limit for a replicated job, or the number of unfinished tasks for a global job.
 pub(crate) fn service_status(state: &State, service: &Service) -> docker::ServiceStatus {
     let job = is_job(service);
     let (mut running, mut wanted, mut completed) = (0, 0, 0);
@@ -178,7 +178,9 @@ pub(crate) fn service_status(state: &State, service: &Service) -> docker::Servic
             continue;
         }
         let observed = observed_state(task);
-        running += u64::from(observed == TaskState::Running);
+        let node = state.node(&task.node_id).and_then(|it| it.status.as_ref());
+        let is_down = node.is_some_and(|it| it.state() == NodeState::Down);
+        running += u64::from(observed == TaskState::Running && !is_down);
         completed += u64::from(job && observed == TaskState::Complete);
         wanted += u64::from(match task.desired_state() {
             TaskState::Running => true,

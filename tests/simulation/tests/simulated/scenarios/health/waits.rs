@@ -101,3 +101,17 @@ fn a_command_succeeds_once_its_task_has_recovered() -> Result<()> {
         Doctor::on(&manager).lacks(Code::ServiceBelowReplicas)
     })
 }
+
+#[test]
+fn a_task_on_a_lost_node_is_not_counted_as_running() -> Result<()> {
+    simulate(|| {
+        let (manager, mut worker) = pair("")?;
+        let cli = &manager.cli;
+        cli.ok_line("service create --name db --constraint node.role==worker -- db")?;
+        ensure!(cli.ok_line("service ls")?.contains("1/1"));
+        worker.power_off();
+        sleep(Duration::from_secs(30));
+        ensure!(cli.ok_line("service ls")?.contains("0/1"));
+        Ok(())
+    })
+}
