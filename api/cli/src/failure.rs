@@ -229,8 +229,8 @@ fn with_reason(failure: Failure, reason: Option<ErrorReason>) -> Failure {
             "run `waxseal unlock` and enter the unlock key; to print the key, run `waxseal swarm \
              unlock-key` on an unlocked manager",
         ),
-        ErrorReason::NoLeader => Failure::refused("the cluster has no leader because too few managers are online")
-            .hint("run `waxseal manager ls` to see which managers are down, and start them"),
+        ErrorReason::NoLeader => Failure::refused("this manager has no leader, probably because too few managers are online")
+            .hint("run `waxseal doctor` to find the cause, or `waxseal manager ls` to list the managers"),
         ErrorReason::ManagerLeftBehind => Failure::refused(
             "this manager is no longer part of the swarm, which can happen after `waxseal swarm \
              init --force-new-cluster`",
