@@ -393,7 +393,8 @@ fn print_pending_nodes(status: &RootStatus) -> Result<(), Failure> {
 }
 
 /// Prints progress until the rotation finishes.
-pub(crate) async fn watch(client: &Client, timeout: Option<Duration>) -> Result<(), Failure> {
+/// Returns the digest of the trusted root.
+pub(crate) async fn watch(client: &Client, timeout: Option<Duration>) -> Result<String, Failure> {
     let wait = Wait::new("the rotation", timeout).hint(FOLLOW);
     let mut old_root = None;
     let root = wait.every(POLL_INTERVAL).until(async |wait| {
@@ -410,7 +411,8 @@ pub(crate) async fn watch(client: &Client, timeout: Option<Duration>) -> Result<
         }
         Ok((!status.rotating).then_some(status.root_digest))
     });
-    output::line(format!("trusted root: {}", shown(&root.await?)))
+    let root = root.await?;
+    output::line(format!("trusted root: {}", shown(&root))).map(|()| root)
 }
 
 fn bar(status: &RootStatus) -> String {

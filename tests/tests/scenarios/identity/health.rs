@@ -5,7 +5,7 @@ use serde_json::json;
 use time::Duration;
 use waxseal_tests::{DaemonClock, Waxseal, eventually, scenario};
 
-use super::{NATIVE, SOON, create, leave, run_line, running_task, status};
+use super::{NATIVE, SOON, create, leave, running_task, status};
 
 /// More than half of a certificate's default lifetime of 72 hours.
 const LATER: Duration = Duration::hours(40);
@@ -24,7 +24,13 @@ fn findings_about_identities_clear_after_their_fixes() -> Result<()> {
         running_task(&manager, "web")?;
         // 1. A rotation waits for a task until its node is back.
         worker.kill()?;
-        run_line(&manager.cli, "identity rotate --detach")?;
+        for (command, list) in [("renew web", ""), ("rotate", "/waiting_for")] {
+            let line = format!("identity {command} --timeout 1ms --format json");
+            let output = manager.cli.run(&line.split(' ').collect::<Vec<_>>())?;
+            let result: serde_json::Value = serde_json::from_slice(&output.stdout)?;
+            let task = result.pointer(&format!("{list}/0/task_id"));
+            ensure!(output.code == 1 && task.is_some(), "{line}: {result}");
+        }
         manager.finds("identity_rotation_waiting")?;
         worker.up()?;
         eventually("the rotation ends", SOON, || {

@@ -96,6 +96,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     let body = streamed_body(&options, move |out| io::copy(&mut content, out).map(drop));
     let answer: Restored = client.post_stream("/waxseal/v1/restore", body).await?;
     let summary = print_restore_summary(client, &answer, approves_later);
+    // The result may have the new unlock key, so print it before anything else can fail.
     args.format.report(summary).await?;
     let steps = readmit_nodes(client, answer.waiting, approves_later, args.wait);
     args.format.aside(steps).await
@@ -123,7 +124,7 @@ async fn readmit_nodes(
         unsaved::warn_unreported(&returns);
     }
     if !wait.detach {
-        unsaved::check(client, None, wait.timeout).await?;
+        unsaved::check(unsaved::wait(client, None, wait.timeout).await.as_ref())?;
     }
     let waits = !wait.detach && (approves_later || waiting == 0);
     restored::report(
@@ -135,6 +136,7 @@ async fn readmit_nodes(
         },
     )
     .await
+    .map(drop)
 }
 
 /// Builds a request body from one line of options and the encrypted content, which `write` produces

@@ -97,7 +97,7 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure
     match command {
         Command::Status { format } => status(client, format).await,
         Command::Ps { format, service } => ps(client, &service, format).await,
-        Command::Renew(args) => args.format.report(renew(client, &args)).await,
+        Command::Renew(args) => renew(client, &args).await,
         Command::Bundle(args) => publish::bundle(client, &args).await,
         Command::Update(args) => update(client, args).await,
         Command::Oidc(args) => publish::oidc(client, &args).await,
@@ -192,18 +192,30 @@ fn print_tasks(tasks: &[TaskIdentity]) -> Result<(), Failure> {
     table.print()
 }
 
-/// Returns the tasks that have renewed.
-async fn renew(client: &Client, args: &RenewArgs) -> Result<Vec<TaskIdentity>, Failure> {
+async fn renew(client: &Client, args: &RenewArgs) -> Result<(), Failure> {
     let service = segment(&args.service);
     let path = format!("/waxseal/v1/services/{service}/identities/renew");
     client.post_empty(&path).await?;
+    let mut placed = Vec::new();
+    let outcome = args
+        .format
+        .aside(follow_renewal(client, args, &mut placed))
+        .await;
+    args.format.print(&placed, || Ok(())).and(outcome)
+}
+
+/// Waits for a renewal. Even if that fails, `placed` has the latest states of the tasks.
+async fn follow_renewal(
+    client: &Client,
+    args: &RenewArgs,
+    placed: &mut Vec<TaskIdentity>,
+) -> Result<(), Failure> {
     let check = format!(
         "run `waxseal identity ps {}` to follow its progress",
         shell_word(&args.service)
     );
     if args.wait.detach {
-        output::line(format!("the renewal has started; {check}"))?;
-        return Ok(Vec::new());
+        return output::line(format!("the renewal has started; {check}"));
     }
     let hint = format!("the renewal continues; {check}");
     let wait = Wait::new("the renewal", args.wait.timeout).hint(&hint);
@@ -211,10 +223,12 @@ async fn renew(client: &Client, args: &RenewArgs) -> Result<Vec<TaskIdentity>, F
         let tasks = client.task_identities(&args.service).await?;
         let stopping = tasks.iter().filter(|it| it.state == Stopping).count();
         // A task that isn't assigned yet gets a new certificate when it starts.
-        let placed =
-            (tasks.into_iter()).filter(|it| !it.node_id.is_empty() && it.state != Stopping);
-        let (done, pending): (Vec<_>, Vec<_>) =
-            placed.partition(|task| task.state == Current && task.error.is_empty());
+        *placed = tasks;
+        placed.retain(|it| !it.node_id.is_empty() && it.state != Stopping);
+        let (done, pending): (Vec<_>, Vec<_>) = placed
+            .iter()
+            .cloned()
+            .partition(|task| task.state == Current && task.error.is_empty());
         if pending.is_empty() {
             if stopping > 0 {
                 let tasks = counted(stopping, "task");
@@ -223,7 +237,7 @@ async fn renew(client: &Client, args: &RenewArgs) -> Result<Vec<TaskIdentity>, F
                 ));
             }
             output::line(format!("renewed {}", counted(done.len(), "task")))?;
-            return Ok(Some(done));
+            return Ok(Some(()));
         }
         let waiting = counted(pending.len(), "task");
         if pending.iter().all(|task| task.state == Current) {

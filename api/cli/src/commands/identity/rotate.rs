@@ -88,10 +88,11 @@ pub(super) async fn root(client: &Client, args: &RootArgs) -> Result<(), Failure
             );
         }
     }
-    args.format.aside(follow(client, args)).await?;
+    let outcome = args.format.aside(follow(client, args)).await;
     match args.format {
-        Format::Json => super::status(client, Format::Json).await,
-        Format::Table => Ok(()),
+        // After a timeout, the status lists the tasks that the rotation is waiting for.
+        Format::Json => outcome.and(super::status(client, Format::Json).await),
+        Format::Table => outcome,
     }
 }
 

@@ -155,22 +155,25 @@ pub(super) async fn approve(client: &Client, args: ApproveArgs) -> Result<(), Fa
     if !args.discard_generated {
         unsaved::confirm_approval(client, args.node.as_deref(), args.yes).await?;
     }
-    let result = args.format.aside(approve_nodes(client, &args)).await?;
-    args.format.print(&result, || Ok(()))?;
+    let mut result = args.format.aside(approve_nodes(client, &args)).await?;
     if args.discard_generated {
         output::note("any generated values that only this node's tasks have will be discarded");
     }
-    if args.wait.detach {
-        return Ok(());
-    }
-    let node_id = result["node_ids"][0]
-        .as_str()
-        .filter(|_| args.node.is_some());
     let checks = async {
-        unsaved::check(client, node_id, args.wait.timeout).await?;
-        restored::report(client, args.wait.timeout).await
+        if args.wait.detach {
+            return Ok(());
+        }
+        let node_id = result["node_ids"][0]
+            .as_str()
+            .filter(|_| args.node.is_some());
+        let waited = unsaved::wait(client, node_id, args.wait.timeout).await;
+        result["nodes_with_unsaved_values"] = json!(waited.as_ref().map(|it| &it.nodes));
+        unsaved::check(waited.as_ref())?;
+        result["restored_tasks"] = json!(restored::report(client, args.wait.timeout).await?);
+        Ok(())
     };
-    args.format.aside(checks).await
+    let outcome = args.format.aside(checks).await;
+    args.format.print(&result, || Ok(())).and(outcome)
 }
 
 async fn preview_approval(client: &Client, args: &ApproveArgs) -> Result<(), Failure> {

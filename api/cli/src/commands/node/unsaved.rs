@@ -74,12 +74,13 @@ pub(crate) async fn confirm_approval(
     Ok(())
 }
 
-/// Waits for one approved node, or for all of them. Fails if a node has unsaved values.
-pub(crate) async fn check(
+/// Waits for one approved node, or for all of them. Returns the nodes that have unsaved values, or
+/// `None` if some nodes haven't reconnected.
+pub(crate) async fn wait(
     client: &Client,
     node_id: Option<&str>,
     timeout: Option<Duration>,
-) -> Result<(), Failure> {
+) -> Option<Returns> {
     let is_selected = |id: &String| node_id.is_none_or(|it| it == id);
     let wait = Wait::new("the nodes", timeout.or(Some(RECONNECT_TIMEOUT)))
         .hint("the nodes keep reconnecting; run `waxseal node returns` to check them");
@@ -100,17 +101,22 @@ pub(crate) async fn check(
         }
         Ok(is_over.then_some(returns))
     });
-    match waited.await {
-        Ok(returns) if returns.nodes.is_empty() => {}
-        Ok(returns) => {
-            explain(&returns)?;
+    waited.await.ok()
+}
+
+/// Fails if [`wait`] found a node with unsaved values.
+pub(crate) fn check(waited: Option<&Returns>) -> Result<(), Failure> {
+    match waited {
+        Some(returns) if returns.nodes.is_empty() => {}
+        Some(returns) => {
+            explain(returns)?;
             return Err(Failure::refused(
                 "some approved nodes can't rejoin until you save their generated values",
             )
             .hint("follow the steps above; `waxseal node returns` shows them again"));
         }
         // The approval has already succeeded, so this isn't an error.
-        Err(_) => output::note(
+        None => output::note(
             "some nodes haven't reconnected yet; if they don't, run `waxseal node returns`",
         ),
     }

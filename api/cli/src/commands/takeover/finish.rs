@@ -174,7 +174,7 @@ async fn rotate(client: &Client, wait: WaitFlags, result: &mut Value) -> Result<
          terminal.",
     )?;
     ca::start_rotation(client).await?;
-    ca::watch(client, wait.timeout).await?;
+    result["root_digest"] = json!(ca::watch(client, wait.timeout).await?);
     if is_auto_locked(&client.swarm().await?) {
         output::line("\nRotating the unlock key.")?;
         keys::rotate_unlock_key(client, result).await?;

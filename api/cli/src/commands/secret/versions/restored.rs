@@ -20,8 +20,12 @@ const MAX_LISTED: usize = 20;
 /// Lists the tasks whose secret or config files may be newer than the backup. First gives
 /// approved nodes up to `timeout` to compare those files with the backup.
 ///
-/// The restore or approval has already succeeded, so a failed request only prints a message.
-pub(crate) async fn report(client: &Client, timeout: Option<Duration>) -> Result<(), Failure> {
+/// The restore or approval has already succeeded, so a failed request only prints a message. Returns
+/// the tasks, or `None` after such a failure.
+pub(crate) async fn report(
+    client: &Client,
+    timeout: Option<Duration>,
+) -> Result<Option<Vec<RestoredTask>>, Failure> {
     let wait = Wait::new("the nodes", timeout.or(Some(CHECK_TIMEOUT)))
         .hint("run `waxseal secret ps NAME` to see whether tasks have newer data than the backup");
     let checked = wait.until(async |wait| {
@@ -32,14 +36,14 @@ pub(crate) async fn report(client: &Client, timeout: Option<Duration>) -> Result
         wait.note("waiting for the nodes to compare their tasks' files with the backup");
         Ok(None)
     });
-    let tasks = checked.await.unwrap_or_else(|failure| {
+    let tasks = checked.await.inspect_err(|failure| {
         output::note(format!(
             "can't list tasks with newer data than the backup: {}; run `waxseal secret ps NAME` \
              later",
             failure.message
         ));
-        Vec::new()
     });
+    let Ok(tasks) = tasks else { return Ok(None) };
     let (newer, unchecked): (Vec<_>, Vec<_>) = tasks.iter().partition(|task| task.checked);
     list(
         "These running tasks may hold newer data than the backup. They keep their files, which \
@@ -62,7 +66,7 @@ pub(crate) async fn report(client: &Client, timeout: Option<Duration>) -> Result
     {
         explain(kind, name, version);
     }
-    Ok(())
+    Ok(Some(tasks))
 }
 
 fn list(heading: &str, tasks: &[&RestoredTask]) -> Result<(), Failure> {

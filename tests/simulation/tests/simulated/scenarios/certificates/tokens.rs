@@ -65,3 +65,20 @@ fn joins_are_refused_for_what_limits_their_token() -> Result<()> {
         Ok(())
     })
 }
+
+#[test]
+fn the_json_results_are_enough_to_join() -> Result<()> {
+    simulate(|| {
+        let (manager, worker) = (Node::start("manager")?, Node::start("worker")?);
+        let json = |line: &str| -> Result<Value> {
+            Ok(serde_json::from_str(
+                &manager.cli.ok_line(&format!("{line} --format json"))?,
+            )?)
+        };
+        let cluster = json(&format!("swarm init --advertise-addr {}", manager.remote()))?;
+        ensure!(cluster["autolock"] == false);
+        let created = json("join-token create")?;
+        let field = |name: &'static str| created[name].as_str().context(name);
+        worker.join(field("token")?, field("address")?).map(drop)
+    })
+}

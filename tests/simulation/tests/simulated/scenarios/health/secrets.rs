@@ -174,7 +174,19 @@ fn a_restore_reports_waiting_nodes_and_a_task_with_newer_data() -> Result<()> {
 
         let approve = "node approve --restored";
         let found = doctor.finds(Code::NodesAwaitApproval, Critical, "cluster", approve)?;
-        new.cli.ok_line(approve)?;
+        // The second approval changes nothing, but it still lists the task.
+        for _ in 0..2 {
+            let result = new.cli.ok_line(&format!("{approve} --format json"))?;
+            let result: serde_json::Value = serde_json::from_str(&result)?;
+            ensure!(
+                result["restored_tasks"][0]["object"] == "password",
+                "{result}"
+            );
+            ensure!(
+                result["nodes_with_unsaved_values"] == serde_json::json!([]),
+                "{result}"
+            );
+        }
         found.clears()?;
         let found = doctor.finds(
             Code::TaskHasNewerData,

@@ -1,4 +1,4 @@
-//! Tests that the `service` commands agree with the findings.
+//! Tests that commands report the true outcome for their tasks.
 
 use std::{
     thread::{scope, sleep},
