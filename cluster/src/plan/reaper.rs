@@ -69,7 +69,12 @@ pub(super) fn trim_history(
     changes: &mut Changes,
 ) -> Option<OffsetDateTime> {
     let kept = tasks.iter().map(|task| attempts_kept(task)).max();
-    let kept = kept.unwrap_or(0).max(retention).max(1);
+    // With `start-first`, the old task keeps running, and must not take the place of an attempt.
+    let newest = tasks.iter().map(|task| created_at(task)).max();
+    let has_old = (tasks.iter()).any(|it| is_wanted(it) && Some(created_at(it)) < newest);
+    let kept = (kept.unwrap_or(0) + u64::from(has_old))
+        .max(retention)
+        .max(1);
     let kept = usize::try_from(kept).unwrap_or(usize::MAX);
     if tasks.len() <= kept {
         return None;

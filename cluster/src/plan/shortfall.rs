@@ -9,6 +9,7 @@ use super::{
     orchestrator::{has_ended, is_eligible},
     task::{created_at, exited_on_its_own, status_time, stop_grace_period},
     times::{clamped_duration, opt_date_time},
+    versions::held_withdrawn_version,
 };
 use crate::{
     State, is_final,
@@ -90,7 +91,29 @@ pub fn shortfall<'a>(
     now: OffsetDateTime,
 ) -> Option<Shortfall<'a>> {
     let mode = service.spec.as_ref()?.mode.as_ref()?;
-    let is_global = matches!(mode, Mode::Global(_) | Mode::GlobalJob(_));
+    let slots = slots(state, service);
+    let causes = slots
+        .values()
+        .filter_map(|tasks| slot_cause(state, service, tasks, now));
+    let causes: Vec<_> = causes.collect();
+    let desired = match mode {
+        Mode::Replicated(it) => usize::try_from(it.replicas).unwrap_or(usize::MAX),
+        _ => slots.len(),
+    };
+    let available = slots.len() - causes.len();
+    let changed = opt_date_time(service.meta.as_ref().and_then(|it| it.updated_at.as_ref()));
+    let cause = causes.into_iter().max_by_key(|it| it.rank());
+    (available < desired).then(|| Shortfall {
+        desired,
+        available,
+        cause: cause.unwrap_or_else(|| waiting_since(changed, Duration::ZERO, now)),
+    })
+}
+
+/// Groups the tasks by slot number or node, oldest first.
+fn slots<'a>(state: &'a State, service: &Service) -> BTreeMap<(u64, &'a str), Vec<&'a Task>> {
+    let mode = service.spec.as_ref().and_then(|it| it.mode.as_ref());
+    let is_global = matches!(mode, Some(Mode::Global(_) | Mode::GlobalJob(_)));
     let mut slots: BTreeMap<(u64, &str), Vec<&Task>> = BTreeMap::new();
     for task in state.tasks_of_service(&service.id) {
         let is_earlier_run = is_job(service) && !is_current(service, task, None);
@@ -108,40 +131,33 @@ pub fn shortfall<'a>(
             node.is_some_and(|it| (takes_new_tasks(it) || has_task) && is_eligible(service, it))
         });
     }
-    let causes = slots.values_mut().filter_map(|tasks| {
+    for tasks in slots.values_mut() {
         tasks.sort_by_key(|task| (created_at(task), !is_final(task)));
-        slot_cause(state, service, tasks, now)
-    });
-    let causes: Vec<_> = causes.collect();
-    let desired = match mode {
-        Mode::Replicated(it) => usize::try_from(it.replicas).unwrap_or(usize::MAX),
-        _ => slots.len(),
-    };
-    let available = slots.len() - causes.len();
-    let changed = opt_date_time(service.meta.as_ref().and_then(|it| it.updated_at.as_ref()));
-    let cause = causes.into_iter().max_by_key(|it| it.rank());
-    (available < desired).then(|| Shortfall {
-        desired,
-        available,
-        cause: cause.unwrap_or_else(|| waiting_since(changed, Duration::ZERO, now)),
-    })
+    }
+    slots
 }
 
-/// Returns why an update can't continue, if it is waiting for a task that isn't about to start.
-/// With `start-first`, the old task keeps running, so the service isn't missing a task.
+/// Returns why an update can't continue, if it is waiting for a task that has failed or isn't about
+/// to start. With `start-first`, the old task keeps running, so the service isn't missing a task.
 pub fn stalled_update<'a>(
     state: &'a State,
     service: &Service,
     now: OffsetDateTime,
 ) -> Option<ShortfallCause<'a>> {
+    use ShortfallCause::{Failing, Stalled, Unscheduled};
     use update_status::State::{RollbackStarted, Updating};
     let status = service.update_status.as_ref();
-    status.filter(|it| matches!(it.state(), Updating | RollbackStarted))?;
-    let tasks = state.tasks_of_service(&service.id).map(|it| &**it);
-    tasks
-        .filter(|it| is_wanted(it) && observed_state(it) < TaskState::Running)
-        .filter_map(|it| slot_cause(state, service, &[it], now))
-        .find(|it| matches!(it, ShortfallCause::Stalled | ShortfallCause::Unscheduled(_)))
+    let status = status.filter(|it| matches!(it.state(), Updating | RollbackStarted))?;
+    let started_at = opt_date_time(status.started_at.as_ref())?;
+    slots(state, service).into_values().find_map(|mut tasks| {
+        tasks.retain(|it| {
+            created_at(it) >= started_at || is_wanted(it) && observed_state(it) < TaskState::Running
+        });
+        // A task that failed with a secret's withdrawn version isn't attempted again.
+        tasks.retain(|it| !held_withdrawn_version(state, it) || is_wanted(it));
+        slot_cause(state, service, &tasks, now)
+            .filter(|it| matches!(it, Stalled | Unscheduled(_) | Failing(_)))
+    })
 }
 
 /// Returns why a slot has no task that is running steadily. `tasks` are ordered by age.
@@ -220,9 +236,10 @@ pub(super) fn crash_evidence<'a>(
     now: OffsetDateTime,
 ) -> (Vec<&'a Task>, Option<OffsetDateTime>) {
     let failures: Vec<_> = latest_failures(tasks).take(2).collect();
-    let running = tasks
-        .iter()
-        .find(|it| observed_state(it) == TaskState::Running);
+    // With `start-first`, an older task keeps running while its replacements fail.
+    let running = (tasks.iter().rev())
+        .find(|it| is_wanted(it))
+        .filter(|it| observed_state(it) == TaskState::Running);
     match running
         .zip(failures.first())
         .map(|(it, failure)| stable_at(it, failure))

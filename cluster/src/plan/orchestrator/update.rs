@@ -84,6 +84,8 @@ enum Progress<'a> {
     Running { since: OffsetDateTime, new: bool },
     /// The update is done with this slot, although the restart policy may still act on it.
     Done,
+    /// The old task is still running, and the restart policy allows no attempt after this one.
+    Exhausted(&'a Task),
     /// Nothing can be done before this time.
     Waits(OffsetDateTime),
     /// Nothing can be done until the state changes.
@@ -146,9 +148,9 @@ pub(super) fn plan(
     };
     if let Some(failed) = decisive_failure(view, service, settled, &update)
         && !versions::is_excused(view.state, service, failed)
-        && act_on_failure(view, service, &update, failed, draft)
+        && update.rules.failure_action != FailureAction::Continue
     {
-        return;
+        return act_on_failure(view, service, &update, failed, draft);
     }
     advance(view, service, settled, &update, takes_new, draft);
 }
@@ -223,6 +225,7 @@ fn advance(
 ) {
     let mut busy = 0;
     let mut unfinished = false;
+    let mut exhausted = None;
     let mut turns = Vec::new();
     for one in settled {
         match progress(view, service, one, update, takes_new) {
@@ -245,12 +248,18 @@ fn advance(
                 unfinished = true;
                 draft.wake(until);
             }
+            Progress::Exhausted(task) => exhausted = Some(task),
             Progress::Stuck => unfinished = true,
         }
     }
     if turns.is_empty() {
-        if busy == 0 && !unfinished {
-            complete(view, service, update, draft);
+        match exhausted {
+            _ if busy > 0 || unfinished => {}
+            // A paused update would resume immediately, so wait for another version instead.
+            Some(task) if versions::is_excused(view.state, service, task) => {}
+            // If the update completed, the old task would immediately start another one.
+            Some(task) => act_on_failure(view, service, update, task, draft),
+            None => complete(view, service, update, draft),
         }
         return;
     }
@@ -305,7 +314,7 @@ fn progress<'a>(
             match last_attempt(view, service, &one.slot, update) {
                 // With start-first, the old task is still running and the new one has failed.
                 Some(attempt) => match restart::decide_restart(view, &one.slot, attempt) {
-                    RestartDecision::Never => Progress::Done,
+                    RestartDecision::Never => Progress::Exhausted(attempt),
                     RestartDecision::At(due) if due > view.now => Progress::Waits(due),
                     RestartDecision::At(_) => Progress::Stale(*stale),
                 },
@@ -321,7 +330,14 @@ fn progress<'a>(
         {
             Progress::UnderWay
         }
-        SlotState::Due(_) => Progress::Stuck,
+        // A crash after the monitoring period doesn't shorten the delay before the next slot.
+        SlotState::Due(_) => last_attempt(view, service, &one.slot, update)
+            .and_then(running_since)
+            .filter(|since| after(*since, update.rules.delay) > view.now)
+            .map_or(Progress::Stuck, |since| Progress::Running {
+                since,
+                new: true,
+            }),
         SlotState::Ended(last) if !view.runs_again(service, last) => Progress::Done,
         SlotState::Ended(_) => Progress::Stale(None),
     }
@@ -394,8 +410,13 @@ fn decisive_failure<'a>(
         .iter()
         .filter_map(|one| first_failure(view, service, &one.slot, update))
         .collect();
+    // As in swarmkit, slots that the update doesn't change aren't counted.
+    let changed = settled.iter().filter(|one| {
+        (one.slot.tasks.iter()).any(|task| created_at(task) >= update.started_at)
+            || is_stale(view, service, one, &|_| true)
+    });
     #[expect(clippy::cast_precision_loss, reason = "slot counts are far below 2^24")]
-    let ratio = failures.len() as f32 / settled.len() as f32;
+    let ratio = failures.len() as f32 / changed.count() as f32;
     let latest = failures.into_iter().max_by_key(|task| status_time(task));
     latest.filter(|_| ratio > update.rules.max_failure_ratio)
 }
@@ -411,14 +432,14 @@ fn rollback_blocker(view: &View<'_>, service: &Service) -> Option<Refusal> {
     denial.or_else(|| view.state.endpoint_for(&service.id, spec, endpoint).err())
 }
 
-/// Pauses or rolls back the update. Returns false if the failure action is `continue`.
+/// Pauses or rolls back the update.
 fn act_on_failure(
     view: &View<'_>,
     service: &Service,
     update: &Update,
     failed: &Task,
     draft: &mut Draft<'_>,
-) -> bool {
+) {
     let what = |verb: &str| {
         format!(
             "{verb} due to failure or early termination of task {}",
@@ -431,8 +452,7 @@ fn act_on_failure(
         State::Paused
     };
     let (state, message) = match update.rules.failure_action {
-        FailureAction::Continue => return false,
-        FailureAction::Pause => (paused, what("update paused")),
+        FailureAction::Continue | FailureAction::Pause => (paused, what("update paused")),
         // A rollback is never rolled back.
         FailureAction::Rollback if update.is_rollback => (paused, what("rollback paused")),
         // The service's own spec is not at fault if only secrets or configs have changed.
@@ -467,7 +487,6 @@ fn act_on_failure(
         versions_only: false,
     };
     record_update_status(service, status, rolls_back, draft);
-    true
 }
 
 fn start(view: &View<'_>, service: &Service, settled: &[Settled<'_>], draft: &mut Draft<'_>) {

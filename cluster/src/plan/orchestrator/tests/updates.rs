@@ -12,7 +12,10 @@ use crate::{
         update_status::State,
     },
     observed_state,
-    plan::testing::{World, container, global, replicated, task_spec},
+    plan::{
+        ShortfallCause, stalled_update,
+        testing::{World, container, global, replicated, task_spec},
+    },
 };
 
 fn seconds(count: i64) -> Option<prost_types::Duration> {
@@ -416,6 +419,76 @@ fn a_start_first_newcomer_that_failed_is_remembered_without_history() {
     world.report(&failed.id, TaskState::Failed);
     let due = world.now + Duration::seconds(5);
     assert_eq!(world.settle(), Some(due), "not at once, over and over");
+}
+
+#[test]
+fn a_failing_start_first_update_is_reported_and_pauses_after_its_last_attempt() {
+    for (condition, max_attempts, tasks) in [
+        (Condition::None, 0, 1),
+        (Condition::Any, 5, 6),
+        (Condition::Any, 0, 9),
+    ] {
+        let mut world = world(config(|config| {
+            config.order = Order::StartFirst as i32;
+            config.failure_action = FailureAction::Continue as i32;
+        }));
+        world.keep_history(0);
+        world.scale("web", 1);
+        world.run_for(Duration::minutes(1));
+        let old = world.only("web").id;
+        world.change_service("web", |spec| {
+            container(spec).env = vec!["v2".into()];
+            task_spec(spec).restart = Some(RestartPolicy {
+                condition: condition as i32,
+                max_attempts,
+                ..RestartPolicy::default()
+            });
+        });
+        world.settle();
+        for attempt in 0..tasks {
+            let cause = stalled_update(&world.state, world.service("web"), world.now);
+            assert_eq!(
+                matches!(cause, Some(ShortfallCause::Failing(_))),
+                attempt > 0,
+                "attempt {attempt} of {tasks}: {cause:?}"
+            );
+            world.report(&newcomer(&world, "v2").id, TaskState::Failed);
+            world.settle();
+            world.pass(Duration::seconds(6));
+            world.settle();
+        }
+        let is_limited = tasks < 9;
+        assert_eq!(state(&world).0 == State::Paused, is_limited, "{tasks}");
+        world.run_for(Duration::minutes(1));
+        assert_eq!(world.only("web").id == old, is_limited);
+    }
+}
+
+#[test]
+fn a_late_crash_does_not_shorten_the_delay() {
+    let mut world = world(config(|config| config.delay = seconds(20)));
+    update(&mut world, "v2");
+    world.settle();
+    let first = newcomer(&world, "v2");
+    world.run_for(Duration::seconds(10));
+    world.report(&first.id, TaskState::Failed);
+    world.run_for(Duration::seconds(8));
+    assert_eq!(count(&world, ""), 2);
+}
+
+#[test]
+fn the_failure_ratio_counts_only_the_slots_that_change() {
+    let mut world = world(config(|config| {
+        config.max_failure_ratio = 0.5;
+        config.delay = seconds(60);
+    }));
+    update(&mut world, "v2");
+    world.run_for(Duration::seconds(10));
+    world.change_service("web", |spec| container(spec).env.clear());
+    world.settle();
+    world.report(&newcomer(&world, "").id, TaskState::Failed);
+    world.settle();
+    assert_eq!(state(&world).0, State::Paused);
 }
 
 /// Creates one slot whose new task failed and was rolled back while the old task kept running.
