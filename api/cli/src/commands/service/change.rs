@@ -8,8 +8,9 @@ use super::{
     WaitArgs,
     credentials::Credentials,
     flags::{RegistryFlags, TaskFlags, add_env, remove_env},
-    image, print_warnings, progress,
+    image, print_warnings,
     reference::{Reference, resolve},
+    wait,
 };
 use crate::{
     commands::secret::{CONFIG, Kind, SECRET},
@@ -112,11 +113,11 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     args.wait
         .format
         .print(&result, || output::line(shown(id)))?;
-    let update = progress::Update {
+    let update = wait::Update {
         sent: &edited.service,
         is_rollback: args.rollback,
     };
-    progress::wait(client, id, Some(update), &args.wait).await
+    wait::wait(client, id, Some(update), &args.wait).await
 }
 
 pub(super) async fn scale(client: &Client, args: ScaleArgs) -> Result<(), Failure> {
@@ -148,7 +149,7 @@ pub(super) async fn scale(client: &Client, args: ScaleArgs) -> Result<(), Failur
     }
     args.wait.format.print(&results, || Ok(()))?;
     for id in ids {
-        progress::wait(client, &id, None, &args.wait).await?;
+        wait::wait(client, &id, None, &args.wait).await?;
     }
     Ok(())
 }

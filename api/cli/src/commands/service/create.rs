@@ -11,8 +11,9 @@ use super::{
     HOST_IMAGE, WaitArgs,
     credentials::Credentials,
     flags::{RegistryFlags, TaskFlags, add_env},
-    print_warnings, progress,
+    print_warnings,
     reference::{Reference, resolve},
+    wait,
 };
 use crate::{
     commands::secret::{CONFIG, SECRET},
@@ -125,7 +126,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     let id = create(client, &spec, credentials.as_ref()).await?;
     let result = json!({"ID": id});
     args.wait.format.print(&result, || output::line(&id))?;
-    progress::wait(client, &id, None, &args.wait).await
+    wait::wait(client, &id, None, &args.wait).await
 }
 
 /// Creates a service and returns its ID.

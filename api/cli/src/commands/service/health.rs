@@ -34,6 +34,7 @@ impl Health {
         let codes = [
             Code::ServiceBelowReplicas,
             Code::JobFailing,
+            Code::ServiceUpdateStalled,
             Code::ContainerNotRunning,
         ];
         self.problems().find(|it| codes.contains(&it.code))
@@ -45,18 +46,20 @@ impl Health {
         notices.any(|it| it.code == Code::ServiceBelowReplicas)
     }
 
-    /// Fails if the service lacks a working task. Otherwise, warns about its other problems.
-    pub(super) fn report(&self) -> Result<(), Failure> {
-        if let Some(outage) = self.outage() {
-            return Err(Failure::refused(shown(&outage.explanation)).hint(shown(&outage.fix)));
-        }
+    /// Returns the error for [`Health::outage`].
+    pub(super) fn failure(&self) -> Option<Failure> {
+        let outage = self.outage()?;
+        Some(Failure::refused(shown(&outage.explanation)).hint(shown(&outage.fix)))
+    }
+
+    /// Prints a warning for each problem.
+    pub(super) fn warn(&self) {
         for problem in self.problems() {
             note(shown(&format!(
                 "warning: {}; {}",
                 problem.explanation, problem.fix
             )));
         }
-        Ok(())
     }
 
     fn problems(&self) -> impl Iterator<Item = &Finding> {

@@ -11,6 +11,7 @@ pub(crate) mod logs;
 mod progress;
 pub(crate) mod reference;
 pub(crate) mod tasks;
+mod wait;
 
 use clap::Subcommand;
 use waxseal_api_types::docker::{ServiceMode, Warnings};

@@ -83,9 +83,10 @@ fn a_command_succeeds_once_its_task_has_recovered() -> Result<()> {
         manager.init(&[])?;
         for (flags, exits) in [
             ("--name once --restart-condition on-failure", [1, 0]),
+            ("--name job --mode replicated-job", [1, 0]),
             ("--name server", [1, 1]),
         ] {
-            let line = format!("service create --restart-delay 1ms {flags} -- web");
+            let line = format!("service create {flags} -- web");
             let mut exits = exits.into_iter();
             let (code, error) = run(&manager, &line, || {
                 if !manager.tasks.running().is_empty()
@@ -112,6 +113,68 @@ fn a_task_on_a_lost_node_is_not_counted_as_running() -> Result<()> {
         worker.power_off();
         sleep(Duration::from_secs(30));
         ensure!(cli.ok_line("service ls")?.contains("0/1"));
+        Ok(())
+    })
+}
+
+#[test]
+fn a_wait_ends_if_only_some_replicas_exit() -> Result<()> {
+    simulate(|| {
+        let (manager, worker) = pair("")?;
+        for exit in [0, 1] {
+            let line = "service create --name web --replicas 2 --restart-condition none -- web";
+            let (code, error) = run(&manager, line, || worker.tasks.exit(exit))?;
+            ensure!(
+                code == exit && manager.tasks.running().len() == 1,
+                "{error}"
+            );
+            manager.cli.ok_line("service rm web")?;
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn an_update_fails_if_it_is_replaced_but_not_if_the_service_is_scaled() -> Result<()> {
+    simulate(|| {
+        let manager = Node::start("manager")?;
+        manager.init(&[])?;
+        manager.cli.ok_line("service create --name web -- web")?;
+        for (change, expected) in [("--replicas 2", 0), ("--env-rm A", 1), ("--rollback", 1)] {
+            let mut seconds = 0;
+            let (code, error) = run(&manager, "service update --force --env-add A=1 web", || {
+                seconds += 1;
+                if seconds == 3 {
+                    // The second change erases the status of a rollback.
+                    for flags in [change, "--label-add a=b"] {
+                        manager
+                            .cli
+                            .ok_line(&format!("service update -d {flags} web"))
+                            .unwrap();
+                    }
+                }
+            })?;
+            ensure!(code == expected, "{change}: {error}");
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn an_update_names_the_paused_node_that_it_skips() -> Result<()> {
+    simulate(|| {
+        let (manager, _worker) = pair("")?;
+        manager
+            .cli
+            .ok_line("service create --name web --mode global -- web")?;
+        manager
+            .cli
+            .ok_line("node update --availability pause worker")?;
+        let (code, error) = run(&manager, "service update -q --force web", || {})?;
+        ensure!(
+            code == 0 && error.matches("still runs an old task").count() == 1,
+            "{error}"
+        );
         Ok(())
     })
 }
