@@ -5,7 +5,7 @@ use waxseal_api_types::{
     findings::{Finding, Severity, Subject},
 };
 use waxseal_cluster::{
-    State,
+    State, is_final,
     objects::{ContainerProblem, Service, container_problem::Kind},
     service_name,
 };
@@ -22,7 +22,7 @@ pub(super) fn check(inputs: &Inputs, state: Option<&State>, findings: &mut Vec<F
             .containers
             .iter()
             .filter(|_| inputs.is_admin());
-        findings.extend(own.filter_map(|it| describe(it, inputs.own_subject())));
+        findings.extend(own.filter_map(|it| describe(it, it.kind(), inputs.own_subject())));
         return;
     };
     for node in state.nodes() {
@@ -32,7 +32,12 @@ pub(super) fn check(inputs: &Inputs, state: Option<&State>, findings: &mut Vec<F
                 .filter(|it| it.node_id == node.id);
             let service = task.and_then(|it| state.service(&it.service_id));
             let service = service.filter(|it| inputs.scope().sees::<Service>(state, it));
-            let found = describe(problem, node_subject(node));
+            let kind = match problem.kind() {
+                // The state can be newer than the report.
+                Kind::Renamed if task.is_none_or(|it| is_final(it)) => Kind::LeftRunning,
+                kind => kind,
+            };
+            let found = describe(problem, kind, node_subject(node));
             findings.extend(match service {
                 Some(it) => {
                     found.map(|found| found.about(subject("service", &it.id, service_name(it))))
@@ -43,7 +48,7 @@ pub(super) fn check(inputs: &Inputs, state: Option<&State>, findings: &mut Vec<F
     }
 }
 
-fn describe(problem: &ContainerProblem, node: Subject) -> Option<Finding> {
+fn describe(problem: &ContainerProblem, kind: Kind, node: Subject) -> Option<Finding> {
     let id: String = problem.container_id.chars().take(SHORT_ID_CHARS).collect();
     let (task, host) = (&problem.task_name, &node.name);
     let found = |code, text| {
@@ -52,7 +57,7 @@ fn describe(problem: &ContainerProblem, node: Subject) -> Option<Finding> {
             format!("the container of task {task} on {host} {text}"),
         )
     };
-    let found = match problem.kind() {
+    let found = match kind {
         Kind::Paused => found(Code::ContainerNotRunning, "is paused").fix(format!(
             "run docker unpause {id} on {host}, or ask an administrator to do that"
         )),

@@ -89,7 +89,11 @@ impl History {
         let before = std::mem::take(&mut self.0);
         found.retain(|problem| {
             let key = (problem.task_id.clone(), problem.kind());
-            let count = before.get(&key).map_or(1, |it| it.saturating_add(1));
+            // The engine never stops a renamed container, so there is nothing to wait for.
+            let is_lost = problem.kind() == Kind::LeftRunning
+                && before.contains_key(&(problem.task_id.clone(), Kind::Renamed));
+            let first = if is_lost { CONFIRMATIONS } else { 1 };
+            let count = before.get(&key).map_or(first, |it| it.saturating_add(1));
             self.0.insert(key, count);
             count >= CONFIRMATIONS || matches!(problem.kind(), Kind::Paused | Kind::Renamed)
         });
@@ -130,6 +134,16 @@ mod tests {
         ] {
             let found = problems(state, has_container);
             assert_eq!(found.first().map(|it| it.kind()), expected, "{state:?}");
+        }
+    }
+
+    #[test]
+    fn a_renamed_container_is_still_reported_when_its_task_ends() {
+        let mut history = History::default();
+        for kind in [Kind::Renamed, Kind::LeftRunning, Kind::LeftRunning] {
+            let mut found = problems(None, true);
+            found[0].set_kind(kind);
+            assert_eq!(history.confirm(found).len(), 1);
         }
     }
 

@@ -25,11 +25,16 @@ impl Health {
         if diagnosis.coverage == Coverage::Node {
             return Err(Failure::refused("this node's manager isn't running").transient());
         }
-        diagnosis.findings.retain(|it| it.subject.id == service_id);
+        // After a scale-down, the managers no longer know which service a leftover container is from.
+        let is_leftover =
+            |it: &Finding| it.code == Code::ContainerUnmanaged && it.subject.kind == "node";
+        diagnosis
+            .findings
+            .retain(|it| it.subject.id == service_id || is_leftover(it));
         Ok(Health(diagnosis.findings))
     }
 
-    /// Returns the finding that explains why the service lacks a working task.
+    /// Returns the finding that explains why the service lacks a working task, or runs one twice.
     pub(super) fn outage(&self) -> Option<&Finding> {
         let codes = [
             Code::ServiceBelowReplicas,
@@ -37,7 +42,12 @@ impl Health {
             Code::ServiceUpdateStalled,
             Code::ContainerNotRunning,
         ];
-        self.problems().find(|it| codes.contains(&it.code))
+        let is_duplicate = |it: &Finding| {
+            (it.code, it.severity, &*it.subject.kind)
+                == (Code::ContainerUnmanaged, Severity::Critical, "service")
+        };
+        self.problems()
+            .find(|it| codes.contains(&it.code) || is_duplicate(it))
     }
 
     /// Returns true if the only missing tasks are ones that were meant to exit, and exited with 0.

@@ -102,7 +102,9 @@ fn a_container_that_does_not_match_its_task_is_reported_until_it_is_fixed() -> R
         on_worker(&format!("rename {id} other"))?;
         follow_fix("container_unmanaged", "warning")?;
         on_worker(&format!("rename {id} other"))?;
-        say(swarm.docker(), "service update -d --force db")?;
+        manager.finds("container_unmanaged")?;
+        let error = manager.cli.fails(&["service", "update", "--force", "db"])?;
+        ensure!(error.contains("docker stop"), "{error}");
         follow_fix("container_unmanaged", "critical")?;
         is_healthy(manager)
     })
