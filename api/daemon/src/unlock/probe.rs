@@ -1,16 +1,16 @@
-//! Runs the key command when a health check asks for it, because the last scheduled run may be an
-//! hour old. This only reads the stored keys. Repairs are left to the keeper.
+//! Tests the key file and the key command when a health check asks for it, because the last
+//! scheduled test may be an hour old. This only reads the stored keys, and the keeper repairs them.
 
 use std::sync::{Arc, atomic::Ordering};
 
 use tokio::{sync::Mutex, time::timeout};
 use waxseal_manager::UnlockTest;
 
-use super::UnlockMethod::Command;
+use super::UnlockMethod;
 use crate::{daemon::Daemon, member::local_manager::LocalManager};
 
 impl Daemon {
-    /// Lets the managers test this node's key command.
+    /// Lets the managers test this node's key file and key command.
     pub(crate) fn serve_unlock_tests(self: &Arc<Daemon>) {
         let (daemon, running) = (Arc::downgrade(self), Arc::<Mutex<()>>::default());
         self.context.unlock_ways.test.set(Box::new(move || {
@@ -18,9 +18,7 @@ impl Daemon {
             Box::pin(async move {
                 let daemon = daemon?;
                 let local_manager = daemon.view().local_manager.clone()?;
-                if local_manager.unlock_settings().command.is_some() {
-                    local_manager.probe_command(running).await;
-                }
+                local_manager.probe(running).await;
                 Some(daemon.health_report(&daemon.local_node()))
             })
         }));
@@ -30,13 +28,15 @@ impl Daemon {
 impl LocalManager {
     /// Concurrent callers share one run, which holds `running`. A slow run continues in the
     /// background, and causes a warning until it ends.
-    async fn probe_command(self: Arc<Self>, running: Arc<Mutex<()>>) {
+    async fn probe(self: Arc<Self>, running: Arc<Mutex<()>>) {
         if let Ok(guard) = Arc::clone(&running).try_lock_owned() {
             let this = Arc::clone(&self);
             tokio::spawn(async move {
-                this.stopped
-                    .run_until_cancelled(this.record_command_result())
-                    .await;
+                for method in this.unlock_settings().ways() {
+                    this.stopped
+                        .run_until_cancelled(this.record_result(method))
+                        .await;
+                }
                 this.context
                     .unlock_ways
                     .is_test_overdue
@@ -52,22 +52,22 @@ impl LocalManager {
         }
     }
 
-    async fn record_command_result(&self) {
+    async fn record_result(&self, method: UnlockMethod) {
         let Some(held) = self.held_key().await.key else {
             return;
         };
         let settings = self.unlock_settings();
-        let problem = match settings.fetch(Command).await {
+        let problem = match settings.fetch(method).await {
             Ok(keys) if keys.contains(&held) => None,
-            Ok(_) => Some(settings.outdated(Command, false)),
+            Ok(_) => Some(settings.outdated(method, false)),
             Err(problem) => Some(problem),
         };
         // After a rotation or a reload, the keeper has a newer result. It also has the cause of a
         // failed save.
         let is_current =
             self.held_key().await.key == Some(held) && self.unlock_settings() == settings;
-        if is_current && (problem.is_none() || !self.stores.unsaved.lock().contains(&Command)) {
-            self.report_unlock_problem(Command, problem);
+        if is_current && (problem.is_none() || !self.stores.unsaved.lock().contains(&method)) {
+            self.report_unlock_problem(method, problem);
         }
     }
 }

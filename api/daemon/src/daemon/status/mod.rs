@@ -34,8 +34,8 @@ use crate::{address::host_of, daemon::Daemon, unlock::UnlockMethod};
 const SET_CLOCK: &str =
     "check this host's clock and correct it if it is wrong; the node then resumes automatically";
 
-const SLOW_KEY_COMMAND: &str = "the unlock key command is slow, so its test hasn't finished; run \
-    `waxseal status` in 30 seconds to see whether it failed";
+const SLOW_KEY_COMMAND: &str = "the unlock key file or command is slow, so its test hasn't \
+    finished; run `waxseal status` in 30 seconds to see whether it failed";
 
 const SLOW_DISK: &str = "this manager's disk is so slow that it delays changes, and this manager can't remain the leader";
 

@@ -2,7 +2,7 @@
 
 use std::{fs, os::unix::fs::PermissionsExt};
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use serde_json::json;
 use waxseal_cluster::UNLOCK_LEVEL;
 use waxseal_simulation::{Node, simulate};
@@ -71,7 +71,11 @@ fn another_manager_shows_a_key_file_that_stopped_working() -> Result<()> {
         group.nodes[1].reload()?;
         found.clears()?;
 
-        set_mode(0o666)?;
+        for (mode, is_failing) in [(0o666, true), (0o600, false), (0o666, true)] {
+            set_mode(mode)?;
+            // The very next check has the result.
+            ensure!(doctor.lacks(Code::UnlockMethodFailing).is_err() == is_failing);
+        }
         let step = "repair the method";
         let failing = doctor.finds(Code::UnlockMethodFailing, Warning, "node m1", step)?;
         let step = "waxseal status";
