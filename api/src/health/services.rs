@@ -92,6 +92,15 @@ fn missing_tasks(service: &Service, shortfall: Shortfall) -> Finding {
                 .run(&["service", "ps", name])
         }
         ShortfallCause::Failing(task) | ShortfallCause::Restarting(task)
+            if observed_state(task) == TaskState::Complete =>
+        {
+            found(code).fix(format!(
+                "run waxseal service ps {0}, and read waxseal service logs {0}; if the program is \
+                 meant to exit, create a job with --mode replicated-job instead",
+                shell_word(name)
+            ))
+        }
+        ShortfallCause::Failing(task) | ShortfallCause::Restarting(task)
             if task.running_since.is_some() =>
         {
             let found = found(code);
@@ -121,7 +130,16 @@ fn without_nodes(inputs: &Inputs, state: &State, service: &Service) -> Option<Fi
     }
     let reason = unplaceable(state, service, inputs.now)?;
     let text = format!("service {} has no tasks: {reason}", service_name(service));
-    Some(finding(Code::ServiceWithoutNodes, text).run(&["service", "ps", service_name(service)]))
+    let found = finding(Code::ServiceWithoutNodes, text).run(&[
+        "service",
+        "inspect",
+        service_name(service),
+    ]);
+    let fix = format!(
+        "{}, and compare its constraints with the nodes in waxseal node ls",
+        found.fix
+    );
+    Some(found.fix(fix))
 }
 
 fn paused_update(service: &Service) -> Option<Finding> {

@@ -57,10 +57,11 @@ async fn list(
         ahead,
     };
     let findings = check(&*api.node, &*api.store, &request).await;
+    let at = api.node.now() + ahead;
     Ok(respond::ok(&Diagnosis {
         checked_by: api.node.daemon().name,
         coverage: findings.coverage,
-        at: time_text(api.node.now() + ahead),
+        at: time_text(at.replace_nanosecond(0).unwrap_or(at)),
         findings: findings.into_list(),
     })?)
 }

@@ -49,7 +49,7 @@ fn a_service_is_reported_until_its_tasks_run() -> Result<()> {
             Code::ServiceWithoutNodes,
             Notice,
             "service agent",
-            "ps agent",
+            "inspect agent",
         )?;
         run("node update --label-add disk=ssd worker")?;
         db.says("can't be scheduled")?.clears()?;
