@@ -69,7 +69,8 @@ pub(super) fn trim_history(
     changes: &mut Changes,
 ) -> Option<OffsetDateTime> {
     let kept = tasks.iter().map(|task| attempts_kept(task)).max();
-    // With `start-first`, the old task keeps running, and must not take the place of an attempt.
+    // With `start-first`, keep one extra task so that the old task doesn't push a restart attempt
+    // out of the history.
     let newest = tasks.iter().map(|task| created_at(task)).max();
     let has_old = (tasks.iter()).any(|it| is_wanted(it) && Some(created_at(it)) < newest);
     let kept = (kept.unwrap_or(0) + u64::from(has_old))

@@ -84,7 +84,7 @@ enum Progress<'a> {
     Running { since: OffsetDateTime, new: bool },
     /// The update is done with this slot, although the restart policy may still act on it.
     Done,
-    /// The old task is still running, and the restart policy allows no attempt after this one.
+    /// The old task is still running, and the restart policy doesn't allow another replacement.
     Exhausted(&'a Task),
     /// Nothing can be done before this time.
     Waits(OffsetDateTime),
@@ -257,7 +257,7 @@ fn advance(
             _ if busy > 0 || unfinished => {}
             // A paused update would resume immediately, so wait for another version instead.
             Some(task) if versions::is_excused(view.state, service, task) => {}
-            // If the update completed, the old task would immediately start another one.
+            // If the update completed, the old task would immediately trigger another update.
             Some(task) => act_on_failure(view, service, update, task, draft),
             None => complete(view, service, update, draft),
         }
@@ -292,7 +292,7 @@ fn progress<'a>(
     match &one.standing {
         SlotState::Held {
             current: Some(task),
-            ..
+            stale,
         } => {
             if observed_state(task) == TaskState::Running {
                 let since = running_since(task).or_else(|| status_time(task));
@@ -300,7 +300,8 @@ fn progress<'a>(
                 let new = created_at(task) >= update.started_at;
                 Progress::Running { since, new }
             } else if failed() {
-                Progress::Done
+                // The next slot can begin, but the update isn't complete while an old task runs.
+                stale.map_or(Progress::Done, |_| Progress::Stuck)
             } else {
                 Progress::UnderWay
             }
