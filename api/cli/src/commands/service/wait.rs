@@ -141,7 +141,7 @@ struct Watcher<'a> {
     printer: ProgressPrinter,
     /// The task template that the update stored.
     template: Option<Value>,
-    /// True once the update has been rolled back. Any later change erases that from its status.
+    /// True once the update has been rolled back. Any later change clears the update status.
     was_undone: bool,
     /// The IDs of the live tasks, and when they last changed.
     steady: Option<(BTreeSet<String>, Instant)>,
@@ -215,7 +215,7 @@ impl Watcher<'_> {
             _ => health.failure(),
         };
         if let Some(failure) = failure {
-            // If every task is running after a crash loop, the finding clears once they keep running.
+            // After a crash loop, the finding clears once all tasks have been running long enough.
             let is_recovering = matches!(progress, Progress::Under { .. })
                 && !has_vacant_node(service, tasks)
                 && health
@@ -227,7 +227,7 @@ impl Watcher<'_> {
                 return Err(failure);
             }
             wait.note(format!(
-                "waiting for a recovery, because {}",
+                "waiting for the service to recover: {}",
                 failure.message
             ));
             sleep(HEALTH_INTERVAL).await;
@@ -248,7 +248,7 @@ impl Watcher<'_> {
         let running = counted(tasks.iter().filter(|it| is_running(it)).count(), "task");
         self.printer.line(&match progress {
             Progress::Completed => "the job is complete".to_owned(),
-            Progress::Ended { .. } => "all tasks have exited with 0".to_owned(),
+            Progress::Ended { .. } => "all tasks have exited with code 0".to_owned(),
             _ => format!("{running} running"),
         });
         Ok(Some(()))
@@ -289,8 +289,8 @@ fn warn_about_outdated(up_to_date: &[TaskSummary], all: &[TaskSummary]) {
         .filter(|it| is_running(it) && !ids.contains(&it.id))
     {
         note(format!(
-            "warning: node {} still runs an old task, which will be replaced once the node is active \
-             and ready",
+            "warning: node {} is still running an old task, which will be replaced once the node \
+             is active and ready",
             shown(&task.node_id)
         ));
     }

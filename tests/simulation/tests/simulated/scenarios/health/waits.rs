@@ -172,7 +172,7 @@ fn an_update_names_the_paused_node_that_it_skips() -> Result<()> {
             .ok_line("node update --availability pause worker")?;
         let (code, error) = run(&manager, "service update -q --force web", || {})?;
         ensure!(
-            code == 0 && error.matches("still runs an old task").count() == 1,
+            code == 0 && error.matches("still running an old task").count() == 1,
             "{error}"
         );
         Ok(())
