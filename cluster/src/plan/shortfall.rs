@@ -185,6 +185,10 @@ fn slot_cause<'a>(
     };
     if let Some(running) = tasks.iter().find(|task| is_running(task)) {
         let (failure, earlier) = last_failure.zip(failures.next())?;
+        // With `start-first`, a task isn't to blame for the failures of its replacements.
+        if created_at(failure) > created_at(running) {
+            return None;
+        }
         stable_at(running, failure).filter(|it| now < *it)?;
         if run_time(failure) < SLOW_LOOP_PERIOD {
             return Some(ShortfallCause::Restarting(failure));

@@ -183,8 +183,26 @@ impl World {
 
     /// Applies plans until they produce no changes, and returns the next wake-up time.
     pub(super) fn settle(&mut self) -> Option<OffsetDateTime> {
+        let mut completed = Vec::new();
         for _ in 0..MAX_ROUNDS {
             let planned = self.plan();
+            for op in &planned.service_updates {
+                let Op::UpdateService(update) = op else {
+                    continue;
+                };
+                let id = &update.service_id;
+                assert!(
+                    !completed.contains(id),
+                    "the update of {id} completed too early"
+                );
+                if update
+                    .update_status
+                    .as_ref()
+                    .is_some_and(|it| it.completed_at.is_some())
+                {
+                    completed.push(id.clone());
+                }
+            }
             let placed = schedule(&self.state, self.now);
             let asks = !planned.changes.is_empty() || !planned.service_updates.is_empty();
             if !asks && placed.is_empty() {

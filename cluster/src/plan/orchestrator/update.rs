@@ -150,7 +150,14 @@ pub(super) fn plan(
         && !versions::is_excused(view.state, service, failed)
         && update.rules.failure_action != FailureAction::Continue
     {
-        return act_on_failure(view, service, &update, failed, draft);
+        return act_on_failure(
+            view,
+            service,
+            &update,
+            failed,
+            update.rules.failure_action,
+            draft,
+        );
     }
     advance(view, service, settled, &update, takes_new, draft);
 }
@@ -258,7 +265,7 @@ fn advance(
             // A paused update would resume immediately, so wait for another version instead.
             Some(task) if versions::is_excused(view.state, service, task) => {}
             // If the update completed, the old task would immediately trigger another update.
-            Some(task) => act_on_failure(view, service, update, task, draft),
+            Some(task) => act_on_failure(view, service, update, task, FailureAction::Pause, draft),
             None => complete(view, service, update, draft),
         }
         return;
@@ -299,9 +306,8 @@ fn progress<'a>(
                 let since = since.unwrap_or(view.now);
                 let new = created_at(task) >= update.started_at;
                 Progress::Running { since, new }
-            } else if failed() {
-                // The next slot can begin, but the update isn't complete while an old task runs.
-                stale.map_or(Progress::Done, |_| Progress::Stuck)
+            } else if failed() && stale.is_none() {
+                Progress::Done
             } else {
                 Progress::UnderWay
             }
@@ -439,6 +445,7 @@ fn act_on_failure(
     service: &Service,
     update: &Update,
     failed: &Task,
+    action: FailureAction,
     draft: &mut Draft<'_>,
 ) {
     let what = |verb: &str| {
@@ -452,7 +459,7 @@ fn act_on_failure(
     } else {
         State::Paused
     };
-    let (state, message) = match update.rules.failure_action {
+    let (state, message) = match action {
         FailureAction::Continue | FailureAction::Pause => (paused, what("update paused")),
         // A rollback is never rolled back.
         FailureAction::Rollback if update.is_rollback => (paused, what("rollback paused")),

@@ -13,7 +13,7 @@ use crate::{
     },
     observed_state,
     plan::{
-        ShortfallCause, stalled_update,
+        ShortfallCause, shortfall, stalled_update,
         testing::{World, container, global, replicated, task_spec},
     },
 };
@@ -431,10 +431,15 @@ fn a_failing_start_first_update_is_reported_and_pauses_after_its_last_attempt() 
         let mut world = world(config(|config| {
             config.order = Order::StartFirst as i32;
             config.failure_action = FailureAction::Continue as i32;
+            if condition == Condition::None {
+                // Failures within the ratio must not cause a rollback either.
+                config.failure_action = FailureAction::Rollback as i32;
+                config.max_failure_ratio = 1.0;
+            }
         }));
         world.keep_history(0);
         world.scale("web", 1);
-        world.run_for(Duration::minutes(1));
+        world.run_for(Duration::seconds(1));
         let old = world.only("web").id;
         world.change_service("web", |spec| {
             container(spec).env = vec!["v2".into()];
@@ -446,6 +451,7 @@ fn a_failing_start_first_update_is_reported_and_pauses_after_its_last_attempt() 
         });
         world.settle();
         for attempt in 0..tasks {
+            assert!(shortfall(&world.state, world.service("web"), world.now).is_none());
             let cause = stalled_update(&world.state, world.service("web"), world.now);
             assert_eq!(
                 matches!(cause, Some(ShortfallCause::Failing(_))),
