@@ -142,7 +142,7 @@ fn job_progress(completions: Option<u64>, tasks: &[TaskSummary]) -> Progress {
     }
 }
 
-fn has_exited(task: &TaskSummary) -> bool {
+pub(super) fn has_exited(task: &TaskSummary) -> bool {
     task.status.state == TaskState::Complete || has_failed(task)
 }
 

@@ -16,8 +16,8 @@ use super::{
     WaitArgs, completions,
     health::Health,
     progress::{
-        Progress, ProgressPrinter, has_surplus, has_vacant_node, is_replaced, is_running, live_ids,
-        progress_of,
+        Progress, ProgressPrinter, has_exited, has_surplus, has_vacant_node, is_replaced,
+        is_running, live_ids, progress_of,
     },
 };
 use crate::{
@@ -86,12 +86,22 @@ fn monitoring_period(config: Option<&UpdateConfig>) -> Duration {
     (nanos.filter(|it| *it > 0)).map_or(DEFAULT_MONITOR, Duration::from_nanos)
 }
 
+fn parse_time(text: &str) -> Option<OffsetDateTime> {
+    OffsetDateTime::parse(text, &Rfc3339).ok()
+}
+
+/// Returns true if one of these tasks has exited since the current update began.
+fn has_failed_since_update(service: &ServiceSummary, tasks: &[TaskSummary]) -> bool {
+    let status = service.update_status.as_ref();
+    let started_at = status.and_then(|it| parse_time(it.started_at.as_deref()?));
+    (tasks.iter()).any(|it| has_exited(it) && parse_time(&it.updated_at) >= started_at)
+}
+
 /// Returns how long all of the running tasks had been running when the service was changed. The
 /// leader sets both timestamps, so this host's clock doesn't matter.
 fn time_already_run(service: &ServiceSummary, tasks: &[TaskSummary]) -> Duration {
-    let parse = |text: &str| OffsetDateTime::parse(text, &Rfc3339).ok();
     let age = |task: &TaskSummary| {
-        (parse(&service.updated_at)? - parse(&task.updated_at)?)
+        (parse_time(&service.updated_at)? - parse_time(&task.updated_at)?)
             .try_into()
             .ok()
     };
@@ -214,7 +224,13 @@ impl Watcher<'_> {
             }
             _ => health.failure(),
         };
+        let is_updating = self.update.is_some_and(|it| it.is_in_progress(service));
         if let Some(failure) = failure {
+            // The update may be repairing that very failure, one task at a time.
+            if is_updating && !has_failed_since_update(service, tasks) {
+                sleep(HEALTH_INTERVAL).await;
+                return keep_waiting(wait, service);
+            }
             // After a crash loop, the finding clears once all tasks have been running long enough.
             let is_recovering = matches!(progress, Progress::Under { .. })
                 && !has_vacant_node(service, tasks)
@@ -233,7 +249,6 @@ impl Watcher<'_> {
             sleep(HEALTH_INTERVAL).await;
             return Ok(None);
         }
-        let is_updating = self.update.is_some_and(|it| it.is_in_progress(service));
         if is_updating && !is_replaced(service, tasks, &all)
             || *progress == Progress::Partial && !health.has_finished()
         {

@@ -6,6 +6,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
+use serde_json::json;
 use waxseal_simulation::{Node, Tasks, simulate};
 
 use super::{Code, Doctor, pair};
@@ -175,6 +176,32 @@ fn an_update_names_the_paused_node_that_it_skips() -> Result<()> {
             code == 0 && error.matches("still running an old task").count() == 1,
             "{error}"
         );
+        Ok(())
+    })
+}
+
+#[test]
+fn a_slow_rollback_is_not_blamed_for_the_failures_that_it_repairs() -> Result<()> {
+    simulate(|| {
+        let manager = Node::start("manager")?;
+        manager.init(&[])?;
+        let cli = &manager.cli;
+        cli.ok_line("service create --name web --replicas 2 --restart-condition none -- web")?;
+        let mut service = manager.engine.get("/services/web")?;
+        let path = format!(
+            "/services/web/update?version={}",
+            service["Version"]["Index"]
+        );
+        let spec = &mut service["Spec"];
+        spec["UpdateConfig"] = json!({"Parallelism": 0, "FailureAction": "continue"});
+        spec["RollbackConfig"] = json!({"Parallelism": 1, "Delay": 40_000_000_000_u64});
+        manager
+            .engine
+            .call("POST", &path, Some(spec))?
+            .expect(200)?;
+        cli.fails(&["service", "update", "--env-add", Tasks::FAIL, "web"])?;
+        cli.ok_line("service update --rollback web")?;
+        ensure!(manager.tasks.running().len() == 2);
         Ok(())
     })
 }
