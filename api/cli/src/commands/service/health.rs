@@ -25,7 +25,7 @@ impl Health {
         if diagnosis.coverage == Coverage::Node {
             return Err(Failure::refused("this node's manager isn't running").transient());
         }
-        // After a scale-down, the managers no longer know which service a leftover container is from.
+        // After a scale-down, the managers no longer know a leftover container's service.
         let is_leftover =
             |it: &Finding| it.code == Code::ContainerUnmanaged && it.subject.kind == "node";
         diagnosis

@@ -20,8 +20,8 @@ const MAX_LISTED: usize = 20;
 /// Lists the tasks whose secret or config files may be newer than the backup. First gives
 /// approved nodes up to `timeout` to compare those files with the backup.
 ///
-/// The restore or approval has already succeeded, so a failed request only prints a message. Returns
-/// the tasks, or `None` after such a failure.
+/// The restore or approval has already succeeded, so a failed request only prints a message.
+/// Returns the tasks, or `None` after such a failure.
 pub(crate) async fn report(
     client: &Client,
     timeout: Option<Duration>,
