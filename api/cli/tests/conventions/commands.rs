@@ -111,7 +111,7 @@ pub(crate) const COMMANDS: &[(&str, &[Kind])] = &[
     ("service ps", &[Lists("x2")]),
     ("service rm", &[NoResult, REMOVES]),
     ("service scale", &[Reports, Waits("x2=0", "/update")]),
-    ("service update", &[Reports, Waits("--force x2", "/update")]),
+    ("service update", &[Reports, Waits("--replicas 0 x2", "/update")]),
     ("source add", &[Reports]),
     ("source allow", &[Reports]),
     ("source inspect", &[Reports]),

@@ -10,6 +10,7 @@ use super::{
     flags::{RegistryFlags, TaskFlags, add_env, remove_env},
     image, print_warnings,
     reference::{Reference, resolve},
+    requested::Requested,
     wait,
 };
 use crate::{
@@ -94,6 +95,7 @@ pub(crate) struct ScaleArgs {
 
 pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     let mut edited = client.editable_service(&args.service).await?;
+    let before = edited.service.spec.clone();
     let spec = &mut edited.service.spec;
     let image = args.image.as_deref().unwrap_or(image::from_spec(spec));
     let credentials = args.registry.credentials(image).await?;
@@ -117,7 +119,19 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         sent: &edited.service,
         is_rollback: args.rollback,
     };
-    wait::wait(client, id, Some(update), &args.wait).await
+    let previous = edited.service.previous_spec.as_deref();
+    let after = previous
+        .filter(|_| args.rollback)
+        .unwrap_or(&edited.service.spec);
+    let mut requested = Requested::new(&before, after);
+    requested.pin(&["TaskTemplate"]);
+    if args.replicas.is_some() {
+        requested.pin(&["Mode"]);
+    }
+    for label in &args.label_add {
+        requested.pin(&["Labels", label.split_once('=').map_or(label, |it| it.0)]);
+    }
+    wait::wait(client, id, Some(update), Some(&requested), &args.wait).await
 }
 
 pub(super) async fn scale(client: &Client, args: ScaleArgs) -> Result<(), Failure> {
@@ -133,7 +147,7 @@ pub(super) async fn scale(client: &Client, args: ScaleArgs) -> Result<(), Failur
             })
         })
         .collect::<Result<_, _>>()?;
-    let (mut ids, mut results) = (Vec::new(), Vec::new());
+    let (mut waits, mut results) = (Vec::new(), Vec::new());
     for (name, count) in parsed {
         let mut edited = client.editable_service(name).await?;
         set_replicas(&mut edited.service.spec, count)?;
@@ -145,11 +159,15 @@ pub(super) async fn scale(client: &Client, args: ScaleArgs) -> Result<(), Failur
             Format::Json => output::note(done),
         }
         results.push(json!({"ID": service.id, "Name": service.spec.name, "Replicas": count}));
-        ids.push(service.id);
+        let mut requested = Requested::new(&service.spec, &service.spec);
+        requested.pin(&["Mode"]);
+        // If a service is listed twice, the last count applies.
+        waits.retain(|(id, _)| *id != service.id);
+        waits.push((service.id, requested));
     }
     args.wait.format.print(&results, || Ok(()))?;
-    for id in ids {
-        wait::wait(client, &id, None, &args.wait).await?;
+    for (id, requested) in waits {
+        wait::wait(client, &id, None, Some(&requested), &args.wait).await?;
     }
     Ok(())
 }

@@ -126,7 +126,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     let id = create(client, &spec, credentials.as_ref()).await?;
     let result = json!({"ID": id});
     args.wait.format.print(&result, || output::line(&id))?;
-    wait::wait(client, &id, None, &args.wait).await
+    wait::wait(client, &id, None, None, &args.wait).await
 }
 
 /// Creates a service and returns its ID.

@@ -10,6 +10,7 @@ mod list;
 pub(crate) mod logs;
 mod progress;
 pub(crate) mod reference;
+mod requested;
 pub(crate) mod tasks;
 mod wait;
 

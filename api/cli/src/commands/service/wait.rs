@@ -2,7 +2,6 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use serde_json::{Value, json};
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 use tokio::time::{Instant, sleep};
 use waxseal_api_types::{
@@ -19,6 +18,7 @@ use super::{
         Progress, ProgressPrinter, has_exited, has_surplus, has_vacant_node, is_replaced,
         is_running, live_ids, progress_of,
     },
+    requested::Requested,
 };
 use crate::{
     failure::{Exit, Failure},
@@ -118,6 +118,7 @@ pub(super) async fn wait(
     client: &Client,
     id: &str,
     update: Option<Update<'_>>,
+    requested: Option<&Requested>,
     args: &WaitArgs,
 ) -> Result<(), Failure> {
     if args.flags.detach {
@@ -135,7 +136,7 @@ pub(super) async fn wait(
         id,
         update,
         printer: ProgressPrinter::new(args.quiet),
-        template: None,
+        requested,
         was_undone: false,
         steady: None,
         first_failure: None,
@@ -149,8 +150,7 @@ struct Watcher<'a> {
     id: &'a str,
     update: Option<Update<'a>>,
     printer: ProgressPrinter,
-    /// The task template that the update stored.
-    template: Option<Value>,
+    requested: Option<&'a Requested>,
     /// True once the update has been rolled back. Any later change clears the update status.
     was_undone: bool,
     /// The IDs of the live tasks, and when they last changed.
@@ -162,9 +162,6 @@ impl Watcher<'_> {
     async fn check(&mut self, wait: &mut Wait) -> Result<Option<()>, Failure> {
         // The monitoring period starts again after a failed request.
         let steady = self.steady.take();
-        if self.template.is_none() {
-            self.template = self.read_template().await?;
-        }
         let service = self.client.service(self.id).await?;
         self.was_undone |= self.update.is_some_and(|it| it.was_undone(&service));
         let tasks = up_to_date_tasks(self.client, &service).await?;
@@ -276,23 +273,20 @@ impl Watcher<'_> {
             return Err(Failure::refused("the update failed and was rolled back")
                 .hint(format!("run `waxseal service ps {name}` to see the tasks")));
         }
-        if self.read_template().await? != self.template {
-            return Err(
-                Failure::refused("another update or a rollback replaced this update").hint(
-                    format!("run `waxseal service inspect {name}` to see the current settings"),
-                ),
-            );
-        }
-        Ok(())
-    }
-
-    /// Returns the current task template, if this command has requested an update.
-    async fn read_template(&self) -> Result<Option<Value>, Failure> {
-        if self.update.is_none() {
-            return Ok(None);
-        }
+        let Some(requested) = self.requested else {
+            return Ok(());
+        };
         let stored = self.client.editable_service(self.id).await?;
-        Ok(Some(json!(stored.service.spec.task_template)))
+        let Some(setting) = requested.replaced_in(&stored.service.spec) else {
+            return Ok(());
+        };
+        let failure = Failure::refused(format!(
+            "{} was overridden by another update, a rollback, or the stack's rules",
+            shown(&setting)
+        ));
+        Err(failure.hint(format!(
+            "run `waxseal service inspect {name}` to see the current settings"
+        )))
     }
 }
 

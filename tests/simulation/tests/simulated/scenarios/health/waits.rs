@@ -205,3 +205,63 @@ fn a_slow_rollback_is_not_blamed_for_the_failures_that_it_repairs() -> Result<()
         Ok(())
     })
 }
+
+#[test]
+fn a_command_fails_if_its_own_setting_is_overridden() -> Result<()> {
+    simulate(|| {
+        let manager = Node::start("manager")?;
+        manager.init(&[])?;
+        manager.cli.ok_line("service create --name web -- web")?;
+        for (line, other, setting) in [
+            ("scale web=2", "--replicas 0", "Replicas"),
+            ("update --replicas 2 web", "--replicas 1", "Replicas"),
+            (
+                "update --force --label-add a=b web",
+                "--label-rm a",
+                "Labels.a",
+            ),
+        ] {
+            let mut seconds = 0;
+            let (code, error) = run(&manager, &format!("service {line}"), || {
+                seconds += 1;
+                if seconds == 3 {
+                    manager
+                        .cli
+                        .ok_line(&format!("service update -d {other} web"))
+                        .unwrap();
+                }
+            })?;
+            ensure!(code == 1 && error.contains(setting), "{line}: {error}");
+        }
+        manager.cli.ok_line("service scale web=3 web=2").map(drop)
+    })
+}
+
+#[test]
+fn the_defaults_that_managers_add_are_not_mistaken_for_another_update() -> Result<()> {
+    simulate(|| {
+        let manager = Node::start("manager")?;
+        manager.init(&[])?;
+        let cli = &manager.cli;
+        for kind in ["secrets", "configs"] {
+            let body = json!({"Name": "file", "Data": "YQ=="});
+            manager
+                .engine
+                .call("POST", &format!("/{kind}/create"), Some(&body))?
+                .expect(201)?;
+        }
+        cli.ok_line("service create --name web -e A=1 -u nobody -- web")?;
+        for flags in [
+            "--restart-delay 0s --stop-grace-period 0s",
+            "--restart-max-attempts 0",
+            "--restart-condition any --stop-signal HUP --dir /tmp",
+            "--user= --env-rm A --args other",
+            "--secret-add file --config-add file",
+            "--constraint-add node.role==manager --label-add a= --replicas 0",
+        ] {
+            cli.ok_line(&format!("service update {flags} web"))?;
+            cli.ok_line("service update --rollback web")?;
+        }
+        Ok(())
+    })
+}
