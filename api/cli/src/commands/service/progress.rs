@@ -91,7 +91,13 @@ pub(super) fn progress_of(service: &ServiceSummary, tasks: &[TaskSummary]) -> Pr
             )
         })
         .collect();
-    let is_over = !tasks.is_empty() && tasks.iter().all(has_exited);
+    let kept = tasks
+        .iter()
+        .filter(|it| it.desired_state != TaskState::Remove);
+    let slots: BTreeSet<u64> = kept.map(|it| it.slot).collect();
+    let has_every_slot = slots.len() as u64 >= replicas(mode).unwrap_or(1);
+    // One replica's success says nothing about the replicas that haven't started yet.
+    let is_over = tasks.iter().all(has_exited) && (has_every_slot || tasks.iter().any(has_failed));
     if live.is_empty() && replicas(mode) != Some(0) && is_over {
         let error = tasks
             .iter()
@@ -104,11 +110,7 @@ pub(super) fn progress_of(service: &ServiceSummary, tasks: &[TaskSummary]) -> Pr
         None => u64::try_from(live.len()).unwrap_or(u64::MAX).max(1),
     };
     let running = live.iter().filter(|task| is_running(task)).count();
-    let kept = tasks
-        .iter()
-        .filter(|it| it.desired_state != TaskState::Remove);
-    let slots: BTreeSet<u64> = kept.map(|it| it.slot).collect();
-    if running == live.len() && (running as u64) < wanted && slots.len() as u64 >= wanted {
+    if running == live.len() && (running as u64) < wanted && has_every_slot {
         return Progress::Partial;
     }
     Progress::Under {
@@ -264,6 +266,13 @@ mod tests {
         };
         assert_eq!(progress_of(&service, &tasks), waiting);
         assert_eq!(progress_of(&service, &[]), waiting);
+    }
+
+    #[test]
+    fn the_first_replica_to_finish_does_not_end_the_wait() {
+        let service = service(json!({"Mode": {"Replicated": {"Replicas": 2}}}));
+        let progress = progress_of(&service, &[task("shutdown", "complete")]);
+        assert!(matches!(progress, Progress::Under { running: 0, .. }));
     }
 
     #[test]

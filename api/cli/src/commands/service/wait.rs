@@ -22,7 +22,7 @@ use super::{
 };
 use crate::{
     failure::{Exit, Failure},
-    output::{note, shown},
+    output::shown,
     wait::Wait,
 };
 
@@ -222,7 +222,8 @@ impl Watcher<'_> {
             _ => health.failure(),
         };
         let is_updating = self.update.is_some_and(|it| it.is_in_progress(service));
-        if let Some(failure) = failure {
+        let can_skip = self.update.is_some() && !is_updating && service.spec.mode.is_global();
+        if let Some(failure) = failure.or_else(|| skipped(tasks, &all).filter(|_| can_skip)) {
             // The update may be repairing that very failure, one task at a time.
             if is_updating && !has_failed_since_update(service, tasks) {
                 sleep(HEALTH_INTERVAL).await;
@@ -254,9 +255,6 @@ impl Watcher<'_> {
         }
         self.check_update(service).await?;
         health.warn();
-        if self.update.is_some() && service.spec.mode.is_global() {
-            warn_about_outdated(tasks, &all);
-        }
         let running = counted(tasks.iter().filter(|it| is_running(it)).count(), "task");
         self.printer.line(&match progress {
             Progress::Completed => "the job is complete".to_owned(),
@@ -290,19 +288,22 @@ impl Watcher<'_> {
     }
 }
 
-/// The update of a global service skips nodes that are paused or have no working engine.
-fn warn_about_outdated(up_to_date: &[TaskSummary], all: &[TaskSummary]) {
+/// Returns an error if an old task is still running. The update of a global service skips nodes
+/// that are paused or have no working engine.
+fn skipped(up_to_date: &[TaskSummary], all: &[TaskSummary]) -> Option<Failure> {
     let ids = live_ids(up_to_date);
-    for task in all
+    let old = all
         .iter()
-        .filter(|it| is_running(it) && !ids.contains(&it.id))
-    {
-        note(format!(
-            "warning: node {} is still running an old task, which will be replaced once the node \
-             is active and ready",
-            shown(&task.node_id)
-        ));
-    }
+        .filter(|it| is_running(it) && !ids.contains(&it.id));
+    let nodes: Vec<_> = old.map(|it| shown(&it.node_id)).collect();
+    (!nodes.is_empty()).then(|| {
+        Failure::refused(format!(
+            "the update skipped {}, where the old task is still running: {}",
+            counted(nodes.len(), "node"),
+            nodes.join(", ")
+        ))
+        .hint("run `waxseal node ls`; the task is replaced once its node is active and ready")
+    })
 }
 
 async fn up_to_date_tasks(

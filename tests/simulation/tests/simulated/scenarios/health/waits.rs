@@ -6,7 +6,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use serde_json::json;
+use serde_json::{Value, json};
 use waxseal_simulation::{Node, Tasks, simulate};
 
 use super::{Code, Doctor, pair};
@@ -24,6 +24,21 @@ fn run(node: &Node, line: &str, mut each_second: impl FnMut()) -> Result<(i32, S
     });
     let output = output.with_context(|| line.to_owned())?;
     Ok((output.code, output.err()))
+}
+
+/// Changes settings of the service `web` that have no flags.
+fn configure(manager: &Node, edit: impl FnOnce(&mut Value)) -> Result<()> {
+    let mut service = manager.engine.get("/services/web")?;
+    let path = format!(
+        "/services/web/update?version={}",
+        service["Version"]["Index"]
+    );
+    edit(&mut service["Spec"]);
+    manager
+        .engine
+        .call("POST", &path, Some(&service["Spec"]))?
+        .expect(200)?;
+    Ok(())
 }
 
 #[test]
@@ -162,20 +177,24 @@ fn an_update_fails_if_it_is_replaced_but_not_if_the_service_is_scaled() -> Resul
 }
 
 #[test]
-fn an_update_names_the_paused_node_that_it_skips() -> Result<()> {
+fn an_update_fails_if_it_skips_a_paused_node() -> Result<()> {
     simulate(|| {
-        let (manager, _worker) = pair("")?;
+        let (manager, worker) = pair("")?;
         manager
             .cli
             .ok_line("service create --name web --mode global -- web")?;
         manager
             .cli
             .ok_line("node update --availability pause worker")?;
+        let old = worker.tasks.running();
         let (code, error) = run(&manager, "service update -q --force web", || {})?;
-        ensure!(
-            code == 0 && error.matches("still running an old task").count() == 1,
-            "{error}"
-        );
+        ensure!(code == 1 && error.contains("skipped 1 node"), "{error}");
+        ensure!(worker.tasks.running() == old);
+        manager
+            .cli
+            .ok_line("node update --availability active worker")?;
+        manager.cli.ok_line("service update web")?;
+        ensure!(worker.tasks.running() != old);
         Ok(())
     })
 }
@@ -187,18 +206,10 @@ fn a_slow_rollback_is_not_blamed_for_the_failures_that_it_repairs() -> Result<()
         manager.init(&[])?;
         let cli = &manager.cli;
         cli.ok_line("service create --name web --replicas 2 --restart-condition none -- web")?;
-        let mut service = manager.engine.get("/services/web")?;
-        let path = format!(
-            "/services/web/update?version={}",
-            service["Version"]["Index"]
-        );
-        let spec = &mut service["Spec"];
-        spec["UpdateConfig"] = json!({"Parallelism": 0, "FailureAction": "continue"});
-        spec["RollbackConfig"] = json!({"Parallelism": 1, "Delay": 40_000_000_000_u64});
-        manager
-            .engine
-            .call("POST", &path, Some(spec))?
-            .expect(200)?;
+        configure(&manager, |spec| {
+            spec["UpdateConfig"] = json!({"Parallelism": 0, "FailureAction": "continue"});
+            spec["RollbackConfig"] = json!({"Parallelism": 1, "Delay": 40_000_000_000_u64});
+        })?;
         cli.fails(&["service", "update", "--env-add", Tasks::FAIL, "web"])?;
         cli.ok_line("service update --rollback web")?;
         ensure!(manager.tasks.running().len() == 2);
@@ -261,6 +272,33 @@ fn the_defaults_that_managers_add_are_not_mistaken_for_another_update() -> Resul
         ] {
             cli.ok_line(&format!("service update {flags} web"))?;
             cli.ok_line("service update --rollback web")?;
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn an_update_waits_for_every_replica_of_a_program_that_exits() -> Result<()> {
+    simulate(|| {
+        let manager = Node::start("manager")?;
+        manager.init(&[])?;
+        for flags in ["--restart-condition none", "--restart-delay 1h"] {
+            let line = format!("service create --name web --replicas 3 {flags} -- web");
+            manager.cli.ok_line(&line)?;
+            let config =
+                json!({"Parallelism": 1, "Delay": 15_000_000_000_u64, "FailureAction": "continue"});
+            configure(&manager, |spec| spec["UpdateConfig"] = config)?;
+            let (code, error) = run(&manager, "service update --force web", || {
+                manager.tasks.exit(0)
+            })?;
+            ensure!(code == 0, "{flags}: {error}");
+            for slot in 1..=3 {
+                ensure!(
+                    error.contains(&format!("web.{slot} complete")),
+                    "{flags}: {error}"
+                );
+            }
+            manager.cli.ok_line("service rm web")?;
         }
         Ok(())
     })
