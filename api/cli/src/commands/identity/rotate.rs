@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use serde_json::Value;
 use waxseal_api_types::{
     Concealed,
     identity::{IdentityRotateRequest, IdentityStatus, JwtRotateRequest, KeyState, RotationStep},
@@ -10,7 +11,7 @@ use waxseal_ca::service::JwtKey;
 use waxseal_client::Client;
 use waxseal_cluster::{chain_text, counted};
 
-use super::{ROUTE, print_tasks};
+use super::{ROUTE, decode_response, print_tasks};
 use crate::{
     dry_run,
     failure::Failure,
@@ -88,22 +89,30 @@ pub(super) async fn root(client: &Client, args: &RootArgs) -> Result<(), Failure
             );
         }
     }
-    let outcome = args.format.aside(follow(client, args)).await;
-    match args.format {
+    let mut latest = None;
+    let outcome = args.format.aside(follow(client, args, &mut latest)).await;
+    match (args.format, latest) {
         // After a timeout, the status lists the tasks that the rotation is waiting for.
-        Format::Json => outcome.and(super::status(client, Format::Json).await),
-        Format::Table => outcome,
+        (Format::Json, Some(status)) => outcome.and(output::json(&status)),
+        (Format::Json, None) if outcome.is_ok() => super::status(client, Format::Json).await,
+        _ => outcome,
     }
 }
 
-async fn follow(client: &Client, args: &RootArgs) -> Result<(), Failure> {
+/// Waits for the rotation, and keeps the last status that it read in `latest`.
+async fn follow(
+    client: &Client,
+    args: &RootArgs,
+    latest: &mut Option<Value>,
+) -> Result<(), Failure> {
     if args.wait.detach {
         return output::line(format!("the rotation has started; {FOLLOW}"));
     }
     let hint = format!("the rotation continues; {FOLLOW}");
     let wait = Wait::new("the rotation", args.wait.timeout).hint(&hint);
     let finished = wait.until(async |wait| {
-        let status = client.identity_status().await?;
+        let raw = latest.insert(client.identity_status().raw().await?);
+        let status: IdentityStatus = decode_response(raw.clone())?;
         let renewing = (args.compromised && status.pending_tasks > 0)
             .then(|| format!("waiting for {}", counted(status.pending_tasks, "task")));
         let Some(line) = progress(&status).or(renewing) else {
