@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use waxseal_cluster::{
     objects::{ContainerProblem, Task, TaskState, container_problem::Kind},
     plan::{is_attachment, is_wanted},
@@ -16,18 +16,41 @@ use waxseal_wire::assignments::AssignedSet;
 use crate::{context::GateContext, docker::TaskContainer};
 
 const INTERVAL: Duration = Duration::from_secs(5);
-/// A status can lag behind its container, so a container must be missing or left running in this
-/// many consecutive checks. That takes longer than the default grace period.
-const CONFIRMATIONS: u32 = 4;
+/// An engine sends an event before it updates its list of containers.
+const EVENT_DELAY: Duration = Duration::from_millis(200);
+/// A status can lag behind its container, so a container must be missing or left running for this
+/// long. This exceeds the default grace period.
+const CONFIRMATION_TIME: Duration = Duration::from_secs(15);
 
 /// Keeps the list of problems current. Never returns.
 pub(crate) async fn watch(context: Arc<GateContext>) {
     let mut history = History::default();
+    let mut status = context.status.subscribe();
     loop {
-        sleep(INTERVAL).await;
+        let due = Instant::now() + INTERVAL;
+        // Subscribe first, so that a change during the check isn't missed.
+        let change = if status.borrow().connected {
+            timeout_at(due, context.docker.next_manual_change())
+                .await
+                .ok()
+                .flatten()
+        } else {
+            None
+        };
         if let Some(found) = check(&context).await {
-            *context.container_problems.lock() = history.confirm(found);
+            let found = history.confirm(found, Instant::now());
+            if *context.container_problems.borrow() != found {
+                context.container_problems.send_replace(found);
+            }
         }
+        let was_connected = status.borrow().connected;
+        tokio::select! {
+            Some(()) = async { change?.await } => {}
+            // An open subscription would delay the engine's shutdown.
+            _ = status.wait_for(|it| it.connected != was_connected) => {}
+            () = sleep_until(due) => continue,
+        }
+        sleep(EVENT_DELAY).await;
     }
 }
 
@@ -79,23 +102,27 @@ fn compare(
     problems
 }
 
-/// The number of consecutive checks that found each problem, by task ID and kind.
+/// When each problem is confirmed if it persists, by task ID and kind.
 #[derive(Default)]
-struct History(BTreeMap<(String, Kind), u32>);
+struct History(BTreeMap<(String, Kind), Instant>);
 
 impl History {
     /// Records a check, and returns the problems that can't be explained by a late status.
-    fn confirm(&mut self, mut found: Vec<ContainerProblem>) -> Vec<ContainerProblem> {
+    fn confirm(&mut self, mut found: Vec<ContainerProblem>, now: Instant) -> Vec<ContainerProblem> {
         let before = std::mem::take(&mut self.0);
         found.retain(|problem| {
             let key = (problem.task_id.clone(), problem.kind());
             // The engine never stops a renamed container, so there is nothing to wait for.
             let is_lost = problem.kind() == Kind::LeftRunning
                 && before.contains_key(&(problem.task_id.clone(), Kind::Renamed));
-            let first = if is_lost { CONFIRMATIONS } else { 1 };
-            let count = before.get(&key).map_or(first, |it| it.saturating_add(1));
-            self.0.insert(key, count);
-            count >= CONFIRMATIONS || matches!(problem.kind(), Kind::Paused | Kind::Renamed)
+            let first = if is_lost {
+                now
+            } else {
+                now + CONFIRMATION_TIME
+            };
+            let confirmed_at = before.get(&key).copied().unwrap_or(first);
+            self.0.insert(key, confirmed_at);
+            now >= confirmed_at || matches!(problem.kind(), Kind::Paused | Kind::Renamed)
         });
         found
     }
@@ -143,19 +170,21 @@ mod tests {
         for kind in [Kind::Renamed, Kind::LeftRunning, Kind::LeftRunning] {
             let mut found = problems(None, true);
             found[0].set_kind(kind);
-            assert_eq!(history.confirm(found).len(), 1);
+            assert_eq!(history.confirm(found, Instant::now()).len(), 1);
         }
     }
 
     #[test]
     fn a_late_status_is_not_a_problem() {
         let mut history = History::default();
+        let mut now = Instant::now();
         for _ in 0..2 {
-            for check in 1..=CONFIRMATIONS {
-                let confirmed = history.confirm(problems(None, true));
-                assert_eq!(confirmed.is_empty(), check < CONFIRMATIONS);
+            for check in 0..20 {
+                now += Duration::from_secs(1);
+                let confirmed = history.confirm(problems(None, true), now);
+                assert_eq!(confirmed.is_empty(), check < 15);
             }
-            assert!(history.confirm(Vec::new()).is_empty());
+            assert!(history.confirm(Vec::new(), now).is_empty());
         }
     }
 }

@@ -59,7 +59,7 @@ pub(crate) struct GateContext {
     pub(crate) wanted: watch::Sender<Wanted>,
     pub(crate) status: watch::Sender<EngineStatus>,
     pub(crate) statuses: Statuses,
-    pub(crate) container_problems: Mutex<Vec<ContainerProblem>>,
+    pub(crate) container_problems: watch::Sender<Vec<ContainerProblem>>,
     pub(crate) identities: Mutex<Arc<IdentityDirectories>>,
     pub(crate) logs: Subscriptions,
     /// The engine's latest session, which may have ended.
@@ -184,7 +184,7 @@ impl GateContext {
             wanted: watch::Sender::default(),
             status: watch::Sender::new(status),
             statuses: Statuses::default(),
-            container_problems: Mutex::default(),
+            container_problems: watch::Sender::default(),
             identities: Mutex::default(),
             logs: Subscriptions::default(),
             session: Mutex::default(),

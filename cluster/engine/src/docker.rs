@@ -7,14 +7,14 @@ use std::{
 };
 
 use bytes::Bytes;
-use http::{Method, Request, StatusCode, header};
-use http_body_util::Full;
+use http::{Method, Request, Response, StatusCode, header};
+use http_body_util::{BodyExt, Full};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 use tokio::{net::UnixStream, time::timeout};
 use waxseal_ca::{Clock, SystemClock};
 use waxseal_cluster::objects::{ExitHealth, HealthConfig};
-use waxseal_wire::http1;
+use waxseal_wire::http1::{self, Incoming};
 
 /// Response timeout. The engine stops waiting for a join after 20 s and continues it in the
 /// background, and a leave waits for containers to stop.
@@ -378,6 +378,18 @@ impl DockerSocket {
         Ok(listed.into_iter().filter_map(task).collect())
     }
 
+    /// Subscribes to the engine's events. The returned future yields `Some` when a container is
+    /// paused, unpaused, or renamed, and `None` if the subscription ends first.
+    pub(crate) async fn next_manual_change(&self) -> Option<impl Future<Output = Option<()>>> {
+        let filters =
+            serde_json::json!({"type": ["container"], "event": ["pause", "unpause", "rename"]});
+        let filters = serde_urlencoded::to_string([("filters", filters.to_string())]).ok()?;
+        let path = format!("/events?{filters}");
+        let response = self.send(Method::GET, &path, Bytes::new()).await.ok();
+        let mut events = response.filter(|it| it.status().is_success())?.into_body();
+        Some(async move { events.frame().await?.ok().map(drop) })
+    }
+
     /// Sends a container its stop signal, and kills it after the grace period.
     ///
     /// # Errors
@@ -427,7 +439,10 @@ impl DockerSocket {
         body: Bytes,
     ) -> Result<Bytes, DockerError> {
         let exchange = async {
-            let (status, body) = self.exchange(method, path, body).await?;
+            let response = self.send(method, path, body).await?;
+            let status = response.status();
+            let body = http1::read_body(response.into_body(), MAX_BYTES).await;
+            let body = body.map_err(|error| self.unreachable(&error))?;
             // Starting a container that is already running returns 304.
             if status.is_success() || status == StatusCode::NOT_MODIFIED {
                 return Ok(body);
@@ -444,12 +459,12 @@ impl DockerSocket {
         }
     }
 
-    async fn exchange(
+    async fn send(
         &self,
         method: Method,
         path: &str,
         body: Bytes,
-    ) -> Result<(StatusCode, Bytes), DockerError> {
+    ) -> Result<Response<Incoming>, DockerError> {
         let failed = |error: &dyn std::fmt::Display| self.unreachable(error);
         let stream = UnixStream::connect(&self.0)
             .await
@@ -461,12 +476,9 @@ impl DockerSocket {
             .header(header::CONTENT_TYPE, "application/json")
             .body(Full::new(body))
             .map_err(|error| failed(&error))?;
-        let answer = http1::send_once(stream, request)
+        http1::send_once(stream, request)
             .await
-            .map_err(|error| failed(&error))?;
-        let status = answer.status();
-        let body = http1::read_body(answer.into_body(), MAX_BYTES).await;
-        Ok((status, body.map_err(|error| failed(&error))?))
+            .map_err(|error| failed(&error))
     }
 }
 

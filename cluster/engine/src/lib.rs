@@ -274,9 +274,9 @@ impl Gate {
         self.context.statuses.expect_stop(task_id);
     }
 
-    /// Returns the containers that didn't match their tasks' statuses at the last check.
-    pub fn container_problems(&self) -> Vec<ContainerProblem> {
-        self.context.container_problems.lock().clone()
+    /// Subscribes to the list of containers that don't match their tasks' statuses.
+    pub fn container_problems(&self) -> watch::Receiver<Vec<ContainerProblem>> {
+        self.context.container_problems.subscribe()
     }
 
     /// Returns the state of a container.

@@ -626,13 +626,15 @@ fn set_ignored(context: &AgentContext, what: &'static str, ignored: bool) {
     });
 }
 
-/// Sends a heartbeat immediately, then at the interval specified in each response.
+/// Sends a heartbeat immediately, then at the interval specified in each response. A change in
+/// the containers' problems causes an extra heartbeat.
 async fn send_heartbeats(
     context: &Arc<AgentContext>,
     channel: &ManagerChannel,
     session_id: &str,
 ) -> Result<Infallible, SessionEnd> {
     let mut reporting = None;
+    let mut problems = (context.containers.gate.as_ref()).map(|it| it.container_problems());
     loop {
         // A report reads the disk, and a stalled disk must not stop the heartbeats.
         let task = reporting.get_or_insert_with(|| {
@@ -661,7 +663,11 @@ async fn send_heartbeats(
         let period = period
             .filter(|period| !period.is_zero())
             .unwrap_or(DEFAULT_HEARTBEAT_INTERVAL);
-        time::sleep(period.max(MIN_HEARTBEAT_INTERVAL)).await;
+        tokio::select! {
+            biased;
+            () = time::sleep(period.max(MIN_HEARTBEAT_INTERVAL)) => {}
+            Some(()) = async { problems.as_mut()?.changed().await.ok() } => {}
+        }
     }
 }
 

@@ -147,7 +147,7 @@ impl Daemon {
             unlock_method_works: configured.iter().any(|it| methods.problem(*it).is_none()),
             api_certificate_expiration: expiration.map(timestamp),
             containers: (self.context.gate.iter())
-                .flat_map(|gate| gate.container_problems())
+                .flat_map(|gate| gate.container_problems().borrow().clone())
                 .collect(),
             serves_metrics: config.metrics_addr.is_some(),
             ..NodeReport::default()

@@ -95,14 +95,12 @@ fn a_container_that_does_not_match_its_task_is_reported_until_it_is_fixed() -> R
             manager.clears(code)
         };
         on_worker(&format!("pause {id}"))?;
-        manager.finds("container_not_running")?;
         let error = manager.cli.fails(&["service", "scale", "db=1"])?;
         ensure!(error.contains("docker unpause"), "{error}");
         follow_fix("container_not_running", "critical")?;
         on_worker(&format!("rename {id} other"))?;
         follow_fix("container_unmanaged", "warning")?;
         on_worker(&format!("rename {id} other"))?;
-        manager.finds("container_unmanaged")?;
         let error = manager.cli.fails(&["service", "update", "--force", "db"])?;
         ensure!(error.contains("docker stop"), "{error}");
         follow_fix("container_unmanaged", "critical")?;
