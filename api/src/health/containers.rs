@@ -6,7 +6,8 @@ use waxseal_api_types::{
 };
 use waxseal_cluster::{
     State, is_final,
-    objects::{ContainerProblem, Service, container_problem::Kind},
+    objects::{ContainerProblem, Node, Service, ServiceSpec, container_problem::Kind},
+    plan::satisfies_all,
     service_name,
 };
 
@@ -30,7 +31,13 @@ pub(super) fn check(inputs: &Inputs, state: Option<&State>, findings: &mut Vec<F
             let task = state
                 .task(&problem.task_id)
                 .filter(|it| it.node_id == node.id);
-            let service = task.and_then(|it| state.service(&it.service_id));
+            let service = match task {
+                Some(task) => state.service(&task.service_id),
+                // A scale-down deletes the task, so only the node still knows the service.
+                None => state
+                    .service(&problem.service_id)
+                    .filter(|it| may_have_run(node, it)),
+            };
             let service = service.filter(|it| inputs.scope().sees::<Service>(state, it));
             let kind = match problem.kind() {
                 // The state can be newer than the report.
@@ -48,6 +55,19 @@ pub(super) fn check(inputs: &Inputs, state: Option<&State>, findings: &mut Vec<F
     }
 }
 
+/// Keeps a node from causing findings about a service that it isn't allowed to run.
+fn may_have_run(node: &Node, service: &Service) -> bool {
+    let allows = |spec: &ServiceSpec| {
+        let placement = spec.task.as_ref().and_then(|it| it.placement.as_ref());
+        placement.is_none_or(|it| satisfies_all(&it.constraints, node))
+    };
+    service
+        .spec
+        .iter()
+        .chain(&service.previous_spec)
+        .any(allows)
+}
+
 fn describe(problem: &ContainerProblem, kind: Kind, node: Subject) -> Option<Finding> {
     let id: String = problem.container_id.chars().take(SHORT_ID_CHARS).collect();
     let (task, host) = (&problem.task_name, &node.name);
@@ -59,7 +79,8 @@ fn describe(problem: &ContainerProblem, kind: Kind, node: Subject) -> Option<Fin
     };
     let found = match kind {
         Kind::Paused => found(Code::ContainerNotRunning, "is paused").fix(format!(
-            "run docker unpause {id} on {host}, or ask an administrator to do that"
+            "unless docker commit or a backup is in progress, run docker unpause {id} on {host}, \
+             or ask an administrator to do that"
         )),
         Kind::Missing => found(
             Code::ContainerNotRunning,

@@ -12,8 +12,8 @@ use waxseal_cluster::{
     access::{Grant, Scope},
     identity,
     objects::{
-        NodeProblem, NodeReport, RefreshReport, Role, UpdateStatus, refresh_report::Outcome,
-        update_status,
+        ContainerProblem, NodeProblem, NodeReport, RefreshReport, Role, UpdateStatus,
+        container_problem::Kind, refresh_report::Outcome, update_status,
     },
     timestamp,
 };
@@ -33,6 +33,7 @@ struct World {
     worker: String,
     /// The names of the codes that the worker reports.
     reported: Vec<String>,
+    containers: Vec<ContainerProblem>,
     refreshes: BTreeMap<String, RefreshReport>,
 }
 
@@ -43,6 +44,7 @@ impl World {
             worker: cluster.add_worker("worker", true),
             cluster,
             reported: Vec::new(),
+            containers: Vec::new(),
             refreshes: BTreeMap::new(),
         }
     }
@@ -61,6 +63,7 @@ impl World {
         let report = NodeReport {
             node_id: self.worker.clone(),
             problems: self.reported.iter().map(problem).collect(),
+            containers: self.containers.clone(),
             ..NodeReport::default()
         };
         let local = self.cluster.local();
@@ -231,4 +234,25 @@ async fn a_viewer_of_one_stack_sees_neither_other_stacks_nor_text_from_nodes() {
         "{seen}"
     );
     assert!(!seen.contains("bank") && !seen.contains(TEXT), "{seen}");
+}
+
+#[tokio::test]
+async fn a_node_can_blame_a_leftover_container_only_on_a_service_that_it_may_run() {
+    let mut world = World::new().await;
+    let client = Client::of(&world.cluster);
+    for (role, subject) in [("manager", "node"), ("worker", "service")] {
+        let placement = json!({"Constraints": [format!("node.role=={role}")]});
+        let task = json!({"ContainerSpec": {"Image": "web"}, "Placement": placement});
+        let service = json!({"Name": role, "TaskTemplate": task});
+        let answer = client.post("/services/create", &service).await;
+        let created: serde_json::Value = serde_json::from_str(&answer.text).unwrap();
+        world.containers = vec![ContainerProblem {
+            kind: Kind::Renamed.into(),
+            service_id: created["ID"].as_str().unwrap().to_owned(),
+            ..ContainerProblem::default()
+        }];
+        let found = world.find(Code::ContainerUnmanaged).unwrap();
+        assert_eq!(found.subject.kind, subject);
+        assert_eq!(found.severity, Severity::Critical);
+    }
 }

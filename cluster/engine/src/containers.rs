@@ -37,11 +37,10 @@ pub(crate) async fn watch(context: Arc<GateContext>) {
         } else {
             None
         };
-        if let Some(found) = check(&context).await {
-            let found = history.confirm(found, Instant::now());
-            if *context.container_problems.borrow() != found {
-                context.container_problems.send_replace(found);
-            }
+        if let Some(found) = check(&context, &mut history).await
+            && *context.container_problems.borrow() != found
+        {
+            context.container_problems.send_replace(found);
         }
         let was_connected = status.borrow().connected;
         tokio::select! {
@@ -55,16 +54,19 @@ pub(crate) async fn watch(context: Arc<GateContext>) {
 }
 
 /// Returns `None` if a connected engine didn't list its containers.
-async fn check(context: &GateContext) -> Option<Vec<ContainerProblem>> {
+async fn check(context: &GateContext, history: &mut History) -> Option<Vec<ContainerProblem>> {
     // During a takeover or `takeover back`, another cluster may own the containers.
     let is_moving = !context.former_roots().is_empty() || context.release.lock().is_some();
     if is_moving || !context.status.borrow().connected {
+        history.0.clear();
         return Some(Vec::new());
     }
     let containers = context.docker.running_tasks().await.ok()?;
     let assigned = context.cluster.borrow().assigned.clone();
     let state = |task: &Task| context.statuses.latest(task).state();
-    Some(assigned.map_or_else(Vec::new, |it| compare(&it, state, &containers)))
+    let found = assigned.map_or_else(Vec::new, |it| compare(&it, state, &containers));
+    let is_renamed = |id: &str| containers.get(id).is_some_and(|it| it.is_renamed);
+    Some(history.confirm(found, is_renamed, Instant::now()))
 }
 
 fn compare(
@@ -85,6 +87,7 @@ fn compare(
             task_id: id.clone(),
             task_name: container.task_name.clone(),
             container_id: container.id.clone(),
+            service_id: container.service_id.clone(),
         })
     });
     let missing = (assigned.tasks.values())
@@ -95,6 +98,7 @@ fn compare(
             task_id: task.id.clone(),
             task_name: task_name(task),
             container_id: String::new(),
+            service_id: task.service_id.clone(),
         });
     let mut problems: Vec<_> = listed.chain(missing).collect();
     // The leader keeps only the start of a long list, so outages come first.
@@ -108,21 +112,21 @@ struct History(BTreeMap<(String, Kind), Instant>);
 
 impl History {
     /// Records a check, and returns the problems that can't be explained by a late status.
-    fn confirm(&mut self, mut found: Vec<ContainerProblem>, now: Instant) -> Vec<ContainerProblem> {
+    fn confirm(
+        &mut self,
+        mut found: Vec<ContainerProblem>,
+        is_renamed: impl Fn(&str) -> bool,
+        now: Instant,
+    ) -> Vec<ContainerProblem> {
         let before = std::mem::take(&mut self.0);
         found.retain(|problem| {
             let key = (problem.task_id.clone(), problem.kind());
             // The engine never stops a renamed container, so there is nothing to wait for.
-            let is_lost = problem.kind() == Kind::LeftRunning
-                && before.contains_key(&(problem.task_id.clone(), Kind::Renamed));
-            let first = if is_lost {
-                now
-            } else {
-                now + CONFIRMATION_TIME
-            };
-            let confirmed_at = before.get(&key).copied().unwrap_or(first);
+            let is_certain = problem.kind() == Kind::Paused || is_renamed(&problem.task_id);
+            let later = before.get(&key).copied().unwrap_or(now + CONFIRMATION_TIME);
+            let confirmed_at = if is_certain { now } else { later };
             self.0.insert(key, confirmed_at);
-            now >= confirmed_at || matches!(problem.kind(), Kind::Paused | Kind::Renamed)
+            now >= confirmed_at
         });
         found
     }
@@ -167,10 +171,15 @@ mod tests {
     #[test]
     fn a_renamed_container_is_still_reported_when_its_task_ends() {
         let mut history = History::default();
-        for kind in [Kind::Renamed, Kind::LeftRunning, Kind::LeftRunning] {
+        for kind in [
+            Kind::LeftRunning,
+            Kind::Renamed,
+            Kind::LeftRunning,
+            Kind::LeftRunning,
+        ] {
             let mut found = problems(None, true);
             found[0].set_kind(kind);
-            assert_eq!(history.confirm(found, Instant::now()).len(), 1);
+            assert_eq!(history.confirm(found, |_| true, Instant::now()).len(), 1);
         }
     }
 
@@ -181,10 +190,10 @@ mod tests {
         for _ in 0..2 {
             for check in 0..20 {
                 now += Duration::from_secs(1);
-                let confirmed = history.confirm(problems(None, true), now);
+                let confirmed = history.confirm(problems(None, true), |_| false, now);
                 assert_eq!(confirmed.is_empty(), check < 15);
             }
-            assert!(history.confirm(Vec::new(), now).is_empty());
+            assert!(history.confirm(Vec::new(), |_| false, now).is_empty());
         }
     }
 }

@@ -138,6 +138,7 @@ pub struct TaskContainer {
     pub id: String,
     /// The node that the engine belonged to when it created the container.
     pub node_id: String,
+    pub(crate) service_id: String,
     pub(crate) task_name: String,
     pub(crate) is_renamed: bool,
     pub(crate) is_paused: bool,
@@ -369,6 +370,7 @@ impl DockerSocket {
             let container = TaskContainer {
                 id: it.id,
                 node_id: label("node.id")?,
+                service_id: label("service.id").unwrap_or_default(),
                 is_renamed: !it.names.contains(&format!("/{task_name}")),
                 is_paused: it.state == "paused",
                 task_name,

@@ -54,7 +54,7 @@ pub use roles::{
 };
 pub use rotation::rotation_view;
 pub use scheduler::{
-    constraint::{Constraint, ConstraintError, Operator, parse_constraints},
+    constraint::{Constraint, ConstraintError, Operator, parse_constraints, satisfies_all},
     schedule, unplaceable,
 };
 pub use shortfall::{Shortfall, ShortfallCause, shortfall, stalled_update};

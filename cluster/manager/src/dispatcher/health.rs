@@ -55,7 +55,12 @@ pub(crate) fn sanitize_report(report: &mut NodeReport) {
     report.containers.shrink_to_fit();
     for it in &mut report.containers {
         // These values appear in commands that an operator may paste into a shell.
-        for name in [&mut it.task_id, &mut it.task_name, &mut it.container_id] {
+        for name in [
+            &mut it.task_id,
+            &mut it.task_name,
+            &mut it.container_id,
+            &mut it.service_id,
+        ] {
             let plain = name
                 .chars()
                 .filter(|c| c.is_ascii_alphanumeric() || "._-".contains(*c));

@@ -59,7 +59,8 @@ pub fn parse_constraints(constraints: &[String]) -> Result<Vec<Constraint>, Cons
 }
 
 /// Returns true if a node satisfies all constraints. A malformed constraint is never satisfied.
-pub(crate) fn satisfies_all(constraints: &[String], node: &Node) -> bool {
+#[must_use]
+pub fn satisfies_all(constraints: &[String], node: &Node) -> bool {
     constraints
         .iter()
         .all(|text| Constraint::parse(text).is_ok_and(|constraint| constraint.matches(node)))

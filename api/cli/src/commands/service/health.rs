@@ -25,7 +25,7 @@ impl Health {
         if diagnosis.coverage == Coverage::Node {
             return Err(Failure::refused("this node's manager isn't running").transient());
         }
-        // After a scale-down, the managers no longer know a leftover container's service.
+        // A leftover container whose service the managers can't confirm may belong to this one.
         let is_leftover =
             |it: &Finding| it.code == Code::ContainerUnmanaged && it.subject.kind == "node";
         diagnosis

@@ -104,6 +104,12 @@ fn a_container_that_does_not_match_its_task_is_reported_until_it_is_fixed() -> R
         let error = manager.cli.fails(&["service", "update", "--force", "db"])?;
         ensure!(error.contains("docker stop"), "{error}");
         follow_fix("container_unmanaged", "critical")?;
+        let id = on_worker("ps -q -f is-task=true")?;
+        on_worker(&format!("rename {id} leftover"))?;
+        manager.finds("container_unmanaged")?;
+        let error = manager.cli.fails(&["service", "scale", "db=0"])?;
+        ensure!(error.contains("docker stop"), "{error}");
+        follow_fix("container_unmanaged", "critical")?;
         is_healthy(manager)
     })
 }
