@@ -18,6 +18,8 @@ use crate::{context::GateContext, docker::TaskContainer};
 const INTERVAL: Duration = Duration::from_secs(5);
 /// An engine sends an event before it updates its list of containers.
 const EVENT_DELAY: Duration = Duration::from_millis(200);
+/// Each event causes a second check after this interval, in case the list was still out of date.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A status can lag behind its container, so a container must be missing or left running for this
 /// long. This exceeds the default grace period.
 const CONFIRMATION_TIME: Duration = Duration::from_secs(15);
@@ -25,11 +27,12 @@ const CONFIRMATION_TIME: Duration = Duration::from_secs(15);
 /// Keeps the list of problems current. Never returns.
 pub(crate) async fn watch(context: Arc<GateContext>) {
     let mut history = History::default();
-    let mut status = context.status.subscribe();
+    let mut interval = INTERVAL;
     loop {
-        let due = Instant::now() + INTERVAL;
+        let due = Instant::now() + interval;
+        let closed = context.session.lock().as_ref().map(|it| it.closed.clone());
         // Subscribe first, so that a change during the check isn't missed.
-        let change = if status.borrow().connected {
+        let change = if closed.as_ref().is_some_and(|it| !it.is_cancelled()) {
             timeout_at(due, context.docker.next_manual_change())
                 .await
                 .ok()
@@ -42,14 +45,14 @@ pub(crate) async fn watch(context: Arc<GateContext>) {
         {
             context.container_problems.send_replace(found);
         }
-        let was_connected = status.borrow().connected;
-        tokio::select! {
-            Some(()) = async { change?.await } => {}
-            // An open subscription would delay the engine's shutdown.
-            _ = status.wait_for(|it| it.connected != was_connected) => {}
-            () = sleep_until(due) => continue,
-        }
-        sleep(EVENT_DELAY).await;
+        interval = tokio::select! {
+            // The subscription ends with the session, because it would delay the engine's shutdown.
+            Some(()) = async { closed?.run_until_cancelled(change?).await? } => {
+                sleep(EVENT_DELAY).await;
+                RECHECK_INTERVAL
+            }
+            () = sleep_until(due) => INTERVAL,
+        };
     }
 }
 

@@ -1,11 +1,7 @@
 //! Detects when the engine is offline and reports its tasks as failed. Nothing else would, because
 //! the node itself is still healthy.
 
-use std::{
-    mem,
-    sync::{Arc, atomic::Ordering},
-    time::Duration,
-};
+use std::{mem, sync::Arc, time::Duration};
 
 use tokio::time::{Instant, sleep};
 use waxseal_ca::Clock;
@@ -37,8 +33,8 @@ pub(crate) async fn watch(context: Arc<GateContext>, clock: Arc<dyn Clock>) {
     loop {
         sleep(INTERVAL).await;
         let session = context.session.lock().clone();
-        let is_closed = session.is_some_and(|it| it.is_closed.load(Ordering::Relaxed))
-            && context.former_roots().is_empty();
+        let is_closed =
+            session.is_some_and(|it| it.closed.is_cancelled()) && context.former_roots().is_empty();
         closed_checks = if is_closed { closed_checks + 1 } else { 0 };
         context.set_limitation(PLUGIN_ENGINE_OFFLINE, closed_checks >= CLOSED_CHECKS);
         let now = Instant::now();

@@ -130,7 +130,7 @@ impl dispatcher_server::Dispatcher for Dispatcher {
             if ended.run_until_cancelled(sending).await.is_none() {
                 let _ = sender.try_send(Err(Status::aborted("node must disconnect")));
             }
-            session.is_closed.store(true, Ordering::Relaxed);
+            session.closed.cancel();
         });
         Ok(Response::new(ReceiverStream::new(receiver)))
     }

@@ -1,6 +1,6 @@
 //! The state of the engine's session with the gate.
 
-use std::{collections::BTreeSet, sync::atomic::AtomicBool};
+use std::collections::BTreeSet;
 
 use parking_lot::Mutex;
 use tokio::{sync::watch, time::Instant};
@@ -25,8 +25,8 @@ pub(crate) struct Session {
     pub(super) networks: watch::Sender<(BTreeSet<String>, Instant)>,
     /// True once the engine has sent statuses.
     pub(super) has_reported: watch::Sender<bool>,
-    /// True once the session's stream has ended, such as when the engine stops.
-    pub(crate) is_closed: AtomicBool,
+    /// Canceled once the session's stream has ended, such as when the engine stops.
+    pub(crate) closed: CancellationToken,
     pub(super) ended: CancellationToken,
 }
 
@@ -53,7 +53,7 @@ impl Session {
             knows_node: watch::Sender::default(),
             networks: watch::Sender::new((BTreeSet::new(), Instant::now())),
             has_reported: watch::Sender::default(),
-            is_closed: AtomicBool::new(false),
+            closed: CancellationToken::new(),
             ended: CancellationToken::new(),
         })
     }
