@@ -1,7 +1,7 @@
 //! `waxseal service update` and `scale`.
 
 use serde_json::json;
-use waxseal_api_types::docker::ServiceSpec;
+use waxseal_api_types::docker::{Service, ServiceSpec};
 use waxseal_client::Client;
 
 use super::{
@@ -119,19 +119,29 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         sent: &edited.service,
         is_rollback: args.rollback,
     };
-    let previous = edited.service.previous_spec.as_deref();
-    let after = previous
-        .filter(|_| args.rollback)
-        .unwrap_or(&edited.service.spec);
-    let mut requested = Requested::new(&before, after);
+    let requested = requested(before, &edited.service, &args);
+    wait::wait(client, id, Some(update), Some(&requested), &args.wait).await
+}
+
+/// Returns the settings that must still apply when the update has finished.
+fn requested(mut before: ServiceSpec, sent: &Service, args: &Args) -> Requested {
+    // These constraints must stay absent even if an earlier command removed them.
+    let placement = before.task_template.placement.get_or_insert_default();
+    placement.constraints.extend_from_slice(&args.constraint_rm);
+    let previous = sent.previous_spec.as_deref().filter(|_| args.rollback);
+    let mut requested = Requested::new(&before, previous.unwrap_or(&sent.spec));
     requested.pin(&["TaskTemplate"]);
+    // Flags can clear these fields.
+    for field in ["Args", "Dir", "Env", "StopSignal", "User"] {
+        requested.pin(&["TaskTemplate", "ContainerSpec", field]);
+    }
     if args.replicas.is_some() {
         requested.pin(&["Mode"]);
     }
-    for label in &args.label_add {
+    for label in args.label_add.iter().chain(&args.label_rm) {
         requested.pin(&["Labels", label.split_once('=').map_or(label, |it| it.0)]);
     }
-    wait::wait(client, id, Some(update), Some(&requested), &args.wait).await
+    requested
 }
 
 pub(super) async fn scale(client: &Client, args: ScaleArgs) -> Result<(), Failure> {

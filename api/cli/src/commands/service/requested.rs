@@ -23,8 +23,8 @@ impl Requested {
         }
     }
 
-    /// Also requires everything that is set under `path`. A repeated command changes nothing, but
-    /// it still waits for its settings to take effect.
+    /// Also requires everything that is set under `path`, or that `path` stays unset. A repeated
+    /// command changes nothing, but it still waits for its settings to take effect.
     pub(super) fn pin(&mut self, path: &[&str]) {
         self.pinned
             .push(path.iter().map(|it| (*it).to_owned()).collect());
@@ -32,7 +32,16 @@ impl Requested {
 
     /// Returns the path of the first setting that `stored` no longer has.
     pub(super) fn replaced_in(&self, stored: &ServiceSpec) -> Option<String> {
-        self.compare(&[], &self.before, &self.after, &json!(stored))
+        let stored = json!(stored);
+        let is_set =
+            |spec: &Value, path: &[String]| !path.iter().fold(spec, |it, key| &it[key]).is_null();
+        let restored = self
+            .pinned
+            .iter()
+            .find(|it| !is_set(&self.after, it) && is_set(&stored, it));
+        restored
+            .map(|it| it.join("."))
+            .or_else(|| self.compare(&[], &self.before, &self.after, &stored))
     }
 
     fn compare(

@@ -167,9 +167,10 @@ impl Watcher<'_> {
         let tasks = up_to_date_tasks(self.client, &service).await?;
         self.printer.tasks(&service, &tasks);
         let progress = progress_of(&service, &tasks);
+        let may_skip_all = self.may_have_skipped(&service) && tasks.is_empty();
         let period = match &progress {
             Progress::Stopped { message } => return Err(stopped(&service, message)),
-            Progress::Under { running, wanted } if running < wanted => {
+            Progress::Under { running, wanted } if running < wanted && !may_skip_all => {
                 return keep_waiting(wait, &service);
             }
             Progress::Under { wanted: 0, .. } | Progress::Completed => Duration::ZERO,
@@ -222,10 +223,10 @@ impl Watcher<'_> {
             _ => health.failure(),
         };
         let is_updating = self.update.is_some_and(|it| it.is_in_progress(service));
-        let can_skip = self.update.is_some() && !is_updating && service.spec.mode.is_global();
-        if let Some(failure) = failure.or_else(|| skipped(tasks, &all).filter(|_| can_skip)) {
+        let skipped = skipped(tasks, &all).filter(|_| self.may_have_skipped(service));
+        if let Some(failure) = failure.or(skipped) {
             // The update may be repairing that very failure, one task at a time.
-            if is_updating && !has_failed_since_update(service, tasks) {
+            if is_updating && !has_failed_since_update(service, tasks) && !wait.is_late() {
                 sleep(HEALTH_INTERVAL).await;
                 return keep_waiting(wait, service);
             }
@@ -248,6 +249,7 @@ impl Watcher<'_> {
             return Ok(None);
         }
         if is_updating && !is_replaced(service, tasks, &all)
+            || matches!(progress, Progress::Under { running, wanted } if running < wanted)
             || *progress == Progress::Partial && !health.has_finished()
         {
             sleep(HEALTH_INTERVAL).await;
@@ -262,6 +264,11 @@ impl Watcher<'_> {
             _ => format!("{running} running"),
         });
         Ok(Some(()))
+    }
+
+    /// Returns true if a global service's update has ended, or has never started.
+    fn may_have_skipped(&self, service: &ServiceSummary) -> bool {
+        service.spec.mode.is_global() && self.update.is_some_and(|it| !it.is_in_progress(service))
     }
 
     /// Fails if the service no longer has the settings that this command gave it.

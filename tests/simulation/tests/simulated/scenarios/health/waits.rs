@@ -195,6 +195,13 @@ fn an_update_fails_if_it_skips_a_paused_node() -> Result<()> {
             .ok_line("node update --availability active worker")?;
         manager.cli.ok_line("service update web")?;
         ensure!(worker.tasks.running() != old);
+        for node in ["manager", "worker"] {
+            manager
+                .cli
+                .ok_line(&format!("node update --availability pause {node}"))?;
+        }
+        let (code, error) = run(&manager, "service update --force web", || {})?;
+        ensure!(code == 1 && error.contains("skipped 2 nodes"), "{error}");
         Ok(())
     })
 }
@@ -224,6 +231,17 @@ fn a_command_fails_if_its_own_setting_is_overridden() -> Result<()> {
         manager.init(&[])?;
         manager.cli.ok_line("service create --name web -- web")?;
         for (line, other, setting) in [
+            (
+                "update --force --label-rm a web",
+                "--label-add a=b",
+                "Labels.a",
+            ),
+            ("update --force --env-rm A web", "--env-add A=1", "Env"),
+            (
+                "update --force --constraint-rm node.id!=x web",
+                "--constraint-add node.id!=x",
+                "Constraints",
+            ),
             ("scale web=2", "--replicas 0", "Replicas"),
             ("update --replicas 2 web", "--replicas 1", "Replicas"),
             (
@@ -280,24 +298,28 @@ fn the_defaults_that_managers_add_are_not_mistaken_for_another_update() -> Resul
 #[test]
 fn an_update_waits_for_every_replica_of_a_program_that_exits() -> Result<()> {
     simulate(|| {
-        let manager = Node::start("manager")?;
-        manager.init(&[])?;
-        for flags in ["--restart-condition none", "--restart-delay 1h"] {
-            let line = format!("service create --name web --replicas 3 {flags} -- web");
-            manager.cli.ok_line(&line)?;
+        let (manager, worker) = pair("")?;
+        for flags in [
+            "--replicas 2 --restart-condition none",
+            "--replicas 2 --restart-delay 40s",
+        ] {
+            manager
+                .cli
+                .ok_line(&format!("service create --name web {flags} -- web"))?;
             let config =
                 json!({"Parallelism": 1, "Delay": 15_000_000_000_u64, "FailureAction": "continue"});
             configure(&manager, |spec| spec["UpdateConfig"] = config)?;
+            // Stagger the replicas, so that one has finished long before the other restarts.
+            manager.tasks.exit(0);
+            sleep(Duration::from_secs(20));
             let (code, error) = run(&manager, "service update --force web", || {
-                manager.tasks.exit(0)
+                manager.tasks.exit(0);
+                worker.tasks.exit(0);
             })?;
-            ensure!(code == 0, "{flags}: {error}");
-            for slot in 1..=3 {
-                ensure!(
-                    error.contains(&format!("web.{slot} complete")),
-                    "{flags}: {error}"
-                );
-            }
+            ensure!(
+                code == 0 && error.matches(" complete").count() == 2,
+                "{flags}: {error}"
+            );
             manager.cli.ok_line("service rm web")?;
         }
         Ok(())
