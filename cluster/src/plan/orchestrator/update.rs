@@ -273,8 +273,13 @@ fn advance(
     let waiting = versions::tasks_awaiting_trial(view.state, service);
     turns.retain(|(_, task)| task.is_none_or(|it| !waiting.contains(it.id.as_str())));
     // Update slots without a running task first, because that doesn't reduce availability.
-    turns.sort_by_key(|(_, task)| {
-        task.is_some_and(|task| observed_state(task) == TaskState::Running)
+    // Retries take turns after the untried slots, so that one bad node can't hold up the others.
+    turns.sort_by_cached_key(|(one, task)| {
+        let is_running = task.is_some_and(|task| observed_state(task) == TaskState::Running);
+        (
+            is_running,
+            last_attempt(view, service, &one.slot, update).map(created_at),
+        )
     });
     let free = update
         .rules

@@ -471,6 +471,23 @@ fn a_failing_start_first_update_is_reported_and_pauses_after_its_last_attempt() 
 }
 
 #[test]
+fn start_first_retries_take_turns_with_the_other_slots() {
+    let mut world = world(config(|config| {
+        config.order = Order::StartFirst as i32;
+        config.failure_action = FailureAction::Continue as i32;
+    }));
+    update(&mut world, "v2");
+    for slot in [1, 2, 3, 1, 2, 3] {
+        world.settle();
+        let attempt = newcomer(&world, "v2");
+        assert_eq!(attempt.slot, slot);
+        // Each attempt takes longer than the previous slot's restart delay.
+        world.pass(Duration::seconds(6));
+        world.report(&attempt.id, TaskState::Failed);
+    }
+}
+
+#[test]
 fn a_late_crash_does_not_shorten_the_delay() {
     let mut world = world(config(|config| config.delay = seconds(20)));
     update(&mut world, "v2");
