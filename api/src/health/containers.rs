@@ -55,7 +55,8 @@ pub(super) fn check(inputs: &Inputs, state: Option<&State>, findings: &mut Vec<F
     }
 }
 
-/// Keeps a node from causing findings about a service that it isn't allowed to run.
+/// Returns true if the node satisfies the service's current or previous constraints. This prevents
+/// a node from attributing a container to a service that the node isn't allowed to run.
 fn may_have_run(node: &Node, service: &Service) -> bool {
     let allows = |spec: &ServiceSpec| {
         let placement = spec.task.as_ref().and_then(|it| it.placement.as_ref());
@@ -79,8 +80,8 @@ fn describe(problem: &ContainerProblem, kind: Kind, node: Subject) -> Option<Fin
     };
     let found = match kind {
         Kind::Paused => found(Code::ContainerNotRunning, "is paused").fix(format!(
-            "unless docker commit or a backup is in progress, run docker unpause {id} on {host}, \
-             or ask an administrator to do that"
+            "if a backup or docker commit is running, wait for it to finish; otherwise, \
+             run docker unpause {id} on {host}, or ask an administrator to run it"
         )),
         Kind::Missing => found(
             Code::ContainerNotRunning,

@@ -46,7 +46,7 @@ pub(crate) async fn watch(context: Arc<GateContext>) {
             context.container_problems.send_replace(found);
         }
         interval = tokio::select! {
-            // The subscription ends with the session, because it would delay the engine's shutdown.
+            // Unsubscribe when the session ends, so that the engine can shut down promptly.
             Some(()) = async { closed?.run_until_cancelled(change?).await? } => {
                 sleep(EVENT_DELAY).await;
                 RECHECK_INTERVAL
@@ -109,7 +109,7 @@ fn compare(
     problems
 }
 
-/// When each problem is confirmed if it persists, by task ID and kind.
+/// The time at which each problem will be confirmed if it persists, by task ID and kind.
 #[derive(Default)]
 struct History(BTreeMap<(String, Kind), Instant>);
 

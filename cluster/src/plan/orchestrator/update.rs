@@ -273,7 +273,8 @@ fn advance(
     let waiting = versions::tasks_awaiting_trial(view.state, service);
     turns.retain(|(_, task)| task.is_none_or(|it| !waiting.contains(it.id.as_str())));
     // Update slots without a running task first, because that doesn't reduce availability.
-    // Retries take turns after the untried slots, so that one bad node can't hold up the others.
+    // Within each group, untried slots come first, followed by the least recently tried ones. This
+    // prevents one failing node from blocking the other slots.
     turns.sort_by_cached_key(|(one, task)| {
         let is_running = task.is_some_and(|task| observed_state(task) == TaskState::Running);
         (

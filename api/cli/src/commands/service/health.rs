@@ -25,7 +25,7 @@ impl Health {
         if diagnosis.coverage == Coverage::Node {
             return Err(Failure::refused("this node's manager isn't running").transient());
         }
-        // A leftover container whose service the managers can't confirm may belong to this one.
+        // If the managers can't confirm who owns a leftover container, it may be this service's.
         let is_leftover =
             |it: &Finding| it.code == Code::ContainerUnmanaged && it.subject.kind == "node";
         diagnosis

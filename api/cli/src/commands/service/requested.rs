@@ -23,8 +23,8 @@ impl Requested {
         }
     }
 
-    /// Also requires everything that is set under `path`, or that `path` stays unset. A repeated
-    /// command changes nothing, but it still waits for its settings to take effect.
+    /// Requires every setting under `path` to keep its value, even if the command didn't change it.
+    /// If `path` is unset, it must stay unset.
     pub(super) fn pin(&mut self, path: &[&str]) {
         self.pinned
             .push(path.iter().map(|it| (*it).to_owned()).collect());

@@ -309,7 +309,10 @@ fn skipped(up_to_date: &[TaskSummary], all: &[TaskSummary]) -> Option<Failure> {
             counted(nodes.len(), "node"),
             nodes.join(", ")
         ))
-        .hint("run `waxseal node ls`; the task is replaced once its node is active and ready")
+        .hint(
+            "run `waxseal node ls` to check the nodes; each old task will be replaced once its \
+             node is active and ready",
+        )
     })
 }
 
