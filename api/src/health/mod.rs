@@ -107,6 +107,9 @@ pub(crate) fn diagnose(inputs: &Inputs, state: Option<&State>) -> Findings {
         if inputs.request.production {
             production::check(inputs, state, &mut all);
         }
+    } else {
+        all.extend(nodes::own_clock(inputs));
+        all.extend(production::unchecked(inputs));
     }
     containers::check(inputs, state, &mut all);
     own.extend(expirations::api_certificate(

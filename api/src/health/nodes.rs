@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use waxseal_api_types::{
     WarningCode as Code,
-    findings::{Finding, Severity},
+    findings::{Finding, Severity, Subject},
 };
 use waxseal_cluster::{
     State, counted, is_waxseal_node,
@@ -88,6 +88,19 @@ fn clock(inputs: &Inputs, node: &Node) -> Option<Finding> {
         // A stock engine's reports can arrive late, which looks like a clock that is behind.
         None => node.clock.as_ref()?.ahead_millis.max(0),
     };
+    let mut found = skew(ahead_millis, node_subject(node))?;
+    if !is_waxseal_node(node) {
+        found.fix += "; to update this result, restart the engine and run a task on it";
+    }
+    Some(found)
+}
+
+/// Checks a worker's own clock, using the offset that the leader last measured.
+pub(super) fn own_clock(inputs: &Inputs) -> Option<Finding> {
+    skew(inputs.own_report.ahead_millis, inputs.own_subject()).filter(|_| inputs.has_session)
+}
+
+fn skew(ahead_millis: i64, node: Subject) -> Option<Finding> {
     let seconds = ahead_millis.unsigned_abs() / 1000;
     let severity = match seconds {
         ..CLOCK_WARNING_SECS => return None,
@@ -99,13 +112,10 @@ fn clock(inputs: &Inputs, node: &Node) -> Option<Finding> {
     } else {
         "behind"
     };
-    let (name, offset) = (name_or_id(node), counted(seconds, "second"));
+    let (name, offset) = (&node.name, counted(seconds, "second"));
     let text = format!("the clock on {name} is {offset} {direction} the leader's");
-    let mut fix = format!("synchronize the clocks on {name} and the leader");
-    if !is_waxseal_node(node) {
-        fix.push_str("; to update this result, restart the engine and run a task on it");
-    }
-    let found = finding(Code::ClockSkew, text).about(node_subject(node));
+    let fix = format!("synchronize the clocks on {name} and the leader");
+    let found = finding(Code::ClockSkew, text).about(node);
     Some(found.severity(severity).fix(fix))
 }
 

@@ -39,6 +39,18 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
     findings.extend(state.networks().filter_map(|it| unencrypted(it)));
 }
 
+/// A node without the state can't confirm the checklist, so it must not appear to pass.
+pub(super) fn unchecked(inputs: &Inputs) -> Option<Finding> {
+    inputs.request.production.then(|| {
+        let name = &inputs.hostname;
+        let text =
+            format!("{name} isn't a running manager, so it can't check the production checklist");
+        finding(Code::CheckIncomplete, text)
+            .run(&["doctor", "--production"])
+            .fix("run waxseal doctor --production on a running manager")
+    })
+}
+
 fn allows_root(node: &Node) -> bool {
     let engine = node.description.as_ref().and_then(|it| it.engine.as_ref());
     let policy = engine.and_then(|it| it.labels.get(LABEL_NATIVE_TASKS));

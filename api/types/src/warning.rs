@@ -144,7 +144,7 @@ pub enum WarningCode {
     ManagerLocked,
     /// This manager can't find a leader, so it can't make changes.
     NoQuorum,
-    /// The leader didn't respond, so some checks couldn't run.
+    /// Some checks couldn't run, because the leader didn't respond or this node isn't a manager.
     CheckIncomplete,
     /// A manager is offline, and losing one more would lose the quorum.
     QuorumAtRisk,

@@ -20,6 +20,8 @@ pub struct AgentStatus {
     pub renewal: RenewalStatus,
     /// A sentence describing each manager request that this node is ignoring.
     pub ignored: Vec<&'static str>,
+    /// How far this node's clock was ahead of the leader's at the last heartbeat.
+    pub ahead_millis: i64,
     /// Number of running tasks.
     pub running_tasks: usize,
 }

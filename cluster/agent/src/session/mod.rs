@@ -657,6 +657,11 @@ async fn send_heartbeats(
             call: "Heartbeat",
             status,
         })?;
+        context.status.send_if_modified(|status| {
+            status.ahead_millis = answer.ahead_millis;
+            // The offset varies with every heartbeat, and nothing waits for it to change.
+            false
+        });
         let period = answer
             .period
             .and_then(|period| Duration::try_from(period).ok());

@@ -569,7 +569,10 @@ impl Dispatcher for Services {
     ) -> Result<Response<HeartbeatResponse>, Status> {
         self.state.lock().beats += 1;
         let period = Some(HEARTBEAT_INTERVAL.try_into().unwrap());
-        Ok(Response::new(HeartbeatResponse { period }))
+        Ok(Response::new(HeartbeatResponse {
+            period,
+            ahead_millis: 0,
+        }))
     }
 
     async fn update_task_status(

@@ -142,6 +142,7 @@ impl dispatcher_server::Dispatcher for Dispatcher {
         self.checked_session(&request, &request.get_ref().session_id)?;
         self.0.heard_now();
         Ok(Response::new(HeartbeatResponse {
+            ahead_millis: 0,
             period: Some(prost_types::Duration::try_from(HEARTBEAT_INTERVAL).unwrap_or_default()),
         }))
     }

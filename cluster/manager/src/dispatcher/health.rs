@@ -17,19 +17,20 @@ const MAX_CONTAINERS: usize = 32;
 const MAX_NAME_CHARS: usize = 128;
 
 impl Session {
-    /// Stores the report in a heartbeat, if it has one.
+    /// Stores the report in a heartbeat, if it has one. Returns the clock offset in milliseconds.
     pub(super) fn record_health(
         &self,
         mut request: Request<HeartbeatRequest>,
         now: OffsetDateTime,
-    ) {
-        let ahead = announced_time(&request).map(|theirs| millis(theirs - now));
+    ) -> i64 {
+        let ahead = announced_time(&request).map_or(0, |theirs| millis(theirs - now));
         if let Some(mut report) = request.get_mut().report.take() {
             report.node_id.clone_from(&self.node_id);
-            report.ahead_millis = ahead.unwrap_or(0);
+            report.ahead_millis = ahead;
             sanitize_report(&mut report);
             *self.health.lock() = Some(Box::new(report));
         }
+        ahead
     }
 }
 

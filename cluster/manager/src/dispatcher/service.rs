@@ -250,8 +250,9 @@ impl dispatcher_server::Dispatcher for Dispatcher {
         let period = jittered(self.period());
         session.beat(period);
         self.confirm_keys(&session);
-        session.record_health(request, self.core.clock.now());
+        let ahead_millis = session.record_health(request, self.core.clock.now());
         Ok(Response::new(HeartbeatResponse {
+            ahead_millis,
             period: Some(prost_types::Duration::try_from(period).unwrap_or_default()),
         }))
     }

@@ -18,6 +18,7 @@ use waxseal_autolock::LocalNodeState;
 use waxseal_cluster::{
     State, hostname,
     objects::{Node, NodeProblem, NodeReport},
+    plan::PLUGIN_ENGINE_OFFLINE,
     rounded_duration, shell_word, timestamp,
     trust::{rejoin, unlock_key},
 };
@@ -36,6 +37,9 @@ const SET_CLOCK: &str =
 
 const SLOW_KEY_COMMAND: &str = "the unlock key file or command is slow, so its test hasn't \
     finished; run `waxseal status` in 30 seconds to see whether it failed";
+
+const ENGINE_OFFLINE: &str = "this host's Docker Engine isn't connected to the daemon, but its \
+    containers may still be running";
 
 const SLOW_DISK: &str = "this manager's disk is so slow that it delays changes, and this manager can't remain the leader";
 
@@ -142,6 +146,7 @@ impl Daemon {
             .as_ref()
             .and_then(|(_, it)| *it.expiration.lock());
         NodeReport {
+            ahead_millis: (self.view().agent.as_ref()).map_or(0, |it| it.borrow().ahead_millis),
             problems: problems.collect(),
             has_unlock_method: !configured.is_empty(),
             unlock_method_works: configured.iter().any(|it| methods.problem(*it).is_none()),
@@ -319,11 +324,16 @@ fn host_engine(gate: &Gate) -> HostEngine {
     let status = gate.status().borrow().clone();
     let dockerd = status.description.as_ref();
     let dockerd = dockerd.and_then(|description| description.engine.as_ref());
+    // The managers learn of this before the gate has found the cause.
+    let mut plugins = dockerd.iter().flat_map(|it| &it.plugins);
+    let is_offline = status.is_lost || plugins.any(|it| it.name == PLUGIN_ENGINE_OFFLINE);
     HostEngine {
         socket: gate.socket().display().to_string(),
         version: dockerd.map(|dockerd| dockerd.engine_version.clone()),
         connected: status.connected,
-        problem: status.problem,
+        problem: status
+            .problem
+            .or_else(|| is_offline.then(|| ENGINE_OFFLINE.to_owned())),
         authorization_plugins: status.authorization_plugins,
     }
 }

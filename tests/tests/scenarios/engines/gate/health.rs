@@ -50,9 +50,11 @@ fn a_node_with_a_dead_engine_looks_broken_until_the_engine_is_back() -> Result<(
         is_healthy(&swarm.managers.nodes[0])?;
         swarm.engines[1].kill()?;
         state_is("disconnected")?;
-        let (code, critical) = doctor(&swarm.managers.nodes[0])?;
         let is_named = |it: &Value| it["code"] == "engine_unavailable" && it["subject"]["id"] == id;
-        ensure!(code == 1 && critical.iter().any(is_named), "{critical:?}");
+        for node in &swarm.managers.nodes {
+            let (code, critical) = doctor(node)?;
+            ensure!(code == 1 && critical.iter().any(is_named), "{critical:?}");
+        }
         swarm.engines[1].up()?;
         state_is("ready")?;
         is_healthy(&swarm.managers.nodes[0])

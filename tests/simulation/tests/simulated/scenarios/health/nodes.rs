@@ -160,7 +160,9 @@ fn a_follower_shows_the_problems_on_a_workers_host() -> Result<()> {
             worker.host.set_clock(time::Duration::seconds(seconds));
             let step = "synchronize the clocks on worker";
             let found = doctor.finds(Code::ClockSkew, severity, WORKER, step)?;
+            let own = Doctor::on(&worker).finds(Code::ClockSkew, severity, WORKER, step)?;
             worker.host.set_clock(time::Duration::ZERO);
+            own.says(direction)?.clears()?;
             found.says(direction)?.clears()?;
         }
 

@@ -41,6 +41,8 @@ fn following_every_fix_completes_the_production_checklist() -> Result<()> {
         metrics.clears()?;
 
         let mut worker = add_worker(&manager)?;
+        let unchecked = worker.cli.run(&["doctor", "--production"])?;
+        ensure!(unchecked.code == 1 && unchecked.out().contains("check_incomplete"));
         let metrics = doctor.finds(Code::MetricsOff, Warning, "node worker", "set metrics-addr")?;
         harden(&mut worker);
         worker.restart()?;
