@@ -143,8 +143,12 @@ impl<'a> Versioned<'a> {
         };
         let found = match (blocked, pending) {
             (0, 0) if pinned == 0 => return None,
-            (0, 0) => finding(Code::VersionBlocked, of(pinned) + " with pinned versions")
-                .severity(Severity::Notice),
+            (0, 0) => {
+                let found = finding(Code::VersionBlocked, of(pinned) + " with pinned versions");
+                let mut found = self.command(found, "ps").severity(Severity::Notice);
+                found.fix += "; to replace those tasks, run waxseal service update --force SERVICE";
+                return Some(found);
+            }
             (0, _) => finding(Code::VersionRollingOut, of(pending) + " yet").in_progress(),
             _ if self.rejected().is_some() => return None,
             _ => finding(

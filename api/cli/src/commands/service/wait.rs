@@ -275,7 +275,7 @@ impl Watcher<'_> {
     async fn check_update(&self, service: &ServiceSummary) -> Result<(), Failure> {
         let name = shell_word(&service.spec.name);
         if self.was_undone {
-            return Err(Failure::refused("the update failed and was rolled back")
+            return Err(Failure::refused("the update was rolled back")
                 .hint(format!("run `waxseal service ps {name}` to see the tasks")));
         }
         let Some(requested) = self.requested else {
@@ -286,7 +286,7 @@ impl Watcher<'_> {
             return Ok(());
         };
         let failure = Failure::refused(format!(
-            "{} was overridden by another update, a rollback, or the stack's rules",
+            "{} was changed by another update, a rollback, or the stack's rules",
             shown(&setting)
         ));
         Err(failure.hint(format!(
