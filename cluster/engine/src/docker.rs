@@ -383,7 +383,10 @@ impl DockerSocket {
     /// Subscribes to the engine's events. The returned future yields `Some` when a container is
     /// paused, unpaused, or renamed, and `None` if the subscription ends first.
     pub(crate) async fn next_manual_change(&self) -> Option<impl Future<Output = Option<()>>> {
-        let filters = serde_json::json!({"label": ["com.docker.swarm.task.id"], "event": ["pause", "unpause", "rename"]});
+        let filters = serde_json::json!({
+            "label": ["com.docker.swarm.task.id"],
+            "event": ["pause", "unpause", "rename"],
+        });
         let filters = serde_urlencoded::to_string([("filters", filters.to_string())]).ok()?;
         let path = format!("/events?{filters}");
         let response = self.send(Method::GET, &path, Bytes::new()).await.ok();
