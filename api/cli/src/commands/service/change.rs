@@ -1,13 +1,14 @@
 //! `waxseal service update` and `scale`.
 
 use serde_json::json;
-use waxseal_api_types::docker::{Service, ServiceSpec};
+use waxseal_api_types::docker::ServiceSpec;
 use waxseal_client::Client;
 
 use super::{
     WaitArgs,
     credentials::Credentials,
     flags::{RegistryFlags, TaskFlags, add_env, remove_env},
+    health::Health,
     image, print_warnings,
     reference::{Reference, resolve},
     requested::Requested,
@@ -106,11 +107,16 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         }
     }
     let header = credentials.as_ref().map(Credentials::header).transpose()?;
+    let id = &edited.service.id;
+    let previous = edited.service.previous_spec.as_deref();
+    let after = previous
+        .filter(|_| args.rollback)
+        .unwrap_or(&edited.service.spec);
+    let earlier = Health::before_scale_down(client, id, &before, after, &args.wait).await?;
     let warnings = client
         .update_service(&edited, args.rollback, header)
         .await?;
     print_warnings(warnings);
-    let id = &edited.service.id;
     let result = json!({"ID": id});
     args.wait
         .format
@@ -119,17 +125,24 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         sent: &edited.service,
         is_rollback: args.rollback,
     };
-    let requested = requested(before, &edited.service, &args);
-    wait::wait(client, id, Some(update), Some(&requested), &args.wait).await
+    let requested = requested(before, after, &args);
+    wait::wait(
+        client,
+        id,
+        Some(update),
+        Some(&requested),
+        &earlier,
+        &args.wait,
+    )
+    .await
 }
 
 /// Returns the settings that must still apply when the update has finished.
-fn requested(mut before: ServiceSpec, sent: &Service, args: &Args) -> Requested {
+fn requested(mut before: ServiceSpec, after: &ServiceSpec, args: &Args) -> Requested {
     // These constraints must stay absent even if an earlier command removed them.
     let placement = before.task_template.placement.get_or_insert_default();
     placement.constraints.extend_from_slice(&args.constraint_rm);
-    let previous = sent.previous_spec.as_deref().filter(|_| args.rollback);
-    let mut requested = Requested::new(&before, previous.unwrap_or(&sent.spec));
+    let mut requested = Requested::new(&before, after);
     requested.pin(&["TaskTemplate"]);
     // Flags can clear these fields.
     for field in ["Args", "Dir", "Env", "StopSignal", "User"] {
@@ -160,7 +173,10 @@ pub(super) async fn scale(client: &Client, args: ScaleArgs) -> Result<(), Failur
     let (mut waits, mut results) = (Vec::new(), Vec::new());
     for (name, count) in parsed {
         let mut edited = client.editable_service(name).await?;
+        let before = edited.service.spec.clone();
         set_replicas(&mut edited.service.spec, count)?;
+        let (id, after) = (&edited.service.id, &edited.service.spec);
+        let earlier = Health::before_scale_down(client, id, &before, after, &args.wait).await?;
         print_warnings(client.update_service(&edited, false, None).await?);
         let service = edited.service;
         let done = format!("{} scaled to {count}", shown(&service.spec.name));
@@ -169,15 +185,15 @@ pub(super) async fn scale(client: &Client, args: ScaleArgs) -> Result<(), Failur
             Format::Json => output::note(done),
         }
         results.push(json!({"ID": service.id, "Name": service.spec.name, "Replicas": count}));
-        let mut requested = Requested::new(&service.spec, &service.spec);
+        let mut requested = Requested::new(&before, &service.spec);
         requested.pin(&["Mode"]);
-        // If a service is listed twice, the last count applies.
-        waits.retain(|(id, _)| *id != service.id);
-        waits.push((service.id, requested));
+        waits.push((service.id, requested, earlier));
     }
     args.wait.format.print(&results, || Ok(()))?;
-    for (id, requested) in waits {
-        wait::wait(client, &id, None, Some(&requested), &args.wait).await?;
+    for (id, _, earlier) in &waits {
+        // If a service is listed twice, the last count applies.
+        let requested = waits.iter().rfind(|it| it.0 == *id).map(|it| &it.1);
+        wait::wait(client, id, None, requested, earlier, &args.wait).await?;
     }
     Ok(())
 }

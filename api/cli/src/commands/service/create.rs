@@ -11,6 +11,7 @@ use super::{
     HOST_IMAGE, WaitArgs,
     credentials::Credentials,
     flags::{RegistryFlags, TaskFlags, add_env},
+    health::Health,
     print_warnings,
     reference::{Reference, resolve},
     wait,
@@ -126,7 +127,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     let id = create(client, &spec, credentials.as_ref()).await?;
     let result = json!({"ID": id});
     args.wait.format.print(&result, || output::line(&id))?;
-    wait::wait(client, &id, None, None, &args.wait).await
+    wait::wait(client, &id, None, None, &Health::default(), &args.wait).await
 }
 
 /// Creates a service and returns its ID.

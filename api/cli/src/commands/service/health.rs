@@ -3,10 +3,12 @@
 
 use waxseal_api_types::{
     WarningCode as Code,
+    docker::{ServiceSpec, TaskState, TaskSummary},
     findings::{Coverage, Finding, Severity},
 };
 use waxseal_client::Client;
 
+use super::{WaitArgs, replicas};
 use crate::{
     failure::Failure,
     output::{note, shown},
@@ -32,6 +34,40 @@ impl Health {
             .findings
             .retain(|it| it.subject.id == service_id || is_leftover(it));
         Ok(Health(diagnosis.findings))
+    }
+
+    /// Reads the findings if the command will wait for a scale-down. Once a task is deleted, the
+    /// managers can't always confirm which service owned its container.
+    pub(super) async fn before_scale_down(
+        client: &Client,
+        id: &str,
+        before: &ServiceSpec,
+        after: &ServiceSpec,
+        args: &WaitArgs,
+    ) -> Result<Health, Failure> {
+        if args.flags.detach || replicas(&after.mode) >= replicas(&before.mode) {
+            return Ok(Health::default());
+        }
+        Health::read(client, id).await
+    }
+
+    /// Fails if these findings name a container that its engine can't stop, and the container's
+    /// task has since been removed.
+    pub(super) fn check_removed(&self, remaining: &[TaskSummary]) -> Result<(), Failure> {
+        let lost = self.problems().find(|it| {
+            it.code == Code::ContainerUnmanaged
+                && it.subject.kind == "service"
+                && !remaining.iter().any(|task| {
+                    task.desired_state != TaskState::Remove && it.explanation.contains(&task.id)
+                })
+        });
+        lost.map_or(Ok(()), |it| {
+            let text = format!(
+                "a removed task may still be running: {}",
+                shown(&it.explanation)
+            );
+            Err(Failure::refused(text).hint("stop the container with `docker stop` on that node"))
+        })
     }
 
     /// Returns the finding that explains why the service lacks a working task, or runs one twice.

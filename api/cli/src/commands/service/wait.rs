@@ -119,6 +119,7 @@ pub(super) async fn wait(
     id: &str,
     update: Option<Update<'_>>,
     requested: Option<&Requested>,
+    earlier: &Health,
     args: &WaitArgs,
 ) -> Result<(), Failure> {
     if args.flags.detach {
@@ -137,6 +138,7 @@ pub(super) async fn wait(
         update,
         printer: ProgressPrinter::new(args.quiet),
         requested,
+        earlier,
         was_undone: false,
         steady: None,
         first_failure: None,
@@ -151,6 +153,8 @@ struct Watcher<'a> {
     update: Option<Update<'a>>,
     printer: ProgressPrinter,
     requested: Option<&'a Requested>,
+    /// The findings from before a scale-down.
+    earlier: &'a Health,
     /// True once the update has been rolled back. Any later change clears the update status.
     was_undone: bool,
     /// The IDs of the live tasks, and when they last changed.
@@ -256,6 +260,7 @@ impl Watcher<'_> {
             return keep_waiting(wait, service);
         }
         self.check_update(service).await?;
+        self.earlier.check_removed(&all)?;
         health.warn();
         let running = counted(tasks.iter().filter(|it| is_running(it)).count(), "task");
         self.printer.line(&match progress {

@@ -243,3 +243,30 @@ fn a_restarted_engine_gets_the_gossip_port_back_from_its_manager() -> Result<()>
         })
     })
 }
+
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
+fn a_scale_down_fails_if_it_leaves_a_container_on_an_excluded_node() -> Result<()> {
+    scenario("gate-excluded", |scene| {
+        let swarm = EngineSwarm::gated(scene, 1, 0, &[], &[])?;
+        let (manager, docker) = (&swarm.managers.nodes[0], swarm.docker());
+        let node = node_id(&manager.engine)?;
+        say(docker, &format!("node update --label-add db=yes {node}"))?;
+        let flags = "--network host --constraint node.labels.db==yes --stop-grace-period 1s";
+        create(docker, "db", flags, &WAIT)?;
+        swarm.containers("db", 1)?;
+        // A paused node keeps its tasks even if it no longer satisfies their constraints.
+        say(
+            docker,
+            &format!("node update --availability pause --label-rm db {node}"),
+        )?;
+        let engine = &swarm.engines[0].docker;
+        let id = say(engine, "ps -q")?;
+        say(engine, &format!("rename {id} leftover"))?;
+        manager.finds("container_unmanaged")?;
+        let error = manager.cli.fails(&["service", "scale", "db=0"])?;
+        ensure!(error.contains("may still be running"), "{error}");
+        say(engine, "stop -t 1 leftover")?;
+        is_healthy(manager)
+    })
+}
