@@ -12,6 +12,7 @@ mod reference;
 mod target;
 mod task_files;
 mod template;
+pub mod variables;
 mod versions;
 
 pub use assignment::{AssignmentDiff, AssignmentSet, TaskNeeds};
