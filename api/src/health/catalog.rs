@@ -149,6 +149,11 @@ fn entry(code: Code) -> (Severity, Audience, &'static str, &'static str, &'stati
             "An overlay network isn't encrypted",
             "if you don't trust the network between your hosts, create it again with --opt \
              encrypted"),
+        Code::PlaintextPassword => (Notice, Admin, "",
+            "A service may have passwords in plaintext",
+            "move each value to a secret, and add the service label waxseal.env.VARIABLE=SECRET; \
+             see \"Put secrets in environment variables\" in the manual \
+             (docs/how-to/environment-variables.md)"),
         Code::Tls12Allowed => (Notice, Host, "",
             "TLS 1.2 is accepted",
             "remove --tls12 from that node's daemon once no engine needs it"),

@@ -3,12 +3,13 @@
 
 use waxseal_api_types::{WarningCode as Code, findings::Finding};
 use waxseal_cluster::{
-    State, counted, is_final, is_waxseal_node, network_name,
-    objects::{Network, Node, Task},
+    State, counted, escape_for_display, is_final, is_waxseal_node, network_name,
+    objects::{Network, Node, Service, Task},
     plan::{LABEL_NATIVE_TASKS, PLUGIN_ROOTLESS, has_limitation, is_attachment, is_wanted},
-    task_name,
+    service_name, task_name,
     trust::unlock_key::name_or_id,
 };
+use waxseal_secrets::variables::plaintext_password;
 
 use super::{Inputs, Refine, finding, node_subject, subject};
 
@@ -37,6 +38,7 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
         findings.extend(found.map(|it| it.about(node_subject(node))));
     }
     findings.extend(state.networks().filter_map(|it| unencrypted(it)));
+    findings.extend(state.services().filter_map(|it| plaintext_passwords(it)));
 }
 
 /// A node without the state can't confirm the checklist, so it must not appear to pass.
@@ -74,6 +76,20 @@ fn application_task(state: &State, node: &Node) -> Option<Finding> {
     let text = format!("manager {} runs task {}", name_or_id(node), task_name(task));
     let found = finding(Code::TasksOnManager, text);
     Some(found.fix("add the constraint node.role==worker to the service, or drain the manager"))
+}
+
+fn plaintext_passwords(service: &Service) -> Option<Finding> {
+    let container = service.spec.as_ref()?.task.as_ref()?.container.as_ref()?;
+    let names = container.env.iter().filter_map(|it| plaintext_password(it));
+    let names: Vec<_> = names.map(|it| escape_for_display(it, &[])).collect();
+    (!names.is_empty()).then(|| {
+        let (name, names) = (service_name(service), names.join(", "));
+        let text = format!(
+            "anyone who can inspect service {name} can read these variables, which look like \
+             credentials: {names}"
+        );
+        finding(Code::PlaintextPassword, text).about(subject("service", &service.id, name))
+    })
 }
 
 fn unencrypted(network: &Network) -> Option<Finding> {

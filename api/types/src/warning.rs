@@ -220,6 +220,8 @@ pub enum WarningCode {
     MetricsOff,
     /// An overlay network sends traffic between hosts without encryption.
     UnencryptedNetwork,
+    /// A service's environment has variables that look like passwords.
+    PlaintextPassword,
     /// A newer daemon sent a code that this client doesn't know.
     #[default]
     #[serde(other)]
@@ -393,6 +395,7 @@ mod tests {
         (WarningCode::TasksOnManager, "tasks_on_manager"),
         (WarningCode::MetricsOff, "metrics_off"),
         (WarningCode::UnencryptedNetwork, "unencrypted_network"),
+        (WarningCode::PlaintextPassword, "plaintext_password"),
         (WarningCode::Unknown, "unknown"),
     ];
 

@@ -59,6 +59,26 @@ fn following_every_fix_completes_the_production_checklist() -> Result<()> {
         create_network(&manager, &json!({"encrypted": ""}))?;
         found.clears()?;
 
+        cli.ok_line("service update --env-add DB_PASSWORD=hunter2 --env-add DB_USER=shop web")?;
+        let found = doctor.finds(
+            Code::PlaintextPassword,
+            Notice,
+            "service web",
+            "waxseal.env.",
+        )?;
+        let text = cli.run(&["doctor", "--production"])?.out();
+        ensure!(
+            text.contains("DB_PASSWORD") && !text.contains("DB_USER"),
+            "{text}"
+        );
+        ensure!(!text.contains("hunter2"), "{text}");
+        cli.ok_with_input(&["secret", "create", "db", "-"], b"hunter2")?;
+        let label = "--label-add waxseal.env.DB_PASSWORD=db";
+        cli.ok_line(&format!(
+            "service update --env-rm DB_PASSWORD --secret-add db {label} web"
+        ))?;
+        found.clears()?;
+
         doctor
             .finds(Code::AutolockOff, Critical, "cluster", "--autolock true")?
             .clears()?;
