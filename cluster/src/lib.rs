@@ -6,8 +6,8 @@
 //! before proposing it.
 //!
 //! The modules form layers, and each imports only from earlier ones: `objects`, then `state`, then
-//! the rules (`access`, `audit`, `identity`, `networks`, `sources`, `trust`, and `versions`), then
-//! `plan`, `validate`, and `apply`.
+//! the rules (`access`, `audit`, `identity`, `networks`, `sources`, `trust`, `versions`, and
+//! `variables`), then `plan`, `validate`, and `apply`.
 
 pub mod access;
 mod apply;
@@ -28,6 +28,7 @@ mod state;
 mod testing;
 pub mod trust;
 mod validate;
+pub mod variables;
 pub mod versions;
 
 pub use apply::{
@@ -59,7 +60,7 @@ pub use state::{
     feature_level::{
         ACCESS_LEVEL, FEATURE_LEVEL, GENERIC_LEVEL, IDENTITY_LEVEL, ISSUERS_LEVEL, NETWORKS_LEVEL,
         PARTED_LEVEL, RECORDS_LEVEL, ROOTS_LEVEL, ROTATION_LEVEL, SAFE_SECRETS_LEVEL,
-        SERVICES_LEVEL, SOURCES_LEVEL, TEMPLATES_LEVEL, TRUST_LEVEL, UNLOCK_LEVEL,
+        SERVICES_LEVEL, SOURCES_LEVEL, TEMPLATES_LEVEL, TRUST_LEVEL, UNLOCK_LEVEL, VARIABLES_LEVEL,
         feature_level_plugin, is_waxseal_node, reported_feature_level, runs_containers,
     },
     format::{

@@ -179,6 +179,7 @@ fn start_executors(
             clock: Arc::clone(&clock),
             store,
             docker,
+            exec_root: config.exec_root.clone(),
             allow_tls12: config.allow_tls12,
         })
     });

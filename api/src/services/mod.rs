@@ -203,6 +203,7 @@ async fn create(
             state.check_duration_labels(&spec)?;
             state.check_service_networks(&spec)?;
             state.check_identity_labels(&spec, None)?;
+            state.check_variable_labels(&scope, &spec, None)?;
             files::check_files(state, &spec, None)?;
             let warnings = warnings::warnings(state, "", &spec, now);
             Ok::<_, ApiError>((spec, warnings))
@@ -411,6 +412,7 @@ fn plan_update(
             state.check_duration_labels(&spec)?;
             state.check_service_networks(&spec)?;
             state.check_identity_labels(&spec, service.spec.as_ref())?;
+            state.check_variable_labels(scope, &spec, service.spec.as_ref())?;
             files::check_files(state, &spec, service.spec.as_ref())?;
             set_registry_auth(&mut spec, auth.resolve(state, &service)?);
             let mut warnings = warnings(&spec);

@@ -7,6 +7,7 @@ use waxseal_cluster::{
     identity::{LABEL as IDENTITY_LABEL, is_identity_label},
     objects::{Service, ServiceSpec, config_reference::Target, generic_resource::Resource},
     plan::{is_host_image, is_job, unplaceable},
+    variables::{LABEL as VARIABLES_LABEL, is_variable_label},
 };
 
 use crate::json::address::is_address;
@@ -96,10 +97,11 @@ fn unused_labels(spec: &ServiceSpec) -> Vec<String> {
         .filter(is_ours)
         .filter(|label| *label != EFFECTIVE_LABEL)
         .filter(|label| !label.starts_with(SECRETS_LABEL) && !is_identity_label(label))
+        .filter(|label| !is_variable_label(label))
         .map(|label| {
             format!(
                 "the label {label:?} is unknown and has no effect; Waxseal's service labels start \
-                 with {SECRETS_LABEL} or {IDENTITY_LABEL}"
+                 with {SECRETS_LABEL}, {VARIABLES_LABEL}, or {IDENTITY_LABEL}"
             )
         });
     let container = spec.task.as_ref().and_then(|task| task.container.as_ref());

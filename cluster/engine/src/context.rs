@@ -31,6 +31,7 @@ use crate::{
         keys::KeySets,
         session::{CertificateOrigin, Session},
         statuses::Statuses,
+        variables::Launcher,
     },
     docker::DockerSocket,
     logs::Subscriptions,
@@ -61,6 +62,7 @@ pub(crate) struct GateContext {
     pub(crate) statuses: Statuses,
     pub(crate) container_problems: watch::Sender<Vec<ContainerProblem>>,
     pub(crate) identities: Mutex<Arc<IdentityDirectories>>,
+    pub(crate) launcher: Launcher,
     pub(crate) logs: Subscriptions,
     /// The engine's latest session, which may have ended.
     pub(crate) session: Mutex<Option<Arc<Session>>>,
@@ -164,6 +166,7 @@ impl GateContext {
         certificates: Certificates,
         store: Arc<dyn GateStore>,
         docker: DockerSocket,
+        launcher: Launcher,
     ) -> GateContext {
         let status = EngineStatus {
             // The engine may have kept running while this daemon was down.
@@ -186,6 +189,7 @@ impl GateContext {
             statuses: Statuses::default(),
             container_problems: watch::Sender::default(),
             identities: Mutex::default(),
+            launcher,
             logs: Subscriptions::default(),
             session: Mutex::default(),
             arrived: watch::Sender::default(),

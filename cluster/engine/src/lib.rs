@@ -36,7 +36,10 @@ use tokio::{sync::watch, time::sleep};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::service::Routes;
 use waxseal_ca::{ClientCertificates, Clock, TlsOptions, server_tls};
-use waxseal_cluster::objects::{ContainerProblem, Node};
+use waxseal_cluster::{
+    objects::{ContainerProblem, Node, Task, TaskState, TaskStatus},
+    timestamp,
+};
 use waxseal_wire::{
     Acceptor, Connections, GOSSIP_PORT, Listening, ManagerChannel, Relay,
     assignments::AssignedSet,
@@ -66,10 +69,13 @@ pub use crate::{
 use crate::{
     certificates::Certificates,
     context::{GateContext, Wanted},
-    dispatcher::service::Dispatcher,
+    dispatcher::{service::Dispatcher, variables::Launcher},
     record::{GateRecord, RecordError},
     services::{attach, ca, gossip, log_broker},
 };
+
+/// Whether the launcher, which sets variables from secrets, supports this CPU architecture.
+pub const HAS_LAUNCHER: bool = !waxseal_launcher::PROGRAM.is_empty();
 
 /// The gate's port. Only root can listen on ports below 1024, so no other user can take it while
 /// the daemon is down.
@@ -87,6 +93,8 @@ pub struct GateConfig {
     pub store: Arc<dyn GateStore>,
     /// Path of the engine's socket.
     pub docker: PathBuf,
+    /// The daemon's `--exec-root`.
+    pub exec_root: PathBuf,
     /// Whether to accept TLS 1.2, for old engines.
     pub allow_tls12: bool,
 }
@@ -112,6 +120,7 @@ pub enum GateError {
 /// A running gate. Dropping it closes its connections, but the engine's containers keep running.
 pub struct Gate {
     context: Arc<GateContext>,
+    clock: Arc<dyn Clock>,
     _tasks: Vec<AbortOnDropHandle<()>>,
 }
 
@@ -132,7 +141,9 @@ impl Gate {
         let tls = server_tls(&certificates.tls, options)
             .map_err(|error| GateError::Certificates(Box::new(error)))?;
         let docker = DockerSocket::new(&config.docker);
-        let context = GateContext::new(record, certificates, config.store, docker.clone());
+        let launcher = Launcher::new(&config.exec_root);
+        let context =
+            GateContext::new(record, certificates, config.store, docker.clone(), launcher);
         let context = Arc::new(context);
         context.resume_adoption();
         let acceptor = Acceptor {
@@ -146,13 +157,14 @@ impl Gate {
         let tasks = [
             tokio::spawn(serve(Arc::clone(&context), acceptor, address)),
             tokio::spawn(gossip::introduce_engine(Arc::clone(&context))),
-            tokio::spawn(presence::watch(Arc::clone(&context), clock)),
+            tokio::spawn(presence::watch(Arc::clone(&context), Arc::clone(&clock))),
             tokio::spawn(containers::watch(Arc::clone(&context))),
             tokio::spawn(restart::keep(Arc::clone(&context), docker.clone())),
             tokio::spawn(membership::keep(Arc::clone(&context), docker)),
         ];
         Ok(Gate {
             context,
+            clock,
             _tasks: tasks.into_iter().map(AbortOnDropHandle::new).collect(),
         })
     }
@@ -176,6 +188,9 @@ impl Gate {
     /// Makes the engine join as this node, or leave if `membership` is `None`. A node that is
     /// starting or locked doesn't call this.
     pub fn set_membership(&self, membership: Option<Membership>) {
+        if membership.is_none() {
+            self.context.launcher.remove();
+        }
         let wanted = membership.map_or(Wanted::Nothing, Wanted::Member);
         self.context.wanted.send_if_modified(|now| {
             let is_new = *now != wanted;
@@ -237,6 +252,7 @@ impl Gate {
 
     /// Sets the container tasks that are assigned to this node.
     pub fn assign(&self, assigned: AssignedSet) {
+        self.provide_launcher(&assigned);
         let assigned = Arc::new(assigned);
         let is_adopting = !self.context.former_roots().is_empty();
         self.context
@@ -245,6 +261,43 @@ impl Gate {
         self.context
             .cluster
             .send_modify(|cluster| cluster.assigned = Some(assigned));
+    }
+
+    /// Keeps the launcher on this host for as long as a task needs it.
+    fn provide_launcher(&self, assigned: &AssignedSet) {
+        let GateContext {
+            launcher, statuses, ..
+        } = &*self.context;
+        let tasks = assigned
+            .tasks
+            .values()
+            .filter(|it| !it.variables.is_empty());
+        let live = tasks.filter(|it| statuses.latest(it).state() <= TaskState::Running);
+        let live: Vec<_> = live.collect();
+        if live.is_empty() {
+            launcher.remove();
+        } else if let Err(reason) = launcher.install() {
+            live.iter().for_each(|it| self.reject(it, reason.clone()));
+        }
+    }
+
+    /// Rejects a task, unless the engine may have it already. Call this before [`Gate::assign`].
+    pub fn reject(&self, task: &Task, reason: String) {
+        let (statuses, sent) = (
+            &self.context.statuses,
+            self.context.cluster.borrow().assigned.clone(),
+        );
+        let is_sent = sent.is_some_and(|it| it.tasks.contains_key(&task.id));
+        if !is_sent && statuses.latest(task).state() <= TaskState::Assigned {
+            let status = TaskStatus {
+                timestamp: Some(timestamp(self.clock.now())),
+                state: TaskState::Rejected.into(),
+                message: "preparing".to_owned(),
+                err: reason,
+                ..TaskStatus::default()
+            };
+            statuses.record(&task.id, status);
+        }
     }
 
     /// Sets which tasks have their identity files. Call this before the first [`Gate::assign`].

@@ -445,7 +445,8 @@ mod tests {
         let mut record = new_record([127, 0, 0, 2].into()).unwrap();
         (record.node_id, record.engine_address) = ("n".into(), "192.0.2.1".into());
         let certificates = Certificates::load(&record, Arc::new(waxseal_ca::SystemClock)).unwrap();
-        let context = GateContext::new(record, certificates, Arc::new(NoStore), docker.clone());
+        let (store, launcher) = (Arc::new(NoStore), crate::Launcher::new(dir.path()));
+        let context = GateContext::new(record, certificates, store, docker.clone(), launcher);
         context.wanted.send_replace(Wanted::Member(member("n")));
         context.set_description(NodeDescription::default());
         for (state, address, expected) in [

@@ -119,6 +119,7 @@ async fn only_the_engine_of_this_host_is_served() {
         clock: Arc::clone(&clock),
         store: Arc::new(Kept::default()),
         docker,
+        exec_root: dir.path().to_owned(),
         allow_tls12: false,
     });
     let gate = gate.unwrap();
@@ -206,6 +207,7 @@ async fn an_expected_engine_has_time_to_arrive_even_if_its_tasks_are_assigned_at
         clock: Arc::new(SystemClock),
         store: Arc::new(Kept::default()),
         docker: dir.path().join("docker.sock"),
+        exec_root: dir.path().to_owned(),
         allow_tls12: false,
     });
     let gate = gate.unwrap();

@@ -10,6 +10,7 @@
 //!
 //! Both sides are the same binary, so the format has no version.
 
+use std::collections::BTreeMap;
 use std::io::{self, Read};
 use std::path::PathBuf;
 
@@ -34,6 +35,8 @@ pub(crate) struct Launch {
     pub(crate) argv: Vec<String>,
     /// Environment variables as name-value pairs.
     pub(crate) env: Vec<(String, String)>,
+    /// Variables whose values come from `files`: each file's index, by variable name.
+    pub(crate) variables: BTreeMap<String, usize>,
     /// Absolute path of the working directory.
     pub(crate) dir: PathBuf,
     pub(crate) identity: Identity,
@@ -166,6 +169,7 @@ mod tests {
             task_id: "t1".into(),
             argv: vec!["true".into()],
             env: vec![("A".into(), "b\0\u{1f980}".into())],
+            variables: [("B".into(), 0)].into(),
             dir: "/".into(),
             identity: Identity {
                 uid: 1,

@@ -1,5 +1,6 @@
 //! The executor's public types: its settings, a task to launch, and a task's exit status.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::path::PathBuf;
 use std::str::FromStr;
@@ -162,6 +163,8 @@ pub struct TaskLaunch {
     pub resources: Option<objects::ResourceRequirements>,
     /// The resolved secrets and configs, one per reference.
     pub files: Vec<TaskFile>,
+    /// Environment variables whose values come from `files`: each file's index, by variable name.
+    pub variables: BTreeMap<String, usize>,
     /// The task's network.
     pub network: Network,
     /// Absolute path of the directory to mount read-only at `/run/secrets/identity`. It may be

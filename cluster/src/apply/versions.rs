@@ -471,6 +471,11 @@ impl State {
             if op.only_invalid {
                 order.versions = self.valid_versions(&old);
             }
+            // The task may have been assigned, or a secret may have changed, since the leader planned.
+            if self.changes_variable(&old, &order.versions) {
+                effect.skipped += 1;
+                continue;
+            }
             new.contents = Some(Box::new(order));
             new.meta = stamp.updated(old.meta.as_ref());
             effect.changes.push(self.set_task(&task_id, Some(new)));

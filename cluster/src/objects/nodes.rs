@@ -14,6 +14,8 @@ pub const PLUGIN_ENGINE: &str = "engine";
 pub const PLUGIN_VERSIONS: &str = "contents";
 /// Plugin name advertised by nodes that can deliver identities to their tasks.
 pub const PLUGIN_IDENTITY: &str = "identity";
+/// Plugin name advertised by nodes that can set environment variables from secrets.
+pub const PLUGIN_VARIABLES: &str = "variables";
 /// Plugin name advertised by nodes whose Docker Engine is stopped or hasn't joined the gate.
 pub const PLUGIN_ENGINE_OFFLINE: &str = "engine-offline";
 /// Plugin name advertised by nodes whose Docker Engine had joined the gate and stopped responding.

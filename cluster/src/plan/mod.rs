@@ -34,6 +34,8 @@ mod task;
 #[cfg(test)]
 mod testing;
 mod times;
+#[cfg(test)]
+mod variable_tests;
 mod versions;
 
 pub use changes::{MAX_CHANGES, MAX_TASK_BYTES};
@@ -70,8 +72,8 @@ pub use crate::{
         nodes::{
             LABEL_NATIVE_TASKS, LABEL_VERSION, PLUGIN_ENGINE, PLUGIN_ENGINE_LOST,
             PLUGIN_ENGINE_OFFLINE, PLUGIN_HOST, PLUGIN_IDENTITY, PLUGIN_ISOLATED, PLUGIN_LIMITS,
-            PLUGIN_NO_OVERLAY, PLUGIN_ROOTLESS, PLUGIN_TYPE, PLUGIN_VERSIONS, has_limitation,
-            is_uncertified, shown_state,
+            PLUGIN_NO_OVERLAY, PLUGIN_ROOTLESS, PLUGIN_TYPE, PLUGIN_VARIABLES, PLUGIN_VERSIONS,
+            has_limitation, is_uncertified, shown_state,
         },
         tasks::{is_attachment, is_host_image, is_job, is_wanted},
     },

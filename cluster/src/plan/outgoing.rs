@@ -11,6 +11,7 @@ use crate::{
         templates::find_invalid_template,
     },
     state::address_book::subnet,
+    variables,
 };
 
 /// Reasons why a task must not be sent to a node.
@@ -52,6 +53,9 @@ pub enum OutgoingFault {
         /// The parse error.
         error: TemplateError,
     },
+    /// An invalid `waxseal.env` label, which Docker or an earlier release accepted.
+    #[error("{0}")]
+    Variable(String),
 }
 
 /// Validates the networks of a node or task before they are sent.
@@ -89,6 +93,7 @@ pub fn check_outgoing_task(task: &Task) -> Result<(), OutgoingFault> {
         return Err(OutgoingFault::NoImage);
     }
     check_files(container)?;
+    variables::of_task(task).map_err(OutgoingFault::Variable)?;
     check_templates(container)
 }
 

@@ -9,13 +9,13 @@ use super::{
     times::{clamped_duration, opt_date_time},
 };
 use crate::{
-    IDENTITY_LEVEL, Refusal, identity,
+    IDENTITY_LEVEL, Refusal, VARIABLES_LEVEL, identity,
     objects::{
         Annotations, Cluster, Driver, Endpoint, IpamOptions, Network, NetworkAttachment,
         NetworkSpec, Node, NodeState, Service, Task, TaskSpec, TaskState, TaskStatus,
         nodes::node_state, tasks::is_job,
     },
-    observed_state, timestamp,
+    observed_state, timestamp, variables,
 };
 
 /// Label that an engine uses to recognize its own predefined networks.
@@ -149,6 +149,9 @@ pub fn build_task(
         identity: cluster
             .filter(|cluster| cluster.feature_level >= IDENTITY_LEVEL)
             .and_then(|_| identity::settings_of(service_spec)),
+        variables: cluster
+            .filter(|cluster| cluster.feature_level >= VARIABLES_LEVEL)
+            .map_or_else(BTreeMap::new, |_| variables::requested(service_spec)),
         ..Task::default()
     })
 }
@@ -211,7 +214,9 @@ pub fn is_current(service: &Service, task: &Task, node: Option<&Node>) -> bool {
     let (Some(service_spec), Some(spec)) = (service.spec.as_ref(), task.spec.as_ref()) else {
         return false;
     };
-    if task.identity != identity::settings_of(service_spec) {
+    if task.identity != identity::settings_of(service_spec)
+        || task.variables != variables::requested(service_spec)
+    {
         return false;
     }
     let endpoint = task.endpoint.as_ref();

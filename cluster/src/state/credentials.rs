@@ -15,8 +15,9 @@ use zeroize::{Zeroize, Zeroizing};
 
 use crate::{
     objects::{
-        ContainerSpec, Service, ServiceSpec, Shared, Task, TaskSpec, TaskState,
+        ContainerSpec, Node, Service, ServiceSpec, Shared, Task, TaskSpec, TaskState,
         container_spec::PullOptions,
+        nodes::{PLUGIN_TYPE, PLUGIN_VARIABLES, has_plugin},
         references::{is_final, observed_state, task_specs},
         tasks::{is_host_image, is_wanted},
     },
@@ -104,6 +105,14 @@ impl State {
         }
         self.insert_networks(&mut task);
         self.insert_order(&mut task);
+        // A node that was downgraded after the assignment would ignore the variables.
+        let sets_variables = |node: &Arc<Node>| has_plugin(node, PLUGIN_TYPE, PLUGIN_VARIABLES);
+        if !task.variables.is_empty()
+            && observed_state(&task) < TaskState::Running
+            && !self.node(&task.node_id).is_some_and(sets_variables)
+        {
+            task.set_desired_state(task.desired_state().max(TaskState::Shutdown));
+        }
         task
     }
 

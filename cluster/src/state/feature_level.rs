@@ -36,7 +36,8 @@ use crate::{
 /// | 13 | Generated secrets, sources, sealed files, and imports |
 /// | 14 | The signed trust history |
 /// | 15 | Safe rollouts, store revisions, protection of all generated versions, requested specs, subnets by size, compound durations in labels, and records of recoveries |
-pub const FEATURE_LEVEL: u32 = 15;
+/// | 16 | Secrets in environment variables |
+pub const FEATURE_LEVEL: u32 = 16;
 
 /// Minimum level for certificate records and limited join tokens.
 pub const RECORDS_LEVEL: u32 = 3;
@@ -133,6 +134,9 @@ pub(crate) const REQUESTS_LEVEL: u32 = 15;
 /// Minimum level for recording recoveries, for settings in audit records, and for limiting a
 /// stack's delivery records.
 pub(crate) const AUDIT_DETAILS_LEVEL: u32 = 15;
+
+/// Minimum level for secrets in environment variables.
+pub const VARIABLES_LEVEL: u32 = 16;
 
 /// The level assumed for Waxseal nodes that don't report one.
 const DEFAULT_LEVEL: u32 = 1;

@@ -37,10 +37,10 @@ pub use gap::OverwriteBlocker;
 pub(crate) use gap::can_change;
 pub use node::FileWork;
 pub(crate) use orders::has_unverified_files;
-pub(crate) use orders::order_number;
 pub use orders::{
     SentVersion, UNKNOWN_VERSION, held_version, is_confirmed, objects_of, order_problem, report_of,
     wanted_version,
 };
+pub(crate) use orders::{order_number, version_in};
 pub(crate) use supplied::Supplied;
 pub use supplied::{STACK_LABEL, stack_of};

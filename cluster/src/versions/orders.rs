@@ -101,7 +101,7 @@ pub(crate) fn order_number(task: &Task) -> u64 {
     task.contents.as_ref().map_or(0, |order| order.changed)
 }
 
-fn version_in(versions: &[ObjectVersion], object_id: &str) -> u64 {
+pub(crate) fn version_in(versions: &[ObjectVersion], object_id: &str) -> u64 {
     let found = versions.iter().find(|listed| listed.object_id == object_id);
     found.map_or(FIRST_VERSION, |found| found.version)
 }

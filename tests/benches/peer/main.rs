@@ -36,6 +36,7 @@
 //! - `console` loads each page of the web console, and runs `waxseal doctor`, with 1,000 nodes and
 //!   10,000 secrets. Set `WAXSEAL_CONSOLE_NODES` for another size.
 //! - `logs` reads a million lines with `docker service logs`.
+//! - `launcher` compares starting a program with and without variables from secrets.
 //! - `takeover` imports a large stock swarm, and measures the API outage of a live takeover.
 //! - `audit` compares writes with and without the audit log, and searches a million records. Set
 //!   `WAXSEAL_AUDIT_RECORDS` for another number.
@@ -59,7 +60,7 @@ use anyhow::{Context, Result, bail, ensure};
 use waxseal_tests::{Scene, scenario};
 
 use crate::{
-    engine::{logs, one_socket, takeover},
+    engine::{launcher, logs, one_socket, takeover},
     one_manager::{audit, backup, joins, lists, releases, secrets, unlock, vault},
     three_managers::{catchup, failover, managers, standing},
 };
@@ -70,7 +71,7 @@ const ROUNDS: usize = 3;
 const MAX_ROUNDS: usize = 20;
 
 /// The parts that can be run individually.
-const PARTS: [&str; 34] = [
+const PARTS: [&str; 35] = [
     "floor",
     "secrets",
     "vault",
@@ -95,6 +96,7 @@ const PARTS: [&str; 34] = [
     "console",
     "one-socket",
     "logs",
+    "launcher",
     "takeover",
     "audit",
     "identities",
@@ -212,6 +214,7 @@ fn measure_part(scene: &Scene, part: &str, rounds: usize) -> Result<()> {
         "sources" => fleet::sources(scene, rounds),
         "one-socket" => one_socket::one_socket(scene, rounds),
         "logs" => logs::logs(scene, rounds),
+        "launcher" => launcher::launcher(scene, rounds),
         "takeover" => takeover::takeover(rounds),
         "fleet-idle" => fleet::idle(scene),
         "fleet-rotation" => fleet::rotation(scene),

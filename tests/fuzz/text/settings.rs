@@ -7,13 +7,19 @@ use waxseal_api::RegistryCredentials;
 use waxseal_client::Socket;
 use waxseal_cluster::{
     Cidr, identity,
-    objects::{Annotations, Driver, Node, NodeStatus, Role, SecretSpec, ServiceSpec, StackGrant},
+    objects::{
+        Annotations, ContainerSpec, Driver, Node, NodeStatus, Role, SecretSpec, ServiceSpec,
+        StackGrant, Task,
+    },
     plan::parse_constraints,
     sources::take_origin,
-    url_without_credentials,
+    url_without_credentials, variables,
 };
 use waxseal_daemon::MetricsAddress;
-use waxseal_secrets::{FileTarget, Following, Kind, parse_duration, target_path};
+use waxseal_secrets::{
+    FileTarget, Following, Kind, parse_duration, target_path,
+    variables::{plaintext_password, value},
+};
 
 use crate::{
     Target,
@@ -104,6 +110,10 @@ const SPEC_TEXT: &[Part] = &[
              waxseal.identity.dns=a.example,b\nwaxseal.identity.jwt.a=b\n\
              waxseal.identity.pkcs12=true",
         ]
+    ),
+    part!(
+        secret_variables,
+        ["DB_PASSWORD\ndb\n/run/secrets/db\nURL=x://a:b@c\n/data\nvalue\r\n"]
     ),
     part!(
         source_options,
@@ -245,6 +255,35 @@ fn labels(input: &[u8]) -> bool {
         );
     }
     is_accepted
+}
+
+/// The lines are a variable's name, its label's value, a secret's target, an environment entry, a
+/// mount's target, and the secret's data. The launcher must be able to parse what is accepted.
+fn secret_variables(input: &[u8]) -> bool {
+    let [name, label, target, entry, mount, data] = lines(input);
+    if let Some(found) = plaintext_password(&entry) {
+        assert_eq!(entry.split('=').next(), Some(found));
+    }
+    if let Ok(value) = value(data.as_bytes()) {
+        assert!(!value.contains(&0) && data.len() - value.len() <= 2);
+    }
+    let mut container = ContainerSpec {
+        env: vec![entry],
+        secrets: vec![Default::default()],
+        mounts: vec![Default::default()],
+        ..ContainerSpec::default()
+    };
+    container.secrets[0].file.get_or_insert_default().name = target;
+    container.mounts[0].target = mount;
+    let mut task = Task::default();
+    task.spec.get_or_insert_default().container = Some(container);
+    task.variables.insert(name, label);
+    let Ok(found) = variables::of_task(&task) else {
+        return false;
+    };
+    assert!(!found[0].name.contains(['=', ',', '\0', '{']));
+    assert!(found[0].path.starts_with('/') && !found[0].path.contains([',', '\0']));
+    true
 }
 
 /// The first line is a secret's driver, and the others are its options and labels.

@@ -95,6 +95,10 @@ fn explain(state: &State, task: &Task, id: &str, delivery: DeliveryState) -> Str
         (DeliveryState::Pinned, _) => {
             "its service keeps each task on the versions that it started with"
         }
+        (DeliveryState::Unable, _) if state.has_outdated_variable(task) => {
+            "its environment variables can't change while it runs, and it belongs to a job or to a \
+             service with the inplace policy"
+        }
         (DeliveryState::Unable, Some(problem)) => {
             return format!("its files can't be updated in place: {problem}");
         }

@@ -39,6 +39,7 @@ use crate::{
     session::{adopt::adopt_engines, managers::managers_from_peers},
     status::SessionStatus,
     task_identity::renew_identities,
+    tasks::variables::reject_unusable,
 };
 
 /// Timeout for the first message in a session.
@@ -697,6 +698,7 @@ async fn follow_assignments(
         let set = stream.apply(message)?;
         context.assigned.send_replace(Some(set.clone()));
         generated::save(context, set, &mut saved);
+        reject_unusable(context, set);
         assigned.send_replace(Some(context.containers.take(set)));
     }
     Err(SessionEnd::Ended("the assignment stream"))

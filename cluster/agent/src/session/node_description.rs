@@ -8,7 +8,7 @@ use std::{
 use tokio::sync::watch;
 use waxseal_ca::LiveTls;
 use waxseal_cluster::{
-    FEATURE_LEVEL, feature_level_plugin,
+    FEATURE_LEVEL, VARIABLES_LEVEL, feature_level_plugin,
     objects::{
         EngineDescription, GenericResource, NodeDescription, NodeTlsInfo, Platform,
         PluginDescription, Resources, generic_resources,
@@ -16,11 +16,11 @@ use waxseal_cluster::{
     plan::{
         LABEL_NATIVE_TASKS, LABEL_VERSION, PLUGIN_ENGINE, PLUGIN_ENGINE_LOST,
         PLUGIN_ENGINE_OFFLINE, PLUGIN_HOST, PLUGIN_IDENTITY, PLUGIN_LIMITS, PLUGIN_NO_OVERLAY,
-        PLUGIN_ROOTLESS, PLUGIN_TYPE, PLUGIN_VERSIONS,
+        PLUGIN_ROOTLESS, PLUGIN_TYPE, PLUGIN_VARIABLES, PLUGIN_VERSIONS,
     },
     sources::PLUGIN_SOURCE_PREFIX,
 };
-
+use waxseal_engine::HAS_LAUNCHER;
 use waxseal_native::UserPolicy;
 
 /// Plugins that a scheduler requires before placing a task: the predefined networks, and the log
@@ -163,6 +163,7 @@ impl HostFacts {
             PLUGIN_ROOTLESS
         };
         let identities = self.identities.then_some((PLUGIN_TYPE, PLUGIN_IDENTITY));
+        let variables = HAS_LAUNCHER && self.feature_level >= VARIABLES_LEVEL;
         let level = feature_level_plugin(self.feature_level);
         let engine = match dockerd {
             Some(_) => Some((PLUGIN_TYPE, PLUGIN_ENGINE)),
@@ -178,6 +179,7 @@ impl HostFacts {
             .chain(limits)
             .chain([(PLUGIN_TYPE, user)])
             .chain(identities)
+            .chain(variables.then_some((PLUGIN_TYPE, PLUGIN_VARIABLES)))
             .chain(sources.iter().map(|name| (PLUGIN_TYPE, name.as_str())))
             .chain(engine)
             .chain(lost)

@@ -221,7 +221,7 @@ impl TaskIdentities {
         let is_first = old.is_none();
         let is_switch = old.is_some_and(|old| old.revision != change.record.revision);
         if is_first {
-            ramfs::mount(&self.root).map_err(WriteError::Mount)?;
+            ramfs::mount(&self.root, ramfs::Contents::Identities).map_err(WriteError::Mount)?;
         }
         let delivered = apply(&change.steps).map_err(WriteError::Files);
         let delivered = delivered.and_then(|()| {

@@ -1,17 +1,24 @@
 //! Translates an assigned task into launch parameters for the executor.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+    sync::Arc,
+};
 
 use waxseal_cluster::{
     objects::{ContainerSpec, FileTarget, NetworkAttachment, Task, config_reference},
-    shell_word,
+    shell_word, variables,
 };
 use waxseal_mount::{FileOrigin, NewContent};
 use waxseal_native::{Network, TaskFile, TaskLaunch};
 use waxseal_secrets::{Kind, check_task_files, target_path};
 use waxseal_wire::assignments::{AssignedSet, Payload};
 
-use crate::tasks::{generic_resources, templates::Expander};
+use crate::{
+    context::AgentContext,
+    tasks::{generic_resources, templates::Expander},
+};
 
 /// Log drivers that a native task's built-in log replaces.
 const LOG_DRIVERS: &[&str] = &["", "json-file", "local"];
@@ -32,6 +39,16 @@ pub(crate) struct NodeNames<'a> {
     pub(crate) hostname: &'a str,
     /// The architecture as reported by the kernel.
     pub(crate) architecture: &'a str,
+}
+
+impl AgentContext {
+    pub(crate) fn node_names(&self) -> NodeNames<'_> {
+        NodeNames {
+            node_id: &self.node_id,
+            hostname: &self.facts.hostname,
+            architecture: &self.facts.architecture,
+        }
+    }
 }
 
 /// Returns the launch parameters for `task`, including its secrets and configs.
@@ -78,6 +95,7 @@ pub(crate) fn build_task_launch(
     let expander = Expander::new(task, set, node);
     let mut spec = expander.container(spec)?;
     let files = build_task_files(task, &spec, set, &expander)?;
+    let variables = file_variables(task, &files).map_err(SpecError::Rejected)?;
     // As in Docker Engine, add the resource variables last so that templates can't read them.
     spec.env.extend(generic_resources::environment(task));
     Ok(TaskLaunch {
@@ -87,9 +105,24 @@ pub(crate) fn build_task_launch(
         spec,
         resources: task.spec.as_ref().and_then(|spec| spec.resources.clone()),
         files,
+        variables,
         network,
         identity_dir: None,
     })
+}
+
+/// Returns the index of each variable's file, by the variable's name.
+fn file_variables(task: &Task, files: &[TaskFile]) -> Result<BTreeMap<String, usize>, String> {
+    let mut indexes = BTreeMap::new();
+    for variable in variables::of_task(task)? {
+        let index = files
+            .iter()
+            .position(|it| it.path == Path::new(&variable.path));
+        let index = index.ok_or_else(|| format!("{} has no secret", variable.name))?;
+        variable.check(&files[index].data)?;
+        indexes.insert(variable.name.to_owned(), index);
+    }
+    Ok(indexes)
 }
 
 /// Returns the new contents for a running task's files, with templates expanded.

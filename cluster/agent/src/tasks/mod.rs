@@ -3,8 +3,9 @@
 pub(crate) mod containers;
 pub(crate) mod executor;
 pub(crate) mod generic_resources;
-mod launch;
+pub(crate) mod launch;
 mod task;
 mod templates;
+pub(crate) mod variables;
 pub(crate) mod versions;
 pub(crate) mod worker;

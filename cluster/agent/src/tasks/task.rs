@@ -21,7 +21,7 @@ use crate::{
     context::AgentContext,
     tasks::{
         executor::{Execution, Found},
-        launch::{NodeNames, SpecError, build_task_launch},
+        launch::{SpecError, build_task_launch},
     },
 };
 
@@ -228,11 +228,7 @@ impl TaskDriver {
         let assigned = self.assigned.borrow();
         let nothing = AssignedSet::default();
         let set = assigned.as_ref().unwrap_or(&nothing);
-        let node = NodeNames {
-            node_id: &self.context.node_id,
-            hostname: &self.context.facts.hostname,
-            architecture: &self.context.facts.architecture,
-        };
+        let node = self.context.node_names();
         let executor = &self.context.executor;
         let launch = build_task_launch(&self.task, set, &node, |image| executor.runs_image(image));
         let mut launch = launch.map_err(|error| NotStarted {

@@ -26,7 +26,7 @@ use crate::{
     context::AgentContext,
     tasks::{
         executor::TaskProcess,
-        launch::{NodeNames, SpecError, updated_files},
+        launch::{SpecError, updated_files},
     },
 };
 
@@ -358,12 +358,7 @@ fn render_task_files(
     set: &AssignedSet,
     files_of: FileOrigin,
 ) -> Result<Vec<NewContent>, Obstacle> {
-    let names = NodeNames {
-        node_id: &context.node_id,
-        hostname: &context.facts.hostname,
-        architecture: &context.facts.architecture,
-    };
-    updated_files(task, set, &names, files_of).map_err(|error| match error {
+    updated_files(task, set, &context.node_names(), files_of).map_err(|error| match error {
         SpecError::Rejected(problem) => Obstacle::Impossible(problem),
         SpecError::Failed(problem) => Obstacle::Failed(problem),
     })

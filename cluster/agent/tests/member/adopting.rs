@@ -31,6 +31,7 @@ async fn an_engine_that_has_already_moved_is_taken_without_an_offer() {
         clock: manager.clock.clone(),
         store: Arc::new(NoStore),
         docker: dir.path().join("docker.sock"),
+        exec_root: dir.path().to_owned(),
         allow_tls12: false,
     };
     let gate = Arc::new(Gate::start(config).unwrap());

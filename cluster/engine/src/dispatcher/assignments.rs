@@ -15,13 +15,14 @@ use waxseal_wire::{
     swarmkit::assignment::Item,
 };
 
-use crate::dispatcher::{identities::IdentityDirectories, statuses::Statuses};
+use crate::dispatcher::{identities::IdentityDirectories, statuses::Statuses, variables::Launcher};
 
 /// The containers that are assigned to this node, with a snapshot of their statuses.
 pub(super) struct EngineAssignments<'a> {
     assigned: &'a AssignedSet,
     statuses: BTreeMap<&'a str, TaskStatus>,
     identities: &'a IdentityDirectories,
+    launcher: &'a Launcher,
 }
 
 /// Compares payloads by pointer. A version number doesn't identify the data if a manager's data
@@ -39,6 +40,7 @@ impl<'a> EngineAssignments<'a> {
         assigned: &'a AssignedSet,
         statuses: &Statuses,
         identities: &'a IdentityDirectories,
+        launcher: &'a Launcher,
     ) -> EngineAssignments<'a> {
         let tasks = assigned.tasks.values();
         let statuses = tasks
@@ -48,6 +50,7 @@ impl<'a> EngineAssignments<'a> {
             assigned,
             statuses,
             identities,
+            launcher,
         }
     }
 }
@@ -83,6 +86,7 @@ impl AssignmentSource for EngineAssignments<'_> {
             ..task.clone()
         };
         self.identities.add_to(&mut task);
+        self.launcher.add_to(&mut task);
         task
     }
 
@@ -173,7 +177,8 @@ mod tests {
         let statuses = Statuses::default();
         let sent = || {
             let identities = IdentityDirectories::default();
-            let source = EngineAssignments::new(&assigned, &statuses, &identities);
+            let launcher = Launcher::new("/exec".as_ref());
+            let source = EngineAssignments::new(&assigned, &statuses, &identities, &launcher);
             let messages = AssignmentTracker::first(&source).1.into_iter();
             let changes = messages.flat_map(|message| message.changes);
             changes.map(|change| match change.assignment.unwrap().item {

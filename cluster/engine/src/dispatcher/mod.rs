@@ -7,3 +7,4 @@ pub(crate) mod messages;
 pub(crate) mod service;
 pub(crate) mod session;
 pub(crate) mod statuses;
+pub(crate) mod variables;

@@ -312,7 +312,9 @@ async fn send_assignments(
                 wait_for_addresses(session, &networks).await;
             }
             let identities = Arc::clone(&context.identities.lock());
-            let source = || EngineAssignments::new(&assigned, &context.statuses, &identities);
+            let source = || {
+                EngineAssignments::new(&assigned, &context.statuses, &identities, &context.launcher)
+            };
             let messages = match &mut sent {
                 Some(sent) => sent.next(&source()),
                 None => {

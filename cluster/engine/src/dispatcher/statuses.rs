@@ -11,6 +11,7 @@ use waxseal_cluster::{
     plan::is_attachment,
     versions::objects_of,
 };
+use waxseal_secrets::variables::LAUNCHER_FAILURE;
 use waxseal_wire::assignments::AssignedSet;
 
 /// Receives the statuses of the engine's tasks.
@@ -47,6 +48,19 @@ impl Statuses {
         if status.state >= i32::from(TaskState::Complete) && known.stopped.contains(task_id) {
             status.set_state(TaskState::Shutdown);
             (status.message, status.err) = ("shutdown".to_owned(), String::new());
+        }
+        let task = known.assigned.as_ref().and_then(|it| it.tasks.get(task_id));
+        if task.is_some_and(|it| !it.variables.is_empty())
+            && status.state() == TaskState::Failed
+            && status
+                .container
+                .iter()
+                .any(|it| it.exit_code == LAUNCHER_FAILURE)
+        {
+            status.err = format!(
+                "task: non-zero exit ({LAUNCHER_FAILURE}), which usually means that a variable \
+                 couldn't be set from its secret; run `docker service logs` to see the cause"
+            );
         }
         match known.last.get(task_id) {
             Some(last) if last.state > status.state => return,

@@ -63,6 +63,7 @@ pub(crate) fn plan(task: &TaskLaunch, host: &Host<'_>) -> Result<(Launch, Limits
         task_id: task.task_id.clone(),
         argv: argv(spec)?,
         env: environment(task, shown_name, &identity.home)?,
+        variables: task.variables.clone(),
         dir: directory(spec)?,
         capabilities: capabilities(spec, &identity, host)?,
         identity,

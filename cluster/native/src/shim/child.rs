@@ -7,9 +7,11 @@
 //! capabilities. 7. Find the program. 8. Wait for the shim to move the process into its cgroup. 9.
 //! Execute the program.
 
+use std::ffi::OsStr;
 use std::fs::OpenOptions;
 use std::io::{self, ErrorKind, Write};
 use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio, exit};
@@ -21,6 +23,8 @@ use waxseal_mount::{
     CapSet, FilesTmpfs, Forked, MountError, TaskFile, View, ViewReport, child_status, fork,
     isolate, set_hostname, signals,
 };
+use waxseal_secrets::variables::value;
+use zeroize::Zeroizing;
 
 use super::Fault;
 use super::start::NO_NOSWAP;
@@ -57,6 +61,10 @@ pub(super) fn run(
     one_uid: bool,
     pid_namespace: bool,
 ) -> ! {
+    let variables = match secret_variables(launch, files) {
+        Ok(variables) => variables,
+        Err(fault) => fail(&shim, fault),
+    };
     match prepare(launch, files, &shim, pid_namespace) {
         Ok(()) => {}
         Err(PrepareError::ProcRefused) => {
@@ -69,7 +77,7 @@ pub(super) fn run(
         match fork(false) {
             Ok(Forked::Child) => {}
             Ok(Forked::Parent(main)) => {
-                drop((shim, outputs.stdout, outputs.stderr));
+                drop((shim, outputs.stdout, outputs.stderr, variables));
                 run_init(main, outputs.outcome);
             }
             Err(error) => fail(
@@ -79,8 +87,31 @@ pub(super) fn run(
         }
     }
     drop(outputs.outcome);
-    let fault = become_task(launch, &shim, outputs.stdout, outputs.stderr, one_uid);
+    let fault = become_task(
+        launch,
+        &variables,
+        &shim,
+        outputs.stdout,
+        outputs.stderr,
+        one_uid,
+    );
     fail(&shim, fault)
+}
+
+/// A variable's name, and its value from a secret.
+type Variable<'a> = (&'a str, Zeroizing<Vec<u8>>);
+
+fn secret_variables<'a>(
+    launch: &'a Launch,
+    files: &[TaskFile],
+) -> Result<Vec<Variable<'a>>, Fault> {
+    let copy = |(name, index): (&'a String, &usize)| {
+        let data = files.get(*index).and_then(|file| value(&file.data).ok());
+        let data =
+            data.ok_or_else(|| Fault::Rejected(format!("can't set {name} from its secret")))?;
+        Ok((name.as_str(), Zeroizing::new(data.to_vec())))
+    };
+    launch.variables.iter().map(copy).collect()
 }
 
 fn fail(shim: &ChildEnd, fault: Fault) -> ! {
@@ -187,6 +218,7 @@ fn die_with_parent() -> io::Result<()> {
 /// Replaces this process with the task's program. Returns only on failure.
 fn become_task(
     launch: &Launch,
+    variables: &[Variable<'_>],
     shim: &ChildEnd,
     stdout: OwnedFd,
     stderr: OwnedFd,
@@ -210,6 +242,11 @@ fn become_task(
         .args(args)
         .env_clear()
         .envs(launch.env.iter().map(|(name, value)| (name, value)))
+        .envs(
+            variables
+                .iter()
+                .map(|(name, value)| (name, OsStr::from_bytes(value))),
+        )
         .stdin(Stdio::null())
         .stdout(stdout)
         .stderr(stderr)

@@ -14,7 +14,7 @@ use crate::{
         nodes::{
             LABEL_NATIVE_TASKS, PLUGIN_ENGINE, PLUGIN_ENGINE_OFFLINE, PLUGIN_HOST, PLUGIN_IDENTITY,
             PLUGIN_ISOLATED, PLUGIN_LIMITS, PLUGIN_NO_OVERLAY, PLUGIN_ROOTLESS, PLUGIN_TYPE,
-            awaits_own_engine, has_plugin, is_member, plugins, takes_new_tasks,
+            PLUGIN_VARIABLES, awaits_own_engine, has_plugin, is_member, plugins, takes_new_tasks,
         },
         tasks::is_host_image,
         templates::fields,
@@ -49,6 +49,8 @@ pub(super) enum Unfit {
     NoTemplates,
     /// The node is a stock engine, or a Waxseal node that can't deliver identities.
     NoIdentities,
+    /// The node is a stock engine, or a Waxseal node that can't set variables from secrets.
+    NoVariables,
     /// The node doesn't have enough free resources for the task's reservations.
     Resources,
     /// The node lacks a required log, network, or volume driver.
@@ -79,6 +81,7 @@ impl Unfit {
             Unfit::NoLimits => "resource limits for native tasks not supported",
             Unfit::NoTemplates => "templates not supported (upgrade waxseal)",
             Unfit::NoIdentities => "identities not supported",
+            Unfit::NoVariables => "secrets in environment variables not supported",
             Unfit::Resources => "insufficient resources",
             Unfit::Plugin => "missing plugin",
             Unfit::FormerNetwork => "removed network with the same name still in use",
@@ -171,6 +174,9 @@ impl<'a> TaskRequirements<'a> {
         }
         if self.task.identity.is_some() && !has_plugin(node, PLUGIN_TYPE, PLUGIN_IDENTITY) {
             return Some(Unfit::NoIdentities);
+        }
+        if !self.task.variables.is_empty() && !has_plugin(node, PLUGIN_TYPE, PLUGIN_VARIABLES) {
+            return Some(Unfit::NoVariables);
         }
         if !load.has_resources(reservations(self.spec)) {
             return Some(Unfit::Resources);

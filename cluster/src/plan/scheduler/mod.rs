@@ -120,7 +120,11 @@ fn waiting_task_groups<'a>(
             continue;
         }
         let version = task.spec_version.map_or(0, |version| version.index);
-        let kind = (task.node_id.is_empty(), task.identity.is_some());
+        let kind = (
+            task.node_id.is_empty(),
+            task.identity.is_some(),
+            task.variables.is_empty(),
+        );
         let key = (&task.service_id, version, kind);
         groups.entry(key).or_default().push(task);
     }
@@ -271,6 +275,11 @@ fn reasons(unfit: &BTreeMap<Unfit, usize>, needs: &TaskRequirements<'_>) -> Stri
         .chain(unfit.contains_key(&Unfit::NoIdentities).then(|| {
             "identities need an up-to-date Waxseal daemon that runs as root; to put one in front \
              of a Docker Engine, use `waxseal engine adopt`"
+                .to_owned()
+        }))
+        .chain(unfit.contains_key(&Unfit::NoVariables).then(|| {
+            "`waxseal.env` labels need an up-to-date Waxseal daemon on x86-64 or arm64; to put one \
+             in front of a Docker Engine, use `waxseal engine adopt`"
                 .to_owned()
         }))
         .collect();

@@ -137,7 +137,7 @@ impl ServiceView<'_> {
             None => {}
         }
         let has_started = observed_state(task) >= TaskState::Starting;
-        let is_able = self.can_update_in_place(task);
+        let is_able = self.can_update_in_place(task) && !self.state.has_outdated_variable(task);
         let kept = match self.mode(task) {
             Mode::Pin => Some(DeliveryState::Pinned),
             _ if has_started && self.is_held_back(task) && !self.needs_urgent_replacement(task) => {
@@ -176,7 +176,15 @@ impl ServiceView<'_> {
     pub(super) fn needs_urgent_replacement(&self, task: &Task) -> bool {
         self.state.holds_invalid_value(task)
             && matches!(self.rules.mode, Mode::Automatic | Mode::Rolling)
-            && !self.can_update_in_place(task)
+            && !self.can_fix_in_place(task)
+    }
+
+    /// Returns true if a task can get replacements for its invalidated values while it runs.
+    pub(super) fn can_fix_in_place(&self, task: &Task) -> bool {
+        self.can_update_in_place(task)
+            && !self
+                .state
+                .changes_variable(task, &self.state.valid_versions(task))
     }
 
     pub(super) fn has_urgent_replacement(&self) -> bool {

@@ -184,7 +184,7 @@ impl<'a> ServiceView<'a> {
         // An invalidated value is replaced even if updates to the task's other files are blocked.
         let gets_valid = |task: &Task| {
             let ordered = task.contents.as_ref().map_or(&[][..], |it| &it.versions);
-            self.can_update_in_place(task) && self.state.valid_versions(task) != ordered
+            self.can_fix_in_place(task) && self.state.valid_versions(task) != ordered
         };
         behind.retain(|task| gets_all(task) || gets_valid(task));
         if behind.is_empty() {

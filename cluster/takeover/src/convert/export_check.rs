@@ -4,11 +4,12 @@ use time::OffsetDateTime;
 use waxseal_cluster::{
     CertificateStatus, State, awaits_approval,
     identity::{settings_of, uses_identity},
-    is_waxseal_node,
-    objects::{Cluster, Node, NodeRole, Service},
+    is_final, is_waxseal_node,
+    objects::{Cluster, Node, NodeRole, Service, ServiceSpec},
     plan::{is_host_image, is_revoked},
     runs_containers, secret_name, service_name, shell_word,
     trust::unlock_key,
+    variables,
 };
 
 use super::{
@@ -206,6 +207,21 @@ fn check_service(state: &State, service: &Service, findings: &mut Findings) {
             shell_word(name)
         );
         findings.block("identity", &label, problem, &fix);
+    }
+    let mut tasks = state.tasks_of_service(&service.id);
+    let has_labels = |spec: &ServiceSpec| !variables::requested(spec).is_empty();
+    if service.spec.iter().any(has_labels)
+        || tasks.any(|it| !it.variables.is_empty() && !is_final(it))
+    {
+        let problem =
+            "Docker can't set variables from secrets, so new tasks would start without them";
+        let fix = format!(
+            "give the service its values another way, remove its `waxseal.env` labels with `docker \
+             service update --label-rm LABEL {}`, and wait for its tasks to be replaced; or remove \
+             the service",
+            shell_word(name)
+        );
+        findings.block("variables", &label, problem, &fix);
     }
     if spec.container.iter().any(|it| is_host_image(&it.image)) {
         let problem = "Docker may assign native tasks to Docker Engines, which would try to pull \

@@ -118,6 +118,7 @@ fn clear_own_fields(task: &mut Task) {
     task.addresses = Vec::new();
     task.contents = None;
     task.identity = None;
+    task.variables.clear();
     if let Some(status) = &mut task.status {
         status.contents = None;
         status.exit_health = 0;

@@ -105,6 +105,19 @@ fn unsettled_nodes_block_the_way_back() {
 }
 
 #[test]
+fn variables_from_secrets_block_the_way_back_until_their_tasks_are_gone() {
+    reports(Severity::Blocker, "variables", |snapshot| {
+        let spec = snapshot.services[0].spec.as_mut().unwrap();
+        let labels = &mut spec.annotations.as_mut().unwrap().labels;
+        labels.insert("waxseal.env.PASSWORD".into(), "db".into());
+    });
+    reports(Severity::Blocker, "variables", |snapshot| {
+        let variables = &mut snapshot.tasks[0].variables;
+        variables.insert("PASSWORD".into(), "db".into());
+    });
+}
+
+#[test]
 fn a_service_without_networking_blocks_the_way_back() {
     reports(Severity::Blocker, "network-none", |snapshot| {
         let specs = snapshot.services.iter_mut().flat_map(|it| &mut it.spec);

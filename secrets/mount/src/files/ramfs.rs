@@ -13,6 +13,15 @@ use rustix::mount::{FsOpenFlags, MountFlags, UnmountFlags, fsopen};
 /// The magic number of ramfs (`linux/magic.h`).
 const MAGIC: u64 = 0x8584_58f6;
 
+/// What a ramfs is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Contents {
+    /// Certificates, keys, and tokens. Files can't be executed.
+    Identities,
+    /// Executable files.
+    Programs,
+}
+
 /// Returns true if this process is root and may mount a ramfs. Nothing is mounted.
 pub fn is_available() -> bool {
     // Kernels before 5.2 don't have this call, but they have ramfs.
@@ -32,13 +41,17 @@ pub fn is_mounted(path: &Path) -> bool {
 ///
 /// # Errors
 /// Returns the OS error if a call fails.
-pub fn mount(path: &Path) -> io::Result<()> {
+pub fn mount(path: &Path, contents: Contents) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path)?;
     if is_mounted(path) {
         return Ok(());
     }
-    let flags = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
-    let mounted = rustix::mount::mount("waxseal-identity", path, "ramfs", flags, c"mode=0700");
+    let flags = MountFlags::NOSUID | MountFlags::NODEV;
+    let (name, flags) = match contents {
+        Contents::Identities => ("waxseal-identity", flags | MountFlags::NOEXEC),
+        Contents::Programs => ("waxseal-launcher", flags),
+    };
+    let mounted = rustix::mount::mount(name, path, "ramfs", flags, c"mode=0700");
     Ok(mounted?)
 }
 

@@ -4,4 +4,5 @@ mod lifecycle;
 mod markers;
 mod sources;
 mod templates;
+pub(crate) mod variables;
 pub(crate) mod versions;

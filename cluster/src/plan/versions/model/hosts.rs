@@ -196,6 +196,12 @@ impl Process {
             before: std::mem::replace(&mut self.files, self.ordered.clone()),
             after: self.ordered.clone(),
         };
+        assert!(
+            self.task.variables.is_empty()
+                || (written.before.get("pw")).is_none_or(|it| *it == written.after["pw"]),
+            "12: the variable of task {} is outdated",
+            self.task.id
+        );
         let has_crashed = crashes(&written);
         if has_crashed {
             self.state = TaskState::Failed;

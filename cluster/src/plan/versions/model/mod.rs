@@ -16,6 +16,7 @@
 //! 9. After a restore, a task keeps newer data until an operator decides.
 //! 10. Deploying a changed file creates a version. Deploying an unchanged file changes nothing.
 //! 11. A previous spec doesn't prevent a removal. A service rollback then works or is rejected.
+//! 12. A file that a running program has as an environment variable never changes.
 //!
 //! [`rollouts`] adds programs that take time to fail, and checks safe rollouts and invalid values.
 
@@ -46,6 +47,8 @@ struct Rules {
     starts_first: bool,
     /// True if tasks are restarted only after a failure.
     is_one_off: bool,
+    /// True if the program reads the secret from an environment variable.
+    has_variable: bool,
 }
 
 /// Indexes refer to [`OBJECTS`], to [`SERVICES`], or to whichever tasks or versions exist.
@@ -122,8 +125,10 @@ fn rules() -> impl Strategy<Value = Rules> {
         one_of(&["", "HUP"]),
         one_of(&["", "1"]),
     );
-    (labels, any::<bool>(), prop::bool::weighted(0.3)).prop_map(
-        |((mode, on_failure, signal, parallelism), starts_first, is_one_off)| Rules {
+    let sometimes = || prop::bool::weighted(0.3);
+    (labels, any::<bool>(), sometimes(), sometimes()).prop_map(
+        |((mode, on_failure, signal, parallelism), starts_first, is_one_off, has_variable)| Rules {
+            has_variable,
             mode,
             on_failure,
             signal,

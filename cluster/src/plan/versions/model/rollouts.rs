@@ -344,7 +344,11 @@ impl Simulation {
     fn may_follow(&self, task: &Task) -> bool {
         match self.rules[usize::from(task.service_id == "b")].mode {
             "pin" => false,
-            "inplace" => task.node_id == "n1",
+            "inplace" => {
+                let files = || &self.hosts[0].processes[&task.id].files;
+                task.node_id == "n1"
+                    && (task.variables.is_empty() || files()["pw"] == self.current(OBJECTS[0]))
+            }
             _ => true,
         }
     }
@@ -398,6 +402,7 @@ pub(super) fn plain(mode: &'static str) -> Rules {
         parallelism: "",
         starts_first: false,
         is_one_off: false,
+        has_variable: false,
     }
 }
 
@@ -623,7 +628,8 @@ proptest! {
         registry_delay in prop::option::of(0..45_i64),
         events in prop::collection::vec(prop_oneof![1 => update(0..2), 2 => disturbance()], 1..12),
     ) {
-        if rules[0].mode == "pin" {
+        // At least one service must be able to try a new version.
+        if rules[0].mode == "pin" || rules[0].mode == "inplace" && rules[0].has_variable {
             rules[0].mode = "";
         }
         let checks = Ok(vec![check("CMD", 2, 2, 0)]);

@@ -12,7 +12,7 @@ macro_rules! tests_on {
             use waxseal_tests::{EngineVersion, scenario};
 
             use super::{mixed_cluster, read_only};
-            use crate::takeover::live::short_round_trip;
+            use crate::{secrets::variables, takeover::live::short_round_trip};
 
             #[test]
             #[ignore = "needs root and Docker Engine; run tests/run"]
@@ -24,6 +24,12 @@ macro_rules! tests_on {
             #[ignore = "needs root and Docker Engine; run tests/run"]
             fn every_read_only_command_works() -> Result<()> {
                 EngineVersion::$version.pin(|| scenario("read-only", read_only::play))
+            }
+
+            #[test]
+            #[ignore = "needs root and Docker Engine; run tests/run"]
+            fn psql_logs_in_with_a_variable_before_and_after_a_rotation() -> Result<()> {
+                EngineVersion::$version.pin(|| scenario("psql", variables::database::play))
             }
 
             #[test]

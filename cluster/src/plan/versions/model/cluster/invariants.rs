@@ -208,7 +208,9 @@ impl Simulation {
         match delivery {
             DeliveryState::Current => true,
             DeliveryState::Pinned => rules.mode == "pin",
-            DeliveryState::Unable => rules.mode == "inplace" && task.node_id != "n1",
+            DeliveryState::Unable => {
+                rules.mode == "inplace" && (task.node_id != "n1" || !task.variables.is_empty())
+            }
             DeliveryState::Paused => {
                 (rules.on_failure != "continue" || self.has_trials)
                     && lacking.any(|record| record.rejected.contains(&record.current()))

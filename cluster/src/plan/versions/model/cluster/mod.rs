@@ -25,7 +25,7 @@ use crate::{
         SecretSpec, ServiceSpec, SetSecretRollout, StateSnapshot, Task, TaskState, UpdateConfig,
         UpdateConfigObject, UpdateSecret, VersionChange,
         command::Op,
-        nodes::{PLUGIN_TYPE, PLUGIN_VERSIONS},
+        nodes::{PLUGIN_TYPE, PLUGIN_VARIABLES, PLUGIN_VERSIONS},
         restart_policy::Condition,
         tasks::is_wanted,
         update_config::{FailureAction, Order},
@@ -47,6 +47,8 @@ use crate::{
 const MAX_ROUNDS: usize = 400;
 /// Maximum number of crashes per bad value, so that crash loops terminate.
 const CRASHES_PER_VALUE: usize = 2;
+
+const VARIABLE_LABEL: &str = "waxseal.env.PASSWORD";
 
 type Records = BTreeMap<&'static str, Record>;
 /// A service's name and a slot number.
@@ -102,6 +104,7 @@ pub(super) fn spec_for(name: &str, rules: &Rules) -> ServiceSpec {
         ("waxseal.secrets.failure-action", rules.on_failure),
         ("waxseal.secrets.signal", rules.signal),
         ("waxseal.secrets.parallelism", rules.parallelism),
+        (VARIABLE_LABEL, if rules.has_variable { "pw" } else { "" }),
     ];
     let labels = labels.into_iter().filter(|(_, value)| !value.is_empty());
     spec.annotations.as_mut().unwrap().labels = labels
@@ -364,7 +367,12 @@ impl Simulation {
         self.truth.completed.retain(|(service, _)| service != name);
         let mut with_secret = service_spec(name, &[("pw", "pw")], &[]);
         let revision = self.new_value(false).replace("value", "spec");
+        let has_variable = self.rules[name].has_variable;
         self.world.change_service(name, |spec| {
+            let labels = &mut spec.annotations.as_mut().unwrap().labels;
+            if toggles_secret && has_variable && labels.remove(VARIABLE_LABEL).is_none() {
+                labels.insert(VARIABLE_LABEL.into(), "pw".into());
+            }
             let spec = container(spec);
             spec.args = vec![revision];
             if toggles_secret && std::mem::take(&mut spec.secrets).is_empty() {
@@ -642,10 +650,12 @@ pub(super) fn add_hosts(world: &mut World) -> [Host; 3] {
                 r#type: PLUGIN_TYPE.to_owned(),
                 name: crate::feature_level_plugin(crate::FEATURE_LEVEL),
             });
-            engine(&mut node).plugins.push(PluginDescription {
-                r#type: PLUGIN_TYPE.to_owned(),
-                name: PLUGIN_VERSIONS.to_owned(),
-            });
+            for name in [PLUGIN_VERSIONS, PLUGIN_VARIABLES] {
+                engine(&mut node).plugins.push(PluginDescription {
+                    r#type: PLUGIN_TYPE.to_owned(),
+                    name: name.to_owned(),
+                });
+            }
         }
         node.certified_until = Some(timestamp(world.now + Duration::days(90)));
         world.add_node(node);

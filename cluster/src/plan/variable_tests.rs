@@ -1,0 +1,309 @@
+//! Tests how variables from secrets affect validation, scheduling, and new versions.
+
+use time::Duration;
+use waxseal_secrets::{Kind, TEMPLATE_DRIVER, variables::MAX_VALUE_BYTES};
+
+use super::{
+    DeliveryState, delivery_state, plan_versions,
+    testing::{World, container, engine, native_node, replicated_job},
+};
+use crate::{
+    VARIABLES_LEVEL,
+    access::Scope,
+    objects::{command::Op, nodes::*, version_change::Change, *},
+    testing::{create_config, create_secret, service_spec},
+    wanted_version,
+};
+
+const LABEL: &str = "waxseal.env.PASSWORD";
+
+fn capable_node(id: &str) -> Node {
+    let mut node = native_node(id);
+    let level = crate::feature_level_plugin(VARIABLES_LEVEL);
+    let plugins = [PLUGIN_VARIABLES, PLUGIN_VERSIONS, &level].map(|name| PluginDescription {
+        r#type: PLUGIN_TYPE.to_owned(),
+        name: name.to_owned(),
+    });
+    engine(&mut node).plugins.extend(plugins);
+    node
+}
+
+fn world() -> World {
+    let mut world = World::new();
+    world.add_node(capable_node("n1"));
+    world.apply(create_secret("pw", "pw", b"hunter2"));
+    world.apply(create_secret("key", "key", b"key"));
+    world.apply(create_config("conf", "conf", b"conf"));
+    world
+}
+
+fn set_level(world: &mut World, feature_level: u32) {
+    let cluster = Cluster::clone(world.state.cluster().unwrap());
+    world.state.set_cluster(Cluster {
+        feature_level,
+        ..cluster
+    });
+}
+
+fn label(spec: &mut ServiceSpec, key: &str, value: &str) {
+    let labels = &mut spec.annotations.get_or_insert_default().labels;
+    labels.insert(key.to_owned(), value.to_owned());
+}
+
+fn spec(change: impl FnOnce(&mut ServiceSpec)) -> ServiceSpec {
+    let mut spec = service_spec("web", &[("pw", "pw"), ("key", "key")], &[("conf", "conf")]);
+    label(&mut spec, LABEL, "pw");
+    change(&mut spec);
+    spec
+}
+
+fn update(world: &mut World, id: &str, data: &[u8]) {
+    world.apply(Op::ChangeVersions(ChangeVersions {
+        changes: vec![VersionChange {
+            object_id: id.to_owned(),
+            is_config: id == "conf",
+            change: Some(Change::Data(data.into())),
+            ..VersionChange::default()
+        }],
+        digest_key: vec![1; 32],
+    }));
+}
+
+fn delivery(world: &World, kind: Kind, id: &str) -> DeliveryState {
+    delivery_state(&world.state, &world.only("web"), kind, id)
+}
+
+fn rejection(world: &World, spec: &ServiceSpec) -> String {
+    let checked = world.state.check_variable_labels(&Scope::All, spec, None);
+    let error = checked.unwrap_err().to_string();
+    assert!(!error.contains("hunter2"), "{error}");
+    error
+}
+
+#[test]
+fn an_invalid_label_is_explained_without_any_value() {
+    let world = world();
+    for (key, value, expected) in [
+        ("waxseal.env", "pw", "invalid variable name"),
+        ("waxseal.env.1A", "pw", "invalid variable name"),
+        (
+            "waxseal.env.A-B",
+            "pw",
+            "\"waxseal.env.A-B\" has an invalid",
+        ),
+        ("waxseal.env.A=hunter2", "", "invalid variable name"),
+        ("waxseal.env.WAXSEAL_SECRET_ENV", "pw", "is reserved"),
+        (
+            "waxseal.env.A",
+            "hunter2",
+            "the targets are \"key\", \"pw\"",
+        ),
+        ("waxseal.env.A", "conf", "the targets are"),
+        ("waxseal.env.A", "", "the targets are"),
+    ] {
+        let error = rejection(&world, &spec(|it| label(it, key, value)));
+        assert!(error.contains(expected), "{key}: {error}");
+    }
+    let many = spec(|it| (0..256).for_each(|n| label(it, &format!("{LABEL}{n}"), "pw")));
+    assert!(rejection(&world, &many).contains("at most 256"));
+}
+
+#[test]
+fn settings_that_would_defeat_a_variable_are_rejected() {
+    let world = world();
+    let rejected = |change: &dyn Fn(&mut ContainerSpec), expected: &str| {
+        let error = rejection(&world, &spec(|it| change(container(it))));
+        assert!(error.contains(expected), "{error}");
+    };
+    for entry in ["PASSWORD=hunter2", "PASSWORD"] {
+        rejected(&|it| it.env = vec![entry.into()], "--env-rm PASSWORD");
+    }
+    rejected(
+        &|it| it.env = vec!["WAXSEAL_SECRET_ENV=".into()],
+        "is reserved",
+    );
+    rejected(&|it| it.secrets.clear(), "the service has no secrets");
+    rejected(
+        &|it| it.labels = [(LABEL.into(), "hunter2".into())].into(),
+        "deploy.labels",
+    );
+    for target in [
+        "/sbin/docker-init",
+        "/usr/sbin/",
+        "/usr/lib/../bin",
+        "/usr/sbin/docker-init/.",
+    ] {
+        let mount = |it: &mut ContainerSpec| {
+            it.image = "app".into();
+            it.mounts = vec![Mount {
+                target: target.into(),
+                ..Mount::default()
+            }];
+        };
+        rejected(&mount, "could hide /sbin/docker-init");
+    }
+    for target in ["a,b", "{{a"] {
+        let odd = spec(|it| {
+            label(it, LABEL, target);
+            container(it).secrets[0].file.as_mut().unwrap().name = target.into();
+        });
+        assert!(rejection(&world, &odd).contains("choose another target"));
+    }
+}
+
+#[test]
+fn an_unusable_value_blocks_only_a_new_variable_of_a_client_that_sees_the_secret() {
+    let (mut world, spec) = (world(), spec(|it| label(it, LABEL, "/run/secrets/pw")));
+    let too_large = b"hunter2 ".repeat(MAX_VALUE_BYTES / 8 + 1);
+    for (data, expected) in [(&b"hunter2\0"[..], "a NUL byte"), (&too_large, "127 KiB")] {
+        update(&mut world, "pw", data);
+        assert!(rejection(&world, &spec).contains(expected));
+        let check = |scope, old| world.state.check_variable_labels(&scope, &spec, old);
+        check(Scope::All, Some(&spec)).unwrap();
+        check(Scope::Stacks(Default::default()), None).unwrap();
+    }
+}
+
+#[test]
+fn variables_need_all_managers_to_support_them() {
+    let mut world = world();
+    set_level(&mut world, VARIABLES_LEVEL - 1);
+    assert!(rejection(&world, &spec(|_| {})).contains("requires feature level 16"));
+    // An earlier release accepted the label, and ignored it.
+    world.add_service(spec(|_| {}));
+    world.run();
+    let task = world.only("web");
+    assert!(task.variables.is_empty());
+    set_level(&mut world, VARIABLES_LEVEL);
+    world.run_for(Duration::MINUTE);
+    assert_eq!(world.only("web").id, task.id);
+}
+
+#[test]
+fn a_task_does_not_start_if_its_label_was_never_checked() {
+    let mut world = world();
+    world.add_service(spec(|it| label(it, LABEL, "other")));
+    world.run();
+    let mut statuses = world.state.tasks().map(|it| it.status.as_ref().unwrap());
+    assert!(statuses.any(|it| it.state() == TaskState::Rejected && it.err.contains(LABEL)));
+    assert_eq!(world.running("web"), 0);
+}
+
+#[test]
+fn a_task_waits_for_a_node_that_can_set_variables() {
+    let mut world = world();
+    world.set_node_state("n1", NodeState::Down);
+    world.add_node(native_node("old"));
+    world.add_service(spec(|_| {}));
+    world.run();
+    let error = world.only("web").status.unwrap().err;
+    assert!(
+        error.contains("environment variables not supported on 1 node"),
+        "{error}"
+    );
+    world.set_node_state("n1", NodeState::Ready);
+    world.run();
+    assert_eq!(world.only("web").node_id, "n1");
+}
+
+#[test]
+fn a_downgraded_node_is_told_not_to_start_the_task() {
+    let mut world = world();
+    world.add_service(spec(|_| {}));
+    world.settle();
+    let desired = |world: &World| {
+        world
+            .state
+            .task_for_node(&world.only("web"))
+            .desired_state()
+    };
+    assert_eq!(desired(&world), TaskState::Running);
+    world.state.set_node("n1", Some(native_node("n1")));
+    assert_eq!(desired(&world), TaskState::Shutdown);
+    world.report(&world.only("web").id, TaskState::Running);
+    assert_eq!(desired(&world), TaskState::Running);
+}
+
+#[test]
+fn only_a_change_of_variables_replaces_tasks() {
+    let mut world = world();
+    world.add_service(spec(|_| {}));
+    world.run();
+    for (key, value, is_replaced) in [
+        ("team", "shop", false),
+        ("waxseal.environment", "test", false),
+        (LABEL, "key", true),
+        ("waxseal.env.OTHER", "pw", true),
+    ] {
+        let before = world.only("web").id;
+        world.change_service("web", |spec| label(spec, key, value));
+        world.run_for(Duration::MINUTE);
+        assert_eq!(world.only("web").id != before, is_replaced, "{key}");
+    }
+}
+
+#[test]
+fn other_files_change_in_place_until_a_variable_is_outdated() {
+    for (mode, is_job, expected) in [
+        ("", false, DeliveryState::Replaced),
+        ("inplace", false, DeliveryState::Unable),
+        ("", true, DeliveryState::Unable),
+    ] {
+        let mut world = world();
+        world.add_service(spec(|it| {
+            if !mode.is_empty() {
+                label(it, "waxseal.secrets", mode);
+            }
+            if is_job {
+                it.mode = replicated_job("web", 1, 1).mode;
+            }
+        }));
+        world.settle();
+        world.report(&world.only("web").id, TaskState::Running);
+        update(&mut world, "key", b"new");
+        assert_eq!(
+            delivery(&world, Kind::Secret, "key"),
+            DeliveryState::InPlace
+        );
+        update(&mut world, "pw", b"new");
+        assert_eq!(delivery(&world, Kind::Secret, "pw"), expected);
+        assert_eq!(plan_versions(&world.state, &|_| None, world.now).ops, []);
+    }
+}
+
+#[test]
+fn a_templated_variable_depends_on_every_file() {
+    for (kind, id) in [(Kind::Secret, "key"), (Kind::Config, "conf")] {
+        let mut world = world();
+        let Op::CreateSecret(mut op) = create_secret("url", "url", b"{{secret \"key\"}}") else {
+            unreachable!()
+        };
+        let secret = op.secret.as_mut().unwrap().spec.as_mut().unwrap();
+        secret.templating.get_or_insert_default().name = TEMPLATE_DRIVER.into();
+        world.apply(Op::CreateSecret(op));
+        let mut spec = service_spec(
+            "web",
+            &[("url", "url"), ("key", "key")],
+            &[("conf", "conf")],
+        );
+        label(&mut spec, LABEL, "url");
+        world.add_service(spec);
+        world.run();
+        update(&mut world, id, b"new");
+        assert_eq!(delivery(&world, kind, id), DeliveryState::Replaced);
+    }
+}
+
+#[test]
+fn an_update_that_was_planned_before_a_variable_changed_is_skipped() {
+    let mut world = world();
+    world.add_service(spec(|_| {}));
+    world.run();
+    update(&mut world, "key", b"new");
+    let [op] = &plan_versions(&world.state, &|_| None, world.now).ops[..] else {
+        panic!("expected one in-place update");
+    };
+    update(&mut world, "pw", b"new");
+    assert_eq!(world.apply(op.clone()).skipped, 1);
+    assert_eq!(wanted_version(&world.only("web"), "pw"), 1);
+}
