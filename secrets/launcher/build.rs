@@ -4,16 +4,14 @@ use std::{env, error::Error, fs, path::Path, process::Command};
 
 /// The architectures that `program/system.rs` supports.
 const ARCHITECTURES: [&str; 2] = ["x86_64", "aarch64"];
-/// The same in every profile, so that the tests run the program that is released.
-const OPTIONS: [&str; 9] = [
+/// These settings are the same in every profile, so that the tests run the released program.
+const OPTIONS: [&str; 7] = [
     "opt-level=s",
     "lto=fat",
     "codegen-units=1",
     "panic=abort",
     "strip=symbols",
     "relocation-model=static",
-    "link-arg=-nostartfiles",
-    "link-arg=-nostdlib",
     "link-arg=-static",
 ];
 
@@ -36,7 +34,18 @@ fn main() -> Result<(), Box<dyn Error>> {
         .args(["--target", &env::var("TARGET")?, "-o"])
         .arg(output);
     rustc.args(OPTIONS.map(|option| format!("-C{option}")));
-    rustc.args(env::var("RUSTC_LINKER").map(|linker| format!("-Clinker={linker}")));
+    // Other flags, such as those for sanitizers, could make the program need a runtime library.
+    let flags = env::var("CARGO_ENCODED_RUSTFLAGS").unwrap_or_default();
+    let mut flags = flags.rsplit('\x1f').map(|it| it.trim_start_matches("-C"));
+    let linker = flags
+        .find_map(|it| it.strip_prefix("linker="))
+        .map(str::to_owned);
+    let linker = linker.or_else(|| env::var("RUSTC_LINKER").ok());
+    // A C compiler adds its own entry point unless it's told not to. A plain linker doesn't.
+    if !linker.as_ref().is_some_and(|it| it.ends_with("ld")) {
+        rustc.arg("-Clink-arg=-nostdlib");
+    }
+    rustc.args(linker.map(|linker| format!("-Clinker={linker}")));
     if env::var("CARGO_CFG_TARGET_ENV")? == "musl" {
         // Otherwise, rustc would add musl's entry point.
         rustc.arg("-Clink-self-contained=no");

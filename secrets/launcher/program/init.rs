@@ -6,8 +6,9 @@ const SIGCHLD: usize = 17;
 const SIGTTIN: usize = 21;
 const SIGTTOU: usize = 22;
 
-/// Returns in a child process. The parent forwards signals to the child, or with `signals_group`
-/// to its process group. It reaps all processes, and exits with the child's exit code.
+/// Forks, and returns only in the child. The parent forwards signals to the child, or to the
+/// child's process group if `signals_group` is true. The parent also reaps all processes and exits
+/// with the child's exit code.
 pub fn fork(signals_group: bool) {
     let mask = system::set_signal_mask(u64::MAX);
     let child = match system::fork(SIGCHLD) {

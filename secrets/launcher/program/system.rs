@@ -8,7 +8,7 @@ use core::{
 
 use crate::{fail, value::LAUNCHER_FAILURE};
 
-/// A string that ends with a NUL byte and is never freed, or the end of a list of such strings.
+/// A NUL-terminated string that is never freed, or the null pointer that ends a list of them.
 #[derive(Clone, Copy, PartialEq)]
 #[repr(transparent)]
 pub struct Text(*const c_char);

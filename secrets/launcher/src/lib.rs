@@ -1,8 +1,8 @@
 //! The launcher, a small static program that sets secrets as environment variables in a container.
 //!
 //! If a container has an init process, Docker Engine starts it as `/sbin/docker-init -- COMMAND`.
-//! With the launcher mounted at that path, it reads the secrets' files and executes the command.
-//! The values therefore never become part of the container's configuration.
+//! Waxseal mounts the launcher at that path. The launcher reads the secrets' files and executes the
+//! command. The values therefore never become part of the container's configuration.
 //!
 //! The program's source is in `program/`. This library only embeds it and describes its input.
 
@@ -15,7 +15,7 @@ use waxseal_secrets::variables::LAUNCHER_VARIABLE;
 
 /// The executable file. It's empty if the launcher doesn't support this CPU architecture.
 pub const PROGRAM: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/launcher"));
-/// Where a container must have the launcher.
+/// The launcher's path in a container.
 pub const PATH: &str = "/sbin/docker-init";
 
 /// Returns the environment entry that tells the launcher to set each variable from a file. Paths
