@@ -57,6 +57,7 @@ pub use crate::{
     dispatcher::{
         identities::{IdentityDirectories, add_socket_variable, identity_directory},
         statuses::StatusReceiver,
+        variables::engine_config_id,
     },
     docker::{
         ContainerState, DockerError as EngineCallError, DockerSocket, Info as EngineInfo,
@@ -263,30 +264,22 @@ impl Gate {
             .send_modify(|cluster| cluster.assigned = Some(assigned));
     }
 
-    /// Keeps the launcher on this host for as long as a task needs it.
+    /// Keeps the launcher on this host while any container might mount it. `docker cp`
+    /// needs all of a container's mounts, even after the container has exited.
     fn provide_launcher(&self, assigned: &AssignedSet) {
-        let GateContext {
-            launcher, statuses, ..
-        } = &*self.context;
-        let tasks = assigned
-            .tasks
-            .values()
-            .filter(|it| !it.variables.is_empty());
-        let live = tasks.filter(|it| statuses.latest(it).state() <= TaskState::Running);
-        let live: Vec<_> = live.collect();
-        if live.is_empty() {
-            launcher.remove();
-        } else if let Err(reason) = launcher.install() {
-            live.iter().for_each(|it| self.reject(it, reason.clone()));
+        let tasks = assigned.tasks.values();
+        let users: Vec<_> = tasks.filter(|it| !it.variables.is_empty()).collect();
+        if users.is_empty() {
+            self.context.launcher.remove();
+        } else if let Err(reason) = self.context.launcher.install() {
+            users.iter().for_each(|it| self.reject(it, reason.clone()));
         }
     }
 
     /// Rejects a task, unless the engine may have it already. Call this before [`Gate::assign`].
     pub fn reject(&self, task: &Task, reason: String) {
-        let (statuses, sent) = (
-            &self.context.statuses,
-            self.context.cluster.borrow().assigned.clone(),
-        );
+        let statuses = &self.context.statuses;
+        let sent = self.context.cluster.borrow().assigned.clone();
         let is_sent = sent.is_some_and(|it| it.tasks.contains_key(&task.id));
         if !is_sent && statuses.latest(task).state() <= TaskState::Assigned {
             let status = TaskStatus {

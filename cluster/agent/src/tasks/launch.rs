@@ -10,6 +10,7 @@ use waxseal_cluster::{
     objects::{ContainerSpec, FileTarget, NetworkAttachment, Task, config_reference},
     shell_word, variables,
 };
+use waxseal_engine::engine_config_id;
 use waxseal_mount::{FileOrigin, NewContent};
 use waxseal_native::{Network, TaskFile, TaskLaunch};
 use waxseal_secrets::{Kind, check_task_files, target_path};
@@ -118,7 +119,8 @@ fn file_variables(task: &Task, files: &[TaskFile]) -> Result<BTreeMap<String, us
         let index = files
             .iter()
             .position(|it| it.path == Path::new(&variable.path));
-        let index = index.ok_or_else(|| format!("{} has no secret", variable.name))?;
+        let index =
+            index.ok_or_else(|| format!("can't set {}: its file is missing", variable.name))?;
         variable.check(&files[index].data)?;
         indexes.insert(variable.name.to_owned(), index);
     }
@@ -142,12 +144,15 @@ pub(crate) fn updated_files(
     let expander = Expander::new(task, set, node);
     let spec = expander.container(spec)?;
     let files = build_task_files(task, &spec, set, &expander)?;
-    let secrets = spec.secrets.iter().map(|reference| &reference.secret_id);
-    let configs = spec.configs.iter().map(|reference| &reference.config_id);
+    let secrets = spec.secrets.iter().map(|it| it.secret_id.clone());
+    let configs = spec
+        .configs
+        .iter()
+        .map(|it| engine_config_id(task, &it.config_id));
     let named = files.into_iter().zip(secrets.chain(configs));
-    let mut updated = named.map(|(file, id)| NewContent {
+    let mut updated = named.map(|(file, name)| NewContent {
         path: file.path,
-        name: id.clone(),
+        name,
         data: file.data,
     });
     match files_of {

@@ -1,4 +1,4 @@
-//! Rejects containers whose secrets can't be the values of their environment variables.
+//! Rejects a container's task if a secret isn't a valid value for its environment variable.
 //!
 //! The launcher would fail too, but only after the engine has reported the container as running.
 

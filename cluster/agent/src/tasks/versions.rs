@@ -265,7 +265,9 @@ impl TaskUpdater {
                     let differs = process.differing_files(files_of, &files)?;
                     let same = files.iter().zip(differs).filter(|(_, differs)| !differs);
                     found.extend(same.filter_map(|(file, _)| {
-                        Some((file.name.clone(), *versions.get(&file.name)?))
+                        // A file's name is `OBJECT_ID` or `OBJECT_ID.TASK_ID`.
+                        let id = file.name.split('.').next()?;
+                        Some((id.to_owned(), *versions.get(id)?))
                     }));
                 }
                 Ok(found)

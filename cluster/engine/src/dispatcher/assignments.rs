@@ -1,7 +1,7 @@
 //! Supplies the tasks, secrets, and configs for the engine's assignment stream.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, Weak},
 };
 
@@ -15,7 +15,11 @@ use waxseal_wire::{
     swarmkit::assignment::Item,
 };
 
-use crate::dispatcher::{identities::IdentityDirectories, statuses::Statuses, variables::Launcher};
+use crate::dispatcher::{
+    identities::IdentityDirectories,
+    statuses::Statuses,
+    variables::{Launcher, engine_config_id},
+};
 
 /// The containers that are assigned to this node, with a snapshot of their statuses.
 pub(super) struct EngineAssignments<'a> {
@@ -94,17 +98,29 @@ impl AssignmentSource for EngineAssignments<'_> {
         &'a self,
         task: &'a Task,
     ) -> impl Iterator<Item = PayloadRef<'a, PayloadIdentity>> {
+        let mut configs = BTreeSet::new();
         let payloads = self.assigned.payloads_of(task);
-        payloads.map(|(key, payload)| PayloadRef {
-            key: key.clone(),
-            source_id: &key.1,
-            version: PayloadIdentity(Arc::downgrade(payload)),
+        payloads.filter_map(move |((kind, source_id), payload)| {
+            let mut id = source_id.clone();
+            if *kind == Kind::Config && !task.variables.is_empty() {
+                // If the task has its own version, that version is listed first. Skip the other.
+                id = engine_config_id(task, source_id.split('.').next()?);
+                configs.insert(id.clone()).then_some(())?;
+            }
+            Some(PayloadRef {
+                key: (*kind, id),
+                source_id,
+                version: PayloadIdentity(Arc::downgrade(payload)),
+            })
         })
     }
 
     fn load(&self, payload: &PayloadRef<'_, PayloadIdentity>) -> Option<Item> {
         let (kind, id) = payload.key.clone();
-        let payload = self.assigned.payloads.get(&payload.key)?;
+        let payload = self
+            .assigned
+            .payloads
+            .get(&(kind, payload.source_id.to_owned()))?;
         let data = payload.data.to_vec();
         let templating = payload.template_driver.clone().map(|name| {
             Box::new(Driver {
@@ -137,7 +153,14 @@ impl AssignmentSource for EngineAssignments<'_> {
     }
 
     fn needed_payloads(&self) -> impl Fn(&PayloadKey) -> bool {
-        |key| self.assigned.payloads.contains_key(key)
+        let tasks = self
+            .assigned
+            .tasks
+            .values()
+            .filter(|it| !it.variables.is_empty());
+        let copies = tasks.flat_map(|task| self.payloads(task).map(|it| it.key));
+        let copies: BTreeSet<PayloadKey> = copies.collect();
+        move |key| self.assigned.payloads.contains_key(key) || copies.contains(key)
     }
 }
 

@@ -11,8 +11,9 @@ use waxseal_cluster::{
     plan::is_attachment,
     versions::objects_of,
 };
-use waxseal_secrets::variables::LAUNCHER_FAILURE;
 use waxseal_wire::assignments::AssignedSet;
+
+use crate::dispatcher::variables::explain_exit;
 
 /// Receives the statuses of the engine's tasks.
 pub trait StatusReceiver: Send + Sync {
@@ -49,19 +50,6 @@ impl Statuses {
             status.set_state(TaskState::Shutdown);
             (status.message, status.err) = ("shutdown".to_owned(), String::new());
         }
-        let task = known.assigned.as_ref().and_then(|it| it.tasks.get(task_id));
-        if task.is_some_and(|it| !it.variables.is_empty())
-            && status.state() == TaskState::Failed
-            && status
-                .container
-                .iter()
-                .any(|it| it.exit_code == LAUNCHER_FAILURE)
-        {
-            status.err = format!(
-                "task: non-zero exit ({LAUNCHER_FAILURE}), which usually means that a variable \
-                 couldn't be set from its secret; run `docker service logs` to see the cause"
-            );
-        }
         match known.last.get(task_id) {
             Some(last) if last.state > status.state => return,
             // When a running task is resent, the engine reports it again without its ports.
@@ -75,6 +63,10 @@ impl Statuses {
             }
             Some(last) if last.state == status.state => status.exit_health = last.exit_health,
             _ => {}
+        }
+        let task = known.assigned.as_ref().and_then(|it| it.tasks.get(task_id));
+        if let Some(task) = task.filter(|it| !it.variables.is_empty()) {
+            explain_exit(task, &mut status);
         }
         known.last.insert(task_id.to_owned(), status.clone());
         let is_assigned = known
@@ -110,6 +102,16 @@ impl Statuses {
                 .filter(|_| is_relevant)?
                 .container_id,
         )
+    }
+
+    /// Returns true for the first status that shows a task's launcher as running.
+    pub(crate) fn is_launching(&self, task_id: &str, status: &TaskStatus) -> bool {
+        let assigned = self.0.lock().assigned.clone().unwrap_or_default();
+        assigned.tasks.get(task_id).is_some_and(|task| {
+            !task.variables.is_empty()
+                && status.state() == TaskState::Running
+                && self.latest(task).state < status.state
+        })
     }
 
     /// Sets the engine's tasks, and forwards any statuses already reported for newly assigned

@@ -1,18 +1,94 @@
-//! Adds the launcher to the engine's copy of a task whose secrets become environment variables.
+//! Starts containers through the launcher if their secrets become environment variables.
 
 use std::{
     fs::{self, Permissions},
     io,
     os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
+    time::Duration,
 };
 
+use tokio::time::sleep;
 use waxseal_cluster::{
-    objects::{Mount, Task, mount},
+    config_ids,
+    objects::{ContainerStatus, ExitHealth, Mount, Task, TaskState, TaskStatus, mount},
     variables,
 };
 use waxseal_launcher::{PATH, PROGRAM, instructions};
-use waxseal_mount::ramfs::{self, Contents};
+use waxseal_mount::{
+    children_of,
+    ramfs::{self, Contents},
+};
+use waxseal_secrets::variables::LAUNCHER_FAILURE;
+
+use crate::docker::{ContainerState, DockerSocket};
+
+/// The launcher's path in an image where `/sbin` is a link. The engine sorts mounts only by depth,
+/// so without a mount at this path, an image's volume at `/usr/sbin` could hide the launcher.
+const LINKED_PATH: &str = "/usr/sbin/docker-init";
+/// How often to check whether the launcher has executed a program or failed.
+const LAUNCH_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Returns the ID under which the engine knows one of a task's configs.
+///
+/// The engine keeps only one version per ID, which it reads when a container starts. A variable's
+/// template can read configs, so a task with variables gets its own copies.
+pub fn engine_config_id(task: &Task, id: &str) -> String {
+    if task.variables.is_empty() {
+        id.to_owned()
+    } else {
+        format!("{id}.{}", task.id)
+    }
+}
+
+/// Waits until the launcher has executed a container's program, and returns true. Returns false if
+/// the container stops first. The engine reports the container as running in both cases.
+pub(crate) async fn wait_for_program(docker: &DockerSocket, container: &ContainerStatus) -> bool {
+    // A process has the name of the file that it executed last.
+    let is_program = |pid: u32| {
+        let name = fs::read(format!("/proc/{pid}/comm"));
+        name.is_ok_and(|name| name != b"docker-init\n" && !name.starts_with(b"runc:"))
+    };
+    let has_program = |pid: u32| {
+        is_program(pid) || children_of(pid).is_ok_and(|all| all.into_iter().any(is_program))
+    };
+    let pid = u32::try_from(container.pid).ok().filter(|pid| *pid != 0);
+    while !pid.is_some_and(has_program) {
+        let state = docker.container_state(&container.container_id).await;
+        if matches!(state, Ok(ContainerState::Stopped)) {
+            return false;
+        }
+        sleep(LAUNCH_INTERVAL).await;
+    }
+    true
+}
+
+/// Adds a hint to a task's status if the launcher or a missing variable can explain its exit.
+pub(crate) fn explain_exit(task: &Task, status: &mut TaskStatus) {
+    let container = task.spec.as_ref().and_then(|it| it.container.as_ref());
+    let check = container.and_then(|it| it.healthcheck.as_ref());
+    let is_unhealthy =
+        status.exit_health() == ExitHealth::Unhealthy || status.err.contains("unhealthy container");
+    if is_unhealthy && check.is_none_or(|it| it.test.is_empty()) {
+        status.err = "unhealthy container; the image's health check doesn't get the variables \
+                      from secrets; if the check needs them, copy its command to `healthcheck` in \
+                      the stack file, or use `--health-cmd`"
+            .to_owned();
+        return;
+    }
+    let code = status.container.as_ref().map_or(0, |it| it.exit_code);
+    let meaning = match code {
+        _ if status.state() != TaskState::Failed => return,
+        LAUNCHER_FAILURE => "a variable couldn't be set from its secret",
+        126 => "a command couldn't be executed",
+        127 => "a command wasn't found",
+        _ => return,
+    };
+    status.err = format!(
+        "task: non-zero exit ({code}), which usually means that {meaning}; run `docker service \
+         logs` to see the cause"
+    );
+}
 
 /// The launcher's file on this host, in `<exec root>/launcher`.
 ///
@@ -47,8 +123,8 @@ impl Launcher {
         };
         install().map_err(|error| {
             format!(
-                "can't install the program that sets variables from secrets in {}: {error}; check \
-                 that this node's daemon may mount file systems there",
+                "can't install the launcher in {}, so variables can't be set from secrets: \
+                 {error}; check that this node's daemon has permission to mount file systems there",
                 self.directory.display()
             )
         })
@@ -59,13 +135,14 @@ impl Launcher {
         if ramfs::is_mounted(&self.directory)
             && let Err(error) = ramfs::unmount(&self.directory)
         {
-            tracing::warn!(%error, path = %self.directory.display(), "failed to unmount the launcher");
+            let path = self.directory.display();
+            tracing::warn!(%error, %path, "failed to unmount the launcher");
         }
     }
 
     /// Makes the task's program and its health check start through the launcher.
     pub(crate) fn add_to(&self, task: &mut Task) {
-        // A task with invalid variables keeps them, so that it's never sent.
+        // Leave invalid variables in the task, so that `check_outgoing_task` rejects it.
         let found = variables::of_task(task).unwrap_or_default();
         if found.is_empty() {
             return;
@@ -76,19 +153,26 @@ impl Launcher {
             .flat_map(|it| &it.container)
             .any(|it| it.init == Some(true));
         let entry = instructions(found.iter().map(|it| (it.name, &*it.path)), has_init);
+        let config_ids = task.spec.iter().flat_map(|it| config_ids(it));
+        let config_ids: Vec<_> = config_ids.map(|id| engine_config_id(task, id)).collect();
         task.variables.clear();
         let Some(container) = task.spec.as_mut().and_then(|spec| spec.container.as_mut()) else {
             return;
         };
         container.env.push(entry);
         container.init = Some(true);
-        container.mounts.push(Mount {
-            r#type: mount::Type::Bind.into(),
-            source: self.file().to_string_lossy().into_owned(),
-            target: PATH.to_owned(),
-            readonly: true,
-            ..Mount::default()
-        });
+        container
+            .mounts
+            .extend([PATH, LINKED_PATH].map(|target| Mount {
+                r#type: mount::Type::Bind.into(),
+                source: self.file().to_string_lossy().into_owned(),
+                target: target.to_owned(),
+                readonly: true,
+                ..Mount::default()
+            }));
+        for (config, id) in container.configs.iter_mut().zip(config_ids) {
+            config.config_id = id;
+        }
         if let Some(check) = &mut container.healthcheck {
             // The engine uses /bin/sh for a service's check, even if the image sets another shell.
             let prefix: &[&str] = match check.test.first().map(String::as_str) {

@@ -350,6 +350,11 @@ fn describe(error: &io::Error) -> String {
         ErrorKind::NotFound => "no such file or directory".to_owned(),
         ErrorKind::PermissionDenied => "permission denied".to_owned(),
         ErrorKind::IsADirectory => "is a directory".to_owned(),
+        ErrorKind::ArgumentListTooLong => {
+            "the variables and arguments are too large in total; use \
+                                           fewer or smaller variables"
+                .to_owned()
+        }
         _ => error.to_string(),
     }
 }
