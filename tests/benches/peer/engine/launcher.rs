@@ -65,7 +65,8 @@ pub(crate) fn launcher(scene: &Scene, rounds: usize) -> Result<()> {
         let mut flags = vec![bind(secret.to_str().context("a path")?, "/run/secrets/a")];
         flags.extend((side != DIRECT).then(|| "--init".to_owned()));
         if side == LAUNCHER {
-            flags.push(bind(program.to_str().context("a path")?, PATH));
+            let program = program.to_str().context("a path")?;
+            flags.extend([PATH, "/usr/sbin/docker-init"].map(|target| bind(program, target)));
             flags.push(format!("--env={}", entry("/run/secrets/a", false)));
         }
         let flags = flags.join(" ");
