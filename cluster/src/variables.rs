@@ -3,7 +3,7 @@
 //! A task gets a copy of the labels when it's created. Its node sets the variables from the
 //! secrets' files when the program starts, so those files must not change afterward.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use waxseal_secrets::{
     Kind, target_path,
@@ -15,17 +15,19 @@ use crate::{
     access::Scope,
     held_version,
     objects::{
-        ContainerSpec, ObjectVersion, Secret, SecretReference, ServiceSpec, Task, TaskState,
-        config_reference::Target, tasks::is_host_image,
+        Annotations, ContainerSpec, ObjectVersion, Secret, SecretReference, ServiceSpec, Task,
+        TaskState, config_reference::Target, tasks::is_host_image,
     },
     observed_state,
     versions::{objects_of, version_in},
 };
 
-/// The prefix of the labels. Each label continues with a period and a variable's name.
+/// The prefix of the labels, which have the form `waxseal.env.NAME`.
 pub const LABEL: &str = "waxseal.env";
 /// Maximum number of variables per service. The launcher gets their names and paths in one entry.
 const MAX_VARIABLES: usize = 256;
+/// The directories that can contain the launcher. `/sbin` is often a link to one of the others.
+const LAUNCHER_DIRECTORIES: [&str; 4] = ["/sbin", "/usr", "/usr/bin", "/usr/sbin"];
 /// Maximum number of targets that an error lists.
 const MAX_LISTED: usize = 10;
 
@@ -68,10 +70,29 @@ fn variable_name(key: &str) -> Option<&str> {
 /// Returns the target of each variable's secret, by the variable's name. Invalid labels are
 /// included, so that a task is rejected instead of starting without a variable.
 pub fn requested(spec: &ServiceSpec) -> BTreeMap<String, String> {
-    let labels = spec.annotations.iter().flat_map(|it| &it.labels);
+    targets_in(spec.annotations.as_ref())
+}
+
+fn targets_in(annotations: Option<&Annotations>) -> BTreeMap<String, String> {
+    let labels = annotations.into_iter().flat_map(|it| &it.labels);
     let own = labels.filter_map(|(key, target)| Some((variable_name(key)?, target)));
     own.map(|(name, target)| (name.to_owned(), target.clone()))
         .collect()
+}
+
+/// Returns the reason why tasks with this spec would be rejected, if its labels are invalid. Only
+/// Docker and earlier releases accept such labels.
+pub fn label_problem(spec: &ServiceSpec) -> Option<String> {
+    resolve(&requested(spec), container_of(spec)?).err()
+}
+
+/// Returns true if a task must be replaced because its service's labels have changed. A takeover or
+/// an upgrade doesn't replace a task just because its labels were ignored until then.
+pub(crate) fn have_changed(task: &Task, spec: &ServiceSpec) -> bool {
+    let requested = requested(spec);
+    let were_ignored =
+        task.variables.is_empty() && targets_in(task.service_annotations.as_ref()) == requested;
+    task.variables != requested && !were_ignored && label_problem(spec).is_none()
 }
 
 /// Returns a task's variables.
@@ -124,6 +145,39 @@ impl State {
         Ok(())
     }
 
+    /// Checks that a secret's new data is valid for the services that use the secret as a variable.
+    /// Otherwise, the rollout would replace their running tasks with tasks that can't start.
+    pub(crate) fn check_variable_data(&self, id: &str, data: &[u8]) -> Result<(), Refusal> {
+        let error = value(data)
+            .err()
+            .filter(|_| !self.is_template(Kind::Secret, id));
+        let Some(error) = error else {
+            return Ok(());
+        };
+        let users: BTreeSet<&str> = self.services_using(Kind::Secret, id).collect();
+        for spec in users
+            .into_iter()
+            .filter_map(|it| self.service(it)?.spec.as_ref())
+        {
+            let requested = requested(spec);
+            let variables = container_of(spec).and_then(|it| resolve(&requested, it).ok());
+            // The client may not be allowed to see the service, so the error doesn't name it.
+            if let Some(variable) = variables
+                .iter()
+                .flatten()
+                .find(|it| it.secret.secret_id == id)
+            {
+                return Err(Refusal::invalid(format!(
+                    "can't update secret {}, which a service uses as an environment variable: in \
+                     the requested version, {}",
+                    variable.secret.secret_name,
+                    error.message()
+                )));
+            }
+        }
+        Ok(())
+    }
+
     /// Returns true if a task needs a new process to get the current value of a variable.
     pub fn has_outdated_variable(&self, task: &Task) -> bool {
         self.has_variable_from(task, |kind, id| {
@@ -157,7 +211,8 @@ fn container_of(spec: &ServiceSpec) -> Option<&ContainerSpec> {
     spec.task.as_ref()?.container.as_ref()
 }
 
-/// Errors never repeat a label's value or an invalid name, in case it is a password.
+/// Errors never include a label's value or a malformed label, because either could contain a
+/// password.
 fn resolve<'a>(
     requested: &'a BTreeMap<String, String>,
     container: &'a ContainerSpec,
@@ -170,7 +225,6 @@ fn resolve<'a>(
             "a service can have at most {MAX_VARIABLES} `{LABEL}` labels; remove some of them"
         ));
     }
-    check_targets(container)?;
     let files = container.secrets.iter().filter_map(|secret| {
         let path = target_path(Kind::Secret, &secret.file.as_ref()?.name);
         Some((path.ok()?, secret))
@@ -189,18 +243,27 @@ fn resolve<'a>(
         }
         Ok(Variable { name, path, secret })
     });
-    resolved.collect()
+    let resolved: Vec<_> = resolved.collect::<Result<_, _>>()?;
+    if !is_host_image(&container.image) {
+        check_targets(container, &resolved)?;
+    }
+    Ok(resolved)
 }
 
 fn check_name(name: &str, container: &ContainerSpec) -> Result<(), String> {
     if !is_valid_name(name) {
-        let start = name.split(['=', ':', ' ']).next().unwrap_or_default();
-        let start = &start[..start.floor_char_boundary(MAX_NAME_BYTES)];
-        return Err(format!(
-            "the label {:?} has an invalid variable name; after `{LABEL}.`, use up to \
-             {MAX_NAME_BYTES} letters, digits, and underscores, and don't start with a digit",
-            format!("{LABEL}.{start}")
-        ));
+        let start = name[..name.floor_char_boundary(MAX_NAME_BYTES)].escape_debug();
+        return Err(if name.contains(['=', ':', ' ']) || name.is_empty() {
+            format!(
+                "a `{LABEL}` label is malformed; write `{LABEL}.NAME: TARGET` in a map of labels, \
+                 or `{LABEL}.NAME=TARGET` without spaces in a list or with `--label`"
+            )
+        } else {
+            format!(
+                "the label {LABEL}.{start} has an invalid variable name; use up to \
+                 {MAX_NAME_BYTES} letters, digits, and underscores, and don't start with a digit"
+            )
+        });
     }
     let is_set = |name| (container.env.iter()).any(|it| it.split('=').next() == Some(name));
     if name == LAUNCHER_VARIABLE || is_set(LAUNCHER_VARIABLE) {
@@ -231,30 +294,57 @@ fn unknown_target(name: &str, container: &ContainerSpec) -> String {
         list => format!("the targets are {list}"),
     };
     format!(
-        "the label {LABEL}.{name} must be set to the target name of one of the service's secrets, \
-         and {choices}; add the secret to the service, or correct or remove the label"
+        "the label {LABEL}.{name} doesn't match the target of any of the service's secrets \
+         ({choices}); add the secret to the service, or correct or remove the label"
     )
 }
 
-/// Rejects anything that could hide the launcher, because another init process in its place would
-/// start the program without the variables. `/sbin` is often a link to a directory under `/usr`.
-fn check_targets(container: &ContainerSpec) -> Result<(), String> {
+/// Rejects anything that could hide the launcher or a variable's file in a container. Another init
+/// process in the launcher's place would start the program without the variables.
+fn check_targets(container: &ContainerSpec, variables: &[Variable<'_>]) -> Result<(), String> {
     let secrets = container.secrets.iter().filter_map(|it| it.file.as_ref());
     let configs = container.configs.iter().filter_map(|it| match &it.target {
         Some(Target::File(file)) => Some(file),
         _ => None,
     });
-    let files = secrets.chain(configs).map(|it| it.name.as_str());
-    let mounts = container.mounts.iter().map(|it| it.target.as_str());
-    let is_in_the_way = |target: &&str| {
-        let path = target_path(Kind::Config, &format!("{target}/_")).unwrap_or_default();
-        path.ends_with("/docker-init/_") || ["/usr/bin/_", "/usr/sbin/_"].contains(&path.as_str())
+    let covers_launcher = |target: &&str| {
+        let path = clean_path(target);
+        path.ends_with("/docker-init") || LAUNCHER_DIRECTORIES.contains(&&*path)
     };
-    match files.chain(mounts).find(is_in_the_way) {
-        Some(target) if !is_host_image(&container.image) => Err(format!(
-            "the target {target:?} could hide /sbin/docker-init, which sets the variables from \
-             the `{LABEL}` labels; choose another target"
+    let is_in_the_way = |target: &&str| {
+        // The node expands a template, so only the text before it is known.
+        let (start, has_template) = match target.split_once("{{") {
+            Some((start, _)) => (start.to_owned(), true),
+            None => (clean_path(target), false),
+        };
+        // In most images, /var/run is a link to /run.
+        let files = variables
+            .iter()
+            .flat_map(|it| [it.path.clone(), format!("/var{}", it.path)]);
+        let launchers = LAUNCHER_DIRECTORIES.map(|it| format!("{it}/docker-init"));
+        let mut needed = files
+            .chain(launchers)
+            .chain(["/var/run/secrets".to_owned()]);
+        covers_launcher(target)
+            || needed.any(|it| it == start || has_template && it.starts_with(&start))
+    };
+    let mut files = secrets.chain(configs).map(|it| it.name.as_str());
+    let mut mounts = container.mounts.iter().map(|it| it.target.as_str());
+    match files
+        .find(covers_launcher)
+        .or_else(|| mounts.find(is_in_the_way))
+    {
+        Some(target) => Err(format!(
+            "the target {target:?} could hide /sbin/docker-init or a secret's file, and the \
+             `{LABEL}` labels need both; choose another target"
         )),
-        _ => Ok(()),
+        None => Ok(()),
     }
+}
+
+/// Returns an absolute path without `.`, `..`, or a trailing slash. The root is empty.
+fn clean_path(target: &str) -> String {
+    let mut path = target_path(Kind::Config, &format!("{target}/_")).unwrap_or_default();
+    path.truncate(path.len().saturating_sub("/_".len()));
+    path
 }

@@ -149,9 +149,11 @@ fn entry(code: Code) -> (Severity, Audience, &'static str, &'static str, &'stati
             "An overlay network isn't encrypted",
             "if you don't trust the network between your hosts, create it again with --opt \
              encrypted"),
+        Code::VariablesMissing => (Warning, Public, "",
+            "A service runs without its variables from secrets", "correct or remove its labels"),
         Code::PlaintextPassword => (Notice, Admin, "",
             "A service may have passwords in plaintext",
-            "move each value to a secret, and add the service label waxseal.env.VARIABLE=SECRET; \
+            "move each value to a secret, and add the service label waxseal.env.NAME=TARGET; \
              see \"Put secrets in environment variables\" in the manual \
              (docs/how-to/environment-variables.md)"),
         Code::Tls12Allowed => (Notice, Host, "",

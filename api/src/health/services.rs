@@ -5,7 +5,7 @@ use waxseal_api_types::{
     findings::{Finding, Severity},
 };
 use waxseal_cluster::{
-    State, counted,
+    State, VARIABLES_LEVEL, counted, is_final,
     objects::{
         Service, Task, TaskState,
         port_config::{Protocol, PublishMode},
@@ -13,8 +13,11 @@ use waxseal_cluster::{
         update_status,
     },
     observed_state,
-    plan::{Shortfall, ShortfallCause, is_job, is_wanted, shortfall, stalled_update, unplaceable},
-    service_name, shell_word,
+    plan::{
+        Shortfall, ShortfallCause, is_current, is_job, is_wanted, shortfall, stalled_update,
+        unplaceable,
+    },
+    service_name, shell_word, variables,
 };
 
 use super::{Inputs, Refine, finding, subject};
@@ -39,9 +42,39 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
         let found = missing
             .into_iter()
             .chain(paused_update(service))
+            .chain(missing_variables(state, service))
             .chain(port_conflict(service, &reserved));
         findings.extend(found.map(|it| it.about(subject("service", &service.id, name))));
     }
+}
+
+/// Finds tasks that lack their variables because Docker or an earlier release created them and
+/// ignored the service's labels.
+fn missing_variables(state: &State, service: &Service) -> Option<Finding> {
+    let has_labels = !variables::requested(service.spec.as_ref()?).is_empty();
+    let mut tasks = state.tasks_of_service(&service.id);
+    let lacks_them = |it: &Task| {
+        it.variables.is_empty() && is_wanted(it) && !is_final(it) && is_current(service, it, None)
+    };
+    (has_labels && tasks.any(|it| lacks_them(it))).then(|| {
+        let name = service_name(service);
+        let text = format!(
+            "the tasks of service {name} were created while its waxseal.env labels were ignored"
+        );
+        if let Some(problem) = service.spec.as_ref().and_then(variables::label_problem) {
+            let text = format!("{text}, and its new tasks will be rejected: {problem}");
+            return finding(Code::VariablesMissing, text);
+        }
+        let found = finding(Code::VariablesMissing, text);
+        let found = found.run(&["service", "update", "--force", name]);
+        match state.require_level(VARIABLES_LEVEL, "") {
+            Ok(()) => found,
+            Err(_) => found.fix(format!(
+                "upgrade all managers, and then run waxseal service update --force {}",
+                shell_word(name)
+            )),
+        }
+    })
 }
 
 fn describe(cause: ShortfallCause) -> String {
@@ -149,13 +182,18 @@ fn paused_update(service: &Service) -> Option<Finding> {
     matches!(status.state(), Paused | RollbackPaused).then(|| {
         let text = format!("the update of service {name} is paused: {}", status.message);
         let word = shell_word(name);
-        let mut fix = format!(
-            "run waxseal service ps {word} to see the cause; then update the service again"
-        );
-        // Undoing a rollback would restore the settings that failed in the first place.
-        if status.state() == Paused && service.previous_spec.is_some() {
-            fix += &format!(", or roll it back with docker service rollback {word}");
-        }
+        let next = if status.versions_only {
+            format!(
+                "correct or roll back the secret or config that changed, and run docker service \
+                 update {word}"
+            )
+        } else if status.state() == Paused && service.previous_spec.is_some() {
+            format!("update the service again, or roll it back with docker service rollback {word}")
+        } else {
+            // Undoing a rollback would restore the settings that failed in the first place.
+            "update the service again".to_owned()
+        };
+        let fix = format!("run waxseal service ps {word} to see the cause; then {next}");
         let found = finding(Code::ServiceUpdatePaused, text);
         found.run(&["service", "ps", name]).fix(fix)
     })

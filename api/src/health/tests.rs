@@ -15,6 +15,7 @@ use waxseal_cluster::{
         ContainerProblem, NodeProblem, NodeReport, RefreshReport, Role, UpdateStatus,
         container_problem::Kind, refresh_report::Outcome, update_status,
     },
+    plan::{Place, build_task},
     timestamp,
 };
 
@@ -255,4 +256,45 @@ async fn a_node_can_blame_a_leftover_container_only_on_a_service_that_it_may_run
         assert_eq!(found.subject.kind, subject);
         assert_eq!(found.severity, Severity::Critical);
     }
+}
+
+#[tokio::test]
+async fn tasks_that_predate_their_variables_are_found_until_an_update_replaces_them() {
+    let world = World::new().await;
+    let service = json!({"Name": "web", "TaskTemplate": {"ContainerSpec": {"Image": "web"}}});
+    let answer = Client::of(&world.cluster)
+        .post("/services/create", &service)
+        .await;
+    assert_eq!(answer.status, 201, "{}", answer.text);
+    let now = world.cluster.now();
+    world.cluster.edit(|snapshot| {
+        let task = build_task(
+            &snapshot.services[0],
+            None,
+            &Place::Slot(1),
+            "t".into(),
+            now,
+        );
+        snapshot.tasks.push(task.unwrap());
+    });
+    assert_eq!(world.find(Code::VariablesMissing), None);
+    world.cluster.edit(|snapshot| {
+        let spec = snapshot.services[0].spec.as_mut().unwrap();
+        let labels = &mut spec.annotations.as_mut().unwrap().labels;
+        labels.insert("waxseal.env.PW".into(), "pw".into());
+    });
+    let found = world.find(Code::VariablesMissing).unwrap();
+    assert!(found.explanation.contains("will be rejected") && found.command.is_empty());
+    world.cluster.edit(|snapshot| {
+        let task = snapshot.services[0].spec.as_mut().unwrap().task.as_mut();
+        let secrets = &mut task.unwrap().container.as_mut().unwrap().secrets;
+        secrets.push(Default::default());
+        secrets[0].file.get_or_insert_default().name = "pw".into();
+    });
+    let found = world.find(Code::VariablesMissing).unwrap();
+    assert_eq!(found.command, ["service", "update", "--force", "web"]);
+    world
+        .cluster
+        .edit(|snapshot| snapshot.services[0].spec_version = None);
+    assert_eq!(world.find(Code::VariablesMissing), None);
 }

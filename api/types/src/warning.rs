@@ -222,6 +222,8 @@ pub enum WarningCode {
     UnencryptedNetwork,
     /// A service's environment has variables that look like passwords.
     PlaintextPassword,
+    /// A service's tasks run without the variables that its labels request.
+    VariablesMissing,
     /// A newer daemon sent a code that this client doesn't know.
     #[default]
     #[serde(other)]
@@ -396,6 +398,7 @@ mod tests {
         (WarningCode::MetricsOff, "metrics_off"),
         (WarningCode::UnencryptedNetwork, "unencrypted_network"),
         (WarningCode::PlaintextPassword, "plaintext_password"),
+        (WarningCode::VariablesMissing, "variables_missing"),
         (WarningCode::Unknown, "unknown"),
     ];
 

@@ -471,7 +471,8 @@ impl State {
             if op.only_invalid {
                 order.versions = self.valid_versions(&old);
             }
-            // The task may have been assigned, or a secret may have changed, since the leader planned.
+            // The task may have been assigned, or a secret may have changed, since the leader
+            // planned.
             if self.changes_variable(&old, &order.versions) {
                 effect.skipped += 1;
                 continue;

@@ -215,7 +215,7 @@ pub fn is_current(service: &Service, task: &Task, node: Option<&Node>) -> bool {
         return false;
     };
     if task.identity != identity::settings_of(service_spec)
-        || task.variables != variables::requested(service_spec)
+        || variables::have_changed(task, service_spec)
     {
         return false;
     }

@@ -84,14 +84,10 @@ fn rejection(world: &World, spec: &ServiceSpec) -> String {
 fn an_invalid_label_is_explained_without_any_value() {
     let world = world();
     for (key, value, expected) in [
-        ("waxseal.env", "pw", "invalid variable name"),
+        ("waxseal.env", "pw", "is malformed"),
         ("waxseal.env.1A", "pw", "invalid variable name"),
-        (
-            "waxseal.env.A-B",
-            "pw",
-            "\"waxseal.env.A-B\" has an invalid",
-        ),
-        ("waxseal.env.A=hunter2", "", "invalid variable name"),
+        ("waxseal.env.A-B", "pw", "waxseal.env.A-B has an invalid"),
+        ("waxseal.env.A=hunter2", "", "is malformed"),
         ("waxseal.env.WAXSEAL_SECRET_ENV", "pw", "is reserved"),
         (
             "waxseal.env.A",
@@ -122,6 +118,11 @@ fn settings_that_would_defeat_a_variable_are_rejected() {
         &|it| it.env = vec!["WAXSEAL_SECRET_ENV=".into()],
         "is reserved",
     );
+    let file = |it: &mut ContainerSpec| {
+        it.image = "app".into();
+        it.secrets[1].file.as_mut().unwrap().name = "/usr/sbin".into();
+    };
+    rejected(&file, "could hide /sbin/docker-init");
     rejected(&|it| it.secrets.clear(), "the service has no secrets");
     rejected(
         &|it| it.labels = [(LABEL.into(), "hunter2".into())].into(),
@@ -131,6 +132,13 @@ fn settings_that_would_defeat_a_variable_are_rejected() {
         "/sbin/docker-init",
         "/usr/sbin/",
         "/usr/lib/../bin",
+        "/sbin",
+        "/usr",
+        "/usr/sbin/docker-{{.Service.Name}}",
+        "/{{.Task.ID}}",
+        "/run/secrets/pw",
+        "/var/run/secrets/pw",
+        "/var/run/secrets",
         "/usr/sbin/docker-init/.",
     ] {
         let mount = |it: &mut ContainerSpec| {
@@ -141,6 +149,24 @@ fn settings_that_would_defeat_a_variable_are_rejected() {
             }];
         };
         rejected(&mount, "could hide /sbin/docker-init");
+    }
+    for target in [
+        "/run",
+        "/run/secrets",
+        "/usr/local/bin",
+        "/data-{{.Task.Slot}}",
+    ] {
+        let spec = spec(|it| {
+            container(it).image = "app".into();
+            container(it).mounts = vec![Mount {
+                target: target.into(),
+                ..Mount::default()
+            }];
+        });
+        assert_eq!(
+            world.state.check_variable_labels(&Scope::All, &spec, None),
+            Ok(())
+        );
     }
     for target in ["a,b", "{{a"] {
         let odd = spec(|it| {
@@ -165,18 +191,63 @@ fn an_unusable_value_blocks_only_a_new_variable_of_a_client_that_sees_the_secret
 }
 
 #[test]
+fn a_new_version_must_be_usable_only_if_a_service_has_it_as_a_variable() {
+    let mut world = world();
+    let check = |world: &World, id| world.state.check_new_data(Kind::Secret, id, b"hunter2\0");
+    check(&world, "pw").unwrap();
+    world.add_service(spec(|_| {}));
+    check(&world, "key").unwrap();
+    let error = check(&world, "pw").unwrap_err().to_string();
+    assert!(
+        error.contains("secret pw") && error.contains("a NUL byte"),
+        "{error}"
+    );
+    assert!(
+        !error.contains("hunter2") && !error.contains("web"),
+        "{error}"
+    );
+}
+
+#[test]
+fn a_rollback_must_be_usable_too() {
+    let mut world = world();
+    update(&mut world, "pw", b"hunter2\0");
+    update(&mut world, "pw", b"hunter2");
+    world.add_service(spec(|_| {}));
+    for (number, is_allowed) in [(0, false), (2, false), (1, true)] {
+        let op = ChangeVersions {
+            changes: vec![VersionChange {
+                object_id: "pw".into(),
+                change: Some(Change::Rollback(number)),
+                ..VersionChange::default()
+            }],
+            digest_key: Vec::new(),
+        };
+        assert_eq!(world.state.check_new_versions(&op).is_ok(), is_allowed);
+    }
+}
+
+#[test]
 fn variables_need_all_managers_to_support_them() {
     let mut world = world();
     set_level(&mut world, VARIABLES_LEVEL - 1);
     assert!(rejection(&world, &spec(|_| {})).contains("requires feature level 16"));
-    // An earlier release accepted the label, and ignored it.
-    world.add_service(spec(|_| {}));
-    world.run();
-    let task = world.only("web");
-    assert!(task.variables.is_empty());
-    set_level(&mut world, VARIABLES_LEVEL);
-    world.run_for(Duration::MINUTE);
-    assert_eq!(world.only("web").id, task.id);
+}
+
+#[test]
+fn an_upgrade_does_not_replace_tasks_whose_labels_were_ignored() {
+    for (first, later) in [("pw", "pw"), ("other", "other"), ("pw", "other")] {
+        let mut world = world();
+        set_level(&mut world, VARIABLES_LEVEL - 1);
+        world.add_service(spec(|it| label(it, LABEL, first)));
+        world.run();
+        let task = world.only("web");
+        assert!(task.variables.is_empty());
+        world.change_service("web", |it| label(it, LABEL, later));
+        set_level(&mut world, VARIABLES_LEVEL);
+        world.run_for(Duration::MINUTE);
+        assert_eq!(world.only("web").id, task.id);
+    }
 }
 
 #[test]

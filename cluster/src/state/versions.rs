@@ -128,10 +128,19 @@ impl State {
     /// still apply the command identically.
     pub fn check_new_versions(&self, op: &ChangeVersions) -> Result<(), Refusal> {
         for change in &op.changes {
-            let Some(Change::Data(data)) = &change.change else {
-                continue;
-            };
-            self.check_new_data(change.kind(), &change.object_id, data)?;
+            let (kind, id) = (change.kind(), &change.object_id);
+            match &change.change {
+                Some(Change::Data(data)) => self.check_new_data(kind, id, data)?,
+                // The version may predate the service that uses the secret as a variable.
+                Some(Change::Rollback(number)) if kind == Kind::Secret => {
+                    let default = || self.history(kind, id)?.rollback_target();
+                    let target = Some(*number).filter(|it| *it != 0).or_else(default);
+                    if let Some(data) = target.and_then(|it| self.version_data(kind, id, it)) {
+                        self.check_variable_data(id, &data)?;
+                    }
+                }
+                _ => {}
+            }
         }
         Ok(())
     }
@@ -142,6 +151,9 @@ impl State {
     /// Returns [`Refusal::Invalid`]. The message never includes the data.
     pub fn check_new_data(&self, kind: Kind, id: &str, data: &[u8]) -> Result<(), Refusal> {
         check_payload(kind, data.len())?;
+        if kind == Kind::Secret {
+            self.check_variable_data(id, data)?;
+        }
         let templating = self
             .payload(kind, id)
             .and_then(|payload| payload.templating);

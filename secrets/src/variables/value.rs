@@ -26,7 +26,7 @@ impl ValueError {
                 "the secret is larger than 127 KiB; use a smaller value, or read it from the file"
             }
             ValueError::HasNul => {
-                "the secret contains a NUL byte; encode it as text, or read it from the file"
+                "the secret contains a NUL byte; store it as UTF-8 text, or read it from the file"
             }
         }
     }

@@ -96,8 +96,8 @@ fn explain(state: &State, task: &Task, id: &str, delivery: DeliveryState) -> Str
             "its service keeps each task on the versions that it started with"
         }
         (DeliveryState::Unable, _) if state.has_outdated_variable(task) => {
-            "its environment variables can't change while it runs, and it belongs to a job or to a \
-             service with the inplace policy"
+            "only a new task can get new environment variables, but Waxseal doesn't replace the \
+             tasks of a job or of a service with the inplace policy"
         }
         (DeliveryState::Unable, Some(problem)) => {
             return format!("its files can't be updated in place: {problem}");
@@ -123,8 +123,8 @@ fn explain_pause(state: &State, task: &Task) -> String {
         let (name, version) = (name_of(state, kind, id), current.number);
         (!current.problem.is_empty() && held_version(task, id) != version).then(|| {
             format!(
-                "paused because a task failed after {kind} {name} changed; update it, or resume \
-                 with `waxseal {kind} rollback {} --to {version}`",
+                "paused because a task failed after {kind} {name} changed; update the {kind}, \
+                 roll it back, or resume with `waxseal {kind} rollback {} --to {version}`",
                 shell_word(&name)
             )
         })

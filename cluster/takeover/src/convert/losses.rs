@@ -153,7 +153,7 @@ fn effect(kind: Option<Kind>, field: u32) -> Option<Effect> {
         (Some(Service), 200 | 320 | 321 | 332 | 333) | (Some(Network), 100 | 101) => Effect::None,
         // Docker allocates the networks of a task that has no node yet.
         (Some(Task), 11 | 160 | 170 | 190) => Effect::None,
-        (Some(Task), 290) => Effect::Checked,
+        (Some(Task), 290 | 300) => Effect::Checked,
         _ => return None,
     })
 }

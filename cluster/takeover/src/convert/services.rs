@@ -8,7 +8,7 @@ use waxseal_cluster::{
         Network, Service, ServiceSpec, Version, endpoint::VirtualIp, endpoint_spec::ResolutionMode,
         mount,
     },
-    service_name, shell_word, version_of,
+    service_name, shell_word, variables, version_of,
 };
 use zeroize::Zeroizing;
 
@@ -71,6 +71,20 @@ pub(super) fn check(service: &Service, networks: &Networks, findings: &mut Findi
             shell_word(name)
         );
         findings.block("cluster-volume", &label, problem, &fix);
+    }
+    if let Some(spec) = service
+        .spec
+        .as_ref()
+        .filter(|it| !variables::requested(it).is_empty())
+    {
+        let problem = match variables::label_problem(spec) {
+            Some(problem) => format!("Waxseal will reject the service's new tasks: {problem}"),
+            None => "Docker ignores the service's `waxseal.env` labels, but Waxseal will run its \
+                     new tasks only on nodes that can set the variables"
+                .to_owned(),
+        };
+        let fix = "remove the labels, and add them again after the takeover";
+        findings.notice("variables", &label, &problem, fix);
     }
     for asked in &task.networks {
         if let Some(network) = networks.unallocated.get(&asked.target) {

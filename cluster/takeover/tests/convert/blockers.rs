@@ -30,6 +30,18 @@ fn container(service: &mut Service) -> &mut ContainerSpec {
     task.container.as_mut().unwrap()
 }
 
+/// A stopped swarm's services can't be changed, so a blocker would make the import impossible.
+#[test]
+fn labels_for_variables_are_only_a_notice() {
+    let mut swarm = Swarm::new();
+    let entry = [&[10, 13][..], b"waxseal.env.A", &[18, 1], b"a"].concat();
+    swarm.merge(Kind::Service, &[3, 1, 2], &entry);
+    let imported = swarm.import();
+    let found = imported.findings.iter().find(|it| it.code == "variables");
+    assert!(found.unwrap().problem.contains("will reject"));
+    assert!(imported.state.is_some());
+}
+
 #[test]
 fn an_unusable_ca_blocks_the_import() {
     blocks("root-rotation", |it| it.merge(Kind::Cluster, &[4, 5], b""));

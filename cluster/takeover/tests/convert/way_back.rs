@@ -7,7 +7,7 @@ use waxseal_cluster::{
     objects::{
         Annotations, Cluster, Config, ConfigSpec, CreateConfig, EngineMove, LimitedToken,
         ManagerStatus, Node, NodeRole, NodeState, PluginDescription, RemoveService, RestoredNode,
-        Secret, SecretSource, StateSnapshot, UpdateService, command::Op,
+        Secret, SecretSource, StateSnapshot, TaskState, UpdateService, command::Op,
     },
     plan::{PLUGIN_ENGINE, PLUGIN_HOST, PLUGIN_TYPE},
     service_name,
@@ -115,6 +115,12 @@ fn variables_from_secrets_block_the_way_back_until_their_tasks_are_gone() {
         let variables = &mut snapshot.tasks[0].variables;
         variables.insert("PASSWORD".into(), "db".into());
     });
+    let state = taken_over(|snapshot| {
+        let task = &mut snapshot.tasks[0];
+        task.variables.insert("PASSWORD".into(), "db".into());
+        task.status.as_mut().unwrap().set_state(TaskState::Shutdown);
+    });
+    assert_eq!(check_export(&state, Swarm::new().now), []);
 }
 
 #[test]

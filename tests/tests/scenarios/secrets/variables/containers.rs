@@ -1,11 +1,16 @@
 //! Tests the launcher in containers.
 
-use std::{fs, os::unix::fs::PermissionsExt, process::Command};
+use std::{
+    fs,
+    os::unix::fs::{PermissionsExt, symlink},
+    process::Command,
+};
 
 use anyhow::{Result, ensure};
+use rustix::process::Signal;
 use waxseal_tests::{EngineSwarm, Scene, eventually, require, run, scenario};
 
-use super::{SOON, create, deploy, logs, prints, unusable_values_are_rolled_back};
+use super::{SOON, create, create_template, deploy, logs, prints, unusable_values_are_rejected};
 use crate::secrets::versions::update;
 
 const PRINT: [&str; 4] = [
@@ -49,6 +54,8 @@ fn the_launcher_works_with_any_image_and_as_an_init_process() -> Result<()> {
             .ok_with_input(&["secret", "create", "pw", "-"], b"one\n")?;
         a_program_does_not_start_if_its_user_cannot_read_the_secret(&swarm)?;
         a_job_runs_the_entrypoint_of_an_empty_image(scene, &swarm)?;
+        an_image_volume_does_not_hide_the_launcher(scene, &swarm)?;
+        an_image_health_check_works_once_the_service_repeats_it(&swarm)?;
         an_init_process_reaps_and_forwards_signals(&swarm)?;
         a_confined_stack_gets_generated_and_sealed_secrets(scene, &swarm)?;
         eventually("the launcher is removed", SOON, || {
@@ -62,7 +69,9 @@ fn the_launcher_works_with_any_image_and_as_an_init_process() -> Result<()> {
             &PRINT,
         )?;
         logs(node, "web", "PW=one; pid 1")?;
-        unusable_values_are_rolled_back(node)?;
+        a_failed_launch_does_not_stop_the_old_task(&swarm)?;
+        unusable_values_are_rejected(node, &PRINT)?;
+        a_template_reads_the_version_of_a_config_that_its_task_has(&swarm)?;
         node.docker.ok_line("swarm leave --force").map(drop)
     })
 }
@@ -113,14 +122,143 @@ fn a_job_runs_the_entrypoint_of_an_empty_image(scene: &Scene, swarm: &EngineSwar
         !output.contains("default") && !output.contains("WAXSEAL"),
         "{output}"
     );
+    // The engine needs all of a container's mounts to copy a file.
+    let container = node.docker.ok_line("ps --all --quiet --filter name=job")?;
+    node.docker
+        .ok_line(&format!("cp {container}:/env {}/copy", root.display()))?;
     node.docker.ok_line("service rm job").map(drop)
+}
+
+/// The image's own `docker-init` would complete the job without printing anything.
+fn an_image_volume_does_not_hide_the_launcher(scene: &Scene, swarm: &EngineSwarm) -> Result<()> {
+    let node = &swarm.managers.nodes[0];
+    let root = scene.dir().join("volume");
+    fs::create_dir_all(root.join("usr/sbin"))?;
+    symlink("usr/sbin", root.join("sbin"))?;
+    for name in ["env", "true"] {
+        fs::copy(require("busybox", "busybox-static")?, root.join(name))?;
+    }
+    fs::write(root.join("usr/sbin/docker-init"), "#!/true\n")?;
+    fs::set_permissions(
+        root.join("usr/sbin/docker-init"),
+        fs::Permissions::from_mode(0o755),
+    )?;
+    let tar = run(
+        Command::new("tar").arg("-C").arg(&root).args(["-c", "."]),
+        SOON,
+    )?;
+    let import = ["import", "-c", "VOLUME /usr/sbin", "-", "volume:1"];
+    node.docker.ok_with_input(&import, &tar.stdout)?;
+    // The engine mounts paths of equal depth in random order.
+    let flags = "--secret pw --mode replicated-job --replicas 4";
+    create(&node.docker, "volume", flags, &["volume:1", "/env"])?;
+    prints(&node.docker, "service ls -f name=volume", "4/4 completed")?;
+    let output = node.docker.ok_line("service logs volume")?;
+    ensure!(output.matches("PW=one").count() == 4, "{output}");
+    node.docker.ok_line("service rm volume").map(drop)
+}
+
+fn an_image_health_check_works_once_the_service_repeats_it(swarm: &EngineSwarm) -> Result<()> {
+    const CHECK: &str = r#"test "$PW" = one"#;
+    let docker = swarm.docker();
+    docker.ok_line("create --name base --network none bb:1 true")?;
+    let change = format!("HEALTHCHECK --interval=1s --retries=1 CMD {CHECK}");
+    docker.ok(&["commit", "--change", &change, "base", "checked:1"])?;
+    let flags = "--secret pw --stop-signal KILL --restart-delay 1s";
+    create(docker, "checked", flags, &["checked:1", "sleep", "999"])?;
+    prints(
+        docker,
+        "service ps --no-trunc checked",
+        "the image's health check doesn't get",
+    )?;
+    let update = [
+        "service",
+        "update",
+        "-d",
+        "--no-resolve-image",
+        "--health-cmd",
+        CHECK,
+    ];
+    docker.ok(&[&update[..], &["checked"]].concat())?;
+    prints(docker, "service ls -f name=checked", "1/1")?;
+    docker.ok_line("service rm checked").map(drop)
+}
+
+fn a_failed_launch_does_not_stop_the_old_task(swarm: &EngineSwarm) -> Result<()> {
+    let docker = swarm.docker();
+    prints(docker, "service ls -f name=web", "1/1")?;
+    let container = swarm.containers("web", 1)?.remove(0).id;
+    for (flags, reason) in [
+        ("--entrypoint missing", "a command wasn't found"),
+        ("--entrypoint /bin --init", "a command couldn't be executed"),
+        (
+            "--user 1000 --secret-rm pw --secret-add source=pw,mode=0400",
+            "a variable couldn't be set",
+        ),
+    ] {
+        let update = "service update -d --no-resolve-image --update-order start-first";
+        docker.ok_line(&format!("{update} {flags} web"))?;
+        prints(docker, "service ps --no-trunc web", reason)?;
+        let wanted = "service ps --no-trunc -f desired-state=shutdown --format {{.Error}}. web";
+        ensure!(
+            docker.ok_line(wanted)?.lines().all(|it| it != "."),
+            "a task was stopped"
+        );
+        ensure!(docker.ok_line("ps --quiet")?.contains(&container));
+    }
+    Ok(())
+}
+
+/// Both tasks start after the config has changed, but only one of them may get the new version.
+fn a_template_reads_the_version_of_a_config_that_its_task_has(swarm: &EngineSwarm) -> Result<()> {
+    let node = &swarm.managers.nodes[0];
+    node.cli
+        .ok_with_input(&["config", "create", "host", "-"], b"old")?;
+    create_template(node, "url", r#"{{config "/host"}}"#)?;
+    swarm.engines[0].signal(Signal::STOP)?;
+    let changed = (|| {
+        let flags = "--secret source=url,target=pw --config source=host,target=/host --replicas 2 \
+                     --stop-signal KILL --label waxseal.secrets.monitor=1h";
+        node.cli.ok_line("swarm update --secret-rollout safe")?;
+        create(&node.docker, "pair", flags, &PRINT)?;
+        eventually("both tasks are assigned", SOON, || {
+            ensure!(
+                node.cli
+                    .ok_line("service ps pair")?
+                    .to_lowercase()
+                    .matches("assigned")
+                    .count()
+                    == 2
+            );
+            Ok(())
+        })?;
+        node.cli
+            .ok_with_input(&["config", "update", "-d", "host", "-"], b"new")
+    })();
+    swarm.engines[0].signal(Signal::CONT)?;
+    changed?;
+    logs(node, "pair", "PW=new;")?;
+    eventually("the other task has the old version", SOON, || {
+        let mut values = Vec::new();
+        for container in swarm.containers("pair", 2)? {
+            let file = fs::read_to_string(format!("/proc/{}/root/host", container.pid()?))?;
+            let output = node.docker.ok(&["logs", &container.id])?;
+            ensure!(output.starts_with(&format!("PW={file};")), "{output}");
+            values.push(file);
+        }
+        values.sort();
+        ensure!(values == ["new", "old"], "{values:?}");
+        Ok(())
+    })
 }
 
 fn an_init_process_reaps_and_forwards_signals(swarm: &EngineSwarm) -> Result<()> {
     let node = &swarm.managers.nodes[0];
     node.cli
         .ok_with_input(&["secret", "create", "key", "-"], b"old")?;
-    let flags = "--secret pw --secret key --init --tty --restart-condition none \
+    node.cli
+        .ok_with_input(&["config", "create", "conf", "-"], b"old")?;
+    let flags = "--secret pw --secret key --config conf --init --tty --restart-condition none \
                  --label waxseal.secrets.signal=HUP";
     create(&node.docker, "init", flags, &["bb:1", "sh", "-c", INIT])?;
     let container = swarm.containers("init", 1)?.remove(0);
@@ -131,7 +269,10 @@ fn an_init_process_reaps_and_forwards_signals(swarm: &EngineSwarm) -> Result<()>
         !environment.contains("PW=one"),
         "the init process has the value"
     );
-    // A secret that isn't a variable still changes in place.
+    // Files that aren't variables still change in place.
+    node.cli
+        .ok_with_input(&["config", "update", "--wait", "conf", "-"], b"new")?;
+    ensure!(fs::read(format!("/proc/{}/root/conf", container.pid()?))? == b"new");
     ensure!(update(&node.cli, "key", b"new")?.contains("(HUP sent)"));
     prints(&node.docker, &output, "hup")?;
     node.docker

@@ -4,11 +4,11 @@
 use anyhow::{Result, ensure};
 use waxseal_tests::{EngineSwarm, Markers, Scene, eventually};
 
-use super::{SOON, deploy, logs, prints};
+use super::{SOON, create_template, deploy, logs, prints};
 use crate::installed::installed;
 
-/// The client's image is Debian, in which `/sbin` is a link. The client reads its query from a
-/// config, and stays logged in.
+/// The client's image is Debian, in which `/sbin` is a link. The client's last query keeps it
+/// running.
 const STACK: &str = r#"
 version: "3.8"
 services:
@@ -28,9 +28,10 @@ services:
     deploy:
       endpoint_mode: dnsrr
       labels: {waxseal.env.POSTGRES_PASSWORD: password, waxseal.secrets: pin}
-  client: &client
+  client:
     image: debian-servers:1
-    entrypoint: [psql, -w, -At, -c, "SELECT 'logged in as ' || current_user", -c, "SELECT pg_sleep(999)"]
+    entrypoint: [psql, -w, -At]
+    command: [-c, "SELECT 'logged in as ' || current_user", -c, "SELECT pg_sleep(999)"]
     environment: {PGHOST: db, PGUSER: postgres}
     user: "65534"
     read_only: true
@@ -55,7 +56,7 @@ secrets:
   password: {external: true, name: shop_PASSWORD}
   url: {external: true, name: shop_url}
 "#;
-const URL: &[u8] = b"postgres://postgres:{{ secret \"password\" }}@db/postgres\n";
+const URL: &str = "postgres://postgres:{{ secret \"password\" }}@db/postgres\n";
 
 pub(crate) fn play(scene: &Scene) -> Result<()> {
     let swarm = EngineSwarm::gated(scene, 1, 0, &["--log-level=debug"], &["--debug"])?;
@@ -73,9 +74,7 @@ pub(crate) fn play(scene: &Scene) -> Result<()> {
     let import = ["secret", "import", "--prefix", "shop_", "-"];
     node.cli
         .ok_with_input(&import, format!("PASSWORD={first}\r\n").as_bytes())?;
-    let create = "secret create --template-driver golang shop_url -";
-    node.docker
-        .ok_with_input(&create.split(' ').collect::<Vec<_>>(), URL)?;
+    create_template(node, "shop_url", URL)?;
     deploy(scene, node, "shop", STACK)?;
     let before = logged_in(&swarm)?;
 
@@ -130,7 +129,7 @@ fn logged_in(swarm: &EngineSwarm) -> Result<[String; 2]> {
             Ok(id)
         })
     });
-    // The task counts only after its health check has logged in too.
+    // `service ls` shows the task as running only after its health check has also logged in.
     prints(&node.docker, "service ls --filter name=shop_client", "1/1")?;
     Ok([client?, by_url?])
 }

@@ -45,23 +45,34 @@ fn logs(node: &Waxseal, service: &str, expected: &str) -> Result<()> {
     prints(&node.docker, &format!("service logs {service}"), expected)
 }
 
-/// Checks that unusable values are rolled back before a program starts. The service `web` must have
-/// `PW` from the current version, and print `PW=VALUE;` when it starts.
-fn unusable_values_are_rolled_back(node: &Waxseal) -> Result<()> {
+fn create_template(node: &Waxseal, name: &str, text: &str) -> Result<()> {
+    let words = ["secret", "create", "--template-driver", "golang", name, "-"];
+    node.docker.ok_with_input(&words, text.as_bytes()).map(drop)
+}
+
+/// Checks that an unusable value never reaches a program. A service must have `pw` as a variable,
+/// and `command` must print `PW=VALUE;`.
+fn unusable_values_are_rejected(node: &Waxseal, command: &[&str]) -> Result<()> {
+    node.cli
+        .ok_with_input(&["secret", "create", "part", "-"], b"good")?;
+    create_template(node, "whole", r#"<{{secret "part"}}>"#)?;
+    let flags = "--secret part --secret source=whole,target=pw --stop-grace-period 0s";
+    create(&node.docker, "templated", flags, command)?;
+    logs(node, "templated", "PW=<good>;")?;
     let too_large = b"hunter2 ".repeat(20_000);
     for (data, reason) in [(&b"hunter2\0"[..], "a NUL byte"), (&too_large, "127 KiB")] {
-        let error =
-            (node.cli).fails_with_input(&["secret", "update", "--safe", "pw", "-"], data)?;
-        ensure!(
-            error.contains(reason) && error.contains("rolled back"),
-            "{error}"
-        );
-        ensure!(!error.contains("hunter2"), "{error}");
-        prints(&node.docker, "service ps --no-trunc web", reason)?;
-        let wanted = "service ps --filter desired-state=running --format {{.CurrentState}} web";
+        // Only the node knows what a template produces.
+        for (secret, outcome) in [("pw", "in the requested version"), ("part", "rolled back")] {
+            let words = ["secret", "update", "--safe", secret, "-"];
+            let error = node.cli.fails_with_input(&words, data)?;
+            ensure!(error.contains(reason) && error.contains(outcome), "{error}");
+            ensure!(!error.contains("hunter2"), "{error}");
+        }
+        prints(&node.docker, "service ps --no-trunc templated", reason)?;
+        let wanted = "service ps -f desired-state=running --format {{.CurrentState}} templated";
         prints(&node.docker, wanted, "Running")?;
     }
-    let output = node.docker.ok_line("service logs web")?;
+    let output = node.docker.ok_line("service logs templated")?;
     ensure!(
         !output.contains("hunter2") && !output.contains("PW=;"),
         "{output}"

@@ -5,7 +5,7 @@ use std::fs;
 use anyhow::{Result, ensure};
 use waxseal_tests::scenario;
 
-use super::{create, logs, prints, unusable_values_are_rolled_back};
+use super::{create, logs, prints, unusable_values_are_rejected};
 use crate::secrets::versions::update;
 
 const PRINT: &str = r#"echo "PW=$PW;"; trap 'echo "key=$(cat /run/secrets/key)"' HUP
@@ -21,7 +21,8 @@ fn a_native_task_is_replaced_only_when_its_variable_changes() -> Result<()> {
             .ok_with_input(&["secret", "create", "pw", "-"], b"one\r\n")?;
         node.cli
             .ok_with_input(&["secret", "create", "key", "-"], b"old")?;
-        let flags = "--secret pw --secret key --label waxseal.secrets.signal=HUP --user 1000";
+        let flags = "--secret pw --secret key --label waxseal.secrets.signal=HUP --user 1000 \
+                     --stop-grace-period 0s";
         create(&node.docker, "web", flags, &["host", "sh", "-c", PRINT])?;
         logs(&node, "web", "PW=one;")?;
         let first = node.docker.ok_line("service ps -q web")?;
@@ -43,7 +44,7 @@ fn a_native_task_is_replaced_only_when_its_variable_changes() -> Result<()> {
         let environment = fs::read_to_string(format!("/proc/{pid}/environ"))?;
         ensure!(environment.split('\0').any(|it| it == "PW=one"));
 
-        unusable_values_are_rolled_back(&node)?;
+        unusable_values_are_rejected(&node, &["host", "sh", "-c", PRINT])?;
         node.cli
             .ok_line("service update -d --label-add waxseal.secrets=inplace web")?;
         node.cli
@@ -51,7 +52,7 @@ fn a_native_task_is_replaced_only_when_its_variable_changes() -> Result<()> {
         prints(
             &node.cli,
             "secret ps pw",
-            "variables can't change while it runs",
+            "only a new task can get new environment variables",
         )?;
         node.docker.ok_line("swarm leave --force").map(drop)
     })

@@ -32,6 +32,8 @@ const NOT_SIMULATED: &[Code] = &[
     Code::SecretRefreshFailing,
     Code::SecretFieldsMismatched,
     Code::TaskHasInvalidValue,
+    // This needs a service that Docker or an earlier release created.
+    Code::VariablesMissing,
     // This needs a peer from a later release.
     Code::Unknown,
 ];
