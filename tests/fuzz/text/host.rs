@@ -20,7 +20,7 @@ const LAUNCH: &str = r#"{"task_id":"t","argv":["a"],"env":[["A","b"]],"dir":"/",
     "gid":1,"groups":[2],"home":"/"},"stop_signal":15,"grace_ms":1,"read_only":false,"init":true,
     "own_network":false,"binds":[],"tmpfs":[],"hidden":["/a"],"files":[{"path":"/a","uid":0,
     "gid":0,"mode":292,"bytes":4}],"capabilities":0,"ulimits":[],"oom_score_adj":0,"log_dir":"/",
-    "state_dir":"/"}"#;
+    "state_dir":"/","variables":{"B":0}}"#;
 
 pub(crate) fn targets() -> Vec<Target> {
     const HOST_WORDS: &[&str] = &[" - cgroup", "\\012", "\\777", "4294967295", ":0:", "\n"];

@@ -249,15 +249,12 @@ mod tests {
         ];
         assert_eq!(names(&facts)[..5], stock);
         let level = format!("Waxseal/{}", feature_level_plugin(FEATURE_LEVEL));
-        assert_eq!(
-            names(&facts)[5..],
-            ["Waxseal/contents", "Waxseal/host", &level, "Waxseal/limits"]
-        );
+        let mut own = vec!["Waxseal/contents", "Waxseal/host", &level, "Waxseal/limits"];
+        own.extend(HAS_LAUNCHER.then_some("Waxseal/variables"));
+        assert_eq!(names(&facts)[5..], own);
         facts.limits = false;
-        assert_eq!(
-            names(&facts)[5..],
-            ["Waxseal/contents", "Waxseal/host", &level]
-        );
+        own.retain(|it| *it != "Waxseal/limits");
+        assert_eq!(names(&facts)[5..], own);
     }
 
     #[test]
