@@ -70,7 +70,7 @@ pub use crate::{
 use crate::{
     certificates::Certificates,
     context::{GateContext, Wanted},
-    dispatcher::{service::Dispatcher, variables::Launcher},
+    dispatcher::{launches, service::Dispatcher, variables::Launcher},
     record::{GateRecord, RecordError},
     services::{attach, ca, gossip, log_broker},
 };
@@ -159,6 +159,7 @@ impl Gate {
             tokio::spawn(serve(Arc::clone(&context), acceptor, address)),
             tokio::spawn(gossip::introduce_engine(Arc::clone(&context))),
             tokio::spawn(presence::watch(Arc::clone(&context), Arc::clone(&clock))),
+            tokio::spawn(launches::watch(Arc::clone(&context), Arc::clone(&clock))),
             tokio::spawn(containers::watch(Arc::clone(&context))),
             tokio::spawn(restart::keep(Arc::clone(&context), docker.clone())),
             tokio::spawn(membership::keep(Arc::clone(&context), docker)),
@@ -318,6 +319,11 @@ impl Gate {
     /// reported as a failure.
     pub fn expect_stop(&self, task_id: &str) {
         self.context.statuses.expect_stop(task_id);
+    }
+
+    /// Returns the state that the engine last reported for a task, even if it isn't assigned.
+    pub fn task_state(&self, task_id: &str) -> Option<TaskState> {
+        self.context.statuses.last_state(task_id)
     }
 
     /// Subscribes to the list of containers that don't match their tasks' statuses.

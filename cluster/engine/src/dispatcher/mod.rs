@@ -3,6 +3,7 @@
 mod assignments;
 pub(crate) mod identities;
 pub(crate) mod keys;
+pub(crate) mod launches;
 pub(crate) mod messages;
 pub(crate) mod service;
 pub(crate) mod session;

@@ -29,11 +29,10 @@ use crate::{
         assignments::EngineAssignments,
         messages::SessionMessages,
         session::{CertificateOrigin, Session},
-        variables::wait_for_program,
     },
 };
 
-/// Timeout for inspecting all the new and exited containers in one batch of statuses.
+/// Timeout for inspecting all the exited containers in one batch of statuses.
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The engine's heartbeat interval.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
@@ -156,15 +155,6 @@ impl dispatcher_server::Dispatcher for Dispatcher {
         let deadline = Instant::now() + INSPECT_TIMEOUT;
         for update in request.into_inner().updates {
             if let Some(mut status) = update.status {
-                // A start-first update must not stop the old task for a program that never starts.
-                // The engine reports the container's exit next.
-                if self.0.statuses.is_launching(&update.task_id, &status)
-                    && let Some(container) = &status.container
-                    && let Ok(false) =
-                        timeout_at(deadline, wait_for_program(&self.0.docker, container)).await
-                {
-                    continue;
-                }
                 if let Some(id) = self
                     .0
                     .statuses

@@ -6,8 +6,11 @@ use std::{
 };
 
 use parking_lot::Mutex;
+use prost_types::Timestamp;
+use tokio::sync::Notify;
 use waxseal_cluster::{
     objects::{Task, TaskState, TaskStatus},
+    observed_state,
     plan::is_attachment,
     versions::objects_of,
 };
@@ -39,6 +42,33 @@ struct StatusTable {
     receiver: Option<Arc<dyn StatusReceiver>>,
     /// The tasks whose containers the daemon stopped without the engine's swarm agent.
     stopped: BTreeSet<String>,
+    /// The tasks whose launchers have started their programs.
+    launched: BTreeSet<String>,
+    /// Notified when a status is held back for a launcher.
+    new_launch: Arc<Notify>,
+}
+
+impl StatusTable {
+    /// Returns true if the engine reports a task as running, but its program may not have started.
+    fn is_launching(&self, task: &Task) -> bool {
+        !task.variables.is_empty()
+            && observed_state(task) < TaskState::Running
+            && !self.launched.contains(&task.id)
+            && self.last.get(&task.id).map(TaskStatus::state) == Some(TaskState::Running)
+    }
+
+    /// Passes a task's last status to the receiver, if the task is assigned.
+    fn forward(&self, task_id: &str) -> Option<()> {
+        let task = self.assigned.as_ref()?.tasks.get(task_id)?;
+        let mut status = self.last.get(task_id)?.clone();
+        if self.is_launching(task) {
+            status.set_state(TaskState::Starting);
+            status.message = "waiting for the launcher to start the program".to_owned();
+            self.new_launch.notify_one();
+        }
+        self.receiver.as_ref()?.report(task_id, status);
+        Some(())
+    }
 }
 
 impl Statuses {
@@ -68,14 +98,8 @@ impl Statuses {
         if let Some(task) = task.filter(|it| !it.variables.is_empty()) {
             explain_exit(task, &mut status);
         }
-        known.last.insert(task_id.to_owned(), status.clone());
-        let is_assigned = known
-            .assigned
-            .as_ref()
-            .is_some_and(|set| set.tasks.contains_key(task_id));
-        if let Some(receiver) = known.receiver.clone().filter(|_| is_assigned) {
-            receiver.report(task_id, status);
-        }
+        known.last.insert(task_id.to_owned(), status);
+        known.forward(task_id);
     }
 
     /// Makes a task's exit count as a shutdown, whatever its exit code.
@@ -104,14 +128,33 @@ impl Statuses {
         )
     }
 
-    /// Returns true for the first status that shows a task's launcher as running.
-    pub(crate) fn is_launching(&self, task_id: &str, status: &TaskStatus) -> bool {
-        let assigned = self.0.lock().assigned.clone().unwrap_or_default();
-        assigned.tasks.get(task_id).is_some_and(|task| {
-            !task.variables.is_empty()
-                && status.state() == TaskState::Running
-                && self.latest(task).state < status.state
-        })
+    /// Returns the tasks whose statuses are held back until [`Statuses::confirm_launch`].
+    pub(crate) fn launching(&self) -> Vec<Arc<Task>> {
+        let known = self.0.lock();
+        let tasks = known.assigned.iter().flat_map(|it| it.tasks.values());
+        tasks.filter(|it| known.is_launching(it)).cloned().collect()
+    }
+
+    /// Waits until another status is held back.
+    pub(crate) async fn next_launch(&self) {
+        let new_launch = Arc::clone(&self.0.lock().new_launch);
+        new_launch.notified().await;
+    }
+
+    /// Reports a task as running because its program has started, unless it has already exited.
+    pub(crate) fn confirm_launch(&self, task_id: &str, now: Timestamp) {
+        let mut known = self.0.lock();
+        if let Some(last) = known.last.get_mut(task_id)
+            && last.state() == TaskState::Running
+        {
+            last.timestamp = Some(now);
+            known.launched.insert(task_id.to_owned());
+            known.forward(task_id);
+        }
+    }
+
+    pub(crate) fn last_state(&self, task_id: &str) -> Option<TaskState> {
+        self.0.lock().last.get(task_id).map(TaskStatus::state)
     }
 
     /// Sets the engine's tasks, and forwards any statuses already reported for newly assigned
@@ -120,29 +163,25 @@ impl Statuses {
     /// `keeps_others` is true during a takeover, while the engine's tasks belong to another node.
     pub(crate) fn assign(&self, assigned: Arc<AssignedSet>, keeps_others: bool) {
         let mut known = self.0.lock();
-        let StatusTable {
-            last,
-            assigned: before,
-            receiver,
-            stopped,
-        } = &mut *known;
-        stopped.retain(|id| assigned.tasks.contains_key(id));
-        last.retain(|id, _| keeps_others || assigned.tasks.contains_key(id));
-        if let Some(receiver) = receiver {
-            let is_new = |id: &str| {
-                let before = before.as_ref();
-                !before.is_some_and(|before| before.tasks.contains_key(id))
-            };
-            let is_ours = |id: &str| assigned.tasks.contains_key(id);
-            for (id, status) in last.iter().filter(|(id, _)| is_ours(id) && is_new(id)) {
-                receiver.report(id, status.clone());
-            }
-            let former = before.iter().flat_map(|before| before.tasks.keys());
-            for id in former.filter(|id| !assigned.tasks.contains_key(*id)) {
-                receiver.forget(id);
-            }
+        let before = known
+            .assigned
+            .replace(Arc::clone(&assigned))
+            .unwrap_or_default();
+        let is_ours = |id: &String| assigned.tasks.contains_key(id);
+        known.stopped.retain(is_ours);
+        known.launched.retain(is_ours);
+        known.last.retain(|id, _| keeps_others || is_ours(id));
+        for id in assigned
+            .tasks
+            .keys()
+            .filter(|id| !before.tasks.contains_key(*id))
+        {
+            known.forward(id);
         }
-        *before = Some(assigned);
+        if let Some(receiver) = &known.receiver {
+            let removed = before.tasks.keys().filter(|id| !is_ours(id));
+            removed.for_each(|id| receiver.forget(id));
+        }
     }
 
     /// Returns true if all of the engine's unfinished tasks are in this set.
@@ -290,6 +329,43 @@ mod tests {
         statuses.assign(set(&[task("a", TaskState::Running)]), false);
         statuses.assign(set(&[]), false);
         assert_eq!(*seen.0.lock(), ["a Complete", "a gone"]);
+    }
+
+    #[test]
+    fn a_task_with_variables_runs_only_once_its_program_has_started() {
+        // After the daemon restarts, the engine's statuses arrive before the assignments.
+        for is_restarted in [false, true] {
+            let seen = Arc::new(Seen::default());
+            let statuses = Statuses::default();
+            statuses.receive(Some(Arc::clone(&seen) as Arc<dyn StatusReceiver>));
+            let states = [TaskState::Assigned, TaskState::Starting, TaskState::Running];
+            let tasks = ["bad", "good", "old"]
+                .into_iter()
+                .zip(states)
+                .map(|(id, state)| Task {
+                    variables: [("PW".into(), "pw".into())].into(),
+                    ..task(id, state)
+                });
+            let tasks: Vec<_> = tasks.collect();
+            if !is_restarted {
+                statuses.assign(set(&tasks), false);
+            }
+            for task in &tasks {
+                statuses.record(&task.id, status(TaskState::Running));
+            }
+            statuses.assign(set(&tasks), false);
+            let reports = || std::mem::take(&mut *seen.0.lock());
+            assert_eq!(reports(), ["bad Starting", "good Starting", "old Running"]);
+            assert_eq!(statuses.launching().len(), 2);
+            // The engine must not start the container again.
+            assert_eq!(statuses.latest(&tasks[0]).state(), TaskState::Running);
+
+            statuses.record("bad", status(TaskState::Failed));
+            statuses.confirm_launch("bad", Timestamp::default());
+            statuses.confirm_launch("good", Timestamp::default());
+            assert_eq!(reports(), ["bad Failed", "good Running"]);
+            assert!(statuses.launching().is_empty());
+        }
     }
 
     #[test]

@@ -5,29 +5,20 @@ use std::{
     io,
     os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
-    time::Duration,
 };
 
-use tokio::time::sleep;
 use waxseal_cluster::{
     config_ids,
-    objects::{ContainerStatus, ExitHealth, Mount, Task, TaskState, TaskStatus, mount},
+    objects::{ExitHealth, Mount, Task, TaskState, TaskStatus, mount},
     variables,
 };
 use waxseal_launcher::{PATH, PROGRAM, instructions};
-use waxseal_mount::{
-    children_of,
-    ramfs::{self, Contents},
-};
+use waxseal_mount::ramfs::{self, Contents};
 use waxseal_secrets::variables::LAUNCHER_FAILURE;
-
-use crate::docker::{ContainerState, DockerSocket};
 
 /// The launcher's path in an image where `/sbin` is a link. The engine sorts mounts only by depth,
 /// so without a mount at this path, an image's volume at `/usr/sbin` could hide the launcher.
 const LINKED_PATH: &str = "/usr/sbin/docker-init";
-/// How often to check whether the launcher has executed a program or failed.
-const LAUNCH_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Returns the ID under which the engine knows one of a task's configs.
 ///
@@ -39,28 +30,6 @@ pub fn engine_config_id(task: &Task, id: &str) -> String {
     } else {
         format!("{id}.{}", task.id)
     }
-}
-
-/// Waits until the launcher has executed a container's program, and returns true. Returns false if
-/// the container stops first. The engine reports the container as running in both cases.
-pub(crate) async fn wait_for_program(docker: &DockerSocket, container: &ContainerStatus) -> bool {
-    // A process has the name of the file that it executed last.
-    let is_program = |pid: u32| {
-        let name = fs::read(format!("/proc/{pid}/comm"));
-        name.is_ok_and(|name| name != b"docker-init\n" && !name.starts_with(b"runc:"))
-    };
-    let has_program = |pid: u32| {
-        is_program(pid) || children_of(pid).is_ok_and(|all| all.into_iter().any(is_program))
-    };
-    let pid = u32::try_from(container.pid).ok().filter(|pid| *pid != 0);
-    while !pid.is_some_and(has_program) {
-        let state = docker.container_state(&container.container_id).await;
-        if matches!(state, Ok(ContainerState::Stopped)) {
-            return false;
-        }
-        sleep(LAUNCH_INTERVAL).await;
-    }
-    true
 }
 
 /// Adds a hint to a task's status if the launcher or a missing variable can explain its exit.

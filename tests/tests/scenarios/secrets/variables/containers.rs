@@ -2,11 +2,14 @@
 
 use std::{
     fs,
+    io::Read,
     os::unix::fs::{PermissionsExt, symlink},
-    process::Command,
+    process::{Command, Stdio},
+    thread::sleep,
+    time::Duration,
 };
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use rustix::process::Signal;
 use waxseal_tests::{EngineSwarm, Scene, eventually, require, run, scenario};
 
@@ -70,6 +73,7 @@ fn the_launcher_works_with_any_image_and_as_an_init_process() -> Result<()> {
         )?;
         logs(node, "web", "PW=one; pid 1")?;
         a_failed_launch_does_not_stop_the_old_task(&swarm)?;
+        a_slow_launch_keeps_its_task_starting(scene, &swarm)?;
         unusable_values_are_rejected(node, &PRINT)?;
         a_template_reads_the_version_of_a_config_that_its_task_has(&swarm)?;
         node.docker.ok_line("swarm leave --force").map(drop)
@@ -207,6 +211,40 @@ fn a_failed_launch_does_not_stop_the_old_task(swarm: &EngineSwarm) -> Result<()>
         ensure!(docker.ok_line("ps --quiet")?.contains(&container));
     }
     Ok(())
+}
+
+/// A lease on the program's file blocks the launcher until the lease's holder exits.
+fn a_slow_launch_keeps_its_task_starting(scene: &Scene, swarm: &EngineSwarm) -> Result<()> {
+    const LEASE: &str = "import fcntl, signal, sys; signal.signal(signal.SIGIO, signal.SIG_IGN); \
+        file = open(sys.argv[1]); fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_WRLCK); \
+        print(flush=True); sys.stdin.read()";
+    let (docker, directory) = (swarm.docker(), scene.dir().join("slow"));
+    fs::create_dir(&directory)?;
+    let program = directory.join("program");
+    fs::write(&program, "#!/bin/sh\nexec sleep 999\n")?;
+    fs::set_permissions(&program, fs::Permissions::from_mode(0o755))?;
+    let mut holder = Command::new(require("python3", "python3")?)
+        .args(["-c", LEASE])
+        .arg(&program)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()?;
+    holder
+        .stdout
+        .take()
+        .context("no output")?
+        .read_exact(&mut [0])?;
+    let mount = format!("type=bind,source={},target=/slow", directory.display());
+    let flags = format!("--secret pw --stop-signal KILL --mount {mount}");
+    create(docker, "slow", &flags, &["bb:1", "/slow/program"])?;
+    prints(docker, "ps --filter name=slow", "Up ")?;
+    sleep(Duration::from_secs(4));
+    let state = docker.ok_line("service ps --format {{.CurrentState}} slow")?;
+    // This closes the holder's standard input.
+    holder.wait()?;
+    ensure!(state.starts_with("Starting"), "{state}");
+    prints(docker, "service ls -f name=slow", "1/1")?;
+    docker.ok_line("service rm slow").map(drop)
 }
 
 /// Both tasks start after the config has changed, but only one of them may get the new version.
