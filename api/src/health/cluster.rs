@@ -111,7 +111,8 @@ fn approvals(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>) {
         let name = name_or_id(node);
         if !node.values_at_risk().is_empty() {
             let text = format!(
-                "node {name} can't rejoin while its tasks have the only copy of a generated value"
+                "node {name} can't rejoin while its tasks have secret or config values that the \
+                 managers have lost"
             );
             findings.push(finding(Code::TaskHasNewerData, text).about(node_subject(node)));
         }

@@ -117,10 +117,14 @@ fn rejoining_node(
         || restored
         || !node.values_at_risk().is_empty();
     let unsaved = node.values_at_risk().iter().map(|it| UnsavedValue {
-        secret: it.secret_name.clone(),
-        secret_exists: state.secret_named(&it.secret_name).is_some(),
+        name: it.name.clone(),
+        object_id: it.object_id.clone(),
+        is_config: it.is_config,
+        exists: state.payload_id(it.kind(), &it.name).is_some(),
+        is_generated: !it.is_supplied,
+        is_template: it.is_template,
         has_retained_values: (state.retained_values())
-            .any(|kept| kept.name.eq_ignore_ascii_case(&it.secret_name)),
+            .any(|kept| kept.name.eq_ignore_ascii_case(&it.name)),
         is_verifiable: it.is_verifiable,
         stack: it.stack.clone(),
         task: it.task_name.clone(),
@@ -134,7 +138,7 @@ fn rejoining_node(
         waiting,
         possible_clone,
         restored,
-        cannot_report_values: restored && !node.reports_generated_values(),
+        cannot_report_values: restored && !node.reports_values(),
         unsaved_values: unsaved.collect(),
     })
 }
@@ -174,7 +178,7 @@ async fn approve(
         node_ids: vec![node.id.clone()],
     });
     let discard = async || {
-        if body.discard_generated {
+        if body.discard_unsaved {
             let op = SetUnsavedValues {
                 node_ids: vec![node.id.clone()],
                 values: Vec::new(),
@@ -183,8 +187,8 @@ async fn approve(
         }
         Ok::<_, ApiError>(())
     };
-    let is_held = !node.values_at_risk().is_empty()
-        || body.discard_generated && node.unsaved_values.is_some();
+    let is_held =
+        !node.values_at_risk().is_empty() || body.discard_unsaved && node.unsaved_values.is_some();
     if (awaits_approval(&node) || is_held) && pending.is_none() {
         discard().await?;
         api.propose(actor, readmit).await?;

@@ -27,27 +27,35 @@ pub struct ReturningNode {
     pub possible_clone: Option<PossibleClone>,
     /// True if the node needs approval because its record was restored from a backup.
     pub restored: bool,
-    /// True if the node awaits approval after a restore, and can't report its generated values.
+    /// True if the node awaits approval after a restore, and can't report its tasks' values.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub cannot_report_values: bool,
-    /// The generated values that must be saved or discarded before the node can rejoin.
+    /// The secret and config values that must be saved or discarded before the node can rejoin.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unsaved_values: Vec<UnsavedValue>,
 }
 
-/// A value that was generated after the restored backup, and that only a running task has.
+/// A secret or config value that the managers lost in a recovery, and that a running task has.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct UnsavedValue {
-    pub secret: String,
+    /// The name of the secret or config.
+    pub name: String,
+    /// The ID that the secret or config had when the task received it.
+    pub object_id: String,
+    pub is_config: bool,
     pub version: u64,
-    /// True if the cluster has a secret with this name.
-    pub secret_exists: bool,
+    /// True if the cluster has a secret or config with this name.
+    pub exists: bool,
+    /// True if the cluster generated the value.
+    pub is_generated: bool,
+    /// True if the value is a template, so that the task's file has the template's output.
+    pub is_template: bool,
     /// True if the cluster retains the values of a removed secret with this name.
     pub has_retained_values: bool,
     /// True if the cluster can recognize the value once it is saved.
     pub is_verifiable: bool,
-    /// The stack that the secret belongs to, or empty.
+    /// The stack that the secret or config belongs to, or empty.
     pub stack: String,
     /// The task's name, which is also its container's name.
     pub task: String,
@@ -99,9 +107,9 @@ pub struct ReturnWindowRequest {
 pub struct ApproveRequest {
     /// The key digest from `/waxseal/v1/returns`, or a prefix. An empty string accepts any key.
     pub key: String,
-    /// Lets the node rejoin after a restore even if that erases the only copy of a generated value.
+    /// Lets the node rejoin after a recovery even if that erases values that the managers lack.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub discard_generated: bool,
+    pub discard_unsaved: bool,
 }
 
 /// A node that may now rejoin.

@@ -3,6 +3,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Instant};
 
 use parking_lot::{Mutex, RwLock};
+use tokio_util::task::TaskTracker;
 use waxseal_ca::Clock;
 use waxseal_cluster::{
     Applied, State, Wiped, encode_command,
@@ -36,6 +37,8 @@ pub(crate) struct Core {
     pub(crate) closed_ports: Mutex<BTreeSet<String>>,
     pub(crate) latent: LatentFaults,
     pub(crate) unknown_nodes: UnknownNodes,
+    /// Not empty while this manager may have lost changes and the state doesn't show that yet.
+    pub(crate) pending_recoveries: TaskTracker,
     pub(crate) stores: Stores,
     pub(crate) unlock_test: UnlockTest,
 }

@@ -169,6 +169,7 @@ impl World {
             timings: Arc::default(),
             closed_ports: Default::default(),
             unknown_nodes: Default::default(),
+            pending_recoveries: Default::default(),
         })
     }
 }

@@ -7,7 +7,7 @@ use prost_types::Timestamp;
 
 use super::effect::Effect;
 use crate::{
-    Change, Refusal,
+    Change, Refusal, VARIABLES_LEVEL,
     objects::{Cluster, Recovery, SetRecovery, recovery::Cause, timestamps::later},
     state::{State, feature_level::AUDIT_DETAILS_LEVEL, meta::Stamp},
 };
@@ -49,7 +49,24 @@ impl State {
                 ..last
             }
         };
-        Ok(self.store_recovery(recovery).ok_or(Refusal::Stale)?.into())
+        let mut changes = vec![self.store_recovery(recovery).ok_or(Refusal::Stale)?];
+        if op.cause.is_some() && self.feature_level() >= VARIABLES_LEVEL {
+            changes.extend(self.require_value_checks(stamp));
+        }
+        Ok(changes.into())
+    }
+
+    /// Makes each node's next session wait if its tasks have values that the managers have lost.
+    fn require_value_checks(&mut self, stamp: &Stamp) -> Vec<Change> {
+        let nodes = self
+            .nodes()
+            .filter(|it| it.reports_values() && it.unsaved_values.is_none());
+        let ids: Vec<_> = nodes.map(|it| it.id.clone()).collect();
+        let effect = self.change_nodes(&ids, stamp, |node| {
+            node.unsaved_values = Some(Box::default());
+            Some(())
+        });
+        effect.changes
     }
 
     fn store_recovery(&mut self, recovery: Recovery) -> Option<Change> {

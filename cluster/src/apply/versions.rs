@@ -207,7 +207,11 @@ impl State {
         check_payload(step.kind, data.len())?;
         if !self.is_current_data(step.kind, &step.object_id, &data) {
             self.add_version(step, data, false, author, stamp)?;
-        } else if !self.awaits_decision(step.kind, &step.object_id) {
+        } else if !self.awaits_decision(step.kind, &step.object_id)
+            && !self
+                .values_to_save(step.kind, &step.object_id)
+                .any(|it| it.is_supplied)
+        {
             return Ok(());
         }
         self.record_decision(&mut step.history, stamp);
@@ -301,9 +305,14 @@ impl State {
             .secret(&step.object_id)
             .filter(|_| kind == Kind::Secret);
         let is_manual = !deployed && step.supplied.is_none();
+        // The secret may have used another driver when the backup was created.
+        let was_generated = is_manual
+            && self
+                .values_to_save(kind, &step.object_id)
+                .any(|it| !it.is_supplied);
         step.history.versions.push(VersionRecord {
             number,
-            was_generated: is_manual && secret.is_some_and(|it| self.awaits_rescue(it)),
+            was_generated,
             created_at: Some(stamp.time),
             deployed,
             created_by: author.to_owned(),

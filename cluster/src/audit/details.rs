@@ -126,7 +126,7 @@ pub(super) fn of_command(state: &State, op: &Op) -> Fields {
         Op::RevokeCertificates(op) => _ = new.set("reason", &op.reason).set("force", op.force),
         Op::ApproveReturn(op) => _ = new.set("key", hex::encode(&op.public_key_digest)),
         Op::ApproveRestored(_) => _ = new.set("restored", true),
-        Op::SetUnsavedValues(_) => _ = new.set("discard-generated", true),
+        Op::SetUnsavedValues(_) => _ = new.set("discard-unsaved", true),
         Op::MoveEngine(op) => _ = new.set("host", &op.host_node_id),
         Op::CreateJoinToken(op) => if let Some(token) = &op.token {
             new.set("uses", token.uses).each("cidr", &token.cidrs).each("label", token.labels.keys());

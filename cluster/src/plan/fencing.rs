@@ -88,7 +88,8 @@ impl Fence {
         };
         // After a recovery, an unknown task may be newer than the state, and a removed node may be
         // in the other half of a split cluster.
-        let has_history = state.history_gap().is_none();
+        let has_history =
+            state.history_gap().is_none() && node.is_none_or(|it| it.unsaved_values.is_none());
         let knows_all = match node {
             Some(node) => has_history && is_own && node_state(node) == NodeState::Down,
             None if state.is_banned(node_id) && (is_own || has_history) => has_history,

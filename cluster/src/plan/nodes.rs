@@ -134,10 +134,16 @@ pub fn check_nodes(
     let mut changes = Changes::default();
     let grace = reconnect_grace(state);
     for node in state.nodes() {
-        if awaits_approval(node) || !node.values_at_risk().is_empty() {
+        let known = node_state(node);
+        let is_held = !node.values_at_risk().is_empty();
+        if is_held && known == NodeState::Ready {
+            let message = "its tasks have unsaved values; run `waxseal node returns`";
+            plan.observations
+                .push(observation(node, NodeState::Unknown, message));
+        }
+        if is_held || awaits_approval(node) {
             continue;
         }
-        let known = node_state(node);
         let session = sessions(&node.id);
         let judged = match session {
             // A node with an open session has presented a valid certificate.

@@ -23,7 +23,6 @@ mod tests;
 pub use generated::{RETENTION_SECS, RetainedName};
 pub use health::{Reports, SourceHealth};
 pub use keys::login_issuer;
-pub use only_copy::ComparedDigests;
 pub use origin::{GENERATE_DRIVER, take_origin};
 pub use source::{DEFAULT_REFRESH_SECS, PLUGIN_SOURCE_PREFIX};
 pub use supply::{Comparison, Fetch, Group, Member, RefreshOptions, StoredValue};

@@ -3,56 +3,15 @@
 //! Every version that a secret has while it uses the `generate` driver counts as generated, even
 //! after the driver changes. That includes manual updates, which may put a rescued value back.
 
-use std::collections::BTreeMap;
-
 use prost_types::Timestamp;
-use sha2::{Digest, Sha256};
-use subtle::ConstantTimeEq;
-use waxseal_secrets::{KEPT_VERSIONS, Kind, MAX_VERSIONS};
+use waxseal_secrets::{KEPT_VERSIONS, MAX_VERSIONS};
 
 use super::RETENTION_SECS;
 use crate::{
     State,
-    objects::{HeldValue, Node, Secret, VersionHistory, timestamps::micros},
+    objects::{Secret, VersionHistory, timestamps::micros},
     secret_name,
-    state::feature_level::{SAFE_SECRETS_LEVEL, reported_feature_level},
 };
-
-/// Maximum number of distinct digests that a manager compares per node and secret. An honest node
-/// sends one for each version that its tasks use.
-const MAX_DIGESTS: usize = 32;
-
-/// The digests that this manager has compared, keyed by node ID and lowercase secret name.
-///
-/// A node learns whether a digest matches. Without a limit, it could therefore guess a weak value
-/// that an operator has supplied.
-#[derive(Default)]
-pub struct ComparedDigests(BTreeMap<(String, String), Vec<[u8; 32]>>);
-
-impl ComparedDigests {
-    /// Returns true if the managers lack a value that a node's task has. Once the node reaches its
-    /// limit, any new digest is cleared instead of compared.
-    pub fn lacks_value(&mut self, state: &State, node_id: &str, held: &mut HeldValue) -> bool {
-        let (id, name) = (&held.secret_id, &held.secret_name);
-        if state
-            .version_bytes(Kind::Secret, id, held.version)
-            .is_some()
-        {
-            return false;
-        }
-        if state.secret_named(name).is_none() && state.retained(name).is_none() {
-            return true;
-        }
-        let key = (node_id.to_owned(), name.to_ascii_lowercase());
-        let compared = self.0.entry(key).or_default();
-        match <[u8; 32]>::try_from(held.digest.as_slice()) {
-            Ok(digest) if compared.contains(&digest) => {}
-            Ok(digest) if compared.len() < MAX_DIGESTS => compared.push(digest),
-            _ => held.digest.clear(),
-        }
-        !state.has_saved(held)
-    }
-}
 
 impl Secret {
     /// Returns true if the secret currently uses the `generate` driver.
@@ -72,25 +31,6 @@ impl Secret {
     pub fn has_generated_values(&self) -> bool {
         let mut versions = self.history.iter().flat_map(|it| &it.versions);
         self.uses_generate() || versions.any(|it| it.was_generated)
-    }
-}
-
-impl Node {
-    /// Returns true if this node lists its tasks' generated values when it connects.
-    pub fn reports_generated_values(&self) -> bool {
-        reported_feature_level(self) >= Some(SAFE_SECRETS_LEVEL)
-    }
-
-    /// Returns the generated values that would be lost if this node rejoined after a restore.
-    pub fn values_at_risk(&self) -> &[HeldValue] {
-        self.unsaved_values.as_ref().map_or(&[], |it| &it.values)
-    }
-}
-
-impl HeldValue {
-    /// Returns the digest by which the managers recognize a value that an operator has saved.
-    pub fn digest_of(data: &[u8]) -> Vec<u8> {
-        Sha256::digest(data).to_vec()
     }
 }
 
@@ -172,35 +112,5 @@ impl State {
             .collect();
         names.sort_unstable();
         names
-    }
-
-    /// Returns true if a node waits for an operator to save one of this secret's generated values.
-    /// The secret may have used another driver when the backup was created.
-    pub(crate) fn awaits_rescue(&self, secret: &Secret) -> bool {
-        let mut held = self.nodes().flat_map(|it| it.values_at_risk());
-        held.any(|it| it.secret_name.eq_ignore_ascii_case(secret_name(secret)))
-    }
-
-    /// Returns true if the digest of a task's value matches a generated value with the same name.
-    fn has_saved(&self, held: &HeldValue) -> bool {
-        let matches = |data: &[u8]| bool::from(HeldValue::digest_of(data).ct_eq(&held.digest));
-        // Other secrets aren't compared, so that a node can't test its guesses of their values.
-        let is_saved = self.secret_named(&held.secret_name).is_some_and(|secret| {
-            let history = self
-                .full_history(Kind::Secret, &secret.id)
-                .unwrap_or_default();
-            let generated = history
-                .numbers()
-                .filter(|it| secret.is_generated_version(*it));
-            generated
-                .filter_map(|it| self.version_data(Kind::Secret, &secret.id, it))
-                .any(|data| matches(&data))
-        });
-        let is_retained = self.retained(&held.secret_name).is_some_and(|retained| {
-            retained
-                .all_data()
-                .any(|it| matches(&self.cipher.open(&it.sealed)))
-        });
-        is_saved || is_retained
     }
 }

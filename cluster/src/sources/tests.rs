@@ -536,9 +536,9 @@ fn a_retained_value_that_two_stacks_could_own_blocks_confinement_until_it_has_a_
 fn a_rescued_value_is_protected_although_its_secret_isnt_generated() {
     let mut state = cluster();
     run(&mut state, create("s", "pw", b"from a file", None)).unwrap();
-    let mut digests = super::ComparedDigests::default();
+    let mut digests = crate::versions::ComparedDigests::default();
     let mut held = crate::objects::HeldValue {
-        secret_name: "pw".into(),
+        name: "pw".into(),
         digest: crate::objects::HeldValue::digest_of(b"rescued"),
         ..Default::default()
     };
@@ -560,13 +560,37 @@ fn a_rescued_value_is_protected_although_its_secret_isnt_generated() {
 }
 
 #[test]
+fn a_node_cannot_test_a_guess_at_a_value_until_an_operator_supplies_it_again() {
+    let mut state = cluster();
+    run(&mut state, create("s", "pw", b"weak", None)).unwrap();
+    let mut restored = Cluster::clone(state.cluster().unwrap());
+    restored.history_gap = Some(at(2_000_000_000));
+    state.set_cluster(restored);
+    let mut held = crate::objects::HeldValue {
+        name: "pw".into(),
+        is_supplied: true,
+        ..Default::default()
+    };
+    let mut node = crate::objects::Node::clone(state.nodes().next().unwrap());
+    node.unsaved_values.get_or_insert_default().values = vec![held.clone()];
+    state.set_node(&node.id.clone(), Some(node));
+    held.digest = crate::objects::HeldValue::digest_of(b"weak");
+    let mut digests = crate::versions::ComparedDigests::default();
+    assert!(digests.lacks_value(&state, "n", &mut held));
+    let update = versions("s", Change::Data("weak".into()));
+    run(&mut state, Op::ChangeVersions(update)).unwrap();
+    assert!(!digests.lacks_value(&state, "n", &mut held));
+    assert!(state.generated_without_backup().is_empty());
+}
+
+#[test]
 fn a_node_gets_only_a_few_guesses_at_a_value() {
     let mut state = cluster();
     run(&mut state, create("s", "pin", b"77", Some(generated()))).unwrap();
-    let mut digests = super::ComparedDigests::default();
+    let mut digests = crate::versions::ComparedDigests::default();
     let mut is_right = |node: &str, guess: u32| {
         let mut held = crate::objects::HeldValue {
-            secret_name: ["pin", "PIN"][guess as usize % 2].into(),
+            name: ["pin", "PIN"][guess as usize % 2].into(),
             digest: crate::objects::HeldValue::digest_of(guess.to_string().as_bytes()),
             ..Default::default()
         };

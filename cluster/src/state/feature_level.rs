@@ -194,7 +194,7 @@ impl Op {
             Op::ChangeVersions(op) if op.changes.iter().any(|it| it.safe) => {
                 (SAFE_SECRETS_LEVEL, "a safe rollout")
             }
-            Op::SetUnsavedValues(_) => (SAFE_SECRETS_LEVEL, "checking a node's generated values"),
+            Op::SetUnsavedValues(_) => (SAFE_SECRETS_LEVEL, "checking a node's unsaved values"),
             Op::ChangeVersions(_) | Op::OrderVersions(_) => {
                 (VERSIONS_LEVEL, "changing the data of a secret or config")
             }

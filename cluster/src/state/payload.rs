@@ -138,10 +138,14 @@ impl State {
 
     /// Returns true if an object of this kind already has the ID or the name.
     pub(crate) fn is_payload_taken(&self, kind: Kind, id: &str, name: &str) -> bool {
-        let is_name_taken = match kind {
-            Kind::Secret => self.secret_names.get(name).is_some(),
-            Kind::Config => self.config_names.get(name).is_some(),
-        };
-        is_name_taken || self.payload(kind, id).is_some()
+        self.payload_id(kind, name).is_some() || self.payload(kind, id).is_some()
+    }
+
+    /// Returns the ID of the secret or config with this name.
+    pub fn payload_id(&self, kind: Kind, name: &str) -> Option<&str> {
+        match kind {
+            Kind::Secret => Some(&self.secret_names.get(name)?.id),
+            Kind::Config => Some(&self.config_names.get(name)?.id),
+        }
     }
 }

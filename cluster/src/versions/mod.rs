@@ -31,6 +31,7 @@ mod orders;
 mod supplied;
 #[cfg(test)]
 mod tests;
+mod unsaved;
 
 pub use crate::state::history::present_version;
 pub use gap::OverwriteBlocker;
@@ -44,3 +45,4 @@ pub use orders::{
 pub(crate) use orders::{order_number, version_in};
 pub(crate) use supplied::Supplied;
 pub use supplied::{STACK_LABEL, stack_of};
+pub use unsaved::ComparedDigests;

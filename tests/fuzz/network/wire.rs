@@ -133,7 +133,7 @@ fn messages() -> Vec<Vec<u8>> {
         ..NodeDescription::default()
     };
     let session = swarmkit::SessionRequest {
-        generated_values: Vec::new(),
+        held_values: Vec::new(),
         description: Some(description),
         session_id: "session".to_owned(),
     };

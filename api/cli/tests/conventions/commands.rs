@@ -78,7 +78,7 @@ pub(crate) const COMMANDS: &[(&str, &[Kind])] = &[
     ("network ls", &[Lists("")]),
     ("network mtu", &[Reports]),
     ("network rotate-keys", &[Reports, Waits("", "/rotate"), Destroys("")]),
-    ("node approve", &[Reports, Waits("x2", "/approve"), Destroys("--discard-generated x2")]),
+    ("node approve", &[Reports, Waits("x2", "/approve"), Destroys("--discard-unsaved x2")]),
     ("node demote", &[NoResult, REMOVES]),
     ("node inspect", &[Reports]),
     ("node ls", &[Lists("")]),

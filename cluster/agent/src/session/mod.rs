@@ -6,7 +6,7 @@
 //! aren't affected.
 
 mod adopt;
-mod generated;
+mod held_values;
 mod logs;
 pub(crate) mod managers;
 pub(crate) mod node_description;
@@ -282,7 +282,7 @@ impl SessionLoop {
         let mut request = Request::new(SessionRequest {
             description: Some(description),
             session_id: self.session_id.clone(),
-            generated_values: generated::held_values(&self.context),
+            held_values: held_values::report(&self.context),
         });
         announce_time(&mut request, self.context.now());
         let mut dispatcher = channel.dispatcher();
@@ -697,7 +697,7 @@ async fn follow_assignments(
     while let Some(message) = messages.message().await.map_err(failed)? {
         let set = stream.apply(message)?;
         context.assigned.send_replace(Some(set.clone()));
-        generated::save(context, set, &mut saved);
+        held_values::save(context, set, &mut saved);
         reject_unusable(context, set);
         assigned.send_replace(Some(context.containers.take(set)));
     }

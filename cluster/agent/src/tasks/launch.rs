@@ -323,6 +323,8 @@ mod tests {
         let mut set = AssignedSet::default();
         let payload = Payload {
             is_generated: false,
+            is_from_source: false,
+            stack: None,
             data: Zeroizing::new(b"hunter2".to_vec()),
             template_driver: None,
             version: 1,

@@ -240,6 +240,8 @@ mod tests {
     fn template(data: &[u8], driver: &str) -> Arc<Payload> {
         Arc::new(Payload {
             is_generated: false,
+            is_from_source: false,
+            stack: None,
             data: Zeroizing::new(data.to_vec()),
             template_driver: Some(driver.to_owned()),
             version: 1,

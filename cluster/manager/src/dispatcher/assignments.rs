@@ -71,6 +71,7 @@ impl AssignmentSource for NodeAssignments<'_> {
         Some(match kind {
             Kind::Secret => {
                 let mut secret = Secret::clone(state.secret(object_id)?);
+                secret.is_from_source = state.is_from_source(&secret, &data);
                 secret.spec.as_mut()?.data = data;
                 secret.created_by.clear();
                 secret.is_generated = secret.is_generated_version(payload.version);

@@ -1,61 +1,40 @@
-//! Prevents a node from rejoining after a restore while its tasks have the only copy of a generated
-//! value. Its first session would stop every task that the backup doesn't list.
+//! Prevents a node from rejoining after a recovery while its tasks have the only copy of a secret
+//! or config value. Its first session would stop every task that the managers don't know.
 
 use tonic::Status;
 use waxseal_cluster::{
-    is_final,
-    objects::{HeldValue, SetUnsavedValues, TaskState, command::Op},
+    State, VARIABLES_LEVEL,
+    objects::{HeldValue, SetUnsavedValues, command::Op},
 };
 
 use super::service::Dispatcher;
-
-/// Maximum number of values to record. The others appear once these have been saved.
-const MAX_RECORDED: usize = 20;
-
-/// Maximum length of each string that a node supplies.
-const MAX_TEXT_BYTES: usize = 512;
 
 /// Records which of a node's values are at risk, and fails if there are any.
 pub(super) async fn check(
     Dispatcher { core, digests, .. }: &Dispatcher,
     node_id: &str,
-    mut values: Vec<HeldValue>,
+    held: Vec<HeldValue>,
 ) -> Result<(), Status> {
-    let recorded = core.read(|state| {
-        let recorded = state.node(node_id)?.unsaved_values.clone()?;
-        let mut digests = digests.lock();
-        values.retain_mut(|it| digests.lacks_value(state, node_id, it));
-        // A task that the backup lists keeps running, so it isn't a reason to hold the node. If the
-        // node is held anyway, the operator gets one complete list.
-        let keeps_running = |it: &HeldValue| {
-            state
-                .task(&it.task_id)
-                .is_some_and(|it| it.desired_state() < TaskState::Shutdown && !is_final(it))
-        };
-        if recorded.values.is_empty() && values.iter().all(keeps_running) {
-            values.clear();
-        }
-        Some(recorded.values)
+    let must_wait = |state: &State| {
+        let level = state.cluster().map_or(0, |it| it.feature_level);
+        level >= VARIABLES_LEVEL && !state.keeps_tasks_running(node_id, &held)
+    };
+    if !core.pending_recoveries.is_empty() && core.read(must_wait) {
+        return Err(Status::unavailable(
+            "the leader hasn't recorded the cluster's recovery yet; run `waxseal doctor` on a \
+             manager if this persists",
+        ));
+    }
+    let checked = core.read(|state| {
+        let node = state
+            .node(node_id)
+            .filter(|it| it.unsaved_values.is_some())?;
+        let values = digests.lock().unsaved_values(state, node, held);
+        Some((node.values_at_risk().to_vec(), values))
     });
-    let Some(recorded) = recorded else {
+    let Some((recorded, values)) = checked else {
         return Ok(());
     };
-    values.sort_by(|a, b| (&a.secret_name, a.version).cmp(&(&b.secret_name, b.version)));
-    values.dedup_by(|a, b| (&a.secret_id, a.version) == (&b.secret_id, b.version));
-    values.truncate(MAX_RECORDED);
-    for it in &mut values {
-        it.is_verifiable = !std::mem::take(&mut it.digest).is_empty();
-        for text in [
-            &mut it.secret_id,
-            &mut it.secret_name,
-            &mut it.task_id,
-            &mut it.task_name,
-            &mut it.stack,
-            &mut it.path,
-        ] {
-            text.truncate(text.floor_char_boundary(MAX_TEXT_BYTES));
-        }
-    }
     let is_safe = values.is_empty();
     if is_safe || values != recorded {
         let op = Op::SetUnsavedValues(SetUnsavedValues {
@@ -72,7 +51,7 @@ pub(super) async fn check(
         return Ok(());
     }
     Err(Status::unavailable(
-        "a task on this node has the only copy of a value that was generated after the backup; run \
+        "a task on this node has a secret or config value that the managers have lost; run \
          `waxseal node returns` on a manager to see how to save it",
     ))
 }

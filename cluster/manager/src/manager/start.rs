@@ -137,6 +137,7 @@ impl Manager {
             timings: Arc::clone(&raft_node.monitor.timings),
             closed_ports: Default::default(),
             unknown_nodes: Default::default(),
+            pending_recoveries: Default::default(),
         });
         let connection = LeaderConnection {
             core: Arc::clone(&core),
@@ -287,6 +288,7 @@ impl Manager {
 
     fn record_recovery(&self, cause: Cause) -> impl Future<Output = Option<()>> + use<> {
         let recording = recovery::record(Arc::clone(&self.core), self.raft.log.clone(), cause);
+        let recording = self.core.pending_recoveries.track_future(recording);
         self.stopped.clone().run_until_cancelled_owned(recording)
     }
 

@@ -96,7 +96,7 @@ async fn open_session(channel: &ManagerChannel, previous_id: &str) -> Streaming<
         ..EngineDescription::default()
     };
     let request = SessionRequest {
-        generated_values: Vec::new(),
+        held_values: Vec::new(),
         description: Some(NodeDescription {
             engine: Some(engine),
             ..NodeDescription::default()

@@ -132,7 +132,7 @@ impl Facts {
             let Secret {
                 policy, origin,
                 id: _, meta: _, spec: _, internal: _, history: _, created_by: _, generated_in: _,
-                is_generated: _,
+                is_generated: _, is_from_source: _,
             } = secret;
             facts.policy(state, "secret", secret_name(secret), policy.as_deref());
             origin.iter().for_each(|origin| facts.origin(state, secret, origin));

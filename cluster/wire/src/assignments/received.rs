@@ -2,7 +2,11 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use waxseal_cluster::{objects::Task, present_version, versions::objects_of};
+use waxseal_cluster::{
+    objects::Task,
+    present_version,
+    versions::{objects_of, stack_of},
+};
 use waxseal_secrets::Kind;
 use zeroize::Zeroizing;
 
@@ -22,8 +26,12 @@ pub struct Payload {
     pub template_driver: Option<String>,
     /// The version number. Always 1 from a stock manager.
     pub version: u64,
-    /// True if the cluster generated the data, so that a task may have the only copy.
+    /// True if the cluster generated the data.
     pub is_generated: bool,
+    /// True if a secret source supplied the data, so that a task never has the only copy.
+    pub is_from_source: bool,
+    /// The stack that the secret or config belongs to.
+    pub stack: Option<String>,
 }
 
 /// A snapshot of a node's tasks and their secrets and configs. It is cheap to clone.
@@ -125,7 +133,8 @@ impl AssignmentStream {
 impl AssignedSet {
     fn change(&mut self, action: Action, item: Item) {
         let is_generated = matches!(&item, Item::Secret(it) if it.is_generated);
-        let (key, data, templating, history) = match item {
+        let is_from_source = matches!(&item, Item::Secret(it) if it.is_from_source);
+        let (key, annotations, data, templating, history) = match item {
             Item::Task(task) => {
                 match action {
                     Action::Update => self.tasks.insert(task.id.clone(), Arc::new(task)),
@@ -135,11 +144,23 @@ impl AssignedSet {
             }
             Item::Secret(secret) => {
                 let (key, spec) = ((Kind::Secret, secret.id), secret.spec.unwrap_or_default());
-                (key, spec.data, spec.templating, secret.history)
+                (
+                    key,
+                    spec.annotations,
+                    spec.data,
+                    spec.templating,
+                    secret.history,
+                )
             }
             Item::Config(config) => {
                 let (key, spec) = ((Kind::Config, config.id), config.spec.unwrap_or_default());
-                (key, spec.data, spec.templating, config.history)
+                (
+                    key,
+                    spec.annotations,
+                    spec.data,
+                    spec.templating,
+                    config.history,
+                )
             }
         };
         let payload = Payload {
@@ -150,6 +171,8 @@ impl AssignedSet {
                 .filter(|name| !name.is_empty()),
             version: present_version(history.as_deref()),
             is_generated,
+            is_from_source,
+            stack: stack_of(annotations.as_ref()).cloned(),
         };
         match action {
             Action::Update => self.payloads.insert(key, Arc::new(payload)),

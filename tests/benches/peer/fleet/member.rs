@@ -216,7 +216,7 @@ impl Member {
         let dialling = fleet.dial(dialler, self.source, &self.identity.certified);
         let mut connection = dialling.await?;
         let request = SessionRequest {
-            generated_values: Vec::new(),
+            held_values: Vec::new(),
             description: Some(self.description()),
             session_id: self.session_id.clone(),
         };

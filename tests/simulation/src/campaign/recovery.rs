@@ -121,7 +121,7 @@ impl Cluster {
         fs::write(&identity, IDENTITY)?;
         let node = &self.member(name)?.node;
         let flags = format!(
-            "--approve-nodes --identity {identity} --advertise-addr {}",
+            "--approve-nodes --detach --identity {identity} --advertise-addr {}",
             node.remote()
         );
         node.cli

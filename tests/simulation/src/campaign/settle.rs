@@ -217,12 +217,20 @@ impl Member {
     }
 }
 
-/// Admits the nodes that were offline for longer than the return window.
+/// Admits the nodes that were offline for longer than the return window, or that have values that
+/// a recovery lost.
 fn approve_rejoins(leader: &Member) -> Result<()> {
     let returns: Value = leader.read("/waxseal/v1/returns")?;
     for node in returns["nodes"].as_array().into_iter().flatten() {
-        if node["waiting"]["approved"] == false {
-            let id = node["node_id"].as_str().unwrap_or_default();
+        let id = node["node_id"].as_str().unwrap_or_default();
+        if node["unsaved_values"].is_array() {
+            say(format_args!(
+                "  discarding the values on {}",
+                node["hostname"]
+            ));
+            let discard = ["node", "approve", "--detach", "--discard-unsaved", id];
+            report(leader.node.cli.ok(&discard).map(drop));
+        } else if node["waiting"]["approved"] == false {
             say(format_args!("  approving {}", node["hostname"]));
             report(leader.node.cli.ok(&["node", "approve", id]).map(drop));
         }

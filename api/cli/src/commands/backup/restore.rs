@@ -114,7 +114,7 @@ async fn readmit_nodes(
          started after\nthe backup stop when their node reconnects. If a task has the only copy \
          of a newer secret or config,\ncopy the file first, and save it with `waxseal secret \
          update` or `waxseal config update`.\n\nWorkers with this version of Waxseal wait until \
-         you've saved their generated secrets. Stock\nDocker Engines and older workers can't \
+         you've saved those values. Stock Docker Engines\nand older workers can't \
          report them, so copy the files from their tasks first.",
     )?;
     if approves_later && waiting > 0 {

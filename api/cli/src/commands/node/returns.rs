@@ -39,10 +39,10 @@ pub(crate) struct ApproveArgs {
     /// Approve all nodes that have been waiting since the cluster was restored from a backup
     #[arg(long, conflicts_with_all = ["node", "key"])]
     restored: bool,
-    /// Let the node rejoin even if its tasks have the only copy of a generated value
+    /// Let the node rejoin even if its tasks have secret or config values that the managers lack
     #[arg(long, conflicts_with = "restored")]
-    discard_generated: bool,
-    /// Don't ask for confirmation if a node can't report its generated values
+    discard_unsaved: bool,
+    /// Don't ask for confirmation if a node can't report its tasks' values
     #[arg(short, long)]
     yes: bool,
     #[command(flatten)]
@@ -122,7 +122,7 @@ pub(super) async fn list(client: &Client, args: ListArgs) -> Result<(), Failure>
                 node.hostname.clone(),
                 String::new(),
                 String::new(),
-                "has the only copy of a generated value; see below".to_owned(),
+                "has values that the managers lack; see below".to_owned(),
             ]);
         }
         if let Some(clone) = &node.possible_clone {
@@ -152,12 +152,14 @@ pub(super) async fn approve(client: &Client, args: ApproveArgs) -> Result<(), Fa
     if args.dry_run {
         return preview_approval(client, &args).await;
     }
-    if !args.discard_generated {
+    if !args.discard_unsaved {
         unsaved::confirm_approval(client, args.node.as_deref(), args.yes).await?;
     }
     let mut result = args.format.aside(approve_nodes(client, &args)).await?;
-    if args.discard_generated {
-        output::note("any generated values that only this node's tasks have will be discarded");
+    if args.discard_unsaved {
+        output::note(
+            "any secret or config values that only this node's tasks have will be discarded",
+        );
     }
     let checks = async {
         if args.wait.detach {
@@ -191,19 +193,19 @@ async fn preview_approval(client: &Client, args: &ApproveArgs) -> Result<(), Fai
     let mut actions = Vec::new();
     for node in &returns.nodes {
         actions.push(format!("approve node {} ({})", node.node_id, node.hostname));
-        let lost = node
-            .unsaved_values
-            .iter()
-            .filter(|_| args.discard_generated);
+        let lost = node.unsaved_values.iter().filter(|_| args.discard_unsaved);
         actions.extend(lost.map(|it| {
             format!(
-                "discard the only copy of secret {}, which task {} has",
-                it.secret, it.task
+                "discard version {} of {} {}, which task {} has",
+                it.version,
+                unsaved::kind(it),
+                it.name,
+                it.task
             )
         }));
     }
-    if args.discard_generated {
-        let unreported = "discard any generated values that the node hasn't reported yet";
+    if args.discard_unsaved {
+        let unreported = "discard any unsaved values that the node hasn't reported yet";
         actions.push(unreported.to_owned());
     }
     if let Some(node) = args.node.as_ref().filter(|_| actions.is_empty()) {
@@ -237,7 +239,7 @@ async fn approve_nodes(client: &Client, args: &ApproveArgs) -> Result<serde_json
     };
     let body = ApproveRequest {
         key: args.key.clone().unwrap_or_default(),
-        discard_generated: args.discard_generated,
+        discard_unsaved: args.discard_unsaved,
     };
     let path = format!("/waxseal/v1/nodes/{}/approve", segment(node));
     let Approval { node_id, key, addr } = client.post(&path, &body).await?;

@@ -1,7 +1,7 @@
-//! Explains how to save the generated values that only running tasks have after a restore.
+//! Explains how to save the values that only running tasks have after a recovery.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     io::{self, IsTerminal},
     time::Duration,
 };
@@ -38,14 +38,14 @@ pub(crate) fn warn_unreported(returns: &Returns) -> bool {
         return false;
     }
     output::note(format!(
-        "\nwarning: these workers can't report generated secrets, because they run a stock Docker \
-         Engine or an\nolder Waxseal: {}\n\nApproving a worker stops the tasks that started \
-         after the backup. Those tasks may have the only\ncopy of a generated secret. To save \
+        "\nwarning: these workers can't report their tasks' secrets, because they run a stock \
+         Docker Engine or\nan older Waxseal: {}\n\nApproving a worker stops the tasks that \
+         started after the backup. Those tasks may have the only\ncopy of a secret. To save \
          their secrets, first run this as root on each worker:\n{COPY_SECRETS}\nFor a native \
-         task, or a secret outside /run/secrets, copy the file from /proc/PID/root. Then store\n\
-         each generated value with `waxseal secret update NAME FILE`. If the secret doesn't \
-         exist, create it\nfirst with `waxseal secret create NAME --driver generate`. For a \
-         stack's secret, add\n`--label com.docker.stack.namespace=STACK`.",
+         task, a config, or a secret outside /run/secrets, copy the file from /proc/PID/root.\n\
+         Then store each newer value with `waxseal secret update NAME FILE`. If a generated \
+         secret doesn't\nexist, create it first with `waxseal secret create NAME --driver \
+         generate`. For a stack's secret,\nadd `--label com.docker.stack.namespace=STACK`.",
         hosts.join(", ")
     ));
     true
@@ -111,7 +111,7 @@ pub(crate) fn check(waited: Option<&Returns>) -> Result<(), Failure> {
         Some(returns) => {
             explain(returns)?;
             return Err(Failure::refused(
-                "some approved nodes can't rejoin until you save their generated values",
+                "some approved nodes can't rejoin until you save or discard their tasks' values",
             )
             .hint("follow the steps above; `waxseal node returns` shows them again"));
         }
@@ -124,40 +124,56 @@ pub(crate) fn check(waited: Option<&Returns>) -> Result<(), Failure> {
 }
 
 pub(super) fn explain(returns: &Returns) -> Result<(), Failure> {
-    let mut created = BTreeSet::new();
-    for node in returns
+    let nodes = returns
         .nodes
         .iter()
-        .filter(|it| !it.unsaved_values.is_empty())
-    {
-        let host = shown(&node.hostname);
-        for value in &node.unsaved_values {
-            output::line(steps(
-                &host,
-                value,
-                !value.secret_exists && created.insert(&value.secret),
-            ))?;
+        .filter(|it| !it.unsaved_values.is_empty());
+    // Saving a value makes it current, so list the newest version last. The same version number can
+    // have different data on two nodes if a secret was removed and created again.
+    let mut values = BTreeMap::new();
+    for node in nodes.clone() {
+        for it in &node.unsaved_values {
+            let key = (kind(it), &it.name, it.version, &it.object_id);
+            values.entry(key).or_insert((&node.hostname, it));
         }
+    }
+    let mut created = BTreeSet::new();
+    for (host, value) in values.values() {
+        let must_create = !value.exists && created.insert((kind(value), &value.name));
+        output::line(steps(&shown(host), value, must_create))?;
+    }
+    if !values.is_empty() {
+        output::line(
+            "\nEach value that you save becomes the current version. If you still have a value's \
+             original file,\nyou can use that file instead, or deploy its stack again.",
+        )?;
+    }
+    for node in nodes {
+        let host = shown(&node.hostname);
         let next = if node.unsaved_values.iter().all(|it| it.is_verifiable) {
             "The node rejoins once you've saved these values.\nIf it still waits after that, the \
              saved data doesn't match, so copy it again.\nIf you don't need the values, run:"
         } else {
-            "The node's daemon restarted, so Waxseal can't verify\nwhat you save. Check each \
+            "Waxseal restarted on this node, so it can't verify\nwhat you save. Check each \
              file before you save it. When all values are saved, run:"
         };
         output::line(format!(
             "\nThe tasks on {host} keep running. {next}\n\n    \
-             waxseal node approve --discard-generated {}",
+             waxseal node approve --discard-unsaved {}",
             shell_word(&node.node_id)
         ))?;
     }
     Ok(())
 }
 
+pub(super) fn kind(value: &UnsavedValue) -> &'static str {
+    if value.is_config { "config" } else { "secret" }
+}
+
 fn steps(host: &str, value: &UnsavedValue, must_create: bool) -> String {
     // These strings come from the node, so they must not be interpreted as options or paths.
-    let name = |text: &str| shell_word(text.trim_start_matches(['-', '.']).replace('/', "_"));
-    let (secret, task) = (name(&value.secret), name(&value.task));
+    let word = |text: &str| shell_word(text.trim_start_matches(['-', '.']).replace('/', "_"));
+    let (kind, name, task) = (kind(value), word(&value.name), word(&value.task));
     let read = match value.pid {
         // Many images don't have `cat`, and `docker exec` would write that error to the file.
         0 => format!(
@@ -173,20 +189,36 @@ fn steps(host: &str, value: &UnsavedValue, must_create: bool) -> String {
         "" => String::new(),
         stack => format!(" --label com.docker.stack.namespace={}", shell_word(stack)),
     };
-    let file = format!("{secret}.{}.value", value.version);
-    let mut save = format!("    waxseal secret update {secret} {file}");
-    if must_create {
-        save = format!("    waxseal secret create {secret} --driver generate{label}\n{save}");
+    let version = value.version;
+    let id: String = value
+        .object_id
+        .chars()
+        .filter(char::is_ascii_alphanumeric)
+        .take(6)
+        .collect();
+    let file = format!("{name}.{id}.{version}.value");
+    let (driver, edit) = match value.is_template {
+        true => (
+            " --template-driver golang",
+            "The file has a template's output. Replace its contents with the original template.\n",
+        ),
+        false => ("", ""),
+    };
+    let mut save = format!("    waxseal {kind} update {name} {file}");
+    if must_create && value.is_generated {
+        save = format!("    waxseal secret create {name} --driver generate{label}\n{save}");
         // Pruning erases the new secret's initial value. Skip it if that is a retained value, which
         // is still needed.
         if !value.has_retained_values {
-            save += &format!("\n    waxseal secret prune --keep 1 {secret}");
+            save += &format!("\n    waxseal secret prune --keep 1 {name}");
         }
+    } else if must_create {
+        save = format!("    waxseal {kind} create{driver}{label} {name} {file}");
     }
     format!(
-        "\nTask {task} has the only copy of the generated secret {secret}.\nOn {host}, run this as \
-         root:\n\n    (umask 077; {read} >{file})\n\nMove the file to this manager, and keep it \
-         until your next backup. Then run:\n\n{save}"
+        "\nTask {task} has version {version} of {kind} {name}, which the managers lack.\nOn \
+         {host}, run this as root:\n\n    (umask 077; {read} >{file})\n\n{edit}Move the file to \
+         this manager, and keep it until your next backup. Then run:\n\n{save}"
     )
 }
 
@@ -198,7 +230,8 @@ mod tests {
     fn the_steps_need_nothing_from_the_image_and_keep_retained_values() {
         for has_retained_values in [false, true] {
             let value = UnsavedValue {
-                secret: "pw".into(),
+                name: "pw".into(),
+                is_generated: true,
                 task: "db.1.x".into(),
                 path: "/run/secrets/pw".into(),
                 has_retained_values,

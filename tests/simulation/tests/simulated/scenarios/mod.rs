@@ -10,3 +10,4 @@ mod support;
 mod trust;
 mod unlock;
 mod unlock_changes;
+mod unsaved;

@@ -95,12 +95,16 @@ fn rescue(name: &str, restarts: bool) -> Result<()> {
             .find(|it| it.starts_with("/proc/"))
             .context(steps.clone())?;
         let file = write(scene, "saved", &std::fs::read_to_string(path)?)?;
+        let name = steps
+            .split_whitespace()
+            .find(|it| it.ends_with(".1.value"))
+            .context(steps.clone())?;
         for command in steps
             .lines()
             .filter_map(|it| it.strip_prefix("    waxseal "))
         {
-            if restarts || !command.contains("--discard-generated") {
-                ok(&new.cli, &command.replace("shop_pw.1.value", &file))?;
+            if restarts || !command.contains("--discard-unsaved") {
+                ok(&new.cli, &command.replace(name, &file))?;
             }
         }
         ok(&new.docker, &deploy)?;

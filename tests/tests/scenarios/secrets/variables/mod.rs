@@ -3,6 +3,7 @@
 mod containers;
 pub(crate) mod database;
 mod native;
+mod restore;
 
 use std::{fs, time::Duration};
 

@@ -1,0 +1,229 @@
+//! Tests that no kind of recovery stops a task that has the only copy of a rotated variable.
+
+use std::{fs, thread::sleep, time::Duration};
+
+use anyhow::{Result, ensure};
+use waxseal_simulation::{Node, simulate};
+use waxseal_tests::eventually;
+
+use super::support::{Managers, SOON, back_up, copy_dir};
+
+/// Longer than it takes for a node to be marked as down.
+const LONG: Duration = Duration::from_secs(60);
+
+fn write(manager: &Node, line: &str, value: &str) -> Result<()> {
+    let words: Vec<_> = line.split(' ').chain(["-"]).collect();
+    manager
+        .cli
+        .ok_with_input(&words, value.as_bytes())
+        .map(drop)
+}
+
+fn add_worker(manager: &Node) -> Result<Node> {
+    let worker = Node::start("worker")?;
+    worker.join(&manager.worker_token()?, &manager.remote())?;
+    Ok(worker)
+}
+
+fn deploy(manager: &Node, host: &Node) -> Result<()> {
+    write(manager, "secret create pw", "old")?;
+    let flags = format!(
+        "--label waxseal.env.PW=pw --constraint node.hostname=={}",
+        host.name
+    );
+    manager
+        .cli
+        .ok_line(&format!(
+            "service create --name db --secret pw {flags} -- db"
+        ))
+        .map(drop)
+}
+
+/// Returns the contents of the files of a node's tasks.
+fn values(host: &Node) -> Vec<Vec<u8>> {
+    let tasks = host.tasks.running().into_values();
+    tasks.flat_map(|files| files.into_values()).collect()
+}
+
+/// Checks that the node waits with its task, and that the managers explain why.
+fn is_held(manager: &Node, host: &Node, step: &str) -> Result<()> {
+    let tasks = host.tasks.running();
+    sleep(LONG);
+    ensure!(host.tasks.running() == tasks && values(host).contains(&b"new".to_vec()));
+    let steps = manager.cli.ok_line("node returns")?;
+    ensure!(steps.contains(step), "{steps}");
+    let doctor = manager.cli.run(&["doctor"])?;
+    ensure!(
+        doctor.code == 1 && doctor.out().contains("node returns"),
+        "{doctor:?}"
+    );
+    let record = manager.engine.get(&format!("/nodes/{}", host.name))?;
+    ensure!(record["Status"]["State"] != "ready", "{record}");
+    Ok(())
+}
+
+fn rejoins_with(manager: &Node, host: &Node, value: &str) -> Result<()> {
+    eventually("the managers' task has the value", LONG, || {
+        ensure!(values(host) == [value.as_bytes()], "{:?}", values(host));
+        for id in host.tasks.running().keys() {
+            ensure!(manager.engine.get(&format!("/tasks/{id}"))?["Status"]["State"] == "running");
+        }
+        Ok(())
+    })?;
+    sleep(SOON);
+    ensure!(
+        values(host) == [value.as_bytes()],
+        "the value was rolled back"
+    );
+    let history = manager.cli.ok_line("secret history pw")?;
+    ensure!(!history.contains("failed"), "{history}");
+    Ok(())
+}
+
+fn waits_for_the_right_value(manager: &Node, host: &Node) -> Result<()> {
+    is_held(manager, host, "waxseal secret update pw ")?;
+    write(manager, "secret update -d pw", "wrong")?;
+    is_held(manager, host, "waxseal secret update pw ")?;
+    write(manager, "secret update -d pw", "new")?;
+    rejoins_with(manager, host, "new")
+}
+
+/// Restores a backup from before `change`, and approves the worker. Returns the new manager and the
+/// worker.
+fn restore(change: impl Fn(&Node) -> Result<()>) -> Result<(Node, Node)> {
+    let mut old = Node::start("old")?;
+    old.init(&[])?;
+    old.cli.ok_line("swarm update --secret-rollout safe")?;
+    let worker = add_worker(&old)?;
+    deploy(&old, &worker)?;
+    let backup = back_up(&old)?;
+    change(&old)?;
+    old.power_off();
+    let new = Node::start("new")?;
+    let address = new.remote();
+    new.cli.ok_line(&format!(
+        "backup restore --advertise-addr {address} {backup}"
+    ))?;
+    worker.cli.ok(&["manager", "peer", &address])?;
+    new.cli.ok_line("node approve --restored --detach")?;
+    Ok((new, worker))
+}
+
+fn rotate(manager: &Node) -> Result<()> {
+    write(manager, "secret update --wait pw", "new")
+}
+
+#[test]
+fn a_restore_waits_for_a_rotated_value() -> Result<()> {
+    simulate(|| {
+        let (manager, worker) = restore(rotate)?;
+        waits_for_the_right_value(&manager, &worker)?;
+        let doctor = manager.cli.run(&["doctor"])?.out();
+        ensure!(!doctor.contains("generated"), "{doctor}");
+        Ok(())
+    })
+}
+
+#[test]
+fn a_value_is_discarded_only_on_request() -> Result<()> {
+    simulate(|| {
+        let (manager, worker) = restore(rotate)?;
+        is_held(&manager, &worker, "--discard-unsaved")?;
+        manager.cli.fails(&["node", "approve", "worker"])?;
+        is_held(&manager, &worker, "--discard-unsaved")?;
+        manager
+            .cli
+            .ok_line("node approve --discard-unsaved worker")?;
+        rejoins_with(&manager, &worker, "old")
+    })
+}
+
+#[test]
+fn a_newer_version_with_the_same_data_does_not_hold_the_node() -> Result<()> {
+    simulate(|| {
+        let (manager, worker) = restore(|old| {
+            rotate(old)?;
+            write(old, "secret update --wait pw", "old")
+        })?;
+        rejoins_with(&manager, &worker, "old")
+    })
+}
+
+#[test]
+fn a_restore_waits_for_new_secrets_and_configs() -> Result<()> {
+    simulate(|| {
+        let (manager, worker) = restore(|old| {
+            write(old, "secret create token", "new")?;
+            write(old, "config create token", "settings")?;
+            old.cli
+                .ok_line("service update --secret-add token --config-add token db")
+                .map(drop)
+        })?;
+        is_held(&manager, &worker, "waxseal secret create token token.")?;
+        write(&manager, "secret create token", "new")?;
+        is_held(&manager, &worker, "waxseal config create token token.")?;
+        write(&manager, "config create token", "settings")?;
+        rejoins_with(&manager, &worker, "old")
+    })
+}
+
+#[test]
+fn a_forced_cluster_waits_for_a_value_that_its_manager_missed() -> Result<()> {
+    simulate(|| {
+        let mut group = Managers::start(3, &[])?;
+        let worker = add_worker(&group.nodes[0])?;
+        deploy(&group.nodes[0], &worker)?;
+        group.nodes[2].stop()?;
+        rotate(&group.nodes[0])?;
+        group.nodes[..2].iter_mut().for_each(Node::power_off);
+        group.nodes[2].up()?;
+        let manager = &group.nodes[2];
+        manager.cli.ok_line("swarm init --force-new-cluster")?;
+        waits_for_the_right_value(manager, &worker)
+    })
+}
+
+/// Starts all managers from copies that were made before a rotation.
+fn revert(group: &mut Managers) -> Result<()> {
+    let copy = |node: &Node| node.data_root().with_extension("copy");
+    for node in &mut group.nodes {
+        node.stop()?;
+        copy_dir(&node.data_root(), &copy(node))?;
+        node.up()?;
+    }
+    group.settled()?;
+    sleep(SOON);
+    rotate(&group.nodes[0])?;
+    group.nodes.iter_mut().for_each(Node::kill);
+    for node in &mut group.nodes {
+        fs::remove_dir_all(node.data_root())?;
+        copy_dir(&copy(node), &node.data_root())?;
+        node.up()?;
+    }
+    group.settled()
+}
+
+#[test]
+fn managers_that_start_from_copies_wait_for_a_rotated_value() -> Result<()> {
+    simulate(|| {
+        let mut group = Managers::start(3, &[])?;
+        let worker = add_worker(&group.nodes[0])?;
+        deploy(&group.nodes[0], &worker)?;
+        revert(&mut group)?;
+        waits_for_the_right_value(&group.nodes[0], &worker)
+    })
+}
+
+#[test]
+fn a_manager_that_starts_from_a_copy_keeps_its_own_task() -> Result<()> {
+    simulate(|| {
+        let mut group = Managers::start(1, &[])?;
+        deploy(&group.nodes[0], &group.nodes[0])?;
+        revert(&mut group)?;
+        let node = &group.nodes[0];
+        is_held(node, node, "can't verify")?;
+        write(node, "secret update pw", "new")?;
+        node.cli.ok_line("node approve --discard-unsaved m0")?;
+        rejoins_with(node, node, "new")
+    })
+}
