@@ -12,8 +12,9 @@ use super::{
     changes::report,
     cluster::{Cluster, Member, Membership, Vote},
     say,
+    settle::TIMEOUT,
 };
-use crate::Space;
+use crate::{Space, elapsed};
 
 /// A check may wait for an election, then for the leader, and then for each manager.
 const CHECK_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(15);
@@ -58,24 +59,34 @@ impl Cluster {
     /// Requires that no node of a settled cluster reports a problem, except for the operator's own
     /// choices.
     pub(super) fn expect_health(&mut self) -> Result<()> {
-        self.wait_until(|cluster| {
-            for member in cluster.healthy().filter(|it| it.role.is_some()) {
-                let (name, diagnosis) = (&member.node.name, diagnose(member)?);
-                let mut problems = problems(&diagnosis);
-                problems.retain(|it| !cluster.is_chosen(it.code));
-                ensure!(
-                    problems.is_empty(),
-                    "health: {name} still reports {}",
-                    list(&problems)
-                );
-                ensure!(
-                    (diagnosis.coverage == Coverage::Cluster) == member.is_manager(),
-                    "health: the coverage on {name} is {:?}",
-                    diagnosis.coverage
-                );
-            }
-            Ok(())
-        })
+        // If a host loses power twice, its task counts as failing until it has run twice as long as
+        // its predecessor. That can exceed the ordinary timeout.
+        let is_on_probation = |it: &Finding| {
+            it.explanation.contains("a task is running again")
+                && it.explanation.contains("the host restarted")
+        };
+        self.wait_until(|cluster| cluster.check_health(is_on_probation))?;
+        let timeout = TIMEOUT.max(elapsed() * 2);
+        self.poll(timeout, |cluster| cluster.check_health(|_| false))
+    }
+
+    fn check_health(&self, is_ignored: impl Fn(&Finding) -> bool) -> Result<()> {
+        for member in self.healthy().filter(|it| it.role.is_some()) {
+            let (name, diagnosis) = (&member.node.name, diagnose(member)?);
+            let mut problems = problems(&diagnosis);
+            problems.retain(|it| !self.is_chosen(it.code) && !is_ignored(it));
+            ensure!(
+                problems.is_empty(),
+                "health: {name} still reports {}",
+                list(&problems)
+            );
+            ensure!(
+                (diagnosis.coverage == Coverage::Cluster) == member.is_manager(),
+                "health: the coverage on {name} is {:?}",
+                diagnosis.coverage
+            );
+        }
+        Ok(())
     }
 
     /// Returns the lasting faults of the hosts that are known to be in the cluster.

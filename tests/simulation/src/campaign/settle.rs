@@ -17,7 +17,7 @@ use super::{
 };
 
 /// The time that a healed cluster gets to recover. It covers the longest retry intervals.
-const TIMEOUT: Duration = Duration::from_secs(90);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(90);
 /// Extra time after a clock has jumped, because a manager then distrusts its clock for two minutes.
 const CLOCK_TIMEOUT: Duration = Duration::from_secs(180);
 /// How long the operator waits for a leader before treating destroyed managers as a lost quorum.
@@ -107,7 +107,7 @@ impl Cluster {
         self.poll(TIMEOUT + CLOCK_TIMEOUT * has_jumped.into(), check)
     }
 
-    fn poll(
+    pub(super) fn poll(
         &mut self,
         timeout: Duration,
         mut check: impl FnMut(&mut Cluster) -> Result<()>,
