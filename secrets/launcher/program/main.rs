@@ -2,7 +2,8 @@
 //!
 //! `WAXSEAL_SECRET_ENV` has a comma-separated list of `NAME=PATH` items. If the list also has the
 //! item `init`, and the launcher is PID 1, the command runs in a child process. The command never
-//! starts unless every variable is set.
+//! starts unless every variable is set. Without the list, a launcher that is PID 1 is only an init
+//! process.
 
 #![no_std]
 #![no_main]
@@ -22,16 +23,24 @@ const NOT_EXECUTABLE: i32 = 126;
 const NOT_FOUND: i32 = 127;
 
 /// Both lists end with [`Text::END`].
-fn main(arguments: &mut [Text], environment: &[Text]) -> ! {
+fn main(mut arguments: &mut [Text], environment: &[Text]) -> ! {
+    // An image's entrypoint may expect its own init process at the launcher's path.
+    let mut signals_group = find(environment, b"TINI_KILL_PROCESS_GROUP").is_some();
+    while let Some(flag @ (b"-g" | b"-s")) = arguments.get(1).map(|it| it.bytes()) {
+        // `-s` asks for orphans to be reaped, which PID 1 always does.
+        signals_group |= flag == b"-g";
+        arguments = &mut arguments[1..];
+    }
     if arguments.len() < 4 || arguments[1].bytes() != b"--" {
         fail(LAUNCHER_FAILURE, &[b"usage: docker-init -- COMMAND..."]);
     }
     let list = find(environment, LAUNCHER_VARIABLE.as_bytes()).unwrap_or_default();
     let items = list.split(|byte| *byte == b',');
-    let is_init = items.clone().any(|item| item == b"init");
+    let is_init =
+        items.clone().any(|item| item == b"init") || list.is_empty() && system::process_id() == 1;
     // Fork first, so that the init process never has the values.
     if is_init && system::process_id() == 1 {
-        init::fork(find(environment, b"TINI_KILL_PROCESS_GROUP").is_some());
+        init::fork(signals_group);
     }
     system::forbid_core_dumps();
     let variables = items.filter_map(split_entry);

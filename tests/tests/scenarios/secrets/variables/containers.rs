@@ -60,6 +60,7 @@ fn the_launcher_works_with_any_image_and_as_an_init_process() -> Result<()> {
         an_image_volume_does_not_hide_the_launcher(scene, &swarm)?;
         an_image_health_check_works_once_the_service_repeats_it(&swarm)?;
         an_init_process_reaps_and_forwards_signals(&swarm)?;
+        an_entrypoint_can_use_the_launcher_as_its_init_process(&swarm)?;
         a_confined_stack_gets_generated_and_sealed_secrets(scene, &swarm)?;
         eventually("the launcher is removed", SOON, || {
             ensure!(!node.exec_root().join("launcher").exists());
@@ -288,6 +289,24 @@ fn a_template_reads_the_version_of_a_config_that_its_task_has(swarm: &EngineSwar
         ensure!(values == ["new", "old"], "{values:?}");
         Ok(())
     })
+}
+
+fn an_entrypoint_can_use_the_launcher_as_its_init_process(swarm: &EngineSwarm) -> Result<()> {
+    let node = &swarm.managers.nodes[0];
+    let command = [
+        "bb:1",
+        "/sbin/docker-init",
+        "-s",
+        "-g",
+        "--",
+        "sh",
+        "-c",
+        INIT,
+    ];
+    create(&node.docker, "nested", "--secret pw", &command)?;
+    logs(node, "nested", "PW=one; parent 1; zombies 0")?;
+    prints(&node.docker, "service ls -f name=nested", "1/1")?;
+    node.docker.ok_line("service rm nested").map(drop)
 }
 
 fn an_init_process_reaps_and_forwards_signals(swarm: &EngineSwarm) -> Result<()> {
