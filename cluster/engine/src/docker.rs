@@ -300,6 +300,19 @@ impl DockerSocket {
         })
     }
 
+    /// Returns the names of a running container's processes. The engine runs `ps` to find them.
+    pub(crate) async fn process_names(&self, id: &str) -> Result<Vec<String>, DockerError> {
+        #[derive(Deserialize)]
+        #[serde(rename_all = "PascalCase")]
+        struct Top {
+            processes: Vec<(String, String)>,
+        }
+        let top: Top = self
+            .get(&format!("/containers/{id}/top?ps_args=-eo+pid,comm"))
+            .await?;
+        Ok(top.processes.into_iter().map(|(_, name)| name).collect())
+    }
+
     /// Returns the health of a container that has exited, or whether someone stopped it.
     pub(crate) async fn exit_health(&self, id: &str) -> Result<ExitHealth, DockerError> {
         let Inspected { state, config } = self.get(&format!("/containers/{id}/json")).await?;

@@ -1,6 +1,6 @@
 //! Detects when the launcher has started a container's program.
 //!
-//! The engine reports a task as running as soon as its launcher is. That status is held back,
+//! The engine reports a task as running as soon as its launcher starts. That status is held back,
 //! because a start-first update must not stop the old task for a program that never starts. If the
 //! launcher fails, the container's exit replaces the status.
 
@@ -11,13 +11,13 @@ use waxseal_ca::Clock;
 use waxseal_cluster::{objects::Task, task_name, timestamp};
 use waxseal_mount::children_of;
 
-use crate::{context::GateContext, docker::ContainerState};
+use crate::context::GateContext;
 
 /// The interval between checks starts at this value and doubles.
 const MIN_INTERVAL: Duration = Duration::from_millis(5);
 const MAX_INTERVAL: Duration = Duration::from_millis(500);
 /// Keeps an unresponsive container from delaying the other tasks' statuses.
-const INSPECT_TIMEOUT: Duration = Duration::from_secs(2);
+const LIST_TIMEOUT: Duration = Duration::from_secs(2);
 /// With `init: true`, the program is the launcher's child. An entrypoint can also execute Docker's
 /// own init process, which has the same name as the launcher.
 const MAX_DEPTH: usize = 2;
@@ -29,7 +29,7 @@ pub(crate) async fn watch(context: Arc<GateContext>, clock: Arc<dyn Clock>) {
     loop {
         let tasks = statuses.launching();
         for task in &tasks {
-            if (main_process(&context, task).await).is_some_and(|pid| has_program(pid, MAX_DEPTH)) {
+            if has_started(&context, task).await {
                 statuses.confirm_launch(&task.id, timestamp(clock.now()));
             }
         }
@@ -40,26 +40,29 @@ pub(crate) async fn watch(context: Arc<GateContext>, clock: Arc<dyn Clock>) {
     }
 }
 
-async fn main_process(context: &GateContext, task: &Task) -> Option<u32> {
-    let container = context.statuses.latest(task).container;
-    if let Some(container) = container.filter(|it| it.pid > 0) {
-        return u32::try_from(container.pid).ok();
+async fn has_started(context: &GateContext, task: &Task) -> bool {
+    let container = context.statuses.latest(task).container.unwrap_or_default();
+    if let Ok(pid) = u32::try_from(container.pid)
+        && let Ok(groups) = fs::read_to_string(format!("/proc/{pid}/cgroup"))
+        && groups.contains(&container.container_id)
+    {
+        return has_program(pid, MAX_DEPTH);
     }
-    // The engine omits the PID if it fails to inspect the container.
+    // The PID is missing or outdated, or it's from another PID namespace.
     let name = task_name(task);
-    match timeout(INSPECT_TIMEOUT, context.docker.container_state(&name)).await {
-        Ok(Ok(ContainerState::Running { pid, .. })) => Some(pid),
-        _ => None,
-    }
+    let listed = timeout(LIST_TIMEOUT, context.docker.process_names(&name)).await;
+    matches!(listed, Ok(Ok(names)) if names.iter().any(|it| is_program(it.as_bytes())))
 }
 
 fn has_program(pid: u32, depth: usize) -> bool {
-    // A process has the name of the file that it executed last.
-    let Ok(name) = fs::read(format!("/proc/{pid}/comm")) else {
-        return false;
-    };
-    if name != b"docker-init\n" {
-        return !name.starts_with(b"runc:");
-    }
-    depth > 0 && children_of(pid).is_ok_and(|all| all.iter().any(|it| has_program(*it, depth - 1)))
+    let has_child = |all: Vec<u32>| all.into_iter().any(|it| has_program(it, depth - 1));
+    fs::read(format!("/proc/{pid}/comm")).is_ok_and(|name| is_program(&name))
+        || depth > 0 && children_of(pid).is_ok_and(has_child)
+}
+
+/// A process has the name of the file that it executed last. `ps` marks zombies as defunct.
+fn is_program(name: &[u8]) -> bool {
+    name.trim_ascii_end() != b"docker-init"
+        && !name.starts_with(b"runc:")
+        && !name.ends_with(b"<defunct>")
 }
