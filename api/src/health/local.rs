@@ -135,6 +135,13 @@ pub(crate) fn next_steps<'a>(local: &'a LocalNode, group: Option<&ManagerGroup>)
             "if the other managers are permanently lost, run waxseal swarm init \
              --force-new-cluster on one manager only",
         ],
+        LocalNodeState::Active
+            if local.warnings.iter().any(|it| {
+                it.code == Code::NoSession && it.message.contains("waxseal node returns")
+            }) =>
+        {
+            vec!["on a manager, run waxseal node returns to see why this node can't rejoin"]
+        }
         LocalNodeState::Active if group.is_none() && local.has_warning(Code::NoSession) => {
             vec![
                 "if all of the managers that this node knows were replaced or moved, run waxseal \

@@ -119,6 +119,7 @@ fn rejoining_node(
     let unsaved = node.values_at_risk().iter().map(|it| UnsavedValue {
         name: it.name.clone(),
         object_id: it.object_id.clone(),
+        is_from_source: it.is_from_source,
         is_config: it.is_config,
         exists: state.payload_id(it.kind(), &it.name).is_some(),
         is_generated: !it.is_supplied,

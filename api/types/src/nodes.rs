@@ -49,6 +49,8 @@ pub struct UnsavedValue {
     pub exists: bool,
     /// True if the cluster generated the value.
     pub is_generated: bool,
+    /// True if the secret's source supplied the value.
+    pub is_from_source: bool,
     /// True if the value is a template, so that the task's file has the template's output.
     pub is_template: bool,
     /// True if the cluster retains the values of a removed secret with this name.

@@ -37,7 +37,7 @@ pub(crate) struct Core {
     pub(crate) closed_ports: Mutex<BTreeSet<String>>,
     pub(crate) latent: LatentFaults,
     pub(crate) unknown_nodes: UnknownNodes,
-    /// Not empty while this manager may have lost changes and the state doesn't show that yet.
+    /// Non-empty if this manager may have lost changes, until the state records the recovery.
     pub(crate) pending_recoveries: TaskTracker,
     pub(crate) stores: Stores,
     pub(crate) unlock_test: UnlockTest,

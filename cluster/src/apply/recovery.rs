@@ -63,7 +63,7 @@ impl State {
             .filter(|it| it.reports_values() && it.unsaved_values.is_none());
         let ids: Vec<_> = nodes.map(|it| it.id.clone()).collect();
         let effect = self.change_nodes(&ids, stamp, |node| {
-            node.unsaved_values = Some(Box::default());
+            node.require_value_check(stamp.time);
             Some(())
         });
         effect.changes

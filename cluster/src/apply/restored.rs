@@ -219,7 +219,9 @@ fn restored_node(known: &Arc<Node>, waits: Option<RestoredNode>, stamp: &Stamp) 
         addr,
     });
     node.restored = waits;
-    node.unsaved_values = is_waxseal_node(known).then(Box::default);
+    if is_waxseal_node(known) {
+        node.require_value_check(stamp.time);
+    }
     node.state_since = Some(stamp.time);
     node.meta = stamp.updated(known.meta.as_ref());
     node.engine_move = None;

@@ -205,16 +205,17 @@ impl State {
         stamp: &Stamp,
     ) -> Result<(), Refusal> {
         check_payload(step.kind, data.len())?;
-        if !self.is_current_data(step.kind, &step.object_id, &data) {
+        let (kind, id) = (step.kind, &step.object_id.clone());
+        let is_rescue = self.values_to_save(kind, id).next().is_some();
+        if !self.is_current_data(kind, id, &data) {
             self.add_version(step, data, false, author, stamp)?;
-        } else if !self.awaits_decision(step.kind, &step.object_id)
-            && !self
-                .values_to_save(step.kind, &step.object_id)
-                .any(|it| it.is_supplied)
-        {
+        } else if !is_rescue && !self.awaits_decision(kind, id) {
             return Ok(());
         }
-        self.record_decision(&mut step.history, stamp);
+        // Saving one task's value must not overwrite another task's newer data.
+        if !is_rescue || !self.awaits_decision(kind, id) {
+            self.record_decision(&mut step.history, stamp);
+        }
         Ok(())
     }
 

@@ -134,16 +134,10 @@ pub fn check_nodes(
     let mut changes = Changes::default();
     let grace = reconnect_grace(state);
     for node in state.nodes() {
-        let known = node_state(node);
-        let is_held = !node.values_at_risk().is_empty();
-        if is_held && known == NodeState::Ready {
-            let message = "its tasks have unsaved values; run `waxseal node returns`";
-            plan.observations
-                .push(observation(node, NodeState::Unknown, message));
-        }
-        if is_held || awaits_approval(node) {
+        if awaits_approval(node) {
             continue;
         }
+        let known = node_state(node);
         let session = sessions(&node.id);
         let judged = match session {
             // A node with an open session has presented a valid certificate.
@@ -164,6 +158,10 @@ pub fn check_nodes(
             (Some((NodeState::Down, _)), Some(left)) if known != NodeState::Down => {
                 plan.wake(left);
                 Some((NodeState::Unknown, "waiting for the takeover on this host"))
+            }
+            (None, _) if known == NodeState::Ready && !node.values_at_risk().is_empty() => {
+                let message = "its tasks have unsaved values; run `waxseal node returns`";
+                Some((NodeState::Unknown, message))
             }
             (judged, _) => judged,
         };

@@ -584,6 +584,29 @@ fn a_node_cannot_test_a_guess_at_a_value_until_an_operator_supplies_it_again() {
 }
 
 #[test]
+fn a_node_waits_for_a_sourced_value_until_the_source_has_been_read_again() {
+    let mut state = cluster();
+    let mut held = crate::objects::HeldValue {
+        name: "pw".into(),
+        is_from_source: true,
+        ..Default::default()
+    };
+    let mut digests = crate::versions::ComparedDigests::default();
+    assert!(!digests.lacks_value(&state, "n", &mut held));
+    run(
+        &mut state,
+        create("s", "pw", b"x", Some(sourced("kv/db#pw"))),
+    )
+    .unwrap();
+    for (recovered_at, waits) in [(2_000_000_000, true), (0, false)] {
+        let mut restored = Cluster::clone(state.cluster().unwrap());
+        restored.history_gap = Some(at(recovered_at));
+        state.set_cluster(restored);
+        assert_eq!(digests.lacks_value(&state, "n", &mut held), waits);
+    }
+}
+
+#[test]
 fn a_node_gets_only_a_few_guesses_at_a_value() {
     let mut state = cluster();
     run(&mut state, create("s", "pin", b"77", Some(generated()))).unwrap();

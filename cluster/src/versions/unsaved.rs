@@ -77,10 +77,15 @@ impl ComparedDigests {
         // A manager that starts from a copy can reuse a lost version's number.
         let history = state.full_history(held.kind(), &held.object_id);
         let record = history.as_ref().and_then(|it| it.version(held.version));
-        if record.is_some_and(|it| !state.is_after_recovery(it.created_at)) {
+        if record.is_some_and(|it| !state.is_after_recovery(node_id, it.created_at)) {
             return false;
         }
         let id = state.payload_id(held.kind(), &held.name);
+        // The source has its own copy. The node waits only so that its tasks don't go back to an
+        // outdated value while the source is unavailable.
+        if held.is_from_source && id.is_none_or(|id| state.is_refreshed(node_id, id)) {
+            return false;
+        }
         if id.is_none() && state.retained(&held.name).is_none() {
             return true;
         }
@@ -99,6 +104,14 @@ impl ComparedDigests {
 }
 
 impl Node {
+    /// Makes the leader check this node's values before its next session.
+    pub(crate) fn require_value_check(&mut self, now: Timestamp) {
+        self.unsaved_values
+            .get_or_insert_default()
+            .since
+            .get_or_insert(now);
+    }
+
     /// Returns true if this node lists its tasks' values when it connects.
     pub fn reports_values(&self) -> bool {
         reported_feature_level(self) >= Some(VARIABLES_LEVEL)
@@ -157,15 +170,29 @@ impl State {
             && self.compare_supplied(Kind::Secret, &secret.id, data) == Supplied::Unchanged
     }
 
-    /// Returns the values that nodes are waiting for an operator to save in this secret or config.
+    /// Returns the unsaved values of this secret or config that prevent nodes from rejoining.
     pub(crate) fn values_to_save(&self, kind: Kind, id: &str) -> impl Iterator<Item = &HeldValue> {
         let held = self.nodes().flat_map(|it| it.values_at_risk());
         held.filter(move |it| it.kind() == kind && self.payload_id(kind, &it.name) == Some(id))
     }
 
-    fn is_after_recovery(&self, time: Option<Timestamp>) -> bool {
-        let times = time.zip(self.recovered_at());
+    fn is_after_recovery(&self, node_id: &str, time: Option<Timestamp>) -> bool {
+        let since = self
+            .node(node_id)
+            .and_then(|it| it.unsaved_values.as_ref()?.since);
+        let times = time.zip(since.or_else(|| self.recovered_at()));
         times.is_some_and(|(time, recovered_at)| micros(&time) >= micros(&recovered_at))
+    }
+
+    /// Returns true if a secret's source has supplied its current version since the recovery.
+    fn is_refreshed(&self, node_id: &str, id: &str) -> bool {
+        let history = self.full_history(Kind::Secret, id).unwrap_or_default();
+        let created_at = history
+            .version(history.present)
+            .and_then(|it| it.created_at);
+        self.is_after_recovery(node_id, created_at)
+            && (self.secret(id).zip(self.secret_payload(id)))
+                .is_some_and(|(secret, data)| self.is_from_source(secret, &data))
     }
 
     /// Returns true if a task's value matches a version of the secret or config with this ID.
@@ -179,8 +206,9 @@ impl State {
         let secret = self.secret(id).filter(|_| kind == Kind::Secret);
         let is_compared = |record: &&VersionRecord| {
             let mut tasks = self.tasks_with(kind, id).filter(|it| !is_final(it));
-            self.is_after_recovery(record.created_at)
-                || record.number == history.present && self.is_after_recovery(history.decided_at)
+            self.is_after_recovery(node_id, record.created_at)
+                || record.number == history.present
+                    && self.is_after_recovery(node_id, history.decided_at)
                 || secret.is_some_and(|it| it.is_generated_version(record.number))
                 || tasks.any(|it| it.node_id == node_id && wanted_version(it, id) == record.number)
         };

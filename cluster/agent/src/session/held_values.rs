@@ -3,22 +3,29 @@
 //!
 //! Tasks outlive the daemon, so the list is also kept in the exec root. That file has no digests.
 
-use std::{cmp::Reverse, collections::BTreeSet, fs, io};
+use std::{cmp::Reverse, collections::BTreeSet, fs, io, time::Duration};
 
 use prost::Message;
+use tokio::time::timeout;
 use waxseal_cluster::{
     objects::{FileTarget, HeldValue, HeldValues, Task, TaskState, config_reference::Target},
     task_name,
 };
+use waxseal_engine::{ContainerState, DockerSocket, Gate};
 use waxseal_secrets::{Kind, target_path};
 use waxseal_wire::{assignments::AssignedSet, limits::SERVER_MESSAGE_LIMIT};
 
 use crate::context::AgentContext;
 
 const FILE: &str = "held-values.pb";
+/// If the engine takes longer than this, its containers are assumed to be running.
+const ENGINE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Lists each value once, along with the best task to copy it from.
-pub(super) fn report(context: &AgentContext) -> Vec<HeldValue> {
+///
+/// The engine is asked about its containers only if the node `is_held`, so that a slow engine doesn't
+/// delay ordinary sessions.
+pub(super) async fn report(context: &AgentContext, is_held: bool) -> Vec<HeldValue> {
     let set = context.assigned.borrow().clone();
     let mut values = set
         .as_ref()
@@ -28,6 +35,9 @@ pub(super) fn report(context: &AgentContext) -> Vec<HeldValue> {
         reported.or_else(|| context.containers.gate.as_ref()?.task_state(&held.task_id))
     };
     values.retain(|it| state(it) <= Some(TaskState::Running));
+    if let Some(gate) = context.containers.gate.as_ref().filter(|_| is_held) {
+        let _ = timeout(ENGINE_TIMEOUT, check_containers(gate, &mut values)).await;
+    }
     values.sort_by_cached_key(|it| Reverse(state(it)));
     let mut seen = BTreeSet::new();
     values.retain(|it| seen.insert((it.object_id.clone(), it.version)));
@@ -43,6 +53,39 @@ pub(super) fn report(context: &AgentContext) -> Vec<HeldValue> {
     values
 }
 
+/// Removes the values whose containers are gone, which a restarted engine doesn't report. Also
+/// resolves the other values' paths, because a link in an image would lead to the host's files.
+async fn check_containers(gate: &Gate, values: &mut Vec<HeldValue>) -> Option<()> {
+    let running = DockerSocket::new(gate.socket())
+        .running_tasks()
+        .await
+        .ok()?;
+    values.retain(|it| !it.is_container || running.contains_key(&it.task_id));
+    for values in values.chunk_by_mut(|a, b| a.task_id == b.task_id) {
+        if let Some(container) = running.get(&values[0].task_id)
+            && let Ok(ContainerState::Running { pid, .. }) =
+                gate.container_state(&container.id).await
+            && let Ok(mounts) = fs::read_to_string(format!("/proc/{pid}/mountinfo"))
+        {
+            for it in values {
+                if let Some(path) = mount_point(&mounts, &it.object_id) {
+                    it.path = path;
+                }
+            }
+        }
+    }
+    Some(())
+}
+
+/// Finds a secret or config in a container's mount table. The engine names each file after its ID.
+fn mount_point(mounts: &str, id: &str) -> Option<String> {
+    mounts.lines().find_map(|line| {
+        let mut fields = line.split(' ').skip(3);
+        let (file, target) = (fields.next()?.strip_prefix('/')?, fields.next()?);
+        (file.split('.').next() == Some(id)).then(|| target.replace(r"\040", " "))
+    })
+}
+
 fn load(context: &AgentContext) -> Vec<HeldValue> {
     let bytes = fs::read(context.identities.exec_root_file(FILE)).unwrap_or_default();
     HeldValues::decode(&*bytes).unwrap_or_default().values
@@ -52,6 +95,7 @@ fn load(context: &AgentContext) -> Vec<HeldValue> {
 pub(super) fn save(context: &AgentContext, set: &AssignedSet, saved: &mut Option<HeldValues>) {
     let held = HeldValues {
         values: list(context, set),
+        since: None,
     };
     if saved.as_ref() == Some(&held) {
         return;
@@ -81,9 +125,7 @@ fn list(context: &AgentContext, set: &AssignedSet) -> Vec<HeldValue> {
     tasks.sort_by_key(|it| Reverse(it.meta.and_then(|meta| Some(meta.created_at?.seconds))));
     let values = tasks.into_iter().flat_map(|task| {
         files_of(task).filter_map(move |(kind, id, name, file)| {
-            let payload = set
-                .payload(kind, id, &task.id)
-                .filter(|it| !it.is_from_source)?;
+            let payload = set.payload(kind, id, &task.id)?;
             Some(HeldValue {
                 object_id: id.to_owned(),
                 name: name.to_owned(),
@@ -95,6 +137,8 @@ fn list(context: &AgentContext, set: &AssignedSet) -> Vec<HeldValue> {
                 pid: native_pid(context, &task.id),
                 digest: Vec::new(),
                 is_verifiable: false,
+                is_from_source: payload.is_from_source,
+                is_container: context.containers.is_container(task),
                 is_config: kind == Kind::Config,
                 is_supplied: !payload.is_generated,
                 is_template: payload.template_driver.is_some(),

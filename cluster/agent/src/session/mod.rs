@@ -163,6 +163,7 @@ pub(crate) async fn hold_sessions(
         failures: 0,
         logged_refusal: false,
         refused_by: None,
+        is_held: false,
         tried: Vec::new(),
     };
     let mut renewals = session_loop.context.renewals.subscribe();
@@ -198,6 +199,8 @@ struct SessionLoop {
     logged_refusal: bool,
     /// Address of the manager whose rejection the status currently shows.
     refused_by: Option<String>,
+    /// Whether the managers have rejected a request because of unsaved values since the last session.
+    is_held: bool,
     /// The managers that have failed since the last backoff.
     tried: Vec<String>,
 }
@@ -224,6 +227,7 @@ impl SessionLoop {
         self.failures = 0;
         self.logged_refusal = false;
         self.refused_by = None;
+        self.is_held = false;
         self.tried.clear();
         context.recent_failures().record_success(&manager.address);
         let since = context.now();
@@ -282,7 +286,7 @@ impl SessionLoop {
         let mut request = Request::new(SessionRequest {
             description: Some(description),
             session_id: self.session_id.clone(),
-            held_values: held_values::report(&self.context),
+            held_values: held_values::report(&self.context, self.is_held).await,
         });
         announce_time(&mut request, self.context.now());
         let mut dispatcher = channel.dispatcher();
@@ -331,8 +335,14 @@ impl SessionLoop {
                 error: end.to_string(),
             }
         };
+        let is_held = end.reason() == Some(Reason::UnsavedValues);
+        if is_held && !self.is_held {
+            // Retry soon, because the next list is checked against the engine's containers.
+            self.is_held = true;
+            self.backoff.reset();
+        }
         // A closed connection gives no reason, so also log the first rejection that follows it.
-        let is_refused = end.is_refusal() || end.is_duplicate_session();
+        let is_refused = end.is_refusal() || end.is_duplicate_session() || is_held;
         if failures == 1 || (is_refused && !self.logged_refusal) {
             self.logged_refusal = is_refused;
             warn!(%end, "session ended, retrying");
@@ -340,7 +350,11 @@ impl SessionLoop {
             debug!(%end, failures, "session failed, retrying");
         }
         if !self.would_hide_refusal(end) {
-            self.refused_by = self.tried.last().filter(|_| end.is_refusal()).cloned();
+            self.refused_by = self
+                .tried
+                .last()
+                .filter(|_| end.is_refusal() || is_held)
+                .cloned();
             self.context
                 .status
                 .send_modify(|status| status.session = session);

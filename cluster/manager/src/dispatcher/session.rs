@@ -254,6 +254,8 @@ pub(crate) struct SessionRequester<'a> {
 struct Table {
     sessions: BTreeMap<String, Arc<Session>>,
     registrations: BTreeMap<String, VecDeque<Instant>>,
+    /// When each node with unsaved values last asked for a session, on the awake clock.
+    held: BTreeMap<String, Duration>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -290,6 +292,7 @@ impl Sessions {
             certificate,
         } = asker;
         let mut table = self.table.lock();
+        table.held.remove(node_id);
         let now = Instant::now();
         let recent = table.registrations.entry(node_id.to_owned()).or_default();
         if !try_record_call(recent, now, REGISTRATIONS) {
@@ -372,6 +375,28 @@ impl Sessions {
     /// Calls `change` with the fence and the current time on the fence's clock.
     pub(crate) fn with_fence<R>(&self, change: impl FnOnce(&mut Fence, Duration) -> R) -> R {
         change(&mut self.fence.lock(), self.awake_clock.now())
+    }
+
+    /// Records that a node's request for a session was rejected because of its unsaved values.
+    pub(super) fn record_held(&self, node_id: &str) {
+        let now = self.awake_clock.now();
+        self.table.lock().held.insert(node_id.to_owned(), now);
+    }
+
+    /// Returns a node's last heartbeat. A held node's requests for a session count as heartbeats.
+    pub(crate) fn heartbeat(&self, node_id: &str) -> Option<Heartbeat> {
+        /// A node waits up to 8 seconds between requests, and it also tries the lost managers.
+        const HELD_PERIOD: Duration = Duration::from_secs(30);
+        let asked_at = self.table.lock().held.get(node_id).copied();
+        let Some(asked_at) = asked_at else {
+            return Some(self.for_node(node_id)?.heartbeat());
+        };
+        Some(Heartbeat {
+            age: signed(self.awake_clock.now().saturating_sub(asked_at)),
+            period: signed(HELD_PERIOD),
+            interrupted: false,
+            open: false,
+        })
     }
 
     /// Returns the number of nodes that have a session.

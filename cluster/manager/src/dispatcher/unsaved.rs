@@ -1,17 +1,28 @@
 //! Prevents a node from rejoining after a recovery while its tasks have the only copy of a secret
 //! or config value. Its first session would stop every task that the managers don't know.
 
+use std::collections::BTreeSet;
+
 use tonic::Status;
 use waxseal_cluster::{
     State, VARIABLES_LEVEL,
-    objects::{HeldValue, SetUnsavedValues, command::Op},
+    objects::{HeldValue, Node, SetUnsavedValues, command::Op},
 };
+use waxseal_wire::Reason;
 
 use super::service::Dispatcher;
 
+/// Maximum length of a name from a node in the log.
+const MAX_LOGGED_BYTES: usize = 256;
+
 /// Records which of a node's values are at risk, and fails if there are any.
 pub(super) async fn check(
-    Dispatcher { core, digests, .. }: &Dispatcher,
+    Dispatcher {
+        core,
+        digests,
+        sessions,
+        ..
+    }: &Dispatcher,
     node_id: &str,
     held: Vec<HeldValue>,
 ) -> Result<(), Status> {
@@ -29,6 +40,7 @@ pub(super) async fn check(
         let node = state
             .node(node_id)
             .filter(|it| it.unsaved_values.is_some())?;
+        log_lost_values(node, &held);
         let values = digests.lock().unsaved_values(state, node, held);
         Some((node.values_at_risk().to_vec(), values))
     });
@@ -50,8 +62,21 @@ pub(super) async fn check(
     if is_safe {
         return Ok(());
     }
-    Err(Status::unavailable(
+    sessions.record_held(node_id);
+    Err(Reason::UnsavedValues.attach(Status::unavailable(
         "a task on this node has a secret or config value that the managers have lost; run \
          `waxseal node returns` on a manager to see how to save it",
-    ))
+    )))
+}
+
+fn log_lost_values(node: &Node, held: &[HeldValue]) {
+    let held: BTreeSet<_> = held.iter().map(|it| (&it.object_id, it.version)).collect();
+    let recorded = node.values_at_risk().iter();
+    for it in recorded.filter(|it| !held.contains(&(&it.object_id, it.version))) {
+        let name = &it.name[..it.name.floor_char_boundary(MAX_LOGGED_BYTES)];
+        tracing::warn!(
+            node = %node.id, kind = %it.kind(), name = %name.escape_debug(), version = it.version,
+            "a task with an unsaved value has exited; if you copied the value, save it now"
+        );
+    }
 }

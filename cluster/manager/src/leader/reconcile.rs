@@ -136,7 +136,7 @@ impl Reconciler {
     }
 
     async fn plan_nodes(&self) -> Result<(bool, Duration), ProposeError> {
-        let heartbeat = |node_id: &str| Some(self.sessions.for_node(node_id)?.heartbeat());
+        let heartbeat = |node_id: &str| self.sessions.heartbeat(node_id);
         let plan = self.core.read(|state| {
             let serving_for = signed(self.awake_clock.now().saturating_sub(self.serving_since));
             let mut plan = plan::check_nodes(state, &heartbeat, serving_for, self.core.clock.now());

@@ -28,7 +28,7 @@ pub struct Payload {
     pub version: u64,
     /// True if the cluster generated the data.
     pub is_generated: bool,
-    /// True if a secret source supplied the data, so that a task never has the only copy.
+    /// True if a secret source supplied the data.
     pub is_from_source: bool,
     /// The stack that the secret or config belongs to.
     pub stack: Option<String>,

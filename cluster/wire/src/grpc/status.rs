@@ -25,6 +25,8 @@ pub enum Reason {
     NeedsCertificate,
     /// The same call may succeed later, or through another manager.
     TryAgain,
+    /// The caller's tasks have secret or config values that the managers lost in a recovery.
+    UnsavedValues,
 }
 
 /// The status codes and texts that identify a reason if the peer doesn't send one. Docker and older
@@ -51,6 +53,7 @@ impl Reason {
         (Reason::OldIncarnation, "old-incarnation"),
         (Reason::NeedsCertificate, "needs-certificate"),
         (Reason::TryAgain, "try-again"),
+        (Reason::UnsavedValues, "unsaved-values"),
     ];
 
     /// Adds this reason to a status, replacing any other.

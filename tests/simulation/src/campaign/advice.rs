@@ -89,6 +89,8 @@ const ACTIONS: &[(&str, Action)] = &[
     ("run waxseal secret history", Action::Nothing),
     ("run waxseal service ps", Action::Nothing),
     ("run waxseal manager ls", Action::Nothing),
+    // `approve_rejoins` follows this advice.
+    ("on a manager, run waxseal node returns", Action::Nothing),
     ("see waxseal status on", Action::Nothing),
     ("wait a moment", Action::Nothing),
     ("check the policy with", Action::Nothing),

@@ -158,7 +158,7 @@ pub(super) async fn approve(client: &Client, args: ApproveArgs) -> Result<(), Fa
     let mut result = args.format.aside(approve_nodes(client, &args)).await?;
     if args.discard_unsaved {
         output::note(
-            "any secret or config values that only this node's tasks have will be discarded",
+            "any secret or config values that exist only in this node's tasks will be discarded",
         );
     }
     let checks = async {
@@ -196,7 +196,7 @@ async fn preview_approval(client: &Client, args: &ApproveArgs) -> Result<(), Fai
         let lost = node.unsaved_values.iter().filter(|_| args.discard_unsaved);
         actions.extend(lost.map(|it| {
             format!(
-                "discard version {} of {} {}, which task {} has",
+                "discard version {} of {} {} (used by task {})",
                 it.version,
                 unsaved::kind(it),
                 it.name,

@@ -144,21 +144,25 @@ pub(super) fn explain(returns: &Returns) -> Result<(), Failure> {
     }
     if !values.is_empty() {
         output::line(
-            "\nEach value that you save becomes the current version. If you still have a value's \
-             original file,\nyou can use that file instead, or deploy its stack again.",
+            "\nCopy all of the files first, because a task's files disappear when it exits. If you \
+             still have a\nvalue's original file, you can use that file instead. Each value that \
+             you save becomes the current\nversion. Saving doesn't overwrite newer data in other \
+             tasks. Run `waxseal doctor` afterward to\nfind those tasks.",
         )?;
     }
     for node in nodes {
         let host = shown(&node.hostname);
         let next = if node.unsaved_values.iter().all(|it| it.is_verifiable) {
-            "The node rejoins once you've saved these values.\nIf it still waits after that, the \
-             saved data doesn't match, so copy it again.\nIf you don't need the values, run:"
+            "The node rejoins within about 30 seconds after you save its values. If it doesn't, the \
+             saved data\ndoesn't match. If you don't need the values, run:"
         } else {
-            "Waxseal restarted on this node, so it can't verify\nwhat you save. Check each \
-             file before you save it. When all values are saved, run:"
+            "Waxseal restarted on this node, so it can't verify what you save. Check each file \
+             before you save\nit. When all values are saved, run:"
         };
         output::line(format!(
-            "\nThe tasks on {host} keep running. {next}\n\n    \
+            "\nThe tasks on {host} keep running for now, but they aren't restarted if they fail. \
+             When the node\nrejoins, it stops any tasks that the managers don't know about. \
+             Redeploy any missing services again.\n{next}\n\n    \
              waxseal node approve --discard-unsaved {}",
             shell_word(&node.node_id)
         ))?;
@@ -200,7 +204,7 @@ fn steps(host: &str, value: &UnsavedValue, must_create: bool) -> String {
     let (driver, edit) = match value.is_template {
         true => (
             " --template-driver golang",
-            "The file has a template's output. Replace its contents with the original template.\n",
+            "The file contains the rendered template. Replace it with the original template.\n",
         ),
         false => ("", ""),
     };
@@ -215,9 +219,16 @@ fn steps(host: &str, value: &UnsavedValue, must_create: bool) -> String {
     } else if must_create {
         save = format!("    waxseal {kind} create{driver}{label} {name} {file}");
     }
+    if value.is_from_source {
+        save += &format!(
+            "\n\nThis value came from a source. If the source is available, run `waxseal secret \
+             refresh {name}` instead."
+        );
+    }
     format!(
         "\nTask {task} has version {version} of {kind} {name}, which the managers lack.\nOn \
-         {host}, run this as root:\n\n    (umask 077; {read} >{file})\n\n{edit}Move the file to \
+         {host}, run this as root:\n\n    (umask 077; {read} >{file}.tmp && \
+         mv {file}.tmp {file})\n\n{edit}Move the file to \
          this manager, and keep it until your next backup. Then run:\n\n{save}"
     )
 }

@@ -57,6 +57,11 @@ fn is_held(manager: &Node, host: &Node, step: &str) -> Result<()> {
         doctor.code == 1 && doctor.out().contains("node returns"),
         "{doctor:?}"
     );
+    let status = host.cli.run(&["status"])?.out();
+    ensure!(
+        status.contains("on a manager, run waxseal node returns"),
+        "{status}"
+    );
     let record = manager.engine.get(&format!("/nodes/{}", host.name))?;
     ensure!(record["Status"]["State"] != "ready", "{record}");
     Ok(())
@@ -99,14 +104,20 @@ fn restore(change: impl Fn(&Node) -> Result<()>) -> Result<(Node, Node)> {
     let backup = back_up(&old)?;
     change(&old)?;
     old.power_off();
+    Ok((restore_for(&backup, &[&worker])?, worker))
+}
+
+fn restore_for(backup: &str, workers: &[&Node]) -> Result<Node> {
     let new = Node::start("new")?;
     let address = new.remote();
     new.cli.ok_line(&format!(
         "backup restore --advertise-addr {address} {backup}"
     ))?;
-    worker.cli.ok(&["manager", "peer", &address])?;
+    for worker in workers {
+        worker.cli.ok(&["manager", "peer", &address])?;
+    }
     new.cli.ok_line("node approve --restored --detach")?;
-    Ok((new, worker))
+    Ok(new)
 }
 
 fn rotate(manager: &Node) -> Result<()> {
@@ -135,6 +146,46 @@ fn a_value_is_discarded_only_on_request() -> Result<()> {
             .cli
             .ok_line("node approve --discard-unsaved worker")?;
         rejoins_with(&manager, &worker, "old")
+    })
+}
+
+#[test]
+fn a_held_node_is_down_only_while_it_is_silent_and_keeps_its_values() -> Result<()> {
+    simulate(|| {
+        let (manager, worker) = restore(rotate)?;
+        sleep(LONG * 2);
+        ensure!(manager.engine.get("/nodes/worker")?["Status"]["State"] == "unknown");
+        worker.pause();
+        sleep(LONG * 2);
+        ensure!(manager.engine.get("/nodes/worker")?["Status"]["State"] == "down");
+        worker.resume();
+        waits_for_the_right_value(&manager, &worker)
+    })
+}
+
+#[test]
+fn saving_a_value_does_not_overwrite_a_newer_one_on_another_node() -> Result<()> {
+    simulate(|| {
+        let mut old = Node::start("old")?;
+        old.init(&[])?;
+        let (worker, other) = (add_worker(&old)?, Node::start("other")?);
+        other.join(&old.worker_token()?, &old.remote())?;
+        deploy(&old, &worker)?;
+        old.cli.ok_line(
+            "service create --name web --secret pw --constraint node.hostname==other -- web",
+        )?;
+        let backup = back_up(&old)?;
+        rotate(&old)?;
+        old.cli
+            .ok_line("service update --label-add waxseal.secrets=pin db")?;
+        write(&old, "secret update pw", "newest")?;
+        sleep(SOON);
+        old.power_off();
+        let manager = restore_for(&backup, &[&worker, &other])?;
+        waits_for_the_right_value(&manager, &worker)?;
+        ensure!(values(&other) == [b"newest"]);
+        write(&manager, "secret update --wait pw", "newest")?;
+        rejoins_with(&manager, &worker, "newest")
     })
 }
 
@@ -220,7 +271,15 @@ fn a_manager_that_starts_from_a_copy_keeps_its_own_task() -> Result<()> {
         let mut group = Managers::start(1, &[])?;
         deploy(&group.nodes[0], &group.nodes[0])?;
         revert(&mut group)?;
-        let node = &group.nodes[0];
+        let node = &mut group.nodes[0];
+        is_held(node, node, "can't verify")?;
+        // This version reuses the lost version's number, and predates the second recovery.
+        write(node, "secret update pw", "wrong")?;
+        node.stop()?;
+        let moved = node.data_root().with_extension("moved");
+        fs::rename(node.data_root(), &moved)?;
+        copy_dir(&moved, &node.data_root())?;
+        node.up()?;
         is_held(node, node, "can't verify")?;
         write(node, "secret update pw", "new")?;
         node.cli.ok_line("node approve --discard-unsaved m0")?;

@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use waxseal_tests::{EngineSwarm, GatedLayout, scenario};
 
 use super::{create, prints};
@@ -11,24 +11,36 @@ use crate::secrets::versions::update;
 #[test]
 #[ignore = "needs root and Docker Engine; run tests/run"]
 fn the_printed_commands_save_a_rotated_value_from_its_container() -> Result<()> {
-    scenario("variables-restore", |scene| {
+    restore("variables-restore", false)
+}
+
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
+fn a_node_does_not_wait_for_a_container_that_is_gone() -> Result<()> {
+    restore("variables-restore-gone", true)
+}
+
+fn restore(name: &str, restarts: bool) -> Result<()> {
+    scenario(name, |scene| {
         let layout = GatedLayout {
             managers: 1,
             workers: 1,
             first_engine: 1,
             ..GatedLayout::default()
         };
-        let swarm = EngineSwarm::gated_with(scene, layout, |_, _| {})?;
+        let mut swarm = EngineSwarm::gated_with(scene, layout, |_, _| {})?;
         let [manager, worker] = [0, 1].map(|it| &swarm.managers.nodes[it]);
         let (cli, directory) = (&manager.cli, scene.dir().display());
         cli.ok_with_input(&["secret", "create", "pw", "-"], b"one")?;
-        let command = ["bb:1", "sh", "-c", "echo \"PW=$PW;\"; exec sleep 999"];
-        create(
-            &manager.docker,
-            "db",
-            "--secret pw --stop-signal KILL",
-            &command,
-        )?;
+        // In the image, the secret's path contains a link that would lead to the host's files.
+        worker
+            .docker
+            .ok_line("run --name base --network none bb:1 busybox ln -s /run /linked")?;
+        worker.docker.ok_line("commit base linked:1")?;
+        let command = ["linked:1", "sh", "-c", "echo \"PW=$PW;\"; exec sleep 999"];
+        let flags = "--secret source=pw,target=/linked/pw --label waxseal.env.PW=/linked/pw \
+                     --stop-signal KILL";
+        create(&manager.docker, "db", flags, &command)?;
         prints(&manager.docker, "service ls", "1/1")?;
         fs::write(scene.dir().join("pass"), "correct horse battery staple")?;
         let backup = format!("--passphrase-file {directory}/pass {directory}/backup");
@@ -49,16 +61,31 @@ fn the_printed_commands_save_a_rotated_value_from_its_container() -> Result<()> 
         );
         ensure!(worker.docker.ok_line("ps --quiet")? == container);
 
+        prints(cli, "node returns", "/root/run/pw ")?;
+        let steps = cli.ok_line("node returns")?;
+        let step = |start: &str| {
+            steps
+                .lines()
+                .map(str::trim)
+                .find(|it| it.starts_with(start))
+        };
+        let (copy, save) = step("(umask")
+            .zip(step("waxseal secret "))
+            .context(steps.clone())?;
         let shell = swarm.engines[0].docker.by(Path::new("/bin/sh"));
-        for line in steps.lines().filter_map(|it| it.strip_prefix("    ")) {
-            if line.starts_with("(umask") {
-                shell.ok(&["-c", &format!("cd {directory} && {line}")])?;
-            } else if let Some(update) = line.strip_prefix("waxseal secret ") {
-                cli.ok_line(
-                    &format!("secret {update}").replace(" pw.", &format!(" {directory}/pw.")),
-                )?;
-            }
+        let copy = ["-c", &format!("cd {directory} && {copy}")];
+        shell.ok(&copy)?;
+        if restarts {
+            swarm.managers.nodes[1].restart()?;
+            swarm.engines[0].stop()?;
+            swarm.engines[0].up()?;
+            prints(swarm.docker(), "service logs db", "PW=one;")?;
+            // Repeating the command must not erase the copy.
+            ensure!(shell.run(&copy)?.code != 0);
         }
+        let [manager, worker] = [0, 1].map(|it| &swarm.managers.nodes[it]);
+        let save = save["waxseal ".len()..].replace(" pw.", &format!(" {directory}/pw."));
+        manager.cli.ok_line(&save)?;
         prints(&manager.docker, "service logs db", "PW=rotated-marker;")?;
         prints(&manager.docker, "service ls", "1/1")?;
         worker.docker.ok_line("swarm leave --force").map(drop)
