@@ -23,8 +23,8 @@ const ENGINE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Lists each value once, along with the best task to copy it from.
 ///
-/// The engine is asked about its containers only if the node `is_held`, so that a slow engine doesn't
-/// delay ordinary sessions.
+/// The engine is asked about its containers only if the node `is_held`, so that a slow engine
+/// doesn't delay ordinary sessions.
 pub(super) async fn report(context: &AgentContext, is_held: bool) -> Vec<HeldValue> {
     let set = context.assigned.borrow().clone();
     let mut values = set

@@ -199,7 +199,7 @@ struct SessionLoop {
     logged_refusal: bool,
     /// Address of the manager whose rejection the status currently shows.
     refused_by: Option<String>,
-    /// Whether the managers have rejected a request because of unsaved values since the last session.
+    /// Whether unsaved values have caused a rejection since the last session.
     is_held: bool,
     /// The managers that have failed since the last backoff.
     tried: Vec<String>,

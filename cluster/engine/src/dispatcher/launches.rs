@@ -44,6 +44,7 @@ async fn has_started(context: &GateContext, task: &Task) -> bool {
     let container = context.statuses.latest(task).container.unwrap_or_default();
     if let Ok(pid) = u32::try_from(container.pid)
         && let Ok(groups) = fs::read_to_string(format!("/proc/{pid}/cgroup"))
+        && !container.container_id.is_empty()
         && groups.contains(&container.container_id)
     {
         return has_program(pid, MAX_DEPTH);

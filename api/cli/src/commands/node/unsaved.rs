@@ -153,8 +153,8 @@ pub(super) fn explain(returns: &Returns) -> Result<(), Failure> {
     for node in nodes {
         let host = shown(&node.hostname);
         let next = if node.unsaved_values.iter().all(|it| it.is_verifiable) {
-            "The node rejoins within about 30 seconds after you save its values. If it doesn't, the \
-             saved data\ndoesn't match. If you don't need the values, run:"
+            "The node rejoins within about 30 seconds after you save its values. If it doesn't, \
+             the saved data\ndoesn't match. If you don't need the values, run:"
         } else {
             "Waxseal restarted on this node, so it can't verify what you save. Check each file \
              before you save\nit. When all values are saved, run:"
@@ -162,7 +162,7 @@ pub(super) fn explain(returns: &Returns) -> Result<(), Failure> {
         output::line(format!(
             "\nThe tasks on {host} keep running for now, but they aren't restarted if they fail. \
              When the node\nrejoins, it stops any tasks that the managers don't know about. \
-             Redeploy any missing services again.\n{next}\n\n    \
+             Redeploy any missing services.\n{next}\n\n    \
              waxseal node approve --discard-unsaved {}",
             shell_word(&node.node_id)
         ))?;
@@ -201,12 +201,13 @@ fn steps(host: &str, value: &UnsavedValue, must_create: bool) -> String {
         .take(6)
         .collect();
     let file = format!("{name}.{id}.{version}.value");
-    let (driver, edit) = match value.is_template {
-        true => (
+    let (driver, edit) = if value.is_template {
+        (
             " --template-driver golang",
             "The file contains the rendered template. Replace it with the original template.\n",
-        ),
-        false => ("", ""),
+        )
+    } else {
+        ("", "")
     };
     let mut save = format!("    waxseal {kind} update {name} {file}");
     if must_create && value.is_generated {
@@ -222,7 +223,8 @@ fn steps(host: &str, value: &UnsavedValue, must_create: bool) -> String {
     if value.is_from_source {
         save += &format!(
             "\n\nThis value came from a source. If the source is available, run `waxseal secret \
-             refresh {name}` instead."
+             refresh {name}` instead.\nIf the node still waits after that, the source no longer has \
+             this value, and you can discard it."
         );
     }
     format!(

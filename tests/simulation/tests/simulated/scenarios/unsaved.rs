@@ -63,7 +63,7 @@ fn is_held(manager: &Node, host: &Node, step: &str) -> Result<()> {
         "{status}"
     );
     let record = manager.engine.get(&format!("/nodes/{}", host.name))?;
-    ensure!(record["Status"]["State"] != "ready", "{record}");
+    ensure!(record["Status"]["State"] == "unknown", "{record}");
     Ok(())
 }
 
@@ -186,6 +186,30 @@ fn saving_a_value_does_not_overwrite_a_newer_one_on_another_node() -> Result<()>
         ensure!(values(&other) == [b"newest"]);
         write(&manager, "secret update --wait pw", "newest")?;
         rejoins_with(&manager, &worker, "newest")
+    })
+}
+
+#[test]
+fn saving_the_current_value_releases_a_node_while_another_is_unchecked() -> Result<()> {
+    simulate(|| {
+        let mut old = Node::start("old")?;
+        old.init(&[])?;
+        let (worker, absent) = (add_worker(&old)?, Node::start("absent")?);
+        absent.join(&old.worker_token()?, &old.remote())?;
+        deploy(&old, &absent)?;
+        rotate(&old)?;
+        let backup = back_up(&old)?;
+        write(&old, "secret update --wait pw", "temporary")?;
+        rotate(&old)?;
+        let create = "service create --name web --secret pw --constraint node.hostname==worker";
+        old.cli.ok_line(&format!("{create} -- web"))?;
+        old.power_off();
+        let manager = restore_for(&backup, &[&worker])?;
+        is_held(&manager, &worker, "waxseal secret update pw ")?;
+        write(&manager, "secret update pw", "new")?;
+        sleep(SOON);
+        ensure!(manager.engine.get("/nodes/worker")?["Status"]["State"] == "ready");
+        Ok(())
     })
 }
 
