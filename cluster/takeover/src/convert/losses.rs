@@ -148,7 +148,7 @@ fn effect(kind: Option<Kind>, field: u32) -> Option<Effect> {
         (Some(Secret | Config), 260) => {
             Effect::Lost("policy-lost", "Docker lets any service use it", "")
         }
-        (Some(Secret | Config), 280) | (Some(Secret), 320 | 321) => Effect::None,
+        (Some(Secret | Config), 280) | (Some(Secret), 320..=322) => Effect::None,
         (Some(Secret | Config), 190) | (Some(Secret), 300) => Effect::Checked,
         (Some(Service), 200 | 320 | 321 | 332 | 333) | (Some(Network), 100 | 101) => Effect::None,
         // Docker allocates the networks of a task that has no node yet.
