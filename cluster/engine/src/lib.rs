@@ -57,7 +57,6 @@ pub use crate::{
     dispatcher::{
         identities::{IdentityDirectories, add_socket_variable, identity_directory},
         statuses::StatusReceiver,
-        variables::engine_config_id,
     },
     docker::{
         ContainerState, DockerError as EngineCallError, DockerSocket, Info as EngineInfo,

@@ -10,7 +10,6 @@ use waxseal_cluster::{
     objects::{ContainerSpec, FileTarget, NetworkAttachment, Task, config_reference},
     shell_word, variables,
 };
-use waxseal_engine::engine_config_id;
 use waxseal_mount::{FileOrigin, NewContent};
 use waxseal_native::{Network, TaskFile, TaskLaunch};
 use waxseal_secrets::{Kind, check_task_files, target_path};
@@ -145,10 +144,7 @@ pub(crate) fn updated_files(
     let spec = expander.container(spec)?;
     let files = build_task_files(task, &spec, set, &expander)?;
     let secrets = spec.secrets.iter().map(|it| it.secret_id.clone());
-    let configs = spec
-        .configs
-        .iter()
-        .map(|it| engine_config_id(task, &it.config_id));
+    let configs = spec.configs.iter().map(|it| it.config_id.clone());
     let named = files.into_iter().zip(secrets.chain(configs));
     let mut updated = named.map(|(file, name)| NewContent {
         path: file.path,

@@ -265,9 +265,7 @@ impl TaskUpdater {
                     let differs = process.differing_files(files_of, &files)?;
                     let same = files.iter().zip(differs).filter(|(_, differs)| !differs);
                     found.extend(same.filter_map(|(file, _)| {
-                        // A file's name is `OBJECT_ID` or `OBJECT_ID.TASK_ID`.
-                        let id = file.name.split('.').next()?;
-                        Some((id.to_owned(), *versions.get(id)?))
+                        Some((file.name.clone(), *versions.get(&file.name)?))
                     }));
                 }
                 Ok(found)

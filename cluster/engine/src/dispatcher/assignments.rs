@@ -6,6 +6,7 @@ use std::{
 };
 
 use waxseal_cluster::{
+    config_ids,
     objects::{Config, ConfigSpec, Driver, Secret, SecretSpec, Task, TaskState, TaskStatus},
     plan::is_attachment,
 };
@@ -15,11 +16,7 @@ use waxseal_wire::{
     swarmkit::assignment::Item,
 };
 
-use crate::dispatcher::{
-    identities::IdentityDirectories,
-    statuses::Statuses,
-    variables::{Launcher, engine_config_id},
-};
+use crate::dispatcher::{identities::IdentityDirectories, statuses::Statuses, variables::Launcher};
 
 /// The containers that are assigned to this node, with a snapshot of their statuses.
 pub(super) struct EngineAssignments<'a> {
@@ -59,6 +56,14 @@ impl<'a> EngineAssignments<'a> {
     }
 }
 
+/// Returns the ID under which the engine knows one of a task's configs.
+///
+/// The engine keeps only one version per ID, which it reads when a container starts. During a
+/// rollout, tasks start with different versions, so each task gets its own copy.
+fn engine_config_id(task_id: &str, config_id: &str) -> String {
+    format!("{config_id}.{task_id}")
+}
+
 impl AssignmentSource for EngineAssignments<'_> {
     type Version = PayloadIdentity;
 
@@ -91,6 +96,15 @@ impl AssignmentSource for EngineAssignments<'_> {
         };
         self.identities.add_to(&mut task);
         self.launcher.add_to(&mut task);
+        let spec = task
+            .spec
+            .as_mut()
+            .filter(|it| config_ids(it).next().is_some());
+        if let Some(container) = spec.and_then(|it| it.container.as_mut()) {
+            for config in &mut container.configs {
+                config.config_id = engine_config_id(&task.id, &config.config_id);
+            }
+        }
         task
     }
 
@@ -98,16 +112,17 @@ impl AssignmentSource for EngineAssignments<'_> {
         &'a self,
         task: &'a Task,
     ) -> impl Iterator<Item = PayloadRef<'a, PayloadIdentity>> {
+        let is_starting = self.statuses[&*task.id].state() < TaskState::Running;
         let mut configs = BTreeSet::new();
         let payloads = self.assigned.payloads_of(task);
-        payloads.filter_map(move |((kind, source_id), payload)| {
-            let mut id = source_id.clone();
-            if *kind == Kind::Config && !task.variables.is_empty() {
-                // If the task has its own version, that version is listed first. Skip the other.
-                id = engine_config_id(task, source_id.split('.').next()?);
-                configs.insert(id.clone()).then_some(())?;
-            }
-            Some(PayloadRef {
+        payloads.flat_map(move |((kind, source_id), payload)| {
+            let object_id = source_id.split('.').next().unwrap_or_default();
+            // If the task has its own version, that version is listed first.
+            let copy = (*kind == Kind::Config && is_starting && configs.insert(object_id))
+                .then(|| engine_config_id(&task.id, object_id));
+            // The original is for containers that were created before an upgrade or an adoption.
+            let ids = copy.into_iter().chain([source_id.clone()]);
+            ids.map(|id| PayloadRef {
                 key: (*kind, id),
                 source_id,
                 version: PayloadIdentity(Arc::downgrade(payload)),
@@ -153,11 +168,8 @@ impl AssignmentSource for EngineAssignments<'_> {
     }
 
     fn needed_payloads(&self) -> impl Fn(&PayloadKey) -> bool {
-        let tasks = self
-            .assigned
-            .tasks
-            .values()
-            .filter(|it| !it.variables.is_empty());
+        let tasks = self.assigned.tasks.values();
+        let tasks = tasks.filter(|it| self.statuses[&*it.id].state() < TaskState::Running);
         let copies = tasks.flat_map(|task| self.payloads(task).map(|it| it.key));
         let copies: BTreeSet<PayloadKey> = copies.collect();
         move |key| self.assigned.payloads.contains_key(key) || copies.contains(key)

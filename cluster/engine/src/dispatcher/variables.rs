@@ -8,7 +8,6 @@ use std::{
 };
 
 use waxseal_cluster::{
-    config_ids,
     objects::{ExitHealth, Mount, Task, TaskState, TaskStatus, mount},
     variables,
 };
@@ -19,18 +18,6 @@ use waxseal_secrets::variables::LAUNCHER_FAILURE;
 /// The launcher's path in an image where `/sbin` is a link. The engine sorts mounts only by depth,
 /// so without a mount at this path, an image's volume at `/usr/sbin` could hide the launcher.
 const LINKED_PATH: &str = "/usr/sbin/docker-init";
-
-/// Returns the ID under which the engine knows one of a task's configs.
-///
-/// The engine keeps only one version per ID, which it reads when a container starts. A variable's
-/// template can read configs, so a task with variables gets its own copies.
-pub fn engine_config_id(task: &Task, id: &str) -> String {
-    if task.variables.is_empty() {
-        id.to_owned()
-    } else {
-        format!("{id}.{}", task.id)
-    }
-}
 
 /// Adds a hint to a task's status if the launcher or a missing variable can explain its exit.
 pub(crate) fn explain_exit(task: &Task, status: &mut TaskStatus) {
@@ -122,8 +109,6 @@ impl Launcher {
             .flat_map(|it| &it.container)
             .any(|it| it.init == Some(true));
         let entry = instructions(found.iter().map(|it| (it.name, &*it.path)), has_init);
-        let config_ids = task.spec.iter().flat_map(|it| config_ids(it));
-        let config_ids: Vec<_> = config_ids.map(|id| engine_config_id(task, id)).collect();
         task.variables.clear();
         let Some(container) = task.spec.as_mut().and_then(|spec| spec.container.as_mut()) else {
             return;
@@ -139,9 +124,6 @@ impl Launcher {
                 readonly: true,
                 ..Mount::default()
             }));
-        for (config, id) in container.configs.iter_mut().zip(config_ids) {
-            config.config_id = id;
-        }
         if let Some(check) = &mut container.healthcheck {
             // The engine uses /bin/sh for a service's check, even if the image sets another shell.
             let prefix: &[&str] = match check.test.first().map(String::as_str) {

@@ -4,6 +4,7 @@
 //! Opening the files there avoids resolving the container's paths, and also works on older kernels.
 
 use std::collections::{HashMap, HashSet};
+use std::ffi::OsStr;
 use std::fs::File;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
@@ -42,7 +43,7 @@ pub(super) fn open<'h>(
 ) -> Result<(EngineTmpfs<'h>, Vec<VerifiedFile>), ChangeError> {
     let root_of = |new: &NewContent| Path::new("/").join(&new.name);
     let roots: HashSet<PathBuf> = contents.iter().map(root_of).collect();
-    let is_file = |mount: &Mount| mount.is_tmpfs && roots.contains(&mount.root);
+    let is_file = |mount: &Mount| mount.is_tmpfs && roots.contains(&mount.root.with_extension(""));
     let candidates = mounts.all().filter(|mount| is_file(mount));
     let tmpfs = EngineTmpfs::find(task, &candidates.map(|mount| mount.device).collect())?;
 
@@ -51,11 +52,18 @@ pub(super) fn open<'h>(
         let seen_at = paths.entry(mount.root.clone()).or_default();
         seen_at.push(mount.path.clone());
     }
+    // A file's name can have the task's ID as an extension.
+    let own = mounts.all().filter(|mount| mount.device == tmpfs.device);
+    let names: HashMap<PathBuf, &OsStr> = own
+        .filter_map(|mount| Some((mount.root.with_extension(""), mount.root.file_name()?)))
+        .collect();
     let files = contents.iter().map(|new| {
+        let name = names.get(&root_of(new)).copied();
+        let name = name.unwrap_or(new.name.as_ref());
         let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let descriptor = openat(&tmpfs.directory, new.name.as_str(), flags, Mode::empty())
-            .map_err(step("open a file"))?;
-        let paths = paths.remove(&root_of(new)).unwrap_or_default();
+        let descriptor =
+            openat(&tmpfs.directory, name, flags, Mode::empty()).map_err(step("open a file"))?;
+        let paths = paths.remove(&Path::new("/").join(name)).unwrap_or_default();
         VerifiedFile::verify(descriptor, tmpfs.device, paths)
             .map_err(step("inspect a file"))?
             .ok_or_else(|| ChangeError::Hidden {
@@ -68,7 +76,7 @@ pub(super) fn open<'h>(
 
 impl<'h> EngineTmpfs<'h> {
     /// Searches for an engine's mount of one of `devices`, starting in this process's namespace.
-    fn find(task: &Namespace<'h>, devices: &HashSet<u64>) -> Result<Self, ChangeError> {
+    pub(super) fn find(task: &Namespace<'h>, devices: &HashSet<u64>) -> Result<Self, ChangeError> {
         let pids = processes().map_err(step("list processes"))?;
         let others = pids.into_iter().map(|pid| format!("/proc/{pid}"));
         let mut seen = HashSet::new();

@@ -248,7 +248,7 @@ fn a_slow_launch_keeps_its_task_starting(scene: &Scene, swarm: &EngineSwarm) -> 
     docker.ok_line("service rm slow").map(drop)
 }
 
-/// Both tasks start after the config has changed, but only one of them may get the new version.
+/// All tasks start after the config has changed, but only one per service may get the new version.
 fn a_template_reads_the_version_of_a_config_that_its_task_has(swarm: &EngineSwarm) -> Result<()> {
     let node = &swarm.managers.nodes[0];
     node.cli
@@ -260,15 +260,14 @@ fn a_template_reads_the_version_of_a_config_that_its_task_has(swarm: &EngineSwar
                      --stop-signal KILL --label waxseal.secrets.monitor=1h";
         node.cli.ok_line("swarm update --secret-rollout safe")?;
         create(&node.docker, "pair", flags, &PRINT)?;
-        eventually("both tasks are assigned", SOON, || {
-            ensure!(
-                node.cli
-                    .ok_line("service ps pair")?
-                    .to_lowercase()
-                    .matches("assigned")
-                    .count()
-                    == 2
-            );
+        node.docker.ok_line(&format!(
+            "service create -d --no-resolve-image --name plain {flags} bb:1 busybox sleep 999"
+        ))?;
+        eventually("all tasks are assigned", SOON, || {
+            for name in ["pair", "plain"] {
+                let tasks = node.cli.ok(&["service", "ps", name])?.to_lowercase();
+                ensure!(tasks.matches("assigned").count() == 2);
+            }
             Ok(())
         })?;
         node.cli
@@ -286,7 +285,14 @@ fn a_template_reads_the_version_of_a_config_that_its_task_has(swarm: &EngineSwar
             values.push(file);
         }
         values.sort();
-        ensure!(values == ["new", "old"], "{values:?}");
+        for container in swarm.containers("plain", 2)? {
+            values.push(fs::read_to_string(format!(
+                "/proc/{}/root/host",
+                container.pid()?
+            ))?);
+        }
+        values[2..].sort();
+        ensure!(values == ["new", "old", "new", "old"], "{values:?}");
         Ok(())
     })
 }
