@@ -109,10 +109,10 @@ fn approvals(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>) {
     }
     for node in state.nodes() {
         let name = name_or_id(node);
-        if !node.values_at_risk().is_empty() {
+        if node.is_held() {
             let text = format!(
-                "node {name} can't rejoin while its tasks have secret or config values that the \
-                 managers have lost"
+                "node {name} can't rejoin until you save its tasks' secret and config values, \
+                 which the recovery lost, and approve it"
             );
             findings.push(finding(Code::TaskHasNewerData, text).about(node_subject(node)));
         }

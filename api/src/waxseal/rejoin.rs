@@ -55,7 +55,7 @@ pub(crate) fn routes() -> Routes {
         .post(
             "/waxseal/v1/returns/approve-restored",
             Permission::Admin,
-            doc("Approve all nodes that are waiting to rejoin after a cluster restore")
+            doc("Approve all nodes that are waiting after a restore, or whose values are saved")
                 .returns::<Approvals>(),
             approve_restored,
         )
@@ -77,11 +77,7 @@ async fn list(State(api): State<ApiState>) -> Result<Response, Problem> {
                 reconnecting: state
                     .nodes()
                     .filter(|it| {
-                        !awaits_approval(it)
-                            && it
-                                .unsaved_values
-                                .as_ref()
-                                .is_some_and(|it| it.values.is_empty())
+                        !awaits_approval(it) && it.unsaved_values.is_some() && !is_held(state, it)
                     })
                     .map(|it| it.id.clone())
                     .collect(),
@@ -89,6 +85,11 @@ async fn list(State(api): State<ApiState>) -> Result<Response, Problem> {
         })
         .await?;
     Ok(respond::ok(&listed)?)
+}
+
+/// Returns true if a node's values still need an operator's attention.
+fn is_held(state: &waxseal_cluster::State, node: &Node) -> bool {
+    node.is_held() && !state.is_released(node)
 }
 
 fn rejoining_node(
@@ -112,11 +113,13 @@ fn rejoining_node(
         replaced: Some(!rejoin::may_rejoin_with(node, &clone.serial)),
     });
     let restored = awaits_approval(node);
-    let shown = waiting.is_some()
-        || possible_clone.is_some()
-        || restored
-        || !node.values_at_risk().is_empty();
-    let unsaved = node.values_at_risk().iter().map(|it| UnsavedValue {
+    let held = node
+        .unsaved_values
+        .as_ref()
+        .filter(|_| is_held(state, node));
+    let shown = waiting.is_some() || possible_clone.is_some() || restored || held.is_some();
+    let values = held.iter().flat_map(|it| &it.values);
+    let unsaved = values.map(|it| UnsavedValue {
         name: it.name.clone(),
         object_id: it.object_id.clone(),
         is_from_source: it.is_from_source,
@@ -126,7 +129,9 @@ fn rejoining_node(
         is_template: it.is_template,
         has_retained_values: (state.retained_values())
             .any(|kept| kept.name.eq_ignore_ascii_case(&it.name)),
-        is_verifiable: it.is_verifiable,
+        is_verifiable: !it.digest.is_empty(),
+        is_saved: state.has_saved(&node.id, it),
+        earlier_version: state.earlier_version_with(it),
         stack: it.stack.clone(),
         task: it.task_name.clone(),
         path: it.path.clone(),
@@ -141,6 +146,7 @@ fn rejoining_node(
         restored,
         cannot_report_values: restored && !node.reports_values(),
         unsaved_values: unsaved.collect(),
+        has_unlisted_values: held.is_some_and(|it| it.is_partial),
     })
 }
 
@@ -182,15 +188,27 @@ async fn approve(
         if body.discard_unsaved {
             let op = SetUnsavedValues {
                 node_ids: vec![node.id.clone()],
-                values: Vec::new(),
+                ..SetUnsavedValues::default()
             };
             api.propose(actor.clone(), Op::SetUnsavedValues(op)).await?;
         }
         Ok::<_, ApiError>(())
     };
-    let is_held =
-        !node.values_at_risk().is_empty() || body.discard_unsaved && node.unsaved_values.is_some();
+    let refuse = |text: String| ApiError::rpc(Code::FailedPrecondition, text);
+    let is_held = node.is_held() || body.discard_unsaved && node.unsaved_values.is_some();
     if (awaits_approval(&node) || is_held) && pending.is_none() {
+        let held = node.clone();
+        if !awaits_approval(&node)
+            && !body.discard_unsaved
+            && !api.read(move |state| state.has_saved_all(&held)).await?
+        {
+            return Err(refuse(format!(
+                "node {} may have the only copy of some secret or config values; run `waxseal \
+                 node returns` to see how to save them",
+                node.id
+            ))
+            .into());
+        }
         discard().await?;
         api.propose(actor, readmit).await?;
         let status = node.status.as_ref();
@@ -201,7 +219,6 @@ async fn approve(
         };
         return Ok(respond::ok(&approved)?);
     }
-    let refuse = |text: String| ApiError::rpc(Code::FailedPrecondition, text);
     let Some(pending) = pending else {
         return Err(refuse(format!(
             "node {} is not waiting to rejoin; run `waxseal node returns` to list the nodes that \
@@ -221,7 +238,7 @@ async fn approve(
         .into());
     }
     discard().await?;
-    if awaits_approval(&node) {
+    if awaits_approval(&node) || is_held {
         api.propose(actor.clone(), readmit).await?;
     }
     let op = Op::ApproveReturn(ApproveReturn {
@@ -243,7 +260,9 @@ async fn approve_restored(
     Caller(actor): Caller,
 ) -> Result<Response, Problem> {
     let waiting = |state: &waxseal_cluster::State| {
-        let nodes = state.nodes().filter(|node| awaits_approval(node));
+        let nodes = state
+            .nodes()
+            .filter(|it| awaits_approval(it) || state.has_saved_all(it));
         nodes.map(|node| node.id.clone()).collect::<Vec<_>>()
     };
     let node_ids = api.read(waiting).await?;

@@ -33,6 +33,21 @@ pub struct ReturningNode {
     /// The secret and config values that must be saved or discarded before the node can rejoin.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unsaved_values: Vec<UnsavedValue>,
+    /// True if the node's tasks may have more such values than `unsaved_values` lists.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_unlisted_values: bool,
+}
+
+impl ReturningNode {
+    /// Returns true if the node's values prevent it from rejoining.
+    pub fn is_held(&self) -> bool {
+        !self.unsaved_values.is_empty() || self.has_unlisted_values
+    }
+
+    /// Returns true if the node can rejoin without losing any values that it reported.
+    pub fn is_saved(&self) -> bool {
+        !self.has_unlisted_values && self.unsaved_values.iter().all(|it| it.is_saved)
+    }
 }
 
 /// A secret or config value that the managers lost in a recovery, and that a running task has.
@@ -57,6 +72,11 @@ pub struct UnsavedValue {
     pub has_retained_values: bool,
     /// True if the cluster can recognize the value once it is saved.
     pub is_verifiable: bool,
+    /// True if the cluster now has the value. It stays in the list until the node is approved.
+    pub is_saved: bool,
+    /// If the value is saved but isn't current, the number of the version that has it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub earlier_version: Option<u64>,
     /// The stack that the secret or config belongs to, or empty.
     pub stack: String,
     /// The task's name, which is also its container's name.

@@ -175,29 +175,38 @@ impl State {
     pub(super) fn set_unsaved_values(&mut self, op: &SetUnsavedValues, stamp: &Stamp) -> Effect {
         let ids: BTreeSet<_> = op.node_ids.iter().collect();
         self.change_nodes(ids, stamp, |node| {
-            if !node.values_at_risk().is_empty() && op.values.is_empty() {
+            let was_held = node.is_held();
+            let held = node.unsaved_values.as_mut()?;
+            held.values.clone_from(&op.values);
+            held.is_partial = op.is_partial;
+            held.is_approved = false;
+            if node.unsaved_values.take_if(|it| it.is_clear()).is_some() && was_held {
                 // The node's reconnection period starts now.
                 node.restored.get_or_insert_default().approved_at = Some(stamp.time);
             }
-            node.unsaved_values.as_mut()?.values.clone_from(&op.values);
-            node.unsaved_values.take_if(|it| it.values.is_empty());
             Some(())
         })
     }
 
-    /// Readmits nodes whose records were restored from a backup.
+    /// Readmits nodes whose records were restored from a backup, or whose values have been saved.
     pub(super) fn approve_restored(
         &mut self,
         op: &ApproveRestored,
         stamp: &Stamp,
     ) -> Result<Effect, Refusal> {
         let ids: BTreeSet<_> = op.node_ids.iter().collect();
+        let mut saved = ids.clone();
+        saved.retain(|id| self.node(id).is_some_and(|it| self.has_saved_all(it)));
         Ok(self.change_nodes(ids, stamp, |node| {
-            let waits = node
-                .restored
-                .as_mut()
-                .filter(|it| it.approved_at.is_none())?;
-            waits.approved_at = Some(stamp.time);
+            let is_saved = saved.contains(&node.id);
+            if let Some(held) = node.unsaved_values.as_mut().filter(|_| is_saved) {
+                held.is_approved = true;
+            }
+            match node.restored.as_mut().filter(|it| it.approved_at.is_none()) {
+                Some(waits) => waits.approved_at = Some(stamp.time),
+                None if is_saved => {}
+                None => return None,
+            }
             Some(())
         }))
     }

@@ -9,12 +9,8 @@ use crate::{
     Refusal, Wiped,
     objects::{
         Annotations, ChangeVersions, OrderVersions, Secret, StoreRevision, SuppliedData,
-        VersionChange, VersionHistory, VersionRecord,
-        names::secret_name,
-        references,
-        timestamps::{later, micros},
-        version_change::Change as Wanted,
-        version_record::Rollout,
+        VersionChange, VersionHistory, VersionRecord, names::secret_name, references,
+        timestamps::later, version_change::Change as Wanted, version_record::Rollout,
     },
     state::{
         State,
@@ -213,12 +209,7 @@ impl State {
         let is_rescue = self.values_to_save(kind, id).next().is_some();
         // Saving one task's value must not overwrite another task's newer data.
         let is_decision = !is_rescue || !self.awaits_decision(kind, id);
-        // Without a decision, only a new version lets the leader recognize the saved value.
-        let current = step.history.version(step.history.present);
-        let [created_at, recovered_at] =
-            [current.and_then(|it| it.created_at), self.recovered_at()]
-                .map(|it| it.as_ref().map(micros));
-        if !self.is_current_data(kind, id, &data) || !is_decision && created_at < recovered_at {
+        if !self.is_current_data(kind, id, &data) {
             self.add_version(step, data, false, author, stamp)?;
         } else if !is_rescue && !self.awaits_decision(kind, id) {
             return Ok(());

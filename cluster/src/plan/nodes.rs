@@ -159,7 +159,7 @@ pub fn check_nodes(
                 plan.wake(left);
                 Some((NodeState::Unknown, "waiting for the takeover on this host"))
             }
-            (None, _) if session.is_some() && !node.values_at_risk().is_empty() => {
+            (None, _) if session.is_some() && node.is_held() => {
                 let message = "its tasks have unsaved values; run `waxseal node returns`";
                 Some((NodeState::Unknown, message))
             }

@@ -536,63 +536,34 @@ fn a_retained_value_that_two_stacks_could_own_blocks_confinement_until_it_has_a_
 fn a_rescued_value_is_protected_although_its_secret_isnt_generated() {
     let mut state = cluster();
     run(&mut state, create("s", "pw", b"from a file", None)).unwrap();
-    let mut digests = crate::versions::ComparedDigests::default();
-    let mut held = crate::objects::HeldValue {
+    let held = crate::objects::HeldValue {
         name: "pw".into(),
         digest: crate::objects::HeldValue::digest_of(b"rescued"),
         ..Default::default()
     };
     let mut node = crate::objects::Node::clone(state.nodes().next().unwrap());
-    node.unsaved_values.get_or_insert_default().values = vec![crate::objects::HeldValue {
-        digest: Vec::new(),
-        ..held.clone()
-    }];
+    node.unsaved_values.get_or_insert_default().values = vec![held.clone()];
     state.set_node(&node.id.clone(), Some(node));
     assert!(state.generated_without_backup().is_empty());
     for (data, is_saved) in [("wrong", false), ("rescued", true)] {
         let update = versions("s", Change::Data(data.into()));
         run(&mut state, Op::ChangeVersions(update)).unwrap();
-        assert_eq!(digests.lacks_value(&state, "n", &mut held), !is_saved);
+        assert_eq!(state.has_saved("n", &held), is_saved);
         assert_eq!(state.generated_without_backup(), ["pw"]);
     }
     run(&mut state, remove("s")).unwrap();
-    assert!(!digests.lacks_value(&state, "n", &mut held));
-}
-
-#[test]
-fn a_node_cannot_test_a_guess_at_a_value_until_an_operator_supplies_it_again() {
-    let mut state = cluster();
-    run(&mut state, create("s", "pw", b"weak", None)).unwrap();
-    let mut restored = Cluster::clone(state.cluster().unwrap());
-    restored.history_gap = Some(at(2_000_000_000));
-    state.set_cluster(restored);
-    let mut held = crate::objects::HeldValue {
-        name: "pw".into(),
-        is_supplied: true,
-        ..Default::default()
-    };
-    let mut node = crate::objects::Node::clone(state.nodes().next().unwrap());
-    node.unsaved_values.get_or_insert_default().values = vec![held.clone()];
-    state.set_node(&node.id.clone(), Some(node));
-    held.digest = crate::objects::HeldValue::digest_of(b"weak");
-    let mut digests = crate::versions::ComparedDigests::default();
-    assert!(digests.lacks_value(&state, "n", &mut held));
-    let update = versions("s", Change::Data("weak".into()));
-    run(&mut state, Op::ChangeVersions(update)).unwrap();
-    assert!(!digests.lacks_value(&state, "n", &mut held));
-    assert!(state.generated_without_backup().is_empty());
+    assert!(state.has_saved("n", &held));
 }
 
 #[test]
 fn a_node_waits_for_a_sourced_value_until_the_source_has_been_read_again() {
     let mut state = cluster();
-    let mut held = crate::objects::HeldValue {
+    let held = crate::objects::HeldValue {
         name: "pw".into(),
         is_from_source: true,
         ..Default::default()
     };
-    let mut digests = crate::versions::ComparedDigests::default();
-    assert!(!digests.lacks_value(&state, "n", &mut held));
+    assert!(state.has_saved("n", &held));
     run(
         &mut state,
         create("s", "pw", b"x", Some(sourced("kv/db#pw"))),
@@ -602,25 +573,8 @@ fn a_node_waits_for_a_sourced_value_until_the_source_has_been_read_again() {
         let mut restored = Cluster::clone(state.cluster().unwrap());
         restored.history_gap = Some(at(recovered_at));
         state.set_cluster(restored);
-        assert_eq!(digests.lacks_value(&state, "n", &mut held), waits);
+        assert_eq!(state.has_saved("n", &held), !waits);
     }
-}
-
-#[test]
-fn a_node_gets_only_a_few_guesses_at_a_value() {
-    let mut state = cluster();
-    run(&mut state, create("s", "pin", b"77", Some(generated()))).unwrap();
-    let mut digests = crate::versions::ComparedDigests::default();
-    let mut is_right = |node: &str, guess: u32| {
-        let mut held = crate::objects::HeldValue {
-            name: ["pin", "PIN"][guess as usize % 2].into(),
-            digest: crate::objects::HeldValue::digest_of(guess.to_string().as_bytes()),
-            ..Default::default()
-        };
-        !digests.lacks_value(&state, node, &mut held)
-    };
-    assert!((0..100).all(|guess| !is_right("dishonest", guess)));
-    assert!((0..100).all(|_| is_right("honest", 77)));
 }
 
 #[test]

@@ -32,6 +32,8 @@ mod supplied;
 #[cfg(test)]
 mod tests;
 mod unsaved;
+#[cfg(test)]
+mod unsaved_tests;
 
 pub use crate::state::history::present_version;
 pub use gap::OverwriteBlocker;
@@ -45,4 +47,3 @@ pub use orders::{
 pub(crate) use orders::{order_number, version_in};
 pub(crate) use supplied::Supplied;
 pub use supplied::{STACK_LABEL, stack_of};
-pub use unsaved::ComparedDigests;

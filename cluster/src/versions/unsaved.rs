@@ -3,6 +3,10 @@
 //! A node lists its tasks' values whenever it asks for a session. Its first session after a
 //! recovery would stop every task that the managers don't know, so that session has to wait until
 //! an operator has saved or discarded the lost values.
+//!
+//! A node must not be able to test guesses at a value. What it's told therefore never depends on
+//! whether a digest matches, unless it receives that value anyway. Only operators see the result,
+//! and they release the node by approving it.
 
 use std::collections::BTreeMap;
 
@@ -15,91 +19,31 @@ use waxseal_secrets::Kind;
 use super::{Supplied, wanted_version};
 use crate::{
     State, VARIABLES_LEVEL, is_final,
-    objects::{HeldValue, Node, Secret, TaskState, VersionRecord, timestamps::micros},
-    reported_feature_level,
+    objects::{HeldValue, HeldValues, Node, Secret, TaskState, timestamps::micros},
+    observed_state, reported_feature_level,
 };
 
-/// Maximum number of distinct digests that a manager compares per node and name. An honest node
-/// sends one for each version that its tasks use.
-const MAX_DIGESTS: usize = 32;
 /// Maximum size of the list in a node's record, which is enough for about 1,000 values.
 const MAX_RECORDED_BYTES: usize = 256 * 1024;
-/// Maximum length of each string that a node supplies.
-const MAX_TEXT_BYTES: usize = 512;
+/// Maximum length of each string that a node supplies. This is the kernel's limit for a path.
+const MAX_TEXT_BYTES: usize = 4096;
 
-/// The digests that this manager has compared, keyed by node ID and lowercase name.
-///
-/// A node learns whether a digest matches. Without a limit, it could therefore guess a weak value
-/// that an operator has supplied.
-#[derive(Default)]
-pub struct ComparedDigests(BTreeMap<(String, String), Vec<[u8; 32]>>);
-
-impl ComparedDigests {
-    /// Returns the values that keep a node from rejoining, in the form in which they're recorded.
-    pub fn unsaved_values(
-        &mut self,
-        state: &State,
-        node: &Node,
-        mut values: Vec<HeldValue>,
-    ) -> Vec<HeldValue> {
-        values.retain_mut(|it| self.lacks_value(state, &node.id, it));
-        // A task that keeps running isn't a reason to hold the node. If the node is held anyway,
-        // the operator gets one complete list.
-        if node.values_at_risk().is_empty() && state.keeps_tasks_running(&node.id, &values) {
-            return Vec::new();
-        }
-        for it in &mut values {
-            it.is_verifiable = !std::mem::take(&mut it.digest).is_empty();
-            for text in [
-                &mut it.object_id,
-                &mut it.name,
-                &mut it.task_id,
-                &mut it.task_name,
-                &mut it.stack,
-                &mut it.path,
-            ] {
-                text.truncate(text.floor_char_boundary(MAX_TEXT_BYTES));
-            }
-        }
-        HeldValue::truncate(&mut values, MAX_RECORDED_BYTES);
-        values.sort_by(|a, b| (&a.name, a.version).cmp(&(&b.name, b.version)));
-        values
+impl HeldValues {
+    /// Returns true if the list is complete and has no values.
+    pub fn is_clear(&self) -> bool {
+        self.values.is_empty() && !self.is_partial
     }
 
-    /// Returns true if the managers lack a value that a node's task has. Once the node reaches its
-    /// limit, any new digest is cleared instead of compared.
-    pub(crate) fn lacks_value(
-        &mut self,
-        state: &State,
-        node_id: &str,
-        held: &mut HeldValue,
-    ) -> bool {
-        // A manager that starts from a copy can reuse a lost version's number.
-        let history = state.full_history(held.kind(), &held.object_id);
-        let record = history.as_ref().and_then(|it| it.version(held.version));
-        if record.is_some_and(|it| !state.is_after_recovery(node_id, it.created_at)) {
-            return false;
-        }
-        let id = state.payload_id(held.kind(), &held.name);
-        // The source has its own copy. The node waits only so that its tasks don't go back to an
-        // outdated value while the source is unavailable.
-        if held.is_from_source && id.is_none_or(|id| state.is_refreshed(node_id, id)) {
-            return false;
-        }
-        if id.is_none() && state.retained(&held.name).is_none() {
-            return true;
-        }
-        let key = (node_id.to_owned(), held.name.to_ascii_lowercase());
-        let compared = self.0.entry(key).or_default();
-        match <[u8; 32]>::try_from(held.digest.as_slice()) {
-            Ok(digest) if compared.contains(&digest) => {}
-            Ok(digest) if compared.len() < MAX_DIGESTS => compared.push(digest),
-            _ => {
-                held.digest.clear();
-                return true;
-            }
-        }
-        !id.is_some_and(|id| state.has_saved(node_id, id, held)) && !state.has_retained(held)
+    /// Removes the last values if they don't fit in this size, and marks the list as partial.
+    pub fn truncate(&mut self, max_bytes: usize) {
+        /// The field's tag and length.
+        const PREFIX_BYTES: usize = 4;
+        let mut bytes = 0;
+        self.values.retain(|it| {
+            bytes += PREFIX_BYTES + it.encoded_len();
+            bytes <= max_bytes
+        });
+        self.is_partial |= bytes > max_bytes;
     }
 }
 
@@ -115,6 +59,11 @@ impl Node {
     /// Returns true if this node lists its tasks' values when it connects.
     pub fn reports_values(&self) -> bool {
         reported_feature_level(self) >= Some(VARIABLES_LEVEL)
+    }
+
+    /// Returns true if this node's values prevented its last attempt to rejoin after a recovery.
+    pub fn is_held(&self) -> bool {
+        self.unsaved_values.iter().any(|it| !it.is_clear())
     }
 
     /// Returns the values that would be lost if this node rejoined after a recovery.
@@ -138,15 +87,18 @@ impl HeldValue {
         }
     }
 
-    /// Removes the values that don't fit in a message of this size, from the end of the list.
-    pub fn truncate(values: &mut Vec<HeldValue>, max_bytes: usize) {
-        /// The field's tag and length.
-        const PREFIX_BYTES: usize = 4;
-        let mut bytes = 0;
-        values.retain(|it| {
-            bytes += PREFIX_BYTES + it.encoded_len();
-            bytes <= max_bytes
-        });
+    fn shorten(&mut self) {
+        for text in [
+            &mut self.object_id,
+            &mut self.name,
+            &mut self.task_id,
+            &mut self.task_name,
+            &mut self.stack,
+            &mut self.path,
+        ] {
+            text.truncate(text.floor_char_boundary(MAX_TEXT_BYTES));
+        }
+        self.digest.truncate(Sha256::output_size());
     }
 
     fn matches(&self, data: &[u8]) -> bool {
@@ -155,6 +107,78 @@ impl HeldValue {
 }
 
 impl State {
+    /// Returns the part of a node's report that keeps the node from rejoining.
+    pub fn unsaved_values(&self, node: &Node, mut report: HeldValues) -> HeldValues {
+        let recorded = node.values_at_risk().iter();
+        let recorded: BTreeMap<_, _> = recorded
+            .map(|it| ((it.object_id.clone(), it.version), it))
+            .collect();
+        let mut has_new_value = false;
+        report.values.retain_mut(|held| {
+            held.shorten();
+            let known = recorded.get(&(held.object_id.clone(), held.version));
+            if !self.is_lost(&node.id, held) || known.is_none() && self.is_sent_to(&node.id, held) {
+                return false;
+            }
+            if let Some(known) = known.filter(|it| it.task_id == held.task_id)
+                && held.digest.is_empty()
+            {
+                held.digest.clone_from(&known.digest);
+            }
+            has_new_value |= known.is_none_or(|it| it.digest != held.digest);
+            true
+        });
+        // A task that keeps running isn't a reason to hold the node. If the node is held anyway,
+        // the operator gets one complete list.
+        let may_rejoin = if node.is_held() {
+            !has_new_value && self.is_released(node)
+        } else {
+            self.keeps_tasks_running(&node.id, &report.values)
+        };
+        if may_rejoin && !report.is_partial {
+            return HeldValues::default();
+        }
+        report.truncate(MAX_RECORDED_BYTES);
+        (report.values).sort_by(|a, b| (&a.name, a.version).cmp(&(&b.name, b.version)));
+        report
+    }
+
+    /// Returns true if a node is held, but the managers now have all of its values.
+    pub fn has_saved_all(&self, node: &Node) -> bool {
+        node.is_held()
+            && node.unsaved_values.iter().all(|it| !it.is_partial)
+            && (node.values_at_risk().iter()).all(|it| self.has_saved(&node.id, it))
+    }
+
+    /// Returns true if a held node may rejoin, as long as it doesn't report any other values.
+    pub fn is_released(&self, node: &Node) -> bool {
+        node.unsaved_values.iter().any(|it| it.is_approved) && self.has_saved_all(node)
+    }
+
+    /// Returns true if the managers have a value that a node reported. Don't tell the node.
+    pub fn has_saved(&self, node_id: &str, held: &HeldValue) -> bool {
+        !self.is_lost(node_id, held)
+            || self.saved_version(held).is_some()
+            || self.has_retained(held)
+    }
+
+    /// Returns the number of the version that has a reported value, unless it's the current one.
+    pub fn earlier_version_with(&self, held: &HeldValue) -> Option<u64> {
+        let id = self.payload_id(held.kind(), &held.name)?;
+        let current = self.full_history(held.kind(), id)?.present;
+        self.saved_version(held).filter(|&it| it != current)
+    }
+
+    /// Returns the number of a version that has a reported value, preferring the current one.
+    fn saved_version(&self, held: &HeldValue) -> Option<u64> {
+        let id = self.payload_id(held.kind(), &held.name)?;
+        let history = self.full_history(held.kind(), id)?;
+        let numbers = history.versions.iter().rev().map(|it| it.number);
+        std::iter::once(history.present)
+            .chain(numbers)
+            .find(|&number| self.version_matches(id, number, held))
+    }
+
     /// Returns true if a session wouldn't stop any of the node's tasks that have these values.
     pub fn keeps_tasks_running(&self, node_id: &str, values: &[HeldValue]) -> bool {
         values.iter().all(|held| {
@@ -195,27 +219,34 @@ impl State {
                 .is_some_and(|(secret, data)| self.is_from_source(secret, &data))
     }
 
-    /// Returns true if a task's value matches a version of the secret or config with this ID.
-    ///
-    /// A node must not be able to test guesses against every secret. A version is therefore
-    /// compared only if it was generated, if the node receives it anyway, or if someone has
-    /// supplied it since the recovery.
-    fn has_saved(&self, node_id: &str, id: &str, held: &HeldValue) -> bool {
-        let kind = held.kind();
-        let history = self.full_history(kind, id).unwrap_or_default();
-        let secret = self.secret(id).filter(|_| kind == Kind::Secret);
-        let is_compared = |record: &&VersionRecord| {
-            let mut tasks = self.tasks_with(kind, id).filter(|it| !is_final(it));
-            self.is_after_recovery(node_id, record.created_at)
-                || record.number == history.present
-                    && self.is_after_recovery(node_id, history.decided_at)
-                || secret.is_some_and(|it| it.is_generated_version(record.number))
-                || tasks.any(|it| it.node_id == node_id && wanted_version(it, id) == record.number)
-        };
-        let records = history.versions.iter().filter(is_compared);
-        records
-            .filter_map(|it| self.version_data(kind, id, it.number))
-            .any(|data| held.matches(&data))
+    /// Returns true if the recovery may have lost a version. This doesn't look at its digest.
+    fn is_lost(&self, node_id: &str, held: &HeldValue) -> bool {
+        // A manager that starts from a copy can reuse a lost version's number.
+        let history = self.full_history(held.kind(), &held.object_id);
+        let record = history.as_ref().and_then(|it| it.version(held.version));
+        if record.is_some_and(|it| !self.is_after_recovery(node_id, it.created_at)) {
+            return false;
+        }
+        // The source has its own copy. The node waits only so that its tasks don't go back to an
+        // outdated value while the source is unavailable.
+        let id = self.payload_id(held.kind(), &held.name);
+        !held.is_from_source || id.is_some_and(|id| !self.is_refreshed(node_id, id))
+    }
+
+    /// Returns true if the node's next session would give it this value for one of its tasks.
+    fn is_sent_to(&self, node_id: &str, held: &HeldValue) -> bool {
+        self.payload_id(held.kind(), &held.name).is_some_and(|id| {
+            self.tasks_with(held.kind(), id).any(|it| {
+                it.node_id == node_id
+                    && (TaskState::Assigned..=TaskState::Running).contains(&observed_state(it))
+                    && self.version_matches(id, wanted_version(it, id), held)
+            })
+        })
+    }
+
+    fn version_matches(&self, id: &str, number: u64, held: &HeldValue) -> bool {
+        let data = self.version_data(held.kind(), id, number);
+        data.is_some_and(|data| held.matches(&data))
     }
 
     fn has_retained(&self, held: &HeldValue) -> bool {

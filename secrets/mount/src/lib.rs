@@ -17,7 +17,7 @@ mod process;
 mod syscalls;
 mod view;
 
-pub use change::{ChangeError, FileOrigin, NewContent, change_files, differing_files};
+pub use change::{ChangeError, FileOrigin, NewContent, change_files, differing_files, read_file};
 pub use error::MountError;
 pub use files::files_tmpfs::{FilesTmpfs, MAX_FILES};
 pub use files::locked_pages::{LockedPages, lock_memory};

@@ -79,6 +79,7 @@ pub(crate) const COMMANDS: &[(&str, &[Kind])] = &[
     ("network mtu", &[Reports]),
     ("network rotate-keys", &[Reports, Waits("", "/rotate"), Destroys("")]),
     ("node approve", &[Reports, Waits("x2", "/approve"), Destroys("--discard-unsaved x2")]),
+    ("node copy-file", &[NoResult]),
     ("node demote", &[NoResult, REMOVES]),
     ("node inspect", &[Reports]),
     ("node ls", &[Lists("")]),

@@ -3,7 +3,7 @@
 //!
 //! Tasks outlive the daemon, so the list is also kept in the exec root. That file has no digests.
 
-use std::{cmp::Reverse, collections::BTreeSet, fs, io, time::Duration};
+use std::{cmp::Reverse, collections::BTreeSet, fs, io, path::Path, time::Duration};
 
 use prost::Message;
 use tokio::time::timeout;
@@ -11,13 +11,15 @@ use waxseal_cluster::{
     objects::{FileTarget, HeldValue, HeldValues, Task, TaskState, config_reference::Target},
     task_name,
 };
-use waxseal_engine::{ContainerState, DockerSocket, Gate};
+use waxseal_engine::DockerSocket;
 use waxseal_secrets::{Kind, target_path};
 use waxseal_wire::{assignments::AssignedSet, limits::SERVER_MESSAGE_LIMIT};
 
 use crate::context::AgentContext;
 
 const FILE: &str = "held-values.pb";
+/// The extension of the next list. That file remains if it couldn't be written completely.
+const UNFINISHED: &str = "new";
 /// If the engine takes longer than this, its containers are assumed to be running.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -25,23 +27,29 @@ const ENGINE_TIMEOUT: Duration = Duration::from_secs(5);
 ///
 /// The engine is asked about its containers only if the node `is_held`, so that a slow engine
 /// doesn't delay ordinary sessions.
-pub(super) async fn report(context: &AgentContext, is_held: bool) -> Vec<HeldValue> {
+pub(super) async fn report(context: &AgentContext, is_held: bool) -> HeldValues {
     let set = context.assigned.borrow().clone();
-    let mut values = set
-        .as_ref()
-        .map_or_else(|| load(context), |set| list(context, set));
+    let mut report = match &set {
+        Some(set) => list(context, set),
+        None => load(&context.identities.exec_root_file(FILE)),
+    };
+    let values = &mut report.values;
     let state = |held: &HeldValue| {
         let reported = context.reports.last(&held.task_id).map(|it| it.state());
         reported.or_else(|| context.containers.gate.as_ref()?.task_state(&held.task_id))
     };
     values.retain(|it| state(it) <= Some(TaskState::Running));
+    // A restarted engine doesn't report that its containers are gone.
     if let Some(gate) = context.containers.gate.as_ref().filter(|_| is_held) {
-        let _ = timeout(ENGINE_TIMEOUT, check_containers(gate, &mut values)).await;
+        let engine = DockerSocket::new(gate.socket());
+        if let Ok(Ok(running)) = timeout(ENGINE_TIMEOUT, engine.running_tasks()).await {
+            values.retain(|it| !it.is_container || running.contains_key(&it.task_id));
+        }
     }
     values.sort_by_cached_key(|it| Reverse(state(it)));
     let mut seen = BTreeSet::new();
     values.retain(|it| seen.insert((it.object_id.clone(), it.version)));
-    for it in &mut values {
+    for it in values {
         if it.pid == 0 {
             it.pid = native_pid(context, &it.task_id);
         }
@@ -49,66 +57,39 @@ pub(super) async fn report(context: &AgentContext, is_held: bool) -> Vec<HeldVal
             (set.as_ref()).and_then(|set| set.payload(it.kind(), &it.object_id, &it.task_id));
         it.digest = payload.map_or_else(Vec::new, |it| HeldValue::digest_of(&it.data));
     }
-    HeldValue::truncate(&mut values, SERVER_MESSAGE_LIMIT / 2);
-    values
+    report.truncate(SERVER_MESSAGE_LIMIT / 2);
+    report
 }
 
-/// Removes the values whose containers are gone, which a restarted engine doesn't report. Also
-/// resolves the other values' paths, because a link in an image would lead to the host's files.
-async fn check_containers(gate: &Gate, values: &mut Vec<HeldValue>) -> Option<()> {
-    let running = DockerSocket::new(gate.socket())
-        .running_tasks()
-        .await
-        .ok()?;
-    values.retain(|it| !it.is_container || running.contains_key(&it.task_id));
-    for values in values.chunk_by_mut(|a, b| a.task_id == b.task_id) {
-        if let Some(container) = running.get(&values[0].task_id)
-            && let Ok(ContainerState::Running { pid, .. }) =
-                gate.container_state(&container.id).await
-            && let Ok(mounts) = fs::read_to_string(format!("/proc/{pid}/mountinfo"))
-        {
-            for it in values {
-                if let Some(path) = mount_point(&mounts, &it.object_id) {
-                    it.path = path;
-                }
-            }
-        }
+/// Reads the saved list. It is partial if it's unreadable, or if its last update failed.
+fn load(path: &Path) -> HeldValues {
+    let loaded = match fs::read(path) {
+        Ok(bytes) => HeldValues::decode(&*bytes).ok(),
+        Err(error) => (error.kind() == io::ErrorKind::NotFound).then(HeldValues::default),
+    };
+    HeldValues {
+        is_partial: loaded.is_none() || path.with_extension(UNFINISHED).exists(),
+        ..loaded.unwrap_or_default()
     }
-    Some(())
-}
-
-/// Finds a secret or config in a container's mount table. The engine names each file after its ID.
-fn mount_point(mounts: &str, id: &str) -> Option<String> {
-    mounts.lines().find_map(|line| {
-        let mut fields = line.split(' ').skip(3);
-        let (file, target) = (fields.next()?.strip_prefix('/')?, fields.next()?);
-        (file.split('.').next() == Some(id)).then(|| target.replace(r"\040", " "))
-    })
-}
-
-fn load(context: &AgentContext) -> Vec<HeldValue> {
-    let bytes = fs::read(context.identities.exec_root_file(FILE)).unwrap_or_default();
-    HeldValues::decode(&*bytes).unwrap_or_default().values
 }
 
 /// Writes the list for these assignments, unless it equals the `saved` one.
 pub(super) fn save(context: &AgentContext, set: &AssignedSet, saved: &mut Option<HeldValues>) {
-    let held = HeldValues {
-        values: list(context, set),
-        since: None,
-    };
+    let held = list(context, set);
     if saved.as_ref() == Some(&held) {
         return;
     }
     let path = context.identities.exec_root_file(FILE);
-    let new = path.with_extension("new");
+    let new = path.with_extension(UNFINISHED);
     let written = if held.values.is_empty() {
+        let _ = fs::remove_file(&new);
         fs::remove_file(&path)
     } else {
         fs::write(&new, held.encode_to_vec()).and_then(|()| fs::rename(&new, &path))
     };
     match written {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            *saved = None;
             tracing::warn!(%error, "failed to save the list of secrets and configs that tasks use")
         }
         _ => *saved = Some(held),
@@ -116,7 +97,7 @@ pub(super) fn save(context: &AgentContext, set: &AssignedSet, saved: &mut Option
 }
 
 /// Lists the newest tasks' values first, because the managers are most likely to lack those.
-fn list(context: &AgentContext, set: &AssignedSet) -> Vec<HeldValue> {
+fn list(context: &AgentContext, set: &AssignedSet) -> HeldValues {
     // A task that is waiting for its turn to start has no files.
     let tasks = (set.tasks.values()).filter(|it| it.desired_state() >= TaskState::Running);
     let mut tasks: Vec<_> = tasks
@@ -136,7 +117,6 @@ fn list(context: &AgentContext, set: &AssignedSet) -> Vec<HeldValue> {
                 path: target_path(kind, &file.name).ok()?,
                 pid: native_pid(context, &task.id),
                 digest: Vec::new(),
-                is_verifiable: false,
                 is_from_source: payload.is_from_source,
                 is_container: context.containers.is_container(task),
                 is_config: kind == Kind::Config,
@@ -145,7 +125,10 @@ fn list(context: &AgentContext, set: &AssignedSet) -> Vec<HeldValue> {
             })
         })
     });
-    values.collect()
+    HeldValues {
+        values: values.collect(),
+        ..HeldValues::default()
+    }
 }
 
 /// Returns the kind, ID, name, and target of each of a task's secrets and configs.
@@ -172,4 +155,25 @@ fn files_of(task: &Task) -> impl Iterator<Item = (Kind, &str, &str, &FileTarget)
 fn native_pid(context: &AgentContext, task_id: &str) -> u32 {
     let process = context.executor.process(task_id);
     process.map_or(0, |it| it.pid())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_damaged_or_outdated_list_is_partial() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join(FILE);
+        assert!(load(&path).is_clear());
+        fs::write(&path, [0xff]).unwrap();
+        assert!(load(&path).is_partial);
+        let mut held = HeldValues::default();
+        held.values.push(HeldValue::default());
+        fs::write(&path, held.encode_to_vec()).unwrap();
+        assert_eq!(load(&path), held);
+        fs::write(path.with_extension(UNFINISHED), []).unwrap();
+        held.is_partial = true;
+        assert_eq!(load(&path), held);
+    }
 }

@@ -283,10 +283,12 @@ impl SessionLoop {
         description: NodeDescription,
     ) -> Result<(Streaming<SessionMessage>, SessionMessage), SessionEnd> {
         let call = "Session";
+        let held = held_values::report(&self.context, self.is_held).await;
         let mut request = Request::new(SessionRequest {
             description: Some(description),
             session_id: self.session_id.clone(),
-            held_values: held_values::report(&self.context, self.is_held).await,
+            held_values: held.values,
+            has_unlisted_values: held.is_partial,
         });
         announce_time(&mut request, self.context.now());
         let mut dispatcher = channel.dispatcher();

@@ -56,7 +56,6 @@ pub(crate) struct Dispatcher {
     pub(crate) core: Arc<Core>,
     pub(crate) sessions: Arc<Sessions>,
     pub(crate) tasks: TaskTracker,
-    pub(crate) digests: parking_lot::Mutex<waxseal_cluster::versions::ComparedDigests>,
 }
 
 impl Dispatcher {
@@ -188,8 +187,7 @@ impl dispatcher_server::Dispatcher for Dispatcher {
         let caller = Caller::from_request(&request)?.address;
         let address = self.shown_address(&identity.node_id, caller);
         let description = description::sanitize(request.get_mut().description.take())?;
-        let held = std::mem::take(&mut request.get_mut().held_values);
-        unsaved::check(self, &identity.node_id, held).await?;
+        unsaved::check(self, &identity.node_id, request.get_mut()).await?;
         // 2. Check that no other host holds the session, and rate-limit new sessions.
         let asker = SessionRequester {
             node_id: &identity.node_id,

@@ -6,9 +6,9 @@ use std::collections::BTreeSet;
 use tonic::Status;
 use waxseal_cluster::{
     State, VARIABLES_LEVEL,
-    objects::{HeldValue, Node, SetUnsavedValues, command::Op},
+    objects::{HeldValue, HeldValues, Node, SetUnsavedValues, command::Op},
 };
-use waxseal_wire::Reason;
+use waxseal_wire::{Reason, swarmkit::SessionRequest};
 
 use super::service::Dispatcher;
 
@@ -17,18 +17,19 @@ const MAX_LOGGED_BYTES: usize = 256;
 
 /// Records which of a node's values are at risk, and fails if there are any.
 pub(super) async fn check(
-    Dispatcher {
-        core,
-        digests,
-        sessions,
-        ..
-    }: &Dispatcher,
+    Dispatcher { core, sessions, .. }: &Dispatcher,
     node_id: &str,
-    held: Vec<HeldValue>,
+    request: &mut SessionRequest,
 ) -> Result<(), Status> {
+    let held = HeldValues {
+        values: std::mem::take(&mut request.held_values),
+        is_partial: request.has_unlisted_values,
+        ..HeldValues::default()
+    };
     let must_wait = |state: &State| {
         let level = state.cluster().map_or(0, |it| it.feature_level);
-        level >= VARIABLES_LEVEL && !state.keeps_tasks_running(node_id, &held)
+        level >= VARIABLES_LEVEL
+            && (held.is_partial || !state.keeps_tasks_running(node_id, &held.values))
     };
     if !core.pending_recoveries.is_empty() && core.read(must_wait) {
         return Err(Status::unavailable(
@@ -37,24 +38,29 @@ pub(super) async fn check(
         ));
     }
     let checked = core.read(|state| {
-        let node = state
-            .node(node_id)
-            .filter(|it| it.unsaved_values.is_some())?;
-        log_lost_values(node, &held);
-        let values = digests.lock().unsaved_values(state, node, held);
-        Some((node.values_at_risk().to_vec(), values))
+        let node = state.node(node_id)?;
+        let recorded = node.unsaved_values.as_ref()?;
+        if !held.is_partial {
+            log_lost_values(node, &held.values);
+        }
+        let unsaved = state.unsaved_values(node, held);
+        let is_recorded = unsaved.values == recorded.values
+            && unsaved.is_partial == recorded.is_partial
+            && !recorded.is_approved;
+        Some((unsaved, is_recorded, node.is_held()))
     });
-    let Some((recorded, values)) = checked else {
+    let Some((unsaved, is_recorded, was_held)) = checked else {
         return Ok(());
     };
-    let is_safe = values.is_empty();
-    if is_safe || values != recorded {
+    let is_safe = unsaved.is_clear();
+    if is_safe || !is_recorded {
         let op = Op::SetUnsavedValues(SetUnsavedValues {
             node_ids: vec![node_id.to_owned()],
-            values,
+            values: unsaved.values,
+            is_partial: unsaved.is_partial,
         });
         if let Err(error) = core.propose_as("dispatcher", op).await
-            && !recorded.is_empty()
+            && was_held
         {
             return Err(Status::unavailable(error.to_string()));
         }
@@ -76,7 +82,7 @@ fn log_lost_values(node: &Node, held: &[HeldValue]) {
         let name = &it.name[..it.name.floor_char_boundary(MAX_LOGGED_BYTES)];
         tracing::warn!(
             node = %node.id, kind = %it.kind(), name = %name.escape_debug(), version = it.version,
-            "a task with an unsaved value has exited; if you copied the value, save it now"
+            "a task with a value that the recovery lost has exited; save your copy if you haven't"
         );
     }
 }

@@ -270,7 +270,6 @@ fn routes(
         core: Arc::clone(core),
         sessions: Arc::clone(sessions),
         tasks: tasks.clone(),
-        digests: parking_lot::Mutex::default(),
     };
     let log_broker = LogBroker {
         core: Arc::clone(core),

@@ -60,7 +60,7 @@ fn check_origins(state: &State, findings: &mut Findings) {
         let problem = "the cluster has the only copy of its generated values. Docker drops the \
                        earlier versions, and erases the current one when the secret is removed";
         let fix = "save all versions with `waxseal backup create` before you continue. To save a \
-                   plain copy of the current value, read /proc/PID/root/run/secrets/TARGET as \
+                   plain copy of the current value, run `waxseal node copy-file` as \
                    root on a node that runs one of its tasks. Declare the secret as external \
                    before you deploy its stack again, or `docker stack rm` will erase it";
         findings.notice("only-copy", &label, problem, fix);
@@ -131,7 +131,7 @@ fn check_node(node: &Node, findings: &mut Findings) {
     let (label, id) = (nodes::label(node), &node.id);
     let is_manager = node.role() == NodeRole::Manager;
     let demote = format!("run `waxseal node demote {id}`");
-    if awaits_approval(node) || !node.values_at_risk().is_empty() {
+    if awaits_approval(node) || node.is_held() {
         let problem = "the node was restored from a backup, and Docker would admit it without \
                        approval";
         let fix = format!("run `waxseal node approve {id}` or `waxseal node rm --force {id}`");

@@ -15,6 +15,12 @@ pub enum ChangeError {
         /// The path in the task.
         path: PathBuf,
     },
+    /// The path leads to something other than the task's secrets and configs.
+    #[error("`{path}` is not one of the task's secrets or configs")]
+    OtherFile {
+        /// The path in the task.
+        path: PathBuf,
+    },
     /// Looking up the path would mean waiting for a file server that might never respond.
     #[error("`{path}` is under a network or FUSE file system, which could block the change")]
     Remote {
@@ -71,6 +77,7 @@ impl ChangeError {
     pub fn is_permanent(&self) -> bool {
         match self {
             Self::Hidden { .. }
+            | Self::OtherFile { .. }
             | Self::Remote { .. }
             | Self::Swap { .. }
             | Self::UserNamespace

@@ -20,6 +20,7 @@ pub(crate) mod mount_table;
 mod namespace;
 mod native;
 mod own_file;
+mod read;
 mod survive;
 
 use std::path::PathBuf;
@@ -38,6 +39,7 @@ use lease::{Leases, Rewrite};
 use namespace::{HomeNamespace, Namespace};
 use native::NativeTmpfs;
 use own_file::VerifiedFile;
+pub use read::read_file;
 
 /// How long to wait for leases. A reader in a tight loop delays them by a few milliseconds.
 const LEASE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -49,7 +51,7 @@ const SMALLEST_PAGE_BYTES: u64 = 4096;
 pub struct NewContent {
     /// The file's absolute path in the task, for error messages.
     pub path: PathBuf,
-    /// The file's name in a container's secrets tmpfs, which is the ID of the secret or config.
+    /// The ID of the secret or config. In a container's tmpfs, the file is named `ID` or `ID.TASK`.
     pub name: String,
     /// The new content, which is wiped on drop.
     pub data: Zeroizing<Vec<u8>>,

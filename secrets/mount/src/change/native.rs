@@ -81,7 +81,7 @@ pub(super) fn open(
 
 /// Returns true for a mounted file (`/f0`) or directory (`/d0`) of the tmpfs. The task's other
 /// tmpfs mounts are rooted at `/`.
-fn is_task_file_mount(mount: &Mount) -> bool {
+pub(super) fn is_task_file_mount(mount: &Mount) -> bool {
     let root = mount.root.as_os_str().as_bytes();
     mount.is_ours
         && matches!(root, [b'/', b'f' | b'd', number @ ..] if number.iter().all(u8::is_ascii_digit))

@@ -14,13 +14,14 @@ pub(crate) const CASES: &[Case] = &[
     ("a target that is a link", start, change_linked),
     ("a hidden target", hide, change_hidden),
     ("an open file with two targets", hold_open, change_linked),
+    ("copying a container's files", hide, copy),
     ("an old kernel", start, change_on_old_kernel),
     ("an old kernel and an open file", hold_open, change_held),
 ];
 
 const SECRETS: &str = "mounts/secrets";
 
-/// Mounts `one` at a symbolic link and at `copy`, and `two` at its own name.
+/// Mounts `one` at a symbolic link and at `copy`, and the task's own copy of `two` at `two`.
 fn prepare(dir: &Path) {
     let _view = View::enter().unwrap();
     let secrets = dir.join(SECRETS);
@@ -30,7 +31,7 @@ fn prepare(dir: &Path) {
         fs::write(dir.join(name), "image").unwrap();
     }
     symlink("real", dir.join("one")).unwrap();
-    for (name, target) in [("one", "one"), ("one", "copy"), ("two", "two")] {
+    for (name, target) in [("one", "one"), ("one", "copy"), ("two.task", "two")] {
         fs::write(secrets.join(name), "old").unwrap();
         mount_bind(secrets.join(name), dir.join(target)).unwrap();
         mount_remount(dir.join(target), MountFlags::BIND | MountFlags::RDONLY, "").unwrap();
@@ -64,6 +65,11 @@ fn change_linked(task: &Task) {
     let read = ["one", "copy", "two"].map(|name| task.read(name));
     assert_eq!(read, ["new", "new", ""]);
     assert_eq!(mounts(), before);
+}
+
+fn copy(task: &Task) {
+    task.refuses_to_copy("two");
+    assert_eq!(on_old_kernel(task).copy("one").unwrap(), b"old");
 }
 
 fn change_hidden(task: &Task) {

@@ -40,6 +40,15 @@ impl Task {
         fs::read_to_string(self.path(path)).unwrap()
     }
 
+    fn copy(&self, path: &str) -> Result<Vec<u8>, ChangeError> {
+        waxseal_mount::read_file(&self.process, &self.dir.join(path)).map(|it| it.to_vec())
+    }
+
+    fn refuses_to_copy(&self, path: &str) {
+        let error = self.copy(path).unwrap_err();
+        assert!(matches!(error, ChangeError::OtherFile { .. }), "{error}");
+    }
+
     /// Changes files, given as (name, content) pairs. The name is also the relative path.
     fn change(&self, files_of: FileOrigin, files: &[(&str, &str)]) -> Result<bool, ChangeError> {
         let files = files.iter().map(|(name, data)| NewContent {

@@ -20,6 +20,7 @@ pub(crate) const CASES: &[Case] = &[
     ("a named pipe at the old path", leave_pipe, change_moved),
     ("a hung mount", hang, change_hidden),
     ("a lease held by the task", hold_lease, change_leased),
+    ("copying through links", leave_links, copy),
     ("empty content", start, empty_and_refill),
 ];
 
@@ -83,6 +84,29 @@ fn leave_pipe(dir: &Path) {
     fs::create_dir(dir.join("a")).unwrap();
     mknodat(CWD, dir.join("a/conf"), FileType::Fifo, Mode::RWXU, 0).unwrap();
     ready(dir);
+}
+
+fn leave_links(dir: &Path) {
+    prepare(dir);
+    symlink(dir.join("b"), dir.join("absolute")).unwrap();
+    fs::rename(dir.join("a"), dir.join("moved")).unwrap();
+    symlink(dir.join("other"), dir.join("a")).unwrap();
+    mknodat(CWD, dir.join("pipe"), FileType::Fifo, Mode::RWXU, 0).unwrap();
+    let container = dir.join("mounts/secrets");
+    fs::create_dir_all(&container).unwrap();
+    mount("tmpfs", &container, "tmpfs", MountFlags::empty(), None).unwrap();
+    fs::write(container.join("id"), "a container's secret").unwrap();
+    ready(dir);
+}
+
+fn copy(task: &Task) {
+    for path in ["a/conf", "pipe", "b", "mounts/secrets/id"] {
+        task.refuses_to_copy(path);
+    }
+    assert_eq!(task.read("absolute/conf"), "host");
+    for path in ["absolute/conf", "moved/conf"] {
+        assert_eq!(task.copy(path).unwrap(), b"old");
+    }
 }
 
 fn change_moved(task: &Task) {

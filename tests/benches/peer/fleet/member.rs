@@ -217,6 +217,7 @@ impl Member {
         let mut connection = dialling.await?;
         let request = SessionRequest {
             held_values: Vec::new(),
+            has_unlisted_values: false,
             description: Some(self.description()),
             session_id: self.session_id.clone(),
         };

@@ -223,7 +223,7 @@ fn approve_rejoins(leader: &Member) -> Result<()> {
     let returns: Value = leader.read("/waxseal/v1/returns")?;
     for node in returns["nodes"].as_array().into_iter().flatten() {
         let id = node["node_id"].as_str().unwrap_or_default();
-        if node["unsaved_values"].is_array() {
+        if node["unsaved_values"].is_array() || node["has_unlisted_values"] == true {
             say(format_args!(
                 "  discarding the values on {}",
                 node["hostname"]

@@ -36,7 +36,7 @@ pub(crate) struct ApproveArgs {
     /// Node name, ID, or ID prefix
     #[arg(value_name = "NODE", required_unless_present = "restored")]
     node: Option<String>,
-    /// Approve all nodes that have been waiting since the cluster was restored from a backup
+    /// Approve all nodes that are waiting after a restore, or whose tasks' values you've saved
     #[arg(long, conflicts_with_all = ["node", "key"])]
     restored: bool,
     /// Let the node rejoin even if its tasks have secret or config values that the managers lack
@@ -116,13 +116,18 @@ pub(super) async fn list(client: &Client, args: ListArgs) -> Result<(), Failure>
                 "restored from a backup; run `waxseal node approve` to let it rejoin".to_owned(),
             ]);
         }
-        if !node.unsaved_values.is_empty() {
+        if node.is_held() {
+            let text = if node.is_saved() {
+                "its values are saved; run `waxseal node approve` to let it rejoin"
+            } else {
+                "has values that the managers lack; see below"
+            };
             table.row([
                 node.node_id.clone(),
                 node.hostname.clone(),
                 String::new(),
                 String::new(),
-                "has values that the managers lack; see below".to_owned(),
+                text.to_owned(),
             ]);
         }
         if let Some(clone) = &node.possible_clone {
@@ -183,17 +188,26 @@ async fn preview_approval(client: &Client, args: &ApproveArgs) -> Result<(), Fai
     if let Some(name) = &args.node {
         let found = client.node(name).await?;
         returns.nodes.retain(|it| {
-            let is_waiting = it.waiting.is_some() || it.restored || !it.unsaved_values.is_empty();
+            let is_waiting = it.waiting.is_some() || it.restored || it.is_held();
             is_waiting && found.id == it.node_id
         });
     } else {
-        returns.nodes.retain(|it| it.restored);
+        returns
+            .nodes
+            .retain(|it| it.restored || it.is_held() && it.is_saved());
     }
     unsaved::warn_unreported(&returns);
     let mut actions = Vec::new();
     for node in &returns.nodes {
+        if !node.is_saved() && !node.restored && node.waiting.is_none() && !args.discard_unsaved {
+            let failure = Failure::refused("the node may have the only copy of some values");
+            return Err(failure.hint("run `waxseal node returns` to see how to save them"));
+        }
         actions.push(format!("approve node {} ({})", node.node_id, node.hostname));
-        let lost = node.unsaved_values.iter().filter(|_| args.discard_unsaved);
+        let lost = node
+            .unsaved_values
+            .iter()
+            .filter(|it| args.discard_unsaved && !it.is_saved);
         actions.extend(lost.map(|it| {
             format!(
                 "discard version {} of {} {} (used by task {})",
@@ -205,7 +219,7 @@ async fn preview_approval(client: &Client, args: &ApproveArgs) -> Result<(), Fai
         }));
     }
     if args.discard_unsaved {
-        let unreported = "discard any unsaved values that the node hasn't reported yet";
+        let unreported = "discard any unsaved values that aren't listed here";
         actions.push(unreported.to_owned());
     }
     if let Some(node) = args.node.as_ref().filter(|_| actions.is_empty()) {

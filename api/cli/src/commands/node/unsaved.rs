@@ -22,12 +22,25 @@ const RECONNECT_TIMEOUT: Duration = Duration::from_secs(12);
 pub(crate) const TIMEOUT_HELP: &str = "Maximum time to wait for the nodes to reconnect, and then \
     to check their tasks' files [default: 12s, and then 20s]";
 
-/// Copies the secrets of every task's container into a directory named after the task.
-const COPY_SECRETS: &str = r"
-    (umask 077; mkdir -p saved; for id in $(docker ps -q -f label=com.docker.swarm.task.id); do
+/// Explains how to copy every task's files, even on a host without Waxseal.
+///
+/// The script reads the engine's own mount, as the container's parent process sees it. A path inside
+/// the container could contain a link to the host's files.
+const COPY_ALL: &str = r#"
+    (umask 077; mkdir -p saved; root=$(docker info -f '{{.DockerRootDir}}')
+    for id in $(docker ps -q --no-trunc -f label=com.docker.swarm.task.id); do
         set -- $(docker inspect -f '{{.State.Pid}} {{.Name}}' $id)
-        [ ! -d /proc/$1/root/run/secrets ] || cp -rT /proc/$1/root/run/secrets saved$2; done)
-";
+        parent=$(awk '/^PPid/ {print $2}' /proc/$1/status)
+        for file in "/proc/$parent/root$root/containers/$id/mounts/secrets"/*; do
+            target=$(awk -v name="/${file##*/}" '$4 == name {print $5; exit}' /proc/$1/mountinfo)
+            [ ! -f "$file" ] || { install -Dm600 "$file" "saved$2$target" && echo "saved$2$target"; }
+        done
+    done)
+
+This copies the containers' secrets and configs, and lists the copies. For a native task, use
+`waxseal node copy-file`. Then store each newer value with `waxseal secret update NAME FILE`. If a
+generated secret doesn't exist, create it first with `waxseal secret create NAME --driver generate`.
+For a stack's secret, add `--label com.docker.stack.namespace=STACK`."#;
 
 /// Names the waiting nodes that can't report their values, and explains how to save those values.
 /// Returns true if there are such nodes.
@@ -41,11 +54,7 @@ pub(crate) fn warn_unreported(returns: &Returns) -> bool {
         "\nwarning: these workers can't report their tasks' secrets, because they run a stock \
          Docker Engine or\nan older Waxseal: {}\n\nApproving a worker stops the tasks that \
          started after the backup. Those tasks may have the only\ncopy of a secret. To save \
-         their secrets, first run this as root on each worker:\n{COPY_SECRETS}\nFor a native \
-         task, a config, or a secret outside /run/secrets, copy the file from /proc/PID/root.\n\
-         Then store each newer value with `waxseal secret update NAME FILE`. If a generated \
-         secret doesn't\nexist, create it first with `waxseal secret create NAME --driver \
-         generate`. For a stack's secret,\nadd `--label com.docker.stack.namespace=STACK`.",
+         their secrets, first run this as root on each worker:\n{COPY_ALL}",
         hosts.join(", ")
     ));
     true
@@ -88,9 +97,9 @@ pub(crate) async fn wait(
         let mut returns = client.returns().await?;
         returns
             .nodes
-            .retain(|it| is_selected(&it.node_id) && !it.unsaved_values.is_empty());
-        // Each connection attempt rechecks the node's values, so keep waiting in case they have
-        // been saved.
+            .retain(|it| is_selected(&it.node_id) && it.is_held());
+        // Each connection attempt rechecks the node's values, so keep waiting in case their tasks
+        // are gone.
         let is_over = if returns.nodes.is_empty() {
             !returns.reconnecting.iter().any(is_selected)
         } else {
@@ -111,7 +120,7 @@ pub(crate) fn check(waited: Option<&Returns>) -> Result<(), Failure> {
         Some(returns) => {
             explain(returns)?;
             return Err(Failure::refused(
-                "some approved nodes can't rejoin until you save or discard their tasks' values",
+                "some nodes are still waiting, because their tasks have values from before the recovery",
             )
             .hint("follow the steps above; `waxseal node returns` shows them again"));
         }
@@ -124,17 +133,27 @@ pub(crate) fn check(waited: Option<&Returns>) -> Result<(), Failure> {
 }
 
 pub(super) fn explain(returns: &Returns) -> Result<(), Failure> {
-    let nodes = returns
-        .nodes
-        .iter()
-        .filter(|it| !it.unsaved_values.is_empty());
+    let nodes = returns.nodes.iter().filter(|it| it.is_held());
     // Saving a value makes it current, so list the newest version last. The same version number can
     // have different data on two nodes if a secret was removed and created again.
     let mut values = BTreeMap::new();
     for node in nodes.clone() {
         for it in &node.unsaved_values {
             let key = (kind(it), &it.name, it.version, &it.object_id);
-            values.entry(key).or_insert((&node.hostname, it));
+            let listed = values.entry(key).or_insert((&node.hostname, it));
+            if listed.1.is_saved && !it.is_saved {
+                *listed = (&node.hostname, it);
+            }
+        }
+    }
+    for (_, (_, value)) in values.extract_if(.., |_, (_, it)| it.is_saved) {
+        if let Some(version) = value.earlier_version {
+            let (kind, name) = (kind(value), word(&value.name));
+            output::line(format!(
+                "\nThe value in task {} is saved, but it isn't the current version.\nIf it should \
+                 be, run `waxseal {kind} rollback {name} --to {version}`.",
+                word(&value.task)
+            ))?;
         }
     }
     let mut created = BTreeSet::new();
@@ -152,19 +171,33 @@ pub(super) fn explain(returns: &Returns) -> Result<(), Failure> {
     }
     for node in nodes {
         let host = shown(&node.hostname);
-        let next = if node.unsaved_values.iter().all(|it| it.is_verifiable) {
-            "The node rejoins within about 30 seconds after you save its values. If it doesn't, \
-             the saved data\ndoesn't match. If you don't need the values, run:"
+        let id = shell_word(&node.node_id);
+        let approve = format!("\n\n    waxseal node approve {id}");
+        let discard = format!("\n\n    waxseal node approve --discard-unsaved {id}");
+        let mut unsaved = node.unsaved_values.iter().filter(|it| !it.is_saved);
+        let next = if node.has_unlisted_values {
+            format!(
+                "\nwarning: this node's list is incomplete, because it has too many values or its \
+                 saved list is damaged.\nTo copy the rest, run this as root on \
+                 {host}:\n{COPY_ALL}\nWhen all values are saved, run:{discard}"
+            )
+        } else if node.is_saved() {
+            format!("The managers have all of its values. To let it rejoin, run:{approve}")
+        } else if unsaved.all(|it| it.is_verifiable) {
+            format!(
+                "After you save its values, run this command, which checks \
+                 them:{approve}\n\nIf you don't need the values, run this instead:{discard}"
+            )
         } else {
-            "Waxseal restarted on this node, so it can't verify what you save. Check each file \
-             before you save\nit. When all values are saved, run:"
+            format!(
+                "Waxseal restarted on this node, so it can't verify what you save. Check each file \
+                 before you save\nit. When all values are saved, run:{discard}"
+            )
         };
         output::line(format!(
             "\nThe tasks on {host} keep running for now, but they aren't restarted if they fail. \
              When the node\nrejoins, it stops any tasks that the managers don't know about. \
-             Redeploy any missing services.\n{next}\n\n    \
-             waxseal node approve --discard-unsaved {}",
-            shell_word(&node.node_id)
+             Redeploy any missing services.\n{next}"
         ))?;
     }
     Ok(())
@@ -174,21 +207,18 @@ pub(super) fn kind(value: &UnsavedValue) -> &'static str {
     if value.is_config { "config" } else { "secret" }
 }
 
+/// Quotes a string from a node, so that it isn't interpreted as an option or a path.
+fn word(text: &str) -> String {
+    shell_word(text.trim_start_matches(['-', '.']).replace('/', "_"))
+}
+
 fn steps(host: &str, value: &UnsavedValue, must_create: bool) -> String {
-    // These strings come from the node, so they must not be interpreted as options or paths.
-    let word = |text: &str| shell_word(text.trim_start_matches(['-', '.']).replace('/', "_"));
     let (kind, name, task) = (kind(value), word(&value.name), word(&value.task));
-    let read = match value.pid {
-        // Many images don't have `cat`, and `docker exec` would write that error to the file.
-        0 => format!(
-            "cat /proc/$(docker inspect -f '{{{{.State.Pid}}}}' {task})/root{}",
-            shell_word(&value.path)
-        ),
-        pid => format!(
-            "cat {}",
-            shell_word(format!("/proc/{pid}/root{}", value.path))
-        ),
+    let pid = match value.pid {
+        0 => format!("\"$(docker inspect -f '{{{{.State.Pid}}}}' {task})\""),
+        pid => pid.to_string(),
     };
+    let path = shell_word(format!("/{}", value.path.trim_start_matches('/')));
     let label = match value.stack.as_str() {
         "" => String::new(),
         stack => format!(" --label com.docker.stack.namespace={}", shell_word(stack)),
@@ -229,8 +259,8 @@ fn steps(host: &str, value: &UnsavedValue, must_create: bool) -> String {
     }
     format!(
         "\nTask {task} has version {version} of {kind} {name}, which the managers lack.\nOn \
-         {host}, run this as root:\n\n    (umask 077; {read} >{file}.tmp && \
-         mv {file}.tmp {file})\n\n{edit}Move the file to \
+         {host}, run this as root:\n\n    waxseal node copy-file {pid} {path} \
+         {file}\n\n{edit}Move the file to \
          this manager, and keep it until your next backup. Then run:\n\n{save}"
     )
 }
@@ -251,7 +281,8 @@ mod tests {
                 ..UnsavedValue::default()
             };
             let steps = steps("w1", &value, true);
-            let read = "cat /proc/$(docker inspect -f '{{.State.Pid}}' db.1.x)/root/run/secrets/pw";
+            let read =
+                r#"copy-file "$(docker inspect -f '{{.State.Pid}}' db.1.x)" /run/secrets/pw "#;
             assert!(steps.contains(read), "{steps}");
             assert_eq!(steps.contains("prune"), !has_retained_values);
         }

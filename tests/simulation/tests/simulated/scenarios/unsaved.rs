@@ -2,7 +2,7 @@
 
 use std::{fs, thread::sleep, time::Duration};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use waxseal_simulation::{Node, simulate};
 use waxseal_tests::eventually;
 
@@ -88,8 +88,14 @@ fn rejoins_with(manager: &Node, host: &Node, value: &str) -> Result<()> {
 fn waits_for_the_right_value(manager: &Node, host: &Node) -> Result<()> {
     is_held(manager, host, "waxseal secret update pw ")?;
     write(manager, "secret update -d pw", "wrong")?;
+    for flag in ["--dry-run", "--detach"] {
+        manager.cli.fails(&["node", "approve", flag, &host.name])?;
+    }
     is_held(manager, host, "waxseal secret update pw ")?;
     write(manager, "secret update -d pw", "new")?;
+    // The node doesn't learn that its digest matches.
+    is_held(manager, host, "its values are saved")?;
+    manager.cli.ok(&["node", "approve", &host.name])?;
     rejoins_with(manager, host, "new")
 }
 
@@ -132,6 +138,67 @@ fn a_restore_waits_for_a_rotated_value() -> Result<()> {
         let doctor = manager.cli.run(&["doctor"])?.out();
         ensure!(!doctor.contains("generated"), "{doctor}");
         Ok(())
+    })
+}
+
+#[test]
+fn a_value_is_still_verified_after_both_daemons_restart() -> Result<()> {
+    simulate(|| {
+        let (mut manager, mut worker) = restore(rotate)?;
+        is_held(&manager, &worker, "which checks them")?;
+        for node in [&mut worker, &mut manager] {
+            node.kill();
+            node.up()?;
+        }
+        waits_for_the_right_value(&manager, &worker)
+    })
+}
+
+#[test]
+fn a_value_that_an_earlier_version_has_is_named() -> Result<()> {
+    simulate(|| {
+        let (manager, worker) = restore(rotate)?;
+        is_held(&manager, &worker, "waxseal secret update pw ")?;
+        write(&manager, "secret update -d pw", "new")?;
+        write(&manager, "secret update -d pw", "other")?;
+        let steps = manager.cli.ok_line("node returns")?;
+        let rollback = steps.split('`').find(|it| it.contains("rollback pw --to"));
+        manager
+            .cli
+            .ok_line(&rollback.context(steps.clone())?["waxseal ".len()..])?;
+        manager.cli.ok_line("node approve worker")?;
+        rejoins_with(&manager, &worker, "new")
+    })
+}
+
+#[test]
+fn a_node_with_too_many_values_to_list_waits_for_an_explicit_discard() -> Result<()> {
+    simulate(|| {
+        let (manager, worker) = restore(|old| {
+            let mut update = "service update".to_owned();
+            let directory = format!("/{}", "d".repeat(200)).repeat(19);
+            for number in 0..70 {
+                write(old, &format!("secret create s{number}"), "new")?;
+                update += &format!(" --secret-add source=s{number},target={directory}/{number}");
+            }
+            old.cli.ok_line(&format!("{update} db")).map(drop)
+        })?;
+        is_held(&manager, &worker, "list is incomplete")?;
+        let steps = manager.cli.ok_line("node returns")?;
+        let saves = steps
+            .lines()
+            .filter_map(|it| it.strip_prefix("    waxseal secret create "));
+        let names: Vec<_> = saves.filter_map(|it| it.split(' ').next()).collect();
+        ensure!((1..70).contains(&names.len()), "{names:?}");
+        for name in names {
+            write(&manager, &format!("secret create {name}"), "new")?;
+        }
+        manager.cli.fails(&["node", "approve", "worker"])?;
+        is_held(&manager, &worker, "list is incomplete")?;
+        manager
+            .cli
+            .ok_line("node approve --discard-unsaved worker")?;
+        rejoins_with(&manager, &worker, "old")
     })
 }
 
@@ -190,7 +257,7 @@ fn saving_a_value_does_not_overwrite_a_newer_one_on_another_node() -> Result<()>
 }
 
 #[test]
-fn saving_the_current_value_releases_a_node_while_another_is_unchecked() -> Result<()> {
+fn a_match_with_another_nodes_value_needs_an_approval() -> Result<()> {
     simulate(|| {
         let mut old = Node::start("old")?;
         old.init(&[])?;
@@ -205,8 +272,8 @@ fn saving_the_current_value_releases_a_node_while_another_is_unchecked() -> Resu
         old.cli.ok_line(&format!("{create} -- web"))?;
         old.power_off();
         let manager = restore_for(&backup, &[&worker])?;
-        is_held(&manager, &worker, "waxseal secret update pw ")?;
-        write(&manager, "secret update pw", "new")?;
+        is_held(&manager, &worker, "its values are saved")?;
+        manager.cli.ok_line("node approve --detach worker")?;
         sleep(SOON);
         ensure!(manager.engine.get("/nodes/worker")?["Status"]["State"] == "ready");
         Ok(())
@@ -238,6 +305,7 @@ fn a_restore_waits_for_new_secrets_and_configs() -> Result<()> {
         write(&manager, "secret create token", "new")?;
         is_held(&manager, &worker, "waxseal config create token token.")?;
         write(&manager, "config create token", "settings")?;
+        manager.cli.ok_line("node approve --restored")?;
         rejoins_with(&manager, &worker, "old")
     })
 }

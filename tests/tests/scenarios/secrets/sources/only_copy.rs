@@ -90,11 +90,7 @@ fn rescue(name: &str, restarts: bool) -> Result<()> {
             "{approval:?}"
         );
         ensure!(steps.contains("can't verify") == restarts, "{steps}");
-        let path = steps
-            .split(' ')
-            .find(|it| it.starts_with("/proc/"))
-            .context(steps.clone())?;
-        let file = write(scene, "saved", &std::fs::read_to_string(path)?)?;
+        let file = scene.dir().join("saved").display().to_string();
         let name = steps
             .split_whitespace()
             .find(|it| it.ends_with(".1.value"))
@@ -131,16 +127,23 @@ fn a_restore_names_stock_workers_and_explains_how_to_save_their_secrets() -> Res
         })?;
         ok(&manager.cli, &format!("backup create {backup}"))?;
         ok(&manager.cli, "secret create pw --driver generate")?;
-        let create =
-            "service create -d --name db --secret pw --no-resolve-image --stop-signal KILL";
+        let create = "service create -d --name db --secret source=pw,target=/linked/pw \
+                      --no-resolve-image --stop-signal KILL";
+        // From the host, this link leads to the host's own directory.
+        let engine = &swarm.engines[0].docker;
+        ok(
+            engine,
+            "run --name base --network none bb:1 busybox ln -s /run /linked",
+        )?;
+        ok(engine, "commit base linked:1")?;
         ok(
             &manager.docker,
-            &format!("{create} bb:1 busybox sleep 1000"),
+            &format!("{create} linked:1 busybox sleep 1000"),
         )?;
         let id = swarm.containers("db", 1)?.remove(0).id;
         let value = ok(
             &swarm.engines[0].docker,
-            &format!("exec {id} busybox cat /run/secrets/pw"),
+            &format!("exec {id} busybox cat /linked/pw"),
         )?;
         swarm.managers.nodes[0].kill()?;
 
@@ -162,7 +165,7 @@ fn a_restore_names_stock_workers_and_explains_how_to_save_their_secrets() -> Res
             .find(|it| it.contains("umask"))
             .context("no command")?;
         let script = format!(
-            "cd {} && {copy} && cat saved/db.1.*/pw",
+            "cd {} && {copy} >/dev/null && cat saved/db.1.*/run/pw",
             scene.dir().display()
         );
         let shell = swarm.engines[0].docker.by(Path::new("/bin/sh"));

@@ -61,20 +61,20 @@ fn restore(name: &str, restarts: bool) -> Result<()> {
         );
         ensure!(worker.docker.ok_line("ps --quiet")? == container);
 
-        prints(cli, "node returns", "/root/run/pw ")?;
-        let steps = cli.ok_line("node returns")?;
         let step = |start: &str| {
             steps
                 .lines()
                 .map(str::trim)
                 .find(|it| it.starts_with(start))
         };
-        let (copy, save) = step("(umask")
+        let (copy, save) = step("waxseal node copy-file")
             .zip(step("waxseal secret "))
             .context(steps.clone())?;
         let shell = swarm.engines[0].docker.by(Path::new("/bin/sh"));
+        let copy = copy.replacen("waxseal", &scene.machine().waxseal.to_string_lossy(), 1);
         let copy = ["-c", &format!("cd {directory} && {copy}")];
         shell.ok(&copy)?;
+        ensure!(shell.run(&copy)?.err().contains("already exists"));
         if restarts {
             swarm.managers.nodes[1].restart()?;
             swarm.engines[0].stop()?;
@@ -86,6 +86,10 @@ fn restore(name: &str, restarts: bool) -> Result<()> {
         let [manager, worker] = [0, 1].map(|it| &swarm.managers.nodes[it]);
         let save = save["waxseal ".len()..].replace(" pw.", &format!(" {directory}/pw."));
         manager.cli.ok_line(&save)?;
+        if !restarts {
+            let approve = step("waxseal node approve").context(steps.clone())?;
+            manager.cli.ok_line(&approve["waxseal ".len()..])?;
+        }
         prints(&manager.docker, "service logs db", "PW=rotated-marker;")?;
         prints(&manager.docker, "service ls", "1/1")?;
         worker.docker.ok_line("swarm leave --force").map(drop)

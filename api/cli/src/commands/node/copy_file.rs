@@ -1,0 +1,54 @@
+//! `waxseal node copy-file`.
+
+use std::{io::Write, path::PathBuf};
+
+use waxseal_mount::{ChangeError, RunningProcess, read_file};
+
+use crate::{
+    commands::backup::NewFile,
+    failure::Failure,
+    output::{self, shown},
+};
+
+/// Copy a secret or config out of a task that is running on this host
+///
+/// Use this after a recovery if a task has the only copy of a value. It copies only the task's own
+/// secrets and configs, even if the path contains links. It requires root, but not a running daemon.
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "Example: waxseal node copy-file 4242 /run/secrets/db_password db_password.txt"
+)]
+pub(crate) struct Args {
+    /// Process ID of the container or native task, as shown by `docker inspect`
+    pid: u32,
+    /// Absolute path of the secret or config inside the task
+    path: PathBuf,
+    /// File to create, which only its owner can read
+    file: PathBuf,
+}
+
+pub(super) fn run(Args { pid, path, file }: &Args) -> Result<(), Failure> {
+    if !rustix::process::geteuid().is_root() {
+        return Err(Failure::refused("only root can read a task's files")
+            .hint("run this command with sudo"));
+    }
+    let process = RunningProcess::open(*pid).map_err(|_| ChangeError::Ended);
+    let data = process.and_then(|it| read_file(&it, path));
+    let data = data.map_err(|error| match error {
+        ChangeError::Ended => Failure::refused(format!("process {pid} isn't running on this host"))
+            .hint(
+                "run this command on the task's node; if the task has exited, its files are gone",
+            ),
+        error => Failure::refused(error.to_string()).hint(format!(
+            "`findmnt --task {pid} --types tmpfs` shows where the task's files are"
+        )),
+    })?;
+    let name = shown(&file.to_string_lossy());
+    let failure = |error| Failure::refused(format!("can't write {name}: {error}"));
+    let mut new = NewFile::begin(file).map_err(failure)?.ok_or_else(|| {
+        Failure::refused(format!("{name} already exists")).hint("choose another file name")
+    })?;
+    let written = new.file.write_all(&data).and_then(|()| new.finish());
+    written.map_err(failure)?;
+    output::line(format!("created {name}"))
+}
