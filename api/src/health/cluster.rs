@@ -111,8 +111,8 @@ fn approvals(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>) {
         let name = name_or_id(node);
         if node.is_held() {
             let text = format!(
-                "node {name} can't rejoin until you save its tasks' secret and config values, \
-                 which the recovery lost, and approve it"
+                "node {name} is waiting because its tasks have secret or config values that the \
+                 managers lost in a recovery; save the values, and then approve the node"
             );
             findings.push(finding(Code::TaskHasNewerData, text).about(node_subject(node)));
         }

@@ -55,7 +55,7 @@ pub(crate) fn routes() -> Routes {
         .post(
             "/waxseal/v1/returns/approve-restored",
             Permission::Admin,
-            doc("Approve all nodes that are waiting after a restore, or whose values are saved")
+            doc("Approve all nodes that await approval after a restore or another recovery")
                 .returns::<Approvals>(),
             approve_restored,
         )

@@ -33,7 +33,7 @@ pub struct ReturningNode {
     /// The secret and config values that must be saved or discarded before the node can rejoin.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unsaved_values: Vec<UnsavedValue>,
-    /// True if the node's tasks may have more such values than `unsaved_values` lists.
+    /// True if `unsaved_values` may be incomplete.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_unlisted_values: bool,
 }

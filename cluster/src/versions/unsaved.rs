@@ -4,9 +4,9 @@
 //! recovery would stop every task that the managers don't know, so that session has to wait until
 //! an operator has saved or discarded the lost values.
 //!
-//! A node must not be able to test guesses at a value. What it's told therefore never depends on
-//! whether a digest matches, unless it receives that value anyway. Only operators see the result,
-//! and they release the node by approving it.
+//! A node must not be able to test guesses at a value. The leader's response therefore doesn't
+//! reveal whether a digest matches, unless the node would receive that value anyway. Only operators
+//! can see a match. They release the node by approving it.
 
 use std::collections::BTreeMap;
 
@@ -34,7 +34,8 @@ impl HeldValues {
         self.values.is_empty() && !self.is_partial
     }
 
-    /// Removes the last values if they don't fit in this size, and marks the list as partial.
+    /// Removes values from the end until the list fits. If it removes any, the list becomes
+    /// partial.
     pub fn truncate(&mut self, max_bytes: usize) {
         /// The field's tag and length.
         const PREFIX_BYTES: usize = 4;
@@ -162,7 +163,8 @@ impl State {
             || self.has_retained(held)
     }
 
-    /// Returns the number of the version that has a reported value, unless it's the current one.
+    /// Returns the number of the version that contains a reported value. Returns `None` if the
+    /// current version contains it, or if no version does.
     pub fn earlier_version_with(&self, held: &HeldValue) -> Option<u64> {
         let id = self.payload_id(held.kind(), &held.name)?;
         let current = self.full_history(held.kind(), id)?.present;

@@ -1,4 +1,4 @@
-//! Compares the rules that hold a node after a recovery with a model.
+//! Model-based tests for the rules that keep a node waiting after a recovery.
 
 use std::collections::{BTreeMap, BTreeSet};
 

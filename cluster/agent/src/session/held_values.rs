@@ -18,7 +18,7 @@ use waxseal_wire::{assignments::AssignedSet, limits::SERVER_MESSAGE_LIMIT};
 use crate::context::AgentContext;
 
 const FILE: &str = "held-values.pb";
-/// The extension of the next list. That file remains if it couldn't be written completely.
+/// Extension of the temporary file. A leftover file means that the last update didn't finish.
 const UNFINISHED: &str = "new";
 /// If the engine takes longer than this, its containers are assumed to be running.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(5);

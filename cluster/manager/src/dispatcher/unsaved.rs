@@ -82,7 +82,8 @@ fn log_lost_values(node: &Node, held: &[HeldValue]) {
         let name = &it.name[..it.name.floor_char_boundary(MAX_LOGGED_BYTES)];
         tracing::warn!(
             node = %node.id, kind = %it.kind(), name = %name.escape_debug(), version = it.version,
-            "a task with a value that the recovery lost has exited; save your copy if you haven't"
+            "an exited task had a value that the managers lost in a recovery; if you have a copy, \
+             make sure that it's saved in the cluster"
         );
     }
 }

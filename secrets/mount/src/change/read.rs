@@ -43,7 +43,7 @@ pub fn read_file(process: &RunningProcess, path: &Path) -> Result<Zeroizing<Vec<
 }
 
 fn read(file: &VerifiedFile) -> io::Result<Zeroizing<Vec<u8>>> {
-    /// Far more than any secret or config, which a privileged task could have enlarged.
+    /// Limits memory use in case a privileged task has enlarged the file.
     const MAX_BYTES: u64 = 64 << 20;
     let mut file = file.open(OFlags::RDONLY)?;
     let size = file.metadata()?.len();

@@ -36,7 +36,7 @@ pub(crate) struct ApproveArgs {
     /// Node name, ID, or ID prefix
     #[arg(value_name = "NODE", required_unless_present = "restored")]
     node: Option<String>,
-    /// Approve all nodes that are waiting after a restore, or whose tasks' values you've saved
+    /// Approve all nodes that are waiting after a restore, and all nodes whose values you've saved
     #[arg(long, conflicts_with_all = ["node", "key"])]
     restored: bool,
     /// Let the node rejoin even if its tasks have secret or config values that the managers lack

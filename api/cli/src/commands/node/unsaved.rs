@@ -177,15 +177,15 @@ pub(super) fn explain(returns: &Returns) -> Result<(), Failure> {
         let mut unsaved = node.unsaved_values.iter().filter(|it| !it.is_saved);
         let next = if node.has_unlisted_values {
             format!(
-                "\nwarning: this node's list is incomplete, because it has too many values or its \
-                 saved list is damaged.\nTo copy the rest, run this as root on \
+                "\nwarning: this node's list is incomplete. Either the node has too many values, \
+                 or the file that\nlists them is damaged. To copy the rest, run this as root on \
                  {host}:\n{COPY_ALL}\nWhen all values are saved, run:{discard}"
             )
         } else if node.is_saved() {
-            format!("The managers have all of its values. To let it rejoin, run:{approve}")
+            format!("The managers have all of this node's values. To let it rejoin, run:{approve}")
         } else if unsaved.all(|it| it.is_verifiable) {
             format!(
-                "After you save its values, run this command, which checks \
+                "After you save this node's values, run this command, which checks \
                  them:{approve}\n\nIf you don't need the values, run this instead:{discard}"
             )
         } else {
