@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 use waxseal_secrets::{AssignmentSet, Kind, TaskNeeds};
 
 use crate::{
-    State, is_final,
+    State, VARIABLES_LEVEL, config_ids, is_final, is_waxseal_node,
     objects::{
         HealthConfig, HeldVersions, ObjectVersion, ReceivedChange, Task, TaskReport, TaskState,
-        TaskStatus, TaskVersions, VersionReport, references::payloads_of, timestamps::micros,
-        version_record::Rollout,
+        TaskStatus, TaskVersions, VersionReport, config_reference::Target, references::payloads_of,
+        timestamps::micros, version_record::Rollout,
     },
     observed_state,
     state::{history::FIRST_VERSION, meta::Stamp},
@@ -120,10 +120,35 @@ pub(super) fn list_versions(
     listed.collect()
 }
 
+impl Task {
+    /// Makes a task that is sent to a Docker Engine refer to its own copies of its configs.
+    ///
+    /// An engine keeps only one version per config ID, which it reads when a container starts. A
+    /// task that is slow to start would otherwise get a newer version than the managers recorded.
+    pub fn use_own_configs(&mut self) {
+        let spec = (self.spec.as_mut()).filter(|it| config_ids(it).next().is_some());
+        if let Some(container) = spec.and_then(|it| it.container.as_mut()) {
+            for config in &mut container.configs {
+                if matches!(config.target, Some(Target::File(_))) {
+                    config.config_id = format!("{}.{}", config.config_id, self.id);
+                }
+            }
+        }
+    }
+}
+
 impl State {
+    /// Returns true if this node is a stock engine whose tasks get their own copies of configs.
+    /// Engines before 20.10 don't, because the copies could exceed their limit for a message.
+    pub fn sends_config_copies(&self, node_id: &str) -> bool {
+        let node = self.node(node_id).filter(|it| !is_waxseal_node(it));
+        let engine = node.and_then(|it| it.description.as_ref()?.engine.as_ref());
+        let major = engine.and_then(|it| it.engine_version.split('.').next()?.parse::<u32>().ok());
+        major >= Some(20) && self.feature_level() >= VARIABLES_LEVEL
+    }
+
     /// Returns the secrets or configs to send to a task's node: the current versions, plus a
-    /// task-specific copy of any other version that the task needs. Docker Engines look up configs
-    /// only by object ID.
+    /// task-specific copy of any other version that the task needs.
     pub fn versions_of_task<'a>(
         &'a self,
         task: &'a Task,
@@ -133,7 +158,8 @@ impl State {
         objects.flat_map(move |(_, object_id)| {
             let present = self.current_version(kind, object_id);
             let wanted = wanted_version(task, object_id);
-            let own = (wanted != present).then(|| SentVersion {
+            let is_copied = kind == Kind::Config && self.sends_config_copies(&task.node_id);
+            let own = (wanted != present || is_copied).then(|| SentVersion {
                 object_id,
                 sent_id: format!("{object_id}.{}", task.id),
                 version: wanted,

@@ -56,14 +56,6 @@ impl<'a> EngineAssignments<'a> {
     }
 }
 
-/// Returns the ID under which the engine knows one of a task's configs.
-///
-/// The engine keeps only one version per ID, which it reads when a container starts. During a
-/// rollout, tasks start with different versions, so each task gets its own copy.
-fn engine_config_id(task_id: &str, config_id: &str) -> String {
-    format!("{config_id}.{task_id}")
-}
-
 impl AssignmentSource for EngineAssignments<'_> {
     type Version = PayloadIdentity;
 
@@ -96,15 +88,7 @@ impl AssignmentSource for EngineAssignments<'_> {
         };
         self.identities.add_to(&mut task);
         self.launcher.add_to(&mut task);
-        let spec = task
-            .spec
-            .as_mut()
-            .filter(|it| config_ids(it).next().is_some());
-        if let Some(container) = spec.and_then(|it| it.container.as_mut()) {
-            for config in &mut container.configs {
-                config.config_id = engine_config_id(&task.id, &config.config_id);
-            }
-        }
+        task.use_own_configs();
         task
     }
 
@@ -112,14 +96,14 @@ impl AssignmentSource for EngineAssignments<'_> {
         &'a self,
         task: &'a Task,
     ) -> impl Iterator<Item = PayloadRef<'a, PayloadIdentity>> {
-        let is_starting = self.statuses[&*task.id].state() < TaskState::Running;
         let mut configs = BTreeSet::new();
         let payloads = self.assigned.payloads_of(task);
         payloads.flat_map(move |((kind, source_id), payload)| {
             let object_id = source_id.split('.').next().unwrap_or_default();
-            // If the task has its own version, that version is listed first.
-            let copy = (*kind == Kind::Config && is_starting && configs.insert(object_id))
-                .then(|| engine_config_id(&task.id, object_id));
+            // A running task keeps its copy, because `docker restart` reads it again. If the task
+            // has its own version, that version is listed first.
+            let copy = (*kind == Kind::Config && configs.insert(object_id))
+                .then(|| format!("{object_id}.{}", task.id));
             // The original is for containers that were created before an upgrade or an adoption.
             let ids = copy.into_iter().chain([source_id.clone()]);
             ids.map(|id| PayloadRef {
@@ -169,7 +153,7 @@ impl AssignmentSource for EngineAssignments<'_> {
 
     fn needed_payloads(&self) -> impl Fn(&PayloadKey) -> bool {
         let tasks = self.assigned.tasks.values();
-        let tasks = tasks.filter(|it| self.statuses[&*it.id].state() < TaskState::Running);
+        let tasks = tasks.filter(|it| it.spec.iter().any(|it| config_ids(it).next().is_some()));
         let copies = tasks.flat_map(|task| self.payloads(task).map(|it| it.key));
         let copies: BTreeSet<PayloadKey> = copies.collect();
         move |key| self.assigned.payloads.contains_key(key) || copies.contains(key)

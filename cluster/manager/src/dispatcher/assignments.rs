@@ -41,7 +41,11 @@ impl AssignmentSource for NodeAssignments<'_> {
     }
 
     fn outgoing(&self, task: &Task) -> Task {
-        self.state.task_for_node(task)
+        let mut task = self.state.task_for_node(task);
+        if self.state.sends_config_copies(self.node_id) {
+            task.use_own_configs();
+        }
+        task
     }
 
     fn payloads<'a>(&'a self, task: &'a Task) -> impl Iterator<Item = PayloadRef<'a, u64>> {

@@ -2,10 +2,11 @@
 
 use time::OffsetDateTime;
 use waxseal_cluster::{
-    CertificateStatus, State, awaits_approval,
+    CertificateStatus, State, awaits_approval, config_ids,
     identity::{settings_of, uses_identity},
     is_final, is_waxseal_node,
-    objects::{Cluster, Node, NodeRole, Service, ServiceSpec},
+    objects::{Cluster, Node, NodeRole, Service, ServiceSpec, TaskState},
+    observed_state,
     plan::{is_host_image, is_revoked},
     runs_containers, secret_name, service_name, shell_word,
     trust::unlock_key,
@@ -222,6 +223,15 @@ fn check_service(state: &State, service: &Service, findings: &mut Findings) {
             shell_word(name)
         );
         findings.block("variables", &label, problem, &fix);
+    }
+    let mut tasks = state.tasks_of_service(&service.id);
+    if config_ids(spec).next().is_some()
+        && tasks.any(|it| (TaskState::Assigned..TaskState::Starting).contains(&observed_state(it)))
+    {
+        let problem = "a task hasn't started yet, and may fail because Docker doesn't send its \
+                       copies of the configs";
+        let fix = "wait for the task to start, unless the service restarts failed tasks";
+        findings.notice("config-starting", &label, problem, fix);
     }
     if spec.container.iter().any(|it| is_host_image(&it.image)) {
         let problem = "Docker may assign native tasks to Docker Engines, which would try to pull \

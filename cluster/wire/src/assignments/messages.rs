@@ -1,4 +1,4 @@
-//! Builds numbered assignment stream messages that stay below the size limit of every engine.
+//! Builds numbered assignment stream messages, and splits them to respect engines' size limits.
 
 use prost::Message;
 use waxseal_cluster::objects::TaskState;

@@ -2,6 +2,7 @@
 //! restart.
 
 mod deploy;
+mod late_start;
 mod nginx;
 mod restore;
 mod safe;
