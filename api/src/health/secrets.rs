@@ -94,7 +94,7 @@ impl<'a> Versioned<'a> {
             .filter(|it| it.number != history.present && !it.problem.is_empty())?;
         let has_origin = state.secret(self.id).is_some_and(|it| it.origin.is_some());
         let [decided, created] =
-            [history.decided_at, last.created_at].map(|it| it.as_ref().and_then(date_time));
+            [history.chosen_at(), last.created_at].map(|it| it.as_ref().and_then(date_time));
         (decided <= created).then(|| {
             let (kind, name) = (self.kind, self.name);
             let text =

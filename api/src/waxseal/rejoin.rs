@@ -130,6 +130,7 @@ fn rejoining_node(
         has_retained_values: (state.retained_values())
             .any(|kept| kept.name.eq_ignore_ascii_case(&it.name)),
         is_verifiable: !it.digest.is_empty(),
+        is_gone: it.is_gone,
         is_saved: state.has_saved(&node.id, it),
         earlier_version: state.earlier_version_with(it),
         stack: it.stack.clone(),

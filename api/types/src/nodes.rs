@@ -74,6 +74,8 @@ pub struct UnsavedValue {
     pub is_verifiable: bool,
     /// True if the cluster now has the value. It stays in the list until the node is approved.
     pub is_saved: bool,
+    /// True if the task has exited, so that the value can no longer be copied.
+    pub is_gone: bool,
     /// If the value is saved but isn't current, the number of the version that has it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub earlier_version: Option<u64>,

@@ -41,6 +41,9 @@ pub struct VersionUpdate {
     /// Gives a secret that uses the `generate` driver a new value.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub generate: bool,
+    /// Leaves a task's file unchanged if it may have data that the managers lost in a recovery.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub keep_newer: bool,
 }
 
 /// The current version after a change.

@@ -158,7 +158,7 @@ impl State {
         stamp: &Stamp,
     ) -> Result<Step, Refusal> {
         let mut step = self.empty_step(change.kind(), change.object_id)?;
-        let present = step.history.present;
+        let (present, decided_at) = (step.history.present, step.history.decided_at);
         if change.expected != 0 && change.expected != present {
             return Err(Refusal::Stale);
         }
@@ -193,6 +193,9 @@ impl State {
                     .retain(|it| !surplus.contains(&it.number));
             }
         }
+        if change.keep_newer && step.history.decided_at != decided_at {
+            step.history.saved_at = std::mem::replace(&mut step.history.decided_at, decided_at);
+        }
         Ok(step)
     }
 
@@ -206,17 +209,12 @@ impl State {
     ) -> Result<(), Refusal> {
         check_payload(step.kind, data.len())?;
         let (kind, id) = (step.kind, &step.object_id.clone());
-        let is_rescue = self.values_to_save(kind, id).next().is_some();
-        // Saving one task's value must not overwrite another task's newer data.
-        let is_decision = !is_rescue || !self.awaits_decision(kind, id);
         if !self.is_current_data(kind, id, &data) {
             self.add_version(step, data, false, author, stamp)?;
-        } else if !is_rescue && !self.awaits_decision(kind, id) {
+        } else if !self.awaits_decision(kind, id) {
             return Ok(());
         }
-        if is_decision {
-            self.record_decision(&mut step.history, stamp);
-        }
+        self.record_decision(&mut step.history, stamp);
         Ok(())
     }
 
@@ -405,6 +403,7 @@ impl State {
     fn record_decision(&self, history: &mut VersionHistory, stamp: &Stamp) {
         if self.records_version_history() {
             history.overrule_deploy(stamp);
+            history.saved_at = None;
             let gap = self.history_gap();
             history.decided_at = Some(gap.map_or(stamp.time, |gap| later(gap, stamp.time)));
         }
@@ -413,7 +412,9 @@ impl State {
     /// Returns the old versions beyond `keep` that no task needs, most useful first.
     fn surplus(&self, step: &Step, keep: usize) -> Vec<u64> {
         let history = &step.history;
-        let in_use = self.versions_in_use(step.kind, &step.object_id);
+        let mut in_use = self.versions_in_use(step.kind, &step.object_id);
+        let held = self.values_to_save(step.kind, &step.object_id);
+        in_use.extend(held.filter_map(|it| self.saved_version(it)));
         if self.records_version_history() {
             history.surplus(keep, &in_use)
         } else {

@@ -191,6 +191,9 @@ impl Op {
             Op::SetSecretRollout(_) | Op::EndTrials(_) | Op::RecordImageChecks(_) => {
                 (SAFE_SECRETS_LEVEL, "a safe rollout")
             }
+            Op::ChangeVersions(op) if op.changes.iter().any(|it| it.keep_newer) => {
+                (VARIABLES_LEVEL, "keeping the newer data in tasks")
+            }
             Op::ChangeVersions(op) if op.changes.iter().any(|it| it.safe) => {
                 (SAFE_SECRETS_LEVEL, "a safe rollout")
             }

@@ -119,6 +119,11 @@ impl VersionHistory {
         self.reverted_at.take_if(|_| self.present == self.last);
     }
 
+    /// Returns when an operator last chose the current version.
+    pub fn chosen_at(&self) -> Option<Timestamp> {
+        self.saved_at.or(self.decided_at)
+    }
+
     /// Returns the latest version, unless a deploy has reverted to an earlier version.
     pub fn requested(&self) -> u64 {
         self.reverted_at.map_or(self.last, |_| self.reverted_to)

@@ -139,7 +139,7 @@ impl Task {
 
 impl State {
     /// Returns true if this node is a stock engine whose tasks get their own copies of configs.
-    /// Engines before 20.10 don't, because the copies could exceed their limit for a message.
+    /// Engines before 20.10 don't get copies, which could exceed their message size limit.
     pub fn sends_config_copies(&self, node_id: &str) -> bool {
         let node = self.node(node_id).filter(|it| !is_waxseal_node(it));
         let engine = node.and_then(|it| it.description.as_ref()?.engine.as_ref());

@@ -111,13 +111,13 @@ impl State {
     /// Returns the part of a node's report that keeps the node from rejoining.
     pub fn unsaved_values(&self, node: &Node, mut report: HeldValues) -> HeldValues {
         let recorded = node.values_at_risk().iter();
-        let recorded: BTreeMap<_, _> = recorded
+        let mut recorded: BTreeMap<_, _> = recorded
             .map(|it| ((it.object_id.clone(), it.version), it))
             .collect();
         let mut has_new_value = false;
         report.values.retain_mut(|held| {
             held.shorten();
-            let known = recorded.get(&(held.object_id.clone(), held.version));
+            let known = recorded.remove(&(held.object_id.clone(), held.version));
             if !self.is_lost(&node.id, held) || known.is_none() && self.is_sent_to(&node.id, held) {
                 return false;
             }
@@ -139,8 +139,18 @@ impl State {
         if may_rejoin && !report.is_partial {
             return HeldValues::default();
         }
+        // A node can rejoin if all of its listed values are gone. If it must still wait, keep the
+        // missing values in the list so that they don't appear to have been saved.
+        if !report.is_clear() {
+            let gone = recorded.into_values().map(|it| HeldValue {
+                is_gone: it.is_gone || !report.is_partial,
+                ..it.clone()
+            });
+            report.values.extend(gone);
+        }
         report.truncate(MAX_RECORDED_BYTES);
-        (report.values).sort_by(|a, b| (&a.name, a.version).cmp(&(&b.name, b.version)));
+        (report.values)
+            .sort_by_cached_key(|it| (it.name.clone(), it.version, it.object_id.clone()));
         report
     }
 
@@ -172,7 +182,7 @@ impl State {
     }
 
     /// Returns the number of a version that has a reported value, preferring the current one.
-    fn saved_version(&self, held: &HeldValue) -> Option<u64> {
+    pub(crate) fn saved_version(&self, held: &HeldValue) -> Option<u64> {
         let id = self.payload_id(held.kind(), &held.name)?;
         let history = self.full_history(held.kind(), id)?;
         let numbers = history.versions.iter().rev().map(|it| it.number);

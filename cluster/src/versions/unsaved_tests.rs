@@ -7,7 +7,8 @@ use proptest::{collection, prelude::*, test_runner::RngSeed};
 use crate::{
     State,
     objects::{
-        ApproveRestored, HeldValue, HeldValues, Node, RemoveSecret, SetUnsavedValues, command::Op,
+        ApproveRestored, ChangeVersions, HeldValue, HeldValues, Node, RemoveSecret,
+        SetUnsavedValues, VersionChange, command::Op, version_change::Change,
     },
     testing::*,
 };
@@ -34,7 +35,9 @@ fn event() -> impl Strategy<Value = Event> {
     let connect = (prop::bool::weighted(0.8), prop::bool::weighted(0.1));
     prop_oneof![
         1 => collection::btree_map(0..3u8, 0..2u8, 1..3).prop_map(Event::Change),
-        4 => connect.prop_map(|(has_digests, is_partial)| Event::Connect { has_digests, is_partial }),
+        4 => connect.prop_map(|(has_digests, is_partial)| {
+            Event::Connect { has_digests, is_partial }
+        }),
         1 => (0..3u8, 0..2u8).prop_map(|(name, data)| Event::Save(name, data)),
         2 => Just(Event::SaveAll),
         1 => (0..3u8).prop_map(Event::Remove),
@@ -114,8 +117,9 @@ proptest! {
         let mut listed = BTreeMap::<Name, Option<Data>>::new();
         let (mut is_complete, mut is_approved) = (false, false);
         for event in events {
-            let is_saved = is_complete
-                && listed.iter().all(|(name, data)| data.is_some() && saved.get(name) == data.as_ref());
+            let is_saved = is_complete && listed.iter().all(|(name, data)| {
+                data.is_some() && saved.get(name) == data.as_ref()
+            });
             prop_assert_eq!(state.has_saved_all(state.node("w1").unwrap()), is_saved);
             match event {
                 Event::Change(changed) => tasks = changed,
@@ -140,16 +144,16 @@ proptest! {
                         reported.insert((name, is_known.then_some(data)));
                     }
                     let unsaved = connect(&mut state, values, is_partial);
-                    let is_listed = reported.is_subset(&listed.into_iter().collect());
+                    let is_listed = reported.is_subset(&listed.clone().into_iter().collect());
                     let rejoins = is_approved && is_saved && is_listed && !is_partial;
                     prop_assert_eq!(unsaved.is_clear(), rejoins);
                     if rejoins {
-                        prop_assert!(tasks.iter().all(|(name, data)| saved.get(name) == Some(data)));
+                        prop_assert!(tasks.iter().all(|(name, it)| saved.get(name) == Some(it)));
                         break;
                     }
+                    listed.extend(reported);
                     // Whether a digest matches doesn't even affect what the leader writes.
-                    prop_assert_eq!(unsaved.values.len(), tasks.len());
-                    listed = reported.into_iter().collect();
+                    prop_assert_eq!(unsaved.values.len(), listed.len());
                     (is_complete, is_approved) = (!is_partial, false);
                 }
             }
@@ -183,4 +187,31 @@ fn a_partial_report_holds_the_node_even_if_it_lists_nothing() {
         connect(&mut state, Vec::new(), is_partial);
         assert_eq!(state.node("w1").unwrap().is_held(), is_partial);
     }
+}
+
+#[test]
+fn saving_many_versions_does_not_erase_the_first_ones() {
+    let mut state = recovered();
+    let values = (2..20).map(|it| HeldValue {
+        version: it.into(),
+        ..held("db", &[it])
+    });
+    connect(&mut state, values.collect(), false);
+    for data in 2..20 {
+        let changes = vec![VersionChange {
+            object_id: "s1".to_owned(),
+            change: Some(Change::Data(vec![data])),
+            ..VersionChange::default()
+        }];
+        let digest_key = vec![1; 32];
+        run(
+            &mut state,
+            Op::ChangeVersions(ChangeVersions {
+                changes,
+                digest_key,
+            }),
+        )
+        .unwrap();
+    }
+    assert!(state.has_saved_all(state.node("w1").unwrap()));
 }

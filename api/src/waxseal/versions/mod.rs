@@ -10,7 +10,7 @@ use waxseal_api_types::versions::{
     VersionsRequest,
 };
 use waxseal_cluster::{
-    SAFE_SECRETS_LEVEL, State as ClusterState,
+    SAFE_SECRETS_LEVEL, State as ClusterState, VARIABLES_LEVEL,
     access::{Owned, Scope},
     objects::{
         ChangeVersions, Config, Meta, Secret, SetSecretRollout, Task, VersionChange, command::Op,
@@ -201,6 +201,12 @@ async fn update(
         }
         require_safe_rollouts(&api).await?;
     }
+    // An older leader would ignore this field.
+    if bodies.iter().any(|it| it.keep_newer) {
+        let checked = api
+            .read(|state| state.require_level(VARIABLES_LEVEL, "keeping the newer data in tasks"));
+        checked.await?.map_err(ApiError::from)?;
+    }
     let mut changes = Vec::with_capacity(bodies.len());
     for body in bodies {
         let (object_id, name) = find(&api, &grant.scope, kind, &body.name).await?;
@@ -229,6 +235,7 @@ async fn update(
             is_config: kind == Kind::Config,
             change: Some(change),
             safe: request.safe,
+            keep_newer: body.keep_newer,
             ..VersionChange::default()
         });
     }

@@ -117,6 +117,7 @@ fn list(context: &AgentContext, set: &AssignedSet) -> HeldValues {
                 path: target_path(kind, &file.name).ok()?,
                 pid: native_pid(context, &task.id),
                 digest: Vec::new(),
+                is_gone: false,
                 is_from_source: payload.is_from_source,
                 is_container: context.containers.is_container(task),
                 is_config: kind == Kind::Config,

@@ -77,7 +77,7 @@ pub(super) async fn check(
 
 fn log_lost_values(node: &Node, held: &[HeldValue]) {
     let held: BTreeSet<_> = held.iter().map(|it| (&it.object_id, it.version)).collect();
-    let recorded = node.values_at_risk().iter();
+    let recorded = node.values_at_risk().iter().filter(|it| !it.is_gone);
     for it in recorded.filter(|it| !held.contains(&(&it.object_id, it.version))) {
         let name = &it.name[..it.name.floor_char_boundary(MAX_LOGGED_BYTES)];
         tracing::warn!(

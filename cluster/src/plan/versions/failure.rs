@@ -211,7 +211,7 @@ pub fn monitored_failure(
         let failed = state.tasks_of_service(service).find(|task| {
             held_version(task, id) == history.present
                 && objects_of(task).any(|it| it == (kind, id))
-                && status_time(task) >= opt_date_time(history.decided_at.as_ref())
+                && status_time(task) >= opt_date_time(history.chosen_at().as_ref())
                 && view.has_failed_with(task, (kind, id))
                 && is_visible(task)
         });
@@ -560,6 +560,7 @@ impl<'a> ServiceView<'a> {
 impl Blame<'_> {
     fn change(&self, object_id: &str, change: Change) -> VersionChange {
         VersionChange {
+            keep_newer: false,
             object_id: object_id.to_owned(),
             is_config: self.kind == Kind::Config,
             expected: self.history.present,

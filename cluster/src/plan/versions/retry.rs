@@ -32,7 +32,7 @@ pub(crate) fn awaits_retry(state: &State, service: &Service) -> bool {
 fn retriable_version(history: &VersionHistory) -> Option<&VersionRecord> {
     let latest = history.version(history.requested())?;
     let is_overruled =
-        opt_date_time(history.decided_at.as_ref()) > opt_date_time(latest.created_at.as_ref());
+        opt_date_time(history.chosen_at().as_ref()) > opt_date_time(latest.created_at.as_ref());
     (latest.deployed && latest.problem.starts_with(FAILED_TASK) && !is_overruled).then_some(latest)
 }
 

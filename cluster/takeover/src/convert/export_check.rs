@@ -226,10 +226,10 @@ fn check_service(state: &State, service: &Service, findings: &mut Findings) {
     }
     let mut tasks = state.tasks_of_service(&service.id);
     if config_ids(spec).next().is_some()
-        && tasks.any(|it| (TaskState::Assigned..TaskState::Starting).contains(&observed_state(it)))
+        && tasks.any(|it| (TaskState::Assigned..TaskState::Running).contains(&observed_state(it)))
     {
-        let problem = "a task hasn't started yet, and may fail because Docker doesn't send its \
-                       copies of the configs";
+        let problem = "a task that hasn't started yet may fail, because Docker's managers don't \
+                       send the task's own copies of its configs";
         let fix = "wait for the task to start, unless the service restarts failed tasks";
         findings.notice("config-starting", &label, problem, fix);
     }

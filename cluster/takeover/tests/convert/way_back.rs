@@ -105,6 +105,22 @@ fn unsettled_nodes_block_the_way_back() {
 }
 
 #[test]
+fn a_task_with_configs_is_named_until_it_runs() {
+    for (observed, is_named) in [(TaskState::Starting, true), (TaskState::Running, false)] {
+        let state = taken_over(|snapshot| {
+            for task in &mut snapshot.tasks {
+                task.status.as_mut().unwrap().set_state(observed);
+            }
+        });
+        let findings = check_export(&state, Swarm::new().now);
+        assert_eq!(
+            findings.iter().any(|it| it.code == "config-starting"),
+            is_named
+        );
+    }
+}
+
+#[test]
 fn variables_from_secrets_block_the_way_back_until_their_tasks_are_gone() {
     reports(Severity::Blocker, "variables", |snapshot| {
         let spec = snapshot.services[0].spec.as_mut().unwrap();

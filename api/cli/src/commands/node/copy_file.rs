@@ -13,13 +13,14 @@ use crate::{
 /// Copy a secret or config out of a task that is running on this host
 ///
 /// Use this after a recovery if a task has the only copy of a value. It copies only the task's own
-/// secrets and configs, even if the path contains links. It requires root, but not a running daemon.
+/// secrets and configs, even if the path contains links. It requires root, but not a running
+/// daemon.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Example: waxseal node copy-file 4242 /run/secrets/db_password db_password.txt"
 )]
 pub(crate) struct Args {
-    /// Process ID of the container or native task, as shown by `docker inspect`
+    /// ID of any of the task's processes, as shown by `docker top` or by `ps` on the host
     pid: u32,
     /// Absolute path of the secret or config inside the task
     path: PathBuf,
@@ -28,6 +29,12 @@ pub(crate) struct Args {
 }
 
 pub(super) fn run(Args { pid, path, file }: &Args) -> Result<(), Failure> {
+    if file.as_os_str() == "-" || file.is_dir() {
+        return Err(
+            Failure::usage("FILE can't be standard output or a directory")
+                .hint("specify the name of a new file"),
+        );
+    }
     if !rustix::process::geteuid().is_root() {
         return Err(Failure::refused("only root can read a task's files")
             .hint("run this command with sudo"));
@@ -46,7 +53,8 @@ pub(super) fn run(Args { pid, path, file }: &Args) -> Result<(), Failure> {
     let name = shown(&file.to_string_lossy());
     let failure = |error| Failure::refused(format!("can't write {name}: {error}"));
     let mut new = NewFile::begin(file).map_err(failure)?.ok_or_else(|| {
-        Failure::refused(format!("{name} already exists")).hint("choose another file name")
+        Failure::refused(format!("{name} already exists"))
+            .hint("if that isn't your earlier copy, choose another file name")
     })?;
     let written = new.file.write_all(&data).and_then(|()| new.finish());
     written.map_err(failure)?;

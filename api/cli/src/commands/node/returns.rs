@@ -42,7 +42,7 @@ pub(crate) struct ApproveArgs {
     /// Let the node rejoin even if its tasks have secret or config values that the managers lack
     #[arg(long, conflicts_with = "restored")]
     discard_unsaved: bool,
-    /// Don't ask for confirmation if a node can't report its tasks' values
+    /// Don't ask for confirmation after a warning about the tasks' values
     #[arg(short, long)]
     yes: bool,
     #[command(flatten)]
@@ -159,6 +159,8 @@ pub(super) async fn approve(client: &Client, args: ApproveArgs) -> Result<(), Fa
     }
     if !args.discard_unsaved {
         unsaved::confirm_approval(client, args.node.as_deref(), args.yes).await?;
+    } else if let Ok(returns) = client.returns().await {
+        unsaved::warn_not_current(&returns);
     }
     let mut result = args.format.aside(approve_nodes(client, &args)).await?;
     if args.discard_unsaved {

@@ -24,23 +24,28 @@ pub(crate) const TIMEOUT_HELP: &str = "Maximum time to wait for the nodes to rec
 
 /// Explains how to copy every task's files, even on a host without Waxseal.
 ///
-/// The script reads the engine's own mount, as the container's parent process sees it. A path inside
-/// the container could contain a link to the host's files.
+/// The script reads the engine's own mount, as the container's parent process sees it. A path
+/// inside the container could contain a link to the host's files.
 const COPY_ALL: &str = r#"
-    (umask 077; mkdir -p saved; root=$(docker info -f '{{.DockerRootDir}}')
-    for id in $(docker ps -q --no-trunc -f label=com.docker.swarm.task.id); do
+    (umask 077; result=0; root=$(docker info -f '{{.DockerRootDir}}') &&
+    ids=$(docker ps -q --no-trunc -f label=com.docker.swarm.task.id) || exit
+    for id in $ids; do
         set -- $(docker inspect -f '{{.State.Pid}} {{.Name}}' $id)
-        parent=$(awk '/^PPid/ {print $2}' /proc/$1/status)
-        for file in "/proc/$parent/root$root/containers/$id/mounts/secrets"/*; do
-            target=$(awk -v name="/${file##*/}" '$4 == name {print $5; exit}' /proc/$1/mountinfo)
-            [ ! -f "$file" ] || { install -Dm600 "$file" "saved$2$target" && echo "saved$2$target"; }
+        dir="/proc/$(awk '/^PPid/ {print $2}' /proc/$1/status)/root$root/containers/$id"
+        [ -d "$dir" ] || { echo "NOT SAVED: $id; are you root?"; result=1; }
+        [ -d "$dir/mounts/secrets" ] || continue
+        files=$(ls "$dir/mounts/secrets") && [ "$files" ] || { echo "NOT SAVED: $2"; result=1; }
+        for file in $files; do
+            target=$(awk -v name=/$file '$4 == name {print $5; exit}' /proc/$1/mountinfo)
+            copy="saved$2${target:-/$file}"
+            install -Dm600 "$dir/mounts/secrets/$file" "$copy" && printf '%s\n' "$copy" || result=1
         done
-    done)
+    done; exit $result)
 
 This copies the containers' secrets and configs, and lists the copies. For a native task, use
-`waxseal node copy-file`. Then store each newer value with `waxseal secret update NAME FILE`. If a
-generated secret doesn't exist, create it first with `waxseal secret create NAME --driver generate`.
-For a stack's secret, add `--label com.docker.stack.namespace=STACK`."#;
+`waxseal node copy-file`. Save each newer value with `waxseal secret update NAME FILE --keep-newer`.
+If a generated secret doesn't exist, first run `waxseal secret create NAME --driver generate`. For a
+stack's secret, add `--label com.docker.stack.namespace=STACK`."#;
 
 /// Names the waiting nodes that can't report their values, and explains how to save those values.
 /// Returns true if there are such nodes.
@@ -60,6 +65,31 @@ pub(crate) fn warn_unreported(returns: &Returns) -> bool {
     true
 }
 
+/// Names the saved values that tasks won't get, because another version is current. Returns true if
+/// there are any.
+pub(super) fn warn_not_current(returns: &Returns) -> bool {
+    let mut values: Vec<_> = (returns.nodes.iter())
+        .flat_map(|it| &it.unsaved_values)
+        .collect();
+    values.sort_by_key(|it| it.version);
+    let newest = values
+        .into_iter()
+        .map(|it| ((kind(it), word(&it.name)), it));
+    let mut has_warned = false;
+    for ((kind, name), value) in newest.collect::<BTreeMap<_, _>>() {
+        if let Some(version) = value.earlier_version {
+            output::note(format!(
+                "\nwarning: task {} has a saved value of {kind} {name}, but another version is \
+                 current.\nIf the current version is newer, do nothing. To go back to this task's \
+                 value, run\n`waxseal {kind} rollback {name} --to {version} --keep-newer`.",
+                word(&value.task)
+            ));
+            has_warned = true;
+        }
+    }
+    has_warned
+}
+
 /// Warns before the approval of one node, or of all of them. On a terminal, it also asks whether to
 /// continue. Scripts aren't stopped, because there may be nothing to save.
 pub(crate) async fn confirm_approval(
@@ -68,11 +98,13 @@ pub(crate) async fn confirm_approval(
     is_confirmed: bool,
 ) -> Result<(), Failure> {
     let mut returns = client.returns().await?;
+    // Check all nodes, because the current version may be another node's newer value.
+    let is_outdated = warn_not_current(&returns);
     if let Some(node) = node.filter(|_| returns.nodes.iter().any(|it| it.cannot_report_values)) {
         let found = client.node(node).await?;
         returns.nodes.retain(|it| found.id == it.node_id);
     }
-    if warn_unreported(&returns) && io::stdin().is_terminal() {
+    if (warn_unreported(&returns) || is_outdated) && io::stdin().is_terminal() {
         input::confirm("Approve now?", is_confirmed).map_err(|_| {
             let nodes = node.map_or("--restored".to_owned(), shell_word);
             Failure::refused("the cluster is restored, but no nodes were approved").hint(format!(
@@ -120,7 +152,8 @@ pub(crate) fn check(waited: Option<&Returns>) -> Result<(), Failure> {
         Some(returns) => {
             explain(returns)?;
             return Err(Failure::refused(
-                "some nodes are still waiting, because their tasks have values from before the recovery",
+                "some nodes are still waiting, because their tasks have values from before the \
+                 recovery",
             )
             .hint("follow the steps above; `waxseal node returns` shows them again"));
         }
@@ -138,24 +171,15 @@ pub(super) fn explain(returns: &Returns) -> Result<(), Failure> {
     // have different data on two nodes if a secret was removed and created again.
     let mut values = BTreeMap::new();
     for node in nodes.clone() {
-        for it in &node.unsaved_values {
+        for it in node.unsaved_values.iter().filter(|it| !it.is_saved) {
             let key = (kind(it), &it.name, it.version, &it.object_id);
             let listed = values.entry(key).or_insert((&node.hostname, it));
-            if listed.1.is_saved && !it.is_saved {
+            if listed.1.is_gone {
                 *listed = (&node.hostname, it);
             }
         }
     }
-    for (_, (_, value)) in values.extract_if(.., |_, (_, it)| it.is_saved) {
-        if let Some(version) = value.earlier_version {
-            let (kind, name) = (kind(value), word(&value.name));
-            output::line(format!(
-                "\nThe value in task {} is saved, but it isn't the current version.\nIf it should \
-                 be, run `waxseal {kind} rollback {name} --to {version}`.",
-                word(&value.task)
-            ))?;
-        }
-    }
+    warn_not_current(returns);
     let mut created = BTreeSet::new();
     for (host, value) in values.values() {
         let must_create = !value.exists && created.insert((kind(value), &value.name));
@@ -165,8 +189,9 @@ pub(super) fn explain(returns: &Returns) -> Result<(), Failure> {
         output::line(
             "\nCopy all of the files first, because a task's files disappear when it exits. If you \
              still have a\nvalue's original file, you can use that file instead. Each value that \
-             you save becomes the current\nversion. Saving doesn't overwrite newer data in other \
-             tasks. Run `waxseal doctor` afterward to\nfind those tasks.",
+             you save becomes the current\nversion. A value stays in this list until the \
+             saved data matches it byte for byte. `--keep-newer`\nprotects newer data in other \
+             tasks. Run `waxseal doctor` afterward to find those tasks.",
         )?;
     }
     for node in nodes {
@@ -183,6 +208,11 @@ pub(super) fn explain(returns: &Returns) -> Result<(), Failure> {
             )
         } else if node.is_saved() {
             format!("The managers have all of this node's values. To let it rejoin, run:{approve}")
+        } else if unsaved.clone().all(|it| it.is_gone) {
+            format!(
+                "Only the exited tasks' values are unsaved. If you have copies, save them \
+                 first.\nOtherwise, accept the loss:{discard}"
+            )
         } else if unsaved.all(|it| it.is_verifiable) {
             format!(
                 "After you save this node's values, run this command, which checks \
@@ -234,12 +264,14 @@ fn steps(host: &str, value: &UnsavedValue, must_create: bool) -> String {
     let (driver, edit) = if value.is_template {
         (
             " --template-driver golang",
-            "The file contains the rendered template. Replace it with the original template.\n",
+            "The file contains the rendered template. Replace it with the original template. If \
+             you have to\nrewrite the template, it won't match the original. Save it, and then \
+             approve the node with\n--discard-unsaved.\n",
         )
     } else {
         ("", "")
     };
-    let mut save = format!("    waxseal {kind} update {name} {file}");
+    let mut save = format!("    waxseal {kind} update {name} {file} --keep-newer");
     if must_create && value.is_generated {
         save = format!("    waxseal secret create {name} --driver generate{label}\n{save}");
         // Pruning erases the new secret's initial value. Skip it if that is a retained value, which
@@ -255,6 +287,12 @@ fn steps(host: &str, value: &UnsavedValue, must_create: bool) -> String {
             "\n\nThis value came from a source. If the source is available, run `waxseal secret \
              refresh {name}` instead.\nIf the node still waits after that, the source no longer has \
              this value, and you can discard it."
+        );
+    }
+    if value.is_gone {
+        return format!(
+            "\nTask {task} had version {version} of {kind} {name}, but it has exited.\nThe value \
+             is lost unless you have a copy. To save your copy, run:\n\n{save}"
         );
     }
     format!(

@@ -23,6 +23,9 @@ use crate::{
     wait::WaitFlags,
 };
 
+const KEEP_NEWER_HELP: &str = "After a recovery, skip tasks that may have newer data, unless an \
+    earlier update or rollback overwrites it";
+
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 To change several objects together, pass NAME=FILE pairs. Either all of them change or none does.
@@ -37,6 +40,8 @@ pub(crate) struct UpdateArgs {
     /// you specify --detach
     #[arg(long)]
     safe: bool,
+    #[arg(long, help = KEEP_NEWER_HELP)]
+    keep_newer: bool,
     #[command(flatten)]
     wait: WaitArgs,
 }
@@ -49,6 +54,8 @@ pub(crate) struct RollbackArgs {
     /// Version to restore [default: the most recent previous version that wasn't rejected]
     #[arg(long, value_name = "VERSION", value_parser = clap::value_parser!(u64).range(1..))]
     to: Option<u64>,
+    #[arg(long, help = KEEP_NEWER_HELP)]
+    keep_newer: bool,
     #[command(flatten)]
     wait: WaitArgs,
 }
@@ -113,6 +120,7 @@ pub(crate) async fn update(client: &Client, kind: Kind, args: UpdateArgs) -> Res
         updates.push(VersionUpdate {
             name: name.to_owned(),
             data: Some(Base64(input::payload(file, kind.noun, kind.max_bytes)?)),
+            keep_newer: args.keep_newer,
             ..VersionUpdate::default()
         });
     }
@@ -158,6 +166,7 @@ pub(crate) async fn rollback(
     let updates = args.names.into_iter().map(|name| VersionUpdate {
         name,
         rollback: Some(args.to.unwrap_or_default()),
+        keep_newer: args.keep_newer,
         ..VersionUpdate::default()
     });
     let current = send(client, kind, updates.collect(), false).await?;
@@ -221,7 +230,14 @@ pub(crate) async fn prune(client: &Client, kind: Kind, args: PruneArgs) -> Resul
         });
         let held = left.versions.iter();
         let held = numbers(held.filter(|it| it.version != left.version && it.tasks > 0));
-        if left.versions.len() > keep && !held.is_empty() {
+        if left.versions.len() > keep && held.is_empty() {
+            output::note(format!(
+                "{}: kept versions that are still needed ({}); if `waxseal node returns` lists a \
+                 waiting node, prune again after it rejoins",
+                shown(&name),
+                numbers(left.versions.iter())
+            ));
+        } else if left.versions.len() > keep {
             output::note(format!(
                 "{}: kept earlier versions that tasks still hold ({held}); prune again after those \
                  tasks have the current version",

@@ -87,12 +87,12 @@ fn rejoins_with(manager: &Node, host: &Node, value: &str) -> Result<()> {
 
 fn waits_for_the_right_value(manager: &Node, host: &Node) -> Result<()> {
     is_held(manager, host, "waxseal secret update pw ")?;
-    write(manager, "secret update -d pw", "wrong")?;
+    write(manager, "secret update -d --keep-newer pw", "wrong")?;
     for flag in ["--dry-run", "--detach"] {
         manager.cli.fails(&["node", "approve", flag, &host.name])?;
     }
     is_held(manager, host, "waxseal secret update pw ")?;
-    write(manager, "secret update -d pw", "new")?;
+    write(manager, "secret update -d --keep-newer pw", "new")?;
     // The node doesn't learn that its digest matches.
     is_held(manager, host, "its values are saved")?;
     manager.cli.ok(&["node", "approve", &host.name])?;
@@ -159,14 +159,13 @@ fn a_value_that_an_earlier_version_has_is_named() -> Result<()> {
     simulate(|| {
         let (manager, worker) = restore(rotate)?;
         is_held(&manager, &worker, "waxseal secret update pw ")?;
-        write(&manager, "secret update -d pw", "new")?;
-        write(&manager, "secret update -d pw", "other")?;
-        let steps = manager.cli.ok_line("node returns")?;
+        write(&manager, "secret update -d --keep-newer pw", "new")?;
+        write(&manager, "secret update -d --keep-newer pw", "other")?;
+        let steps = manager.cli.run(&["node", "approve", "worker"])?.err();
         let rollback = steps.split('`').find(|it| it.contains("rollback pw --to"));
         manager
             .cli
             .ok_line(&rollback.context(steps.clone())?["waxseal ".len()..])?;
-        manager.cli.ok_line("node approve worker")?;
         rejoins_with(&manager, &worker, "new")
     })
 }
@@ -203,6 +202,18 @@ fn a_node_with_too_many_values_to_list_waits_for_an_explicit_discard() -> Result
 }
 
 #[test]
+fn an_update_without_the_flag_reaches_other_tasks_while_a_node_is_held() -> Result<()> {
+    simulate(|| {
+        let (manager, worker, other) = restore_with_two_lost_versions()?;
+        is_held(&manager, &worker, ".value --keep-newer")?;
+        write(&manager, "secret update pw", "emergency")?;
+        sleep(SOON);
+        ensure!(values(&other) == [b"emergency"] && values(&worker) == [b"new"]);
+        Ok(())
+    })
+}
+
+#[test]
 fn a_value_is_discarded_only_on_request() -> Result<()> {
     simulate(|| {
         let (manager, worker) = restore(rotate)?;
@@ -230,26 +241,40 @@ fn a_held_node_is_down_only_while_it_is_silent_and_keeps_its_values() -> Result<
     })
 }
 
+/// Returns a manager, a worker whose newer task has `new`, and one whose older task has `newest`.
+fn restore_with_two_lost_versions() -> Result<(Node, Node, Node)> {
+    let mut old = Node::start("old")?;
+    old.init(&[])?;
+    let (worker, other) = (add_worker(&old)?, Node::start("other")?);
+    other.join(&old.worker_token()?, &old.remote())?;
+    deploy(&old, &worker)?;
+    old.cli.ok_line(
+        "service create --name web --secret pw --constraint node.hostname==other -- web",
+    )?;
+    let backup = back_up(&old)?;
+    rotate(&old)?;
+    old.cli
+        .ok_line("service update --label-add waxseal.secrets=pin db")?;
+    write(&old, "secret update pw", "newest")?;
+    sleep(SOON);
+    old.power_off();
+    let manager = restore_for(&backup, &[&worker, &other])?;
+    Ok((manager, worker, other))
+}
+
 #[test]
 fn saving_a_value_does_not_overwrite_a_newer_one_on_another_node() -> Result<()> {
     simulate(|| {
-        let mut old = Node::start("old")?;
-        old.init(&[])?;
-        let (worker, other) = (add_worker(&old)?, Node::start("other")?);
-        other.join(&old.worker_token()?, &old.remote())?;
-        deploy(&old, &worker)?;
-        old.cli.ok_line(
-            "service create --name web --secret pw --constraint node.hostname==other -- web",
-        )?;
-        let backup = back_up(&old)?;
-        rotate(&old)?;
-        old.cli
-            .ok_line("service update --label-add waxseal.secrets=pin db")?;
-        write(&old, "secret update pw", "newest")?;
-        sleep(SOON);
-        old.power_off();
-        let manager = restore_for(&backup, &[&worker, &other])?;
+        let (manager, worker, other) = restore_with_two_lost_versions()?;
         waits_for_the_right_value(&manager, &worker)?;
+        // This also holds once no node is waiting for the value.
+        write(&manager, "secret update --keep-newer pw", "new")?;
+        manager
+            .cli
+            .ok_line("secret rollback --keep-newer --to 1 pw")?;
+        sleep(SOON);
+        let doctor = manager.cli.run(&["doctor"])?.out();
+        ensure!(!doctor.contains("a task failed"), "{doctor}");
         ensure!(values(&other) == [b"newest"]);
         write(&manager, "secret update --wait pw", "newest")?;
         rejoins_with(&manager, &worker, "newest")

@@ -140,6 +140,18 @@ fn a_restore_names_stock_workers_and_explains_how_to_save_their_secrets() -> Res
             &manager.docker,
             &format!("{create} linked:1 busybox sleep 1000"),
         )?;
+        // After a chroot, the mount table no longer shows where the files are.
+        let jailed = "busybox mkdir /j; busybox cp -a /bin /j; exec busybox chroot /j sleep 999";
+        let create = create.replace("--name db", "--name jailed --config conf") + " bb:1 sh -c";
+        ok(&manager.cli, &format!("config create conf {pass}"))?;
+        manager
+            .docker
+            .ok(&[&words(&create)[..], &[jailed]].concat())?;
+        let pid = swarm.containers("jailed", 1)?.remove(0).pid()?;
+        eventually("the task has changed its root", SOON, || {
+            ensure!(!Path::new(&format!("/proc/{pid}/root/conf")).exists());
+            Ok(())
+        })?;
         let id = swarm.containers("db", 1)?.remove(0).id;
         let value = ok(
             &swarm.engines[0].docker,
@@ -170,6 +182,9 @@ fn a_restore_names_stock_workers_and_explains_how_to_save_their_secrets() -> Res
         );
         let shell = swarm.engines[0].docker.by(Path::new("/bin/sh"));
         ensure!(shell.ok(&["-c", &script])? == value);
+        let script = format!("cat {}/saved/jailed.1.*/*", scene.dir().display());
+        let saved = shell.ok(&["-c", &script])?;
+        ensure!(saved.contains(&value) && saved.contains("horse"));
         Ok(())
     })
 }

@@ -94,10 +94,11 @@ fn list(heading: &str, tasks: &[&RestoredTask]) -> Result<(), Failure> {
 pub(super) fn explain(kind: &str, name: &str, version: u64) {
     let (kind, name) = (shown(kind), shell_word(name));
     output::note(format!(
-        "\nA task may have the only copy of the newest data for {kind} {name}. To keep that data, copy \
-         the file\non the task's node with `sudo waxseal node copy-file PID PATH FILE`. `docker inspect \
-         TASK` on a\nmanager shows the PID. Then run:\n\n    \
+        "\nA task may have the only copy of the newest data for {kind} {name}. To keep that data, \
+         copy the file\non the task's node with `sudo waxseal node copy-file PID PATH FILE`. \
+         `docker inspect TASK` on a\nmanager shows the PID. Then run:\n\n    \
          waxseal {kind} update {name} FILE\n\nTo overwrite it with the managers' data, run:\n\n    \
-         waxseal {kind} rollback {name} --to {version}"
+         waxseal {kind} rollback {name} --to {version}\n\n\
+         Both commands overwrite the file in all of the listed tasks. Copy each task's file first."
     ));
 }
