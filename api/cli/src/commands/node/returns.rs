@@ -261,7 +261,7 @@ async fn approve_nodes(client: &Client, args: &ApproveArgs) -> Result<serde_json
     let Approval { node_id, key, addr } = client.post(&path, &body).await?;
     if key.is_empty() {
         return output::line(format!(
-            "approved {}; it will rejoin within a few seconds",
+            "approved {}; reconnecting takes a few seconds",
             shown(&node_id)
         ))
         .map(|()| json!({"node_ids": [node_id]}));
