@@ -118,7 +118,10 @@ impl State {
         report.values.retain_mut(|held| {
             held.shorten();
             let known = recorded.remove(&(held.object_id.clone(), held.version));
-            if !self.is_lost(&node.id, held) || known.is_none() && self.is_sent_to(&node.id, held) {
+            if !self.is_lost(&node.id, held)
+                || self.knows_name(&node.id, held) && self.is_covered_by_source(&node.id, held)
+                || known.is_none() && self.is_sent_to(&node.id, held)
+            {
                 return false;
             }
             if let Some(known) = known.filter(|it| it.task_id == held.task_id)
@@ -169,6 +172,7 @@ impl State {
     /// Returns true if the managers have a value that a node reported. Don't tell the node.
     pub fn has_saved(&self, node_id: &str, held: &HeldValue) -> bool {
         !self.is_lost(node_id, held)
+            || self.is_covered_by_source(node_id, held)
             || self.saved_version(held).is_some()
             || self.has_retained(held)
     }
@@ -236,13 +240,23 @@ impl State {
         // A manager that starts from a copy can reuse a lost version's number.
         let history = self.full_history(held.kind(), &held.object_id);
         let record = history.as_ref().and_then(|it| it.version(held.version));
-        if record.is_some_and(|it| !self.is_after_recovery(node_id, it.created_at)) {
-            return false;
-        }
-        // The source has its own copy. The node waits only so that its tasks don't go back to an
-        // outdated value while the source is unavailable.
+        record.is_none_or(|it| self.is_after_recovery(node_id, it.created_at))
+    }
+
+    /// Returns true if a value's source makes saving it unnecessary. The source has its own copy,
+    /// but tasks must not go back to an outdated value while the source is unavailable.
+    fn is_covered_by_source(&self, node_id: &str, held: &HeldValue) -> bool {
         let id = self.payload_id(held.kind(), &held.name);
-        !held.is_from_source || id.is_some_and(|id| !self.is_refreshed(node_id, id))
+        held.is_from_source && id.is_none_or(|id| self.is_refreshed(node_id, id))
+    }
+
+    /// Returns true if one of the node's recorded tasks uses the object with this value's name.
+    /// The node must not learn whether any other name exists.
+    fn knows_name(&self, node_id: &str, held: &HeldValue) -> bool {
+        self.payload_id(held.kind(), &held.name).is_some_and(|id| {
+            let mut tasks = self.tasks_with(held.kind(), id);
+            tasks.any(|it| it.node_id == node_id && observed_state(it) >= TaskState::Assigned)
+        })
     }
 
     /// Returns true if the node's next session would give it this value for one of its tasks.

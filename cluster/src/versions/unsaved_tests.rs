@@ -215,3 +215,22 @@ fn saving_many_versions_does_not_erase_the_first_ones() {
     }
     assert!(state.has_saved_all(state.node("w1").unwrap()));
 }
+
+#[test]
+fn a_node_waits_whether_or_not_a_name_exists() {
+    for name in ["existing", "missing"] {
+        let mut state = recovered();
+        run(&mut state, create_secret("s2", "existing", b"x")).unwrap();
+        let values = vec![HeldValue {
+            is_from_source: true,
+            ..held(name, b"y")
+        }];
+        assert_eq!(connect(&mut state, values.clone(), false).values, values);
+        // A deploy reads a missing secret from its source again, so it needs only an approval.
+        approve(&mut state);
+        assert_eq!(
+            connect(&mut state, values, false).is_clear(),
+            name == "missing"
+        );
+    }
+}

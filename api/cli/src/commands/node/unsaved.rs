@@ -285,7 +285,7 @@ fn steps(host: &str, value: &UnsavedValue, must_create: bool) -> String {
     if value.is_from_source {
         save += &format!(
             "\n\nThis value came from a source. If the source is available, run `waxseal secret \
-             refresh {name}` instead.\nIf the node still waits after that, the source no longer has \
+             refresh {name}` instead.\nIf the value is still listed, the source no longer has \
              this value, and you can discard it."
         );
     }
