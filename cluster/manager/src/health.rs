@@ -27,6 +27,7 @@ use crate::{
     election::Leader,
     engines::ports,
     health::conditions::Condition,
+    ticks::next_tick,
     warning::WarningKind,
 };
 
@@ -41,14 +42,12 @@ impl RaftNode {
     /// Monitors the log and the disk until `stopped` is canceled, and logs every manager's
     /// problems.
     pub(crate) async fn keep_healthy(self, core: Arc<Core>, stopped: CancellationToken) {
-        let mut tick = time::interval(FLUSH_INTERVAL);
-        tick.set_missed_tick_behavior(time::MissedTickBehavior::Delay);
         let (mut checked_at, mut vote_file_written_at) = (None::<Instant>, Instant::now());
         let mut reported = BTreeSet::new();
         loop {
-            tokio::select! {
-                _ = tick.tick() => {}
-                () = stopped.cancelled() => return,
+            let tick = stopped.run_until_cancelled(next_tick(FLUSH_INTERVAL));
+            if checked_at.is_some() && tick.await.is_none() {
+                return;
             }
             let note = vote_file_written_at.elapsed() >= VOTE_FILE_INTERVAL;
             if note {

@@ -31,6 +31,7 @@ mod server;
 mod sources;
 #[cfg(test)]
 mod testing;
+mod ticks;
 mod trust;
 mod unknown_nodes;
 mod warning;

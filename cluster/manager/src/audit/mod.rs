@@ -24,6 +24,7 @@ use crate::{
     context::{Core, component},
     error::Failure,
     leader::runner::StepError,
+    ticks::{next_tick, until_tick},
     warning::WarningKind,
 };
 
@@ -114,7 +115,7 @@ impl RaftNode {
     pub(crate) async fn keep_audit_log(self, core: Arc<Core>, stopped: CancellationToken) {
         let flushing = async {
             loop {
-                sleep(FLUSH_INTERVAL).await;
+                next_tick(FLUSH_INTERVAL).await;
                 let was_full = self.audit.warnings.lock().contains_key("disk");
                 if was_full || self.audit.unwritten_bytes() > 0 {
                     self.on_audit_disk(AuditStore::flush).await;
@@ -176,7 +177,7 @@ impl RaftNode {
         // A single manager has nowhere to get records from. Queries and exports report the gap.
         let Some(gap) = gap.filter(|_| !self.is_alone()) else {
             self.audit.set_warning("gap", None);
-            return CHECK_INTERVAL;
+            return until_tick(CHECK_INTERVAL);
         };
         let members = self.peers.members().into_iter().map(|(id, _)| id);
         for raft_id in members.filter(|id| *id != self.me.raft_id) {

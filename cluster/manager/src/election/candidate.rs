@@ -37,10 +37,12 @@ use crate::{
         Leader,
         lease::{PROMISE_DURATION, PreviousLog},
         quorum::Quorum,
+        sleep_until,
     },
     health::conditions::Condition,
 };
 
+/// Interval between checks while an election is due.
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum random delay, so that managers that lose their leader don't all run at the same moment.
 const MAX_JITTER: Duration = Duration::from_millis(250);
@@ -62,8 +64,15 @@ impl RaftNode {
             let mut jitter = random(MAX_JITTER);
             let mut not_before = Instant::now();
             let mut voted = (self.vote(), Instant::now());
+            let mut server = self.raft.server_metrics();
+            let mut next_check = Some(Instant::now() + CHECK_INTERVAL);
             loop {
-                time::sleep(CHECK_INTERVAL).await;
+                tokio::select! {
+                    () = sleep_until(next_check) => {}
+                    // An election causes several changes in a row.
+                    _ = server.changed() => time::sleep(CHECK_INTERVAL).await,
+                }
+                server.mark_unchanged();
                 let now = Instant::now();
                 // After voting for another manager, give it time to take over. A manager that has
                 // just transferred leadership hasn't received a heartbeat since it became leader.
@@ -74,8 +83,10 @@ impl RaftNode {
                 }
                 let due = self.lease.last_heartbeat_at().max(voted.1) + PROMISE_DURATION + jitter;
                 let Some(others) = self.candidates_peers() else {
+                    next_check = None;
                     continue;
                 };
+                next_check = Some(now + CHECK_INTERVAL);
                 if others.is_empty() {
                     // This is the only voter. At startup, `RaftNode::catch_up` triggers the
                     // election.
@@ -85,7 +96,11 @@ impl RaftNode {
                     }
                     continue;
                 }
-                if now < due.max(not_before) || !self.lease.has_former_log() {
+                if now < due.max(not_before) {
+                    next_check = Some(due.max(not_before));
+                    continue;
+                }
+                if !self.lease.has_former_log() {
                     continue;
                 }
                 // Followers can't vote until their promises not to replace the leader expire. With

@@ -24,14 +24,18 @@ use crate::{
         node::{HEARTBEAT_INTERVAL, RaftNode},
         peers::Lane,
     },
-    election::{Leader, clock::LeaderClock, lease::VoteRejection},
+    election::{
+        Leader,
+        clock::LeaderClock,
+        lease::{PROMISE_DURATION, VoteRejection},
+        sleep_until,
+    },
     health::{conditions::Condition, is_disk_condition},
+    ticks::next_tick,
 };
 
-/// Interval at which the leader checks that it is still the leader.
+/// Interval between checks while no leader is known.
 const CHECK_INTERVAL: Duration = Duration::from_millis(25);
-/// Check interval for a single voter, which no other manager can depose.
-const SINGLE_VOTER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for each attempt by a new leader to confirm that it has applied every acknowledged
 /// command.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
@@ -60,7 +64,8 @@ impl RaftNode {
         let mut confirmed = None;
         let mut confirming: Option<(u64, JoinHandle<bool>)> = None;
         loop {
-            let (leads, is_alone, term) = {
+            let now = Instant::now();
+            let (leads, term) = {
                 let view = server.borrow_and_update();
                 let membership = &view.membership_config;
                 if known_membership != Some(*membership.log_id()) {
@@ -72,7 +77,7 @@ impl RaftNode {
                 let mut voters = membership.membership().voter_ids();
                 let is_alone = voters.all(|id| id == self.me.raft_id);
                 self.lease.set_only_voter(is_alone);
-                (leads, is_alone, view.vote.leader_id.term)
+                (leads, view.vote.leader_id.term)
             };
             // Discard results from other terms.
             confirmed = confirmed.filter(|known| *known == term);
@@ -88,10 +93,10 @@ impl RaftNode {
                 None if leads => Leader::None,
                 None => self.heard_leader(),
             });
-            let interval = if is_alone && confirmed.is_some() {
-                SINGLE_VOTER_CHECK_INTERVAL
-            } else {
-                CHECK_INTERVAL
+            let next_check = match &*self.leader.borrow() {
+                Leader::Me { .. } => self.lease.next_ack_expiration(now),
+                Leader::Other { .. } => Some(self.lease.last_heartbeat_at() + PROMISE_DURATION),
+                Leader::None => Some(now + CHECK_INTERVAL),
             };
             tokio::select! {
                 changed = server.changed() => if changed.is_err() { break },
@@ -102,7 +107,8 @@ impl RaftNode {
                     // yet.
                     time.load_newest();
                 }
-                () = sleep(interval) => {}
+                () = self.lease.changed() => {}
+                () = sleep_until(next_check) => {}
                 () = stopped.cancelled() => break,
             }
         }
@@ -131,7 +137,12 @@ impl RaftNode {
             };
             let is_new = *known != leader;
             if is_new {
-                tracing::info!(?leader, "the swarm leader changed");
+                let name = match &leader {
+                    Leader::Me { term } => &format!("this manager (term {term})"),
+                    Leader::Other { node_id, addr, .. } => &format!("{node_id} at {addr}"),
+                    Leader::None => "none",
+                };
+                tracing::info!(leader = name, "the swarm leader changed");
                 *known = leader;
             }
             is_new
@@ -201,7 +212,7 @@ impl RaftNode {
         let keeping = async {
             loop {
                 let is_full = tokio::select! {
-                    () = time::sleep(FITNESS_CHECK_INTERVAL) => false,
+                    () = next_tick(FITNESS_CHECK_INTERVAL) => false,
                     () = self.disk_space.transfer_requested() => true,
                 };
                 if self.is_alone() {
@@ -277,8 +288,13 @@ impl RaftNode {
         let mut tick = time::interval(HEARTBEAT_INTERVAL);
         tick.set_missed_tick_behavior(time::MissedTickBehavior::Delay);
         loop {
+            let has_followers = {
+                let view = server.borrow();
+                let mut members = view.membership_config.nodes();
+                view.state == ServerState::Leader && members.any(|(id, _)| *id != self.me.raft_id)
+            };
             tokio::select! {
-                _ = tick.tick() => {}
+                _ = tick.tick(), if has_followers => {}
                 // A new leader sends a heartbeat immediately.
                 changed = server.changed() => if changed.is_err() { return },
                 () = stopped.cancelled() => return,

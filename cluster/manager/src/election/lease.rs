@@ -14,6 +14,7 @@ use std::{
 use openraft::{LogId, Vote};
 use parking_lot::Mutex;
 use time::OffsetDateTime;
+use tokio::sync::Notify;
 
 use super::quorum::Quorum;
 use crate::consensus::RaftId;
@@ -64,6 +65,8 @@ struct State {
     /// The current members, once they are known.
     members: Option<Vec<RaftId>>,
     is_only_voter: bool,
+    /// See [`LeaderLease::changed`].
+    changed: Arc<Notify>,
 }
 
 #[derive(Debug)]
@@ -154,7 +157,24 @@ impl LeaderLease {
             former_log: None,
             members: None,
             is_only_voter: false,
+            changed: Arc::default(),
         })))
+    }
+
+    /// Waits for an event that can replace the known leader, or end this manager's own lease before
+    /// it expires. Only one task may wait.
+    pub(crate) async fn changed(&self) {
+        let changed = Arc::clone(&self.0.lock().changed);
+        changed.notified().await;
+    }
+
+    /// Returns the earliest time after `now` at which this leader's lease can expire.
+    pub(crate) fn next_ack_expiration(&self, now: Instant) -> Option<Instant> {
+        let state = self.0.lock();
+        let acks = state.leading.as_ref()?.acked.values();
+        acks.map(|at| *at + LEASE_DURATION)
+            .filter(|at| *at > now)
+            .min()
     }
 
     /// Records a leader's heartbeat and promises not to elect another. `own` is openraft's vote.
@@ -183,6 +203,9 @@ impl LeaderLease {
         if is_old || !vote.committed || stands {
             return false;
         }
+        if state.last_heartbeat.vote != Some(*vote) {
+            state.changed.notify_one();
+        }
         state.last_heartbeat = Heartbeat {
             vote: Some(*vote),
             at: now,
@@ -200,6 +223,7 @@ impl LeaderLease {
         let mut state = self.0.lock();
         if state.last_heartbeat.vote.as_ref() == Some(vote) {
             state.last_heartbeat.vote = None;
+            state.changed.notify_one();
         }
     }
 
@@ -227,6 +251,7 @@ impl LeaderLease {
         state.may_vote(vote, last, quorum, now)?;
         if let Some(leading) = &mut state.leading {
             leading.revoked = Some(now);
+            state.changed.notify_one();
         }
         if state.considering.is_none_or(|other| other < *vote) {
             state.considering = Some(*vote);
@@ -279,6 +304,7 @@ impl LeaderLease {
             return Err(VoteRejection::IsCandidate);
         }
         state.last_heartbeat.vote = None;
+        state.changed.notify_one();
         state.campaigning = Some(vote);
         Ok(())
     }
@@ -340,6 +366,7 @@ impl LeaderLease {
             .is_none_or(|all| all.contains(&member));
         if is_member && let Some(leading) = &mut state.leading {
             leading.ahead.insert(member, theirs - own);
+            state.changed.notify_one();
             if state.is_only_voter {
                 return;
             }
@@ -461,9 +488,11 @@ impl LeaderLease {
 
     /// Suspends the lease for a leadership transfer, or resumes it.
     pub(crate) fn set_transferring(&self, begins: bool) {
-        if let Some(leading) = &mut self.0.lock().leading {
+        let mut state = self.0.lock();
+        if let Some(leading) = &mut state.leading {
             leading.transferring = begins;
             leading.revoked = Some(Instant::now());
+            state.changed.notify_one();
         }
     }
 

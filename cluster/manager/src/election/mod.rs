@@ -9,6 +9,8 @@ pub(crate) mod lease;
 pub(crate) mod quorum;
 pub(crate) mod transfer;
 
+use std::time::Instant;
+
 use crate::consensus::RaftId;
 
 /// A manager's view of the current leader.
@@ -32,4 +34,12 @@ pub enum Leader {
     /// No leader is known.
     #[default]
     None,
+}
+
+/// Waits until `deadline`, or forever if there is none.
+async fn sleep_until(deadline: Option<Instant>) {
+    match deadline {
+        Some(at) => tokio::time::sleep(at.saturating_duration_since(Instant::now())).await,
+        None => std::future::pending().await,
+    }
 }

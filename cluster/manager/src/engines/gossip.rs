@@ -25,7 +25,7 @@ use waxseal_cluster::{
 };
 use waxseal_wire::{GOSSIP_PORT, connect_engine, introduce};
 
-use crate::context::Core;
+use crate::{context::Core, ticks::until_tick};
 
 /// Interval between checks of whether this manager needs to listen.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -84,7 +84,8 @@ impl GossipRelay {
         loop {
             // An engine connects within milliseconds of registering. If the port is still closed,
             // newer engines don't try again for a minute.
-            let _ = timeout(CHECK_INTERVAL, engine_added(&mut changes)).await;
+            let added = engine_added(&mut changes, |_| true);
+            let _ = timeout(until_tick(CHECK_INTERVAL), added).await;
             if self.is_needed() {
                 return;
             }
@@ -95,6 +96,11 @@ impl GossipRelay {
     /// engine handles the introductions itself.
     fn is_needed(&self) -> bool {
         self.core.read(|state| {
+            // This runs for every engine that joins, so avoid reading all nodes in the usual case.
+            let own = state.node(&self.core.node_id);
+            if own.is_some_and(|node| is_engine(node) && self.is_on_this_host(node)) {
+                return false;
+            }
             let mut has_engines = false;
             for address in engines(state) {
                 if address == self.address {
@@ -104,6 +110,10 @@ impl GossipRelay {
             }
             has_engines
         })
+    }
+
+    fn is_on_this_host(&self, node: &Node) -> bool {
+        node_address(node) == Some(self.address)
     }
 
     async fn serve(
@@ -120,7 +130,7 @@ impl GossipRelay {
                 accepted = listener.accept() => Some(accepted),
                 _ = checks.tick() => None,
                 // A new engine on this host needs the port immediately.
-                () = engine_added(&mut changes) => None,
+                () = engine_added(&mut changes, |node| self.is_on_this_host(node)) => None,
             };
             let Some(accepted) = accepted else {
                 if self.is_needed() {
@@ -158,11 +168,15 @@ impl GossipRelay {
     }
 }
 
-/// Waits until a node starts to report a Docker Engine, or until such a change may have been missed.
-async fn engine_added(changes: &mut broadcast::Receiver<ChangeRecord>) {
+/// Waits until a relevant node starts to report a Docker Engine, or until such a change may have
+/// been missed.
+async fn engine_added(
+    changes: &mut broadcast::Receiver<ChangeRecord>,
+    is_relevant: impl Fn(&Node) -> bool,
+) {
     let adds_engine = |change: &Change| {
         matches!(change, Change::Node { old, new: Some(new) }
-            if is_engine(new) && !old.as_deref().is_some_and(is_engine))
+            if is_engine(new) && !old.as_deref().is_some_and(is_engine) && is_relevant(new))
     };
     while let Ok(record) = changes.recv().await {
         if record.changes.iter().any(adds_engine) {

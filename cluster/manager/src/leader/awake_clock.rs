@@ -11,8 +11,9 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use tokio::time;
 use tokio_util::sync::CancellationToken;
+
+use crate::ticks::next_tick;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// A gap this long between checks means that the process was paused.
@@ -82,7 +83,7 @@ impl AwakeClock {
         let keeping = async {
             let mut before = (uptime(), Instant::now());
             loop {
-                time::sleep(CHECK_INTERVAL).await;
+                next_tick(CHECK_INTERVAL).await;
                 let now = (uptime(), Instant::now());
                 self.at(now.1);
                 if let (Some(then), Some(up)) = (before.0, now.0) {

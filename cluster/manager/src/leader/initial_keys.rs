@@ -10,6 +10,7 @@ use crate::{
     context::Core,
     leader::runner::{LeaderLoop, Pacing, StepError},
     sources,
+    ticks::until_tick,
 };
 
 /// A recovery can require new keys for the audit log without changing the cluster object.
@@ -30,6 +31,6 @@ impl LeaderLoop for InitialKeys {
         // The log starts first, so that it records the creation of the other keys.
         let started = audit::start_if_due(&self.0).await;
         let created = sources::create_keys_if_due(&self.0).await;
-        started.and(created).map(|()| CHECK_INTERVAL)
+        started.and(created).map(|()| until_tick(CHECK_INTERVAL))
     }
 }

@@ -17,6 +17,7 @@ use crate::{
     context::Core,
     error::ProposeError,
     leader::runner::{LeaderLoop, Pacing, StepError},
+    ticks::until_tick,
 };
 
 /// Maximum delay before a change in reachability is recorded.
@@ -58,7 +59,7 @@ impl LeaderLoop for Roles {
         self.raft_node.settle_membership().await;
         let settled = self.settle().await;
         let dropped = self.drop_abandoned().await;
-        settled.and(dropped).map(|()| RECORD_INTERVAL)
+        settled.and(dropped).map(|()| until_tick(RECORD_INTERVAL))
     }
 }
 

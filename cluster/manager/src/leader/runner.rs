@@ -6,10 +6,11 @@ mod tests;
 
 use std::{sync::Arc, time::Duration};
 
+use futures::FutureExt;
 use parking_lot::Mutex;
 use tokio::{
     sync::Notify,
-    time::{Instant, sleep},
+    time::{Instant, sleep, sleep_until, timeout},
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use waxseal_cluster::{Backoff, Change, chain_text};
@@ -215,7 +216,7 @@ async fn run<L: LeaderLoop>(mut control_loop: L, state: Arc<LoopState>) {
     }
     loop {
         let begin = Instant::now();
-        let mut wait = match control_loop.step().await {
+        let wait = match control_loop.step().await {
             Ok(wait) => {
                 state.record_success();
                 retry.reset();
@@ -227,16 +228,18 @@ async fn run<L: LeaderLoop>(mut control_loop: L, state: Arc<LoopState>) {
                 retry.advance()
             }
         };
-        if !pacing.max_pause.is_zero() {
-            let pause = pacing.pause_after(control_loop.paced_time(begin.elapsed()));
-            sleep(pause).await;
-            if pacing.wait_includes_pause {
-                wait = wait.saturating_sub(pause);
-            }
-        }
-        tokio::select! {
-            () = state.due.notified() => {}
-            () = sleep(wait) => {}
+        let pause = pacing.pause_after(control_loop.paced_time(begin.elapsed()));
+        let pause_end = Instant::now() + pause;
+        let wait = if pacing.wait_includes_pause {
+            wait.max(pause)
+        } else {
+            wait.saturating_add(pause)
+        };
+        // The pause needs its own timer only after a change.
+        if timeout(wait, state.due.notified()).await.is_ok() && Instant::now() < pause_end {
+            sleep_until(pause_end).await;
+            // The next step also handles the changes that arrived during the pause.
+            state.due.notified().now_or_never();
         }
     }
 }

@@ -139,7 +139,7 @@ fn leaderships(group: &Managers) -> Result<usize> {
         begun += log
             .lines()
             .filter(leads)
-            .filter(|line| line.contains("Me {"))
+            .filter(|line| line.contains("this manager (term"))
             .count();
     }
     ensure!(begun > 0, "the logs tell no leadership");

@@ -17,6 +17,7 @@ use crate::{
     context::Core,
     error::ProposeError,
     leader::runner::{LeaderLoop, Pacing, StepError},
+    ticks::until_tick,
 };
 
 /// How often to check whether an operator's command has created the authority.
@@ -119,7 +120,7 @@ impl LeaderLoop for IdentityRotation {
             self.record_issued().await;
             self.advance().await?;
         }
-        Ok(STEP_INTERVAL)
+        Ok(until_tick(STEP_INTERVAL))
     }
 }
 

@@ -60,7 +60,7 @@ fn join_after(millis: u64) -> Result<()> {
     next_write(&new.engine, "later", SOON)?;
     has_secret(&new, "precious")?;
     ensure!(
-        fs::read_to_string(new.log())?.contains("Me { term: 2 }"),
+        fs::read_to_string(new.log())?.contains("this manager (term 2)"),
         "the new manager lost its first election"
     );
     old.kill();
@@ -86,7 +86,7 @@ fn two_managers_elect_a_leader_even_if_the_longer_log_was_deleted() -> Result<()
         next_write(&group.nodes[behind].engine, "later", SOON)?;
         let log = fs::read_to_string(group.nodes[behind].log())?;
         ensure!(
-            log.contains("Me { term"),
+            log.contains("this manager (term"),
             "the write succeeded before leadership was transferred"
         );
         has_secret(&group.nodes[behind], "precious")?;
@@ -109,7 +109,7 @@ fn a_three_manager_cluster_needs_two_intact_logs() -> Result<()> {
         ensure!(write.is_err(), "a write succeeded with only one intact log");
         let log = fs::read_to_string(group.nodes[damaged].log())?;
         ensure!(
-            !log.contains("Me { term"),
+            !log.contains("this manager (term"),
             "the manager with the deleted log was elected"
         );
         group.nodes[leader].up()?;
@@ -196,7 +196,10 @@ fn leadership_is_not_transferred_to_a_manager_with_a_deleted_log() -> Result<()>
         delete_log(leader)?;
         sleep(FAILOVER);
         let log = fs::read_to_string(follower.log())?;
-        ensure!(!log.contains("Me { term"), "leadership was transferred");
+        ensure!(
+            !log.contains("this manager (term"),
+            "leadership was transferred"
+        );
         for node in [leader, follower] {
             let status = node.cli.run(&["status"])?.out();
             ensure!(status.contains("Do not restart"), "{status}");
