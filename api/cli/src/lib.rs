@@ -38,7 +38,7 @@ use crate::{
 
 pub use crate::{
     daemon::CONFIG_KEYS,
-    memory::{LazyPages, MEMORY, Memory},
+    memory::{MEMORY, Memory},
 };
 
 /// The daemon's system dependencies, such as the disk and clock. Only tests replace them.

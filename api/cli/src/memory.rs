@@ -22,17 +22,42 @@ const PAGE_BYTES: usize = 4096;
 const TRIM_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Allocator that wipes freed memory, because secrets pass through libraries that don't.
-pub type Memory = ZeroAlloc<LazyPages<System>>;
+///
+/// Its methods aren't inlined, because a copy at every call would add megabytes of code.
+pub struct Memory(ZeroAlloc<LazyPages<System>>);
 
 /// The global allocator for the binaries.
-pub const MEMORY: Memory = ZeroAlloc(LazyPages(System));
+pub const MEMORY: Memory = Memory(ZeroAlloc(LazyPages(System)));
+
+#[expect(unsafe_code, reason = "implementing an allocator requires it")]
+// SAFETY: every call is passed to the inner allocator unchanged. The default `realloc` calls
+// `dealloc`, so it wipes the old block too.
+unsafe impl GlobalAlloc for Memory {
+    #[inline(never)]
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        // SAFETY: the caller upholds the `GlobalAlloc` contract.
+        unsafe { self.0.alloc(layout) }
+    }
+
+    #[inline(never)]
+    unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
+        // SAFETY: the caller upholds the `GlobalAlloc` contract.
+        unsafe { self.0.dealloc(block, layout) };
+    }
+
+    #[inline(never)]
+    unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+        // SAFETY: the caller upholds the `GlobalAlloc` contract.
+        unsafe { self.0.alloc_zeroed(layout) }
+    }
+}
 
 /// An allocator whose 16 KiB blocks aren't backed by pages until they are first written.
 ///
 /// These blocks usually reuse freed memory that is still resident. Without this wrapper, three of a
 /// block's four pages would stay resident but unused for the lifetime of the connection.
 #[derive(Debug)]
-pub struct LazyPages<A>(A);
+struct LazyPages<A>(A);
 
 #[expect(unsafe_code, reason = "implementing an allocator requires it")]
 // SAFETY: every block is passed to and from the inner allocator unchanged, and its contents are

@@ -628,7 +628,7 @@ async fn a_change_of_access_ends_streams_and_denies_requests() {
     ];
     for (edit, message) in edits {
         let world = World::new().await;
-        let api = Api::new(Arc::clone(&world.cluster).into(), bytes::Bytes::new());
+        let api = Api::new(Arc::clone(&world.cluster).into(), bytes::Bytes::new);
         let peer = user(Role::Deployer);
         peer.watch(peer.identify(&api).await.unwrap().grant().unwrap());
         let mut lost = std::pin::pin!(peer.lost_access(&api));
@@ -647,7 +647,7 @@ async fn a_change_of_access_ends_streams_and_denies_requests() {
 #[tokio::test(start_paused = true)]
 async fn without_a_quorum_users_are_refused_but_the_main_socket_is_not() {
     let world = World::new().await;
-    let api = Api::new(Arc::clone(&world.cluster).into(), bytes::Bytes::new());
+    let api = Api::new(Arc::clone(&world.cluster).into(), bytes::Bytes::new);
     let peer = user(Role::Admin);
     peer.watch(peer.identify(&api).await.unwrap().grant().unwrap());
     world.cluster.refuse(|| ClusterError::NoLeader);

@@ -1,7 +1,13 @@
 //! State shared by all handlers: the cluster, the event hub, and limits.
 
-use std::{future::Future, sync::Arc, time::Duration};
+use std::{
+    future::Future,
+    sync::{Arc, LazyLock},
+    time::Duration,
+};
 
+use bytes::Bytes;
+use futures::FutureExt;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, watch};
 use waxseal_cluster::{
     Applied, Lookup, Refusal, State,
@@ -48,20 +54,21 @@ pub(crate) struct Api {
     pub(crate) takeover: Arc<dyn Takeover>,
     /// Recent events and their subscribers.
     pub(crate) hub: Hub,
-    pub(crate) openapi: bytes::Bytes,
+    /// The OpenAPI document, which is built on first use because few clients need it.
+    pub(crate) openapi: LazyLock<Bytes>,
     bodies: Semaphore,
     readers: Arc<Semaphore>,
     stop: watch::Sender<bool>,
 }
 
 impl Api {
-    pub(crate) fn new(cluster: Cluster, openapi: bytes::Bytes) -> Api {
+    pub(crate) fn new(cluster: Cluster, openapi: fn() -> Bytes) -> Api {
         Api {
             store: cluster.store,
             node: cluster.node,
             registry: cluster.registry,
             takeover: cluster.takeover,
-            openapi,
+            openapi: LazyLock::new(openapi),
             hub: Hub::default(),
             bodies: Semaphore::new(BODY_BUDGET_KIB),
             readers: Arc::new(Semaphore::new(MAX_READERS)),
@@ -157,8 +164,7 @@ impl Api {
         if let Err(error) = limits::count_records(&op) {
             return commit::record(Err(error));
         }
-        let proposing = self.propose_metered(actor, op);
-        commit::record(with_timeout(proposing, PROPOSAL_TIMED_OUT).await)
+        commit::record(with_timeout(self.propose_metered(actor, op), PROPOSAL_TIMED_OUT).await)
     }
 
     /// Proposes a command. A long audit record counts as several toward the client's rate limit.
@@ -221,12 +227,13 @@ impl Api {
     }
 }
 
-async fn with_timeout<R>(
+fn with_timeout<R>(
     call: impl Future<Output = Result<R, ClusterError>>,
-    timed_out: &str,
-) -> Result<R, ApiError> {
-    match tokio::time::timeout(CONTROL_TIMEOUT, call).await {
+    timed_out: &'static str,
+) -> impl Future<Output = Result<R, ApiError>> {
+    // An `async fn` would store `call` twice, and commands make it large.
+    tokio::time::timeout(CONTROL_TIMEOUT, call).map(move |timed| match timed {
         Ok(outcome) => outcome.map_err(ApiError::from),
         Err(_) => Err(ApiError::rpc(Code::DeadlineExceeded, timed_out)),
-    }
+    })
 }

@@ -329,7 +329,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_handler_can_take_the_connection_over() {
-        let api = Arc::new(Api::new(FakeCluster::inactive().into(), Bytes::new()));
+        let api = Arc::new(Api::new(FakeCluster::inactive().into(), Bytes::new));
         let routes = SwarmApi::new(Router::new().route("/echo", post(echo)), None);
         for stops in [false, true] {
             let (near, mut far) = UnixStream::pair().unwrap();

@@ -61,10 +61,7 @@ impl Server {
     pub fn new(cluster: Cluster) -> Server {
         let (router, operations) = routes().into_parts();
         let start = cluster.node.settled().map(NodeStart::new);
-        let api = Arc::new(Api::new(
-            cluster,
-            openapi::build(&operations).to_string().into(),
-        ));
+        let api = Arc::new(Api::new(cluster, || openapi_document().to_string().into()));
         let router = router
             .fallback(fallback::fallback)
             .method_not_allowed_fallback(fallback::fallback)

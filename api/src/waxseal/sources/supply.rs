@@ -39,7 +39,7 @@ pub(crate) async fn complete_new(
             state.fetch_for(spec.and_then(|it| it.annotations.as_ref()), &origin)
         });
         let data = match (checked.await??, origin.generated()) {
-            (Some(fetch), _) => fetch_value(api, grant, fetch, &mut origin).await?,
+            (Some(fetch), _) => Box::pin(fetch_value(api, grant, fetch, &mut origin)).await?,
             (None, Some(settings)) => generate(settings)?,
             (None, None) => Vec::new(),
         };
@@ -108,7 +108,9 @@ pub(crate) async fn propose(api: &ApiState, actor: Actor, op: Op) -> Result<(), 
     };
     api.propose(actor.clone(), op).await?;
     if let Some(id) = with_new_origin {
-        let _ = tokio::time::timeout(ALIGN_TIMEOUT, align_fields(api, actor, id)).await;
+        // Boxed, because every request copies and wipes this function's whole future.
+        let aligning = Box::pin(align_fields(api, actor, id));
+        let _ = tokio::time::timeout(ALIGN_TIMEOUT, aligning).await;
     }
     Ok(())
 }
