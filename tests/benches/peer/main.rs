@@ -7,29 +7,33 @@
 //! the timer starts, and issued certificates are verified after it stops. The manager's certificate
 //! is verified on the first connection.
 //!
-//! Run `cargo bench -p waxseal-tests --bench peer` as root, with Debian's `docker.io` installed. It
-//! builds the release binary first. Data is stored under `TMPDIR`, so you can measure another disk,
-//! or use a tmpfs to measure only the CPU. Pass `-- --rounds N` to set the number of rounds, and
-//! `-- --only PART` to select parts. You can repeat `--only` or separate the parts with commas.
+//! Run `tests/engines/install 28`, and then `cargo bench -p waxseal-tests --bench peer` as root. It
+//! builds Waxseal first, unless `WAXSEAL_TEST_BINARY` has the absolute path of a binary to measure.
+//! Data is stored under `TMPDIR`, so you can measure another disk, or use a tmpfs to measure only
+//! the CPU. Pass `-- --rounds N` to set the number of rounds, and `-- --only PART` to select parts.
+//! You can repeat `--only` or separate the parts with commas.
 //!
-//! - One manager: `secrets`, `lists`, `objects` (lists of 10,000 objects), `joins`, and `unlock`.
+//! - One manager: `secrets`, `objects` (lists of 10,000 objects), `joins`, `unlock`, and `backup`.
 //! - `vault` compares writes with Vault on Raft storage. Run `tests/identity/install` first.
 //! - `floor` measures what limits a write: syncing the disk, and the cheapest request.
-//! - `releases` compares this build with earlier releases and a stock manager. Run
-//!   `tests/releases/install` first. It selects all of the following parts. To compare with fewer
+//! - `releases` compares this build with the previous release and a stock manager. Run
+//!   `tests/releases/install` first. It selects all of the following parts. To compare with other
 //!   programs, set `WAXSEAL_BASELINES` to a list such as `62ec03a,stock`, or to an empty string.
 //!   - `releases-single` and `releases-concurrent` create 1 KiB secrets on 1 and 64 connections.
 //!   - `releases-large` creates 100 KiB secrets on 64 connections.
 //!   - `releases-joins` measures the manager's CPU time per join.
 //!   - `releases-rotation` measures its CPU time for a root rotation of 1,000 nodes (Waxseal only).
 //!     Set `WAXSEAL_ROTATION_NODES` for another number.
-//!   - `releases-memory` measures its memory with 100,000 secrets (Waxseal only). Set
-//!     `WAXSEAL_MEMORY_SECRETS` for another number.
+//!   - `releases-memory` measures its memory with 10,000 secrets. Set `WAXSEAL_MEMORY_SECRETS` for
+//!     another number.
+//!   - `releases-idle` counts the wakeups of an idle manager.
+//!   - `releases-reads` lists and inspects secrets.
+//!   - `releases-fanout` delivers a service's secret to 1,000 nodes.
 //! - Three managers: `managers` (writes and reads), `failover` (lost leaders and stalled disks),
 //!   `catchup` (Waxseal only), and `memory` (including unlocking).
 //! - One manager with a simulated fleet: `fleet-joins`, `fleet-idle`, `fleet-rotation` (root
-//!   rotation), `fleet-quarantine` (Waxseal only), `fanout` (delivering a service's secret to its
-//!   tasks), `stack` (deploying on overlay networks until all tasks run), `addresses` and
+//!   rotation), `fleet-quarantine` (Waxseal only), `scale` (delivery and `doctor` with 10,000
+//!   nodes), `stack` (deploying on overlay networks until all tasks run), `addresses` and
 //!   `failover-networks` (Waxseal with and without networks), and `contents` (delivering new secret
 //!   data to running tasks, Waxseal only).
 //! - `one-socket` compares a Docker Engine behind the Waxseal daemon with the engine's own socket.
@@ -71,11 +75,10 @@ const ROUNDS: usize = 3;
 const MAX_ROUNDS: usize = 20;
 
 /// The parts that can be run individually.
-const PARTS: [&str; 35] = [
+const PARTS: [&str; 37] = [
     "floor",
     "secrets",
     "vault",
-    "lists",
     "objects",
     "joins",
     "unlock",
@@ -88,7 +91,7 @@ const PARTS: [&str; 35] = [
     "fleet-idle",
     "fleet-rotation",
     "fleet-quarantine",
-    "fanout",
+    "scale",
     "stack",
     "addresses",
     "failover-networks",
@@ -107,6 +110,9 @@ const PARTS: [&str; 35] = [
     "releases-joins",
     "releases-rotation",
     "releases-memory",
+    "releases-idle",
+    "releases-reads",
+    "releases-fanout",
 ];
 
 /// The benchmark selection from the command line.
@@ -167,7 +173,9 @@ impl Plan {
 
 fn main() -> Result<()> {
     let plan = Plan::from_arguments()?;
-    build(&["--package", "waxseal"])?;
+    if env::var_os("WAXSEAL_TEST_BINARY").is_none() {
+        build(&["--package", "waxseal"])?;
+    }
     if plan.wants("audit") {
         build(&["--package", "waxseal-tests", "--example", "waxseal-fault"])?;
     }
@@ -190,7 +198,6 @@ fn measure_part(scene: &Scene, part: &str, rounds: usize) -> Result<()> {
         "floor" => machine::floor(scene, rounds),
         "secrets" => secrets::create(scene, rounds),
         "vault" => vault::compare(scene, rounds),
-        "lists" => secrets::read(scene, rounds),
         "objects" => lists::objects(scene, rounds),
         "joins" => joins::certify(scene, rounds),
         "unlock" => unlock::unlock(scene, rounds),
@@ -204,7 +211,7 @@ fn measure_part(scene: &Scene, part: &str, rounds: usize) -> Result<()> {
         "catchup" => catchup::catch_up(scene),
         "memory" => standing::standing(scene, rounds),
         "fleet-joins" => fleet::joins(scene, rounds),
-        "fanout" => fleet::fanout(scene, rounds),
+        "scale" => fleet::scale(scene, rounds),
         "stack" => fleet::stack(scene, rounds),
         "addresses" => fleet::addresses(scene, rounds),
         "failover-networks" => fleet::failover(scene, rounds),

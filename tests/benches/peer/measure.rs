@@ -1,7 +1,10 @@
 //! Measures the elapsed time, CPU time, and memory of a workload.
 
 use std::{
-    env, fs,
+    collections::BTreeMap,
+    env,
+    ffi::OsString,
+    fs,
     time::{Duration, Instant},
 };
 
@@ -105,6 +108,21 @@ pub(crate) fn memory_kib(pid: u32, name: &str) -> Result<u64> {
     let line = status.lines().find(|line| line.starts_with(name));
     let number = line.and_then(|line| line.split_whitespace().nth(1));
     Ok(number.with_context(|| format!("no {name}"))?.parse()?)
+}
+
+/// Returns how often each thread of a process has gone to sleep.
+pub(crate) fn wakeups(pid: u32) -> Result<BTreeMap<OsString, u64>> {
+    let mut counts = BTreeMap::new();
+    for thread in fs::read_dir(format!("/proc/{pid}/task"))? {
+        let thread = thread?;
+        // The thread may have exited.
+        let status = fs::read_to_string(thread.path().join("status")).unwrap_or_default();
+        let mut lines = status.lines();
+        if let Some(count) = lines.find_map(|it| it.strip_prefix("voluntary_ctxt_switches:")) {
+            counts.insert(thread.file_name(), count.trim().parse()?);
+        }
+    }
+    Ok(counts)
 }
 
 /// Resets a process's peak memory counter.

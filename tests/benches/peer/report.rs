@@ -54,6 +54,16 @@ impl<T> Comparison<T> {
         Ok(Comparison(all))
     }
 
+    /// Selects one result of each run.
+    pub(crate) fn map<U>(&self, of: impl Fn(&T) -> U) -> Comparison<U> {
+        let sides = self.0.iter();
+        Comparison(
+            sides
+                .map(|(name, runs)| (name.clone(), runs.iter().map(&of).collect()))
+                .collect(),
+        )
+    }
+
     /// Prints a metric for which lower is better, and how many times higher it is for the others.
     pub(crate) fn costs(&self, title: &str, unit: &str, target: Target, of: impl Fn(&T) -> f64) {
         println!("{title}:");

@@ -23,7 +23,7 @@ pub fn long_run() -> bool {
 /// Paths of the programs that scenarios use.
 #[derive(Debug)]
 pub struct Machine {
-    /// The `waxseal` binary from the same build as the test.
+    /// The `waxseal` binary from the same build as the test, unless `WAXSEAL_TEST_BINARY` is set.
     pub waxseal: PathBuf,
     docker: Option<Docker>,
 }
@@ -32,7 +32,10 @@ impl Machine {
     /// Finds the programs for a scenario that runs without root and Docker.
     pub(crate) fn local() -> Result<Machine> {
         Ok(Machine {
-            waxseal: built("waxseal")?,
+            waxseal: match env::var_os("WAXSEAL_TEST_BINARY") {
+                Some(path) => path.into(),
+                None => built("waxseal")?,
+            },
             docker: None,
         })
     }
@@ -47,7 +50,7 @@ impl Machine {
         let mut machine = Machine::local()?;
         let version = EngineVersion::selected()?;
         println!("Docker Engine {version}");
-        machine.docker = Some(Docker::find(machine.target_dir()?, version)?);
+        machine.docker = Some(Docker::find(&target_dir()?, version)?);
         Ok(machine)
     }
 
@@ -73,7 +76,7 @@ impl Machine {
     /// # Errors
     /// Fails if `tests/releases/install` hasn't built it.
     pub fn release(&self, commit: &str) -> Result<PathBuf> {
-        let target = self.target_dir()?;
+        let target = target_dir()?;
         let binary = target.join("releases").join(commit).join("waxseal");
         ensure!(
             binary.is_file(),
@@ -82,11 +85,12 @@ impl Machine {
         );
         Ok(binary)
     }
+}
 
-    fn target_dir(&self) -> Result<&Path> {
-        let target = self.waxseal.ancestors().nth(2);
-        target.context("the binary is not in a target directory")
-    }
+fn target_dir() -> Result<PathBuf> {
+    let test = env::current_exe()?;
+    let target = test.ancestors().nth(3).map(Path::to_owned);
+    target.context("the test is not in a target directory")
 }
 
 /// Returns every location of a program, in PATH order.

@@ -72,13 +72,14 @@ pub(crate) fn console(scene: &Scene, rounds: usize) -> Result<()> {
     );
     host.during("the pages load", PATIENCE, move || {
         load_pages(&console, &pages, rounds * LOADS_PER_ROUND)?;
-        time_doctor(&cli, &socket, rounds * LOADS_PER_ROUND)?;
+        let doctor = time_doctor(&cli, &socket, rounds * LOADS_PER_ROUND)?;
+        println!("waxseal doctor: median {:.1} ms\n", millis(doctor));
         console.stop()
     })
 }
 
-/// Prints how long `waxseal doctor` takes with every check turned on, from start to exit.
-fn time_doctor(cli: &Cli, socket: &str, runs: usize) -> Result<()> {
+/// Returns the median time of `waxseal doctor` with every check turned on, from start to exit.
+pub(super) fn time_doctor(cli: &Cli, socket: &str, runs: usize) -> Result<Duration> {
     let mut times = Vec::new();
     for _ in 0..runs {
         let begin = Instant::now();
@@ -89,9 +90,7 @@ fn time_doctor(cli: &Cli, socket: &str, runs: usize) -> Result<()> {
         ensure!(said.contains("Checked the cluster"), "{said}");
     }
     times.sort_unstable();
-    let (middle, slowest) = (millis(median(&times)), millis(times[runs - 1]));
-    println!("waxseal doctor: median {middle:.1} ms, slowest {slowest:.1} ms; target: < 1 s\n");
-    Ok(())
+    Ok(median(&times))
 }
 
 /// Prints the time and size of each page, including its assets.

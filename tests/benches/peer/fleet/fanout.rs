@@ -5,18 +5,19 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, anyhow};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde_json::{Value, json};
-use waxseal_tests::Scene;
+use waxseal_tests::{DaemonOptions, Scene, Waxseal};
 
-use super::{Host, drain_manager, raise_descriptors};
+use super::{Host, console::time_doctor, drain_manager, raise_descriptors};
 use crate::{
-    report::{self, Pairs},
-    servers::server::{Server, Side, order},
+    report::{Comparison, millis},
+    servers::server::{Program, Server},
 };
 
 /// Fleet sizes. Each member gets one task.
-const SIZES: [usize; 2] = [200, 1_000];
-/// Target for the stock manager's time as a multiple of Waxseal's.
-const TARGET: f64 = 3.0;
+const SMALL: usize = 1_000;
+const LARGE: usize = 10_000;
+/// Number of times that `waxseal doctor` runs in each cluster.
+const DOCTOR_RUNS: usize = 5;
 /// Number of members that join concurrently.
 const AT_ONCE: usize = 250;
 /// Time for activity to settle after the joins.
@@ -27,38 +28,41 @@ const PATIENCE: Duration = Duration::from_secs(60);
 const SECRET_BYTES: usize = 1024;
 
 /// Measures the time from creating a service until the last node has its task's secret.
-pub(crate) fn fanout(scene: &Scene, rounds: usize) -> Result<()> {
-    raise_descriptors(SIZES[1])?;
-    for size in SIZES {
-        let mut pairs = Pairs::default();
-        for round in 0..rounds {
-            for side in order(round) {
-                let took = deliver(scene, side, size, round)?;
-                eprintln!("  {side:?}, {size} tasks: {:.3} s", took.as_secs_f64());
-                match side {
-                    Side::Ours => pairs.ours.push(took),
-                    Side::Stock => pairs.other.push(took),
-                }
-            }
-        }
-        let title = format!("a service of {size} tasks, until each has its secret");
-        report::figure(&title, "ms", &pairs, None, |took| report::millis(*took));
-        let times_as_long = pairs
-            .other
-            .iter()
-            .zip(&pairs.ours)
-            .map(|(stock, ours)| stock.as_secs_f64() / ours.as_secs_f64())
-            .collect::<Vec<_>>();
-        let middle = report::middle(&times_as_long, |ratio| *ratio);
-        println!("stock takes {middle:.2}× as long, target ≥ {TARGET}×\n");
-    }
+pub(crate) fn fanout(scene: &Scene, programs: &[Program], rounds: usize) -> Result<()> {
+    raise_descriptors(SMALL)?;
+    let runs = Comparison::run(programs, rounds, |program| {
+        Server::with_fresh(scene, program, |server| Ok(deliver(server, SMALL)?.1))
+    })?;
+    let title = format!("a service of {SMALL} tasks, until each has its secret");
+    runs.costs(&title, "ms", None, |took| millis(*took));
     Ok(())
 }
 
-fn deliver(scene: &Scene, side: Side, size: usize, round: usize) -> Result<Duration> {
-    let server = Server::start(scene, side, &format!("fanout{size}-{round}"), false)?;
-    let mut host = Host::gathered(&server, size, AT_ONCE, 1)?;
-    drain_manager(&server)?;
+/// Measures how the delivery and `waxseal doctor` slow down with ten times as many nodes.
+pub(crate) fn scale(scene: &Scene, rounds: usize) -> Result<()> {
+    raise_descriptors(LARGE)?;
+    let client = Waxseal::prepare(scene, "scale-cli", &DaemonOptions::default())?;
+    let runs = Comparison::run(&[SMALL, LARGE], rounds, |size| {
+        Server::with_fresh(scene, Program::Current, |server| {
+            let (mut host, delivery) = deliver(server, size)?;
+            let socket = format!("unix://{}", server.engine.socket().display());
+            let cli = client.cli.clone();
+            let timing = move || time_doctor(&cli, &socket, DOCTOR_RUNS);
+            Ok((delivery, host.during("doctor runs", PATIENCE, timing)?))
+        })
+    })?;
+    runs.costs("delivery, by number of nodes", "ms", None, |run| {
+        millis(run.0)
+    });
+    runs.costs("waxseal doctor, by number of nodes", "ms", None, |run| {
+        millis(run.1)
+    });
+    Ok(())
+}
+
+fn deliver(server: &Server, size: usize) -> Result<(Host, Duration)> {
+    let mut host = Host::gathered(server, size, AT_ONCE, 1)?;
+    drain_manager(server)?;
     let data = STANDARD.encode([7; SECRET_BYTES]);
     let secret = json!({ "Name": "key", "Data": data });
     let answer = server
@@ -78,7 +82,7 @@ fn deliver(scene: &Scene, side: Side, size: usize, round: usize) -> Result<Durat
     })?;
     creating.join().map_err(|_| anyhow!("it panicked"))??;
     let last = host.fleet.last_supplied.get().context("nobody has it")?;
-    Ok(last - begin)
+    Ok((host, last - begin))
 }
 
 fn service(secret_id: &Value, replicas: usize) -> Value {

@@ -52,7 +52,7 @@ use crate::{
 pub(crate) use self::{
     console::console,
     contents::contents,
-    fanout::fanout,
+    fanout::{fanout, scale},
     identities::identities,
     idle::idle,
     joining::joins,

@@ -9,8 +9,8 @@ use waxseal_tests::Scene;
 use crate::{
     clients::http::{self, Requests},
     measure::{Measured, measure},
-    report::{self, Comparison, Pairs},
-    servers::server::{Program, Server, Side, order},
+    report::Comparison,
+    servers::server::{Program, Server},
 };
 
 /// Number of digits in a name's numeric suffix.
@@ -188,29 +188,6 @@ pub(crate) fn create(scene: &Scene, rounds: usize) -> Result<()> {
     [SINGLE, SEVERAL, CONCURRENT, LARGE]
         .into_iter()
         .try_for_each(|load| load.compare(scene, &programs, rounds))
-}
-
-/// Measures listing many secrets and inspecting individual ones.
-pub(crate) fn read(scene: &Scene, rounds: usize) -> Result<()> {
-    let ours = Server::start(scene, Side::Ours, "read", false)?;
-    let stock = Server::start(scene, Side::Stock, "read", false)?;
-    let (mut lists, mut inspections) = (Pairs::default(), Pairs::default());
-    for server in [&ours, &stock] {
-        fill(server, LISTED)?;
-    }
-    for round in 0..rounds {
-        for side in order(round) {
-            let (server, lists, inspections) = match side {
-                Side::Ours => (&ours, &mut lists.ours, &mut inspections.ours),
-                Side::Stock => (&stock, &mut lists.other, &mut inspections.other),
-            };
-            lists.push(list(server, "/secrets")?);
-            inspections.push(inspect(server)?);
-        }
-    }
-    report::rates(&format!("{LISTED} secrets listed"), &lists, None);
-    report::rates("secrets inspected, 64 connections", &inspections, None);
-    Ok(())
 }
 
 /// Creates `count` secrets without measuring.
