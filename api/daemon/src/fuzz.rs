@@ -4,7 +4,7 @@ use std::{io, net::SocketAddr, path::Path};
 
 use prost::Message;
 use waxseal_api::Unlocked;
-use waxseal_ca::{BundleDigest, IssuerRules};
+use waxseal_ca::{BundleDigest, Checkpoint, IssuerRules};
 
 use crate::{
     address::{self, interfaces},
@@ -23,6 +23,13 @@ pub fn issuer_rules(text: &str, roots: &BundleDigest) -> Option<(IssuerRules, St
     let rules = issuer_rules::decode(text, Some(roots))?;
     let encoded = issuer_rules::encode(roots, &rules);
     Some((rules, encoded))
+}
+
+/// Returns the checkpoint in a `swarm-trust` file, and its encoding.
+pub fn trust_checkpoint(text: &str) -> Option<(Checkpoint, String)> {
+    let checkpoint = issuer_rules::decode_checkpoint(text)?;
+    let encoded = issuer_rules::encode_checkpoint(&checkpoint);
+    Some((checkpoint, encoded))
 }
 
 /// Returns the entries in the unlock history, and their encoding.

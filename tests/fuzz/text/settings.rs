@@ -17,7 +17,7 @@ use waxseal_cluster::{
 };
 use waxseal_daemon::MetricsAddress;
 use waxseal_secrets::{
-    FileTarget, Following, Kind, parse_duration, target_path,
+    FileTarget, Following, Kind, env_file, parse_duration, target_path,
     variables::{plaintext_password, value},
 };
 
@@ -143,6 +143,7 @@ const SPEC_TEXT: &[Part] = &[
     ),
     part!(signal, ["sigterm", "RTMIN+3", "9"]),
     part!(generic_resources, ["gpu=a\ngpu=b\nssd=2"]),
+    part!(stack_env_file, ["# a\nA=b c # d\r\nE=\"f\"\nG=\n"]),
 ];
 
 const ADDRESSES: &[Part] = &[
@@ -255,6 +256,15 @@ fn labels(input: &[u8]) -> bool {
         );
     }
     is_accepted
+}
+
+/// A value from a stack's `env_file` is the rest of its line, with nothing removed.
+fn stack_env_file(input: &[u8]) -> bool {
+    let Ok(file) = env_file::parse_stack(input, "p_") else {
+        return false;
+    };
+    assert!(env_file::lines_unlike_stack(input, &file).is_empty());
+    true
 }
 
 /// The lines are a variable's name, its label's value, a secret's target, an environment entry, a

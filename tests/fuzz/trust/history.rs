@@ -1,4 +1,5 @@
-//! Fuzzes the signed trust history, which nodes accept from unverified peers.
+//! Fuzzes the signed trust history, which nodes accept from unverified peers, and the file in which
+//! a node stores its position in that history.
 
 use std::sync::LazyLock;
 
@@ -8,6 +9,7 @@ use waxseal_cluster::{
     objects::{SignedTrust, TrustLink, TrustSummary},
     trust::history,
 };
+use waxseal_daemon::fuzz::trust_checkpoint;
 
 use crate::Target;
 
@@ -46,9 +48,22 @@ pub(crate) fn targets() -> Vec<Target> {
         name: "trust-history",
         words: &[],
         room: (64 << 10, 128),
-        seeds: || vec![GENUINE.1.encode_to_vec()],
-        check: only_the_genuine_summary_verifies,
+        seeds: || {
+            vec![
+                GENUINE.1.encode_to_vec(),
+                b"format 1\n2 0a0b\nend\n".to_vec(),
+            ]
+        },
+        check: |input| checkpoint_file(input) + &only_the_genuine_summary_verifies(input),
     }]
+}
+
+fn checkpoint_file(input: &[u8]) -> String {
+    let Some(read) = trust_checkpoint(&String::from_utf8_lossy(input)) else {
+        return String::new();
+    };
+    assert_eq!(trust_checkpoint(&read.1).as_ref(), Some(&read));
+    format!("checkpoint {}", read.0.number)
 }
 
 fn only_the_genuine_summary_verifies(input: &[u8]) -> String {
