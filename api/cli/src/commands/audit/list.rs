@@ -80,6 +80,19 @@ pub(crate) struct Args {
 
 pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     let (mut query, limit) = (query(&args)?, args.limit as usize);
+    let objects = [
+        &args.secret,
+        &args.config,
+        &args.service,
+        &args.network,
+        &args.node,
+    ];
+    if args.denied && objects.iter().any(|name| name.is_some()) {
+        output::note(
+            "warning: a denial names a request instead of an object, so these filters can miss \
+             denials; use --denied without the object to see all of them",
+        );
+    }
     if let Some(name) = &args.node {
         query += &format!(
             "&node_ids={}",

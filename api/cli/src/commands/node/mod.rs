@@ -32,10 +32,11 @@ a demoted manager had access to the root key, unlock key, join tokens, and secre
 keys that sign for users and services, open sealed files, and log in to secret sources. If you
 no longer trust it, rotate them:
 
-    waxseal ca rotate
+    waxseal ca rotate --compromised
     waxseal swarm join-token --rotate manager
     waxseal swarm join-token --rotate worker
     waxseal swarm unlock-key --rotate
+    waxseal network rotate-keys
     waxseal user rotate-ca
     waxseal identity rotate --compromised
     waxseal secret seal-key --rotate
