@@ -44,7 +44,10 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
         let mut problems = reports.flat_map(|it| &it.problems);
         let has_spare =
             has_spare && !problems.any(|it| Code::from_name(&it.code) == Code::ManagerLinkDown);
-        let running = managers.iter().filter(|it| is_reachable(it));
+        // This manager is running, even if the leader hasn't recorded that yet.
+        let running = managers
+            .iter()
+            .filter(|it| is_reachable(it) || it.id == inputs.local.node_id);
         findings.extend(running.filter_map(|it| restart(inputs, state, it, has_spare)));
     }
 }

@@ -103,6 +103,7 @@ async fn status(State(api): State<ApiState>) -> Result<Response, Problem> {
     });
     Ok(respond::ok(&NodeStatus {
         version: VERSION.to_owned(),
+        data_root: api.node.daemon().data_root,
         state: local.state.to_json(),
         error: local.error,
         node_id: some(local.node_id),

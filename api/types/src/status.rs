@@ -11,6 +11,8 @@ use crate::{DateTime, Warning, docker::LocalNodeState, findings::Finding, manage
 pub struct NodeStatus {
     /// The daemon's version.
     pub version: String,
+    /// The daemon's data directory.
+    pub data_root: String,
     /// `inactive`, `pending`, `active`, `locked`, or `error`.
     pub state: LocalNodeState,
     #[serde(skip_serializing_if = "String::is_empty")]

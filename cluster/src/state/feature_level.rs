@@ -368,6 +368,19 @@ mod tests {
         assert!(later >= 20, "{later}");
     }
 
+    /// Operators use the version to tell which managers still need an upgrade.
+    #[test]
+    fn a_new_level_needs_a_new_version() {
+        // Add a row for each version. Never change the row of a released version.
+        const RELEASES: [(&str, u32); 3] = [("0.1.0", 5), ("0.2.0", 9), ("0.3.0", 16)];
+        let version = env!("CARGO_PKG_VERSION");
+        assert_eq!(
+            RELEASES.iter().find(|release| release.0 == version),
+            Some(&(version, FEATURE_LEVEL)),
+            "a new feature level needs a new version in Cargo.toml, and a new row in this test"
+        );
+    }
+
     #[test]
     fn levels_round_trip_through_the_plugin_name() {
         assert_eq!(level(&[("Waxseal", "host")]), Some(1));

@@ -1,17 +1,28 @@
 //! `waxseal unlock`.
 
-use std::ffi::OsString;
+use std::{ffi::OsString, time::Duration};
 
+use http::StatusCode;
 use serde::Serialize;
+use tokio::time::timeout;
 use waxseal_api_types::{
-    Concealed,
+    Concealed, WarningCode,
     docker::LocalNodeState,
+    findings::{Coverage, Diagnosis},
+    status::{LocalRole, NodeStatus},
     unlock::{ShareProgress, ShareRequest},
 };
 use waxseal_autolock::EntryKind;
-use waxseal_client::Client;
+use waxseal_client::{Client, Error};
 
-use crate::{failure::Failure, input::KeyFile, output};
+use crate::{
+    failure::{Exit, Failure},
+    input::KeyFile,
+    output,
+};
+
+/// Time limit for `--check`, so that a daemon that hangs can't block a package upgrade.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Unlock a manager with the cluster's unlock key
 ///
@@ -26,6 +37,10 @@ pub(crate) struct Args {
     /// unlocks once it has enough shares
     #[arg(long)]
     share: bool,
+    /// Only check whether this node would start without an operator after a restart; exits with
+    /// code 0 only if it would
+    #[arg(long, conflicts_with = "share")]
+    check: bool,
     #[arg(hide = true)]
     key_on_the_command_line: Vec<OsString>,
 }
@@ -45,6 +60,16 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
             "enter the key at the prompt or pipe it to standard input; if anyone could have seen \
              it, rotate it with `waxseal swarm unlock-key --rotate`",
         ));
+    }
+    if args.check {
+        let checked = timeout(CHECK_TIMEOUT, check_restart(client)).await;
+        return output::line(checked.map_err(|_| {
+            Failure::new(
+                Exit::Unreachable,
+                "the daemon didn't finish the check in time",
+            )
+            .hint("check it with `systemctl status waxseal`")
+        })??);
     }
     // Don't prompt unless a key is needed.
     match client.info().await?.swarm.local_node_state {
@@ -90,6 +115,53 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         }
     }
     rejection.map_or(Ok(()), Err)
+}
+
+/// Returns the reason why a restart needs no operator. Package upgrades depend on this, so it fails
+/// whenever it can't tell, and it must work with the daemons of earlier releases.
+async fn check_restart(client: &Client) -> Result<&'static str, Failure> {
+    let unknown = |reason: &str| {
+        Failure::refused(format!(
+            "cannot tell whether a restart would lock this node: {reason}"
+        ))
+        .hint("have the unlock key ready before you restart the daemon")
+    };
+    let status: NodeStatus = client.get("/waxseal/v1/status").await?;
+    match (&status.state, &status.role) {
+        (LocalNodeState::Inactive, _) | (_, Some(LocalRole::Worker)) => {
+            return Ok("this node isn't a manager, so it needs no unlock key");
+        }
+        (LocalNodeState::Locked, _) => {
+            let locked = Failure::new(Exit::Locked, "this manager is already locked");
+            return Err(locked.hint("run `waxseal unlock`"));
+        }
+        (_, Some(LocalRole::Manager)) => {}
+        _ => return Err(unknown("it is starting, changing its role, or has failed")),
+    }
+    match status.group.and_then(|group| group.autolock) {
+        Some(false) => return Ok("autolock is off, so this manager needs no unlock key"),
+        Some(true) => {}
+        None => return Err(unknown("the cluster has no leader")),
+    }
+    let diagnosis: Diagnosis = match client.findings().query("test_unlock=true").raw().await {
+        Err(Error::Rejected { status, .. }) if status == StatusCode::NOT_FOUND => {
+            return Err(unknown("the running version can't test its unlock methods"));
+        }
+        response => output::decode_response(response?)?,
+    };
+    if diagnosis.coverage != Coverage::Cluster {
+        return Err(unknown("the cluster has no leader"));
+    }
+    let node_id = status.node_id.unwrap_or_default();
+    let mut own = diagnosis
+        .findings
+        .into_iter()
+        .filter(|it| it.subject.id == node_id);
+    if let Some(finding) = own.find(|it| it.code == WarningCode::ManagerWouldStayLocked) {
+        let refused = Failure::refused(output::shown(&finding.explanation));
+        return Err(refused.hint(output::shown(&finding.fix)));
+    }
+    Ok("this manager would unlock automatically after a restart")
 }
 
 /// Sends one share. Returns true if it unlocked the manager.

@@ -29,6 +29,7 @@ fn peer_unlock_is_judged_by_what_would_happen_now() -> Result<()> {
         few.says("add managers")?.clears()?;
         manual.clears()?;
         doctor.is_green()?;
+        first.cli.ok_line("unlock --check")?;
 
         // While one manager is down, the others can't unlock each other.
         let (split, previous) = (
@@ -39,6 +40,7 @@ fn peer_unlock_is_judged_by_what_would_happen_now() -> Result<()> {
         third.kill();
         let step = "start or add managers";
         let stuck = doctor.finds(Code::ManagerWouldStayLocked, Warning, "node m1", step)?;
+        first.cli.fails(&["unlock", "--check"])?;
         first.cli.ok_line("unlock-key --rotate")?;
         let found = doctor.finds(Code::UnlockSharesInvalid, Warning, "cluster", "split")?;
         first.cli.ok_line(split)?;
@@ -85,6 +87,40 @@ fn another_manager_shows_a_key_file_that_stopped_working() -> Result<()> {
         stuck.clears()?;
         group.nodes[1].restart()?;
         group.nodes[1].reaches("active")
+    })
+}
+
+#[test]
+fn the_unlock_check_predicts_a_restart() -> Result<()> {
+    const CHECK: [&str; 2] = ["unlock", "--check"];
+    simulate(|| {
+        let mut node = Node::start("node")?;
+        node.cli.ok(&CHECK)?;
+        node.init(&[])?;
+        node.cli.ok(&CHECK)?;
+        node.cli.ok_line("swarm update --autolock true")?;
+        ensure!(node.cli.fails(&CHECK)?.contains("has no unlock method"));
+        // Neither shares nor absent peers unlock a manager automatically.
+        node.cli
+            .ok_line("unlock-key split --shares 3 --threshold 2")?;
+        node.cli.ok_line("unlock-key peers --enable")?;
+        ensure!(node.cli.fails(&CHECK)?.contains("would stay locked"));
+
+        let file = node.host.dir().join("key");
+        fs::write(&file, node.unlock_key()?)?;
+        fs::set_permissions(&file, fs::Permissions::from_mode(0o600))?;
+        node.settings["unlock-key-file"] = json!(file);
+        node.reload()?;
+        node.cli.ok(&CHECK)?;
+        node.restart()?;
+        node.reaches("active")?;
+
+        fs::write(&file, "not the key")?;
+        node.cli.fails(&CHECK)?;
+        node.restart()?;
+        node.reaches("locked")?;
+        ensure!(node.cli.run(&CHECK)?.code == 4);
+        Ok(())
     })
 }
 
