@@ -1,6 +1,6 @@
 # Portainer, with an agent on every node that has Docker Engine. At least one manager needs an
 # attached engine. Portainer keeps its data in a local volume, so if you have several managers,
-# change the server's constraint to name one of them.
+# add a constraint to the server that names one of them.
 #
 # Before you deploy this stack, read docs/how-to/portainer.md.
 version: "3.8"
