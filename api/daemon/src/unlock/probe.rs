@@ -57,7 +57,7 @@ impl LocalManager {
             return;
         };
         let settings = self.unlock_settings();
-        let problem = match settings.fetch(method).await {
+        let problem = match self.read_store(&settings, method).await {
             Ok(keys) if keys.contains(&held) => None,
             Ok(_) => Some(settings.outdated(method, false)),
             Err(problem) => Some(problem),

@@ -149,7 +149,9 @@ impl Daemon {
             ahead_millis: (self.view().agent.as_ref()).map_or(0, |it| it.borrow().ahead_millis),
             problems: problems.collect(),
             has_unlock_method: !configured.is_empty(),
-            unlock_method_works: configured.iter().any(|it| methods.problem(*it).is_none()),
+            // While a test hangs, the earlier results prove nothing.
+            unlock_method_works: !methods.is_test_overdue.load(Ordering::Relaxed)
+                && configured.iter().any(|it| methods.problem(*it).is_none()),
             api_certificate_expiration: expiration.map(timestamp),
             containers: (self.context.gate.iter())
                 .flat_map(|gate| gate.container_problems().borrow().clone())

@@ -48,6 +48,18 @@ fn a_manager_unlocks_itself_with_a_command() -> Result<()> {
         warns(&node, "exit status: 7: no route to the vault, SWMKEY-1-...")?;
         write(&fetch, &fetched, 0o700)?;
         eventually("it unlocks itself", SOON, || node.reaches("active"))?;
+        // 3. A command that has started to hang doesn't pass the check before a restart.
+        node.cli.ok(&["unlock", "--check"])?;
+        write(&fetch, "#!/bin/sh\nexec sleep 12\n", 0o700)?;
+        ensure!(
+            node.cli
+                .fails(&["unlock", "--check"])?
+                .contains("would stay locked")
+        );
+        write(&fetch, &fetched, 0o700)?;
+        eventually("the command works again", SOON, || {
+            node.cli.ok(&["unlock", "--check"])
+        })?;
         let log = fs::read_to_string(node.log())?;
         ensure!(!log.contains(&key), "a key in the log");
         node.cli.ok(&["swarm", "leave", "--force"])?;
