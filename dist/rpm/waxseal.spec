@@ -14,7 +14,7 @@ Version: %{waxseal_version}
 Release: 1
 Summary: Control plane for Docker Swarm mode
 License: Apache-2.0 OR MIT
-Requires: coreutils, grep, sed, systemd
+Requires: coreutils, gawk, grep, sed, systemd
 
 %description
 Waxseal gives every node in a Docker Swarm cluster an identity, encrypts the
@@ -28,14 +28,14 @@ cp -a "%{staged}/." "%{buildroot}"
 %post
 # In all scripts, $1 is the number of versions that are installed after the step.
 if [ "$1" = 1 ]; then
+    # If the package owned this directory, each upgrade would reset its permissions.
+    mkdir -p /etc/waxseal
     systemctl --quiet enable waxseal.service || true
 fi
 if [ -d /run/systemd/system ]; then
     systemctl daemon-reload
     if [ "$1" = 1 ]; then action=restart; else action=try-restart; fi
-    if %{helper} may-restart; then
-        systemctl "$action" waxseal.service || true
-    fi
+    %{helper} restart systemctl "$action" waxseal.service
 fi
 
 %preun
@@ -63,7 +63,7 @@ if [ -d /run/systemd/system ]; then
 fi
 
 %files
-%dir /etc/waxseal
+%config(noreplace) /etc/needrestart/conf.d/waxseal.conf
 /usr/bin/waxseal
 /usr/lib/systemd/system/waxseal*
 /usr/libexec/waxseal
