@@ -47,6 +47,7 @@ if [ "$1" = 0 ]; then
     fi
     systemctl --quiet disable waxseal.service waxseal-backup.timer || true
     echo "waxseal: this node's state remains in ${data_root:-its data directory}, and its native tasks keep running"
+    echo "waxseal: if you install the package again, also attach the engine and enable the backup timer again"
 fi
 
 %postun
@@ -71,4 +72,5 @@ fi
 /usr/share/fish/vendor_completions.d/waxseal.fish
 /usr/share/zsh/site-functions/_waxseal
 %doc /usr/share/doc/waxseal
+%license /usr/share/licenses/waxseal
 %doc /usr/share/man/man1/waxseal*
