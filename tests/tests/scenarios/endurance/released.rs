@@ -44,6 +44,8 @@ const LIVE_FIELDS: &[(&str, &str)] = &[
     ("/waxseal/v1/configs", "tasks.problem"),
     ("/waxseal/v1/secrets", "tasks.pending"),
     ("/waxseal/v1/secrets", "tasks.problem"),
+    // This lists the current managers, and a restore leaves only one.
+    ("/waxseal/v1/sources", "managers_without_program"),
     // A manager enrolls again after each start.
     ("/waxseal/v1/unlock-key/peers", "enrolled_at"),
 ];
@@ -52,7 +54,7 @@ const LIVE_FIELDS: &[(&str, &str)] = &[
 const UNLOCKS: &str = "/waxseal/v1/unlocks";
 
 /// The routes whose objects a restore keeps. It replaces the managers, the tokens, and the keys.
-const RESTORED_ROUTES: [&str; 8] = [
+const RESTORED_ROUTES: [&str; 10] = [
     "/configs",
     "/networks",
     "/secrets",
@@ -61,6 +63,8 @@ const RESTORED_ROUTES: [&str; 8] = [
     "/waxseal/v1/configs",
     "/waxseal/v1/networks",
     "/waxseal/v1/secrets",
+    "/waxseal/v1/sources",
+    "/waxseal/v1/stacks",
 ];
 
 #[test]
@@ -75,12 +79,28 @@ fn the_directories_of_62ec03a_open_completely() -> Result<()> {
     directories_open("62ec03a")
 }
 
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
+fn the_directories_of_4d508e7_open_completely() -> Result<()> {
+    directories_open("4d508e7")
+}
+
 /// The earlier release couldn't create backups.
 #[test]
 #[ignore = "needs root and Docker Engine; run tests/run"]
 fn a_backup_of_62ec03a_is_restored_completely() -> Result<()> {
+    backup_is_restored("62ec03a")
+}
+
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
+fn a_backup_of_4d508e7_is_restored_completely() -> Result<()> {
+    backup_is_restored("4d508e7")
+}
+
+fn backup_is_restored(release: &str) -> Result<()> {
     scenario("released-backup", |scene| {
-        let recording = Recording::unpack(scene, "62ec03a")?;
+        let recording = Recording::unpack(scene, release)?;
         let manager = recording.start("new")?;
         let (identity, key) = (scene.dir().join("identity"), scene.dir().join("key"));
         fs::write(&identity, &recording.expected.identity)?;
@@ -101,6 +121,7 @@ fn a_backup_of_62ec03a_is_restored_completely() -> Result<()> {
         let approve = "/waxseal/v1/returns/approve-restored";
         manager.engine.call("POST", approve, None)?.expect(200)?;
         let worker = recording.start_worker(&manager)?;
+        recording.sealed_file_opens(&manager)?;
         features::work(&manager, "log-binary")?;
         stop_tasks(&manager, &worker)
     })
@@ -136,6 +157,8 @@ fn directories_open(release: &str) -> Result<()> {
             third.unlock(unlock_key)?;
         }
         settled(&[&first, &second, &third].map(|node| node.engine.clone()))?;
+        recording.sealed_file_opens(&third)?;
+        recording.audit_log_continues(&third)?;
         features::work(&third, "log-binary")?;
         stop_tasks(&first, &worker)
     })
@@ -247,6 +270,54 @@ impl<'a> Recording<'a> {
             found.extend(differences(route, "", recorded, &current));
         }
         ensure!(found.is_empty(), "{}", found.join("\n"));
+        Ok(())
+    }
+
+    /// Verifies that the recorded sealed file, if there is one, still gives a task its value.
+    fn sealed_file_opens(&self, manager: &Waxseal) -> Result<()> {
+        let file = self.dir.join("value.sealed");
+        if !file.exists() {
+            return Ok(());
+        }
+        manager
+            .cli
+            .ok_with_input(&["secret", "create", "recorded", "-"], &fs::read(file)?)?;
+        manager
+            .docker
+            .ok_line("service update --detach --secret-add recorded log-reader")?;
+        let expected = format!("444 0:0 {}", STANDARD.encode("sealed-value"));
+        eventually("a task has the sealed value", SOON, || {
+            ensure!(task_files(manager, "log-reader")?.get("recorded") == Some(&expected));
+            Ok(())
+        })
+    }
+
+    /// Verifies the recorded audit log, if there is one, and that today's log has all its records.
+    fn audit_log_continues(&self, manager: &Waxseal) -> Result<()> {
+        let path = |name| self.dir.join(name).display().to_string();
+        let [key, checkpoint, recorded] =
+            ["audit.key", "audit.checkpoint", "audit.export"].map(path);
+        if !fs::exists(&recorded)? {
+            return Ok(());
+        }
+        let export = manager.cli.ok_line("audit export")? + "\n";
+        let current = self.scene.dir().join("audit.export").display().to_string();
+        fs::write(&current, &export)?;
+        for file in [&recorded, &current] {
+            manager.cli.ok(&[
+                "audit",
+                "verify",
+                "--key",
+                &key,
+                "--checkpoint",
+                &checkpoint,
+                file,
+            ])?;
+        }
+        // The last line is a checkpoint.
+        for line in fs::read_to_string(recorded)?.lines().rev().skip(1) {
+            ensure!(export.contains(line), "the log lacks {line}");
+        }
         Ok(())
     }
 
