@@ -104,6 +104,10 @@ impl World {
             let (status, body) = world.send(input.as_bytes()).expect("a response");
             assert!(status.is_success(), "{input}: {}", body.escape_ascii());
         }
+        // The server builds this document once, and no input affects its size.
+        world
+            .send(b"GET /waxseal/v1/openapi.json")
+            .expect("a response");
         world
     }
 
