@@ -58,6 +58,7 @@ pub use log_content::LogContent;
 pub use manager::Manager;
 pub use page_cipher::{PageCipher, PageCipherError};
 pub use sources::check_vault_source;
+pub use ticks::until_tick;
 pub use warning::WarningKind;
 pub use waxseal_cluster::plan::MemberView;
 pub use waxseal_wire::FEATURE_LEVEL;

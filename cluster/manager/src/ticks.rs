@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime};
 
 /// Returns the time until the clock's next multiple of `period`, which must not be zero. The result
 /// never exceeds `period`, even if the clock is wrong or jumps.
-pub(crate) fn until_tick(period: Duration) -> Duration {
+pub fn until_tick(period: Duration) -> Duration {
     #[expect(
         clippy::disallowed_methods,
         reason = "any clock that the checks share will do"

@@ -4,6 +4,7 @@
 use std::{os::unix::fs::MetadataExt, path::Path, sync::Arc, time::Duration};
 
 use waxseal_cluster::chain_text;
+use waxseal_manager::until_tick;
 
 use crate::{error::MemberError, files::data_root::NODE_FILE, member::local_manager::LocalManager};
 
@@ -13,7 +14,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 pub(super) async fn keep_files(local_manager: Arc<LocalManager>) {
     let swarm = local_manager.context.root.swarm();
     let home = device_and_inode(&swarm);
-    while local_manager.pause(CHECK_INTERVAL).await {
+    while local_manager.pause(until_tick(CHECK_INTERVAL)).await {
         // If the disk was unmounted, don't write to the bare mount point.
         if home.is_none() || device_and_inode(&swarm) != home {
             continue;

@@ -54,7 +54,7 @@ impl Supervisor {
                 backoff.advance()
             } else {
                 backoff.reset();
-                POLL_INTERVAL
+                waxseal_manager::until_tick(POLL_INTERVAL)
             };
             tokio::select! {
                 changed = self.renewed.changed() => {

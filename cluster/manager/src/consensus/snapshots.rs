@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use openraft::{LogId, storage::RaftLogStorage};
 use parking_lot::Mutex;
-use tokio::time::{self, Instant};
+use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use waxseal_cluster::objects::RaftConfig;
 use waxseal_raft_store::SnapshotPolicy;
@@ -12,9 +12,13 @@ use waxseal_raft_store::SnapshotPolicy;
 use crate::{
     consensus::{RaftId, node::RaftNode},
     context::Core,
+    ticks::until_tick,
 };
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Delay before the next check if other disk work postponed a snapshot. Periodic disk work starts on
+/// the same ticks as the regular check, so waiting for the next tick could postpone it forever.
+const BUSY_INTERVAL: Duration = Duration::from_millis(110);
 /// The data of a removed secret or config, or of a pruned version, stays in the log and the latest
 /// snapshot. Both are rewritten this long after a removal, which also erases anything else removed
 /// in the meantime.
@@ -108,7 +112,7 @@ impl RaftNode {
     /// Takes snapshots and purges the log that they cover until the manager stops. Snapshots are
     /// triggered by log size and by the entry count in the cluster's settings.
     pub(crate) async fn keep_snapshots(self, core: Arc<Core>, stopped: CancellationToken) {
-        let mut tick = time::interval(CHECK_INTERVAL);
+        let mut next_check = Instant::now();
         let (mut waits, mut kept) = (false, None);
         let mut erasure = Erasure::default();
         // The previous process may have stopped before it could erase a removed payload.
@@ -117,7 +121,7 @@ impl RaftNode {
         }
         loop {
             tokio::select! {
-                _ = tick.tick() => {}
+                () = sleep_until(next_check) => {}
                 () = stopped.cancelled() => return,
             }
             erasure.record(self.monitor.last_removal.time());
@@ -149,7 +153,11 @@ impl RaftNode {
             let is_due = policy.is_due(usage, snapshot_bytes)
                 || is_first
                 || erasure.needs_snapshot(taken, applied);
-            if (is_due || erasure.is_due(now)) && self.monitor.work.is_empty() {
+            let is_wanted = is_due || erasure.is_due(now);
+            next_check = Instant::now() + until_tick(CHECK_INTERVAL);
+            if is_wanted && !self.monitor.work.is_empty() {
+                next_check = now + BUSY_INTERVAL;
+            } else if is_wanted {
                 let mut ready = self.reserve(0).await;
                 if ready.is_ok() && erasure.is_due(now) {
                     // Start a new segment for later entries so that the old one can be purged.

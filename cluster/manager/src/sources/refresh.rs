@@ -2,13 +2,14 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    pin::pin,
     sync::Arc,
     time::{Duration, Instant},
 };
 
 use futures::{StreamExt, stream::FuturesUnordered};
 use parking_lot::Mutex;
-use tokio::time::{MissedTickBehavior, timeout};
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use waxseal_cluster::{
     Change, Refusal, State,
@@ -33,6 +34,7 @@ use crate::{
     context::{Core, component},
     error::ProposeError,
     leader::runner::{LeaderLoop, Pacing, StepError},
+    ticks::until_tick,
 };
 
 /// How long a client's request may take. Each read can take 30 seconds.
@@ -126,12 +128,12 @@ impl Refresher {
     /// source has its own queue, retries, and health, so this isn't a [`LeaderLoop`].
     pub(crate) async fn follow_schedule(&self) {
         let (mut schedule, mut running) = (Schedule::default(), FuturesUnordered::new());
-        let mut ticks = tokio::time::interval(TICK_INTERVAL);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut tick = pin!(sleep(Duration::ZERO));
         let mut seen_version = None;
         loop {
             tokio::select! {
-                _ = ticks.tick() => self.core.read(|state| {
+                () = &mut tick => self.core.read(|state| {
+                    tick.set(sleep(until_tick(TICK_INTERVAL)));
                     if seen_version.replace(state.version()) != Some(state.version()) {
                         schedule.update(self.groups_to_schedule(state), Instant::now());
                     }

@@ -9,7 +9,7 @@ use std::{
 };
 
 use futures::future::join_all;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use waxseal_cluster::{objects::SignedTrust, trust::history};
@@ -19,7 +19,7 @@ use waxseal_wire::{
 };
 
 use super::{OUTAGE, position};
-use crate::{Leader, RaftNode};
+use crate::{Leader, RaftNode, ticks::next_tick};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -69,7 +69,7 @@ impl RaftNode {
     pub(crate) async fn keep_trust(self, stopped: CancellationToken) {
         let exchanging = async {
             loop {
-                sleep(INTERVAL).await;
+                next_tick(INTERVAL).await;
                 let has_summary = self.trust.learned.lock().summary.is_some();
                 let is_current = || match self.trust.leader() {
                     Leader::Me { .. } => true,
