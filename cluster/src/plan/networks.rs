@@ -82,8 +82,8 @@ pub fn nodes_without_ingress(state: &State) -> Vec<&str> {
     };
     let nodes = state.nodes().filter(|node| {
         node_state(node) == NodeState::Ready
-            && runs_containers(node)
             && !has_address(node, &ingress.id)
+            && runs_containers(node)
     });
     nodes.map(|node| node_name(node)).collect()
 }

@@ -85,9 +85,16 @@ impl LeaderLoop for Reconciler {
         }
         self.idle_round_time = Duration::ZERO;
         let mut wake = MAX_INTERVAL;
+        let mut has_backlog = false;
         for _ in 0..MAX_ROUNDS {
             let begin = Instant::now();
-            let (asked, node_wake) = self.plan_nodes().await?;
+            // Placing thousands of tasks takes many rounds, and checking every node in each one
+            // would be slow. Each step still starts with that check.
+            let (asked, node_wake) = if has_backlog {
+                (false, MAX_INTERVAL)
+            } else {
+                self.plan_nodes().await?
+            };
             let (ordered, version_wake) = self.plan_versions().await?;
             let (changed, service_wake) = self.plan_services().await?;
             let (scheduled, fence_wake) = self.plan_placement().await?;
@@ -95,10 +102,11 @@ impl LeaderLoop for Reconciler {
                 .min(service_wake)
                 .min(version_wake)
                 .min(fence_wake);
-            if !asked && !ordered && !changed && !scheduled {
+            if !asked && !ordered && !changed && scheduled == 0 && !has_backlog {
                 self.idle_round_time = begin.elapsed();
                 return Ok(wake.min(MAX_INTERVAL));
             }
+            has_backlog = !asked && scheduled >= plan::MAX_CHANGES / 2;
         }
         Ok(wake.min(RETRY_INTERVAL))
     }
@@ -225,7 +233,8 @@ impl Reconciler {
         Ok((asked, wake))
     }
 
-    async fn plan_placement(&self) -> Result<(bool, Duration), ProposeError> {
+    /// Returns the number of changed tasks, and the time until the next run.
+    async fn plan_placement(&self) -> Result<(usize, Duration), ProposeError> {
         let now = self.core.clock.now();
         let mut changes = self.core.read(|state| plan::schedule(state, now));
         let is_waiting = self.withhold(&mut changes);
@@ -234,7 +243,9 @@ impl Reconciler {
         } else {
             MAX_INTERVAL
         };
-        Ok((self.change_tasks(changes).await?, wake))
+        let count = changes.len();
+        self.change_tasks(changes).await?;
+        Ok((count, wake))
     }
 
     /// Removes the changes that must wait for a task on a locked manager to stop.

@@ -226,15 +226,15 @@ impl<'a> TaskRequirements<'a> {
             return false;
         }
         // Old engines do not list log drivers.
-        let lists_logs = plugins(node).any(|(kind, _)| kind == "Log");
-        let logs =
-            matches!(log_driver, "" | "none") || !lists_logs || has_plugin(node, "Log", log_driver);
-        let lists_networks = plugins(node).any(|(kind, _)| kind == "Network");
+        let lists = |wanted: &str| plugins(node).any(|(kind, _)| kind == wanted);
+        let logs = matches!(log_driver, "" | "none")
+            || has_plugin(node, "Log", log_driver)
+            || !lists("Log");
         let mut drivers = self
             .networks
             .iter()
             .filter_map(|of| of.driver_state.as_ref());
-        if lists_networks && !drivers.all(|driver| has_plugin(node, "Network", &driver.name)) {
+        if !drivers.all(|driver| has_plugin(node, "Network", &driver.name)) && lists("Network") {
             return false;
         }
         let container = self.spec.container.as_ref();
