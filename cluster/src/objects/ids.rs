@@ -15,19 +15,22 @@ pub fn random_id<E>(fill: fn(&mut [u8]) -> Result<(), E>) -> Result<String, E> {
 /// As in swarmkit, this sets the top bit of the first byte, encodes the 136-bit number, and drops
 /// the first digit, so that all IDs have the same length.
 pub fn new_id(random: [u8; 17]) -> String {
-    let mut number = random;
-    number[0] |= 0x80;
-    let mut digits = Vec::with_capacity(27);
-    while number.iter().any(|byte| *byte != 0) {
-        let mut remainder = 0u32;
-        for byte in &mut number {
-            let value = (remainder << 8) | u32::from(*byte);
-            *byte = u8::try_from(value / 36).unwrap_or(0);
-            remainder = value % 36;
-        }
-        digits.push(char::from_digit(remainder, 36).unwrap_or('0'));
+    let [first, rest @ ..] = random;
+    let mut words = [u64::from(first | 0x80); 5];
+    for (word, bytes) in words[1..].iter_mut().zip(rest.as_chunks().0) {
+        *word = u32::from_be_bytes(*bytes).into();
     }
-    digits.iter().rev().skip(1).take(25).collect()
+    // Every number from 2^135 up to 2^136 has 27 digits.
+    let mut digits = ['0'; 27];
+    for digit in digits.iter_mut().rev() {
+        let mut remainder = 0;
+        for word in &mut words {
+            let value = (remainder << 32) | *word;
+            (*word, remainder) = (value / 36, value % 36);
+        }
+        *digit = char::from_digit(remainder as u32, 36).unwrap_or('0');
+    }
+    digits[1..26].iter().collect()
 }
 
 #[cfg(test)]
@@ -45,6 +48,12 @@ mod tests {
                 "{id}"
             );
         }
+    }
+
+    #[test]
+    fn every_byte_has_its_place_in_the_number() {
+        let random = std::array::from_fn(|index| index as u8 * 15 + 3);
+        assert_eq!(new_id(random), "j6hhg1jyzvcqnpv2bl6k09g4q");
     }
 
     #[test]
