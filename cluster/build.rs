@@ -106,6 +106,11 @@ fn main() -> Result<(), Box<dyn Error>> {
         .boxed(".waxseal.objects.v1.Config.policy")
         .boxed(".waxseal.objects.v1.Actor.client")
         .boxed(".waxseal.objects.v1.Node.unsaved_values")
+        // Every write moves its `Op` dozens of times, so box the large variants.
+        .boxed(".waxseal.objects.v1.Command.op.bootstrap")
+        .boxed(".waxseal.objects.v1.Command.op.update_cluster")
+        .boxed(".waxseal.objects.v1.Command.op.create_node")
+        .boxed(".waxseal.objects.v1.Command.op.create_service")
         .skip_debug(secretive.map(|name| format!("waxseal.objects.v1.{name}")))
         .compile_fds(files)?;
     Ok(())

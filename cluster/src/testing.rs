@@ -67,7 +67,7 @@ pub(crate) fn run(state: &mut State, op: Op) -> Result<Applied, Refusal> {
 }
 
 pub(crate) fn bootstrap() -> Op {
-    Op::Bootstrap(Bootstrap {
+    Op::Bootstrap(Box::new(Bootstrap {
         cluster: Some(new_cluster(NewCluster {
             id: "cluster1".into(),
             root_ca: RootCa::default(),
@@ -75,7 +75,7 @@ pub(crate) fn bootstrap() -> Op {
             unlock_key: None,
         })),
         node: Some(node(MANAGER, NodeRole::Manager)),
-    })
+    }))
 }
 
 pub(crate) fn annotations(name: &str) -> Option<Annotations> {
@@ -123,9 +123,9 @@ pub(crate) fn certificate(state: IssuanceState, serial: u8) -> Certificate {
 }
 
 pub(crate) fn create_worker(id: &str) -> Op {
-    Op::CreateNode(CreateNode {
+    Op::CreateNode(Box::new(CreateNode {
         node: Some(node(id, NodeRole::Worker)),
-    })
+    }))
 }
 
 pub(crate) fn create_secret(id: &str, name: &str, data: &[u8]) -> Op {
@@ -201,13 +201,13 @@ pub(crate) fn service_spec(
 }
 
 pub(crate) fn create_service(id: &str, spec: ServiceSpec) -> Op {
-    Op::CreateService(CreateService {
+    Op::CreateService(Box::new(CreateService {
         service: Some(Service {
             id: id.into(),
             spec: Some(spec),
             ..Service::default()
         }),
-    })
+    }))
 }
 
 /// Returns a task for an existing service, as the orchestrator would create it.

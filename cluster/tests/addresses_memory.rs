@@ -79,11 +79,11 @@ fn cluster(networks: usize) -> State {
         cluster: Some(cluster),
         node: node("m1".into(), NodeRole::Manager),
     };
-    run(&mut state, Op::Bootstrap(bootstrap));
+    run(&mut state, Op::Bootstrap(Box::new(bootstrap)));
     for number in 0..ENGINES {
         let id = format!("{number:025}");
         let node = node(id.clone(), NodeRole::Worker);
-        run(&mut state, Op::CreateNode(CreateNode { node }));
+        run(&mut state, Op::CreateNode(Box::new(CreateNode { node })));
         let observed = NodeObservation {
             node_id: id,
             description: Some(NodeDescription::default().into()),
@@ -143,7 +143,10 @@ fn cluster(networks: usize) -> State {
             spec: Some(spec),
             ..Service::default()
         });
-        run(&mut state, Op::CreateService(CreateService { service }));
+        run(
+            &mut state,
+            Op::CreateService(Box::new(CreateService { service })),
+        );
     }
     state
 }

@@ -293,7 +293,9 @@ impl Store for DaemonCluster {
             cluster: Some(cluster),
             expected_version,
         };
-        let applied = self.propose(actor, Op::UpdateCluster(update)).await?;
+        let applied = self
+            .propose(actor, Op::UpdateCluster(Box::new(update)))
+            .await?;
         detached(&self.0, async move |daemon| daemon.sync_unlock_key().await).await?;
         if changes_key {
             // Ignore a timeout so that the client prints the new key. `waxseal status` shows a

@@ -215,9 +215,9 @@ async fn create(
         spec: Some(spec),
         ..Service::default()
     };
-    let op = Op::CreateService(CreateService {
+    let op = Op::CreateService(Box::new(CreateService {
         service: Some(service),
-    });
+    }));
     api.propose(actor, op).await?;
     warnings.extend(unpinned);
     let warnings = warning_list(warnings);

@@ -213,8 +213,11 @@ impl FakeCluster {
             let engine = description.engine.get_or_insert_default();
             engine.plugins.extend(own_plugins());
         }
-        self.apply(component(), Op::CreateNode(CreateNode { node: Some(node) }))
-            .unwrap();
+        self.apply(
+            component(),
+            Op::CreateNode(Box::new(CreateNode { node: Some(node) })),
+        )
+        .unwrap();
         id
     }
 
@@ -547,10 +550,10 @@ impl NodeControl for FakeCluster {
         }
         self.apply(
             component(),
-            Op::Bootstrap(Bootstrap {
+            Op::Bootstrap(Box::new(Bootstrap {
                 cluster: Some(cluster),
                 node: Some(first),
-            }),
+            })),
         )?;
         self.start_networks();
         self.set_local(|local| {
@@ -669,10 +672,10 @@ impl Store for FakeCluster {
         expected_version: u64,
     ) -> Result<Applied, ClusterError> {
         self.check_manager()?;
-        let op = Op::UpdateCluster(UpdateCluster {
+        let op = Op::UpdateCluster(Box::new(UpdateCluster {
             cluster: Some(cluster),
             expected_version,
-        });
+        }));
         self.apply(actor, op)
     }
 

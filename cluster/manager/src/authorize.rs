@@ -465,10 +465,10 @@ mod tests {
         let at = timestamp(now());
         start_rotation(&mut cluster, &new, RotationOptions::default(), at);
         let update = |cluster: &Cluster| {
-            Op::UpdateCluster(UpdateCluster {
+            Op::UpdateCluster(Box::new(UpdateCluster {
                 cluster: Some(cluster.clone()),
                 ..UpdateCluster::default()
-            })
+            }))
         };
         world.run(update(&cluster));
         // A certificate for an existing node, forged by someone who has the issuer's key.

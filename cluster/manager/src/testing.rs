@@ -44,13 +44,13 @@ impl World {
             spec: default_cluster_spec(),
             unlock_key: None,
         });
-        world.run(Op::Bootstrap(Bootstrap {
+        world.run(Op::Bootstrap(Box::new(Bootstrap {
             cluster: Some(cluster),
             node: Some(node("m1", NodeRole::Manager)),
-        }));
+        })));
         for id in ["w1", "w2"] {
             let node = Some(node(id, NodeRole::Worker));
-            world.run(Op::CreateNode(CreateNode { node }));
+            world.run(Op::CreateNode(Box::new(CreateNode { node })));
         }
         world.create_secret("s1", payload);
         world.create_service("svc1", &["s1"]);
@@ -109,9 +109,9 @@ impl World {
             spec: Some(spec),
             ..Service::default()
         };
-        self.run(Op::CreateService(CreateService {
+        self.run(Op::CreateService(Box::new(CreateService {
             service: Some(service),
-        }));
+        })));
     }
 
     /// Returns a task of `service` on `node`, with `observed` as its last reported state.

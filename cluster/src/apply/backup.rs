@@ -66,7 +66,7 @@ mod tests {
             expected_version: version_of(read.meta.as_ref()),
             cluster: Some(read),
         };
-        run(&mut state, Op::UpdateCluster(update)).unwrap();
+        run(&mut state, Op::UpdateCluster(Box::new(update))).unwrap();
         assert_eq!(state.last_backup_at(), Some(at(1000)));
     }
 }

@@ -151,10 +151,10 @@ mod tests {
     };
 
     fn update(state: &mut State, cluster: Cluster, version: u64) -> Result<u64, Refusal> {
-        let op = Op::UpdateCluster(UpdateCluster {
+        let op = Op::UpdateCluster(Box::new(UpdateCluster {
             cluster: Some(cluster),
             expected_version: version,
-        });
+        }));
         run(state, op).map(|applied| applied.version)
     }
 

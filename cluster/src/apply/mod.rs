@@ -102,9 +102,9 @@ impl State {
     fn dispatch(&mut self, op: Op, actor: &Actor, stamp: &Stamp) -> Result<Effect, Refusal> {
         let author = self.author(actor, &op);
         match op {
-            Op::Bootstrap(op) => self.bootstrap(op, stamp),
-            Op::UpdateCluster(op) => self.update_cluster(op, stamp),
-            Op::CreateNode(op) => self.create_node(op, stamp),
+            Op::Bootstrap(op) => self.bootstrap(*op, stamp),
+            Op::UpdateCluster(op) => self.update_cluster(*op, stamp),
+            Op::CreateNode(op) => self.create_node(*op, stamp),
             Op::UpdateNode(op) => self.update_node(op, stamp),
             Op::RemoveNode(op) => self.remove_node(op, stamp),
             Op::RequestCertificate(op) => self.request_certificate(op, actor, stamp),
@@ -121,7 +121,7 @@ impl State {
             Op::CreateConfig(op) => self.create_config(op, author, stamp),
             Op::UpdateConfig(op) => self.update_payload(op.into(), &author, stamp),
             Op::RemoveConfig(op) => self.remove_payload(Kind::Config, &op.config_id),
-            Op::CreateService(op) => self.create_service(op, stamp),
+            Op::CreateService(op) => self.create_service(*op, stamp),
             Op::UpdateService(op) => self.update_service(op, stamp),
             Op::RemoveService(op) => self.remove_service(&op, stamp),
             Op::ChangeTasks(op) => Ok(self.change_tasks(op, stamp)),

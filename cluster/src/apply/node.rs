@@ -561,7 +561,7 @@ mod tests {
             },
         ];
         for node in bad {
-            let op = Op::CreateNode(CreateNode { node: Some(node) });
+            let op = Op::CreateNode(Box::new(CreateNode { node: Some(node) }));
             assert!(matches!(run(&mut state, op), Err(Refusal::Invalid { .. })));
         }
         let again = run(&mut state, create_worker(MANAGER)).unwrap_err();
@@ -583,9 +583,9 @@ mod tests {
             run(&mut state, demote(1)).unwrap_err().to_string(),
             "attempting to demote the last manager of the swarm"
         );
-        let second = Op::CreateNode(CreateNode {
+        let second = Op::CreateNode(Box::new(CreateNode {
             node: Some(node("manager2", NodeRole::Manager)),
-        });
+        }));
         run(&mut state, second).unwrap();
         let joined = Op::ObserveNodes(ObserveNodes {
             nodes: vec![NodeObservation {

@@ -117,7 +117,7 @@ mod tests {
             expected_version: 0,
         };
         run(&mut state, set(Some(Cause::ForceNewCluster))).unwrap();
-        run(&mut state, Op::UpdateCluster(update)).unwrap();
+        run(&mut state, Op::UpdateCluster(Box::new(update))).unwrap();
         assert!(!is_reviewed(&state));
         run(&mut state, set(None)).unwrap();
         assert!(is_reviewed(&state) && state.recovered_at().is_some());

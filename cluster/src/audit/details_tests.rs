@@ -27,7 +27,7 @@ const NOT_LISTED: &str = "bootstrap observe_nodes change_tasks report_tasks orde
 macro_rules! op {
     ($kind:ident $(, $field:ident: $value:expr)*) => { op!($kind as $kind $(, $field: $value)*) };
     ($kind:ident as $message:ident $(, $field:ident: $value:expr)*) => {
-        Op::$kind(with(|_it: &mut $message| { $(_it.$field = $value.into();)* }))
+        Op::$kind(with(|_it: &mut $message| { $(_it.$field = $value.into();)* }).into())
     };
 }
 

@@ -244,10 +244,10 @@ fn records_name_changed_fields_but_never_their_values() {
     let mut cluster = Cluster::clone(recorded.state.cluster().unwrap());
     let root = cluster.root_ca.get_or_insert_default();
     root.join_tokens.get_or_insert_default().worker = MARKER.into();
-    let record = &recorded.run(Op::UpdateCluster(UpdateCluster {
+    let record = &recorded.run(Op::UpdateCluster(Box::new(UpdateCluster {
         cluster: Some(cluster),
         expected_version: 0,
-    }))[0];
+    })))[0];
     assert_eq!(record["fields"][0], "WorkerToken");
     assert!(!recorded.lines.concat().contains(MARKER));
 }
@@ -349,10 +349,10 @@ fn a_forced_cluster_keeps_its_records_under_a_new_origin() {
     let old_key = recorded.log().verifier_key();
     let mut cluster = Cluster::clone(recorded.state.cluster().unwrap());
     cluster.incarnation += 1;
-    recorded.run(Op::UpdateCluster(UpdateCluster {
+    recorded.run(Op::UpdateCluster(Box::new(UpdateCluster {
         cluster: Some(cluster),
         expected_version: 0,
-    }));
+    })));
     assert!(recorded.state.signing_audit_log().is_none() && recorded.state.needs_audit_start());
     let start = &recorded.run(Op::StartAudit(settings(2)))[0];
     assert_eq!(start["previous_origin"], old_key.origin());

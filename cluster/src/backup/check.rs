@@ -194,7 +194,7 @@ mod tests {
                 cluster: Some(cluster),
                 expected_version: 0,
             };
-            run(&mut state, Op::UpdateCluster(update)).unwrap();
+            run(&mut state, Op::UpdateCluster(Box::new(update))).unwrap();
             assert_eq!(inspect(&state, now).problems.is_empty(), fits);
         }
     }

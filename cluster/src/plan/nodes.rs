@@ -507,10 +507,10 @@ mod tests {
                     seconds: period,
                     nanos: 0,
                 });
-            world.apply(Op::UpdateCluster(UpdateCluster {
+            world.apply(Op::UpdateCluster(Box::new(UpdateCluster {
                 cluster: Some(cluster),
                 expected_version: 0,
-            }));
+            })));
             let judged = |serving_for| {
                 let plan = check(&world, None, Duration::seconds(serving_for));
                 let status = plan.observations[0].status.clone();

@@ -197,12 +197,12 @@ fn raised_level(state: &State, own_level: u32) -> Option<RoleStep> {
         feature_level: common,
         ..Cluster::clone(cluster)
     };
-    Some(RoleStep::Propose(Box::new(Op::UpdateCluster(
+    Some(RoleStep::Propose(Box::new(Op::UpdateCluster(Box::new(
         UpdateCluster {
             cluster: Some(raised),
             expected_version: crate::version_of(cluster.meta.as_ref()),
         },
-    ))))
+    )))))
 }
 
 /// Removes at most one member at a time. Learners go first and unreachable members next, because

@@ -217,7 +217,7 @@ mod tests {
             });
             run(
                 &mut state,
-                Op::CreateNode(CreateNode { node: Some(joined) }),
+                Op::CreateNode(Box::new(CreateNode { node: Some(joined) })),
             )
             .unwrap();
         }

@@ -36,7 +36,7 @@ impl World {
             now: OffsetDateTime::from_unix_timestamp(1_700_000_000).unwrap(),
             ids: 0,
         };
-        world.apply(Op::Bootstrap(Bootstrap {
+        world.apply(Op::Bootstrap(Box::new(Bootstrap {
             cluster: Some(Cluster {
                 id: "cluster".to_owned(),
                 spec: Some(ClusterSpec::default()),
@@ -55,7 +55,7 @@ impl World {
                 role: 1,
                 ..Node::default()
             }),
-        }));
+        })));
         world
     }
 
@@ -74,10 +74,10 @@ impl World {
         let spec = cluster.spec.as_mut().unwrap();
         let orchestration = spec.orchestration.get_or_insert_default();
         orchestration.task_history_retention_limit = limit;
-        self.apply(Op::UpdateCluster(UpdateCluster {
+        self.apply(Op::UpdateCluster(Box::new(UpdateCluster {
             cluster: Some(cluster),
             expected_version: 0,
-        }));
+        })));
     }
 
     pub(super) fn pass(&mut self, span: Duration) {
@@ -103,7 +103,7 @@ impl World {
     }
 
     pub(super) fn add_node(&mut self, node: Node) {
-        self.apply(Op::CreateNode(CreateNode { node: Some(node) }));
+        self.apply(Op::CreateNode(Box::new(CreateNode { node: Some(node) })));
     }
 
     pub(super) fn change_node(&mut self, id: &str, change: impl FnOnce(&mut NodeSpec)) {
@@ -138,13 +138,13 @@ impl World {
     /// Creates a service and returns its ID, which is the same as its name.
     pub(super) fn add_service(&mut self, spec: ServiceSpec) -> String {
         let id = spec.annotations.as_ref().unwrap().name.clone();
-        self.apply(Op::CreateService(CreateService {
+        self.apply(Op::CreateService(Box::new(CreateService {
             service: Some(Service {
                 id: id.clone(),
                 spec: Some(spec),
                 ..Service::default()
             }),
-        }));
+        })));
         id
     }
 

@@ -701,7 +701,7 @@ fn an_upgrade_protects_values_that_were_generated_before_a_change_of_supplier() 
             cluster: Some(cluster),
             expected_version: 0,
         };
-        run(&mut state, Op::UpdateCluster(upgrade)).unwrap();
+        run(&mut state, Op::UpdateCluster(Box::new(upgrade))).unwrap();
         state = reloaded(&state);
         run(&mut state, remove("s")).unwrap();
         run(&mut state, create("t", "db", b"new", Some(generated()))).unwrap();

@@ -35,7 +35,7 @@ fn update(state: &mut State, change: impl FnOnce(&mut Cluster)) {
         cluster: Some(cluster),
         expected_version: 0,
     };
-    run(state, Op::UpdateCluster(update)).unwrap();
+    run(state, Op::UpdateCluster(Box::new(update))).unwrap();
 }
 
 fn extend(state: &mut State) {

@@ -158,7 +158,7 @@ impl World {
             cluster: Some(cluster),
             expected_version: 0,
         };
-        self.apply(Op::UpdateCluster(update)).unwrap();
+        self.apply(Op::UpdateCluster(Box::new(update))).unwrap();
     }
 
     fn change_key(&mut self, key: Vec<u8>) {

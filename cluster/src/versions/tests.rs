@@ -217,13 +217,13 @@ fn forcing_a_new_cluster_leaves_a_gap_only_if_there_were_other_managers() {
         };
         // 2026-02-02 02:40:00 UTC
         state
-            .apply(command(1_770_000_000, Op::UpdateCluster(op)))
+            .apply(command(1_770_000_000, Op::UpdateCluster(Box::new(op))))
             .unwrap();
     };
     force(&mut state);
     assert_eq!(update(&mut state, "two"), 2);
     let node = Some(node("manager2", NodeRole::Manager));
-    run(&mut state, Op::CreateNode(CreateNode { node })).unwrap();
+    run(&mut state, Op::CreateNode(Box::new(CreateNode { node }))).unwrap();
     force(&mut state);
     assert_eq!(update(&mut state, "three"), 26_020_202_400_001);
     assert_eq!(update(&mut state, "four"), 26_020_202_400_002);

@@ -106,13 +106,13 @@ fn beginning(root: &RootAuthority) -> [Op; 2] {
         ..Node::default()
     };
     [
-        Op::Bootstrap(Bootstrap {
+        Op::Bootstrap(Box::new(Bootstrap {
             cluster: Some(cluster),
             node: Some(node(MANAGER, NodeRole::Manager)),
-        }),
-        Op::CreateNode(CreateNode {
+        })),
+        Op::CreateNode(Box::new(CreateNode {
             node: Some(node(WORKER, NodeRole::Worker)),
-        }),
+        })),
     ]
 }
 
@@ -273,10 +273,10 @@ impl Store for InMemory {
         cluster: objects::Cluster,
         expected_version: u64,
     ) -> Result<Applied, ClusterError> {
-        let op = Op::UpdateCluster(UpdateCluster {
+        let op = Op::UpdateCluster(Box::new(UpdateCluster {
             cluster: Some(cluster),
             expected_version,
-        });
+        }));
         self.apply(actor, op)
     }
 

@@ -85,20 +85,20 @@ fn script() -> Vec<Command> {
         ..Secret::default()
     };
     vec![
-        by(Op::Bootstrap(Bootstrap {
+        by(Op::Bootstrap(Box::new(Bootstrap {
             cluster: Some(cluster.clone()),
             node: Some(node("node00000000000000000000a", NodeRole::Manager)),
-        })),
-        by(Op::CreateNode(CreateNode {
+        }))),
+        by(Op::CreateNode(Box::new(CreateNode {
             node: Some(node("node00000000000000000000b", NodeRole::Worker)),
-        })),
+        }))),
         by(Op::CreateSecret(CreateSecret {
             secret: Some(secret),
         })),
-        by(Op::UpdateCluster(UpdateCluster {
+        by(Op::UpdateCluster(Box::new(UpdateCluster {
             cluster: Some(cluster),
             expected_version: 0,
-        })),
+        }))),
     ]
 }
 

@@ -245,7 +245,7 @@ impl Rotation {
             expected_version: version_of(old.meta.as_ref()),
             cluster: Some(new),
         };
-        self.propose(Op::UpdateCluster(update)).await
+        self.propose(Op::UpdateCluster(Box::new(update))).await
     }
 
     async fn propose(&self, op: Op) -> Result<(), StepError> {

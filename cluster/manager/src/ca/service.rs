@@ -355,7 +355,10 @@ impl Ca {
                     role: node_role(role).into(),
                     ..Node::default()
                 };
-                (node_id, Op::CreateNode(CreateNode { node: Some(node) }))
+                (
+                    node_id,
+                    Op::CreateNode(Box::new(CreateNode { node: Some(node) })),
+                )
             }
             IssuedNode::Existing { node_id, role } => {
                 certificate.role = node_role(role).into();

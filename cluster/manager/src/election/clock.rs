@@ -170,7 +170,7 @@ mod tests {
 
     fn run(keeper: &LeaderClock, name: &str) {
         let node = Some(node(name, NodeRole::Worker));
-        let create = Op::CreateNode(CreateNode { node });
+        let create = Op::CreateNode(Box::new(CreateNode { node }));
         let at = waxseal_cluster::timestamp(keeper.stamp());
         let command = waxseal_cluster::objects::Command::new(crate::component("test"), at, create);
         keeper.state.write().apply(command).unwrap();

@@ -136,9 +136,11 @@ mod tests {
         let posing = desk.credentials(CLUSTER, "w1", Role::Manager);
         let nobody = desk.credentials(CLUSTER, "nobody", Role::Manager);
         let manager = desk.credentials(CLUSTER, "m1", Role::Manager);
-        world.run(Op::CreateNode(waxseal_cluster::objects::CreateNode {
-            node: Some(crate::testing::node("m2", NodeRole::Manager)),
-        }));
+        world.run(Op::CreateNode(Box::new(
+            waxseal_cluster::objects::CreateNode {
+                node: Some(crate::testing::node("m2", NodeRole::Manager)),
+            },
+        )));
         let verifier = desk.verifier(world);
         let refused = Err(Code::PermissionDenied);
         assert_eq!(verify(&verifier, &worker, None), refused);

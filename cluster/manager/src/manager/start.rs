@@ -241,7 +241,7 @@ impl Manager {
                 node: Some(node),
             };
             self.core
-                .propose(component("bootstrap"), Op::Bootstrap(bootstrap))
+                .propose(component("bootstrap"), Op::Bootstrap(Box::new(bootstrap)))
                 .await
                 .map_err(StartError::Bootstrap)?;
         }
@@ -463,9 +463,12 @@ async fn raise_incarnation(core: &Core, raft_node: &RaftNode) -> Result<(), Star
         }),
         expected_version: 0,
     };
-    core.propose(component("force-new-cluster"), Op::UpdateCluster(update))
-        .await
-        .map_err(StartError::Bootstrap)?;
+    core.propose(
+        component("force-new-cluster"),
+        Op::UpdateCluster(Box::new(update)),
+    )
+    .await
+    .map_err(StartError::Bootstrap)?;
     raft_node.me.learn_incarnation(incarnation);
     tracing::warn!(
         incarnation,

@@ -61,7 +61,11 @@ async fn run_on(manager: &Manager, name: &str, node_id: &str) -> String {
         spec: Some(spec),
         ..Service::default()
     });
-    propose(manager, Op::CreateService(CreateService { service })).await;
+    propose(
+        manager,
+        Op::CreateService(Box::new(CreateService { service })),
+    )
+    .await;
     let assigned = async {
         loop {
             let task = manager.read(|state| state.tasks_of_node(node_id).next().cloned());

@@ -44,9 +44,9 @@ async fn group_after_a_missed_promotion() -> (Group, usize) {
     let mut group = Group::of(3).await;
     let site = Site::new(4);
     let id = site.node_id.clone();
-    let create = Op::CreateNode(CreateNode {
+    let create = Op::CreateNode(Box::new(CreateNode {
         node: Some(promotable_worker(&id)),
-    });
+    }));
     let leader = group.sites[group.leader().await].manager();
     leader.propose(component("test"), create).await.unwrap();
     // A restarted manager applies only the entries that it knows to be committed.

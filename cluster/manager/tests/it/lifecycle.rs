@@ -53,7 +53,7 @@ async fn snapshots_follow_the_settings() {
             cluster: Some(cluster),
             expected_version: 0,
         };
-        let updating = manager.propose(component("test"), Op::UpdateCluster(update));
+        let updating = manager.propose(component("test"), Op::UpdateCluster(Box::new(update)));
         updating.await.unwrap();
     };
     let stored = async |wanted: RangeInclusive<usize>| {

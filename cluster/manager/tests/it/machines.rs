@@ -33,7 +33,7 @@ async fn locked_world() -> (World, Manager, NodeKey) {
         cluster: Some(cluster),
         expected_version: 0,
     };
-    propose(&manager, Op::UpdateCluster(update)).await;
+    propose(&manager, Op::UpdateCluster(Box::new(update))).await;
     let policy = PeerUnlockPolicy {
         max_absence: Some(prost_types::Duration {
             seconds: 3600,

@@ -317,10 +317,10 @@ async fn rotate(world: &World, manager: &Manager, new: &RootAuthority, compromis
         compromised,
         ..PastRoot::default()
     }];
-    let op = Op::UpdateCluster(UpdateCluster {
+    let op = Op::UpdateCluster(Box::new(UpdateCluster {
         cluster: Some(cluster),
         expected_version: 0,
-    });
+    }));
     propose(manager, op).await;
 }
 

@@ -238,7 +238,10 @@ pub(crate) async fn add_worker(manager: &Manager, id: &str) {
 
 pub(crate) async fn add_node(manager: &Manager, id: &str, role: NodeRole) {
     let node = Some(node(id, role));
-    let created = manager.propose(component("test"), Op::CreateNode(CreateNode { node }));
+    let created = manager.propose(
+        component("test"),
+        Op::CreateNode(Box::new(CreateNode { node })),
+    );
     created.await.unwrap();
 }
 

@@ -188,10 +188,10 @@ async fn certificates_of_an_aborted_root_are_refused_by_every_manager() {
     let change = async |edit: &dyn Fn(&mut Cluster)| {
         let mut cluster = at(&group, leader).read(|state| Cluster::clone(state.cluster().unwrap()));
         edit(&mut cluster);
-        let op = Op::UpdateCluster(UpdateCluster {
+        let op = Op::UpdateCluster(Box::new(UpdateCluster {
             cluster: Some(cluster),
             ..UpdateCluster::default()
-        });
+        }));
         let changed = at(&group, leader).propose(component("test"), op);
         changed.await.unwrap();
     };

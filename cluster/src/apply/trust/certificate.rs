@@ -371,10 +371,10 @@ mod tests {
         let root = |state: &mut State, change: &dyn Fn(&mut RootCa)| {
             let mut cluster = Cluster::clone(state.cluster().unwrap());
             change(cluster.root_ca.as_mut().unwrap());
-            let op = Op::UpdateCluster(UpdateCluster {
+            let op = Op::UpdateCluster(Box::new(UpdateCluster {
                 cluster: Some(cluster),
                 expected_version: 0,
-            });
+            }));
             run(state, op).unwrap();
         };
         let key = |root: &RootAuthority| {

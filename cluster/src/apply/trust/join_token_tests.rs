@@ -71,9 +71,9 @@ fn join(state: &mut State, number: u8, address: &str, now: i64) -> Result<Applie
     let applied = apply(
         state,
         now,
-        Op::CreateNode(CreateNode {
+        Op::CreateNode(Box::new(CreateNode {
             node: Some(joining),
-        }),
+        })),
     )?;
     let store = StoreCertificate {
         node_id: id,
@@ -173,7 +173,7 @@ fn a_refused_join_has_a_reason() {
         cluster: Some(cluster),
         expected_version: 0,
     };
-    apply(&mut state, 2000, Op::UpdateCluster(rotate)).unwrap();
+    apply(&mut state, 2000, Op::UpdateCluster(Box::new(rotate))).unwrap();
     assert!(refused(&mut state, 1, HOST, 2000).contains("has since been replaced"));
     let revoke = RevokeJoinToken {
         token_id: "t1".into(),

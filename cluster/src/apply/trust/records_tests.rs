@@ -333,7 +333,7 @@ fn the_newest_certificate_of_a_manager_needs_force_and_a_quorum() {
         let node = Some(crate::testing::node(id, NodeRole::Manager));
         run(
             &mut state,
-            Op::CreateNode(crate::objects::CreateNode { node }),
+            Op::CreateNode(Box::new(crate::objects::CreateNode { node })),
         )
         .unwrap();
     }
@@ -419,7 +419,7 @@ fn records_begin_at_level_three_with_existing_certificates() {
         cluster: Some(cluster),
         expected_version: 0,
     };
-    run(&mut state, Op::UpdateCluster(raise)).unwrap();
+    run(&mut state, Op::UpdateCluster(Box::new(raise))).unwrap();
     let mut other = state.clone();
     run(&mut other, revoke(&[2], "", false)).unwrap();
     assert_eq!(standing(&other, 2, 1010), Some(CertificateStatus::Revoked));

@@ -108,10 +108,10 @@ mod tests {
                 spec: secret.spec,
                 ..UpdateSecret::default()
             }),
-            Op::UpdateCluster(UpdateCluster {
+            Op::UpdateCluster(Box::new(UpdateCluster {
                 cluster: Some(cluster),
                 expected_version: 0,
-            }),
+            })),
         ]
     }
 

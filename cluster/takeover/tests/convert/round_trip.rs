@@ -153,7 +153,7 @@ fn operation(state: &State, step: usize, [action, pick, size]: [usize; 3]) -> Op
                 spec: Some(spec),
                 ..Service::default()
             });
-            Op::CreateService(CreateService { service })
+            Op::CreateService(Box::new(CreateService { service }))
         }
         2 => Op::CreateNetwork(CreateNetwork {
             network: Some(Network {

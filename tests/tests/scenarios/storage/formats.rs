@@ -116,7 +116,10 @@ fn bootstrap() -> Command {
         cluster: Some(cluster),
         node: Some(node),
     };
-    by(Who::Component("golden".to_owned()), Op::Bootstrap(op))
+    by(
+        Who::Component("golden".to_owned()),
+        Op::Bootstrap(Box::new(op)),
+    )
 }
 
 /// Returns the state after all three commands.
