@@ -1,20 +1,25 @@
 //! Tests starting, stopping, and restarting a manager, including on a full disk.
 
 use std::{
+    collections::BTreeSet,
     ops::RangeInclusive,
     path::Path,
+    sync::Arc,
     time::{Duration, Instant},
 };
 
 use tokio::time::timeout;
 use tokio_stream::StreamExt;
 use tonic::Code;
-use waxseal_cluster::objects::{UpdateCluster, command::Op};
-use waxseal_manager::{ProposeError, RotateError, Start, component};
+use waxseal_cluster::objects::{NodeRole, UpdateCluster, command::Op};
+use waxseal_manager::{Manager, NewCluster, ProposeError, RotateError, Start, component};
 use waxseal_raft_store::Disk as _;
 use waxseal_wire::swarmkit::{AssignmentsRequest, ListenSubscriptionsRequest};
 
-use crate::support::{DEADLINE, World, create_secret, dek, open_session};
+use crate::{
+    slow_disk::{SlowDisk, Slowness},
+    support::{DEADLINE, World, create_secret, dek, node, open_session},
+};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restart_keeps_the_state() {
@@ -78,6 +83,36 @@ async fn snapshots_follow_the_settings() {
     }
     set(0, 0).await;
     stored(1..=1).await;
+    manager.shutdown(DEADLINE).await;
+}
+
+/// The audit log is flushed on the same ticks on which the manager checks for a due snapshot.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn constant_writes_to_a_slow_disk_do_not_prevent_snapshots() {
+    let (world, slowness) = (World::new(), Slowness::default());
+    let mut cluster = world.cluster();
+    let spec = cluster.spec.as_mut().unwrap();
+    spec.raft.as_mut().unwrap().snapshot_interval = 5;
+    let node = node("manager", NodeRole::Manager);
+    let start = Start::Bootstrap(Box::new(NewCluster { cluster, node }));
+    let disk = Arc::new(SlowDisk {
+        disk: world.disk.clone(),
+        slowness: slowness.clone(),
+    });
+    let starting = Manager::start_on(disk, world.config("manager", 7, 0), start);
+    let manager = starting.await.unwrap();
+    slowness.set(Duration::from_millis(40));
+    let mut snapshots = BTreeSet::new();
+    for n in 0.. {
+        assert!(n < 500, "the only snapshots were {snapshots:?}");
+        create_secret(&manager, &format!("s{n}"), 10).await.unwrap();
+        let names = world.disk.list(Path::new("/sim")).unwrap();
+        snapshots.extend(names.into_iter().filter(|name| name.ends_with(".snap")));
+        if snapshots.len() >= 5 {
+            break;
+        }
+    }
+    assert!(manager.read(|state| state.audit_log().is_some()));
     manager.shutdown(DEADLINE).await;
 }
 

@@ -263,3 +263,27 @@ pub(super) fn remove_tree(path: &Path) -> io::Result<()> {
         removed => removed,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_step_that_version_0_2_stored_is_readable() {
+        use Step::{Returned, Returning, Stopping, Taken, Waiting};
+        const TEXTS: &[u8] = b"\x1a\x02/e\x22\x01n\x2a\x08docker-1\x32\x01f\x3a\x03a:1";
+        for (number, step) in (0..).zip([Waiting, Stopping, Taken, Returning, Returned]) {
+            let bytes = [&[0x08, 1, 0x10, number], TEXTS].concat();
+            let expected = Progress {
+                step: step.into(),
+                copy: "docker-1".to_owned(),
+                first_id: "f".to_owned(),
+                first_addr: "a:1".to_owned(),
+                ..Progress::new(Path::new("/e"), "n")
+            };
+            let progress = Progress::decode(bytes.as_slice()).unwrap();
+            assert_eq!(progress, expected);
+            assert!(progress.is_same_swarm("2026-01-01T00:00:00Z"));
+        }
+    }
+}
