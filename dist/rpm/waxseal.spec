@@ -14,7 +14,7 @@ Version: %{waxseal_version}
 Release: 1
 Summary: Control plane for Docker Swarm mode
 License: Apache-2.0 OR MIT
-Requires: coreutils, gawk, grep, sed, systemd
+Requires: coreutils, findutils, gawk, grep, sed, systemd
 
 %description
 Waxseal gives every node in a Docker Swarm cluster an identity, encrypts the
