@@ -37,7 +37,8 @@ use crate::{
 /// | 14 | The signed trust history |
 /// | 15 | Safe rollouts, store revisions, protection of all generated versions, requested specs, subnets by size, compound durations in labels, and records of recoveries |
 /// | 16 | Secrets in environment variables |
-pub const FEATURE_LEVEL: u32 = 16;
+/// | 17 | Revocation of managers in both directions, and replacing all of the cluster's keys |
+pub const FEATURE_LEVEL: u32 = 17;
 
 /// Minimum level for certificate records and limited join tokens.
 pub const RECORDS_LEVEL: u32 = 3;
@@ -137,6 +138,9 @@ pub(crate) const AUDIT_DETAILS_LEVEL: u32 = 15;
 
 /// Minimum level for secrets in environment variables.
 pub const VARIABLES_LEVEL: u32 = 16;
+
+/// Minimum level for everything that Waxseal 0.4.0 adds to the state or changes in `apply`.
+pub const REVOCATION_LEVEL: u32 = 17;
 
 /// The level assumed for Waxseal nodes that don't report one.
 const DEFAULT_LEVEL: u32 = 1;
@@ -372,7 +376,8 @@ mod tests {
     #[test]
     fn a_new_level_needs_a_new_version() {
         // Add a row for each version. Never change the row of a released version.
-        const RELEASES: [(&str, u32); 3] = [("0.1.0", 5), ("0.2.0", 9), ("0.3.0", 16)];
+        const RELEASES: [(&str, u32); 4] =
+            [("0.1.0", 5), ("0.2.0", 9), ("0.3.0", 16), ("0.4.0", 17)];
         let version = env!("CARGO_PKG_VERSION");
         assert_eq!(
             RELEASES.iter().find(|release| release.0 == version),
