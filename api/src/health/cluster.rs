@@ -6,12 +6,11 @@ use waxseal_api_types::{
     findings::{Finding, Severity},
 };
 use waxseal_cluster::{
-    State, awaits_approval, awaits_own_engine, counted, date_time,
+    State, awaits_own_engine, counted, date_time,
     objects::{Cluster, NodeRole, recovery::Cause},
     plan::nodes_without_newest_keys,
-    timestamp,
     trust::{
-        rejoin::pending_rejoin,
+        admission::{Hold, holds},
         unlock_key::{self, name_or_id},
     },
 };
@@ -95,7 +94,10 @@ pub(super) fn with_backup_command(state: &State, finding: Finding) -> Finding {
 }
 
 fn approvals(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>) {
-    let restored = state.nodes().filter(|it| awaits_approval(it)).count();
+    let mut held: Vec<_> = (state.nodes().map(|it| (it, holds(state, it, inputs.now)))).collect();
+    held.retain(|(_, holds)| !holds.is_empty());
+    let restored = held.iter().filter(|it| it.1.contains(&Hold::Restored));
+    let restored = restored.count();
     if restored > 0 {
         let text = format!(
             "{} can't rejoin without approval",
@@ -107,19 +109,16 @@ fn approvals(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>) {
         );
         findings.push(found);
     }
-    for node in state.nodes() {
+    for (node, holds) in held {
         let name = name_or_id(node);
-        if node.is_held() {
+        if holds.contains(&Hold::UnsavedValues) {
             let text = format!(
                 "node {name} is waiting because its tasks have secret or config values that the \
                  managers lost in a recovery; save the values, and then approve the node"
             );
             findings.push(finding(Code::TaskHasNewerData, text).about(node_subject(node)));
         }
-        if pending_rejoin(node, &timestamp(inputs.now)).is_some()
-            && node.return_approval.is_none()
-            && !awaits_approval(node)
-        {
+        if holds.contains(&Hold::KeyApproval) {
             let text = format!("node {name} is waiting for approval to rejoin");
             findings.push(finding(Code::NodesAwaitApproval, text).about(node_subject(node)));
         }

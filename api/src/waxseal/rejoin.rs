@@ -17,7 +17,10 @@ use waxseal_cluster::{
         ApproveRestored, ApproveReturn, Node, SetReturnWindow, SetUnsavedValues, command::Op,
     },
     timestamp,
-    trust::rejoin,
+    trust::{
+        admission::{Hold, holds},
+        rejoin,
+    },
 };
 
 use crate::{
@@ -62,7 +65,7 @@ pub(crate) fn routes() -> Routes {
 }
 
 async fn list(State(api): State<ApiState>) -> Result<Response, Problem> {
-    let now = timestamp(api.node.now());
+    let now = api.node.now();
     let listed = api
         .read(move |state| {
             let window = state
@@ -72,13 +75,11 @@ async fn list(State(api): State<ApiState>) -> Result<Response, Problem> {
                 window_secs: window.unwrap_or(rejoin::DEFAULT_REJOIN_WINDOW).as_secs(),
                 nodes: state
                     .nodes()
-                    .filter_map(|node| rejoining_node(state, node, &now))
+                    .filter_map(|node| rejoining_node(state, node, now))
                     .collect(),
                 reconnecting: state
                     .nodes()
-                    .filter(|it| {
-                        !awaits_approval(it) && it.unsaved_values.is_some() && !is_held(state, it)
-                    })
+                    .filter(|it| it.unsaved_values.is_some() && holds(state, it, now).is_empty())
                     .map(|it| it.id.clone())
                     .collect(),
             }
@@ -87,23 +88,19 @@ async fn list(State(api): State<ApiState>) -> Result<Response, Problem> {
     Ok(respond::ok(&listed)?)
 }
 
-/// Returns true if a node's values still need an operator's attention.
-fn is_held(state: &waxseal_cluster::State, node: &Node) -> bool {
-    node.is_held() && !state.is_released(node)
-}
-
 fn rejoining_node(
     state: &waxseal_cluster::State,
     node: &Node,
-    now: &prost_types::Timestamp,
+    now: time::OffsetDateTime,
 ) -> Option<ReturningNode> {
+    let (holds, now) = (holds(state, node, now), &timestamp(now));
     let waiting = rejoin::pending_rejoin(node, now).map(|pending| Waiting {
         key: hex::encode(&pending.public_key_digest),
         addr: pending.addr.clone(),
         since: timestamp_text(pending.since.as_ref()),
         asked_at: timestamp_text(pending.asked_at.as_ref()),
         reason: pending.reason.clone(),
-        approved: rejoin::is_approved(node, &pending.public_key_digest, now),
+        approved: !holds.contains(&Hold::KeyApproval),
     });
     let possible_clone = rejoin::possible_clone(node, now).map(|clone| PossibleClone {
         serial: hex::encode(&clone.serial),
@@ -112,11 +109,11 @@ fn rejoining_node(
         count: clone.count,
         replaced: Some(!rejoin::may_rejoin_with(node, &clone.serial)),
     });
-    let restored = awaits_approval(node);
+    let restored = holds.contains(&Hold::Restored);
     let held = node
         .unsaved_values
         .as_ref()
-        .filter(|_| is_held(state, node));
+        .filter(|_| holds.contains(&Hold::UnsavedValues));
     let shown = waiting.is_some() || possible_clone.is_some() || restored || held.is_some();
     let values = held.iter().flat_map(|it| &it.values);
     let unsaved = values.map(|it| UnsavedValue {

@@ -1,54 +1,42 @@
-//! Authorizes callers using their verified certificate and the current node table.
+//! Authorizes callers with [`admit`], and converts its decisions to gRPC errors.
 
 use tonic::{Request, Status};
-use waxseal_ca::{NodeIdentity, PublicKeyDigest, Role};
+use waxseal_ca::{NodeIdentity, Role};
 use waxseal_cluster::{
-    CertificateStatus, Record, State, awaits_approval, awaits_own_engine, is_closed_issuer,
-    objects::{CertificateOrigin, Node, NodeRole},
-    requires_certificate_record,
-    trust::history,
+    State,
+    objects::NodeRole,
+    trust::admission::{self, Admission, Call, Hold, Rejection, admit, is_moving_engine},
 };
 use waxseal_wire::{Peer, Reason, Retain, unknown_node_status};
 
-use crate::{context::Core, election::Leader};
-
-/// Allows for clock skew and rounding when comparing the start times of two certificates.
-const ISSUER_CLOCK_MARGIN_SECS: i64 = 5 * 60;
+use crate::context::Core;
 
 /// Returns the caller's identity if it is a member with the role in its certificate.
 ///
 /// # Errors
-/// Returns `Unauthenticated` if there is no certificate, or `PermissionDenied` if the node belongs
-/// to a different cluster, was removed, or has a different role in its record.
+/// See [`caller`].
 pub(crate) fn member<T>(core: &Core, request: &Request<T>) -> Result<NodeIdentity, Status> {
-    let identity = Peer::from_request(request)?.member()?.clone();
-    core.read(|state| check_member(state, &core.cluster_id, core.clock.now(), &identity))?;
-    Ok(identity)
+    caller(core, Peer::from_request(request)?, Call::Member)
 }
 
-/// Returns the caller's identity if both its certificate and its record have the manager role.
+/// Returns the caller's identity if it may make this call.
 ///
 /// # Errors
-/// See [`member`]. Also returns `PermissionDenied` for a worker.
-pub(crate) fn manager<T>(core: &Core, request: &Request<T>) -> Result<NodeIdentity, Status> {
-    let identity = Peer::from_request(request)?.member()?.clone();
-    let now = core.clock.now();
-    core.read(|state| check_manager(state, &core.cluster_id, now, &identity))?;
-    Ok(identity)
+/// Returns `Unauthenticated` if there is no certificate, or else the error from [`to_result`].
+pub(crate) fn caller(core: &Core, peer: &Peer, call: Call) -> Result<NodeIdentity, Status> {
+    let identity = peer.member()?;
+    let decided = core.read(|state| decide(core, state, identity.into(), call));
+    to_result(decided, identity).map(|()| identity.clone())
 }
 
-/// Checks that a verified identity is currently a manager.
-pub(crate) fn check_manager(
+/// Decides on a call at the current time.
+pub(crate) fn decide(
+    core: &Core,
     state: &State,
-    cluster_id: &str,
-    now: time::OffsetDateTime,
-    identity: &NodeIdentity,
-) -> Result<(), Status> {
-    check_member(state, cluster_id, now, identity)?;
-    match identity.role {
-        Role::Manager => Ok(()),
-        Role::Worker => Err(denied("only managers may make this call".to_owned())),
-    }
+    peer: admission::Peer<'_>,
+    call: Call,
+) -> Admission {
+    admit(state, &core.cluster_id, peer, call, core.clock.now())
 }
 
 /// Checks that another manager has the same cluster incarnation, or 0 if it has none yet.
@@ -64,229 +52,104 @@ pub(crate) fn check_incarnation(state: &State, incarnation: u64) -> Result<(), S
     )))
 }
 
-/// Checks that a verified identity is currently a member with the role in its certificate.
-pub(crate) fn check_member(
-    state: &State,
-    cluster_id: &str,
-    now: time::OffsetDateTime,
-    identity: &NodeIdentity,
-) -> Result<(), Status> {
-    let node = check_identity(state, cluster_id, now, identity)?;
-    // The record determines the role, so role changes take effect immediately.
-    let recorded = role_of(node.role());
-    if recorded != identity.role {
-        return Err(Reason::RoleChanged.attach(denied(format!(
-            "the certificate has the role {}, but the node's record has the role {}; renew the \
-             certificate",
-            identity.role.ou(),
-            recorded.ou(),
-        ))));
-    }
-    Ok(())
-}
-
 /// Decides whether a connection with this identity stays open. When a manager renews its
 /// certificate, its old connection is drained because it may still be relaying calls from nodes.
-pub(crate) fn retain(
-    state: &State,
-    cluster_id: &str,
-    now: time::OffsetDateTime,
-    identity: &NodeIdentity,
-) -> Retain {
-    if check_member(state, cluster_id, now, identity).is_ok() || is_moving_engine(state, identity) {
-        return Retain::Keep;
-    }
-    let record = state.certificate(identity.serial.as_bytes());
-    let is_replaced = record.is_some_and(|record| {
-        *record.node_id == *identity.node_id
-            && record.status_at(now.unix_timestamp()) == CertificateStatus::Superseded
-            && !has_retired_issuer(state, record)
-    });
-    let is_manager = |node: &Node| node.role() == NodeRole::Manager;
-    let still_relays = is_replaced
-        && identity.role == Role::Manager
-        && identity.not_after >= now
-        && !state.is_banned(&identity.node_id)
-        && state
-            .node(&identity.node_id)
-            .is_some_and(|node| is_manager(node));
-    if still_relays {
-        Retain::Drain
-    } else {
-        Retain::Close
+pub(crate) fn retain(core: &Core, state: &State, identity: &NodeIdentity) -> Retain {
+    let is_manager = || {
+        let node = state.node(&identity.node_id);
+        identity.role == Role::Manager && node.is_some_and(|it| it.role() == NodeRole::Manager)
+    };
+    match decide(core, state, identity.into(), Call::Member) {
+        Admission::Accept => Retain::Keep,
+        _ if is_moving_engine(state, identity) => Retain::Keep,
+        Admission::Reject(Rejection::Superseded) if is_manager() => Retain::Drain,
+        _ => Retain::Close,
     }
 }
 
-/// Returns the record for a verified identity if it is currently a member, in any role.
-pub(crate) fn check_identity<'a>(
-    state: &'a State,
-    cluster_id: &str,
-    now: time::OffsetDateTime,
-    identity: &NodeIdentity,
-) -> Result<&'a Node, Status> {
-    let node_id = &identity.node_id;
-    // 1. A certificate from another cluster can pass verification if the clusters share a root.
-    if identity.cluster_id != cluster_id {
-        return Err(denied(format!(
-            "remote certificate not part of organization: {cluster_id}"
-        )));
+/// Converts a decision to the response that the peer gets. Older releases recognize some of these
+/// errors by their text; see [`Reason`].
+pub(crate) fn to_result(decided: Admission, peer: &NodeIdentity) -> Result<(), Status> {
+    match decided {
+        Admission::Accept => Ok(()),
+        Admission::Wait(hold) => Err(hold_status(hold, &peer.node_id)),
+        Admission::Reject(rejection) => Err(rejection_status(rejection, peer)),
     }
-    // 2. Reject removed nodes even though their certificates are still valid.
-    if state.is_banned(node_id) {
-        return Err(
-            Reason::Removed.attach(denied(format!("node {node_id} was removed from swarm")))
-        );
-    }
-    check_certificate(state, now, identity)?;
-    check_not_moving_engine(state, identity)?;
-    // 3. A connection may outlive the certificate that it was opened with.
-    if now > identity.not_after {
-        return Err(Status::unauthenticated(
-            "the node certificate has expired; the node must renew it, or leave and join again",
-        ));
-    }
-    // 4. The node must have a record.
-    let node = state.node(node_id);
-    let node = node.ok_or_else(|| unknown_node_status(node_id))?;
-    // 5. After a restore from a backup, the record may be outdated, so the node may need approval.
-    if awaits_approval(node) {
-        return Err(Status::unavailable(format!(
+}
+
+pub(crate) fn hold_status(hold: Hold, node_id: &str) -> Status {
+    match hold {
+        Hold::KeyApproval => Status::unavailable(format!(
+            "the cluster has no record of this node's certificate; run `waxseal node approve \
+             {node_id}` on a manager"
+        )),
+        Hold::Restored => Status::unavailable(format!(
             "the cluster was restored from a backup and this node is waiting for approval; run \
              `waxseal node approve {node_id}` on a manager"
-        )));
+        )),
+        Hold::UnsavedValues => Reason::UnsavedValues.attach(Status::unavailable(
+            "a task on this node has a secret or config value that the managers have lost; run \
+             `waxseal node returns` on a manager to see how to save it",
+        )),
+        Hold::MovingEngine => Reason::TryAgain.attach(moving_engine(node_id)),
     }
-    Ok(node)
 }
 
-/// Checks that the certificate hasn't been revoked or superseded and that its issuer isn't retired.
-/// A certificate with no record passes unless a compromised previous issuer may have signed it.
-pub(crate) fn check_certificate(
-    state: &State,
-    now: time::OffsetDateTime,
-    identity: &NodeIdentity,
-) -> Result<(), Status> {
-    let node_id = &identity.node_id;
-    let Some(cluster) = state.cluster() else {
-        return Ok(());
+fn rejection_status(rejection: Rejection, peer: &NodeIdentity) -> Status {
+    let (node_id, serial) = (&peer.node_id, peer.serial);
+    let retired = |text: &str| {
+        let text = format!("certificate {serial} for node {node_id} was {text}");
+        Reason::CertificateRetired.attach(denied(&text))
     };
-    let over = || {
-        Err(retired(format!(
-            "certificate {} for node {node_id} was signed by a previous issuer that is no longer \
-             accepted; run `docker swarm leave --force` on that node, then join it with a token",
-            identity.serial
-        )))
-    };
-    let Some(record) = state.certificate(identity.serial.as_bytes()) else {
-        let doubtful = |key| requires_certificate_record(cluster, key);
-        return if identity.chain_keys.iter().any(doubtful) {
-            over()
-        } else {
-            Ok(())
-        };
-    };
-    // The quorum may need a manager that hasn't renewed yet, unless its issuer is compromised.
-    let is_manager_key = || {
-        history::manager_keys(state, node_id, now)
-            .iter()
-            .any(|it| it.key.serial == record.serial)
-    };
-    if has_retired_issuer(state, record) && !is_manager_key() {
-        return over();
-    }
-    match record.status_at(now.unix_timestamp()) {
-        _ if *record.node_id != **node_id => Err(denied(format!(
-            "the certificate for node {node_id} has a serial number that belongs to another node"
-        ))),
-        CertificateStatus::Revoked => Err(retired(format!(
-            "certificate {} for node {node_id} was revoked; run `docker swarm leave --force` on \
-             that node, then use a token to join it as a new node",
-            identity.serial
-        ))),
-        CertificateStatus::Superseded => Err(retired(format!(
-            "certificate {} for node {node_id} was superseded by a newer one, so this host may be \
-             a copy or may have been restored from a backup; run `docker swarm leave --force` on \
-             it, then join it again",
-            identity.serial
-        ))),
-        CertificateStatus::Requested | CertificateStatus::Valid | CertificateStatus::Expired => {
-            Ok(())
+    match rejection {
+        Rejection::OtherCluster => denied("remote certificate not part of organization"),
+        Rejection::Removed => {
+            Reason::Removed.attach(denied(&format!("node {node_id} was removed from swarm")))
         }
+        Rejection::UnknownNode => unknown_node_status(node_id),
+        Rejection::RetiredIssuer => retired(
+            "signed by a previous issuer that is no longer accepted; run `docker swarm leave \
+             --force` on that node, then join it with a token",
+        ),
+        Rejection::ForeignSerial => denied(&format!(
+            "the certificate for node {node_id} has a serial number that belongs to another node"
+        )),
+        Rejection::Revoked => retired(
+            "revoked; run `docker swarm leave --force` on that node, then use a token to join it \
+             as a new node",
+        ),
+        Rejection::Superseded => retired(
+            "superseded by a newer one, so this host may be a copy or may have been restored from \
+             a backup; run `docker swarm leave --force` on it, then join it again",
+        ),
+        Rejection::Expired => Status::unauthenticated(
+            "the node certificate has expired; the node must renew it, or leave and join again",
+        ),
+        Rejection::MovingEngine => moving_engine(node_id),
+        Rejection::RoleChanged => {
+            let recorded = match peer.role {
+                Role::Manager => Role::Worker,
+                Role::Worker => Role::Manager,
+            };
+            Reason::RoleChanged.attach(denied(&format!(
+                "the certificate has the role {}, but the node's record has the role {}; renew the \
+                 certificate",
+                peer.role.ou(),
+                recorded.ou(),
+            )))
+        }
+        Rejection::NotAManager => denied("only managers may make this call"),
     }
 }
 
-/// Rejects an unrecorded certificate for a node whose Docker Engine hasn't yet switched to the
-/// local gate after a takeover.
-pub(crate) fn check_not_moving_engine(
-    state: &State,
-    identity: &NodeIdentity,
-) -> Result<(), Status> {
-    if is_moving_engine(state, identity) && state.certificate(identity.serial.as_bytes()).is_none()
-    {
-        return Err(denied(format!(
-            "node {} now belongs to the Waxseal daemon on its host",
-            identity.node_id
-        )));
-    }
-    Ok(())
+fn moving_engine(node_id: &str) -> Status {
+    denied(&format!(
+        "node {node_id} now belongs to the Waxseal daemon on its host"
+    ))
 }
 
-/// Returns true if the caller's certificate may have been issued in a log entry that this manager
-/// hasn't applied and can't get from another leader. The caller's node record may then be outdated.
-///
-/// This is a guess, for managers that have no trust history to verify the caller with.
-pub(crate) fn may_have_missed_certificate(
-    state: &State,
-    leader: &Leader,
-    identity: &NodeIdentity,
-) -> bool {
-    let has_other_leader = match leader {
-        Leader::Me { .. } => true,
-        Leader::Other { node_id, .. } => *node_id != identity.node_id,
-        Leader::None => false,
-    };
-    let start = identity.not_before.unix_timestamp();
-    let newest = state
-        .certificates_of(&identity.node_id)
-        .rfind(|it| it.not_before != 0);
-    let is_older = newest.is_some_and(|it| start + ISSUER_CLOCK_MARGIN_SECS < it.not_before);
-    !has_other_leader && !is_older && state.certificate(identity.serial.as_bytes()).is_none()
-}
-
-/// Returns true for the Docker Engine of a stock manager that was taken over, until it has moved to
-/// the gate on its host. It shares its node ID with the daemon there, whose certificates are always
-/// recorded with their origin. It may connect, but only to be redirected.
-pub(crate) fn is_moving_engine(state: &State, identity: &NodeIdentity) -> bool {
-    let node = state.node(&identity.node_id);
-    let is_stock = || {
-        let record = state.certificate(identity.serial.as_bytes());
-        record.is_none_or(|record| record.origin == CertificateOrigin::Unknown)
-    };
-    node.is_some_and(|node| awaits_own_engine(node)) && is_stock()
-}
-
-fn has_retired_issuer(state: &State, record: &Record) -> bool {
-    let issuer = record.issuer.as_deref().and_then(|key| key.try_into().ok());
-    let issuer = issuer.map(PublicKeyDigest::from_bytes);
-    let is_closed = |key: PublicKeyDigest| {
-        let cluster = state.cluster();
-        cluster.is_some_and(|cluster| is_closed_issuer(cluster, &key))
-    };
-    issuer.is_some_and(is_closed)
-}
-
-fn retired(message: String) -> Status {
-    Reason::CertificateRetired.attach(denied(message))
-}
-
-fn denied(reason: String) -> Status {
+pub(crate) fn denied(reason: &str) -> Status {
     Status::permission_denied(format!("Permission denied: {reason}"))
-}
-
-pub(crate) fn role_of(role: NodeRole) -> Role {
-    match role {
-        NodeRole::Worker => Role::Worker,
-        NodeRole::Manager => Role::Manager,
-    }
 }
 
 #[cfg(test)]
@@ -295,7 +158,7 @@ mod tests {
 
     use time::{Duration, OffsetDateTime};
     use tonic::Code;
-    use waxseal_ca::{RootAuthority, rotation::NewRoot, serial::Serial};
+    use waxseal_ca::{PublicKeyDigest, RootAuthority, rotation::NewRoot, serial::Serial};
     use waxseal_cluster::{
         PlainCipher, RotationOptions, abort_rotation,
         objects::{
@@ -306,7 +169,11 @@ mod tests {
     };
 
     use super::*;
-    use crate::testing::{CLUSTER, NOW, World};
+    use crate::{
+        Leader,
+        testing::{CLUSTER, NOW, World},
+        trust::may_have_missed_certificate,
+    };
 
     fn now() -> OffsetDateTime {
         OffsetDateTime::from_unix_timestamp(NOW).unwrap()
@@ -324,8 +191,15 @@ mod tests {
         }
     }
 
+    fn check(state: &State, identity: &NodeIdentity, call: Call) -> Result<(), Status> {
+        to_result(
+            admit(state, CLUSTER, identity.into(), call, now()),
+            identity,
+        )
+    }
+
     fn code(state: &State, identity: &NodeIdentity) -> Code {
-        match check_member(state, CLUSTER, now(), identity) {
+        match check(state, identity, Call::Member) {
             Ok(()) => Code::Ok,
             Err(status) => status.code(),
         }
@@ -353,8 +227,8 @@ mod tests {
         assert_eq!(code(state, &identity("nobody")), Code::NotFound);
         assert_eq!(code(state, &forged), Code::PermissionDenied);
         assert_eq!(code(state, &known), Code::Ok);
-        // `check_identity` accepts any role, for use where the role is about to change.
-        assert!(check_identity(state, CLUSTER, now(), &forged).is_ok());
+        // A renewal accepts any role, because the role is about to change.
+        assert!(check(state, &forged, Call::Certificate).is_ok());
         world.run(Op::RemoveNode(RemoveNode {
             node_id: "w1".into(),
             force: true,
@@ -376,7 +250,7 @@ mod tests {
         assert!(is_moving_engine(&world.state, &engine));
         // A lagging manager has no record of the daemon's renewed certificate either. The manager
         // must still accept it for Raft calls.
-        check_certificate(&world.state, now(), &engine).unwrap();
+        check(&world.state, &engine, Call::Connect).unwrap();
         assert!(may_have_missed_certificate(
             &world.state,
             &Leader::None,
@@ -485,7 +359,7 @@ mod tests {
         abort_rotation(&mut cluster, at);
         world.run(update(&cluster));
         assert_eq!(code(&world.state, &forged), Code::PermissionDenied);
-        assert!(check_identity(&world.state, CLUSTER, now(), &forged).is_err());
+        assert!(check(&world.state, &forged, Call::Certificate).is_err());
         // Other certificates stay valid, whether or not they are recorded.
         assert_eq!(code(&world.state, &identity("w1")), Code::Ok);
     }

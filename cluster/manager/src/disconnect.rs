@@ -147,11 +147,9 @@ impl Disconnector {
     /// Rechecks every connection after changes were missed or the entire state was replaced.
     fn recheck_all(&self) {
         self.load();
-        let now = self.core.clock.now();
-        let cluster_id = &self.core.cluster_id;
         self.connections.retain(|identity| {
-            let retain = |state: &_| authorize::retain(state, cluster_id, now, identity);
-            self.core.read(retain)
+            self.core
+                .read(|state| authorize::retain(&self.core, state, identity))
         });
     }
 }

@@ -8,7 +8,10 @@ use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
 use tower::service_fn;
 use waxseal_ca::{ClientCertificates, TlsOptions, server_tls};
-use waxseal_cluster::{State, objects::Node};
+use waxseal_cluster::{
+    objects::Node,
+    trust::admission::{Admission, Call},
+};
 use waxseal_wire::{
     Acceptor, Connections, LEADER_SERVICES, LeaderRoute, Listening, Relay, limits,
     swarmkit::{
@@ -22,7 +25,6 @@ use waxseal_wire::{
 };
 
 use crate::{
-    authorize,
     ca::{CaService, RootPathService},
     config::ManagerConfig,
     consensus::service::RaftService,
@@ -134,17 +136,11 @@ pub(crate) fn member_connections(core: &Arc<Core>, trust: Arc<Trust>) -> Connect
     });
     let asked = Arc::clone(core);
     let connections = Connections::admitting(Arc::new(move |identity| {
-        let node_id = &identity.node_id;
         // A new node's record may not have replicated to this manager yet. The leader authorizes
         // the node's requests, and removing the node later closes its connections.
         let may_be_new = !asked.leader_client.leads();
-        let is_known = |state: &State| may_be_new || state.node(node_id).is_some();
-
-        asked.read(|state| {
-            let counts = trust.check_certificate(state, identity).is_ok()
-                || authorize::is_moving_engine(state, identity);
-            !state.is_banned(node_id) && is_known(state) && counts
-        })
+        asked.read(|state| trust.admit(state, identity, Call::Connect, may_be_new))
+            == Admission::Accept
     }));
     for (node_id, address) in known {
         if let Some(address) = address {

@@ -1,5 +1,6 @@
 //! Trust within the cluster: roots, certificates, join tokens, and removed nodes.
 
+pub mod admission;
 pub mod expiry;
 pub(crate) mod external_ca;
 pub mod history;

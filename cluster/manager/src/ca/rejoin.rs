@@ -26,7 +26,10 @@ use waxseal_cluster::{
         RequestSource, command::Op,
     },
     timestamp,
-    trust::rejoin,
+    trust::{
+        admission::{Call, role_of},
+        rejoin,
+    },
 };
 use waxseal_wire::{
     Peer, rejoin_status,
@@ -42,8 +45,7 @@ use super::{
     withdraw,
 };
 use crate::{
-    RaftNode,
-    authorize::role_of,
+    RaftNode, authorize,
     ca::clones::{self, Sighting},
     context::Core,
     error::{ProposeError, propose_status},
@@ -115,7 +117,8 @@ impl reclaim_server::Reclaim for RejoinService {
         &self,
         request: Request<WithdrawRequest>,
     ) -> Result<Response<WithdrawResponse>, Status> {
-        let identity = Peer::from_request(&request)?.member()?.clone();
+        let peer = Peer::from_request(&request)?;
+        let identity = authorize::caller(&self.0.core, peer, Call::Certificate)?;
         let core = Arc::clone(&self.0.core);
         // Use a separate task because demoting the caller closes its connection, which cancels this
         // call.

@@ -10,6 +10,7 @@ use waxseal_ca::{CertificateExpiry, Csr, LiveTls, NodeProfile, Role};
 use waxseal_cluster::{
     State,
     objects::{NodeRole, RequestCertificate, RequestSource, command::Op},
+    trust::admission::{Call, admit},
 };
 
 use super::{
@@ -107,7 +108,14 @@ pub(crate) fn certify_temporarily(
             ));
         }
         if let Some(identity) = tls.identity() {
-            authorize::check_certificate(state, now, &identity)?;
+            let decided = admit(
+                state,
+                own.cluster_id,
+                (&identity).into(),
+                Call::Connect,
+                now,
+            );
+            authorize::to_result(decided, &identity)?;
         }
         let csr =
             Csr::parse(csr_pem).map_err(|error| Status::invalid_argument(error.to_string()))?;

@@ -29,7 +29,9 @@ use waxseal_cluster::{
         Membership, Node, NodeRole, NodeSpec, NodeState, NodeStatus, RequestCertificate,
         RequestSource, StoreCertificate, command::Op,
     },
-    random_id, timestamp, version_of,
+    random_id, timestamp,
+    trust::admission::{Call, role_of},
+    version_of,
 };
 use waxseal_wire::{
     FEATURE_MANAGER, Peer, announced_features, issuance_status, limits,
@@ -51,7 +53,7 @@ use super::{
     withdraw,
 };
 use crate::{
-    authorize::{self, role_of},
+    authorize,
     context::Core,
     dispatcher::{RATE_LIMIT, try_record_call},
     error::{ProposeError, propose_status},
@@ -199,11 +201,9 @@ impl Ca {
         // 1. Check the certificate again, because a connection can outlive it. A certificate with a
         //    different role is accepted, since this call replaces it.
         if let Some(identity) = &peer.identity {
-            let cluster_id = &self.core.cluster_id;
-            self.core.read(|state| {
-                authorize::check_identity(state, cluster_id, now, identity)?;
-                late_requests::check_renewal(state, identity)
-            })?;
+            authorize::caller(&self.core, peer, Call::Certificate)?;
+            self.core
+                .read(|state| late_requests::check_renewal(state, identity))?;
             self.check_renewal_rate(&identity.node_id)?;
         }
         // 2. Check that the clock is reliable enough to date a certificate.
@@ -650,8 +650,7 @@ impl node_ca_server::NodeCa for NodeCaService {
             held_members,
             ..
         } = &*self.0;
-        let now = core.clock.now();
-        core.read(|state| check_status_caller(state, &peer, &core.cluster_id, &node_id, now))?;
+        check_status_caller(core, &peer, &node_id)?;
         let places = match peer.identity {
             Some(_) => held_members,
             None => held,

@@ -12,7 +12,6 @@ use waxseal_cluster::{
 };
 
 use crate::{
-    authorize,
     context::Core,
     error::{ProposeError, propose_status},
 };
@@ -28,12 +27,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// a worker can't.
 ///
 /// # Errors
-/// Returns `FailedPrecondition` if a worker has had a session, or the usual authorization errors.
+/// Returns `FailedPrecondition` if a worker has had a session.
 pub(super) async fn withdraw(core: Arc<Core>, identity: NodeIdentity) -> Result<(), Status> {
-    let now = core.clock.now();
-    let mut node = core.read(|state| {
-        authorize::check_identity(state, &core.cluster_id, now, &identity).cloned()
-    })?;
+    let node = core.read(|state| state.node(&identity.node_id).map(|it| Node::clone(it)));
+    let mut node = node.ok_or_else(|| waxseal_wire::unknown_node_status(&identity.node_id))?;
     if node.role() == NodeRole::Manager {
         node = demote(&core, &node).await?;
     } else if node.first_session_at.is_some() {

@@ -13,6 +13,7 @@ use waxseal_ca::Role;
 use waxseal_cluster::{
     awaits_own_engine,
     objects::{Cluster, EngineMove, Node},
+    trust::admission::is_moving_engine,
 };
 use waxseal_wire::{
     Peer as Caller,
@@ -20,7 +21,7 @@ use waxseal_wire::{
 };
 
 use super::session::{Session, ToNode};
-use crate::{authorize::is_moving_engine, context::Core};
+use crate::context::Core;
 
 /// How long a stock manager's engine keeps the session that redirects it. If the session ends at
 /// once, the engine may count it as a failure, and wait up to 8 s before it connects to the gate.

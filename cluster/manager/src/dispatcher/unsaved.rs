@@ -7,10 +7,12 @@ use tonic::Status;
 use waxseal_cluster::{
     State, VARIABLES_LEVEL,
     objects::{HeldValue, HeldValues, Node, SetUnsavedValues, command::Op},
+    trust::admission::Hold,
 };
-use waxseal_wire::{Reason, swarmkit::SessionRequest};
+use waxseal_wire::swarmkit::SessionRequest;
 
 use super::service::Dispatcher;
+use crate::authorize::hold_status;
 
 /// Maximum length of a name from a node in the log.
 const MAX_LOGGED_BYTES: usize = 256;
@@ -69,10 +71,7 @@ pub(super) async fn check(
         return Ok(());
     }
     sessions.record_held(node_id);
-    Err(Reason::UnsavedValues.attach(Status::unavailable(
-        "a task on this node has a secret or config value that the managers have lost; run \
-         `waxseal node returns` on a manager to see how to save it",
-    )))
+    Err(hold_status(Hold::UnsavedValues, node_id))
 }
 
 fn log_lost_values(node: &Node, held: &[HeldValue]) {

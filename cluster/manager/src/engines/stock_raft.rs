@@ -7,12 +7,13 @@ use std::sync::Arc;
 
 use tonic::{Request, Response, Status};
 use waxseal_async_impl::async_impl;
+use waxseal_cluster::trust::admission::is_moving_engine;
 use waxseal_wire::{
     Peer,
     swarmkit::{ProcessRaftMessageRequest, ProcessRaftMessageResponse, raft_server},
 };
 
-use crate::{authorize::is_moving_engine, context::Core};
+use crate::context::Core;
 
 /// Docker's manager stops, and erases its log, only after exactly this error.
 const REMOVED: &str = "raft: member was removed from the cluster";

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use tonic::Status;
 use waxseal_ca::{ChainError, LiveTls, NodeIdentity, Purpose};
+use waxseal_cluster::trust::admission::Call;
 use waxseal_wire::{CallerVerifier, Reason, RelayClaim};
 
 use crate::{authorize, context::Core};
@@ -24,7 +25,8 @@ impl CallerVerifier for RelayedCallerVerifier {
         let now = core.clock.now();
         // 1. The relaying node must be a manager according to its record, not just its certificate.
         core.read(|state| {
-            authorize::check_manager(state, &core.cluster_id, now, relayer)?;
+            let decided = authorize::decide(core, state, relayer.into(), Call::Manager);
+            authorize::to_result(decided, relayer)?;
             authorize::check_incarnation(state, claim.incarnation)
         })
         // The original caller receives this error, and must not conclude that it was rejected.

@@ -6,7 +6,7 @@ use futures::StreamExt;
 use tokio_stream::Stream;
 use tonic::{Request, Response, Status};
 use waxseal_async_impl::async_impl;
-use waxseal_cluster::{Wiped, audit::Stored, objects::NodeReport};
+use waxseal_cluster::{Wiped, audit::Stored, objects::NodeReport, trust::admission::Call};
 use waxseal_wire::{
     Peer,
     waxseal::{
@@ -34,7 +34,7 @@ pub(crate) struct ControlService {
 impl ControlService {
     /// Rejects callers that aren't currently managers or that belong to another incarnation.
     fn check<T>(&self, request: &Request<T>, incarnation: u64) -> Result<(), Status> {
-        authorize::manager(&self.core, request)?;
+        authorize::caller(&self.core, Peer::from_request(request)?, Call::Manager)?;
         self.core
             .read(|state| authorize::check_incarnation(state, incarnation))
     }

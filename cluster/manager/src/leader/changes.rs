@@ -67,11 +67,9 @@ impl Components {
     /// Rechecks everything after changes were missed.
     fn recheck_all(&self) {
         self.ca.cluster_changed();
-        let now = self.core.clock.now();
         let gone = self.connections.retain(|identity| {
-            let cluster_id = &self.core.cluster_id;
             self.core
-                .read(|state| authorize::retain(state, cluster_id, now, identity))
+                .read(|state| authorize::retain(&self.core, state, identity))
         });
         for node_id in gone {
             // A node that still exists can reconnect with another certificate.

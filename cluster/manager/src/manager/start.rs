@@ -13,14 +13,16 @@ use waxseal_cluster::{
         Bootstrap, Cluster, Node, NodeObservation, NodeRole, ObserveNodes, UpdateCluster,
         command::Op, recovery::Cause,
     },
-    trust::history,
+    trust::{
+        admission::{Admission, Call},
+        history,
+    },
 };
 use waxseal_raft_store::{Disk, StoreError, StoreOptions};
 use waxseal_wire::{LeaderRoute, listen};
 
 use crate::{
     audit::{self, AUDIT_DIR},
-    authorize,
     ca::extend_history,
     config::{ManagerConfig, NewCluster, Start},
     consensus::{
@@ -45,7 +47,7 @@ use crate::{
     recovery,
     server::{member_connections, serve},
     sources,
-    trust::Trust,
+    trust::{Trust, may_have_missed_certificate},
 };
 
 /// Interval at which a starting leader polls for its services to come up. There is no notification
@@ -383,6 +385,7 @@ async fn open_raft_node(
     let peers = Peers::new(Arc::clone(&config.tls));
     let leader = watch::Sender::<Leader>::default();
     let trust = Trust::new(
+        config.owner.cluster_id.clone(),
         Arc::clone(&state),
         Arc::clone(&config.tls),
         leader.subscribe(),
@@ -391,11 +394,9 @@ async fn open_raft_node(
     peers.set_certificate_check(move |manager| {
         let leader = judge.leader();
         let state = known.read();
-        judge.check_certificate(&state, manager).is_ok()
-            && (authorize::check_not_moving_engine(&state, manager).is_ok()
-                || judge.is_newer_certificate(&state, manager)
-                || (!history::exists(&state)
-                    && authorize::may_have_missed_certificate(&state, &leader, manager)))
+        let may_be_missed =
+            !history::exists(&state) && may_have_missed_certificate(&state, &leader, manager);
+        judge.admit(&state, manager, Call::Serve, may_be_missed) == Admission::Accept
     });
     match RaftNode::start(
         me,

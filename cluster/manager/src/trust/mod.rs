@@ -15,26 +15,27 @@ use std::{
 
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
-use tonic::Status;
 use waxseal_ca::{BACKDATE, LiveTls, ManagerKeys, NodeIdentity, PublicKeyDigest, Serial};
 use waxseal_cluster::{
     State, issuer_rules,
     objects::{ManagerKey, SignedTrust, TrustSummary, TrustedManager},
     serial_of,
     trust::{
+        admission::{self, Admission, Call, Peer, admit},
         history::{self, RecordedKey},
         rejoin::rejoin_window,
     },
 };
 use waxseal_wire::waxseal::ClockReading;
 
-use crate::{Leader, authorize};
+use crate::Leader;
 
 /// How long there must be no leader before an absent manager counts as needed. Ordinary elections
 /// are much faster than this.
 const OUTAGE: Duration = Duration::from_secs(10);
 
 pub(crate) struct Trust {
+    cluster_id: String,
     state: Arc<RwLock<State>>,
     tls: Arc<LiveTls>,
     leader: watch::Receiver<Leader>,
@@ -59,11 +60,13 @@ struct Learned {
 
 impl Trust {
     pub(crate) fn new(
+        cluster_id: String,
         state: Arc<RwLock<State>>,
         tls: Arc<LiveTls>,
         leader: watch::Receiver<Leader>,
     ) -> Arc<Trust> {
         let trust = Arc::new(Trust {
+            cluster_id,
             state,
             tls,
             leader,
@@ -105,7 +108,7 @@ impl Trust {
     }
 
     /// Returns whether a newer state lists this node as a manager, or `None` if there is none.
-    pub(crate) fn is_newer_manager(&self, state: &State, node_id: &str) -> Option<bool> {
+    fn is_newer_manager(&self, state: &State, node_id: &str) -> Option<bool> {
         Some(
             self.newer(state)?
                 .managers
@@ -114,24 +117,23 @@ impl Trust {
         )
     }
 
-    /// Returns true if a newer state lists this certificate, and this state has no record of it.
-    pub(crate) fn is_newer_certificate(&self, state: &State, peer: &NodeIdentity) -> bool {
-        state.certificate(peer.serial.as_bytes()).is_none()
-            && self
-                .newer(state)
-                .is_some_and(|it| listed_key(&it, peer).is_some())
-    }
-
-    /// Like [`authorize::check_certificate`], but also accepts a newer certificate.
-    pub(crate) fn check_certificate(
+    /// Decides on a peer with everything that this manager has learned from the others.
+    /// `may_be_missed` is the guess for a manager that has no way to verify the peer.
+    pub(crate) fn admit(
         &self,
         state: &State,
-        peer: &NodeIdentity,
-    ) -> Result<(), Status> {
-        if self.is_newer_certificate(state, peer) {
-            return Ok(());
-        }
-        authorize::check_certificate(state, self.tls.clock().now(), peer)
+        identity: &NodeIdentity,
+        call: Call,
+        may_be_missed: bool,
+    ) -> Admission {
+        let newer = self.newer(state);
+        let peer = Peer {
+            is_vouched_for: newer.is_some_and(|it| listed_key(&it, identity).is_some()),
+            is_newer_manager: self.is_newer_manager(state, &identity.node_id),
+            may_be_missed,
+            ..identity.into()
+        };
+        admit(state, &self.cluster_id, peer, call, self.tls.clock().now())
     }
 
     fn newer(&self, state: &State) -> Option<Arc<TrustSummary>> {
@@ -246,7 +248,7 @@ impl ManagerKeys for Trust {
         let Some(listed) = listed.filter(|it| it.key.digest == key.as_bytes()) else {
             return false;
         };
-        if state.is_banned(&peer.node_id) || self.check_certificate(&state, peer).is_err() {
+        if self.admit(&state, peer, Call::Connect, true) != Admission::Accept {
             return false;
         }
         if peer.node_id == own.node_id {
@@ -281,6 +283,21 @@ impl ManagerKeys for Trust {
         learned.admitted.extend(is_needed.then_some(peer.serial));
         is_needed
     }
+}
+
+/// Returns true if the peer's certificate may have been issued in a log entry that this manager
+/// hasn't applied and can't get from another leader.
+pub(crate) fn may_have_missed_certificate(
+    state: &State,
+    leader: &Leader,
+    peer: &NodeIdentity,
+) -> bool {
+    let has_other_leader = match leader {
+        Leader::Me { .. } => true,
+        Leader::Other { node_id, .. } => *node_id != peer.node_id,
+        Leader::None => false,
+    };
+    !has_other_leader && admission::may_have_missed_certificate(state, peer)
 }
 
 /// Returns the state's history number and version, which show which of two managers is behind.

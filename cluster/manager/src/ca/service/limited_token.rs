@@ -4,11 +4,10 @@ use std::net::IpAddr;
 
 use tonic::Status;
 use waxseal_ca::{IssuedNode, JoinToken, Role, find_limited};
-use waxseal_cluster::objects::LimitedToken;
+use waxseal_cluster::{objects::LimitedToken, trust::admission::role_of};
 use waxseal_wire::refusal_status;
 
 use super::Ca;
-use crate::authorize::role_of;
 
 /// A limited token that a caller presented with the correct secret.
 pub(super) struct PresentedToken {

@@ -2,15 +2,14 @@
 
 use std::{sync::Arc, time::Duration};
 
-use time::OffsetDateTime;
 use tokio::sync::Notify;
 use tonic::Status;
 use waxseal_ca::Role;
-use waxseal_cluster::{State, objects::IssuanceState};
+use waxseal_cluster::{objects::IssuanceState, trust::admission::Call};
 use waxseal_wire::{Peer, swarmkit::NodeCertificateStatusResponse};
 
 use super::{Ca, issuance_state};
-use crate::authorize;
+use crate::{authorize, context::Core};
 
 /// How long after a node's record is created the node may query its status without a certificate.
 /// Applies only to nodes that have never had a session.
@@ -91,17 +90,12 @@ impl Drop for Waiting<'_> {
 }
 
 /// Checks that the caller may query the status of a node's certificate.
-pub(super) fn check_status_caller(
-    state: &State,
-    peer: &Peer,
-    cluster_id: &str,
-    node_id: &str,
-    now: OffsetDateTime,
-) -> Result<(), Status> {
+pub(super) fn check_status_caller(core: &Core, peer: &Peer, node_id: &str) -> Result<(), Status> {
+    let now = core.clock.now();
     match &peer.identity {
         Some(identity) => {
             // As with a renewal, the certificate's role may differ from the node's current role.
-            authorize::check_identity(state, cluster_id, now, identity)?;
+            authorize::caller(core, peer, Call::Certificate)?;
             if identity.node_id != node_id && identity.role != Role::Manager {
                 return Err(Status::permission_denied(
                     "Permission denied: the certificate belongs to another node",
@@ -109,8 +103,8 @@ pub(super) fn check_status_caller(
             }
         }
         None => {
-            let node = state
-                .node(node_id)
+            let node = core
+                .read(|state| state.node(node_id).cloned())
                 .ok_or_else(|| Status::not_found("NotFound"))?;
             let made = node.meta.as_ref().and_then(|meta| meta.created_at);
             let age = made.map_or(i64::MAX, |made| now.unix_timestamp() - made.seconds);

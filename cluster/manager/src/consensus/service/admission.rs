@@ -2,14 +2,21 @@
 
 use tonic::{Code, Request, Status};
 use waxseal_ca::{NodeIdentity, Role};
-use waxseal_cluster::{objects::NodeRole, trust::history};
+use waxseal_cluster::trust::{
+    admission::{self, Admission, Rejection},
+    history,
+};
 use waxseal_wire::{
     Peer, Reason,
     waxseal::{RaftHeader, RaftVote},
 };
 
 use super::RaftService;
-use crate::{authorize, consensus::RaftId};
+use crate::{
+    authorize::{denied, to_result},
+    consensus::RaftId,
+    trust::may_have_missed_certificate,
+};
 
 /// Prefix of the error sent to a manager from an earlier incarnation. The text hasn't changed since
 /// the first release.
@@ -110,44 +117,24 @@ impl RaftService {
     }
 
     fn check_record(&self, identity: &NodeIdentity) -> Result<(), Status> {
-        let core = &self.core;
-        if core.clock.now() > identity.not_after {
-            return Err(Status::unauthenticated(
-                "the node certificate has expired; the node must renew it or leave and join again",
-            ));
-        }
         let trust = &self.raft_node.trust;
         let leader = trust.leader();
         let is_joining = self
             .raft_node
             .with_quorum(|it| it.membership.voter_ids().all(|id| id != it.me));
-        core.read(|state| {
-            if state.is_banned(&identity.node_id) {
-                return Err(Reason::Removed.attach(denied("the node was removed from the swarm")));
-            }
-            trust.check_certificate(state, identity)?;
+        let decided = self.core.read(|state| {
             // A joining manager replays old records, and an older cluster has no history.
-            let must_guess = is_joining || !history::exists(state);
-            if trust.is_newer_certificate(state, identity)
-                || (must_guess && authorize::may_have_missed_certificate(state, &leader, identity))
-            {
-                return Ok(());
-            }
-            // This state may be outdated, so the caller must not give up.
-            authorize::check_not_moving_engine(state, identity)
-                .map_err(|it| Reason::TryAgain.attach(it))?;
-            let recorded = state
-                .node(&identity.node_id)
-                .is_none_or(|it| it.role() == NodeRole::Manager);
-            if trust
-                .is_newer_manager(state, &identity.node_id)
-                .unwrap_or(recorded)
-            {
-                Ok(())
-            } else {
+            let may_be_missed = (is_joining || !history::exists(state))
+                && may_have_missed_certificate(state, &leader, identity);
+            trust.admit(state, identity, admission::Call::Raft, may_be_missed)
+        });
+        match decided {
+            // Released managers recognize this text as a demotion.
+            Admission::Reject(Rejection::RoleChanged) => {
                 Err(Reason::RoleChanged.attach(denied(WORKER_REFUSAL)))
             }
-        })
+            decided => to_result(decided, identity),
+        }
     }
 
     fn check_membership(&self, from: RaftId, node_id: &str, call: Call) -> Result<(), Status> {
@@ -189,8 +176,4 @@ pub(super) fn check_vote_sender(
         return Ok(());
     }
     Err(denied("the caller's vote names another manager"))
-}
-
-fn denied(reason: &str) -> Status {
-    Status::permission_denied(format!("Permission denied: {reason}"))
 }

@@ -1,0 +1,280 @@
+//! Decides whether a manager accepts, holds, or rejects a peer.
+//!
+//! [`admit`] makes that decision for every call between nodes. The gRPC errors describe its result,
+//! and `waxseal node returns` and the findings list the same [`holds`].
+
+use time::OffsetDateTime;
+use waxseal_ca::{NodeIdentity, PublicKeyDigest, Role};
+
+use super::{
+    history,
+    rejoin::{is_approved, pending_rejoin},
+};
+use crate::{
+    CertificateStatus, Record, State, awaits_approval, awaits_own_engine, is_closed_issuer,
+    objects::{CertificateOrigin, Node, NodeRole},
+    requires_certificate_record, timestamp,
+};
+
+/// Allows for clock skew and rounding when comparing the start times of two certificates.
+const ISSUER_CLOCK_MARGIN_SECS: i64 = 5 * 60;
+
+/// The decision on a peer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Admission {
+    /// The peer may proceed.
+    Accept,
+    /// The peer may be accepted later, without a new identity.
+    Wait(Hold),
+    /// The peer isn't accepted with this certificate.
+    Reject(Rejection),
+}
+
+/// Why a peer must wait.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Hold {
+    /// An operator must approve the node's key.
+    KeyApproval,
+    /// The node's record comes from a backup, and an operator must approve the node.
+    Restored,
+    /// The node's tasks have secret or config values that the managers have lost.
+    UnsavedValues,
+    /// The peer looks like the engine of a manager that was taken over, but this state may be
+    /// outdated.
+    MovingEngine,
+}
+
+/// Why a peer is rejected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Rejection {
+    /// The certificate belongs to a different cluster, which may share this cluster's root.
+    OtherCluster,
+    /// The node was removed.
+    Removed,
+    /// The cluster has no record of the node.
+    UnknownNode,
+    /// The certificate's issuer is no longer accepted.
+    RetiredIssuer,
+    /// The certificate's serial number was issued to another node.
+    ForeignSerial,
+    /// The certificate was revoked.
+    Revoked,
+    /// The node uses a newer certificate.
+    Superseded,
+    /// The certificate has expired, which can happen while its connection is open.
+    Expired,
+    /// The peer is the engine of a manager that was taken over, and may only be redirected.
+    MovingEngine,
+    /// The node's record has the other role.
+    RoleChanged,
+    /// Only managers may make the call.
+    NotAManager,
+}
+
+/// What the peer wants to do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Call {
+    /// Open a connection. Each call on that connection is decided separately.
+    Connect,
+    /// Replace or give up its certificate, which may have an outdated role.
+    Certificate,
+    /// Act as a node.
+    Member,
+    /// Act as a manager toward the leader.
+    Manager,
+    /// Make a Raft call to a manager whose state may be outdated.
+    Raft,
+    /// Receive this manager's calls.
+    Serve,
+}
+
+/// A peer with a verified certificate, and what this manager knows about it beyond its own state.
+#[derive(Clone, Copy, Debug)]
+pub struct Peer<'a> {
+    /// The identity in the certificate.
+    pub identity: &'a NodeIdentity,
+    /// True if another manager has proved that a newer state has the certificate's record.
+    pub is_vouched_for: bool,
+    /// Whether a newer state lists the node as a manager, or `None` if no newer state is known.
+    pub is_newer_manager: Option<bool>,
+    /// True if this state may lack the peer's records, and nothing can prove whether it does.
+    pub may_be_missed: bool,
+}
+
+impl<'a> From<&'a NodeIdentity> for Peer<'a> {
+    fn from(identity: &'a NodeIdentity) -> Peer<'a> {
+        Peer {
+            identity,
+            is_vouched_for: false,
+            is_newer_manager: None,
+            may_be_missed: false,
+        }
+    }
+}
+
+/// Decides whether a manager of this cluster accepts a call from a peer.
+pub fn admit(
+    state: &State,
+    cluster_id: &str,
+    peer: Peer<'_>,
+    call: Call,
+    now: OffsetDateTime,
+) -> Admission {
+    let checked = check(state, cluster_id, peer, call, now);
+    checked.err().unwrap_or(Admission::Accept)
+}
+
+fn check(
+    state: &State,
+    cluster_id: &str,
+    peer: Peer<'_>,
+    call: Call,
+    now: OffsetDateTime,
+) -> Result<(), Admission> {
+    let reject = |applies: bool, rejection| require(!applies, Admission::Reject(rejection));
+    let wait = |applies: bool, hold| require(!applies, Admission::Wait(hold));
+    let identity = peer.identity;
+    let node = state.node(&identity.node_id);
+    let is_moving = is_moving_engine(state, identity);
+    let has_record = state.certificate(identity.serial.as_bytes()).is_some();
+    // 1. Nothing overrides a removal or a revocation. A removed manager still receives the entries
+    //    that remove it.
+    let is_foreign = identity.cluster_id != cluster_id;
+    reject(is_foreign && call != Call::Connect, Rejection::OtherCluster)?;
+    let is_removed = state.is_banned(&identity.node_id);
+    reject(is_removed && call != Call::Serve, Rejection::Removed)?;
+    if (has_record || !peer.is_vouched_for) && !(is_moving && call == Call::Connect) {
+        check_certificate(state, identity, now).map_err(Admission::Reject)?;
+    }
+    if call == Call::Connect {
+        return reject(
+            node.is_none() && !peer.may_be_missed,
+            Rejection::UnknownNode,
+        );
+    }
+    reject(
+        now > identity.not_after && call != Call::Serve,
+        Rejection::Expired,
+    )?;
+    // 2. Between managers, this state may be older than the peer's certificate or promotion.
+    if matches!(call, Call::Raft | Call::Serve) {
+        let is_recorded_manager = node.is_none_or(|it| it.role() == NodeRole::Manager);
+        reject(identity.role != Role::Manager, Rejection::NotAManager)?;
+        if !has_record && (peer.is_vouched_for || peer.may_be_missed) {
+            return Ok(());
+        }
+        wait(is_moving && !has_record, Hold::MovingEngine)?;
+        let is_manager = peer.is_newer_manager.unwrap_or(is_recorded_manager);
+        return reject(!is_manager && call == Call::Raft, Rejection::RoleChanged);
+    }
+    // 3. Otherwise, the node's record decides, so role changes take effect immediately.
+    reject(is_moving && !has_record, Rejection::MovingEngine)?;
+    let node = node.ok_or(Admission::Reject(Rejection::UnknownNode))?;
+    wait(awaits_approval(node), Hold::Restored)?;
+    let has_other_role = role_of(node.role()) != identity.role;
+    reject(
+        has_other_role && call != Call::Certificate,
+        Rejection::RoleChanged,
+    )?;
+    let is_worker = identity.role == Role::Worker;
+    reject(is_worker && call == Call::Manager, Rejection::NotAManager)
+}
+
+fn require(is_met: bool, otherwise: Admission) -> Result<(), Admission> {
+    if is_met { Ok(()) } else { Err(otherwise) }
+}
+
+/// Returns what a node waits for that only an operator can resolve.
+pub fn holds(state: &State, node: &Node, now: OffsetDateTime) -> Vec<Hold> {
+    let now = timestamp(now);
+    let pending = pending_rejoin(node, &now);
+    let needs_key = pending.is_some_and(|it| !is_approved(node, &it.public_key_digest, &now));
+    let has_unsaved = node.is_held() && !state.is_released(node);
+    let holds = [
+        needs_key.then_some(Hold::KeyApproval),
+        awaits_approval(node).then_some(Hold::Restored),
+        has_unsaved.then_some(Hold::UnsavedValues),
+    ];
+    holds.into_iter().flatten().collect()
+}
+
+/// Checks a certificate against its record. Without a record, only its chain can be checked.
+fn check_certificate(
+    state: &State,
+    identity: &NodeIdentity,
+    now: OffsetDateTime,
+) -> Result<(), Rejection> {
+    match state.certificate(identity.serial.as_bytes()) {
+        Some(record) if *record.node_id != *identity.node_id => Err(Rejection::ForeignSerial),
+        Some(record) => check_record(state, record, now),
+        None => {
+            let is_doubtful = |key| {
+                let cluster = state.cluster();
+                cluster.is_some_and(|it| requires_certificate_record(it, key))
+            };
+            if identity.chain_keys.iter().any(is_doubtful) {
+                return Err(Rejection::RetiredIssuer);
+            }
+            Ok(())
+        }
+    }
+}
+
+/// Checks that a certificate wasn't revoked or superseded, and that its issuer is still accepted.
+///
+/// # Errors
+/// Returns the reason that every call with this certificate is rejected.
+pub fn check_record(state: &State, record: &Record, now: OffsetDateTime) -> Result<(), Rejection> {
+    // The quorum may need a manager that hasn't renewed yet, unless its issuer is compromised.
+    let is_manager_key = || {
+        let keys = history::manager_keys(state, &record.node_id, now);
+        keys.iter().any(|it| it.key.serial == record.serial)
+    };
+    if has_retired_issuer(state, record) && !is_manager_key() {
+        return Err(Rejection::RetiredIssuer);
+    }
+    match record.status_at(now.unix_timestamp()) {
+        CertificateStatus::Revoked => Err(Rejection::Revoked),
+        CertificateStatus::Superseded => Err(Rejection::Superseded),
+        // A manager can be recognized by the key of an expired certificate.
+        CertificateStatus::Requested | CertificateStatus::Valid | CertificateStatus::Expired => {
+            Ok(())
+        }
+    }
+}
+
+fn has_retired_issuer(state: &State, record: &Record) -> bool {
+    let issuer = record.issuer.as_deref().and_then(|key| key.try_into().ok());
+    let issuer = issuer.map(PublicKeyDigest::from_bytes);
+    (state.cluster().zip(issuer)).is_some_and(|(cluster, key)| is_closed_issuer(cluster, &key))
+}
+
+/// Returns true if a certificate has no record and isn't older than the node's recorded ones, so it
+/// may have been issued in a log entry that this state lacks.
+pub fn may_have_missed_certificate(state: &State, identity: &NodeIdentity) -> bool {
+    let start = identity.not_before.unix_timestamp();
+    let mut records = state.certificates_of(&identity.node_id);
+    let newest = records.rfind(|it| it.not_before != 0);
+    let is_older = newest.is_some_and(|it| start + ISSUER_CLOCK_MARGIN_SECS < it.not_before);
+    !is_older && state.certificate(identity.serial.as_bytes()).is_none()
+}
+
+/// Returns true for the Docker Engine of a stock manager that was taken over, until it has moved to
+/// the gate on its host. It shares its node ID with the daemon there, whose certificates are always
+/// recorded with their origin. It may connect, but only to be redirected.
+pub fn is_moving_engine(state: &State, identity: &NodeIdentity) -> bool {
+    let node = state.node(&identity.node_id);
+    let is_stock = || {
+        let record = state.certificate(identity.serial.as_bytes());
+        record.is_none_or(|record| record.origin == CertificateOrigin::Unknown)
+    };
+    node.is_some_and(|node| awaits_own_engine(node)) && is_stock()
+}
+
+/// Converts a node record's role to a certificate's role.
+pub fn role_of(role: NodeRole) -> Role {
+    match role {
+        NodeRole::Worker => Role::Worker,
+        NodeRole::Manager => Role::Manager,
+    }
+}
