@@ -54,7 +54,7 @@ pub use node::chain::{
     ChainError, ChainLimitError, CredentialsError, IssuerInfo, IssuerRules, NodeCredentials,
     Purpose, VerifiedChain, chain_from_pem, chain_to_pem, verify_chain,
 };
-pub use node::history::{Checkpoint, HistoryStatement};
+pub use node::history::{Checkpoint, HistoryStatement, TrustFloor};
 pub use node::identity::{IdentityError, NodeIdentity, peer_identity};
 pub use node::issuance::{
     IssuanceDecision, IssuanceRefusal, IssuanceView, IssuedNode, JOIN_RETRY_WINDOW, JoinRequest,

@@ -4,7 +4,7 @@ use std::{io, net::SocketAddr, path::Path};
 
 use prost::Message;
 use waxseal_api::Unlocked;
-use waxseal_ca::{BundleDigest, Checkpoint, IssuerRules};
+use waxseal_ca::{BundleDigest, Checkpoint, IssuerRules, TrustFloor};
 
 use crate::{
     address::{self, interfaces},
@@ -30,6 +30,13 @@ pub fn trust_checkpoint(text: &str) -> Option<(Checkpoint, String)> {
     let checkpoint = issuer_rules::decode_checkpoint(text)?;
     let encoded = issuer_rules::encode_checkpoint(&checkpoint);
     Some((checkpoint, encoded))
+}
+
+/// Returns the floor in a `swarm-trust-floor` file, and its encoding.
+pub fn trust_floor(text: &str) -> Option<(TrustFloor, String)> {
+    let floor = issuer_rules::decode_floor(text)?;
+    let encoded = issuer_rules::encode_floor(&floor);
+    Some((floor, encoded))
 }
 
 /// Returns the entries in the unlock history, and their encoding.

@@ -63,6 +63,14 @@ impl PublicKeyDigest {
         let issuers = IssuerInfo::all_from_pem(pem).ok()?;
         Some(Self::of_spki(&issuers.first()?.public_key_der))
     }
+
+    /// Computes the key digest of a DER-encoded certificate, without verifying it.
+    ///
+    /// # Errors
+    /// Fails if the certificate is malformed.
+    pub fn of_certificate_der(der: &[u8]) -> Result<Self, ChainError> {
+        Ok(Self::of_spki(&issuer_info(der)?.public_key_der))
+    }
 }
 
 /// The reason that a chain was rejected before parsing.

@@ -9,14 +9,25 @@ use x509_parser::{prelude::FromDer, x509::SubjectPublicKeyInfo};
 
 use super::key::{KeyError, NodeKey};
 use super::reclaim::signed_message;
+use crate::PublicKeyDigest;
 
-/// The latest point in the history that a node has seen. The node trusts nothing older.
+/// A point in the history.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Checkpoint {
     /// Increases with every change to the roots, issuers, or managers.
     pub number: u64,
     /// The history's public key at that point, as a DER-encoded SubjectPublicKeyInfo.
     pub key: Vec<u8>,
+}
+
+/// What a node knows about the trust that its cluster has taken away.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct TrustFloor {
+    /// The latest link that took trust away. The node accepts only managers that this link's key or
+    /// a later one vouches for. If this is `None`, a valid certificate is enough.
+    pub link: Option<Checkpoint>,
+    /// The keys of the CAs that an operator has marked as compromised, oldest first.
+    pub compromised: Vec<PublicKeyDigest>,
 }
 
 /// Something that a history key signs.

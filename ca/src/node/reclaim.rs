@@ -259,8 +259,8 @@ pub enum ReclaimWait {
         /// When that host rejoined.
         at: OffsetDateTime,
     },
-    /// The certificate is newer than the cluster's records.
-    #[error("its certificate is newer than the state that the cluster was recovered from")]
+    /// The certificate has no record. It is newer than a recovered state, or it is forged.
+    #[error("the cluster has no record of its certificate")]
     Unrecorded,
 }
 

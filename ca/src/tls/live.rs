@@ -14,8 +14,8 @@ use crate::clock::Clock;
 use crate::node::chain::{ChainError, IssuerRules, NodeCredentials, VerifiedChain, unix_time};
 use crate::node::identity::NodeIdentity;
 use crate::node::{
-    chain::{Purpose, issuer_info, verify_chain},
-    history::Checkpoint,
+    chain::{Purpose, verify_chain},
+    history::{Checkpoint, TrustFloor},
     identity::peer_identity,
 };
 use crate::x509::root::TrustBundle;
@@ -45,6 +45,7 @@ pub struct LiveTls {
     trust: ArcSwap<TrustBundle>,
     issuers: ArcSwap<IssuerRules>,
     checkpoint: ArcSwapOption<Checkpoint>,
+    floor: ArcSwap<TrustFloor>,
     manager_keys: ArcSwapOption<Weak<dyn ManagerKeys>>,
     clock: Arc<dyn Clock>,
 }
@@ -62,6 +63,7 @@ impl LiveTls {
             trust: ArcSwap::new(trust),
             issuers: ArcSwap::default(),
             checkpoint: ArcSwapOption::empty(),
+            floor: ArcSwap::default(),
             manager_keys: ArcSwapOption::empty(),
             clock,
         })
@@ -129,6 +131,16 @@ impl LiveTls {
         self.checkpoint.store(Some(Arc::new(checkpoint)));
     }
 
+    /// Returns what this node knows about the trust that its cluster has taken away.
+    pub fn floor(&self) -> Arc<TrustFloor> {
+        self.floor.load_full()
+    }
+
+    /// Replaces this node's floor. Handshakes don't check it, because that takes a call.
+    pub fn set_floor(&self, floor: TrustFloor) {
+        self.floor.store(Arc::new(floor));
+    }
+
     /// Also accepts the managers that `keys` recognizes, for as long as `keys` exists.
     pub fn set_manager_keys(&self, keys: Weak<dyn ManagerKeys>) {
         self.manager_keys.store(Some(Arc::new(keys)));
@@ -157,7 +169,7 @@ impl LiveTls {
         let Some(leaf) = chain.first() else {
             return verified;
         };
-        let key = PublicKeyDigest::of_spki(&issuer_info(leaf)?.public_key_der);
+        let key = PublicKeyDigest::of_certificate_der(leaf)?;
         match verified {
             Ok(identity) if keys.is_forged(&identity, &key) => Err(ChainError::CopiedSerial),
             Ok(identity) => Ok(identity),
@@ -191,7 +203,8 @@ impl LiveTls {
         &self.clock
     }
 
-    fn presented(&self) -> Option<Arc<NodeCredentials>> {
+    /// Returns the credentials that a handshake would present now.
+    pub fn presented(&self) -> Option<Arc<NodeCredentials>> {
         let own = self.credentials.load_full()?;
         let now = self.clock.now();
         if own.is_valid_at(&self.trust(), now) {

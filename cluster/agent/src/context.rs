@@ -15,11 +15,12 @@ use tokio::{
     time as timer,
 };
 use waxseal_ca::{ChainError, Clock, LiveTls, Purpose, TrustBundle, chain_from_pem, verify_chain};
-use waxseal_cluster::objects::{NodeDescription, NodeReport};
+use waxseal_cluster::objects::{NodeDescription, NodeReport, StatePosition};
 use waxseal_engine::Gate;
 use waxseal_wire::{Credentials, DialError, ManagerChannel, Unreachable, assignments::AssignedSet};
 
 use crate::{
+    floor,
     random::random,
     session::{
         managers::MANAGER_LIMIT,
@@ -78,13 +79,17 @@ pub(crate) struct AgentContext {
     pub(crate) reports: Arc<Reports>,
     /// All assigned tasks, both native and container. `None` until a manager sends assignments.
     pub(crate) assigned: watch::Sender<Option<AssignedSet>>,
+    /// The state that the latest assignments came from.
+    pub(crate) seen: Mutex<Option<StatePosition>>,
+    /// Held while the floor is changed or saved.
+    pub(crate) floor_turn: tokio::sync::Mutex<()>,
     /// Notified when a manager requests an early renewal.
     pub(crate) renew: Notify,
     /// Notified when this node must rejoin because certificate checks fail with every manager.
     pub(crate) rejoin_needed: Notify,
     /// Notified when managers are added to the list.
     pub(crate) new_managers: Notify,
-    /// Notified when the managers, the issuer rules, or the checkpoint couldn't be saved.
+    /// Notified when the managers, the issuer rules, or the trust history couldn't be saved.
     pub(crate) unsaved: Notify,
     /// Renewal requests that originate on this node.
     pub(crate) renewal_requests: RenewalRequests,
@@ -122,6 +127,8 @@ impl AgentContext {
             }),
             reports: Arc::default(),
             assigned: watch::Sender::default(),
+            seen: Mutex::default(),
+            floor_turn: Default::default(),
             renew: Notify::new(),
             rejoin_needed: Notify::new(),
             new_managers: Notify::new(),
@@ -227,7 +234,8 @@ impl AgentContext {
         self.recent_failures.lock()
     }
 
-    /// Connects to a manager, using a shorter timeout if there is another manager to try.
+    /// Connects to a manager that the cluster still trusts. Uses a shorter timeout if there is
+    /// another manager to try.
     ///
     /// # Errors
     /// Returns a [`DialError`] and records a failure for that manager.
@@ -237,7 +245,10 @@ impl AgentContext {
         is_another: bool,
     ) -> Result<ManagerChannel, DialError> {
         let address = &manager.address;
-        let dialling = ManagerChannel::dial(address, Credentials::Member(&self.tls));
+        let dialling = async {
+            let channel = ManagerChannel::dial(address, Credentials::Member(&self.tls)).await?;
+            Ok((floor::verify_manager(&self.tls, &channel).await?, channel))
+        };
         let dialled = if is_another {
             match timer::timeout(FAILOVER_TIMEOUT, dialling).await {
                 Ok(dialled) => dialled,
@@ -249,10 +260,12 @@ impl AgentContext {
         } else {
             dialling.await
         };
-        if dialled.is_err() {
-            self.recent_failures().failed(address);
+        let (verified, channel) =
+            dialled.inspect_err(|_| self.recent_failures().failed(address))?;
+        if let Some(verified) = verified {
+            floor::raise(self, &verified).await;
         }
-        dialled
+        Ok(channel)
     }
 
     pub(crate) fn newest_csr(&self) -> Option<String> {

@@ -10,6 +10,7 @@
 mod agent;
 mod backoff;
 mod context;
+mod floor;
 mod node_certificate;
 mod random;
 mod session;
@@ -20,6 +21,7 @@ mod tasks;
 
 pub use agent::{Agent, KnownManagers, Renewals, StartError};
 pub use context::AgentConfig;
+pub use floor::verify_manager;
 pub use node_certificate::certificate::CertificateError;
 pub use node_certificate::history::fetch_managers;
 pub use node_certificate::join::{JoinError, JoinRequest, Joined, join};

@@ -3,7 +3,7 @@
 use std::{io, net::IpAddr, sync::Arc};
 
 use futures::future::BoxFuture;
-use waxseal_ca::{Checkpoint, IssuerRules, NodeCredentials, TrustBundle};
+use waxseal_ca::{Checkpoint, IssuerRules, NodeCredentials, TrustBundle, TrustFloor};
 
 use crate::session::managers::ManagerAddress;
 
@@ -62,6 +62,9 @@ pub trait IdentityStore: Send + Sync {
 
     /// Stores this node's position in the trust history. Skips the write if it hasn't changed.
     fn save_checkpoint<'a>(&'a self, checkpoint: &'a Checkpoint) -> BoxFuture<'a, io::Result<()>>;
+
+    /// Stores what this node knows about the trust that the cluster has taken away.
+    fn save_floor<'a>(&'a self, floor: &'a TrustFloor) -> BoxFuture<'a, io::Result<()>>;
 
     /// Makes this node advertise the same address as the Docker Engine that it is adopting.
     ///

@@ -175,6 +175,7 @@ async fn only_the_engine_of_this_host_is_served() {
     let heartbeat = HeartbeatRequest {
         report: None,
         session_id: first.session_id,
+        is_released: false,
     };
     dispatcher.heartbeat(heartbeat).await.unwrap();
     // 4. On the gossip port, another user is disconnected while root's connection stays open.

@@ -24,9 +24,30 @@ pub(crate) fn member<T>(core: &Core, request: &Request<T>) -> Result<NodeIdentit
 /// # Errors
 /// Returns `Unauthenticated` if there is no certificate, or else the error from [`to_result`].
 pub(crate) fn caller(core: &Core, peer: &Peer, call: Call) -> Result<NodeIdentity, Status> {
+    let decided = decide_on_caller(core, peer, call)?;
     let identity = peer.member()?;
-    let decided = core.read(|state| decide(core, state, identity.into(), call));
     to_result(decided, identity).map(|()| identity.clone())
+}
+
+/// Decides on a call from the peer of a request.
+///
+/// # Errors
+/// Returns `Unauthenticated` if there is no certificate.
+pub(crate) fn decide_on_caller(
+    core: &Core,
+    caller: &Peer,
+    call: Call,
+) -> Result<Admission, Status> {
+    let mut peer = admission::Peer::from(caller.member()?);
+    Ok(core.read(|state| {
+        if state.certificate(peer.identity.serial.as_bytes()).is_none() {
+            let own = core.tls.upgrade().and_then(|it| it.presented());
+            peer.key = caller.key();
+            peer.is_vouched_for =
+                own.is_some_and(|it| Some(it.key().public_key_digest()) == peer.key);
+        }
+        decide(core, state, peer, call)
+    }))
 }
 
 /// Decides on a call at the current time.

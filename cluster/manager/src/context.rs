@@ -1,10 +1,14 @@
 //! The state, proposer, and clock that all parts of a manager share.
 
-use std::{collections::BTreeSet, sync::Arc, time::Instant};
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, Weak},
+    time::Instant,
+};
 
 use parking_lot::{Mutex, RwLock};
 use tokio_util::task::TaskTracker;
-use waxseal_ca::Clock;
+use waxseal_ca::{Clock, LiveTls};
 use waxseal_cluster::{
     Applied, State, Wiped, encode_command,
     objects::{Actor, Command, actor, command::Op},
@@ -32,6 +36,8 @@ pub(crate) struct Core {
     /// Sends writes to the leader.
     pub(crate) leader_client: Arc<LeaderClient>,
     pub(crate) clock: Arc<dyn Clock>,
+    /// This node's own credentials.
+    pub(crate) tls: Weak<LiveTls>,
     pub(crate) timings: Arc<Timings>,
     /// Names of the Docker Engines whose gossip port is unreachable.
     pub(crate) closed_ports: Mutex<BTreeSet<String>>,

@@ -16,6 +16,7 @@ use waxseal_cluster::{
     Applied, State,
     objects::{Actor, HeldIdentity, NodeReport, RefreshReport, command::Op},
     sources::{Fetch, RefreshOptions, StoredValue},
+    trust::floor::has_former_manager,
     trust::history,
 };
 use waxseal_sources::FetchError;
@@ -136,7 +137,9 @@ impl Manager {
         &self,
         csr_pem: &[u8],
     ) -> Option<Result<OwnCertificate, tonic::Status>> {
-        if self.slot.leading().is_none() && self.core.read(history::exists) {
+        // Once a manager has lost trust, the others accept only recorded certificates.
+        let would_be_held = self.core.read(has_former_manager) && self.raft.members().len() > 1;
+        if would_be_held || (self.slot.leading().is_none() && self.core.read(history::exists)) {
             return None;
         }
         let own = OwnNode {

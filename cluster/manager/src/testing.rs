@@ -166,6 +166,7 @@ impl World {
             leader_client: Arc::new(LeaderClient::ended(Arc::clone(&state), clock.clone())),
             state,
             clock,
+            tls: Default::default(),
             timings: Arc::default(),
             closed_ports: Default::default(),
             unknown_nodes: Default::default(),

@@ -217,6 +217,8 @@ fn merge_engine(host: &Node, engine: &Node, is_full: bool) -> Node {
         last_return: _,
         restored: _,
         unsaved_values: _,
+        checked_position: _,
+        released_at: _,
         // The engine is a worker, so only the daemon can have these.
         role: _,
         ever_manager: _,

@@ -37,6 +37,7 @@ use crate::{
     audit::Entries,
     objects::{Actor, Command, command::Op},
     state::{State, change::Applied, format::codec::COMMAND_FORMAT, meta::Stamp},
+    trust::floor::distrusts_manager,
 };
 
 impl State {
@@ -67,6 +68,9 @@ impl State {
         self.authorize(&actor, &op, stamp.time.seconds)?;
         let entries = Entries::describe(self, &actor, &op);
         let effect = self.dispatch(op, &actor, &stamp)?;
+        if effect.changes.iter().any(distrusts_manager) {
+            self.record_former_manager();
+        }
         self.version = stamp.version;
         self.last_time = Some(stamp.time);
         self.bans.expire(&stamp.time);
@@ -158,6 +162,8 @@ impl State {
             Op::EndTrials(op) => self.end_trials(&op),
             Op::RecordImageChecks(op) => Ok(self.record_image_checks(op)),
             Op::SetUnsavedValues(op) => Ok(self.set_unsaved_values(&op, stamp)),
+            Op::RequireValueCheck(op) => Ok(self.check_values_of(&op, stamp)),
+            Op::RecordLeadership(op) => self.record_leadership(op).map(|()| Effect::default()),
             Op::ChangeVersions(op) => self.change_versions(op, &author, stamp),
             Op::OrderVersions(op) => Ok(self.order_versions(op, stamp)),
             Op::NoteUnlockShares(op) => self.record_unlock_shares(&op, stamp),

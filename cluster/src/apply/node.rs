@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::effect::Effect;
 use crate::{
-    Refusal,
+    REVOCATION_LEVEL, Refusal,
     objects::{
         Ban, CertificateInUse, CreateNode, Node, NodeObservation, NodeRole, NodeState, NodeStatus,
         ObserveNodes, RemoveNode, Task, TaskState, TaskStatus, UpdateNode,
@@ -219,8 +219,7 @@ impl State {
     /// Skips observations of removed nodes and observations that change nothing.
     pub(super) fn observe_nodes(&mut self, op: ObserveNodes, stamp: &Stamp) -> Effect {
         let mut effect = Effect::default();
-        // Managers below `ROTATION_LEVEL` don't support `state_since`.
-        let dated = self.feature_level() >= ROTATION_LEVEL;
+        let level = self.feature_level();
         for observation in op.nodes {
             if self.nodes.contains_key(&observation.node_id) {
                 effect
@@ -230,7 +229,7 @@ impl State {
             let seen = self
                 .nodes
                 .get(&observation.node_id)
-                .and_then(|node| observe(node, observation, stamp, dated));
+                .and_then(|node| observe(node, observation, stamp, level));
             match seen {
                 Some(node) => {
                     let id = node.id.clone();
@@ -277,7 +276,7 @@ fn set_role(node: &mut Node, role: NodeRole) -> Result<(), Refusal> {
 }
 
 /// Returns the node with the observation applied, or `None` if nothing changes.
-fn observe(node: &Node, observation: NodeObservation, stamp: &Stamp, dated: bool) -> Option<Node> {
+fn observe(node: &Node, observation: NodeObservation, stamp: &Stamp, level: u32) -> Option<Node> {
     let mut new = node.clone();
     let state = |node: &Node| node.status.as_ref().map(NodeStatus::state);
     if let Some(mut description) = observation.description {
@@ -295,7 +294,8 @@ fn observe(node: &Node, observation: NodeObservation, stamp: &Stamp, dated: bool
     if observation.status.is_some() {
         new.status = observation.status;
     }
-    if dated && state(&new) != state(node) {
+    // Managers below `ROTATION_LEVEL` don't support `state_since`.
+    if level >= ROTATION_LEVEL && state(&new) != state(node) {
         new.state_since = Some(stamp.time);
     }
     if observation.manager_status.is_some() || observation.not_a_member {
@@ -306,6 +306,9 @@ fn observe(node: &Node, observation: NodeObservation, stamp: &Stamp, dated: bool
     }
     if observation.session_started {
         new.first_session_at.get_or_insert(stamp.time);
+        let serial = &observation.session_serial;
+        new.pending_return
+            .take_if(|it| level >= REVOCATION_LEVEL && it.serial == *serial);
     }
     mark_certificate_in_use(&mut new, &observation.session_serial, stamp);
     let is_same = new == *node;
@@ -324,7 +327,8 @@ fn observe(node: &Node, observation: NodeObservation, stamp: &Stamp, dated: bool
     if has_keys {
         new.network_keys_seen = observation.network_keys_seen.unwrap_or_default();
     }
-    (parts || has_keys || !is_same).then_some(new)
+    new.released_at = node.released_at.max(observation.released_at);
+    (parts || has_keys || !is_same || new.released_at != node.released_at).then_some(new)
 }
 
 /// Records that a session uses the newest certificate, so the previous one is no longer accepted.

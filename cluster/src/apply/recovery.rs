@@ -8,7 +8,9 @@ use prost_types::Timestamp;
 use super::effect::Effect;
 use crate::{
     Change, Refusal, VARIABLES_LEVEL,
-    objects::{Cluster, Recovery, SetRecovery, recovery::Cause, timestamps::later},
+    objects::{
+        Cluster, Recovery, RequireValueCheck, SetRecovery, recovery::Cause, timestamps::later,
+    },
     state::{State, feature_level::AUDIT_DETAILS_LEVEL, meta::Stamp},
 };
 
@@ -67,6 +69,15 @@ impl State {
             Some(())
         });
         effect.changes
+    }
+
+    /// Does the same for one node that has seen a state that the managers have lost.
+    pub(super) fn check_values_of(&mut self, op: &RequireValueCheck, stamp: &Stamp) -> Effect {
+        self.change_nodes([&op.node_id], stamp, |node| {
+            node.require_value_check(op.since.unwrap_or(stamp.time));
+            node.checked_position = op.seen;
+            Some(())
+        })
     }
 
     fn store_recovery(&mut self, recovery: Recovery) -> Option<Change> {

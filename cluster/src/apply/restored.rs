@@ -135,6 +135,7 @@ impl State {
         root.join_tokens = Some(first.tokens);
         cluster.meta = stamp.updated(old.meta.as_ref());
         self.set_cluster(cluster);
+        self.record_former_manager();
         // 4. Add the manager.
         let founding = node.clone();
         let id = node.id.clone();

@@ -21,6 +21,7 @@ use crate::{
         certificates::{Record, SUPERSEDED_GRACE_SECS},
         meta::Stamp,
     },
+    trust::floor,
 };
 
 /// A Waxseal daemon that takes over a stock manager's node.
@@ -156,8 +157,8 @@ impl State {
             Op::GiveBack(_) => true,
             // These change only the audit log, which Docker doesn't get.
             Op::NoteAccess(_) | Op::NoteIdentities(_) | Op::StartAudit(_) => true,
-            // Docker doesn't get this either.
-            Op::SetRecovery(_) => true,
+            // Docker doesn't get these either.
+            Op::SetRecovery(_) | Op::RecordLeadership(_) => true,
             // `--force-new-cluster` restores the quorum that canceling needs.
             Op::UpdateCluster(op) => {
                 let new = op.cluster.as_ref();
@@ -206,7 +207,7 @@ impl State {
     }
 
     fn choose_first_to_return(&self, takeover: &Takeover) -> Result<String, Refusal> {
-        if self.unconfirmed_managers().next().is_some() {
+        if floor::is_release_due(self) || self.unconfirmed_managers().next().is_some() {
             return Err(Refusal::Stale);
         }
         let is_manager = |it: &&ReturningManager| {

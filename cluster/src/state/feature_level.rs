@@ -232,6 +232,9 @@ impl Op {
             Op::SetSource(_) | Op::RemoveSource(_) => (SOURCES_LEVEL, "a source"),
             Op::SetSecretKeys(_) => (SOURCES_LEVEL, "a sealing or login key"),
             Op::ExtendTrustHistory(_) => (TRUST_LEVEL, "the trust history"),
+            Op::RecordLeadership(_) | Op::RequireValueCheck(_) => {
+                (REVOCATION_LEVEL, "detecting a reverted manager")
+            }
             Op::PurgeSecret(_) => (SOURCES_LEVEL, "purging a secret"),
             Op::ImportSecrets(_) => (SOURCES_LEVEL, "importing secrets"),
             // Only a cluster that was restored from a backup proposes this.

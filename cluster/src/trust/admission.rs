@@ -1,13 +1,17 @@
-//! Decides whether a manager accepts, holds, or rejects a peer.
+//! Decides which peers a node talks to.
 //!
-//! [`admit`] makes that decision for every call between nodes. The gRPC errors describe its result,
-//! and `waxseal node returns` and the findings list the same [`holds`].
+//! [`admit`] decides whether a manager accepts, holds, or rejects a call. The gRPC errors describe
+//! its result, and `waxseal node returns` and the findings list the same [`holds`].
+//! [`admit_manager`] decides in the other direction.
+
+use std::sync::Arc;
 
 use time::OffsetDateTime;
-use waxseal_ca::{NodeIdentity, PublicKeyDigest, Role};
+use waxseal_ca::{NodeIdentity, PublicKeyDigest, Role, TrustFloor};
 
 use super::{
-    history,
+    floor::has_former_manager,
+    history::{self, VerifiedTrust},
     rejoin::{is_approved, pending_rejoin},
 };
 use crate::{
@@ -93,7 +97,10 @@ pub enum Call {
 pub struct Peer<'a> {
     /// The identity in the certificate.
     pub identity: &'a NodeIdentity,
-    /// True if another manager has proved that a newer state has the certificate's record.
+    /// The certificate's key, which is needed only if the certificate has no record.
+    pub key: Option<PublicKeyDigest>,
+    /// True if the certificate is this manager's own, or if another manager has vouched for it in
+    /// the trust history.
     pub is_vouched_for: bool,
     /// Whether a newer state lists the node as a manager, or `None` if no newer state is known.
     pub is_newer_manager: Option<bool>,
@@ -105,6 +112,7 @@ impl<'a> From<&'a NodeIdentity> for Peer<'a> {
     fn from(identity: &'a NodeIdentity) -> Peer<'a> {
         Peer {
             identity,
+            key: None,
             is_vouched_for: false,
             is_newer_manager: None,
             may_be_missed: false,
@@ -156,7 +164,16 @@ fn check(
         now > identity.not_after && call != Call::Serve,
         Rejection::Expired,
     )?;
-    // 2. Between managers, this state may be older than the peer's certificate or promotion.
+    // 2. A former manager can sign a certificate for any node, but it can't create the record.
+    let is_key_approved = || {
+        let approved = |(node, key): (&Arc<Node>, PublicKeyDigest)| {
+            is_approved(node, key.as_bytes(), &timestamp(now))
+        };
+        node.zip(peer.key).is_some_and(approved)
+    };
+    let may_be_forged =
+        !has_record && !peer.is_vouched_for && has_former_manager(state) && !is_key_approved();
+    // 3. Between managers, this state may be older than the peer's certificate or promotion.
     if matches!(call, Call::Raft | Call::Serve) {
         let is_recorded_manager = node.is_none_or(|it| it.role() == NodeRole::Manager);
         reject(identity.role != Role::Manager, Rejection::NotAManager)?;
@@ -164,12 +181,14 @@ fn check(
             return Ok(());
         }
         wait(is_moving && !has_record, Hold::MovingEngine)?;
+        wait(may_be_forged, Hold::KeyApproval)?;
         let is_manager = peer.is_newer_manager.unwrap_or(is_recorded_manager);
         return reject(!is_manager && call == Call::Raft, Rejection::RoleChanged);
     }
-    // 3. Otherwise, the node's record decides, so role changes take effect immediately.
+    // 4. Otherwise, the node's record decides, so role changes take effect immediately.
     reject(is_moving && !has_record, Rejection::MovingEngine)?;
     let node = node.ok_or(Admission::Reject(Rejection::UnknownNode))?;
+    wait(may_be_forged, Hold::KeyApproval)?;
     wait(awaits_approval(node), Hold::Restored)?;
     let has_other_role = role_of(node.role()) != identity.role;
     reject(
@@ -182,6 +201,48 @@ fn check(
 
 fn require(is_met: bool, otherwise: Admission) -> Result<(), Admission> {
     if is_met { Ok(()) } else { Err(otherwise) }
+}
+
+/// Why a node doesn't talk to a manager that has a valid certificate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Distrust {
+    /// The manager didn't respond to the request for its history.
+    #[error("it didn't send the cluster's trust history; see the manager's log")]
+    NoResponse,
+    /// The manager's history lacks this node's floor. The node can't tell why.
+    #[error(
+        "its records are older than this node's, so it is catching up or is no longer a manager; \
+         if you recovered the cluster from an older state, run `waxseal node rejoin` on this node"
+    )]
+    Outdated,
+    /// The history is current, but it doesn't vouch for the manager's key.
+    #[error(
+        "the cluster's managers don't list its key, so it may be a former manager; check which \
+         host has that address"
+    )]
+    Unlisted,
+}
+
+/// Decides whether a node with this floor talks to the manager that presented `key`. `proof` is the
+/// summary that the manager sent, if it verifies from the floor.
+///
+/// # Errors
+/// Returns the reason that the node must try another manager.
+pub fn admit_manager(
+    floor: &TrustFloor,
+    key: Option<&PublicKeyDigest>,
+    proof: Option<&VerifiedTrust>,
+) -> Result<(), Distrust> {
+    let Some(floor) = &floor.link else {
+        return Ok(());
+    };
+    let proof = proof.filter(|it| it.checkpoint.number >= floor.number);
+    let summary = &proof.ok_or(Distrust::Outdated)?.summary;
+    // Anyone can fetch a current summary, so it must name the key at the end of this connection.
+    let managers = summary.managers.iter().chain(&summary.signer);
+    let mut listed = managers.flat_map(|it| &it.keys);
+    let is_listed = listed.any(|it| key.is_some_and(|key| it.digest == key.as_bytes()));
+    is_listed.then_some(()).ok_or(Distrust::Unlisted)
 }
 
 /// Returns what a node waits for that only an operator can resolve.

@@ -6,16 +6,19 @@
 
 use prost::Message;
 use time::OffsetDateTime;
-use waxseal_ca::{Checkpoint, HistoryStatement, IssuerRules, KeyError, NodeKey, PublicKeyDigest};
+use waxseal_ca::{
+    Checkpoint, HistoryStatement, IssuerRules, KeyError, NodeCredentials, NodeKey, PublicKeyDigest,
+};
 
-use super::{rejoin::known_issuers, root::issuer_rules};
+use super::{floor, rejoin::known_issuers, root::issuer_rules};
 use crate::{
-    Record, State, TRUST_LEVEL,
+    REVOCATION_LEVEL, Record, State, TRUST_LEVEL,
     objects::{
         Cluster, ExtendTrustHistory, ManagerKey, Node, NodeRole, PastIssuer, SignedTrust,
         TrustHistory, TrustLink, TrustSummary, TrustedManager,
     },
     plan::MemberView,
+    serial_of,
 };
 
 /// A summary whose signatures lead back to a node's checkpoint.
@@ -42,7 +45,7 @@ pub struct RecordedKey {
 
 /// Returns true if the cluster has a history, which starts once all managers support it.
 pub fn exists(state: &State) -> bool {
-    history(state).is_some()
+    of(state).is_some()
 }
 
 /// Returns the newest point in the cluster's history, if it has one.
@@ -55,17 +58,20 @@ pub fn checkpoint(cluster: &Cluster) -> Option<Checkpoint> {
     })
 }
 
-/// Returns the command that replaces the history's key, or `None` if the key is current.
+/// Returns the command with which a leader replaces the history's key. Returns `None` if the key is
+/// current, or if that leader has lost trust and must not know the next key.
 ///
 /// # Errors
 /// Fails if a key can't be generated or used.
-pub fn next_link(state: &State) -> Result<Option<ExtendTrustHistory>, KeyError> {
+pub fn next_link(state: &State, leader_id: &str) -> Result<Option<ExtendTrustHistory>, KeyError> {
     let empty = TrustHistory::default();
-    let history = history(state).unwrap_or(&empty);
+    let history = of(state).unwrap_or(&empty);
     let last = history.links.last();
     let is_current = last.is_some_and(|link| link.number == history.number)
-        && holders(state).eq(&history.holders);
-    if is_current || state.feature_level() < TRUST_LEVEL {
+        && holders(state).eq(&history.holders)
+        && history.is_released == floor::must_release(state);
+    if is_current || state.feature_level() < TRUST_LEVEL || holders(state).all(|it| it != leader_id)
+    {
         return Ok(None);
     }
     let key = NodeKey::generate()?;
@@ -91,7 +97,7 @@ pub fn next_link(state: &State) -> Result<Option<ExtendTrustHistory>, KeyError> 
 
 /// Returns the number of the link with this public key.
 pub fn find_link(state: &State, key: &[u8]) -> Option<u64> {
-    let mut links = history(state)?.links.iter();
+    let mut links = of(state)?.links.iter();
     Some(links.rfind(|link| link.public_key == key)?.number)
 }
 
@@ -100,10 +106,11 @@ pub fn find_link(state: &State, key: &[u8]) -> Option<u64> {
 pub fn sign(
     state: &State,
     members: &[MemberView],
+    signer: Option<&NodeCredentials>,
     after: u64,
     now: OffsetDateTime,
 ) -> Option<SignedTrust> {
-    let (cluster, history) = (state.cluster()?, history(state)?);
+    let (cluster, history) = (state.cluster()?, of(state)?);
     let describe = |node: &Node| {
         let member = members.iter().find(|it| it.node_id == node.id);
         let keys = manager_keys(state, &node.id, now).into_iter();
@@ -124,6 +131,17 @@ pub fn sign(
         issuers: rules.only.iter().flatten().map(bytes).collect(),
         refused_issuers: rules.refused.iter().map(bytes).collect(),
         managers: managers(state).map(describe).collect(),
+        signer: signer.map(|it| TrustedManager {
+            node_id: it.identity().node_id.clone(),
+            keys: vec![ManagerKey {
+                serial: serial_of(it.identity().serial.as_bytes()).map_or_else(Vec::new, Vec::from),
+                digest: bytes(&it.key().public_key_digest()),
+            }],
+            ..TrustedManager::default()
+        }),
+        floor: floor::published(state),
+        is_released: history.is_released,
+        compromised_issuers: compromised_issuers(cluster).map(|it| bytes(&it)).collect(),
     }
     .encode_to_vec();
     let key = NodeKey::from_pkcs8_pem(&history.key).ok()?;
@@ -133,6 +151,27 @@ pub fn sign(
         signature: HistoryStatement::Summary(&summary).sign(&key).ok()?,
         summary,
     })
+}
+
+/// Returns the keys of the CAs that are marked as compromised, including those that a rotation is
+/// still replacing.
+fn compromised_issuers(cluster: &Cluster) -> impl Iterator<Item = PublicKeyDigest> {
+    let root = cluster
+        .root_ca
+        .iter()
+        .filter(|_| is_replacing_compromised(cluster));
+    let past_roots = cluster.past_roots.iter();
+    let past_issuers = past_roots.clone().flat_map(|it| &it.issuers);
+    let past_issuers = past_issuers.chain(&cluster.past_issuers);
+    (past_roots.filter(|it| it.compromised).map(|it| &it.ca_cert))
+        .chain(past_issuers.filter(|it| it.compromised).map(|it| &it.cert))
+        .chain(root.map(|it| &it.ca_cert))
+        .filter_map(|pem| PublicKeyDigest::of_certificate_pem(pem))
+}
+
+fn is_replacing_compromised(cluster: &Cluster) -> bool {
+    let rotation = cluster.root_ca.iter().flat_map(|it| &it.root_rotation);
+    rotation.into_iter().any(|it| it.compromised)
 }
 
 /// Follows the links from a node's checkpoint to the summary. Returns `None` if a signature is
@@ -224,13 +263,25 @@ pub(crate) fn after_change(old: &Cluster, new: &Cluster) -> Option<TrustHistory>
         |it: &PastIssuer| it.compromised && it.closed && !old.past_issuers.contains(it);
     let ends_compromise = (has_new_root && new.past_roots.last().is_some_and(|it| it.compromised))
         || new.past_issuers.iter().any(is_newly_cut_off);
-    if ends_compromise {
+    let has_floor = new.feature_level >= REVOCATION_LEVEL;
+    if ends_compromise && !has_floor {
         // The history's key was stored next to the leaked key, so its signature proves nothing.
         history.links.clear();
         history.key.clear();
     }
-    if ends_compromise || has_new_root || issuer_rules(old) != issuer_rules(new) {
+    if has_floor && history.floor == 0 {
+        // Older links don't say what they changed, so any of them may have taken trust away.
+        history.floor = history.links.last().map_or(0, |it| it.number);
+    }
+    // The key leaked along with the CA's key, so nodes must stop trusting it before they renew.
+    let starts_compromise = has_floor && !compromised_issuers(old).eq(compromised_issuers(new));
+    if starts_compromise
+        || ends_compromise
+        || has_new_root
+        || issuer_rules(old) != issuer_rules(new)
+    {
         history.number += 1;
+        history.is_floor_due = has_floor;
     }
     Some(history)
 }
@@ -256,11 +307,11 @@ fn managers(state: &State) -> impl Iterator<Item = &Node> {
         .filter(|node| is_manager(node))
 }
 
-fn is_manager(node: &Node) -> bool {
+pub(super) fn is_manager(node: &Node) -> bool {
     node.role() == NodeRole::Manager && node.parted_at.is_none()
 }
 
-fn history(state: &State) -> Option<&TrustHistory> {
+pub(crate) fn of(state: &State) -> Option<&TrustHistory> {
     state.cluster()?.trust_history.as_ref()
 }
 

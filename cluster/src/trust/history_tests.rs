@@ -10,7 +10,7 @@ use crate::{
     Refusal, RotationOptions, TokenSecrets, finish_rotation,
     objects::{UpdateCluster, command::Op},
     start_rotation,
-    testing::{at, bootstrapped, node, run},
+    testing::{MANAGER, at, bootstrapped, node, run},
 };
 
 const NOW: OffsetDateTime = OffsetDateTime::UNIX_EPOCH.saturating_add(time::Duration::days(20_000));
@@ -39,21 +39,25 @@ fn update(state: &mut State, change: impl FnOnce(&mut Cluster)) {
 }
 
 fn extend(state: &mut State) {
-    if let Some(op) = next_link(state).unwrap() {
+    if let Some(op) = next_link(state, MANAGER).unwrap() {
         run(state, Op::ExtendTrustHistory(op.clone())).unwrap();
         assert_eq!(
             run(state, Op::ExtendTrustHistory(op)).err(),
             Some(Refusal::Stale)
         );
     }
-    assert!(next_link(state).unwrap().is_none());
+    assert!(next_link(state, MANAGER).unwrap().is_none());
 }
 
 fn started() -> State {
+    started_at(crate::FEATURE_LEVEL)
+}
+
+fn started_at(level: u32) -> State {
     let mut state = bootstrapped();
-    update(&mut state, |cluster| {
-        cluster.feature_level = crate::FEATURE_LEVEL
-    });
+    let mut cluster = Cluster::clone(state.cluster().unwrap());
+    cluster.feature_level = level;
+    state.set_cluster(cluster);
     extend(&mut state);
     state
 }
@@ -116,9 +120,9 @@ fn forgeries(state: &State) -> [SignedTrust; 2] {
     cluster.trust_history.as_mut().unwrap().number += 1000;
     let mut forged = bootstrapped();
     forged.set_cluster(cluster);
-    let without_link = sign(&forged, &[], 0, NOW).unwrap();
+    let without_link = sign(&forged, &[], None, 0, NOW).unwrap();
     extend(&mut forged);
-    [without_link, sign(&forged, &[], 0, NOW).unwrap()]
+    [without_link, sign(&forged, &[], None, 0, NOW).unwrap()]
 }
 
 #[test]
@@ -134,7 +138,7 @@ fn a_changed_or_incomplete_history_is_rejected() {
             },
         );
     }
-    let signed = sign(&state, &[], old.number, NOW).unwrap();
+    let signed = sign(&state, &[], None, old.number, NOW).unwrap();
     let changes: [fn(&mut SignedTrust); 7] = [
         |it| drop(it.links.remove(0)),
         |it| drop(it.links.pop()),
@@ -182,16 +186,21 @@ proptest! {
 
     #[test]
     fn nodes_move_only_forward_and_never_across_a_compromise(events in events()) {
-        check_against_model(&events);
+        check_against_model(REVOCATION_LEVEL - 1, &events);
+    }
+
+    #[test]
+    fn with_a_floor_nodes_move_only_forward_even_across_a_compromise(events in events()) {
+        check_against_model(REVOCATION_LEVEL, &events);
     }
 }
 
 /// The model counts changes and compromises. A node and a manager go offline before each event.
-fn check_against_model(events: &[Event]) {
-    let mut state = started();
+fn check_against_model(level: u32, events: &[Event]) {
+    let mut state = started_at(level);
     let (mut changes, mut compromises, mut offline) = (0, 0, Vec::new());
     for event in events {
-        let replay = sign(&state, &[], 0, NOW).unwrap();
+        let replay = sign(&state, &[], None, 0, NOW).unwrap();
         offline.push((
             changes,
             compromises,
@@ -200,13 +209,14 @@ fn check_against_model(events: &[Event]) {
             forgeries(&state),
         ));
         changes += u32::from(happen(&mut state, *event));
-        compromises += u32::from(matches!(event, Event::Rotate { compromised: true }));
+        let is_compromise = matches!(event, Event::Rotate { compromised: true });
+        compromises += u32::from(is_compromise && level < REVOCATION_LEVEL);
         let current = held(&state);
         for (seen_changes, seen_compromises, old, replay, forged) in &offline {
             for signed in forged.iter().chain([replay]) {
                 assert_eq!(verify(&current, signed).is_some(), *seen_changes == changes);
             }
-            let followed = verify(old, &sign(&state, &[], old.number, NOW).unwrap());
+            let followed = verify(old, &sign(&state, &[], None, old.number, NOW).unwrap());
             let expected = (*seen_compromises == compromises).then(|| current.clone());
             assert_eq!(followed.map(|it| it.checkpoint), expected);
         }

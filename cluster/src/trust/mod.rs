@@ -3,6 +3,7 @@
 pub mod admission;
 pub mod expiry;
 pub(crate) mod external_ca;
+pub mod floor;
 pub mod history;
 pub(crate) mod join_tokens;
 pub mod new_keys;

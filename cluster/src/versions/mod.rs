@@ -28,6 +28,7 @@
 mod gap;
 mod node;
 mod orders;
+mod position;
 mod supplied;
 #[cfg(test)]
 mod tests;

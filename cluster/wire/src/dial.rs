@@ -27,7 +27,9 @@ use tokio::time;
 use tokio_rustls::TlsConnector;
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use tonic::body::Body;
-use waxseal_ca::{Clock, LiveTls, NodeIdentity, TlsOptions, TrustBundle, reclaim::ChannelBinding};
+use waxseal_ca::{
+    Clock, LiveTls, NodeIdentity, PublicKeyDigest, TlsOptions, TrustBundle, reclaim::ChannelBinding,
+};
 
 pub use self::{
     error::{DialError, Unreachable},
@@ -73,7 +75,7 @@ pub enum Credentials<'a> {
 pub struct ManagerChannel {
     requests: http2::SendRequest<Body>,
     authority: Authority,
-    server: Option<Arc<NodeIdentity>>,
+    server: Option<Arc<(NodeIdentity, PublicKeyDigest)>>,
     binding: Option<ChannelBinding>,
     closed: CancellationToken,
     sealing: Arc<Sealing>,
@@ -133,7 +135,12 @@ impl ManagerChannel {
 
     /// Returns the identity in the manager's certificate, or `None` if it wasn't verified.
     pub fn server(&self) -> Option<&NodeIdentity> {
-        self.server.as_deref()
+        self.server.as_deref().map(|(identity, _)| identity)
+    }
+
+    /// Returns the digest of the manager's key, or `None` if its certificate wasn't verified.
+    pub fn server_key(&self) -> Option<&PublicKeyDigest> {
+        self.server.as_deref().map(|(_, key)| key)
     }
 
     /// Returns the TLS exporter value, which ties a rejoining node's proof of identity to this
@@ -249,7 +256,10 @@ async fn connect(
     tcp.set_zero_linger()
         .map_err(|error| failed(Unreachable::tcp(error)))?;
     let server = match tls.get_ref().1.peer_certificates() {
-        Some(chain) if is_verified => waxseal_ca::peer_identity(chain).ok().map(Arc::new),
+        Some(chain @ [leaf, ..]) if is_verified => {
+            let key = PublicKeyDigest::of_certificate_der(leaf).ok();
+            waxseal_ca::peer_identity(chain).ok().zip(key).map(Arc::new)
+        }
         _ => None,
     };
     let binding = if is_verified {

@@ -4,7 +4,7 @@ use std::{net::SocketAddr, sync::Arc};
 
 use rustls::pki_types::CertificateDer;
 use tonic::{Request, Status};
-use waxseal_ca::{NodeIdentity, reclaim::ChannelBinding};
+use waxseal_ca::{NodeIdentity, PublicKeyDigest, reclaim::ChannelBinding};
 
 use crate::{Reason, tls::sealing::Sealing};
 
@@ -53,6 +53,11 @@ impl Peer {
         self.sealing.as_deref().ok_or_else(|| {
             Status::permission_denied("Permission denied: only managers can make this call")
         })
+    }
+
+    /// Returns the digest of the key in the caller's certificate, if it presented one.
+    pub fn key(&self) -> Option<PublicKeyDigest> {
+        PublicKeyDigest::of_certificate_der(self.chain.first()?).ok()
     }
 
     /// Returns the caller's identity.

@@ -137,6 +137,7 @@ fn messages() -> Vec<Vec<u8>> {
         has_unlisted_values: false,
         description: Some(description),
         session_id: "session".to_owned(),
+        seen: None,
     };
     let issue = swarmkit::IssueNodeCertificateRequest {
         csr: b"-----BEGIN CERTIFICATE REQUEST-----".to_vec(),

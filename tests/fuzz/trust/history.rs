@@ -1,4 +1,4 @@
-//! Fuzzes the signed trust history, which nodes accept from unverified peers, and the file in which
+//! Fuzzes the signed trust history, which nodes accept from unverified peers, and the files in which
 //! a node stores its position in that history.
 
 use std::sync::LazyLock;
@@ -9,7 +9,7 @@ use waxseal_cluster::{
     objects::{SignedTrust, TrustLink, TrustSummary},
     trust::history,
 };
-use waxseal_daemon::fuzz::trust_checkpoint;
+use waxseal_daemon::fuzz::{trust_checkpoint, trust_floor};
 
 use crate::Target;
 
@@ -52,9 +52,12 @@ pub(crate) fn targets() -> Vec<Target> {
             vec![
                 GENUINE.1.encode_to_vec(),
                 b"format 1\n2 0a0b\nend\n".to_vec(),
+                format!("format 1\nfloor 2 0a0b\ncompromised {:064}\nend\n", 7).into(),
             ]
         },
-        check: |input| checkpoint_file(input) + &only_the_genuine_summary_verifies(input),
+        check: |input| {
+            checkpoint_file(input) + &floor_file(input) + &only_the_genuine_summary_verifies(input)
+        },
     }]
 }
 
@@ -64,6 +67,14 @@ fn checkpoint_file(input: &[u8]) -> String {
     };
     assert_eq!(trust_checkpoint(&read.1).as_ref(), Some(&read));
     format!("checkpoint {}", read.0.number)
+}
+
+fn floor_file(input: &[u8]) -> String {
+    let Some(read) = trust_floor(&String::from_utf8_lossy(input)) else {
+        return String::new();
+    };
+    assert_eq!(trust_floor(&read.1).as_ref(), Some(&read));
+    format!("floor {:?}", read.0)
 }
 
 fn only_the_genuine_summary_verifies(input: &[u8]) -> String {

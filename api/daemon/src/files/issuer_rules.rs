@@ -6,11 +6,12 @@
 //! The last line is `end`, so that truncation is detected.
 //!
 //! `swarm-trust` has the same first and last lines. The line between them has the trust history's
-//! number and its public key in hex.
+//! number and its public key in hex. `swarm-trust-floor` can have such a line after the word
+//! `floor`, followed by `compromised` lines with the SHA-256 of a CA's key.
 
 use std::fmt::Write;
 
-use waxseal_ca::{BundleDigest, Checkpoint, IssuerRules, PublicKeyDigest};
+use waxseal_ca::{BundleDigest, Checkpoint, IssuerRules, PublicKeyDigest, TrustFloor};
 
 /// The only supported format.
 const FORMAT: &str = "format 1";
@@ -59,6 +60,32 @@ pub(crate) fn decode_checkpoint(text: &str) -> Option<Checkpoint> {
     let [FORMAT, line, END] = text.lines().collect::<Vec<_>>()[..] else {
         return None;
     };
+    checkpoint(line)
+}
+
+pub(crate) fn encode_floor(floor: &TrustFloor) -> String {
+    let link = floor.link.iter();
+    let link = link.map(|it| format!("floor {} {}\n", it.number, hex::encode(&it.key)));
+    let keys = (floor.compromised.iter()).map(|key| format!("compromised {key}\n"));
+    format!("{FORMAT}\n{}{END}\n", link.chain(keys).collect::<String>())
+}
+
+pub(crate) fn decode_floor(text: &str) -> Option<TrustFloor> {
+    let [FORMAT, ref lines @ .., END] = text.lines().collect::<Vec<_>>()[..] else {
+        return None;
+    };
+    let mut floor = TrustFloor::default();
+    for line in lines {
+        match line.split_once(' ')? {
+            ("floor", link) if floor.link.is_none() => floor.link = Some(checkpoint(link)?),
+            ("compromised", key) => floor.compromised.push(digest(key)?),
+            _ => return None,
+        }
+    }
+    Some(floor)
+}
+
+fn checkpoint(line: &str) -> Option<Checkpoint> {
     let (number, key) = line.split_once(' ')?;
     Some(Checkpoint {
         number: number.parse().ok()?,

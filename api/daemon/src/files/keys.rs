@@ -14,8 +14,8 @@ use waxseal_autolock::{
     TooManyRetiredDeks, UnlockKey, UnlockState, plan_key_change,
 };
 use waxseal_ca::{
-    CaKind, CaValidity, Checkpoint, CredentialsError, IssuerRules, NodeCredentials, NodeKey,
-    TrustBundle, TrustError, chain::ChainError,
+    CaKind, CaValidity, Checkpoint, CredentialsError, IssuerRules, LiveTls, NodeCredentials,
+    NodeKey, TrustBundle, TrustError, TrustFloor, chain::ChainError,
 };
 use waxseal_raft_store::{Disk, write_atomically};
 use zeroize::Zeroizing;
@@ -34,6 +34,7 @@ const ISSUERS: &str = "swarm-issuers";
 /// The root of this node's certificate, while the node trusts a newer root and has yet to rejoin.
 const PREVIOUS_ROOT: &str = ".swarm-root-ca.crt";
 const CHECKPOINT: &str = "swarm-trust";
+const FLOOR: &str = "swarm-trust-floor";
 
 /// Maximum certificate file size, enough for four certificates and a root bundle.
 const MAX_PEM_BYTES: u64 = 1 << 20;
@@ -481,24 +482,40 @@ impl Keys {
         renamed.map_err(io_error(&next))
     }
 
-    /// Reads this node's position in the trust history. If the file is missing or damaged, the
-    /// next session replaces it.
-    pub(crate) fn checkpoint(swarm: &Path) -> Option<Checkpoint> {
-        issuer_rules::decode_checkpoint(
-            &read_text(&swarm.join("certificates").join(CHECKPOINT)).ok()??,
-        )
+    /// Loads what this node knows about the trust history. The next session replaces a missing
+    /// file. If the floor is damaged, the checkpoint takes its place, because it is never older.
+    pub(crate) fn load_history(swarm: &Path, tls: &LiveTls) {
+        let read = |name| read_text(&swarm.join("certificates").join(name)).transpose();
+        let checkpoint = read(CHECKPOINT).and_then(|it| issuer_rules::decode_checkpoint(&it.ok()?));
+        if let Some(text) = read(FLOOR) {
+            let floor = text.ok().and_then(|it| issuer_rules::decode_floor(&it));
+            tls.set_floor(floor.unwrap_or_else(|| TrustFloor {
+                link: checkpoint.clone(),
+                compromised: Vec::new(),
+            }));
+        }
+        if let Some(checkpoint) = checkpoint {
+            tls.set_checkpoint(checkpoint);
+        }
     }
 
     /// Forgets a trust history that no manager will continue.
-    pub(crate) fn forget_checkpoint(&self) -> Result<(), KeysError> {
-        super::data_root::remove_durably(&self.dir, CHECKPOINT).map_err(io_error(&self.dir))
+    pub(crate) fn forget_history(&self) -> Result<(), KeysError> {
+        let remove = |name| super::data_root::remove_durably(&self.dir, name);
+        let removed = remove(FLOOR).and_then(|()| remove(CHECKPOINT));
+        removed.map_err(io_error(&self.dir))
     }
 
     pub(crate) fn save_checkpoint(&self, checkpoint: &Checkpoint) -> Result<(), KeysError> {
-        let (path, text) = (
-            self.dir.join(CHECKPOINT),
-            issuer_rules::encode_checkpoint(checkpoint),
-        );
+        self.update_public(CHECKPOINT, &issuer_rules::encode_checkpoint(checkpoint))
+    }
+
+    pub(crate) fn save_floor(&self, floor: &TrustFloor) -> Result<(), KeysError> {
+        self.update_public(FLOOR, &issuer_rules::encode_floor(floor))
+    }
+
+    fn update_public(&self, name: &str, text: &str) -> Result<(), KeysError> {
+        let path = self.dir.join(name);
         if read_bounded(&path).is_ok_and(|known| known == text) {
             return Ok(());
         }

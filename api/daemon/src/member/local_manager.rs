@@ -81,9 +81,7 @@ impl LocalManager {
         let tls = LiveTls::new(Arc::new(trust), Some(credentials), clock);
         // A manager switches to the rules in its state once that is loaded.
         tls.set_issuer_rules(issuers);
-        if let Some(checkpoint) = Keys::checkpoint(&context.root.swarm()) {
-            tls.set_checkpoint(checkpoint);
-        }
+        Keys::load_history(&context.root.swarm(), &tls);
         Ok(Arc::new(LocalManager {
             context: Arc::clone(context),
             tls,

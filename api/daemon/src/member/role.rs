@@ -5,7 +5,7 @@ use std::{io, net::IpAddr, sync::Arc};
 
 use futures::future::BoxFuture;
 use waxseal_agent::{IdentityStore, ManagerAddress, issuer_rules_for};
-use waxseal_ca::{Checkpoint, IssuerRules, NodeCredentials, Role, TrustBundle};
+use waxseal_ca::{Checkpoint, IssuerRules, NodeCredentials, Role, TrustBundle, TrustFloor};
 use waxseal_cluster::chain_text;
 
 use crate::{
@@ -152,6 +152,13 @@ impl IdentityStore for LocalManager {
         Box::pin(async move {
             let keys = self.keys.lock().await;
             keys.save_checkpoint(checkpoint).map_err(io::Error::other)
+        })
+    }
+
+    fn save_floor<'a>(&'a self, floor: &'a TrustFloor) -> BoxFuture<'a, io::Result<()>> {
+        Box::pin(async move {
+            let keys = self.keys.lock().await;
+            keys.save_floor(floor).map_err(io::Error::other)
         })
     }
 

@@ -8,6 +8,7 @@ use std::{
 
 use tokio::sync::watch;
 use tonic::Code;
+use waxseal_agent::verify_manager;
 use waxseal_ca::LiveTls;
 use waxseal_cluster::{Backoff, chain_text};
 use waxseal_manager::{Leader, Manager};
@@ -192,6 +193,9 @@ async fn query_membership_status(
     let channel = ManagerChannel::dial(manager, Credentials::Member(tls))
         .await
         .map_err(|error| error.to_string())?;
+    // The response can make this manager discard its log.
+    let verified = verify_manager(tls, &channel).await;
+    verified.map_err(|error| error.to_string())?;
     let mut control = channel.control();
     let members = control.members(MembersRequest {}).await;
     let members = members.map_err(|status| engine_text(&status))?.into_inner();

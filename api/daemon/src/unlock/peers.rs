@@ -145,9 +145,7 @@ impl DaemonContext {
         let (trust, rules) = Keys::public_trust(&self.root.swarm(), self.clock.now())?;
         let tls = LiveTls::new(Arc::new(trust), None, Arc::clone(&self.clock));
         tls.set_issuer_rules(rules);
-        if let Some(checkpoint) = Keys::checkpoint(&self.root.swarm()) {
-            tls.set_checkpoint(checkpoint);
-        }
+        Keys::load_history(&self.root.swarm(), &tls);
         Ok(tls)
     }
 

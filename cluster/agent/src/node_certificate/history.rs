@@ -1,15 +1,17 @@
 //! Learns the cluster's current root, issuers, and managers from its signed trust history. This
 //! needs no session, leader, or valid certificate.
 
-use std::{convert::Infallible, io, sync::Arc, time::Duration};
+use std::{cmp::Ordering, convert::Infallible, io, sync::Arc, time::Duration};
 
 use tracing::{debug, info};
-use waxseal_ca::{Clock, LiveTls, ManagerKeys, NodeIdentity, PublicKeyDigest, TrustBundle};
+use waxseal_ca::{
+    Checkpoint, Clock, LiveTls, ManagerKeys, NodeIdentity, PublicKeyDigest, TrustBundle,
+};
 use waxseal_cluster::trust::history::{self, VerifiedTrust};
 use waxseal_wire::{Credentials, DialError, ManagerChannel, waxseal::HistoryRequest};
 
 use super::certificate::call_with_timeout;
-use crate::{ManagerAddress, context::AgentContext};
+use crate::{ManagerAddress, context::AgentContext, floor};
 
 /// How often a node without a session asks one manager about the others.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
@@ -38,7 +40,7 @@ pub(crate) async fn compare(
     cluster_id: &str,
     address: &str,
 ) -> Result<Comparison, DialError> {
-    if tls.checkpoint().is_none() {
+    if anchor(tls).is_none() {
         return Ok(Comparison::Unrelated);
     }
     let channel = ManagerChannel::dial(address, Credentials::FetchRoot).await?;
@@ -51,34 +53,48 @@ pub(crate) async fn compare_over(
     cluster_id: &str,
     channel: &ManagerChannel,
 ) -> Comparison {
-    let request = HistoryRequest {
-        cluster_id: cluster_id.to_owned(),
-        key: tls
-            .checkpoint()
-            .map(|it| it.key.clone())
-            .unwrap_or_default(),
-        ..HistoryRequest::default()
-    };
-    let mut manager = channel.root_path();
-    let response = call_with_timeout(request, |request| manager.history(request)).await;
-    let response = response.inspect_err(|error| debug!(%error, "the manager sent no history"));
-    // Read the checkpoint again, because it may have advanced during the call.
-    let (Ok(response), Some(held)) = (response, tls.checkpoint()) else {
+    let fetched = fetch_history(tls, cluster_id, channel).await;
+    let fetched = fetched.inspect_err(|error| debug!(%error, "the manager sent no history"));
+    let (Ok((number, verified)), Some(held)) = (fetched, anchor(tls)) else {
         return Comparison::Unrelated;
     };
-    if let Some(verified) = response.trust.and_then(|it| history::verify(&held, &it))
+    if let Some(verified) = verified
         && let Ok(trust) =
             TrustBundle::from_pem_or_expired(&verified.summary.root, tls.clock().now())
     {
         let trust = Arc::new(trust);
-        Comparison::Current(Box::new(Update { verified, trust }))
-    } else if response.number < held.number {
-        Comparison::Behind
-    } else if response.number > held.number {
-        Comparison::Unproven
-    } else {
-        Comparison::Unrelated
+        return Comparison::Current(Box::new(Update { verified, trust }));
     }
+    match number.cmp(&held.number) {
+        Ordering::Less => Comparison::Behind,
+        Ordering::Greater => Comparison::Unproven,
+        Ordering::Equal => Comparison::Unrelated,
+    }
+}
+
+/// Returns the history number that a manager claims to have, and its summary if that verifies.
+pub(crate) async fn fetch_history(
+    tls: &LiveTls,
+    cluster_id: &str,
+    channel: &ManagerChannel,
+) -> Result<(u64, Option<VerifiedTrust>), tonic::Status> {
+    let request = HistoryRequest {
+        cluster_id: cluster_id.to_owned(),
+        key: anchor(tls).map(|it| it.key).unwrap_or_default(),
+        ..HistoryRequest::default()
+    };
+    let mut manager = channel.root_path();
+    let response = call_with_timeout(request, |request| manager.history(request)).await?;
+    // Read the anchor again, because it may have advanced during the call.
+    let verified = anchor(tls).zip(response.trust);
+    let verified = verified.and_then(|(held, signed)| history::verify(&held, &signed));
+    Ok((response.number, verified))
+}
+
+/// Returns the oldest point in the history from which this node accepts a summary.
+fn anchor(tls: &LiveTls) -> Option<Checkpoint> {
+    let latest = || tls.checkpoint().as_deref().cloned();
+    tls.floor().link.clone().or_else(latest)
 }
 
 /// Returns the managers in the trust history that `address` serves, if it verifies.
@@ -114,6 +130,9 @@ async fn retry_saves(context: &AgentContext) -> Infallible {
         while saved != Some(current()) {
             let (managers, rules, checkpoint) = current();
             let saving = async {
+                let turn = context.floor_turn.lock().await;
+                store.save_floor(&tls.floor()).await?;
+                drop(turn);
                 store.save_managers(&managers).await?;
                 store.save_issuers(&rules, &tls.trust()).await?;
                 match &checkpoint {
@@ -171,6 +190,7 @@ impl Update {
         }
         store.save_issuers(&verified.rules, &self.trust).await?;
         store.save_checkpoint(&verified.checkpoint).await?;
+        floor::raise(context, verified).await;
         context.add_managers(self.managers()).await;
         tls.swap_trust(self.trust);
         tls.set_issuer_rules(self.verified.rules);

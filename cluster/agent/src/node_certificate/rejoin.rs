@@ -26,6 +26,7 @@ use waxseal_wire::{
 
 use crate::{
     context::AgentContext,
+    floor::verify_manager,
     node_certificate::certificate::{
         CertificateError, IssuedChain, PreparedRequest, call_with_timeout,
     },
@@ -187,10 +188,10 @@ pub fn connect_without_certificate<'a>(
         let compared = compare(tls, cluster_id, manager).await;
         let unreachable = |error: DialError| ConnectError(error.into());
         let channel = if let Comparison::Current(update) = compared.map_err(unreachable)? {
-            Arc::new(*update)
-                .dial(manager, clock)
-                .await
-                .map_err(unreachable)?
+            let dialed = Arc::new(*update).dial(manager, clock).await;
+            let channel = dialed.map_err(unreachable)?;
+            verify_manager(tls, &channel).await.map_err(unreachable)?;
+            channel
         } else {
             let manager = ManagerAddress::from_address(manager);
             let connected = connect_verified(Verifier { tls, clock }, &manager).await;
@@ -318,7 +319,9 @@ async fn dial(
 ) -> Result<ManagerChannel, DialError> {
     let anonymous = LiveTls::new(Arc::clone(trust), None, Arc::clone(verifier.clock));
     anonymous.set_issuer_rules(issuer_rules_for(verifier.tls, trust));
-    ManagerChannel::dial(&manager.address, Credentials::Member(&anonymous)).await
+    let channel = ManagerChannel::dial(&manager.address, Credentials::Member(&anonymous)).await?;
+    verify_manager(verifier.tls, &channel).await?;
+    Ok(channel)
 }
 
 /// Returns the issuer rules to use with `trust`. If `trust` is a new root, drops the list of

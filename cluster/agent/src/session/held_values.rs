@@ -76,7 +76,7 @@ fn load(path: &Path) -> HeldValues {
 /// Writes the list for these assignments, unless it equals the `saved` one.
 pub(super) fn save(context: &AgentContext, set: &AssignedSet, saved: &mut Option<HeldValues>) {
     let held = list(context, set);
-    if saved.as_ref() == Some(&held) {
+    if saved.as_ref().is_some_and(|it| it.values == held.values) {
         return;
     }
     let path = context.identities.exec_root_file(FILE);
@@ -128,6 +128,7 @@ fn list(context: &AgentContext, set: &AssignedSet) -> HeldValues {
     });
     HeldValues {
         values: values.collect(),
+        seen: *context.seen.lock(),
         ..HeldValues::default()
     }
 }

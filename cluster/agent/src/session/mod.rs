@@ -30,6 +30,7 @@ use waxseal_wire::{
 use crate::{
     backoff::SessionBackoff,
     context::AgentContext,
+    floor,
     node_certificate::{
         certificate::call_with_timeout,
         history::{Comparison, compare_over},
@@ -144,6 +145,11 @@ impl SessionEnd {
         matches!(self, SessionEnd::Call { status, .. } if status.code() == Code::AlreadyExists)
     }
 
+    /// Returns true if this node rejected a manager that the cluster may no longer trust.
+    fn is_distrust(&self) -> bool {
+        matches!(self, SessionEnd::Unreachable(it) if matches!(it.cause, Unreachable::Distrusted(_)))
+    }
+
     /// Returns true if a verified manager reported that this node was removed.
     fn is_removal(&self) -> bool {
         self.reason() == Some(Reason::Removed)
@@ -241,8 +247,10 @@ impl SessionLoop {
 
         let session_id = &self.session_id;
         let _lease = context.containers.lend_manager(&channel);
+        let (announce, announced) = watch::channel(floor::Announced::default());
         tokio::select! {
-            end = follow_messages(&context, &channel, first, messages) => end,
+            end = follow_messages(&context, &channel, first, messages, &announce) => end,
+            never = floor::follow(&context, &channel, announced) => match never {},
             end = send_heartbeats(&context, &channel, session_id) => end,
             end = follow_assignments(&context, &channel, session_id, &self.assigned) => end,
             end = context.reports.send_all(&channel, session_id) => {
@@ -289,6 +297,7 @@ impl SessionLoop {
             session_id: self.session_id.clone(),
             held_values: held.values,
             has_unlisted_values: held.is_partial,
+            seen: held.seen,
         });
         announce_time(&mut request, self.context.now());
         let mut dispatcher = channel.dispatcher();
@@ -344,7 +353,8 @@ impl SessionLoop {
             self.backoff.reset();
         }
         // A closed connection gives no reason, so also log the first rejection that follows it.
-        let is_refused = end.is_refusal() || end.is_duplicate_session() || is_held;
+        let is_refused =
+            end.is_refusal() || end.is_duplicate_session() || is_held || end.is_distrust();
         if failures == 1 || (is_refused && !self.logged_refusal) {
             self.logged_refusal = is_refused;
             warn!(%end, "session ended, retrying");
@@ -402,12 +412,14 @@ async fn follow_messages(
     channel: &ManagerChannel,
     first: SessionMessage,
     mut messages: Streaming<SessionMessage>,
+    announce: &watch::Sender<floor::Announced>,
 ) -> Result<Infallible, SessionEnd> {
     let mut message = first;
     loop {
         follow_message(context, channel, &mut message).await;
         let received = loop {
             follow_trust(context, channel, &message).await?;
+            announce.send_replace((&message).into());
             let is_ignored = message.checkpoint.is_none()
                 && context.status.borrow().ignored.contains(&IGNORED_ROOT);
             if is_ignored
@@ -473,12 +485,10 @@ async fn follow_trust(
         .clone()
         .filter(|_| !message.root_ca.is_empty())
     {
-        // The leader's checkpoint can be older than this node's, such as after a restore.
+        // The leader's checkpoint can be older than this node's, such as after a restore. If this
+        // node has a floor, only the floor decides which managers it trusts.
         Some(link) if is_trusted() => {
-            let checkpoint = Checkpoint {
-                number: link.number,
-                key: link.public_key,
-            };
+            let checkpoint = Checkpoint::from(&link);
             if let Err(error) = context.store.save_checkpoint(&checkpoint).await {
                 warn!(%error, "failed to save this node's position in the trust history");
                 context.unsaved.notify_one();
@@ -663,6 +673,7 @@ async fn send_heartbeats(
         let request = HeartbeatRequest {
             session_id: session_id.to_owned(),
             report: report.and_then(Result::ok).flatten(),
+            is_released: context.tls.floor().link.is_none(),
         };
         let mut dispatcher = channel.dispatcher();
         let answer = call_with_timeout(request, |mut request| {
@@ -711,6 +722,7 @@ async fn follow_assignments(
     let mut stream = AssignmentStream::default();
     let mut saved = None;
     while let Some(message) = messages.message().await.map_err(failed)? {
+        *context.seen.lock() = message.position;
         let set = stream.apply(message)?;
         context.assigned.send_replace(Some(set.clone()));
         held_values::save(context, set, &mut saved);

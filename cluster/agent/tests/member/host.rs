@@ -174,6 +174,10 @@ impl IdentityStore for Host {
         unreachable!("the mock manager has no trust history")
     }
 
+    fn save_floor<'a>(&'a self, _: &'a waxseal_ca::TrustFloor) -> BoxFuture<'a, io::Result<()>> {
+        unreachable!("the mock manager has no trust history")
+    }
+
     fn save_engine_address(&self, _: std::net::IpAddr) -> io::Result<()> {
         unreachable!("the tests have no Docker Engine")
     }

@@ -225,6 +225,7 @@ impl Manager {
                 applies_to,
                 results_in: behaviour.mark.to_string(),
                 changes: changes.into_iter().map(change_of).collect(),
+                position: None,
             };
             (message, behaviour.assignments.clone().expect("a stream"))
         });
@@ -601,6 +602,7 @@ impl Dispatcher for Services {
                 changes: changes
                     .map(|item| change_of((Action::Update, item)))
                     .collect(),
+                position: None,
             };
             sender.try_send(Ok(message)).unwrap();
         }

@@ -76,7 +76,7 @@ fn unused_certificate(
     now: &prost_types::Timestamp,
 ) -> Option<Arc<Record>> {
     let node = state.node(&session.node_id)?;
-    let is_unrecorded = state.cluster()?.history_gap.is_some()
+    let is_unrecorded = (state.cluster()?.history_gap.is_some() || node.return_approval.is_some())
         && session
             .certificate
             .is_some_and(|it| state.certificate(&it).is_none());

@@ -1,5 +1,6 @@
 //! The CA, which receives certificate requests, decides on them, signs them, and returns results.
 
+pub(crate) mod approvals;
 pub(crate) mod clones;
 mod endpoint;
 mod external;

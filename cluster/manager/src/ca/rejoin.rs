@@ -15,15 +15,14 @@ use waxseal_ca::{
     NodeIdentity, PublicKeyDigest, Serial,
     reclaim::{
         KnownCertificate, LastReclaim, ReclaimDecision, ReclaimRecord, ReclaimRefusal,
-        ReclaimRequest as Asked, ReclaimTable, ReclaimView, ReclaimWait, decide_reclaim,
+        ReclaimRequest as Asked, ReclaimTable, ReclaimView, decide_reclaim,
     },
     root_path::{FormerRoot, root_path},
 };
 use waxseal_cluster::{
     Refusal, State, date_time,
     objects::{
-        GrantReturn, IssuanceState, Membership, Node, NodeState, NoteReturn, PendingReturn,
-        RequestSource, command::Op,
+        GrantReturn, IssuanceState, Membership, Node, NodeState, RequestSource, command::Op,
     },
     timestamp,
     trust::{
@@ -41,6 +40,7 @@ use waxseal_wire::{
 };
 
 use super::{
+    approvals::await_approval,
     service::{Ca, STATUS_TIMEOUT, unsigned_certificate},
     withdraw,
 };
@@ -53,8 +53,6 @@ use crate::{
 
 /// Maximum attempts to decide on a rejoin if the node's record keeps changing.
 const TRIES: u32 = 3;
-/// Minimum interval in seconds between updates to a waiting node's last request time.
-const PENDING_REFRESH_SECS: i64 = 60 * 60;
 
 /// Serves `RootPath` on every manager.
 pub(crate) struct RootPathService(pub(crate) Arc<Core>, pub(crate) RaftNode);
@@ -242,7 +240,10 @@ impl Ca {
                 node_id,
                 presented,
                 reason,
-            } => self.wait(&node_id, presented, &reason, addr).await,
+            } => {
+                let text = await_approval(&self.core, &node_id, presented, &reason, addr).await?;
+                Ok(reclaim_response::Outcome::Waiting(Waiting { text }))
+            }
             ReclaimDecision::Refuse(ReclaimRefusal::Removed { node_id })
                 if self.may_be_newer_than_backup(&node_id) =>
             {
@@ -298,55 +299,6 @@ impl Ca {
                 "the certificate has not been signed yet; try again",
             )),
         }
-    }
-
-    /// Records that a node is waiting for operator approval.
-    async fn wait(
-        &self,
-        node_id: &str,
-        presented: KnownCertificate,
-        reason: &ReclaimWait,
-        addr: &str,
-    ) -> Result<reclaim_response::Outcome, Halt> {
-        let now = timestamp(self.core.clock.now());
-        let key = presented.public_key.as_bytes().to_vec();
-        let reason = reason.to_string();
-        let is_known = self.core.read(|state| {
-            let pending = state
-                .node(node_id)
-                .and_then(|node| rejoin::pending_rejoin(node, &now));
-            pending.is_some_and(|known| {
-                let asked = known.asked_at.map_or(0, |asked| asked.seconds);
-                known.public_key_digest == key
-                    && known.addr == addr
-                    && known.reason == reason
-                    && now.seconds - asked < PENDING_REFRESH_SECS
-            })
-        });
-        if !is_known {
-            let pending = PendingReturn {
-                public_key_digest: key,
-                serial: presented.serial.as_bytes().to_vec(),
-                addr: addr.to_owned(),
-                reason: reason.clone(),
-                ..PendingReturn::default()
-            };
-            let op = Op::NoteReturn(NoteReturn {
-                node_id: node_id.to_owned(),
-                pending: Some(pending),
-                clone: None,
-            });
-            let noted = self.core.propose_as("reclaim", op).await;
-            noted.map_err(|error| propose_status(&error))?;
-            tracing::warn!(node = %node_id, %addr, %reason, "a node is waiting for approval to rejoin");
-        }
-        Ok(reclaim_response::Outcome::Waiting(Waiting {
-            text: format!(
-                "this node is waiting for approval to rejoin: {reason}; run `waxseal node approve \
-                 {node_id}` on a manager and check that it shows the key sha256:{}",
-                presented.public_key
-            ),
-        }))
     }
 }
 

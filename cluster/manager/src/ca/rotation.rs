@@ -19,7 +19,7 @@ use waxseal_cluster::{
     },
     plan::{is_uncertified, rotation_view},
     root_validity, signing_issuer, timestamp,
-    trust::history,
+    trust::{floor::distrusts_manager, history},
     version_of,
 };
 
@@ -63,7 +63,7 @@ impl LeaderLoop for Rotation {
     };
 
     fn is_affected_by(change: &Change) -> bool {
-        matches!(change, Change::Cluster { .. } | Change::Node { .. })
+        matches!(change, Change::Cluster { .. } | Change::Node { .. }) || distrusts_manager(change)
     }
 
     async fn step(&mut self) -> Result<Duration, StepError> {
@@ -264,7 +264,7 @@ impl Rotation {
 /// Replaces the trust history's key if that is due. Returns true if it did.
 pub(crate) async fn extend_history(core: &Core) -> Result<bool, ProposeError> {
     let next = core
-        .read(history::next_link)
+        .read(|state| history::next_link(state, &core.node_id))
         .inspect_err(|error| tracing::error!(%error, "cannot extend the trust history"));
     let Ok(Some(op)) = next else {
         return Ok(false);

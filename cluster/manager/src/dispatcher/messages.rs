@@ -24,7 +24,7 @@ use waxseal_cluster::{
     issuer_rules,
     objects::{Node, TrustLink},
     runs_containers,
-    trust::history,
+    trust::{floor, history},
 };
 use waxseal_wire::swarmkit::{Peer, SessionMessage, WeightedPeer};
 
@@ -254,6 +254,8 @@ fn session_message(
             machine: None,
             unlock_key_epoch: 0,
             unlock_key_unsaved: false,
+            checked_position: None,
+            released_at: 0,
             ..Node::clone(stored)
         };
         let rules = issuer_rules(cluster);
@@ -274,6 +276,8 @@ fn session_message(
                 public_key: it.key,
                 signature: Vec::new(),
             }),
+            trust_floor: floor::published(state),
+            is_released: floor::is_released(state),
         };
         networks.complete(state, stored, &mut message);
         Some(message)

@@ -12,7 +12,10 @@ use tokio_stream::{Stream, StreamExt, wrappers::ReceiverStream};
 use tokio_util::task::TaskTracker;
 use tonic::{Request, Response, Status};
 use waxseal_async_impl::async_impl;
-use waxseal_ca::NodeIdentity;
+use waxseal_ca::{
+    NodeIdentity,
+    reclaim::{KnownCertificate, ReclaimWait},
+};
 use waxseal_cluster::{
     Change,
     objects::{
@@ -21,7 +24,10 @@ use waxseal_cluster::{
     },
     plan::{PERIOD_SPREAD, heartbeat_period},
     random_id, serial_of,
-    trust::rejoin,
+    trust::{
+        admission::{Admission, Call, Hold},
+        rejoin,
+    },
 };
 use waxseal_wire::{
     Peer as Caller,
@@ -37,12 +43,18 @@ use waxseal_wire::{
 use super::{
     assignments::NodeAssignments,
     description, engine_move,
+    leadership::OwnLeadership,
     messages::run_session,
     reports,
     session::{Session, SessionRequester, Sessions, StreamSignals, ToNode, invalid_session},
     unsaved,
 };
-use crate::{authorize, ca::lost_renewals::newest_unused, context::Core, error::propose_status};
+use crate::{
+    authorize,
+    ca::{approvals::await_approval, lost_renewals::newest_unused},
+    context::Core,
+    error::propose_status,
+};
 
 /// Maximum number of messages queued on a stream whose node isn't reading.
 const STREAM_BACKLOG: usize = 2;
@@ -55,6 +67,7 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) struct Dispatcher {
     pub(crate) core: Arc<Core>,
     pub(crate) sessions: Arc<Sessions>,
+    pub(crate) leadership: Arc<OwnLeadership>,
     pub(crate) tasks: TaskTracker,
 }
 
@@ -66,6 +79,27 @@ impl Dispatcher {
             .current(&identity.node_id, Caller::from_request(request)?.address)
             .filter(|session| session.id == session_id)
             .ok_or_else(invalid_session)
+    }
+
+    /// Fails if an operator must approve the caller's key, and lists the caller for approval.
+    async fn record_unknown_key(&self, caller: &Caller) -> Result<(), Status> {
+        let decided = authorize::decide_on_caller(&self.core, caller, Call::Member)?;
+        if decided == Admission::Wait(Hold::KeyApproval)
+            && let Some(public_key) = caller.key()
+        {
+            let NodeIdentity {
+                node_id, serial, ..
+            } = caller.member()?;
+            let presented = KnownCertificate {
+                serial: *serial,
+                public_key,
+            };
+            let addr = caller.address.ip().to_canonical().to_string();
+            let reason = ReclaimWait::Unrecorded;
+            let waiting = await_approval(&self.core, node_id, presented, &reason, &addr);
+            return Err(Status::unavailable(waiting.await?));
+        }
+        Ok(())
     }
 
     /// Returns the address to record for a node, normally the source address of its call. A manager
@@ -112,15 +146,34 @@ impl Dispatcher {
         if clock.is_none() {
             return;
         }
-        let observed = NodeObservation {
+        self.observe_later(NodeObservation {
             node_id: session.node_id.clone(),
             clock,
             ..NodeObservation::default()
-        };
+        });
+    }
+
+    /// Records in the background that a node accepts Docker's managers, if the way back needs that.
+    fn confirm_release(&self, node_id: &str) {
+        let released_at = self.core.read(|state| {
+            let history = state.cluster()?.trust_history.as_ref()?;
+            let is_news = history.is_released && state.node(node_id)?.released_at != history.floor;
+            is_news.then_some(history.floor)
+        });
+        if let Some(released_at) = released_at {
+            self.observe_later(NodeObservation {
+                node_id: node_id.to_owned(),
+                released_at,
+                ..NodeObservation::default()
+            });
+        }
+    }
+
+    fn observe_later(&self, observed: NodeObservation) {
         let noting = self.core.propose_as("dispatcher", observe(observed));
         self.tasks.spawn(async move {
             if let Err(error) = noting.await {
-                tracing::debug!(%error, "failed to record a node's clock");
+                tracing::debug!(%error, "failed to record what a node reported");
             }
         });
     }
@@ -176,6 +229,8 @@ impl dispatcher_server::Dispatcher for Dispatcher {
             return Ok(Response::new(Box::pin(engine_move::linger(message))));
         }
         // 1. Check that the caller is a member.
+        self.record_unknown_key(Caller::from_request(&request)?)
+            .await?;
         let identity = match authorize::member(&self.core, &request) {
             Ok(identity) => identity,
             Err(status) => {
@@ -187,6 +242,7 @@ impl dispatcher_server::Dispatcher for Dispatcher {
         let caller = Caller::from_request(&request)?.address;
         let address = self.shown_address(&identity.node_id, caller);
         let description = description::sanitize(request.get_mut().description.take())?;
+        self.leadership.record(&self.core).await?;
         unsaved::check(self, &identity.node_id, request.get_mut()).await?;
         // 2. Check that no other host holds the session, and rate-limit new sessions.
         let asker = SessionRequester {
@@ -248,6 +304,9 @@ impl dispatcher_server::Dispatcher for Dispatcher {
         let period = jittered(self.period());
         session.beat(period);
         self.confirm_keys(&session);
+        if request.get_ref().is_released {
+            self.confirm_release(&session.node_id);
+        }
         let ahead_millis = session.record_health(request, self.core.clock.now());
         Ok(Response::new(HeartbeatResponse {
             ahead_millis,
@@ -308,8 +367,9 @@ impl dispatcher_server::Dispatcher for Dispatcher {
         let turn = session
             .begin_assignments()
             .map_err(|error| Status::resource_exhausted(error.to_string()))?;
+        let leadership = Arc::clone(&self.leadership);
         self.tasks
-            .spawn(run_assignments(core, session, turn, sender));
+            .spawn(run_assignments(core, leadership, session, turn, sender));
         Ok(Response::new(stream_of(receiver)))
     }
 }
@@ -402,6 +462,7 @@ pub(crate) fn notify_all(sessions: &Sessions) {
 
 async fn run_assignments(
     core: Arc<Core>,
+    leadership: Arc<OwnLeadership>,
     session: Arc<Session>,
     turn: StreamSignals,
     sender: ToNode<AssignmentsMessage>,
@@ -410,7 +471,13 @@ async fn run_assignments(
         mut tasks_changed,
         over,
     } = turn;
-    let messages = send_assignments(&core, &session.node_id, &mut tasks_changed, &sender);
+    let messages = send_assignments(
+        &core,
+        &leadership,
+        &session.node_id,
+        &mut tasks_changed,
+        &sender,
+    );
     let messages = Box::pin(messages);
     if over.run_until_cancelled(messages).await.is_some() {
         return;
@@ -426,16 +493,20 @@ async fn run_assignments(
 /// Sends assignments until the node disconnects.
 async fn send_assignments(
     core: &Core,
+    leadership: &OwnLeadership,
     node_id: &str,
     tasks_changed: &mut watch::Receiver<()>,
     sender: &ToNode<AssignmentsMessage>,
 ) {
     // Later changes wake the loop again.
     tasks_changed.mark_unchanged();
-    let (mut sent, mut messages) =
-        core.read(|state| AssignmentTracker::first(&NodeAssignments { state, node_id }));
+    let ((mut sent, mut messages), mut position) = core.read(|state| {
+        let first = AssignmentTracker::first(&NodeAssignments { state, node_id });
+        (first, leadership.position(state))
+    });
     loop {
-        for message in messages.drain(..) {
+        for mut message in messages.drain(..) {
+            message.position = position;
             if sender.send(Ok(Box::new(message))).await.is_err() {
                 return;
             }
@@ -445,8 +516,14 @@ async fn send_assignments(
             () = sender.closed() => return,
         }
         tokio::time::sleep(ASSIGNMENT_INTERVAL).await;
+        // The feature level may have risen since the session began. After a failure, the messages
+        // have no position.
+        let _ = Box::pin(leadership.record(core)).await;
         tasks_changed.mark_unchanged();
-        messages = core.read(|state| sent.next(&NodeAssignments { state, node_id }));
+        (messages, position) = core.read(|state| {
+            let next = sent.next(&NodeAssignments { state, node_id });
+            (next, leadership.position(state))
+        });
     }
 }
 

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use tonic::Status;
 use waxseal_cluster::{
     State, VARIABLES_LEVEL,
-    objects::{HeldValue, HeldValues, Node, SetUnsavedValues, command::Op},
+    objects::{HeldValue, HeldValues, Node, RequireValueCheck, SetUnsavedValues, command::Op},
     trust::admission::Hold,
 };
 use waxseal_wire::swarmkit::SessionRequest;
@@ -38,6 +38,23 @@ pub(super) async fn check(
             "the leader hasn't recorded the cluster's recovery yet; run `waxseal doctor` on a \
              manager if this persists",
         ));
+    }
+    let seen = request.seen.filter(|_| !held.is_clear());
+    let since = core.read(|state| state.unchecked_since(state.node(node_id)?, seen.as_ref()?));
+    if since.is_some() {
+        tracing::warn!(
+            node = %node_id,
+            "a node has seen a newer state than this leader; the managers may have been reverted \
+             to a snapshot"
+        );
+        let node_id = node_id.to_owned();
+        let op = Op::RequireValueCheck(RequireValueCheck {
+            node_id,
+            seen,
+            since,
+        });
+        let proposed = core.propose_as("dispatcher", op).await;
+        proposed.map_err(|error| Status::unavailable(error.to_string()))?;
     }
     let checked = core.read(|state| {
         let node = state.node(node_id)?;

@@ -45,7 +45,7 @@ use crate::{
     ca::{Ca, IssuerError, NodeCaService, RejoinService, Rotation},
     consensus::node::RaftNode,
     context::Core,
-    dispatcher::{Dispatcher, Sessions},
+    dispatcher::{Dispatcher, OwnLeadership, Sessions},
     election::Leader,
     leader::{
         awake_clock::AwakeClock,
@@ -190,6 +190,7 @@ impl LeaderTasks {
         let stopped = self.stopped.child_token();
         let changes = self.changes.subscribe();
         let core = &self.core;
+        let leadership = OwnLeadership::begin(core);
         let ca = Arc::new(Ca::new(
             Arc::clone(core),
             Arc::clone(&self.tls),
@@ -236,7 +237,7 @@ impl LeaderTasks {
         let runner = &components.runner;
         runner.spawn(Arc::clone(&components).follow_changes(changes));
         runner.spawn(Arc::clone(&components).follow_managers());
-        let routes = routes(&components, &identities, &tasks, &stopped);
+        let routes = routes(&components, leadership, &identities, &tasks, &stopped);
         Ok(ActiveLeader {
             subscriptions,
             ca,
@@ -255,6 +256,7 @@ impl LeaderTasks {
 /// Builds the routes for the services that nodes call.
 fn routes(
     components: &Components,
+    leadership: OwnLeadership,
     identities: &Arc<Identities>,
     tasks: &TaskTracker,
     stopped: &CancellationToken,
@@ -267,6 +269,7 @@ fn routes(
         ..
     } = components;
     let dispatcher = Dispatcher {
+        leadership: Arc::new(leadership),
         core: Arc::clone(core),
         sessions: Arc::clone(sessions),
         tasks: tasks.clone(),

@@ -136,6 +136,7 @@ impl Manager {
             state,
             leader_client: Arc::new(leader_client),
             clock: Arc::clone(&config.clock),
+            tls: Arc::downgrade(&config.tls),
             timings: Arc::clone(&raft_node.monitor.timings),
             closed_ports: Default::default(),
             unknown_nodes: Default::default(),

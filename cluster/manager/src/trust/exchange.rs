@@ -173,7 +173,8 @@ impl RaftNode {
 
     fn sign_history(&self, after: u64) -> Option<SignedTrust> {
         let (members, now) = (self.members(), self.trust.tls.clock().now());
-        history::sign(&self.trust.state.read(), &members, after, now)
+        let (own, state) = (self.trust.tls.presented(), self.trust.state.read());
+        history::sign(&state, &members, own.as_deref(), after, now)
     }
 
     fn clock_reading(&self) -> ClockReading {

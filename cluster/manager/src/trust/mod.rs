@@ -47,6 +47,9 @@ pub(crate) struct Trust {
 struct Learned {
     /// The newest verified summary from another manager.
     summary: Option<Arc<TrustSummary>>,
+    /// The managers that have signed a summary, with the keys that they present and the summary's
+    /// number. After a restart, no manager may have applied the record of such a key yet.
+    signers: BTreeMap<String, (Vec<ManagerKey>, u64)>,
     /// Each manager's Unix time, and when it was received.
     clocks: BTreeMap<String, (i64, Instant)>,
     /// True if a manager was rejected because its clock reading was missing or outdated.
@@ -126,14 +129,27 @@ impl Trust {
         call: Call,
         may_be_missed: bool,
     ) -> Admission {
-        let newer = self.newer(state);
         let peer = Peer {
-            is_vouched_for: newer.is_some_and(|it| listed_key(&it, identity).is_some()),
+            is_vouched_for: self.vouched_key(state, identity).is_some(),
             is_newer_manager: self.is_newer_manager(state, &identity.node_id),
             may_be_missed,
             ..identity.into()
         };
         admit(state, &self.cluster_id, peer, call, self.tls.clock().now())
+    }
+
+    /// Returns the key that the trust history gives for a certificate that the state may lack.
+    fn vouched_key(&self, state: &State, peer: &NodeIdentity) -> Option<ManagerKey> {
+        let newer = self.newer(state);
+        let listed = newer.as_ref().and_then(|it| listed_key(it, peer));
+        let latest = newer.as_ref().map_or(position(state).0, |it| it.number);
+        let learned = self.learned.lock();
+        let signer = learned
+            .signers
+            .get(&peer.node_id)
+            .filter(|it| it.1 >= latest);
+        let presented = signer.and_then(|it| it.0.iter().find(|key| has_serial(key, peer)));
+        listed.or(presented).cloned()
     }
 
     fn newer(&self, state: &State) -> Option<Arc<TrustSummary>> {
@@ -170,9 +186,17 @@ impl Trust {
         let known = learned.summary.as_ref().map(|it| (it.number, it.version));
         if state
             .cluster()
-            .is_some_and(|it| it.incarnation == summary.incarnation)
-            && (summary.number, summary.version) > position(&state).max(known.unwrap_or_default())
+            .is_none_or(|it| it.incarnation != summary.incarnation)
         {
+            return;
+        }
+        if let Some(signer) = summary.signer.clone() {
+            learned.signers.retain(|_, it| it.1 >= summary.number);
+            learned
+                .signers
+                .insert(signer.node_id, (signer.keys, summary.number));
+        }
+        if (summary.number, summary.version) > position(&state).max(known.unwrap_or_default()) {
             tracing::debug!(summary.number, "another manager has a newer state");
             self.tls.set_checkpoint(verified.checkpoint);
             learned.summary = Some(Arc::new(summary));
@@ -218,9 +242,9 @@ impl ManagerKeys for Trust {
         match state.certificate(peer.serial.as_bytes()) {
             // A record has all zeros if its key is unknown.
             Some(record) => ![*key.as_bytes(), [0; _]].contains(&record.public_key),
-            None => self.newer(&state).is_some_and(|summary| {
-                listed_key(&summary, peer).is_some_and(|it| it.digest != key.as_bytes())
-            }),
+            None => self
+                .vouched_key(&state, peer)
+                .is_some_and(|it| it.digest != key.as_bytes()),
         }
     }
 

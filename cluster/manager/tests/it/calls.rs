@@ -36,6 +36,7 @@ async fn codes(channel: &ManagerChannel) -> Vec<(&'static str, Code)> {
     let beat = HeartbeatRequest {
         report: None,
         session_id: session_id(),
+        is_released: false,
     };
     let beat = dispatcher.heartbeat(beat).await;
     let status = UpdateTaskStatusRequest::new(session_id(), Vec::new());

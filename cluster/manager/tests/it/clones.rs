@@ -22,6 +22,7 @@ async fn beat(channel: &ManagerChannel, session_id: &str) -> Result<(), Status> 
     let request = HeartbeatRequest {
         report: None,
         session_id: session_id.to_owned(),
+        is_released: false,
     };
     channel.dispatcher().heartbeat(request).await.map(drop)
 }

@@ -107,6 +107,7 @@ async fn open_session(channel: &ManagerChannel, previous_id: &str) -> Streaming<
             ..NodeDescription::default()
         }),
         session_id: previous_id.into(),
+        seen: None,
     };
     let session = channel.dispatcher().session(request).await.unwrap();
     session.into_inner()

@@ -154,6 +154,7 @@ async fn a_node_is_served_through_a_follower() {
     let beat = HeartbeatRequest {
         report: None,
         session_id: session_id.clone(),
+        is_released: false,
     };
     worker.dispatcher().heartbeat(beat.clone()).await.unwrap();
     let request = AssignmentsRequest {

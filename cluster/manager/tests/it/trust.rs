@@ -136,6 +136,7 @@ async fn a_revoked_certificate_is_disconnected_from_every_manager() {
     let beat = |session_id: &str| HeartbeatRequest {
         report: None,
         session_id: session_id.to_owned(),
+        is_released: false,
     };
     for site in 0..3 {
         let again = dial(&group, &group.sites[site].addr(), Arc::clone(&credentials)).await;
@@ -228,6 +229,7 @@ async fn certificates_of_an_aborted_root_are_refused_by_every_manager() {
         let beat = HeartbeatRequest {
             report: None,
             session_id: first.session_id.clone(),
+            is_released: false,
         };
         let refused = again.dispatcher().heartbeat(beat).await.unwrap_err();
         assert_eq!(refused.code(), Code::PermissionDenied, "{refused}");

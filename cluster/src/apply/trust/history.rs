@@ -1,7 +1,13 @@
 //! Adds links to the trust history.
 
+use std::mem;
+
 use crate::{
-    Refusal, apply::effect::Effect, objects::ExtendTrustHistory, state::State, trust::history,
+    REVOCATION_LEVEL, Refusal,
+    apply::effect::Effect,
+    objects::ExtendTrustHistory,
+    state::State,
+    trust::{floor, history},
 };
 
 /// Limits the history to about 350 KB, which is decades of weekly changes.
@@ -20,9 +26,24 @@ impl State {
         if link.number != history.number + 1 {
             return Err(Refusal::Stale);
         }
+        let holders: Vec<_> = history::holders(self).cloned().collect();
+        if self.feature_level() >= REVOCATION_LEVEL {
+            let is_released = floor::must_release(self);
+            // A holder can also have been lost before the cluster reached this level.
+            let has_lost_holder = history.holders.iter().any(|it| !holders.contains(it));
+            if mem::take(&mut history.is_floor_due)
+                || has_lost_holder
+                || history.floor == 0
+                || history.is_released != is_released
+            {
+                history.floor = link.number;
+            }
+            history.has_former_manager |= has_lost_holder;
+            history.is_released = is_released;
+        }
         history.number = link.number;
         history.key = op.key;
-        history.holders = history::holders(self).cloned().collect();
+        history.holders = holders;
         history.links.push(link);
         history
             .links

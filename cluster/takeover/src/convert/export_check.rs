@@ -9,6 +9,7 @@ use waxseal_cluster::{
     observed_state,
     plan::{is_host_image, is_revoked},
     runs_containers, secret_name, service_name, shell_word,
+    trust::floor,
     trust::unlock_key,
     variables,
 };
@@ -34,6 +35,13 @@ pub fn check_export(state: &State, now: OffsetDateTime) -> Vec<Finding> {
     for node in state.nodes() {
         check_node(node, &mut findings);
         check_certificates(state, node, now, &mut findings);
+    }
+    for node in floor::unreleased_workers(state).filter(|it| !is_ready(it)) {
+        let problem =
+            "the worker is offline, so it can't learn that it may trust Docker's managers";
+        let fix = "start it before you continue. Otherwise, run `waxseal node rejoin` on it later, \
+                   with the address and worker token of a Docker manager";
+        findings.notice("worker-not-released", &nodes::label(node), problem, fix);
     }
     for service in state.services() {
         check_service(state, service, &mut findings);

@@ -206,6 +206,7 @@ async fn heartbeat(channel: &ManagerChannel) -> Result<(), Status> {
     let request = HeartbeatRequest {
         report: None,
         session_id: "s".to_owned(),
+        is_released: false,
     };
     channel.dispatcher().heartbeat(request).await.map(drop)
 }
@@ -249,6 +250,7 @@ async fn dropping_a_channel_discards_a_request_that_is_stuck() {
     let call = dispatcher.heartbeat(HeartbeatRequest {
         report: None,
         session_id,
+        is_released: false,
     });
     assert!(timeout(Duration::from_millis(200), call).await.is_err());
     drop(dispatcher);

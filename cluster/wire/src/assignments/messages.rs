@@ -101,6 +101,7 @@ impl AssignmentMessages {
         };
         self.mark += 1;
         AssignmentsMessage {
+            position: None,
             r#type: r#type.into(),
             applies_to,
             results_in: self.mark.to_string(),

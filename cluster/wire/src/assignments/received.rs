@@ -226,6 +226,7 @@ mod tests {
                     action: action.into(),
                 })
                 .collect(),
+            position: None,
         }
     }
 

@@ -4,6 +4,7 @@ use std::{error::Error as StdError, io};
 
 use rustls::{AlertDescription, CertificateError, OtherError};
 use waxseal_ca::{ChainError, tls::describe_handshake_failure};
+use waxseal_cluster::trust::admission::Distrust;
 
 use super::first_byte::copy_error;
 
@@ -51,6 +52,9 @@ pub enum Unreachable {
          manager in this cluster"
     )]
     NotAManager,
+    /// The manager has a valid certificate, but hasn't proved that the cluster still trusts it.
+    #[error("{0}")]
+    Distrusted(Distrust),
     /// The manager rejected this node's certificate.
     #[error(
         "it rejected this node's certificate ({alert}); the certificate has expired, one of the \

@@ -220,6 +220,7 @@ impl Member {
             has_unlisted_values: false,
             description: Some(self.description()),
             session_id: self.session_id.clone(),
+            seen: None,
         };
         let session = connection.open(SESSION, &request)?;
         let first = first_message(&self.fleet, &mut connection, session).await?;
@@ -240,6 +241,7 @@ impl Member {
         let beat = HeartbeatRequest {
             report: None,
             session_id,
+            is_released: false,
         };
         let mut beating = connection.open(HEARTBEAT, &beat)?;
         let mut next_beat: Option<Instant> = None;

@@ -15,7 +15,7 @@ pub(crate) struct Activity {
 
 #[derive(Clone, Default, PartialEq)]
 pub(super) struct Report {
-    pub(super) text: &'static str,
+    pub(super) text: String,
     /// True while control is passing from one kind of manager to the other.
     pub(super) is_switching: bool,
     /// True if the move can't continue without the unlock key.
@@ -28,20 +28,20 @@ impl Activity {
         self.report.lock().clone()
     }
 
-    pub(super) fn waiting(&self, text: &'static str) {
+    pub(super) fn waiting(&self, text: &str) {
         self.set(text, false);
     }
 
-    pub(super) fn switching(&self, text: &'static str) {
+    pub(super) fn switching(&self, text: &str) {
         self.set(text, true);
     }
 
-    fn set(&self, text: &'static str, is_switching: bool) {
+    fn set(&self, text: &str, is_switching: bool) {
         let mut report = self.report.lock();
         if report.text != text && !text.is_empty() {
             tracing::info!("takeover: {text}");
         }
-        (report.text, report.is_switching, report.problem) = (text, is_switching, None);
+        (report.text, report.is_switching, report.problem) = (text.into(), is_switching, None);
     }
 
     pub(super) fn failed(&self, error: &(dyn std::error::Error + 'static)) {

@@ -18,7 +18,8 @@ use waxseal_cluster::{
     State, awaits_own_engine,
     backup::has_autolock,
     chain_text, date_time, node_name,
-    objects::{Actor, GiveBack, Node, actor::Who, command::Op, give_back},
+    objects::{Actor, GiveBack, Node, NodeState, actor::Who, command::Op, give_back},
+    trust::floor,
 };
 use waxseal_engine::Gate;
 use waxseal_manager::Manager;
@@ -226,6 +227,10 @@ pub(super) async fn await_turn(
         activity.switching("waiting for Docker's first manager to start on another host");
     } else if manager.read(|state| state.unconfirmed_managers().next().is_some()) {
         activity.waiting("waiting for the other managers");
+    } else if let Some(names) = manager.read(workers_to_release) {
+        activity.waiting(&format!(
+            "waiting for workers to accept Docker's managers: {names}"
+        ));
     } else {
         let now = context.clock.now();
         refuse_blockers(&manager.read(|state| convert::check_export(state, now)))?;
@@ -236,8 +241,28 @@ pub(super) async fn await_turn(
         manager
             .propose(actor, step(give_back::Step::Freeze))
             .await?;
+        let names = manager.read(|state| {
+            let names = floor::unreleased_workers(state).map(node_name);
+            names.collect::<Vec<_>>().join(", ")
+        });
+        if !names.is_empty() {
+            tracing::warn!(
+                workers = %names.escape_debug(),
+                "takeover: these workers are offline and will reject Docker's managers; run \
+                 `waxseal node rejoin` on each one"
+            );
+        }
     }
     Ok(None)
+}
+
+/// Names the workers that are still due to confirm their release. Returns `None` once the state can
+/// be frozen. Workers that are down don't delay that.
+fn workers_to_release(state: &State) -> Option<String> {
+    let is_up = |node: &&Node| node.status.iter().any(|it| it.state() != NodeState::Down);
+    let workers = floor::unreleased_workers(state).filter(is_up);
+    let names: Vec<_> = workers.map(node_name).collect();
+    (!names.is_empty() || floor::is_release_due(state)).then(|| names.join(", "))
 }
 
 /// Waits briefly for the stock manager through which this host's engine will join the Raft group.

@@ -95,7 +95,7 @@ impl Takeover for DaemonCluster {
         let peers = progress.map(|it| daemon.peers(&it)).unwrap_or_default();
         let silent = describe_silent(&awaited(peers, &status)).await;
         Ok(TakeoverStatus {
-            activity: report.text.to_owned(),
+            activity: report.text.clone(),
             problem: silent.or(report.problem),
             warning: warning.map(str::to_owned).or(status.warning),
             leftovers: texts(progress::leftovers(&daemon.context)),

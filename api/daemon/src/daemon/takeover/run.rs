@@ -532,7 +532,7 @@ impl Run {
                     context.change_node_file(|file| file.log_void = true)?;
                 }
                 if starts_over {
-                    keys.forget_checkpoint()?;
+                    keys.forget_history()?;
                 }
                 context.change_node_file(|file| file.managers = vec![manager.clone()])?;
                 None
@@ -545,7 +545,7 @@ impl Run {
                     // An earlier attempt may have written part of a log with the current keys.
                     keys.renew_raft_keys(new_raft_keys()?)?;
                     context.clear_raft_dir()?;
-                    keys.forget_checkpoint()?;
+                    keys.forget_history()?;
                     let copy = progress.copy_path(context).ok_or("the copy is missing")?;
                     let key = keys.unlock_key().map(UnlockKey::duplicate);
                     let read = || self.initial_state(stock::read(&copy, key.as_ref())?, progress);
