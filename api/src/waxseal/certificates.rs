@@ -11,6 +11,7 @@ use waxseal_api_types::{
 use waxseal_cluster::{
     CertificateStatus, Lookup, Record, State as ClusterState, hostname,
     objects::{CertificateOrigin, NodeRole, RevokeCertificates, command::Op},
+    trust::admission::certificate_statuses,
 };
 
 use crate::{
@@ -69,9 +70,10 @@ async fn list(State(api): State<ApiState>, params: Params) -> Result<Response, P
                 ApiError::bad_request(format!("limit must be between 1 and {MAX_SHOWN}"))
             })?,
     };
-    let now = api.node.now().unix_timestamp();
+    let now = api.node.now();
     let list = api
         .read(move |state| {
+            let status = certificate_statuses(state, now);
             let nodes = filters.values("node").iter();
             let nodes: Vec<_> = nodes
                 .map(|wanted| NodeSelector::resolve(state, wanted))
@@ -81,7 +83,7 @@ async fn list(State(api): State<ApiState>, params: Params) -> Result<Response, P
             };
             let mut matching: Vec<_> = state
                 .certificates()
-                .filter(|record| is_of_node(record) && passes(&filters, record, now))
+                .filter(|record| is_of_node(record) && passes(&filters, record, &status))
                 .collect();
             let total = matching.len();
             // Within the same second, a certificate sorts before the certificate that it replaced.
@@ -90,7 +92,7 @@ async fn list(State(api): State<ApiState>, params: Params) -> Result<Response, P
                 (std::cmp::Reverse(record.requested_at), is_superseded)
             });
             matching.truncate(limit);
-            let shown = |record| describe(state, record, now);
+            let shown = |record| describe(state, record, &status);
             let certificates = matching.into_iter().map(|record| shown(record)).collect();
             Certificates {
                 certificates,
@@ -102,11 +104,14 @@ async fn list(State(api): State<ApiState>, params: Params) -> Result<Response, P
 }
 
 async fn inspect(State(api): State<ApiState>, Id(serial): Id) -> Result<Response, Problem> {
-    let now = api.node.now().unix_timestamp();
+    let now = api.node.now();
     let wanted = serial.clone();
     let lookup = api
         .read(move |state| match find(state, &wanted) {
-            Lookup::Found(record) => Lookup::Found(Arc::new(describe(state, &record, now))),
+            Lookup::Found(record) => {
+                let status = certificate_statuses(state, now);
+                Lookup::Found(Arc::new(describe(state, &record, status)))
+            }
             Lookup::NotFound => Lookup::NotFound,
             Lookup::Ambiguous(count) => Lookup::Ambiguous(count),
         })
@@ -194,14 +199,18 @@ fn revocation(state: &ClusterState, op: &RevokeCertificates, now: i64) -> Revoca
     }
 }
 
-fn describe(state: &ClusterState, record: &Record, now: i64) -> Certificate {
+fn describe(
+    state: &ClusterState,
+    record: &Record,
+    status: impl Fn(&Record) -> CertificateStatus,
+) -> Certificate {
     let node = state.node(&record.node_id);
     Certificate {
         serial: hex::encode(record.serial),
         node_id: record.node_id.to_string(),
         hostname: node.map_or(String::new(), |node| hostname(node).to_owned()),
         role: record.role.to_json(),
-        standing: record.status_at(now).to_json(),
+        standing: status(record).to_json(),
         origin: origin(record.origin).to_owned(),
         address: record.address.map(|address| address.to_string()),
         token: record.token.as_deref().map(str::to_owned),
@@ -249,11 +258,13 @@ impl<'a> NodeSelector<'a> {
     }
 }
 
-fn passes(filters: &Filters, record: &Record, now: i64) -> bool {
+fn passes(
+    filters: &Filters,
+    record: &Record,
+    status: impl Fn(&Record) -> CertificateStatus,
+) -> bool {
     filters.any("role", |wanted| record.role.to_json().as_str() == wanted)
-        && filters.any("standing", |wanted| {
-            record.status_at(now).as_str() == wanted
-        })
+        && filters.any("standing", |wanted| status(record).as_str() == wanted)
         && filters.any("origin", |wanted| origin(record.origin) == wanted)
         && filters.any("token", |wanted| {
             let token = record.token.as_deref();

@@ -7,16 +7,16 @@
 use std::sync::Arc;
 
 use time::OffsetDateTime;
-use waxseal_ca::{NodeIdentity, PublicKeyDigest, Role, TrustFloor};
+use waxseal_ca::{NodeIdentity, PublicKeyDigest, Role, TrustFloor, reclaim::KnownIssuer};
 
 use super::{
     floor::has_former_manager,
     history::{self, VerifiedTrust},
-    rejoin::{is_approved, pending_rejoin},
+    rejoin::{is_approved, known_issuers, pending_rejoin},
 };
 use crate::{
     CertificateStatus, Record, State, awaits_approval, awaits_own_engine, is_closed_issuer,
-    objects::{CertificateOrigin, Node, NodeRole},
+    objects::{CertificateOrigin, Cluster, Node, NodeRole},
     requires_certificate_record, timestamp,
 };
 
@@ -281,17 +281,62 @@ fn check_certificate(
     }
 }
 
-/// Checks that a certificate wasn't revoked or superseded, and that its issuer is still accepted.
-///
-/// # Errors
-/// Returns the reason that every call with this certificate is rejected.
-pub fn check_record(state: &State, record: &Record, now: OffsetDateTime) -> Result<(), Rejection> {
-    // The quorum may need a manager that hasn't renewed yet, unless its issuer is compromised.
-    let is_manager_key = || {
-        let keys = history::manager_keys(state, &record.node_id, now);
-        keys.iter().any(|it| it.key.serial == record.serial)
+/// Returns a function that gives a recorded certificate's status for lists. A certificate is valid
+/// only if the managers would accept it, which takes more than its own record.
+pub fn certificate_statuses(
+    state: &State,
+    now: OffsetDateTime,
+) -> impl Fn(&Record) -> CertificateStatus {
+    // A handshake rejects these, unless it recognizes a manager by its key.
+    let issuers = state
+        .cluster()
+        .map_or_else(Vec::new, |it| past_root_issuers(it));
+    move |record| {
+        let status = record.status_at(now.unix_timestamp());
+        let issuer = record.issuer.as_deref();
+        let has_past_root = issuers.iter().any(|it| issuer == Some(it.as_bytes()));
+        match status {
+            CertificateStatus::Valid if state.is_banned(&record.node_id) => {
+                CertificateStatus::Revoked
+            }
+            CertificateStatus::Valid
+                if check_record(state, record, now).is_err()
+                    || has_past_root && !is_manager_key(state, record, now) =>
+            {
+                CertificateStatus::Superseded
+            }
+            status => status,
+        }
+    }
+}
+
+/// Returns the keys of the past roots and their intermediates, except those that are in use again.
+fn past_root_issuers(cluster: &Cluster) -> Vec<PublicKeyDigest> {
+    let key = |it: &KnownIssuer| PublicKeyDigest::of_spki(&it.issuer.public_key_der);
+    let (past, current): (Vec<_>, Vec<_>) =
+        (known_issuers(cluster).into_iter()).partition(|it| it.retired_at.is_some());
+    let is_under_root = |past: &PublicKeyDigest| {
+        cluster
+            .past_issuers
+            .iter()
+            .any(|it| it.key == past.as_bytes())
+            || current.iter().any(|it| key(it) == *past)
     };
-    if has_retired_issuer(state, record) && !is_manager_key() {
+    past.iter()
+        .map(key)
+        .filter(|it| !is_under_root(it))
+        .collect()
+}
+
+fn is_manager_key(state: &State, record: &Record, now: OffsetDateTime) -> bool {
+    let keys = history::manager_keys(state, &record.node_id, now);
+    keys.iter().any(|it| it.key.serial == record.serial)
+}
+
+/// Checks that a certificate wasn't revoked or superseded, and that its issuer is still accepted.
+fn check_record(state: &State, record: &Record, now: OffsetDateTime) -> Result<(), Rejection> {
+    // The quorum may need a manager that hasn't renewed yet, unless its issuer is compromised.
+    if has_retired_issuer(state, record) && !is_manager_key(state, record, now) {
         return Err(Rejection::RetiredIssuer);
     }
     match record.status_at(now.unix_timestamp()) {

@@ -8,17 +8,18 @@ use waxseal_ca::{NodeIdentity, Role, RootAuthority, Serial, rotation::NewRoot};
 
 use super::*;
 use crate::{
-    Refusal, RotationOptions, TokenSecrets, finish_rotation,
+    CertificateStatus, Refusal, RotationOptions, TokenSecrets, finish_rotation,
     objects::{
         ApproveReturn, Certificate, GiveBack, IssuanceState, ManagerStatus, NodeObservation,
-        NoteReturn, ObserveNodes, PendingReturn, Reachability, RevokeCertificates, SignedTrust,
-        Takeover, UpdateCluster, UpdateNode, command::Op, give_back::Step,
+        NoteReturn, ObserveNodes, PendingReturn, Reachability, RemoveNode, RevokeCertificates,
+        SignedTrust, Takeover, UpdateCluster, UpdateNode, command::Op, give_back::Step,
     },
     start_rotation,
     state::meta::Stamp,
     testing::{MANAGER, at, bootstrapped, certificate, describe, node, run},
     trust::admission::{
-        Admission, Call, Distrust, Hold, Peer, Rejection, admit, admit_manager, holds,
+        Admission, Call, Distrust, Hold, Peer, Rejection, admit, admit_manager,
+        certificate_statuses, holds,
     },
 };
 
@@ -474,4 +475,29 @@ fn an_approval_admits_only_the_approved_key() {
         (Admission::Accept, vec![])
     );
     assert_eq!(decide(&state, 8), Admission::Wait(Hold::KeyApproval));
+}
+
+#[test]
+fn a_certificate_that_would_be_rejected_is_not_listed_as_valid() {
+    use CertificateStatus::{Revoked, Superseded, Valid};
+    let mut state = started_at(REVOCATION_LEVEL);
+    add(&mut state, 2, NodeRole::Manager);
+    add(&mut state, 3, NodeRole::Worker);
+    add(&mut state, 4, NodeRole::Worker);
+    let statuses = |state: &State| {
+        let status = certificate_statuses(state, NOW);
+        [2, 3, 4].map(|it| status(state.certificate(&[it]).unwrap()))
+    };
+    assert_eq!(statuses(&state), [Valid; 3]);
+    let op = RemoveNode {
+        node_id: "n4".into(),
+        force: true,
+        ban_expires_at: None,
+    };
+    run(&mut state, Op::RemoveNode(op)).unwrap();
+    start(&mut state, false);
+    assert_eq!(statuses(&state), [Valid, Valid, Revoked]);
+    happen(&mut state, &mut Vec::new(), 0, Event::FinishRotation);
+    // The other managers still recognize a manager by its key.
+    assert_eq!(statuses(&state), [Valid, Superseded, Revoked]);
 }
