@@ -32,6 +32,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "RaftEntry",
         "SnapshotRequest",
         "ProposeRequest",
+        "ReclaimRequest",
         "UnlockMachineResponse",
         "SignedIdentity",
     ];

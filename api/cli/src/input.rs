@@ -4,7 +4,7 @@ use std::{
     fmt::Display,
     fs::File,
     io::{self, IsTerminal, Read, Write},
-    path::Path,
+    path::{Path, PathBuf},
 };
 
 use waxseal_autolock::{
@@ -249,6 +249,27 @@ fn prompt_hidden(prompt: &str) -> Result<Zeroizing<String>, Failure> {
             }
             _ => Failure::usage(format!("cannot read from the terminal: {error}")),
         })
+}
+
+/// The flags that supply a join token.
+#[derive(Debug, clap::Args)]
+pub(crate) struct TokenFlags {
+    /// Join token, which determines this node's role; use --token-file to hide the token from other
+    /// users on this host
+    #[arg(long, value_name = "TOKEN", required_unless_present = "token_file")]
+    token: Option<String>,
+    /// File that contains the join token, or - for standard input
+    #[arg(long, value_name = "FILE", conflicts_with = "token")]
+    token_file: Option<PathBuf>,
+}
+
+impl TokenFlags {
+    pub(crate) fn read(self) -> Result<Zeroizing<String>, Failure> {
+        match self.token_file {
+            Some(file) => KeyFile::read(&file, "join token")?.join_token(),
+            None => Ok(Zeroizing::new(self.token.unwrap_or_default())),
+        }
+    }
 }
 
 #[cfg(test)]

@@ -9,13 +9,15 @@ use futures::{
 use time::OffsetDateTime;
 use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
+use waxseal_agent::{RejoinStatus, SessionStatus};
 use waxseal_api::{
     ClusterError, DaemonInfo, Fetched, ImageDescription, InitRequest, JoinRequest, LocalNode,
     LogLine, LogRequest, ManagerGroup, Membership, NodeControl, Registry, RegistryCredentials,
     RegistryError, RestoreRequest, Restored, ShareProgress, StateReader, Store, Unlocked, Warning,
 };
+use waxseal_api_types::nodes::RejoinProgress;
 use waxseal_async_impl::async_impl;
-use waxseal_ca::rotation::UnsignedRoot;
+use waxseal_ca::{JoinToken, rotation::UnsignedRoot};
 use waxseal_cluster::{
     Applied, ChangeRecord, State,
     audit::Stored,
@@ -35,7 +37,7 @@ use zeroize::Zeroizing;
 
 use crate::{
     daemon::{
-        Daemon,
+        Control, Daemon,
         demotion::{check_demotions, demoted_by},
         status::host::with_live_config,
         takeover::check_takeover_quorum,
@@ -131,6 +133,49 @@ impl NodeControl for DaemonCluster {
             Err(error) => return Err(error),
         }
         self.0.remember_manager(&addr).await
+    }
+
+    async fn rejoin(&self, addr: String, token: JoinToken) -> Result<(), ClusterError> {
+        let not_running = || {
+            ClusterError::Unavailable(
+                "this node isn't running as a worker in a cluster; run `waxseal status` to see \
+                 its state"
+                    .to_owned(),
+            )
+        };
+        let rejoins = match &*self.0.control.lock().await {
+            Control::Member(member) => member.agent.rejoins(),
+            _ => return Err(not_running()),
+        };
+        match rejoins.request(addr, token).await.ok_or_else(not_running)? {
+            RejoinStatus::Failed(error) => Err(ClusterError::InvalidArgument(error)),
+            RejoinStatus::Waiting(_) | RejoinStatus::Accepted => Ok(()),
+        }
+    }
+
+    fn rejoin_progress(&self) -> RejoinProgress {
+        let agent = self.0.view().agent.as_ref().map(|it| it.borrow().clone());
+        let agent = agent.unwrap_or_default();
+        let (waits_for, error) = match (&agent.rejoin, &agent.session) {
+            (Some(RejoinStatus::Waiting(text)), _) => (Some(text.as_str()), None),
+            (Some(RejoinStatus::Failed(error)), _)
+            | (
+                Some(RejoinStatus::Accepted),
+                SessionStatus::Refused {
+                    error,
+                    is_final: true,
+                },
+            ) => (None, Some(error.clone())),
+            (_, session) => (agent.renewal.error.as_deref().or(session.error()), None),
+        };
+        RejoinProgress {
+            node_id: self.0.local_node().node_id,
+            is_pending: matches!(agent.rejoin, Some(RejoinStatus::Waiting(_))),
+            is_accepted: agent.rejoin == Some(RejoinStatus::Accepted),
+            has_session: agent.session.is_registered(),
+            waits_for: waits_for.map(str::to_owned),
+            error,
+        }
     }
 
     async fn reaches_signer(&self, urls: Vec<String>, root: Vec<u8>) -> Result<bool, ClusterError> {

@@ -7,11 +7,11 @@ use bytes::Bytes;
 use futures::stream::BoxStream;
 use time::OffsetDateTime;
 use tokio_util::sync::CancellationToken;
-use waxseal_api_types::backup::RootOutcome;
 pub use waxseal_api_types::{Warning, WarningCode, status::HostEngine, unlock::ShareProgress};
+use waxseal_api_types::{backup::RootOutcome, nodes::RejoinProgress};
 pub use waxseal_autolock::LocalNodeState;
 use waxseal_autolock::backup::FileKey;
-use waxseal_ca::rotation::UnsignedRoot;
+use waxseal_ca::{JoinToken, rotation::UnsignedRoot};
 use waxseal_cluster::{
     objects::{ClusterSpec, ContainerSpec, GenericResource, NodeReport},
     plan::MemberView,
@@ -61,6 +61,10 @@ pub trait NodeControl: Send + Sync {
     }
     /// Gives this manager the address (`host:port`) of another manager to connect to.
     async fn contact_manager(&self, addr: String) -> Result<(), ClusterError>;
+    /// Makes this worker rejoin through the manager at `addr`. Returns after the first attempt.
+    async fn rejoin(&self, addr: String, token: JoinToken) -> Result<(), ClusterError>;
+    /// Returns the progress of [`NodeControl::rejoin`].
+    fn rejoin_progress(&self) -> RejoinProgress;
     /// Returns true if an external CA at one of these URLs responds with a server certificate that
     /// chains to `root` (PEM).
     async fn reaches_signer(&self, urls: Vec<String>, root: Vec<u8>) -> Result<bool, ClusterError>;

@@ -473,6 +473,16 @@ impl NodeControl for FakeCluster {
         Ok(())
     }
 
+    async fn rejoin(&self, _: String, _: waxseal_ca::JoinToken) -> Result<(), ClusterError> {
+        Err(ClusterError::InvalidArgument(
+            "only a worker can rejoin".to_owned(),
+        ))
+    }
+
+    fn rejoin_progress(&self) -> waxseal_api_types::nodes::RejoinProgress {
+        Default::default()
+    }
+
     async fn reaches_signer(&self, _: Vec<String>, _: Vec<u8>) -> Result<bool, ClusterError> {
         Ok(self.lock().signer.is_some())
     }

@@ -1,5 +1,5 @@
 //! `/waxseal/v1/returns`: nodes that rejoin by proving possession of their key, or that are waiting
-//! for approval.
+//! for approval. `/waxseal/v1/rejoin` starts such a rejoin on a worker.
 //!
 //! Errors are problem documents (RFC 9457).
 
@@ -8,13 +8,15 @@ use std::time::Duration;
 use axum::{extract::State, response::Response};
 use http::StatusCode;
 use waxseal_api_types::nodes::{
-    Approval, Approvals, ApproveRequest, PossibleClone, ReturnWindowRequest, ReturningNode,
-    Returns, UnsavedValue, Waiting,
+    Approval, Approvals, ApproveRequest, PossibleClone, RejoinProgress, RejoinRequest,
+    ReturnWindowRequest, ReturningNode, Returns, UnsavedValue, Waiting,
 };
+use waxseal_ca::JoinToken;
 use waxseal_cluster::{
-    awaits_approval, hostname,
+    Lookup, awaits_approval, hostname,
     objects::{
-        ApproveRestored, ApproveReturn, Node, SetReturnWindow, SetUnsavedValues, command::Op,
+        ApproveRestored, ApproveReturn, Node, SetReturnWindow, SetUnsavedValues,
+        api_client::Credential, command::Op,
     },
     timestamp,
     trust::{
@@ -24,6 +26,7 @@ use waxseal_cluster::{
 };
 
 use crate::{
+    docker::swarm::normalize_remote_addr,
     http::{
         error::{ApiError, Code, Problem},
         extract::{Caller, Id, Json},
@@ -34,8 +37,24 @@ use crate::{
     json::common::timestamp_text,
 };
 
+/// Minimum number of hex digits to approve an unverified key. Nobody can generate a second key with
+/// the same 64 bits while a node waits.
+const MIN_KEY_DIGITS: usize = 16;
+
 pub(crate) fn routes() -> Routes {
     Routes::new()
+        .post(
+            "/waxseal/v1/rejoin",
+            Permission::Audited("node.rejoin"),
+            doc("Make this worker rejoin a recovered cluster").returns::<RejoinProgress>(),
+            start_rejoin,
+        )
+        .get(
+            "/waxseal/v1/rejoin",
+            Permission::Admin,
+            doc("Show the progress of this worker's rejoin").returns::<RejoinProgress>(),
+            progress,
+        )
         .get(
             "/waxseal/v1/returns",
             Permission::Admin,
@@ -62,6 +81,28 @@ pub(crate) fn routes() -> Routes {
                 .returns::<Approvals>(),
             approve_restored,
         )
+}
+
+async fn start_rejoin(
+    State(api): State<ApiState>,
+    Caller(actor): Caller,
+    Json(body): Json<RejoinRequest>,
+) -> Result<Response, Problem> {
+    // The new managers can run anything as root on this host.
+    let credential = actor.client.and_then(|it| it.credential);
+    if !matches!(credential, None | Some(Credential::Socket(_))) {
+        let text = "a node can be told to rejoin only through a local socket; run this on its host";
+        return Err(ApiError::denied(text).into());
+    }
+    let addr = normalize_remote_addr(&body.addr)?;
+    let token = JoinToken::parse(&body.token.in_one_line());
+    let token = token.map_err(|error| ApiError::bad_request(error.to_string()))?;
+    api.node.rejoin(addr, token).await.map_err(ApiError::from)?;
+    progress(State(api)).await
+}
+
+async fn progress(State(api): State<ApiState>) -> Result<Response, Problem> {
+    Ok(respond::ok(&api.node.rejoin_progress())?)
 }
 
 async fn list(State(api): State<ApiState>) -> Result<Response, Problem> {
@@ -101,6 +142,7 @@ fn rejoining_node(
         asked_at: timestamp_text(pending.asked_at.as_ref()),
         reason: pending.reason.clone(),
         approved: !holds.contains(&Hold::KeyApproval),
+        is_unverified: pending.is_unverified,
     });
     let possible_clone = rejoin::possible_clone(node, now).map(|clone| PossibleClone {
         serial: hex::encode(&clone.serial),
@@ -138,14 +180,33 @@ fn rejoining_node(
     });
     shown.then(|| ReturningNode {
         node_id: node.id.clone(),
-        hostname: hostname(node).to_owned(),
+        hostname: shown_hostname(node).to_owned(),
         waiting,
         possible_clone,
         restored,
-        cannot_report_values: restored && !node.reports_values(),
+        cannot_report_values: restored
+            && !node.reports_values()
+            && !rejoin::has_unverified_key(node, now),
         unsaved_values: unsaved.collect(),
         has_unlisted_values: held.is_some_and(|it| it.is_partial),
     })
+}
+
+/// Returns a node's hostname, or the one that it claims if it has never described itself.
+fn shown_hostname(node: &Node) -> &str {
+    match (&node.description, &node.pending_return) {
+        (None, Some(pending)) => &pending.hostname,
+        _ => hostname(node),
+    }
+}
+
+/// Finds a node, also by the hostname that it claims. Its key decides whether it is the right one.
+fn find_waiting(state: &waxseal_cluster::State, name: &str) -> Lookup<Node> {
+    let claimant = state.nodes().find(|it| shown_hostname(it) == name);
+    match (state.find_node(name), claimant) {
+        (Lookup::NotFound, Some(node)) => Lookup::Found(node.clone()),
+        (found, _) => found,
+    }
 }
 
 async fn set_window(
@@ -174,9 +235,7 @@ async fn approve(
     Json(body): Json<ApproveRequest>,
 ) -> Result<Response, Problem> {
     check_level(&api).await?;
-    let node = api
-        .find("node", &id, |state, id| state.find_node(id))
-        .await?;
+    let node = api.find("node", &id, find_waiting).await?;
     let now = api.node.now();
     let pending = rejoin::pending_rejoin(&node, &timestamp(now));
     let readmit = Op::ApproveRestored(ApproveRestored {
@@ -227,6 +286,14 @@ async fn approve(
     };
     let key = hex::encode(&pending.public_key_digest);
     let said = body.key.trim_start_matches("sha256:").to_ascii_lowercase();
+    if pending.is_unverified && said.len() < MIN_KEY_DIGITS {
+        return Err(refuse(format!(
+            "the cluster can't verify the key of node {}; add --key with at least \
+             {MIN_KEY_DIGITS} digits of the key that `waxseal status` shows on that node",
+            node.id
+        ))
+        .into());
+    }
     if !key.starts_with(&said) {
         return Err(refuse(format!(
             "node {} is waiting with key sha256:{key}, which doesn't match the key you specified; \
@@ -257,9 +324,11 @@ async fn approve_restored(
     State(api): State<ApiState>,
     Caller(actor): Caller,
 ) -> Result<Response, Problem> {
-    let waiting = |state: &waxseal_cluster::State| {
+    let now = timestamp(api.node.now());
+    let waiting = move |state: &waxseal_cluster::State| {
         let nodes = state
             .nodes()
+            .filter(|it| !rejoin::has_unverified_key(it, &now))
             .filter(|it| awaits_approval(it) || state.has_saved_all(it));
         nodes.map(|node| node.id.clone()).collect::<Vec<_>>()
     };
@@ -328,6 +397,7 @@ mod tests {
             node_id: id.clone(),
             pending: Some(pending),
             clone: None,
+            adds_node: false,
         });
         cluster.propose(Actor::default(), op).await.unwrap();
         (cluster, id)
@@ -350,6 +420,38 @@ mod tests {
         assert_eq!(status, 400);
         let detail = body["detail"].as_str().unwrap();
         assert!(detail.contains("sha256:abab"), "{detail}");
+    }
+
+    #[tokio::test]
+    async fn an_unverified_key_is_approved_only_by_name_and_with_a_long_prefix() {
+        let cluster = FakeCluster::manager().await;
+        let op = Op::NoteReturn(NoteReturn {
+            node_id: "0123456789abcdefghijklmno".to_owned(),
+            pending: Some(PendingReturn {
+                public_key_digest: vec![0xab; 32],
+                is_unverified: true,
+                hostname: "lost".to_owned(),
+                ..PendingReturn::default()
+            }),
+            clone: None,
+            adds_node: true,
+        });
+        cluster.propose(Actor::default(), op).await.unwrap();
+        let all = call(&cluster, "returns/approve-restored", Some(&json!({}))).await;
+        assert_eq!(all, (200, json!({"node_ids": []})));
+        for (key, status) in [
+            ("", 400),
+            ("sha256:abababababababa", 400),
+            ("abababababababac", 400),
+            ("abababababababab", 200),
+        ] {
+            let body = json!({ "key": key });
+            let response = call(&cluster, "nodes/lost/approve", Some(&body)).await;
+            assert_eq!(response.0, status, "{key}: {response:?}");
+            let shown = &call(&cluster, "returns", None).await.1["nodes"][0];
+            assert_eq!(shown["waiting"]["approved"], status == 200, "{key}");
+            assert_eq!(shown["restored"], status != 200, "{key}");
+        }
     }
 
     #[tokio::test]

@@ -3,7 +3,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::DateTime;
+use crate::{Concealed, DateTime};
 
 /// The nodes that are waiting to rejoin or may have been copied.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
@@ -101,6 +101,35 @@ pub struct Waiting {
     pub asked_at: DateTime,
     pub reason: String,
     pub approved: bool,
+    /// True if the cluster can't verify the key, so that an approval must specify it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_unverified: bool,
+}
+
+/// Makes this worker rejoin a cluster that was recovered from an older state.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct RejoinRequest {
+    /// A manager's address. The port is optional.
+    pub addr: String,
+    /// The recovered cluster's join token.
+    pub token: Concealed,
+}
+
+/// The progress of this worker's last request to rejoin since its daemon started.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct RejoinProgress {
+    pub node_id: String,
+    /// True while the node repeats its request, usually because its key needs approval.
+    pub is_pending: bool,
+    /// True once a manager has accepted the request.
+    pub is_accepted: bool,
+    pub has_session: bool,
+    /// What the node is waiting for, if anything.
+    pub waits_for: Option<String>,
+    /// The reason that the node can't rejoin.
+    pub error: Option<String>,
 }
 
 /// Evidence that a second host is using a node's identity.
@@ -129,7 +158,8 @@ pub struct ReturnWindowRequest {
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct ApproveRequest {
-    /// The key digest from `/waxseal/v1/returns`, or a prefix. An empty string accepts any key.
+    /// The key digest from `/waxseal/v1/returns`, or a prefix. An empty string accepts any key,
+    /// unless the cluster can't verify that key.
     pub key: String,
     /// Lets the node rejoin after a recovery even if that erases values that the managers lack.
     #[serde(skip_serializing_if = "std::ops::Not::not")]

@@ -14,7 +14,7 @@
 //! | time, within 5 minutes of the manager's clock | replaying the proof at another time |
 //!
 //! The manager calls [`decide_reclaim`], a pure function of the cluster state that returns what to
-//! record.
+//! record. If the node also has a valid join token, it calls [`decide_reclaim_with_token`].
 
 use std::fmt;
 
@@ -220,6 +220,18 @@ pub trait ReclaimTable {
     fn may_have_lost(&self, _certificate: &NodeIdentity) -> bool {
         false
     }
+    /// Returns whether the cluster has a record of a certificate with this serial number.
+    fn has_record(&self, _serial: &Serial) -> bool {
+        false
+    }
+    /// Returns whether a node has no valid certificate because an operator revoked it.
+    fn is_node_revoked(&self, _node_id: &str) -> bool {
+        false
+    }
+    /// Returns whether a node has a session.
+    fn is_online(&self, _node_id: &str) -> bool {
+        false
+    }
 }
 
 /// The state that the decision depends on.
@@ -262,6 +274,9 @@ pub enum ReclaimWait {
     /// The certificate has no record. It is newer than a recovered state, or it is forged.
     #[error("the cluster has no record of its certificate")]
     Unrecorded,
+    /// The node has a join token, but nothing links its key to its ID.
+    #[error("the cluster can't verify its previous certificate")]
+    Unverified,
 }
 
 /// The decision on a request.
@@ -273,8 +288,8 @@ pub enum ReclaimDecision {
         node_id: String,
         /// Serial number of the certificate that the node presented.
         presented: Serial,
-        /// Serial of the node's latest certificate. Record the decision only if this hasn't
-        /// changed.
+        /// Serial of the node's latest certificate, or `presented` if its record has none. Record
+        /// the decision only if this hasn't changed.
         expected: Serial,
         /// The verified request.
         csr: Csr,
@@ -333,14 +348,15 @@ pub enum ReclaimRefusal {
     OtherCluster,
     /// The issuer isn't one of this cluster's current or previous CAs.
     #[error(
-        "the node's previous certificate was not issued by this cluster; run `docker swarm leave \
-         --force` on the node, then join with a token from this cluster"
+        "the node's previous certificate was not issued by this cluster; run `waxseal node rejoin` \
+         on a worker, or run `docker swarm leave --force` on a manager and join again"
     )]
     UnknownIssuer,
     /// The issuer's key is compromised.
     #[error(
         "the node's previous certificate cannot be trusted because its root was marked as \
-         compromised; run `docker swarm leave --force` on the node, then join with a token"
+         compromised; run `waxseal node rejoin` on a worker, or run `docker swarm leave --force` \
+         on a manager and join again"
     )]
     CompromisedIssuer,
     /// The signature was made with a different key or for a different connection or request.
@@ -391,6 +407,24 @@ pub enum ReclaimRefusal {
     /// The new key is the same as the old key or belongs to another node.
     #[error("the certificate request uses a key that is already in use; generate a new key")]
     KeyInUse,
+    /// A manager's ID was presented with a join token.
+    #[error(
+        "node {node_id} is a manager, and only workers can rejoin with a token; run `docker swarm \
+         leave --force` on that node, then join again"
+    )]
+    Manager {
+        /// The node ID.
+        node_id: String,
+    },
+    /// The caller can't prove that it is the node, and that node has a session.
+    #[error(
+        "node {node_id} is online with a different certificate; if `waxseal node ls` still shows \
+         it as ready in a minute, run `docker swarm leave --force` on this host and join again"
+    )]
+    Online {
+        /// The node ID.
+        node_id: String,
+    },
 }
 
 /// Decides whether a node that proves possession of its old key gets a new certificate.
@@ -405,12 +439,78 @@ pub fn decide_reclaim(
     }
 }
 
-fn decide(
+/// Decides on a worker that also has a valid join token, which the caller must have checked.
+///
+/// Returns `None` if the cluster recognizes the worker's key, so that the worker can continue like
+/// any other. The token doesn't prove which node this is, so any other key needs approval.
+pub fn decide_reclaim_with_token(
     request: &ReclaimRequest<'_>,
     view: &ReclaimView<'_>,
     now: OffsetDateTime,
-) -> Result<ReclaimDecision, ReclaimRefusal> {
-    // 1. Run the cheap checks first: the channel binding, the time, and the cluster ID.
+) -> Option<ReclaimDecision> {
+    decide_with_token(request, view, now).unwrap_or_else(|it| Some(ReclaimDecision::Refuse(it)))
+}
+
+fn decide_with_token(
+    request: &ReclaimRequest<'_>,
+    view: &ReclaimView<'_>,
+    now: OffsetDateTime,
+) -> Result<Option<ReclaimDecision>, ReclaimRefusal> {
+    let (identity, presented) = check_proof(request, view, now)?;
+    let (nodes, node_id) = (view.nodes, identity.node_id.clone());
+    // 1. A token doesn't override a removal or a revocation, and it never admits a manager.
+    let record = eligible_record(&identity, view)?;
+    if nodes.is_node_revoked(&node_id) {
+        return Err(ReclaimRefusal::Revoked { node_id });
+    }
+    if identity.role == Role::Manager || record.iter().any(|it| it.role == Role::Manager) {
+        return Err(ReclaimRefusal::Manager { node_id });
+    }
+    // 2. A recorded certificate from a trusted issuer needs nothing else.
+    let is_current = (record.iter()).any(|it| is_current(it, &node_id, &presented, view));
+    if is_current && find_issuer(request.certificate, view.issuers).is_ok() {
+        return Ok(None);
+    }
+    // 3. Never replace the certificate of a node that is online. An approved key may have opened
+    //    that session itself.
+    let newest = record.as_ref().and_then(|it| it.newest);
+    let is_approved = record.is_some_and(|it| it.approved == Some(presented.public_key));
+    match (nodes.is_online(&node_id), is_approved) {
+        (true, false) => return Err(ReclaimRefusal::Online { node_id }),
+        (true, true) if newest.is_some() => return Ok(None),
+        _ => {}
+    }
+    if !is_current && nodes.has_record(&presented.serial) {
+        return Err(possible_clone(&identity));
+    }
+    // 4. Issue a certificate once an operator has approved the old key.
+    let csr = check_new_key(request, &node_id, &presented, view)?;
+    let key = csr.public_key_digest();
+    Ok(Some(if newest.is_some_and(|it| it.public_key == key) {
+        ReclaimDecision::Again { node_id, key }
+    } else if is_approved {
+        ReclaimDecision::Grant {
+            node_id,
+            presented: presented.serial,
+            expected: newest.unwrap_or(presented).serial,
+            csr,
+        }
+    } else {
+        ReclaimDecision::Wait {
+            node_id,
+            presented,
+            reason: ReclaimWait::Unverified,
+        }
+    }))
+}
+
+/// Checks that the caller has the key of the certificate that it presents, whoever issued it.
+fn check_proof(
+    request: &ReclaimRequest<'_>,
+    view: &ReclaimView<'_>,
+    now: OffsetDateTime,
+) -> Result<(NodeIdentity, KnownCertificate), ReclaimRefusal> {
+    // Run the cheap checks first: the channel binding, the time, and the cluster ID.
     let binding = view.binding.ok_or(ReclaimRefusal::NoBinding)?;
     check_time(request.unix_seconds, now)?;
     if request.certificate.len() > MAX_CERTIFICATE_BYTES {
@@ -421,7 +521,6 @@ fn decide(
     if identity.cluster_id != view.cluster_id {
         return Err(ReclaimRefusal::OtherCluster);
     }
-    // 2. Verify the proof first, so that an unauthenticated caller learns nothing about any node.
     let statement = ReclaimStatement {
         binding,
         csr_pem: request.csr_pem,
@@ -432,33 +531,38 @@ fn decide(
     if !statement.is_signed(request.signature, &leaf) {
         return Err(ReclaimRefusal::BadProof);
     }
-    // 3. The issuer must be one of the cluster's known CAs.
-    let (issuer, old_key) = find_issuer(&leaf, view.issuers)?;
-    if issuer.compromised {
-        return Err(ReclaimRefusal::CompromisedIssuer);
-    }
+    let key = PublicKeyDigest::of_certificate_der(&leaf);
     let presented = KnownCertificate {
         serial: identity.serial,
-        public_key: old_key,
+        public_key: key.map_err(|_| IdentityError::Malformed)?,
     };
-    // 4. Check the node's current record.
-    let record = eligible_record(&identity, view)?;
+    Ok((identity, presented))
+}
+
+fn decide(
+    request: &ReclaimRequest<'_>,
+    view: &ReclaimView<'_>,
+    now: OffsetDateTime,
+) -> Result<ReclaimDecision, ReclaimRefusal> {
+    // 1. Verify the proof first, so that an unauthenticated caller learns nothing about any node.
+    let (identity, presented) = check_proof(request, view, now)?;
+    // 2. The issuer must be one of the cluster's known CAs.
+    let issuer = find_issuer(request.certificate, view.issuers)?;
+    // 3. Check the node's current record.
+    let Some(record) = eligible_record(&identity, view)? else {
+        let node_id = identity.node_id;
+        return Err(ReclaimRefusal::Removed { node_id });
+    };
     let Some(newest) = record.newest else {
         return Err(possible_clone(&identity));
     };
-    let is_unrecorded = newest != presented
-        && record.in_use != Some(presented)
-        && !view.nodes.is_unused(&identity.node_id, &presented);
+    let is_unrecorded = !is_current(&record, &identity.node_id, &presented, view);
     if is_unrecorded && !view.nodes.may_have_lost(&identity) {
         return Err(possible_clone(&identity));
     }
-    // 5. Check the new key.
-    let csr = Csr::parse(request.csr_pem)?;
-    let new_key = csr.public_key_digest();
-    let holder = view.nodes.node_of_key(&new_key);
-    if new_key == old_key || holder.is_some_and(|holder| holder != identity.node_id) {
-        return Err(ReclaimRefusal::KeyInUse);
-    }
+    // 4. Check the new key.
+    let csr = check_new_key(request, &identity.node_id, &presented, view)?;
+    let (old_key, new_key) = (presented.public_key, csr.public_key_digest());
     let former = record
         .last_reclaim
         .filter(|former| former.presented == presented.serial && newest != presented);
@@ -468,7 +572,7 @@ fn decide(
             key: new_key,
         });
     }
-    // 6. No approval is needed within the rejoin window.
+    // 5. No approval is needed within the rejoin window.
     let reason = match former {
         _ if is_unrecorded => Some(ReclaimWait::Unrecorded),
         Some(former) if is_retry(&former, request.addr, now) => None,
@@ -490,6 +594,32 @@ fn decide(
     }
 }
 
+/// Returns whether the cluster has recorded this certificate, and the node hasn't replaced it.
+fn is_current(
+    record: &ReclaimRecord,
+    node_id: &str,
+    presented: &KnownCertificate,
+    view: &ReclaimView<'_>,
+) -> bool {
+    [record.newest, record.in_use].contains(&Some(*presented))
+        || view.nodes.is_unused(node_id, presented)
+}
+
+fn check_new_key(
+    request: &ReclaimRequest<'_>,
+    node_id: &str,
+    presented: &KnownCertificate,
+    view: &ReclaimView<'_>,
+) -> Result<Csr, ReclaimRefusal> {
+    let csr = Csr::parse(request.csr_pem)?;
+    let key = csr.public_key_digest();
+    let holder = view.nodes.node_of_key(&key);
+    if key == presented.public_key || holder.is_some_and(|holder| holder != node_id) {
+        return Err(ReclaimRefusal::KeyInUse);
+    }
+    Ok(csr)
+}
+
 fn check_time(unix_seconds: i64, now: OffsetDateTime) -> Result<(), ReclaimRefusal> {
     let there =
         OffsetDateTime::from_unix_timestamp(unix_seconds).map_err(|_| ReclaimRefusal::BadProof)?;
@@ -500,35 +630,35 @@ fn check_time(unix_seconds: i64, now: OffsetDateTime) -> Result<(), ReclaimRefus
     Ok(())
 }
 
-/// Returns the known issuer that signed this certificate, and the certificate's key digest.
+/// Returns the known issuer that signed this certificate, unless it is compromised.
 fn find_issuer<'i>(
-    leaf: &CertificateDer<'_>,
+    leaf: &[u8],
     issuers: &'i [KnownIssuer],
-) -> Result<(&'i KnownIssuer, PublicKeyDigest), ReclaimRefusal> {
+) -> Result<&'i KnownIssuer, ReclaimRefusal> {
     let Ok(([], certificate)) = X509Certificate::from_der(leaf) else {
         return Err(IdentityError::Malformed.into());
     };
-    let key = PublicKeyDigest::of_spki(certificate.public_key().raw);
     let signed = |known: &&KnownIssuer| is_signed_by(&certificate, &known.issuer);
     // A root that was used twice has two records. It is compromised if either record is marked.
     let mut found = issuers.iter().filter(signed);
     let first = found.next().ok_or(ReclaimRefusal::UnknownIssuer)?;
-    Ok((found.find(|known| known.compromised).unwrap_or(first), key))
+    if first.compromised || found.any(|known| known.compromised) {
+        return Err(ReclaimRefusal::CompromisedIssuer);
+    }
+    Ok(first)
 }
 
+/// Returns the node's record, or `None` if the cluster has never heard of the node.
 fn eligible_record(
     identity: &NodeIdentity,
     view: &ReclaimView<'_>,
-) -> Result<ReclaimRecord, ReclaimRefusal> {
+) -> Result<Option<ReclaimRecord>, ReclaimRefusal> {
     let node_id = || identity.node_id.clone();
     if view.nodes.is_removed(&identity.node_id) {
         return Err(ReclaimRefusal::Removed { node_id: node_id() });
     }
-    let record = view
-        .nodes
-        .node(&identity.node_id)
-        .ok_or_else(|| ReclaimRefusal::Removed { node_id: node_id() })?;
-    if !record.accepted {
+    let record = view.nodes.node(&identity.node_id);
+    if record.as_ref().is_some_and(|it| !it.accepted) {
         return Err(ReclaimRefusal::NotAccepted { node_id: node_id() });
     }
     if view.nodes.is_revoked(&identity.serial) {

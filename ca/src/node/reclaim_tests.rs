@@ -29,6 +29,9 @@ struct Table {
     removed: RefCell<Vec<String>>,
     revoked: Vec<Serial>,
     managed_since: Option<OffsetDateTime>,
+    recorded: Vec<Serial>,
+    is_node_revoked: bool,
+    is_online: bool,
 }
 
 impl ReclaimTable for Table {
@@ -53,6 +56,18 @@ impl ReclaimTable for Table {
 
     fn managed_since(&self) -> Option<OffsetDateTime> {
         self.managed_since
+    }
+
+    fn has_record(&self, serial: &Serial) -> bool {
+        self.recorded.contains(serial)
+    }
+
+    fn is_node_revoked(&self, _: &str) -> bool {
+        self.is_node_revoked
+    }
+
+    fn is_online(&self, _: &str) -> bool {
+        self.is_online
     }
 }
 
@@ -110,6 +125,18 @@ impl World {
 
     /// Applies `change` to a valid request and returns the decision.
     fn decide_with(&self, change: impl FnOnce(&mut Sent)) -> ReclaimDecision {
+        self.ask(change, decide_reclaim)
+    }
+
+    fn decide_with_token(&self) -> Option<ReclaimDecision> {
+        self.ask(|_| {}, decide_reclaim_with_token)
+    }
+
+    fn ask<T>(
+        &self,
+        change: impl FnOnce(&mut Sent),
+        decide: fn(&ReclaimRequest<'_>, &ReclaimView<'_>, OffsetDateTime) -> T,
+    ) -> T {
         let csr_pem = self.new_key.csr_pem().unwrap();
         let mut sent = Sent {
             certificate: self.old.der.to_vec(),
@@ -150,7 +177,7 @@ impl World {
             window: self.window,
             binding: sent.binding.as_ref(),
         };
-        decide_reclaim(&request, &view, self.now)
+        decide(&request, &view, self.now)
     }
 
     fn decide(&self) -> ReclaimDecision {
@@ -476,4 +503,110 @@ fn a_p384_key_can_sign_the_proof() {
     world.record().newest = Some(known);
     assert!(granted(&world.decide()));
     assert_eq!(chain_from_pem(world.old.pem.as_bytes()).unwrap().len(), 1);
+}
+
+type Change = fn(&mut World);
+
+/// Each way in which a cluster can be unable to verify the old key.
+const UNVERIFIABLE: [Change; 4] = [
+    |world| world.issuers.clear(),
+    |world| world.issuers[0].compromised = true,
+    |world| {
+        let other = Some(known(2, &NodeKey::generate().unwrap()));
+        (world.record().newest, world.record().in_use) = (other, other);
+    },
+    |world| (world.record().newest, world.record().in_use) = (None, None),
+];
+
+fn changed(changes: &[Change]) -> World {
+    let mut world = World::new();
+    changes.iter().for_each(|change| change(&mut world));
+    world
+}
+
+fn approve(world: &mut World) {
+    world.record().approved = Some(world.old_key.public_key_digest());
+}
+
+#[test]
+fn neither_a_token_nor_an_approval_admits_a_removed_or_revoked_node_or_a_manager() {
+    let node_id = || "n1".to_owned();
+    let cases: [(Change, _); 6] = [
+        (
+            |world| world.table.removed.borrow_mut().push("n1".to_owned()),
+            ReclaimRefusal::Removed { node_id: node_id() },
+        ),
+        (
+            |world| world.table.revoked.push(serial(1)),
+            ReclaimRefusal::Revoked { node_id: node_id() },
+        ),
+        (
+            |world| world.table.is_node_revoked = true,
+            ReclaimRefusal::Revoked { node_id: node_id() },
+        ),
+        (
+            |world| world.record().role = Role::Manager,
+            ReclaimRefusal::Manager { node_id: node_id() },
+        ),
+        (
+            |world| {
+                let (manager, csr) = (profile("n1", Role::Manager), csr(&world.old_key));
+                world.old = world.root.issue(&manager, &csr, serial(1), NOW).unwrap();
+            },
+            ReclaimRefusal::Manager { node_id: node_id() },
+        ),
+        (
+            |world| world.old_key = NodeKey::generate().unwrap(),
+            ReclaimRefusal::BadProof,
+        ),
+    ];
+    for (change, expected) in cases {
+        for state in UNVERIFIABLE.into_iter().chain([(|_| {}) as Change]) {
+            let decision = changed(&[state, change, approve]).decide_with_token();
+            assert_eq!(refused(decision.unwrap()), expected);
+        }
+    }
+}
+
+#[test]
+fn a_token_does_not_revive_a_replaced_certificate() {
+    let mut world = changed(&[UNVERIFIABLE[2], approve]);
+    world.table.recorded.push(serial(1));
+    let refusal = refused(world.decide_with_token().unwrap());
+    assert!(matches!(refusal, ReclaimRefusal::PossibleClone { .. }));
+}
+
+#[test]
+fn a_token_never_replaces_the_certificate_of_a_node_that_is_online() {
+    for change in &UNVERIFIABLE[..3] {
+        let mut world = changed(&[*change, |world| world.table.is_online = true]);
+        let refusal = refused(world.decide_with_token().unwrap());
+        assert!(matches!(refusal, ReclaimRefusal::Online { .. }));
+        approve(&mut world);
+        assert_eq!(world.decide_with_token(), None);
+    }
+}
+
+#[test]
+fn a_key_that_cannot_be_verified_needs_its_own_approval() {
+    let unknown = changed(&[|world| world.table.nodes.clear()]).decide_with_token();
+    assert_eq!(waits(unknown.unwrap()), ReclaimWait::Unverified);
+    for change in UNVERIFIABLE {
+        let mut world = changed(&[change]);
+        world.record().approved = Some(world.new_key.public_key_digest());
+        let decision = world.decide_with_token().unwrap();
+        assert_eq!(waits(decision), ReclaimWait::Unverified);
+        approve(&mut world);
+        assert!(granted(&world.decide_with_token().unwrap()));
+        // The grant uses up the approval, but the node can ask again if the response is lost.
+        world.record().approved = None;
+        world.record().newest = Some(known(3, &world.new_key));
+        let decision = world.decide_with_token();
+        assert!(matches!(decision, Some(ReclaimDecision::Again { .. })));
+    }
+}
+
+#[test]
+fn a_recorded_key_with_a_token_needs_no_approval_and_keeps_its_certificate() {
+    assert_eq!(World::new().decide_with_token(), None);
 }

@@ -203,15 +203,15 @@ pub struct FormerRoot<'a> {
 pub enum NoRootPath {
     /// The root never belonged to this cluster, or its record was deleted.
     #[error(
-        "this cluster has no record of the root that the node trusts; run `docker swarm leave \
-         --force` on the node, then join with a token from this cluster"
+        "this cluster has no record of the root that the node trusts; run `waxseal node rejoin` on \
+         a worker, or run `docker swarm leave --force` on a manager and join again"
     )]
     UnknownRoot,
     /// A cross-signed certificate on the path was deleted.
     #[error(
         "there is no path from the root that the node trusts to the cluster's current root \
-         because the old root was compromised or was replaced too long ago; run `docker swarm \
-         leave --force` on the node, then join with a token"
+         because the old root was compromised or was replaced too long ago; run `waxseal node \
+         rejoin` on a worker, or `docker swarm leave --force` and join again"
     )]
     Dropped,
 }

@@ -10,7 +10,7 @@ use waxseal_cluster::objects::{NodeReport, TaskStatus};
 
 use crate::{
     context::{AgentConfig, AgentContext},
-    node_certificate::{history::keep_records, rejoin::check_manager, renew::run_renewals},
+    node_certificate::{history::keep_records, rejoin::check_manager, token_rejoin::Rejoins},
     session::{hold_sessions, managers::ManagerAddress},
     status::AgentStatus,
     task_identity::{release_containers, tend_identities},
@@ -36,6 +36,7 @@ pub enum StartError {
 pub struct Agent {
     context: Arc<AgentContext>,
     leaving: CancellationToken,
+    rejoins: Rejoins,
     sessions: AbortOnDropHandle<()>,
     managers: AbortOnDropHandle<()>,
     renewals: AbortOnDropHandle<()>,
@@ -66,6 +67,7 @@ impl Agent {
         let versions = deliver_versions(Arc::clone(&context), context.assigned.subscribe());
         let worker = Worker::new(Arc::clone(&context), assignments, leaving.clone());
         let refreshing = Arc::clone(&context);
+        let (rejoins, renewals) = Rejoins::with_renewals(Arc::clone(&context));
         Ok(Agent {
             managers: AbortOnDropHandle::new(tokio::spawn(async move {
                 match keep_records(&refreshing).await {}
@@ -74,11 +76,12 @@ impl Agent {
                 Arc::clone(&context),
                 assigned,
             ))),
-            renewals: AbortOnDropHandle::new(tokio::spawn(run_renewals(Arc::clone(&context)))),
+            renewals: AbortOnDropHandle::new(tokio::spawn(renewals)),
             worker: AbortOnDropHandle::new(tokio::spawn(worker.run())),
             versions: AbortOnDropHandle::new(tokio::spawn(async { match versions.await {} })),
             identities: AbortOnDropHandle::new(tokio::spawn(async { match identities.await {} })),
             leaving,
+            rejoins,
             context,
         })
     }
@@ -102,6 +105,11 @@ impl Agent {
     /// Returns a handle for requesting certificate renewals.
     pub fn renewals(&self) -> Renewals {
         Renewals(Arc::clone(&self.context))
+    }
+
+    /// Returns a handle for rejoining with a join token.
+    pub fn rejoins(&self) -> Rejoins {
+        self.rejoins.clone()
     }
 
     /// Replaces the list of managers, such as after all known managers are lost. The next session

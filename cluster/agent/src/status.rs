@@ -18,6 +18,8 @@ pub struct AgentStatus {
     pub node: Option<Arc<Node>>,
     /// The time of the next certificate renewal, and the error from the last attempt.
     pub renewal: RenewalStatus,
+    /// The state of the last `waxseal node rejoin` since the agent started.
+    pub rejoin: Option<RejoinStatus>,
     /// A sentence describing each manager request that this node is ignoring.
     pub ignored: Vec<&'static str>,
     /// How far this node's clock was ahead of the leader's at the last heartbeat.
@@ -73,6 +75,17 @@ impl SessionStatus {
             SessionStatus::Connecting | SessionStatus::Registered { .. } => None,
         }
     }
+}
+
+/// State of a rejoin with a join token.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RejoinStatus {
+    /// The agent keeps asking. The message describes what it is waiting for.
+    Waiting(String),
+    /// The agent has stopped asking because of this error.
+    Failed(String),
+    /// The manager accepted the request, and this node now trusts that manager's cluster.
+    Accepted,
 }
 
 /// State of certificate renewal.

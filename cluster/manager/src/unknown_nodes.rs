@@ -24,8 +24,8 @@ impl UnknownNodes {
             tracing::warn!(
                 node = %node_id, %addr,
                 "rejected an unknown node, which may have joined after the backup that this \
-                 cluster was restored from; run `docker swarm leave --force` on it, then join it \
-                 again"
+                 cluster was restored from; run `waxseal node rejoin` on a Waxseal worker, or run \
+                 `docker swarm leave --force` on any other node, then join it again"
             );
         }
     }

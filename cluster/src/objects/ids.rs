@@ -33,6 +33,11 @@ pub fn new_id(random: [u8; 17]) -> String {
     digits[1..26].iter().collect()
 }
 
+/// Returns true if [`new_id`] could have returned this text.
+pub(crate) fn is_object_id(text: &str) -> bool {
+    text.len() == 25 && (text.bytes()).all(|it| it.is_ascii_digit() || it.is_ascii_lowercase())
+}
+
 #[cfg(test)]
 mod tests {
     use super::new_id;

@@ -460,6 +460,7 @@ fn an_approval_admits_only_the_approved_key() {
         node_id: "n5".into(),
         pending: Some(pending),
         clone: None,
+        adds_node: false,
     };
     run(&mut state, Op::NoteReturn(op)).unwrap();
     assert_eq!(decide(&state, 9), Admission::Wait(Hold::KeyApproval));

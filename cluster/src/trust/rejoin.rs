@@ -67,6 +67,12 @@ pub fn pending_rejoin<'n>(node: &'n Node, now: &Timestamp) -> Option<&'n Pending
     node.pending_return.as_ref().filter(is_live)
 }
 
+/// Returns true if the node is waiting with a key that the cluster can't verify. An operator must
+/// then name both the node and the key.
+pub fn has_unverified_key(node: &Node, now: &Timestamp) -> bool {
+    pending_rejoin(node, now).is_some_and(|it| it.is_unverified)
+}
+
 /// Returns the record of another host that presented this node's certificate, unless it expired.
 pub fn possible_clone<'n>(node: &'n Node, now: &Timestamp) -> Option<&'n PossibleClone> {
     let life = i64::try_from(CLONE_RECORD_LIFETIME.as_secs()).unwrap_or(i64::MAX);
@@ -148,9 +154,14 @@ fn certificate_problem(node: &Node, cluster: &Cluster, now: &Timestamp) -> Optio
     let id = &node.id;
     if let Some(pending) = pending_rejoin(node, now) {
         let (addr, reason) = (&pending.addr, &pending.reason);
+        let key = if pending.is_unverified {
+            " --key KEY"
+        } else {
+            ""
+        };
         return Some(format!(
             "waiting for approval to rejoin from {addr} ({reason}); run `waxseal node approve \
-             {id}`"
+             {id}{key}`"
         ));
     }
     if node_state(node) == NodeState::Ready {

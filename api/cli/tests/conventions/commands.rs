@@ -85,6 +85,7 @@ pub(crate) const COMMANDS: &[(&str, &[Kind])] = &[
     ("node ls", &[Lists("")]),
     ("node promote", &[NoResult]),
     ("node ps", &[Lists("x2")]),
+    ("node rejoin", &[Reports, Waits("--token x 192.0.2.1", "/rejoin")]),
     ("node renew", &[Reports, Waits("x2", "/renew")]),
     ("node return-window", &[Reports]),
     ("node returns", &[Lists("")]),

@@ -27,6 +27,7 @@ const WITHOUT_COMMIT: &[&str] = &[
     "POST /swarm/unlock",
     "POST /waxseal/v1/backup",
     "POST /waxseal/v1/managers/peer",
+    "POST /waxseal/v1/rejoin",
     "POST /waxseal/v1/restore",
     "POST /waxseal/v1/takeover/import",
     "POST /waxseal/v1/takeover/run",

@@ -183,8 +183,8 @@ struct Joiner {
 }
 
 /// The roots fetched from a manager, and whether that manager is a stock Docker Engine.
-struct FetchedRoot {
-    trust: Arc<TrustBundle>,
+pub(super) struct FetchedRoot {
+    pub(super) trust: Arc<TrustBundle>,
     stock_manager: bool,
 }
 
@@ -243,7 +243,7 @@ impl Joiner {
         // 1. Fetch the roots over an unverified connection.
         let fetched = match progress.fetched.take() {
             Some(fetched) => fetched,
-            None => self.fetch_root(address).await?,
+            None => fetch_root(address, &self.token, &self.request.version, &*self.clock).await?,
         };
         let FetchedRoot {
             trust,
@@ -288,46 +288,6 @@ impl Joiner {
         })
     }
 
-    async fn fetch_root(&self, address: &str) -> Result<FetchedRoot, JoinError> {
-        let channel = ManagerChannel::dial(address, Credentials::FetchRoot).await?;
-        let mut ca = channel.ca();
-        let request = GetRootCaCertificateRequest {};
-        let answer = call_with_timeout(request, |request| ca.get_root_ca_certificate(request));
-        let pem = answer.await.map_err(JoinError::Call)?.certificate;
-        self.token.check_bundle(&pem)?;
-        let stock_manager = self.compare_clocks(&channel).await?;
-        let trust = TrustBundle::from_pem(&pem, self.clock.now()).map_err(from_root_error)?;
-        let trust = Arc::new(trust);
-        Ok(FetchedRoot {
-            trust,
-            stock_manager,
-        })
-    }
-
-    /// Exchanges `Hello` messages with the manager and compares clocks. Returns true for a stock
-    /// manager, which doesn't support `Hello`.
-    ///
-    /// The response arrives over an unverified connection, so it is used only to fail the join with
-    /// a clearer error than a rejected certificate would produce.
-    async fn compare_clocks(&self, channel: &ManagerChannel) -> Result<bool, JoinError> {
-        let request = HelloRequest {
-            version: self.request.version.clone(),
-            feature_level: FEATURE_LEVEL,
-            features: FEATURES.iter().map(ToString::to_string).collect(),
-        };
-        let mut hello = channel.hello();
-        let answer = match call_with_timeout(request, |request| hello.greet(request)).await {
-            Ok(answer) => answer,
-            Err(status) if status.code() == Code::Unimplemented => return Ok(true),
-            Err(status) => return Err(JoinError::Call(status)),
-        };
-        let remote = answer.server_time.and_then(|time| date_time(&time));
-        match remote.and_then(|remote| describe_skew(self.clock.now(), remote)) {
-            Some(skew) => Err(JoinError::Clock { skew }),
-            None => Ok(false),
-        }
-    }
-
     fn managers_from(&self, answered: &str) -> Vec<ManagerAddress> {
         let others = self
             .request
@@ -338,6 +298,56 @@ impl Joiner {
             .chain(others.map(String::as_str))
             .map(ManagerAddress::from_address)
             .collect()
+    }
+}
+
+/// Fetches the roots over an unverified connection, and checks them against the token.
+pub(super) async fn fetch_root(
+    address: &str,
+    token: &JoinToken,
+    version: &str,
+    clock: &dyn Clock,
+) -> Result<FetchedRoot, JoinError> {
+    let channel = ManagerChannel::dial(address, Credentials::FetchRoot).await?;
+    let mut ca = channel.ca();
+    let request = GetRootCaCertificateRequest {};
+    let answer = call_with_timeout(request, |request| ca.get_root_ca_certificate(request));
+    let pem = answer.await.map_err(JoinError::Call)?.certificate;
+    token.check_bundle(&pem)?;
+    let stock_manager = compare_clocks(&channel, version, clock).await?;
+    let trust = TrustBundle::from_pem(&pem, clock.now()).map_err(from_root_error)?;
+    let trust = Arc::new(trust);
+    Ok(FetchedRoot {
+        trust,
+        stock_manager,
+    })
+}
+
+/// Exchanges `Hello` messages with the manager and compares clocks. Returns true for a stock
+/// manager, which doesn't support `Hello`.
+///
+/// The response arrives over an unverified connection, so it is used only to fail the join with
+/// a clearer error than a rejected certificate would produce.
+async fn compare_clocks(
+    channel: &ManagerChannel,
+    version: &str,
+    clock: &dyn Clock,
+) -> Result<bool, JoinError> {
+    let request = HelloRequest {
+        version: version.to_owned(),
+        feature_level: FEATURE_LEVEL,
+        features: FEATURES.iter().map(ToString::to_string).collect(),
+    };
+    let mut hello = channel.hello();
+    let answer = match call_with_timeout(request, |request| hello.greet(request)).await {
+        Ok(answer) => answer,
+        Err(status) if status.code() == Code::Unimplemented => return Ok(true),
+        Err(status) => return Err(JoinError::Call(status)),
+    };
+    let remote = answer.server_time.and_then(|time| date_time(&time));
+    match remote.and_then(|remote| describe_skew(clock.now(), remote)) {
+        Some(skew) => Err(JoinError::Clock { skew }),
+        None => Ok(false),
     }
 }
 

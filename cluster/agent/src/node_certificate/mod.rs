@@ -5,4 +5,5 @@ pub(crate) mod history;
 pub(crate) mod join;
 pub(crate) mod rejoin;
 pub(crate) mod renew;
+pub(crate) mod token_rejoin;
 pub(crate) mod withdraw;

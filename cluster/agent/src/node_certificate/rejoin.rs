@@ -21,7 +21,7 @@ use waxseal_ca::{
 };
 use waxseal_wire::{
     Credentials, DialError, ManagerChannel, Reason, Unreachable, engine_text, peer_text,
-    waxseal::{PathRequest, ReclaimRequest, reclaim_response::Outcome},
+    waxseal::{PathRequest, ReclaimRequest, ReclaimResponse, reclaim_response::Outcome},
 };
 
 use crate::{
@@ -31,6 +31,7 @@ use crate::{
         CertificateError, IssuedChain, PreparedRequest, call_with_timeout,
     },
     node_certificate::history::{Comparison, compare},
+    node_certificate::join::JoinError,
     session::managers::ManagerAddress,
 };
 
@@ -56,19 +57,20 @@ pub(crate) enum RejoinError {
     OtherCluster { found: String },
     #[error(
         "the manager's root is not signed by the root that this node trusts: {0}; check that the \
-         manager belongs to this cluster, or run `docker swarm leave --force` on this node and \
-         join again"
+         manager belongs to this cluster, and then run `waxseal node rejoin` on a worker, or run \
+         `docker swarm leave --force` on a manager and join again"
     )]
     Path(#[from] RootPathError),
     #[error(
         "the manager at {0} has older trust records than this node; wait for it to catch up, or \
-         start the other managers. If it was restored from a backup, this node must join again"
+         start the other managers. If it was restored from a backup, run `waxseal node rejoin` on \
+         a worker; a manager must leave and join again"
     )]
     Behind(String),
     #[error(
         "this node can't verify the CA of the manager at {0}; if the node missed `waxseal ca \
-         rotate --compromised`, or the cluster was restored from a backup, run `docker swarm leave \
-         --force` on the node and join again"
+         rotate --compromised`, or the cluster was restored from a backup, run `waxseal node \
+         rejoin` on a worker, or run `docker swarm leave --force` on a manager and join again"
     )]
     Unproven(String),
     #[error("cannot save the cluster's trust records: {0}; free up disk space or repair the disk")]
@@ -86,6 +88,21 @@ pub(crate) enum RejoinError {
         "the connection does not support proving possession of the old key; upgrade the manager"
     )]
     NoBinding,
+    #[error(transparent)]
+    Join(#[from] JoinError),
+    #[error(
+        "only a worker can rejoin with a token; run `waxseal swarm leave --force` on this manager \
+         and join again"
+    )]
+    NotAWorker,
+    #[error("the manager didn't check the token; upgrade all managers to Waxseal 0.4.0 or later")]
+    TokenIgnored,
+    #[error(
+        "the cluster uses a CA that was marked as compromised after its state was saved; on a \
+         manager, run `waxseal ca rotate --compromised --deadline 10s` (add --cert and --key to \
+         replace an intermediate), and then run this command again with the current token"
+    )]
+    Compromised,
 }
 
 impl RejoinError {
@@ -256,7 +273,10 @@ fn explain(error: RejoinError, compared: &Comparison, manager: &ManagerAddress) 
 }
 
 /// Checks the manager's cluster ID, since clusters can share an operator-provided root.
-fn check_cluster(own: Option<&str>, channel: &ManagerChannel) -> Result<(), RejoinError> {
+pub(super) fn check_cluster(
+    own: Option<&str>,
+    channel: &ManagerChannel,
+) -> Result<(), RejoinError> {
     match (channel.server(), own) {
         (Some(server), Some(own)) if server.cluster_id != own => {
             let found = peer_text(&server.cluster_id);
@@ -298,7 +318,7 @@ async fn rejoin_through(
         Some(request) => request,
         None => prepared.insert(PreparedRequest::new()?),
     };
-    let chain = prove(context, &channel, request).await?;
+    let chain = issued_chain(prove(context, &channel, request, "").await?.outcome)?;
     // 4. The new certificate may come from a newer root than the manager's own certificate.
     let now = context.now();
     let trust = if chain.chains_to(&trust, now) {
@@ -363,12 +383,14 @@ async fn fetch_root_path(
     Ok(Arc::new(trust))
 }
 
-/// Proves over this connection that this node holds the key of its current certificate.
-async fn prove(
+/// Proves over this connection that this node holds the key of its current certificate. `token`
+/// is empty unless an operator has supplied one.
+pub(super) async fn prove(
     context: &AgentContext,
     channel: &ManagerChannel,
     prepared: &PreparedRequest,
-) -> Result<IssuedChain, RejoinError> {
+    token: &str,
+) -> Result<ReclaimResponse, RejoinError> {
     let own = context.tls.credentials().ok_or(RejoinError::NoManager)?;
     let identity = own.identity();
     check_cluster(Some(&identity.cluster_id), channel)?;
@@ -387,10 +409,16 @@ async fn prove(
         csr: prepared.csr_pem().as_bytes().to_vec(),
         unix_seconds,
         signature,
+        token: token.to_owned(),
+        hostname: context.facts.hostname.clone(),
     };
     let mut reclaim = channel.reclaim();
     let answer = call_with_timeout(request, |request| reclaim.reclaim(request)).await;
-    match answer.map_err(from_status)?.outcome {
+    answer.map_err(from_status)
+}
+
+pub(super) fn issued_chain(outcome: Option<Outcome>) -> Result<IssuedChain, RejoinError> {
+    match outcome {
         Some(Outcome::Chain(chain_pem)) => Ok(IssuedChain::new(chain_pem)),
         Some(Outcome::Waiting(waiting)) => Err(RejoinError::Waiting(peer_text(&waiting.text))),
         None => Err(CertificateError::Incomplete {

@@ -89,6 +89,7 @@ pub(crate) async fn note(core: &Arc<Core>, sighting: Sighting) {
         node_id: node_id.clone(),
         pending: None,
         clone: Some(clone),
+        adds_node: false,
     });
     if let Err(error) = core.propose_as("clones", op).await {
         tracing::debug!(node = %node_id, %error, "failed to record a possible clone");

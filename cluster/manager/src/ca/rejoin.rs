@@ -16,18 +16,20 @@ use waxseal_ca::{
     reclaim::{
         KnownCertificate, LastReclaim, ReclaimDecision, ReclaimRecord, ReclaimRefusal,
         ReclaimRequest as Asked, ReclaimTable, ReclaimView, decide_reclaim,
+        decide_reclaim_with_token,
     },
     root_path::{FormerRoot, root_path},
 };
 use waxseal_cluster::{
-    Refusal, State, date_time,
+    REVOCATION_LEVEL, Refusal, State, date_time,
     objects::{
-        GrantReturn, IssuanceState, Membership, Node, NodeState, RequestSource, command::Op,
+        GrantReturn, IssuanceState, Membership, Node, NodeState, RequestSource, SignedTrust,
+        command::Op,
     },
     timestamp,
     trust::{
         admission::{Call, role_of},
-        rejoin,
+        history, rejoin,
     },
 };
 use waxseal_wire::{
@@ -40,7 +42,7 @@ use waxseal_wire::{
 };
 
 use super::{
-    approvals::await_approval,
+    approvals::await_approval_as,
     service::{Ca, STATUS_TIMEOUT, unsigned_certificate},
     withdraw,
 };
@@ -105,10 +107,8 @@ impl reclaim_server::Reclaim for RejoinService {
         request: Request<ReclaimRequest>,
     ) -> Result<Response<ReclaimResponse>, Status> {
         let peer = Peer::from_request(&request)?.clone();
-        let outcome = self.0.rejoin(&peer, request.into_inner()).await?;
-        Ok(Response::new(ReclaimResponse {
-            outcome: Some(outcome),
-        }))
+        let response = self.0.rejoin(&peer, request.into_inner()).await;
+        response.map(Response::new)
     }
 
     async fn withdraw(
@@ -133,7 +133,7 @@ impl Ca {
         self: &Arc<Self>,
         peer: &Peer,
         request: ReclaimRequest,
-    ) -> Result<reclaim_response::Outcome, Status> {
+    ) -> Result<ReclaimResponse, Status> {
         // 1. Apply the limits for callers without a certificate.
         let address = peer.address.ip();
         if let Some(wait) = self.refusals.wait(address, Instant::now()) {
@@ -149,11 +149,23 @@ impl Ca {
                  managers",
             ));
         }
-        self.usable_issuer()?;
-        // 2. Decide and record the result, retrying if the record changed in between.
+        let issuer = self.usable_issuer()?;
+        // 2. Check the token, if there is one. Either role's token admits only a worker.
+        let mut trust = None;
+        if !request.token.is_empty() {
+            if let Err(error) = issuer.tokens.role_of(&request.token) {
+                self.refusals.record(address, Instant::now());
+                return Err(Status::invalid_argument(error.to_string()));
+            }
+            trust = Some(self.sign_latest_trust()?);
+        }
+        // 3. Decide and record the result, retrying if the record changed in between.
         let addr = address.to_canonical().to_string();
         for _ in 0..TRIES {
-            let decided = self.decide(peer, &request, &addr);
+            let Some(decided) = self.decide(peer, &request, &addr) else {
+                let outcome = None;
+                return Ok(ReclaimResponse { outcome, trust });
+            };
             match self.carry_out(decided, &request, &addr).await {
                 Err(Halt::Changed) => {}
                 Err(Halt::Status(status)) => {
@@ -162,7 +174,10 @@ impl Ca {
                     }
                     return Err(status);
                 }
-                Ok(outcome) => return Ok(outcome),
+                Ok(outcome) => {
+                    let outcome = Some(outcome);
+                    return Ok(ReclaimResponse { outcome, trust });
+                }
             }
         }
         Err(Status::aborted(
@@ -170,11 +185,29 @@ impl Ca {
         ))
     }
 
-    fn decide(&self, peer: &Peer, request: &ReclaimRequest, addr: &str) -> ReclaimDecision {
+    /// Returns the history's last link and a summary, for a node that starts over in this history.
+    fn sign_latest_trust(&self) -> Result<SignedTrust, Status> {
+        let signed = self.core.read(|state| {
+            let cluster = state.cluster();
+            let cluster = cluster.filter(|it| it.feature_level >= REVOCATION_LEVEL)?;
+            let last = cluster.trust_history.as_ref()?.links.last()?;
+            let after = last.number.saturating_sub(1);
+            history::sign(state, &[], None, after, self.core.clock.now())
+        });
+        signed.ok_or_else(|| {
+            Status::unavailable(
+                "the cluster isn't ready for nodes that rejoin with a token; make sure that all \
+                 managers run Waxseal 0.4.0 or later, and try again",
+            )
+        })
+    }
+
+    /// Returns `None` if the node sent a token and can keep its certificate.
+    fn decide(&self, peer: &Peer, request: &ReclaimRequest, addr: &str) -> Option<ReclaimDecision> {
         let now = self.core.clock.now();
         self.core.read(|state| {
             let Some(cluster) = state.cluster() else {
-                return ReclaimDecision::Refuse(ReclaimRefusal::UnknownIssuer);
+                return Some(ReclaimDecision::Refuse(ReclaimRefusal::UnknownIssuer));
             };
             let view = ReclaimView {
                 cluster_id: &self.core.cluster_id,
@@ -190,7 +223,11 @@ impl Ca {
                 signature: &request.signature,
                 addr,
             };
-            decide_reclaim(&asked, &view, now)
+            if request.token.is_empty() {
+                Some(decide_reclaim(&asked, &view, now))
+            } else {
+                decide_reclaim_with_token(&asked, &view, now)
+            }
         })
     }
 
@@ -241,13 +278,23 @@ impl Ca {
                 presented,
                 reason,
             } => {
-                let text = await_approval(&self.core, &node_id, presented, &reason, addr).await?;
+                let (core, hostname) = (&self.core, &request.hostname);
+                let text =
+                    await_approval_as(core, &node_id, presented, &reason, addr, hostname).await?;
                 Ok(reclaim_response::Outcome::Waiting(Waiting { text }))
             }
             ReclaimDecision::Refuse(ReclaimRefusal::Removed { node_id })
                 if self.may_be_newer_than_backup(&node_id) =>
             {
                 self.core.unknown_nodes.log(&node_id, addr);
+                Err(Halt::Status(waxseal_wire::unknown_node_status(&node_id)))
+            }
+            // A worker that is waiting with a token keeps trying without one, too.
+            ReclaimDecision::Refuse(ReclaimRefusal::PossibleClone { node_id, .. })
+                if self.core.read(|state| {
+                    (state.node(&node_id)).is_some_and(|it| it.certificate.is_none())
+                }) =>
+            {
                 Err(Halt::Status(waxseal_wire::unknown_node_status(&node_id)))
             }
             ReclaimDecision::Refuse(refusal) => {
@@ -349,20 +396,26 @@ impl ReclaimTable for RejoinNodeTable<'_> {
 
     fn may_have_lost(&self, certificate: &NodeIdentity) -> bool {
         let start = certificate.not_before.unix_timestamp();
-        let is_offline = |node: &Arc<Node>| {
-            node.status
-                .as_ref()
-                .is_none_or(|it| it.state() != NodeState::Ready)
-        };
         rejoin::may_have_lost_record(self.state, certificate.serial.as_bytes())
-            && self
-                .state
-                .node(&certificate.node_id)
-                .is_some_and(is_offline)
+            && !self.is_online(&certificate.node_id)
             && self
                 .state
                 .certificates_of(&certificate.node_id)
                 .all(|it| it.revoked.is_none() && (it.used_at == 0 || it.not_before <= start))
+    }
+
+    fn has_record(&self, serial: &Serial) -> bool {
+        self.state.certificate(serial.as_bytes()).is_some()
+    }
+
+    fn is_node_revoked(&self, node_id: &str) -> bool {
+        let node = self.state.node(node_id);
+        node.is_some_and(|node| rejoin::is_revoked(self.state, node, self.now))
+    }
+
+    fn is_online(&self, node_id: &str) -> bool {
+        let status = self.state.node(node_id).and_then(|it| it.status.as_ref());
+        status.is_some_and(|it| it.state() == NodeState::Ready)
     }
 
     fn managed_since(&self) -> Option<OffsetDateTime> {

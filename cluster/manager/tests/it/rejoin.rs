@@ -104,6 +104,7 @@ impl Absent {
             csr,
             unix_seconds,
             signature,
+            ..ReclaimRequest::default()
         }
     }
 

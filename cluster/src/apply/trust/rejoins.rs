@@ -1,11 +1,12 @@
 //! Handles nodes that rejoin by proving that they have the key of a previous certificate.
 
 use crate::{
-    Refusal,
+    REVOCATION_LEVEL, Refusal,
     apply::effect::Effect,
     objects::{
         ApproveReturn, Certificate, CertificateInUse, Cluster, GrantReturn, IssuanceState,
-        IssuanceStatus, LastReturn, Node, NoteReturn, ReturnApproval, SetReturnWindow,
+        IssuanceStatus, LastReturn, Membership, Node, NodeRole, NodeSpec, NoteReturn, RestoredNode,
+        ReturnApproval, SetReturnWindow, ids::is_object_id,
     },
     state::{State, meta::Stamp},
     trust::rejoin::{
@@ -27,11 +28,15 @@ impl State {
     ) -> Result<Effect, Refusal> {
         let asked = op.certificate.ok_or(Refusal::missing("certificate"))?;
         let node = self.existing_node(&op.node_id)?;
-        let known = node.certificate.as_ref().ok_or(Refusal::Stale)?;
+        let known = node.certificate.as_ref();
+        let is_approved_worker = self.feature_level() >= REVOCATION_LEVEL
+            && node.return_approval.is_some()
+            && node.role() == NodeRole::Worker;
         let may_rejoin = may_rejoin_with(&node, &op.presented_serial)
             || unused_key(self, &node.id, &op.presented_serial).is_some()
             || (node.return_approval.is_some() && may_have_lost_record(self, &op.presented_serial));
-        if known.serial != op.expected_serial || !may_rejoin {
+        let is_expected = known.map_or(is_approved_worker, |it| it.serial == op.expected_serial);
+        if !is_expected || !(may_rejoin || is_approved_worker) {
             return Err(Refusal::Stale);
         }
         if asked.status.as_ref().map(IssuanceStatus::state) != Some(IssuanceState::Renew) {
@@ -43,7 +48,7 @@ impl State {
         self.admit_rejoin(&node, &op.presented_serial, &asked, stamp)?;
         let mut new = Node::clone(&node);
         // The presented certificate stays valid until the new one is in use.
-        if known.serial == op.presented_serial {
+        if let Some(known) = known.filter(|it| it.serial == op.presented_serial) {
             new.in_use = Some(presented(known, stamp));
         }
         new.last_return = Some(LastReturn {
@@ -68,7 +73,13 @@ impl State {
         op: NoteReturn,
         stamp: &Stamp,
     ) -> Result<Effect, Refusal> {
-        let node = self.existing_node(&op.node_id)?;
+        if op.adds_node || op.pending.as_ref().is_some_and(|it| it.is_unverified) {
+            self.require_level(REVOCATION_LEVEL, "rejoining with a token")?;
+        }
+        let node = match self.existing_node(&op.node_id) {
+            Err(_) if op.adds_node => self.lost_worker(&op.node_id, stamp)?.into(),
+            found => found?,
+        };
         let mut new = Node::clone(&node);
         if let Some(mut pending) = op.pending {
             match pending_rejoin(&node, &stamp.time) {
@@ -90,6 +101,34 @@ impl State {
         }
         new.meta = stamp.updated(node.meta.as_ref());
         Ok(self.set_node(&op.node_id, Some(new)).into())
+    }
+
+    /// Returns a new record for a worker that joined after the state that was recovered. Like a
+    /// restored worker, it waits for approval, and its values are checked before its first session.
+    fn lost_worker(&self, node_id: &str, stamp: &Stamp) -> Result<Node, Refusal> {
+        // Lookups prefer IDs, so an arbitrary ID could take the place of another node's hostname.
+        if !is_object_id(node_id) {
+            return Err(Refusal::invalid(
+                "this cluster can't have issued the node's ID; leave the cluster and join again",
+            ));
+        }
+        let mut node = Node {
+            id: node_id.to_owned(),
+            spec: Some(NodeSpec {
+                annotations: Some(Default::default()),
+                membership: Membership::Accepted.into(),
+                ..NodeSpec::default()
+            }),
+            restored: Some(RestoredNode {
+                at: Some(stamp.time),
+                approved_at: None,
+            }),
+            // Otherwise, the record would be removed like a failed join.
+            first_session_at: Some(stamp.time),
+            ..Node::default()
+        };
+        node.require_value_check(self.recovered_at().unwrap_or(stamp.time));
+        self.prepare_node(node, stamp)
     }
 
     fn check_pending_rejoin_limit(&self, stamp: &Stamp) -> Result<(), Refusal> {
@@ -245,6 +284,7 @@ mod tests {
                 serial: vec![key],
                 ..PossibleClone::default()
             }),
+            adds_node: false,
         });
         run(state, op)
     }
@@ -359,6 +399,67 @@ mod tests {
         note(&mut state, &id(MAX_PENDING_REJOINS), 1, true).unwrap();
         let noted = state.node(&id(MAX_PENDING_REJOINS)).unwrap();
         assert_eq!(noted.possible_clone.as_ref().unwrap().count, 2);
+    }
+
+    const LOST: &str = "0123456789abcdefghijklmno";
+
+    fn claim(state: &mut State, id: &str) -> Result<Applied, Refusal> {
+        let op = Op::NoteReturn(NoteReturn {
+            node_id: id.into(),
+            pending: Some(PendingReturn {
+                public_key_digest: vec![7],
+                is_unverified: true,
+                ..PendingReturn::default()
+            }),
+            clone: None,
+            adds_node: true,
+        });
+        run(state, op)
+    }
+
+    #[test]
+    fn a_lost_worker_is_not_added_with_a_removed_id_or_a_hostname_or_for_older_managers() {
+        let mut state = bootstrapped();
+        claim(&mut state, "db1").unwrap_err();
+        let mut old = bootstrapped();
+        let mut cluster = Cluster::clone(old.cluster().unwrap());
+        cluster.feature_level = REVOCATION_LEVEL - 1;
+        old.set_cluster(cluster);
+        claim(&mut old, LOST).unwrap_err();
+        claim(&mut state, LOST).unwrap();
+        let removal = crate::objects::RemoveNode {
+            node_id: LOST.into(),
+            ..Default::default()
+        };
+        run(&mut state, Op::RemoveNode(removal)).unwrap();
+        claim(&mut state, LOST).unwrap_err();
+    }
+
+    #[test]
+    fn a_lost_worker_gets_one_certificate_after_its_key_is_approved() {
+        let mut state = bootstrapped();
+        claim(&mut state, LOST).unwrap();
+        let added = state.node(LOST).unwrap();
+        assert!(crate::awaits_approval(added) && added.unsaved_values.is_some());
+        assert_eq!(added.role(), NodeRole::Worker);
+        let grant = |serial| {
+            Op::GrantReturn(GrantReturn {
+                node_id: LOST.into(),
+                presented_serial: vec![1],
+                certificate: Some(certificate(IssuanceState::Renew, serial)),
+                addr: "192.0.2.7".into(),
+                expected_serial: vec![1],
+            })
+        };
+        assert_eq!(run(&mut state, grant(2)).unwrap_err(), Refusal::Stale);
+        let approval = ApproveReturn {
+            node_id: LOST.into(),
+            public_key_digest: vec![7],
+            until: Some(at(1_500)),
+        };
+        run(&mut state, Op::ApproveReturn(approval)).unwrap();
+        run(&mut state, grant(2)).unwrap();
+        assert_eq!(run(&mut state, grant(3)).unwrap_err(), Refusal::Stale);
     }
 
     #[test]

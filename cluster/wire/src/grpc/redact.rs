@@ -22,6 +22,7 @@ redacted!(
     waxseal::RaftEntry,
     waxseal::SnapshotRequest,
     waxseal::ProposeRequest,
+    waxseal::ReclaimRequest,
     waxseal::UnlockMachineResponse,
     waxseal::SignedIdentity,
 );

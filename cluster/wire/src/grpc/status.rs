@@ -91,8 +91,8 @@ impl Reason {
 pub fn unknown_node_status(node_id: &str) -> Status {
     Reason::UnknownNode.attach(Status::not_found(format!(
         "node not registered: this cluster has no record of node {node_id}, possibly because it \
-         was restored from an older backup; run `docker swarm leave --force` on the node, then \
-         join it again"
+         was restored from an older backup; run `waxseal node rejoin` on a worker, or `docker \
+         swarm leave --force`, then join it again"
     )))
 }
 

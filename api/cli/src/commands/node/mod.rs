@@ -1,6 +1,7 @@
 //! `waxseal node`.
 
 mod copy_file;
+mod rejoin;
 mod renew;
 pub(crate) mod returns;
 pub(crate) mod unsaved;
@@ -72,6 +73,7 @@ pub(crate) enum Command {
     Returns(returns::ListArgs),
     /// Approve a node that is waiting to rejoin (see `waxseal node returns`)
     Approve(returns::ApproveArgs),
+    Rejoin(rejoin::Args),
     CopyFile(copy_file::Args),
     /// Show or set how long after certificate expiration a node can rejoin without approval
     ReturnWindow(returns::WindowArgs),
@@ -200,6 +202,7 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure
         Command::Rm(args) => remove(client, &args).await,
         Command::Ps(args) => ps(client, args).await,
         Command::Renew(args) => renew::run(client, args).await,
+        Command::Rejoin(args) => rejoin::run(client, args).await,
         Command::CopyFile(args) => copy_file::run(&args),
         Command::Returns(args) => returns::list(client, args).await,
         Command::Approve(args) => returns::approve(client, args).await,

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use serde_json::json;
 use waxseal_api_types::nodes::{
-    Approval, Approvals, ApproveRequest, PossibleClone, ReturnWindowRequest, Returns, Waiting,
+    Approval, Approvals, ApproveRequest, PossibleClone, ReturnWindowRequest, ReturningNode,
+    Returns, Waiting,
 };
 use waxseal_client::{Client, segment};
 use waxseal_cluster::{counted, exact_duration};
@@ -30,7 +31,8 @@ pub(crate) struct ListArgs {
 #[derive(Debug, clap::Args)]
 #[command(mut_arg("timeout", |it| it.help(unsaved::TIMEOUT_HELP)))]
 pub(crate) struct ApproveArgs {
-    /// Approve only if the node's key has this SHA-256 digest or digest prefix
+    /// Approve only if the node's key has this SHA-256 digest or digest prefix; required if the
+    /// cluster can't verify the key
     #[arg(long, value_name = "SHA256")]
     key: Option<String>,
     /// Node name, ID, or ID prefix
@@ -66,6 +68,10 @@ pub(crate) struct WindowArgs {
 fn waiting_text(waiting: &Waiting) -> String {
     let approved = if waiting.approved { "approved, " } else { "" };
     format!("{approved}key sha256:{}: {}", waiting.key, waiting.reason)
+}
+
+fn has_unverified_key(node: &ReturningNode) -> bool {
+    node.waiting.as_ref().is_some_and(|it| it.is_unverified)
 }
 
 fn clone_text(clone: &PossibleClone) -> String {
@@ -107,7 +113,7 @@ pub(super) async fn list(client: &Client, args: ListArgs) -> Result<(), Failure>
                 waiting_text(waiting),
             ]);
         }
-        if node.restored {
+        if node.restored && !has_unverified_key(node) {
             table.row([
                 node.node_id.clone(),
                 node.hostname.clone(),
@@ -196,7 +202,7 @@ async fn preview_approval(client: &Client, args: &ApproveArgs) -> Result<(), Fai
     } else {
         returns
             .nodes
-            .retain(|it| it.restored || it.is_held() && it.is_saved());
+            .retain(|it| (it.restored || it.is_held() && it.is_saved()) && !has_unverified_key(it));
     }
     unsaved::warn_unreported(&returns);
     let mut actions = Vec::new();

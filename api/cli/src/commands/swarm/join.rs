@@ -1,16 +1,13 @@
 //! `waxseal swarm join`.
 
-use std::path::PathBuf;
-
 use serde::Serialize;
 use serde_json::json;
 use waxseal_client::Client;
-use zeroize::Zeroizing;
 
 use super::AddressFlags;
 use crate::{
     failure::Failure,
-    input::KeyFile,
+    input::TokenFlags,
     output::{self, Format, shown},
 };
 
@@ -21,13 +18,8 @@ Example: waxseal swarm join --token-file join-token 10.0.0.1:2377
 
 To print the full join command, run `waxseal swarm join-token worker` on a manager.")]
 pub(crate) struct Args {
-    /// Join token, which determines this node's role; use --token-file to hide the token from other
-    /// users on this host
-    #[arg(long, value_name = "TOKEN", required_unless_present = "token_file")]
-    token: Option<String>,
-    /// File that contains the join token, or - for standard input
-    #[arg(long, value_name = "FILE", conflicts_with = "token")]
-    token_file: Option<PathBuf>,
+    #[command(flatten)]
+    token: TokenFlags,
     #[command(flatten)]
     addresses: AddressFlags,
     /// Whether this node runs tasks
@@ -57,11 +49,7 @@ pub(crate) async fn enter(client: &Client, join: &Join<'_>) -> Result<(), Failur
 }
 
 pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
-    let token = match (args.token, args.token_file) {
-        (Some(token), _) => Zeroizing::new(token),
-        (None, Some(file)) => KeyFile::read(&file, "join token")?.join_token()?,
-        (None, None) => Zeroizing::default(),
-    };
+    let token = args.token.read()?;
     let join = Join {
         listen_addr: &args.addresses.listen_addr,
         advertise_addr: &args.addresses.advertise_addr,

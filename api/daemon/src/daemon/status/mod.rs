@@ -406,6 +406,9 @@ fn agent_warnings(agent: &AgentStatus, problems: &Problems) -> Vec<Warning> {
         )),
     };
     warnings.extend(renewal.map(failed));
+    if let Some(waxseal_agent::RejoinStatus::Waiting(text)) = &agent.rejoin {
+        warnings.push(WarningCode::RejoinPending.warning(text.clone()));
+    }
     warnings.extend(coded(
         WarningCode::InstructionIgnored,
         agent.ignored.iter().copied(),

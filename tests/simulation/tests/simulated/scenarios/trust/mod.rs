@@ -4,6 +4,7 @@ mod absence;
 mod expired;
 mod lifetime;
 mod rejections;
+mod rejoin;
 mod unlock_and_restore;
 
 use std::{thread::sleep, time::Duration};
