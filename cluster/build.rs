@@ -13,6 +13,7 @@ const SHARED: [(&str, &str, &str); 6] = [
     ("NetworkAttachment", "network", "Network"),
 ];
 /// Messages and oneofs that hold keys or payloads. Their `Debug` output shows only their name.
+/// A new credential also needs a row in `src/trust/keys/table.rs`.
 const REDACTED: &[&str] = &[
     "SecretSpec",
     "ConfigSpec",
@@ -27,6 +28,8 @@ const REDACTED: &[&str] = &[
     "IdentityRoot",
     "JwtSigningKey",
     "StartAudit",
+    "AuditLog",
+    "KeyLedger",
     "VaultSource",
     "SealingKey",
     "RetainedValue",

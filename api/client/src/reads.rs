@@ -5,8 +5,8 @@ use std::{marker::PhantomData, pin::Pin};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use waxseal_api_types::{
-    audit, ca, certificates, docker, findings, identity, join_tokens, managers, networks, nodes,
-    sources, stacks, status, takeover, unlock, users, versions,
+    audit, ca, certificates, docker, findings, identity, join_tokens, keys, managers, networks,
+    nodes, sources, stacks, status, takeover, unlock, users, versions,
 };
 
 use crate::{Client, Error, filters, segment};
@@ -99,6 +99,7 @@ reads! {
     users() -> Vec<users::User> = "/waxseal/v1/users";
     stacks() -> Vec<stacks::ConfinedStack> = "/waxseal/v1/stacks";
     audit_records() -> audit::AuditPage = "/waxseal/v1/audit/records";
+    cluster_keys() -> keys::ClusterKeys = "/waxseal/v1/keys";
     sources() -> Vec<sources::Source> = "/waxseal/v1/sources";
     secret_keys() -> sources::SecretKeys = "/waxseal/v1/secrets/keys";
     secret_origins() -> sources::Origins = "/waxseal/v1/secrets/origins";

@@ -122,6 +122,12 @@ fn entry(code: Code) -> (Severity, Audience, &'static str, &'static str, &'stati
             "A new version is rolling out", ""),
         Code::BackupOverdue => (Warning, Admin, "backup create .",
             "There is no recent backup", "run waxseal backup create FILE"),
+        Code::BackupOutdated => (Warning, Admin, "backup create .",
+            "The last backup is out of date", "run waxseal backup create FILE"),
+        Code::KeysExposed => (Warning, Admin, "swarm rotate-keys --compromised",
+            "A former manager has the cluster's keys",
+            "run waxseal swarm rotate-keys --compromised; if you still trust that host or have \
+             erased it, run waxseal swarm dismiss-exposure instead"),
         Code::NodeCertificateExpiring => (Warning, Admin, "cert ls",
             "A node's certificate isn't being renewed", ""),
         Code::UserCertificateExpiring => (Warning, Admin, "user ls",

@@ -11,6 +11,7 @@ use waxseal_cluster::{
     plan::nodes_without_newest_keys,
     trust::{
         admission::{Hold, holds},
+        keys,
         unlock_key::{self, name_or_id},
     },
 };
@@ -41,6 +42,13 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
     findings.extend(network_keys(inputs, state, cluster));
     findings.extend(takeover(state));
     findings.extend(backup(inputs, state, cluster));
+    if let Some(reason) = keys::outdated_backup(state) {
+        let found = finding(Code::BackupOutdated, reason.to_string());
+        findings.push(with_backup_command(state, for_production(inputs, found)));
+    }
+    if let Some(text) = describe_exposure(state) {
+        findings.push(for_production(inputs, finding(Code::KeysExposed, text)));
+    }
     if !unlock_key::is_on(cluster) {
         let text = "autolock is off, so a copy of a manager's disk exposes every key and secret";
         findings.push(for_production(inputs, finding(Code::AutolockOff, text)));
@@ -50,6 +58,15 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
         findings.extend(report.findings(!inputs.local.unlock_ways.is_empty()));
         findings.extend(report.rotation_finding());
     }
+}
+
+/// Names the keys that a revoked or forcibly removed manager had, if any are still in use.
+pub(crate) fn describe_exposure(state: &State) -> Option<String> {
+    let (name, keys) = keys::exposure(state)?;
+    let keys = Vec::from_iter(keys.iter().map(|it| it.noun)).join(", ");
+    Some(format!(
+        "manager {name} lost trust, but it had these keys, which are still in use: {keys}"
+    ))
 }
 
 /// Makes a finding critical if it fails the production checklist, and the client asked for that.

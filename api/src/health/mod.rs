@@ -35,7 +35,7 @@ use waxseal_cluster::{
     trust::unlock_key::name_or_id,
 };
 
-pub(crate) use self::{catalog::finding, local::next_steps};
+pub(crate) use self::{catalog::finding, cluster::describe_exposure, local::next_steps};
 pub use self::{
     catalog::is_about_reporter,
     gather::{Reach, Request, check},

@@ -5,20 +5,22 @@ use std::{ops::Range, time::Duration};
 use axum::{extract::State, response::Response};
 use bytes::Bytes;
 use futures::StreamExt;
-use http::HeaderValue;
+use http::{HeaderValue, StatusCode};
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 use waxseal_api_types::audit::{AuditPage, AuditStatus};
 use waxseal_cluster::{
     ACCESS_LEVEL, State as ClusterState,
-    audit::{Excerpt, ExportLine, Filter, Log, Stored, Tree},
-    hostname, node_name, timestamp,
+    audit::{Excerpt, ExportLine, Filter, Log, Stored, Tree, start_command},
+    hostname, node_name,
+    objects::command::Op,
+    timestamp,
 };
 
 use crate::{
     http::{
         bounded_stream::{ChunkSender, queue},
         error::{ApiError, Problem},
-        extract::Params,
+        extract::{Caller, Params},
         respond,
         routes::{Permission, Routes, doc},
         state::ApiState,
@@ -63,6 +65,20 @@ pub(crate) fn routes() -> Routes {
                 .media_type(JSON_LINES),
             export,
         )
+        .post(
+            "/waxseal/v1/audit/rotate",
+            Permission::Admin,
+            doc("Replace the keys that sign and encrypt the audit log").no_content(),
+            rotate,
+        )
+}
+
+async fn rotate(State(api): State<ApiState>, Caller(actor): Caller) -> Result<Response, Problem> {
+    current_log(&api).await?;
+    let op = start_command(&api.cluster_object().await?.id, getrandom::fill)
+        .map_err(|_| ApiError::internal("failed to get random bytes from the system"))?;
+    api.propose(actor, Op::RotateAuditKeys(op)).await?;
+    Ok(respond::empty(StatusCode::NO_CONTENT))
 }
 
 /// Returns the log as of now, including every acknowledged change.
@@ -235,7 +251,8 @@ async fn send_export(
             let is_same = |it: &Log| it.origin() == origin && it.tree().size() >= size;
             log = latest.filter(is_same).ok_or_else(|| {
                 ApiError::unavailable(format!(
-                    "this manager has stopped or restarted; resume the export from record {size}"
+                    "this manager has stopped or restarted, or the log has a new key; \
+                     resume the export from record {size}"
                 ))
             })?;
         }

@@ -8,6 +8,7 @@ pub(crate) mod findings;
 pub(crate) mod health;
 pub(crate) mod identity;
 pub(crate) mod join_tokens;
+pub(crate) mod keys;
 pub(crate) mod managers;
 pub(crate) mod networks;
 pub(crate) mod rejoin;

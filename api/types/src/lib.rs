@@ -37,7 +37,7 @@ mod values;
 pub mod versions;
 mod warning;
 
-pub use access::{audit, identity, stacks, users};
+pub use access::{audit, identity, keys, stacks, users};
 pub use reason::ErrorReason;
 pub use values::{Base64, Concealed, DateTime, LINE_ENDS};
 pub use warning::{Warning, WarningCode};

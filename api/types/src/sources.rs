@@ -243,4 +243,7 @@ pub struct KeyChange {
     pub rotate_login_key: bool,
     /// Starts signing with the next login key.
     pub activate_login_key: bool,
+    /// Like `rotate_login_key`, but replaces the next login key if there already is one.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub replace_next_login_key: bool,
 }

@@ -224,6 +224,10 @@ pub enum WarningCode {
     PlaintextPassword,
     /// A service's tasks run without the variables that its labels request.
     VariablesMissing,
+    /// A manager was revoked or forcibly removed, and keys that it had are still in use.
+    KeysExposed,
+    /// Restoring the last backup would disconnect the workers or bring back a replaced key.
+    BackupOutdated,
     /// A newer daemon sent a code that this client doesn't know.
     #[default]
     #[serde(other)]
@@ -399,6 +403,8 @@ mod tests {
         (WarningCode::UnencryptedNetwork, "unencrypted_network"),
         (WarningCode::PlaintextPassword, "plaintext_password"),
         (WarningCode::VariablesMissing, "variables_missing"),
+        (WarningCode::KeysExposed, "keys_exposed"),
+        (WarningCode::BackupOutdated, "backup_outdated"),
         (WarningCode::Unknown, "unknown"),
     ];
 

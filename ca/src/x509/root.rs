@@ -287,7 +287,7 @@ impl TrustBundle {
     }
 
     /// Returns whether the bundle's only root allows subordinate CAs.
-    pub(crate) fn allows_subordinate_cas(&self) -> bool {
+    pub fn allows_subordinate_cas(&self) -> bool {
         self.first.path_len != Some(0)
     }
 

@@ -59,6 +59,7 @@ impl State {
         new.safe_rollouts = old.safe_rollouts;
         new.history_gap = old.history_gap;
         new.leaderships.clone_from(&old.leaderships);
+        new.key_ledger.clone_from(&old.key_ledger);
         new.takeover.clone_from(&old.takeover);
         new.trust_history = history::after_change(old, &new);
         // If there are other managers, the manager that forces a new cluster may have been behind.

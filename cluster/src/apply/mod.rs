@@ -67,9 +67,13 @@ impl State {
         let actor = command.actor.unwrap_or_default();
         self.authorize(&actor, &op, stamp.time.seconds)?;
         let entries = Entries::describe(self, &actor, &op);
+        let watch = self.watch_keys(&op);
         let effect = self.dispatch(op, &actor, &stamp)?;
         if effect.changes.iter().any(distrusts_manager) {
             self.record_former_manager();
+        }
+        if let Some(watch) = watch {
+            self.track_keys(watch, &effect.changes, stamp.version);
         }
         self.version = stamp.version;
         self.last_time = Some(stamp.time);
@@ -183,6 +187,9 @@ impl State {
             Op::ReleaseStack(op) => self.release_stack(&op, stamp),
             Op::SetUsePolicy(op) => self.set_use_policy(op, stamp),
             Op::StartAudit(op) => self.start_audit(&op).map(|()| Effect::default()),
+            Op::RotateAuditKeys(op) => self.rotate_audit_keys(&op).map(|()| Effect::default()),
+            Op::RetireKeys(op) => self.start_key_rotation(op).map(|()| Effect::default()),
+            Op::DismissExposure(_) => self.dismiss_exposure().map(|()| Effect::default()),
             Op::SetIdentityAuthority(op) => self.set_identity_authority(op, stamp),
             Op::RenewIdentities(op) => self.renew_identities(op, stamp),
             Op::NoteAccess(_) | Op::NoteIdentities(_) => Ok(Effect::default()),

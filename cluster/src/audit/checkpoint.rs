@@ -44,8 +44,9 @@ pub enum CheckpointError {
     Malformed,
     /// The checkpoint belongs to another log.
     #[error(
-        "the checkpoint belongs to {found:?}, but the key belongs to {expected:?}; a restore or a \
-         forced new cluster changes the origin and the key"
+        "the checkpoint belongs to {found:?}, but the key belongs to {expected:?}; a recovery or a \
+         key rotation changes the origin and the key, so use the key from the same time, which \
+         `waxseal audit key` prints"
     )]
     OtherOrigin {
         /// The checkpoint's origin.

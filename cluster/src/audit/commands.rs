@@ -246,7 +246,10 @@ impl Entries {
             Op::RenewIdentities(op) => _ = self.about(state, "identity.renew", Service, &op.service_id),
             Op::NoteIdentities(op) => op.services.iter().for_each(|it| self.add_issued_identities(state, it)),
             Op::NoteAccess(op) => op.notes.iter().for_each(|note| self.add_note(note)),
-            Op::StartAudit(op) => self.add_start(state, &op.origin),
+            Op::StartAudit(op) => self.add_start(state, &op.origin, None),
+            Op::RotateAuditKeys(op) => self.add_start(state, &op.origin, Some("rotation")),
+            Op::RetireKeys(op) => _ = self.add("keys.retire").text("cause", if op.compromised { "compromised" } else { "routine" }),
+            Op::DismissExposure(_) => _ = self.add("keys.dismiss"),
             // The secrets that these commands deliver are derived from the changed tasks.
             Op::ChangeTasks(_) | Op::ReportTasks(_) | Op::OrderVersions(_) => {}
             // Progress reports, and steps that the managers take as part of a recorded change.
@@ -442,11 +445,11 @@ impl Entries {
         self.push(fields);
     }
 
-    fn add_start(&mut self, state: &State, origin: &str) {
+    fn add_start(&mut self, state: &State, origin: &str, cause: Option<&str>) {
         let fields = self.add("audit.start").text("origin", origin);
         if let Some(old) = state.audit_log() {
             fields.text("previous_origin", old.origin());
-            fields.text("cause", old.restart_cause());
+            fields.text("cause", cause.unwrap_or(old.restart_cause()));
         }
     }
 }

@@ -9,7 +9,7 @@ use super::{
     segment::CHUNK_OVERHEAD,
 };
 use crate::{
-    ACCESS_LEVEL, Refusal, State,
+    ACCESS_LEVEL, REVOCATION_LEVEL, Refusal, State,
     objects::{
         Actor, StartAudit, actor::Who, api_client::Credential, command::Op, names,
         timestamps::micros,
@@ -18,6 +18,8 @@ use crate::{
 
 /// Number of segments to keep. Together they take 1 GiB and hold about three million records.
 pub const MAX_SEGMENTS: u32 = 128;
+/// Enough for daily rotations over ten years.
+const MAX_EARLIER_KEYS: usize = 4096;
 /// Replaces the incarnation of an origin that must not sign anymore.
 const RETIRED: u64 = u64::MAX;
 
@@ -111,11 +113,14 @@ impl Log {
         // In the worst case, each record is sealed separately.
         let bytes = (line.len() + 1 + CHUNK_OVERHEAD) as u64;
         let is_full = self.last_segment_bytes.saturating_add(bytes) > self.segment_bytes;
-        let start = (is_full || self.segments.is_empty()).then(|| {
+        let begins_segment = is_full || self.segments.is_empty();
+        if begins_segment {
             self.segments.push_back(self.tree.size());
             self.last_segment_bytes = 0;
-            self.next_start()
-        });
+        }
+        // A new key begins a file but not a segment, so rotations don't push out old records.
+        let has_new_key = self.sealing_key.earlier.contains_key(&self.tree.size());
+        let start = (begins_segment || has_new_key).then(|| self.next_start());
         self.last_segment_bytes += bytes;
         self.tree.push(line.as_bytes());
         line.push('\n');
@@ -212,6 +217,31 @@ impl State {
             log.last_segment_bytes = old.last_segment_bytes;
         }
         self.audit = Some(log);
+        Ok(())
+    }
+
+    /// Continues the log under a new origin, and seals later records with a new key.
+    pub(crate) fn rotate_audit_keys(&mut self, op: &StartAudit) -> Result<(), Refusal> {
+        self.require_level(REVOCATION_LEVEL, "replacing the audit log's keys")?;
+        let old = self.signing_audit_log().ok_or(Refusal::Stale)?;
+        let mut new = Log::new(op, old.incarnation)
+            .ok_or_else(|| Refusal::invalid("the audit log's settings are malformed"))?;
+        let (retained, earlier) = (old.retained(), &mut new.sealing_key.earlier);
+        earlier.clone_from(&old.sealing_key.earlier);
+        earlier.insert(retained.end, old.sealing_key.current.clone());
+        earlier.retain(|end, _| *end > retained.start);
+        if earlier.len() > MAX_EARLIER_KEYS {
+            return Err(Refusal::precondition(format!(
+                "the audit log's records already need {MAX_EARLIER_KEYS} earlier keys; try again \
+                 after the oldest records have been deleted"
+            )));
+        }
+        self.audit = Some(Log {
+            origin: new.origin,
+            signing_key: new.signing_key,
+            sealing_key: new.sealing_key,
+            ..old.clone()
+        });
         Ok(())
     }
 

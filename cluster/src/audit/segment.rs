@@ -105,7 +105,8 @@ pub struct SegmentCipher {
 impl SegmentCipher {
     /// Derives the key for the file that begins with record `first`.
     pub fn new(key: &SealingKey, first: u64) -> SegmentCipher {
-        let mac = Hmac::<Sha256>::new_from_slice(&*key.0).expect("HMAC accepts any key length");
+        let mac = Hmac::<Sha256>::new_from_slice(key.for_file(first))
+            .expect("HMAC accepts any key length");
         let mac = mac.chain_update(MAGIC).chain_update(first.to_be_bytes());
         let key = Zeroizing::new(mac.finalize().into_bytes().into());
         let sealer = Sealer::new(&key);

@@ -358,8 +358,27 @@ fn a_forced_cluster_keeps_its_records_under_a_new_origin() {
     assert_eq!(start["previous_origin"], old_key.origin());
     assert_eq!(start["cause"], "force-new-cluster");
     assert_ne!(recorded.log().origin(), old_key.origin());
-    assert_eq!(*recorded.log().next_start().key.0, [1; 32]);
+    assert_eq!(*recorded.log().next_start().key.current, [1; 32]);
     assert_eq!(recorded.verify(&recorded.export(0), None), Ok(6));
+}
+
+#[test]
+fn a_rotation_replaces_both_keys_and_keeps_the_records() {
+    let mut recorded = Recorded::with_secrets(3);
+    let (old_key, earlier) = (recorded.log().verifier_key(), recorded.checkpoint());
+    let start = &recorded.run(Op::RotateAuditKeys(settings(2)))[0];
+    assert_eq!(start["previous_origin"], old_key.origin());
+    assert_eq!(start["cause"], "rotation");
+    recorded.run(Op::RotateAuditKeys(settings(3)));
+    recorded.state = State::restore(recorded.state.snapshot(), Arc::new(FlippingCipher)).unwrap();
+    assert!(Checkpoint::open(&recorded.log().checkpoint(), &old_key).is_err());
+    let key = recorded.log().next_start().key;
+    assert_eq!(
+        [0, 3, 4, 5, 9].map(|first| key.for_file(first)[0]),
+        [1, 1, 2, 3, 3]
+    );
+    assert_eq!(recorded.log().segments, [0]);
+    assert_eq!(recorded.verify(&recorded.export(0), Some(&earlier)), Ok(6));
 }
 
 #[test]
@@ -515,7 +534,7 @@ fn a_restored_cluster_continues_the_tree_with_new_keys() {
         "restore"
     );
     assert_eq!(recorded.log().retained(), 4..5);
-    assert_eq!(*recorded.log().next_start().key.0, [2; 32]);
+    assert_eq!(*recorded.log().next_start().key.current, [2; 32]);
     assert_eq!(recorded.verify(&recorded.export(4), None), Ok(1));
 }
 

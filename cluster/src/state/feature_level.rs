@@ -235,6 +235,9 @@ impl Op {
             Op::RecordLeadership(_) | Op::RequireValueCheck(_) => {
                 (REVOCATION_LEVEL, "detecting a reverted manager")
             }
+            Op::RetireKeys(_) | Op::DismissExposure(_) | Op::RotateAuditKeys(_) => {
+                (REVOCATION_LEVEL, "replacing all keys")
+            }
             Op::PurgeSecret(_) => (SOURCES_LEVEL, "purging a secret"),
             Op::ImportSecrets(_) => (SOURCES_LEVEL, "importing secrets"),
             // Only a cluster that was restored from a backup proposes this.

@@ -6,7 +6,7 @@ pub(crate) mod external_ca;
 pub mod floor;
 pub mod history;
 pub(crate) mod join_tokens;
-pub mod new_keys;
+pub mod keys;
 pub mod peer_unlock;
 pub mod rejoin;
 pub(crate) mod root;

@@ -11,6 +11,7 @@ use waxseal_client::Client;
 use waxseal_cluster::counted;
 
 use crate::{
+    commands::swarm::warn_about_keys,
     dry_run,
     failure::{Exit, Failure},
     flags,
@@ -158,6 +159,7 @@ async fn rotate(client: &Client, args: RotateArgs) -> Result<(), Failure> {
         return preview(client, &args).await;
     }
     args.format.aside(change(client, &args, &body)).await?;
+    warn_about_keys(client).await;
     print_json(client, args.format).await
 }
 
@@ -174,7 +176,8 @@ async fn change(client: &Client, args: &RotateArgs, body: &RotateRequest) -> Res
         .await?;
     if args.wait.detach {
         return output::line(
-            "the rotation has started; run `waxseal ca status --watch` to follow its progress",
+            "the rotation has started; run `waxseal ca status --watch` to follow its progress, and \
+             create a new backup when it has finished",
         );
     }
     watch(client, args.wait.timeout).await?;
@@ -272,6 +275,27 @@ pub(crate) async fn start_rotation(client: &Client) -> Result<(), Failure> {
         client.post_ignoring_response(&path, &body).await?;
     }
     Ok(())
+}
+
+/// Replaces the root as one step of a complete rotation, or waits for an earlier replacement.
+pub(crate) async fn replace_root(
+    client: &Client,
+    is_due: bool,
+    compromised: bool,
+) -> Result<(), Failure> {
+    let status = client.root_status().await?;
+    if is_due || (compromised && status.rotating && !status.compromised) {
+        let body = RotateRequest {
+            running: !is_due,
+            compromised: compromised || status.compromised,
+            ..RotateRequest::default()
+        };
+        client
+            .post_ignoring_response(&format!("{ROUTE}/rotate"), &body)
+            .await?;
+    }
+    watch(client, None).await?;
+    await_renewals(client, None).await
 }
 
 async fn plan(client: &Client, format: Format) -> Result<(), Failure> {

@@ -11,7 +11,7 @@ use waxseal_client::Client;
 use waxseal_cluster::counted;
 
 use crate::{
-    commands::batch::inspect_each,
+    commands::{batch::inspect_each, swarm::warn_about_keys},
     dry_run,
     failure::Failure,
     flags::filter_query,
@@ -66,8 +66,8 @@ To add it again, run `waxseal swarm leave --force` on it, join with a token, and
 entry with `waxseal node rm --force NODE`. If the key leaked but you still trust the node, run
 `waxseal node renew NODE` first, and then revoke the previous certificate.
 
-Only managers check for revoked certificates. If a manager's key leaked, also rotate the root
-certificate with `waxseal ca rotate --compromised`.")]
+If you revoke a manager's certificate because its host was stolen, also remove the node, and run
+`waxseal swarm rotate-keys --compromised`.")]
 pub(crate) struct RevokeArgs {
     /// Serial numbers or their prefixes, in hexadecimal
     #[arg(
@@ -192,7 +192,9 @@ async fn revoke(client: &Client, args: RevokeArgs) -> Result<(), Failure> {
         "revoked {}",
         counted(done.revoked.len(), "certificate")
     ));
-    args.format.print(&done, || print_revocation(&done))
+    args.format.print(&done, || print_revocation(&done))?;
+    warn_about_keys(client).await;
+    Ok(())
 }
 
 async fn preview_revocation(client: &Client, args: &RevokeArgs) -> Result<(), Failure> {

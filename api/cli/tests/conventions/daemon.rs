@@ -175,6 +175,10 @@ fn response(request: &str, command: &str, has_changed: bool) -> Value {
         (_, "/swarm/unlockkey") => json!({"UnlockKey": UNLOCK_KEY}),
         (_, "/swarm/init") => json!("id-a"),
         (_, "/identity") => json!({"jwt_keys": [{"state": "next"}]}),
+        (_, "/keys") => {
+            let state = if has_changed { "replaced" } else { "due" };
+            json!({"keys": [{"name": "unlock_key", "state": state}]})
+        }
         (_, "/findings") => json!({"coverage": "cluster"}),
         (_, "/managers") => json!({"managers": list}),
         (_, "/returns") => json!({"nodes": list}),

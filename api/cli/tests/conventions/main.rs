@@ -219,6 +219,7 @@ fn json_output_keeps_keys_out_of_standard_error() {
         "swarm init --autolock",
         "unlock-key --rotate",
         "takeover finish --yes --rotate",
+        "swarm rotate-keys",
     ] {
         let output = daemon(&format!("{line} --format json")).ok();
         let result: Value = serde_json::from_str(&output.out).unwrap();

@@ -212,7 +212,7 @@ fn protection(cx: &Context, cluster: &Cluster) -> Markup {
         }
         @let at = group.last_backup_at.as_deref().unwrap_or_default();
         @let age = html! { @if at.is_empty() { "Never" } @else { (dates::relative(cx, at)) } };
-        @match tone_of(cx, WarningCode::BackupOverdue) {
+        @match tone_of(cx, WarningCode::BackupOverdue).or(tone_of(cx, WarningCode::BackupOutdated)) {
             Some(tone) => (tile("Last backup", age, tone, "A backup is due")),
             None => (tile("Last backup", age, Tone::Good, "Within a day")),
         }

@@ -12,7 +12,7 @@ use waxseal_cluster::{
     Refusal, State,
     objects::{NodeRole, command::Op},
     plan::is_being_demoted,
-    trust::new_keys::rotates_key,
+    trust::keys::rotates_key,
 };
 use waxseal_manager::Manager;
 

@@ -254,6 +254,7 @@ pub(crate) fn routes() -> Routes {
         .merge(crate::waxseal::stacks::routes())
         .merge(crate::waxseal::engines::routes())
         .merge(crate::waxseal::audit::routes())
+        .merge(crate::waxseal::keys::routes())
         .merge(crate::waxseal::backup::routes())
         .merge(crate::waxseal::takeover::routes())
         .merge(openapi::routes())

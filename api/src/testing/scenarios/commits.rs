@@ -5,6 +5,7 @@ use std::sync::Arc;
 use serde_json::{Value, json};
 use waxseal_cluster::{
     State,
+    audit::start_command,
     objects::{
         Actor, Certificate, IssuanceState, IssuanceStatus, RequestCertificate, RestoredNode,
         SecretKeys, StoreCertificate, command::Op,
@@ -113,6 +114,9 @@ fn requests() -> Vec<(&'static str, &'static str, Value)> {
         ("POST /waxseal/v1/certificates/revoke", "", json!({"node": "certified"})),
         ("POST /nodes/{id}/update", "first", json!({"Role": "worker", "Availability": "drain"})),
         ("DELETE /nodes/{id}", "first", none()),
+        ("POST /waxseal/v1/keys/dismiss", "", none()),
+        ("POST /waxseal/v1/keys/retire", "", none()),
+        ("POST /waxseal/v1/audit/rotate", "", none()),
         ("POST /waxseal/v1/ca/rotate", "", none()),
         ("POST /waxseal/v1/ca/abort", "", none()),
     ]
@@ -144,7 +148,8 @@ async fn cluster() -> Arc<FakeCluster> {
         certificate: Some(certificate(IssuanceState::Issued)),
     });
     let keys = SecretKeys::generate(&[1; 32], cluster.now()).unwrap();
-    for op in [requested, stored, keys.into_op()] {
+    let audit = Op::StartAudit(start_command("c", getrandom::fill).unwrap());
+    for op in [requested, stored, keys.into_op(), audit] {
         cluster.propose(Actor::default(), op).await.unwrap();
     }
     cluster.edit(|snapshot| {
@@ -153,6 +158,7 @@ async fn cluster() -> Arc<FakeCluster> {
             node.network_keys_seen = u64::MAX;
             if restored.contains(&node.id) {
                 node.restored = Some(RestoredNode::default());
+                node.ever_manager = true;
             }
         }
     });

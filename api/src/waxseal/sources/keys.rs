@@ -48,14 +48,19 @@ async fn change(
         change.rotate_sealing_key,
         change.rotate_login_key,
         change.activate_login_key,
+        change.replace_next_login_key,
     ];
     let changed = match (flags, change.remove_sealing_key) {
-        ([true, false, false], None) => {
+        ([true, false, false, false], None) => {
             keys.rotate_sealing_key(&Zeroizing::new(random_bytes()?), api.node.now())
         }
-        ([false, true, false], None) => keys.rotate_login_key(),
-        ([false, false, true], None) => keys.activate_login_key(),
-        ([false, false, false], Some(key)) => keys.remove_sealing_key(&key),
+        ([false, true, false, false], None) => keys.rotate_login_key(),
+        ([false, false, true, false], None) => keys.activate_login_key(),
+        ([false, false, false, true], None) => {
+            keys.next_login_key = None;
+            keys.rotate_login_key()
+        }
+        ([false, false, false, false], Some(key)) => keys.remove_sealing_key(&key),
         _ => Err(Refusal::invalid("specify exactly one change to the keys")),
     };
     changed.map_err(ApiError::from)?;

@@ -12,7 +12,7 @@ use crate::DateTime;
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct AuditStatus {
-    /// The log's name. It changes after a restore or another recovery.
+    /// The log's name. It changes after a recovery or a key rotation.
     pub origin: String,
     /// The public key that verifies checkpoints, as a C2SP verifier key.
     pub key: String,

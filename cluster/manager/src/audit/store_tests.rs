@@ -21,7 +21,7 @@ struct History {
 }
 
 impl History {
-    /// Runs commands that fill segments of about a dozen records.
+    /// Runs commands that fill segments of about a dozen records, and sometimes replace the key.
     fn new(commands: usize, max_segments: u32) -> History {
         let start = StartAudit {
             segment_bytes: 2048,
@@ -29,6 +29,9 @@ impl History {
             ..start_command("c", getrandom::fill).unwrap()
         };
         let notes = (1..commands).map(|number| {
+            if number % 16 == 0 {
+                return Op::RotateAuditKeys(start_command("c", getrandom::fill).unwrap());
+            }
             let note = AccessNote {
                 action: format!("marker.{number}"),
                 ..AccessNote::default()

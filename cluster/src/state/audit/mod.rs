@@ -3,7 +3,10 @@
 pub(crate) mod allowance;
 pub(crate) mod tree;
 
-use std::{collections::VecDeque, fmt};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    fmt,
+};
 
 use zeroize::Zeroizing;
 
@@ -38,7 +41,7 @@ pub struct Log {
 /// Consecutive records that one command added to one segment.
 #[derive(Clone, Debug)]
 pub struct Run {
-    /// Set if the first record begins a segment.
+    /// Set if the first record begins a file, because its segment or its key is new.
     pub start: Option<SegmentStart>,
     /// The number of records.
     pub count: u64,
@@ -55,9 +58,21 @@ pub struct SegmentStart {
     pub key: SealingKey,
 }
 
-/// The key from which each segment file's key is derived.
+/// The keys from which each segment file's key is derived.
 #[derive(Clone)]
-pub struct SealingKey(pub(crate) Zeroizing<[u8; 32]>);
+pub struct SealingKey {
+    pub(crate) current: Zeroizing<[u8; 32]>,
+    /// Replaced keys, each by the sequence number after its last record.
+    pub(crate) earlier: BTreeMap<u64, Zeroizing<[u8; 32]>>,
+}
+
+impl SealingKey {
+    /// Returns the key for the file that begins with record `first`.
+    pub(crate) fn for_file(&self, first: u64) -> &[u8; 32] {
+        let mut earlier = self.earlier.range(first.saturating_add(1)..);
+        earlier.next().map_or(&self.current, |(_, key)| key)
+    }
+}
 
 impl fmt::Debug for SealingKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -67,11 +82,12 @@ impl fmt::Debug for SealingKey {
 
 impl Log {
     pub(crate) fn to_object(&self) -> AuditLog {
+        let earlier = self.sealing_key.earlier.iter();
         AuditLog {
             settings: Some(StartAudit {
                 origin: self.origin.clone(),
                 signing_key: self.signing_key.to_vec(),
-                sealing_key: self.sealing_key.0.to_vec(),
+                sealing_key: self.sealing_key.current.to_vec(),
                 segment_bytes: self.segment_bytes,
                 max_segments: self.max_segments,
             }),
@@ -81,6 +97,7 @@ impl Log {
             segments: self.segments.iter().copied().collect(),
             last_segment_bytes: self.last_segment_bytes,
             deliveries: self.allowances.0.clone(),
+            earlier_sealing_keys: earlier.map(|(end, key)| (*end, key.to_vec())).collect(),
         }
     }
 
@@ -88,12 +105,17 @@ impl Log {
     pub(crate) fn from_object(object: &AuditLog) -> Option<Log> {
         let starts = object.segments.iter().chain([&object.size]);
         starts.is_sorted().then_some(())?;
+        let mut log = Log::new(object.settings.as_ref()?, object.incarnation)?;
+        for (end, key) in &object.earlier_sealing_keys {
+            let key = Zeroizing::new(*key.as_array()?);
+            log.sealing_key.earlier.insert(*end, key);
+        }
         Some(Log {
             tree: Tree::from_edge(object.size, &object.edge)?,
             segments: object.segments.iter().copied().collect(),
             last_segment_bytes: object.last_segment_bytes,
             allowances: Allowances(object.deliveries.clone()),
-            ..Log::new(object.settings.as_ref()?, object.incarnation)?
+            ..log
         })
     }
 
@@ -107,7 +129,10 @@ impl Log {
             origin: settings.origin.clone(),
             incarnation,
             signing_key: key(&settings.signing_key)?,
-            sealing_key: SealingKey(key(&settings.sealing_key)?),
+            sealing_key: SealingKey {
+                current: key(&settings.sealing_key)?,
+                earlier: BTreeMap::new(),
+            },
             tree: Tree::default(),
             segments: VecDeque::new(),
             last_segment_bytes: 0,

@@ -8,7 +8,7 @@ use waxseal_tests::{
     DaemonOptions, Managers, Waxseal, eventually, fault::LEVEL_VARIABLE, local_scenario, run,
 };
 
-use super::{SOON, list};
+use super::{SOON, list, save};
 
 /// Stops the daemon, and replaces its data directory with a copy.
 fn replace_with_copy(node: &mut Waxseal) -> Result<()> {
@@ -41,9 +41,13 @@ fn a_manager_that_starts_from_a_copy_warns_until_an_operator_dismisses_it() -> R
         };
         node.stop()?;
         ensure!(start(&mut node)? == key && !warns(&node)?);
+        let checkpoint = save(&node, "checkpoint", scene.dir())?;
         replace_with_copy(&mut node)?;
         let new_key = start(&mut node)?;
         ensure!(new_key != key && warns(&node)?);
+        let export = save(&node, "export", scene.dir())?;
+        let verify = format!("audit verify {export} --key {new_key} --checkpoint {checkpoint}");
+        ensure!(node.cli.ok_line(&verify)?.contains("extends"));
         node.stop()?;
         ensure!(start(&mut node)? == new_key && warns(&node)?);
         node.cli.ok(&["swarm", "dismiss-recovery"])?;

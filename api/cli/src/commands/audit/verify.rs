@@ -8,7 +8,7 @@ use std::{
 
 use serde_json::json;
 use waxseal_cluster::{
-    audit::{Checkpoint, ExportLine, MAX_LINE_BYTES, Verifier, VerifierKey},
+    audit::{Checkpoint, CheckpointError, ExportLine, MAX_LINE_BYTES, Verifier, VerifierKey},
     counted,
 };
 
@@ -22,18 +22,21 @@ const MAX_SMALL_FILE_BYTES: u64 = 64 << 10;
 
 /// Check that an export is exactly what the cluster signed
 ///
-/// With --checkpoint, this also checks that the log has only grown since that checkpoint. This
-/// command doesn't need a daemon.
+/// With --checkpoint, this also checks that the log has only grown since that checkpoint, even
+/// if a recovery or a rotation has changed the key in between. This command doesn't need a daemon.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Example: waxseal audit verify audit.jsonl --key audit.key --checkpoint monday.checkpoint")]
 pub(crate) struct Args {
-    /// The output of `waxseal audit key`, or a file that contains it
+    /// The output of `waxseal audit key` from the time of the export, or a file that contains it
     #[arg(long)]
     key: String,
     /// File with an earlier checkpoint from `waxseal audit checkpoint`
     #[arg(long, value_name = "FILE")]
     checkpoint: Option<PathBuf>,
+    /// The key from the time of --checkpoint, to verify its signature if the key has changed since
+    #[arg(long, value_name = "KEY", requires = "checkpoint")]
+    checkpoint_key: Option<String>,
     #[arg(long, value_enum, default_value_t, help = "Output format")]
     format: Format,
     /// File from `waxseal audit export`, or - for standard input
@@ -43,10 +46,8 @@ pub(crate) struct Args {
 
 pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     let key = read_key(&args.key)?;
-    let earlier = args.checkpoint.as_deref().map(|path| {
-        Checkpoint::open(&read_small(path)?, &key)
-            .map_err(|error| Failure::refused(format!("{}: {error}", path.display())))
-    });
+    let earlier = args.checkpoint.as_deref();
+    let earlier = earlier.map(|path| read_earlier(path, &key, args.checkpoint_key.as_deref()));
     let earlier = earlier.transpose()?;
     let earlier_size = earlier.as_ref().map(|it| it.size);
     let origin = key.origin().to_owned();
@@ -90,6 +91,27 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
         ),
         None => "to detect a truncated or rewritten log, add --checkpoint".to_owned(),
     })
+}
+
+/// Reads the operator's own checkpoint. The proof depends only on its size and hash, so a checkpoint
+/// from before the key changed doesn't need its key.
+fn read_earlier(
+    path: &Path,
+    key: &VerifierKey,
+    own_key: Option<&str>,
+) -> Result<Checkpoint, Failure> {
+    let (note, own_key) = (read_small(path)?, own_key.map(read_key).transpose()?);
+    let opened = match Checkpoint::open(&note, own_key.as_ref().unwrap_or(key)) {
+        Err(CheckpointError::OtherOrigin { found, .. }) if own_key.is_none() => {
+            output::note(format!(
+                "warning: the earlier checkpoint's signature isn't checked, because it belongs to \
+                 {found}; to check it, add --checkpoint-key"
+            ));
+            Checkpoint::parse(&note).ok_or(CheckpointError::Malformed)
+        }
+        opened => opened,
+    };
+    opened.map_err(|error| Failure::refused(format!("{}: {error}", path.display())))
 }
 
 /// Returns the last checkpoint in an export, or the content of a checkpoint file.

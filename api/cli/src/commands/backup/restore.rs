@@ -99,7 +99,9 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     // The result may have the new unlock key, so print it before anything else can fail.
     args.format.report(summary).await?;
     let steps = readmit_nodes(client, answer.waiting, approves_later, args.wait);
-    args.format.aside(steps).await
+    let outcome = args.format.aside(steps).await;
+    crate::commands::swarm::warn_about_keys(client).await;
+    outcome
 }
 
 /// Approves the `waiting` workers if that was postponed, and checks what their tasks hold.

@@ -1,7 +1,7 @@
 //! `waxseal identity`.
 
 mod publish;
-mod rotate;
+pub(crate) mod rotate;
 
 use std::time::Duration;
 
@@ -14,6 +14,7 @@ use waxseal_client::{Client, segment};
 use waxseal_cluster::{counted, exact_duration, shell_word};
 
 use crate::{
+    commands::swarm::warn_about_keys,
     dry_run,
     failure::Failure,
     flags,
@@ -283,5 +284,8 @@ async fn update(client: &Client, args: UpdateArgs) -> Result<(), Failure> {
     };
     let path = format!("{ROUTE}/update");
     client.post_ignoring_response(&path, &body).await?;
+    if body.trust_domain.is_some() {
+        warn_about_keys(client).await;
+    }
     status(client, args.format).await
 }

@@ -1,6 +1,6 @@
 //! `waxseal identity rotate` and `rotate-jwt`.
 
-use std::path::PathBuf;
+use std::{path::PathBuf, time::Duration};
 
 use serde_json::Value;
 use waxseal_api_types::{
@@ -13,6 +13,7 @@ use waxseal_cluster::{chain_text, counted};
 
 use super::{ROUTE, decode_response, print_tasks};
 use crate::{
+    commands::swarm::warn_about_keys,
     dry_run,
     failure::Failure,
     input::{flag_file, signing_pair},
@@ -91,6 +92,7 @@ pub(super) async fn root(client: &Client, args: &RootArgs) -> Result<(), Failure
     }
     let mut latest = None;
     let outcome = args.format.aside(follow(client, args, &mut latest)).await;
+    warn_about_keys(client).await;
     match (args.format, latest) {
         // After a timeout, the status lists the tasks that the rotation is waiting for.
         (Format::Json, Some(status)) => outcome.and(output::json(&status)),
@@ -106,14 +108,66 @@ async fn follow(
     latest: &mut Option<Value>,
 ) -> Result<(), Failure> {
     if args.wait.detach {
-        return output::line(format!("the rotation has started; {FOLLOW}"));
+        return output::line(format!(
+            "the rotation has started; {FOLLOW}, and create a new backup when it has finished"
+        ));
     }
+    let status = wait(client, args.compromised, args.wait.timeout, latest).await?;
+    let root = status.roots.first().map_or("", |root| &root.fingerprint);
+    output::note("run `waxseal identity bundle` to update copies outside the cluster");
+    output::line(format!("trusted root: {}", shown(root)))?;
+    if !args.compromised || status.offline_tasks == 0 {
+        return Ok(());
+    }
+    Err(Failure::refused(still_trusted(status.offline_tasks))
+        .hint("find those nodes with `waxseal node ls`, and reconnect them or turn them off"))
+}
+
+/// Replaces the root as one step of a complete rotation, or waits for an earlier replacement.
+pub(crate) async fn replace_root(
+    client: &Client,
+    starts: bool,
+    compromised: bool,
+) -> Result<(), Failure> {
+    if starts {
+        if !compromised {
+            // A routine rotation can't start during another one.
+            wait(client, false, None, &mut None).await?;
+        }
+        let body = IdentityRotateRequest {
+            compromised,
+            ..IdentityRotateRequest::default()
+        };
+        client
+            .post_ignoring_response(&format!("{ROUTE}/rotate"), &body)
+            .await?;
+    }
+    let offline = wait(client, compromised, None, &mut None)
+        .await?
+        .offline_tasks;
+    if compromised && offline > 0 {
+        output::note(format!("warning: {}", still_trusted(offline)));
+    }
+    Ok(())
+}
+
+fn still_trusted(tasks: usize) -> String {
+    let tasks = counted(tasks, "task");
+    format!("the old root may still be trusted by {tasks} on nodes that are down")
+}
+
+async fn wait(
+    client: &Client,
+    compromised: bool,
+    timeout: Option<Duration>,
+    latest: &mut Option<Value>,
+) -> Result<IdentityStatus, Failure> {
     let hint = format!("the rotation continues; {FOLLOW}");
-    let wait = Wait::new("the rotation", args.wait.timeout).hint(&hint);
+    let wait = Wait::new("the rotation", timeout).hint(&hint);
     let finished = wait.until(async |wait| {
         let raw = latest.insert(client.identity_status().raw().await?);
         let status: IdentityStatus = decode_response(raw.clone())?;
-        let renewing = (args.compromised && status.pending_tasks > 0)
+        let renewing = (compromised && status.pending_tasks > 0)
             .then(|| format!("waiting for {}", counted(status.pending_tasks, "task")));
         let Some(line) = progress(&status).or(renewing) else {
             return Ok(Some(status));
@@ -127,19 +181,7 @@ async fn follow(
         }
         wait.line(line).map(|()| None)
     });
-    let status = finished.await?;
-    let root = status.roots.first().map_or("", |root| &root.fingerprint);
-    output::note("run `waxseal identity bundle` to update copies outside the cluster");
-    output::line(format!("trusted root: {}", shown(root)))?;
-    if !args.compromised || status.offline_tasks == 0 {
-        return Ok(());
-    }
-    let tasks = counted(status.offline_tasks, "task");
-    let failure = Failure::refused(format!(
-        "the old root may still be trusted by {tasks} on nodes that are down"
-    ));
-    Err(failure
-        .hint("find those nodes with `waxseal node ls`, and reconnect them or turn them off"))
+    finished.await
 }
 
 /// Describes the rotation, if one is in progress.
@@ -185,6 +227,7 @@ pub(super) async fn jwt(client: &Client, args: &JwtArgs) -> Result<(), Failure> 
     }
     let path = format!("{ROUTE}/rotate-jwt");
     client.post_ignoring_response(&path, &body).await?;
+    warn_about_keys(client).await;
     let status = client.identity_status().await?;
     let is = |state: KeyState, algorithm: &str| {
         (status.jwt_keys.iter()).any(|key| key.state == state && key.algorithm == algorithm)

@@ -8,6 +8,7 @@ use waxseal_api_types::networks::NetworkKeyRotation;
 use waxseal_client::Client;
 
 use crate::{
+    commands::swarm::warn_about_keys,
     dry_run,
     failure::{Exit, Failure},
     output::{self, Format, shown},
@@ -37,10 +38,11 @@ pub(crate) struct RotateArgs {
 
 pub(super) async fn run(client: &Client, args: RotateArgs) -> Result<(), Failure> {
     if !args.dry_run {
-        return args
-            .format
+        args.format
             .report(rotate(client, args.once, args.wait))
-            .await;
+            .await?;
+        warn_about_keys(client).await;
+        return Ok(());
     }
     let progress = client.network_keys().await?;
     let keys = if args.once {
@@ -72,8 +74,16 @@ pub(crate) async fn rotate(
         output::line("sending new keys to the engines; traffic won't be interrupted")?;
         return Ok(result);
     }
-    let offline = wait(client, flags.timeout.unwrap_or(DEFAULT_TIMEOUT)).await?;
-    result["offline"] = json!(offline);
+    result["offline"] = json!(confirm(client, flags.timeout).await?);
+    Ok(result)
+}
+
+/// Waits for the engines to confirm the new keys, and warns about the offline nodes that it returns.
+pub(crate) async fn confirm(
+    client: &Client,
+    timeout: Option<Duration>,
+) -> Result<Vec<String>, Failure> {
+    let offline = wait(client, timeout.unwrap_or(DEFAULT_TIMEOUT)).await?;
     if !offline.is_empty() {
         output::note(format!(
             "warning: these nodes are offline and haven't confirmed the new keys: {}",
@@ -85,7 +95,7 @@ pub(crate) async fn rotate(
         );
     }
     output::line("all network keys were replaced; no connected engine has the old keys")?;
-    Ok(result)
+    Ok(offline)
 }
 
 /// Waits until all connected engines hold only new keys, and returns the offline nodes.

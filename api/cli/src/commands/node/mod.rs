@@ -18,6 +18,7 @@ use crate::{
     commands::{
         batch::{Removal, inspect_each},
         service::tasks,
+        swarm::{SUGGESTION, warn_about_keys},
     },
     dry_run,
     failure::Failure,
@@ -27,24 +28,6 @@ use crate::{
 
 /// Smaller clock offsets are shown as `ok`, because they can't be measured for a Docker Engine.
 const MAX_CLOCK_OFFSET_SECONDS: u64 = 10;
-/// Warning shown after a demotion, because the manager's disk and memory may have been copied.
-const DEMOTION_WARNING: &str = "
-a demoted manager had access to the root key, unlock key, join tokens, and secrets, and to the
-keys that sign for users and services, open sealed files, and log in to secret sources. If you
-no longer trust it, rotate them:
-
-    waxseal ca rotate --compromised
-    waxseal swarm join-token --rotate manager
-    waxseal swarm join-token --rotate worker
-    waxseal swarm unlock-key --rotate
-    waxseal network rotate-keys
-    waxseal user rotate-ca
-    waxseal identity rotate --compromised
-    waxseal secret seal-key --rotate
-    waxseal source key --rotate
-
-For each source that uses AppRole, also revoke its secret ID, and set a new one with
-`waxseal source update NAME --secret-id-file FILE`.";
 
 /// Manage cluster nodes
 #[derive(Debug, Subcommand)]
@@ -360,6 +343,10 @@ async fn update(client: &Client, args: UpdateArgs) -> Result<(), Failure> {
     let role = &node.spec.role;
     if *role != old_role {
         output::note(shown(&format!("{} is becoming a {role}", args.node)));
+        if old_role == NodeRole::Manager {
+            output::note(SUGGESTION);
+            warn_about_keys(client).await;
+        }
     }
     let result = json!({"ID": node.id});
     args.format.print(&result, || output::line(shown(&node.id)))
@@ -394,7 +381,15 @@ async fn remove(client: &Client, args: &RemoveArgs) -> Result<(), Failure> {
         action: ["remove node", "removed node"],
         dry_run: args.dry_run,
     };
-    removal.each(&args.nodes, check, remove).await
+    // Only Waxseal's managers know which workers used to be managers.
+    let former = async || Some(client.cluster_keys().await.ok()?.former_managers.len());
+    let before = former().await;
+    let outcome = removal.each(&args.nodes, check, remove).await;
+    if before > Some(0) && former().await < before {
+        output::note(SUGGESTION);
+        warn_about_keys(client).await;
+    }
+    outcome
 }
 
 async fn preview_roles(
@@ -456,10 +451,10 @@ async fn change_roles(client: &Client, nodes: &[String], role: NodeRole) -> Resu
         demoted |= role == NodeRole::Worker;
     }
     if demoted {
-        output::line(DEMOTION_WARNING)
-    } else {
-        Ok(())
+        output::line(SUGGESTION)?;
+        warn_about_keys(client).await;
     }
+    Ok(())
 }
 
 async fn ps(client: &Client, args: PsArgs) -> Result<(), Failure> {

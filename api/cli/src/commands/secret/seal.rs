@@ -157,7 +157,7 @@ pub(super) async fn keys(client: &Client, args: KeyArgs) -> Result<(), Failure> 
         client.post_ignoring_response(KEYS_ROUTE, &change).await?;
         output::note(
             "Removed the key. Existing secrets keep their values, but you can no longer deploy \
-             files\nthat were sealed with it. Earlier backups still contain the key.",
+             files\nthat were sealed with it. Earlier backups still contain the key, so run\n`waxseal backup create`.",
         );
         return Ok(());
     }

@@ -116,6 +116,7 @@ async fn initialize(client: &Client, args: Args) -> Result<Value, Failure> {
     output::line(format!("this node ({}) is now the {what}", shown(&node_id)))?;
     if init.force_new_cluster {
         warn_about_recovery(client).await;
+        super::warn_about_keys(client).await;
     }
     let swarm = client.swarm().await?;
     let address = manager_address(client, &node_id).await?;

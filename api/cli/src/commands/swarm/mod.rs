@@ -4,6 +4,7 @@ mod init;
 mod inspect;
 mod join;
 pub(crate) mod keys;
+mod rotate_keys;
 mod settings;
 mod update;
 
@@ -25,6 +26,7 @@ use crate::{
 pub(crate) use init::{Init, create, manager_address};
 pub(crate) use join::{Join, enter};
 pub(crate) use keys::{join_commands, waxseal_join_command};
+pub(crate) use rotate_keys::{SUGGESTION, warn_about_keys};
 
 /// Create, join, leave, or update a cluster
 #[derive(Debug, Subcommand)]
@@ -35,10 +37,13 @@ pub(crate) enum Command {
     Update(update::Args),
     Unlock(unlock::Args),
     UnlockKey(keys::UnlockKeyArgs),
+    RotateKeys(rotate_keys::Args),
     Leave(LeaveArgs),
     Inspect(inspect::Args),
     /// End the warning about credentials after a recovery, once you have reviewed them
     DismissRecovery,
+    /// End the warning about the keys that a former manager had, without replacing them
+    DismissExposure,
 }
 
 /// Flags for this node's listen and advertised addresses.
@@ -83,6 +88,11 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure
             output::line("this node has left the cluster")
         }
         Command::Inspect(args) => inspect::run(client, args).await,
+        Command::RotateKeys(args) => rotate_keys::run(client, args).await,
+        Command::DismissExposure => {
+            client.post_empty("/waxseal/v1/keys/dismiss").await?;
+            output::line("dismissed the warning about a former manager's keys")
+        }
         Command::DismissRecovery => {
             client.post_empty("/waxseal/v1/recovery/dismiss").await?;
             output::line("dismissed the warning about credentials")

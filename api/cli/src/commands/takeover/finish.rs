@@ -13,7 +13,7 @@ use crate::{
     commands::{
         ca,
         network::keys as network_keys,
-        swarm::{is_auto_locked, keys},
+        swarm::{is_auto_locked, keys, warn_about_keys},
     },
     dry_run,
     failure::Failure,
@@ -151,6 +151,7 @@ async fn conclude(client: &Client, args: &Args) -> Result<(), Failure> {
     if args.rotate && !args.wait.detach {
         output::line("\nRotating the network keys.")?;
         network_keys::rotate(client, false, args.wait).await?;
+        warn_about_keys(client).await;
     }
     output::line(
         "\nThe takeover is finished. If a copy of an old directory may have leaked, also change \

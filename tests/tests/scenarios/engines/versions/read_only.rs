@@ -114,7 +114,10 @@ const OTHERS: &[(&str, &str)] = &[
     ("service", "create rm scale update"),
     ("source", "add rm update"),
     ("stack", "release"),
-    ("swarm", "dismiss-recovery init join leave unlock update"),
+    (
+        "swarm",
+        "dismiss-exposure dismiss-recovery init join leave rotate-keys unlock update",
+    ),
     ("takeover", "back cancel finish import recover run"),
     ("unlock-key", "split"),
     ("user", "add context revoke rm rotate-ca update"),

@@ -4,6 +4,7 @@
 mod coverage;
 mod expirations;
 mod fencing;
+mod keys;
 mod managers;
 mod nodes;
 mod production;

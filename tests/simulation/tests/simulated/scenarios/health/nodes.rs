@@ -212,6 +212,8 @@ fn a_removed_manager_does_not_blame_the_quorum() -> Result<()> {
         removed.cli.ok_line("swarm leave --force")?;
         removed.join(&first.manager_token()?, &first.remote())?;
         found.says("removed")?.clears()?;
+        ensure!(doctor.lacks(Code::KeysExposed).is_err());
+        first.cli.ok_line("swarm dismiss-exposure")?;
         doctor.is_green()
     })
 }

@@ -1,0 +1,270 @@
+//! `waxseal swarm rotate-keys`, which runs every rotation in the order of the table of credentials.
+//!
+//! The managers know which keys are still due, so this command keeps no progress of its own.
+
+use std::io::{self, IsTerminal};
+
+use serde_json::{Value, json};
+use waxseal_api_types::{
+    identity::JwtRotateRequest,
+    keys::{
+        ClusterKeyState::{self, Due, Manual, Replaced, Staged},
+        ClusterKeys, ClusterKeysRequest,
+    },
+    sources::KeyChange,
+};
+use waxseal_client::Client;
+use waxseal_cluster::trust::keys::{CREDENTIALS, Credential, Method};
+
+use super::{Rotate, keys, replace};
+use crate::{
+    commands::{ca, identity, network, source::KEYS_ROUTE},
+    dry_run,
+    failure::Failure,
+    input::confirm,
+    output::{self, Format, shown},
+    wait::{Wait, WaitFlags},
+};
+
+/// Follows a demotion or a removal, because the manager's disk and memory may have been copied.
+pub(crate) const SUGGESTION: &str = "
+a former manager has had every key and secret in the cluster. If you no longer trust it, remove it,
+and then replace the keys:
+
+    waxseal swarm rotate-keys --compromised
+";
+const RESUME: &str = "run `waxseal swarm rotate-keys` again to continue";
+
+/// Replace all of the cluster's keys and tokens, and list what you must change yourself
+///
+/// With autolock, this prints the new unlock key. If the command is interrupted, run it again to
+/// continue. Demote and remove any manager that you no longer trust first.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// Treat the keys as leaked: wait at most 10 minutes for offline nodes, and stop trusting the
+    /// root and the token key for services immediately
+    #[arg(long)]
+    compromised: bool,
+    /// Don't ask for confirmation on a terminal
+    #[arg(short, long)]
+    yes: bool,
+    #[arg(long, help = dry_run::HELP)]
+    dry_run: bool,
+    #[arg(long, value_enum, default_value_t, help = "Output format")]
+    format: Format,
+}
+
+pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
+    let query = format!("compromised={}", args.compromised);
+    let before = client.cluster_keys().query(&query).await?;
+    if let Some(blocker) = &before.blocker {
+        return Err(Failure::refused(blocker));
+    }
+    let actions = preview(&before);
+    if args.dry_run {
+        return dry_run::would(args.format, actions);
+    }
+    for action in actions {
+        output::note(format!("will {}", shown(&action)));
+    }
+    confirm("Continue?", args.yes || !io::stdin().is_terminal())?;
+    let compromised = before.compromised;
+    let (path, body) = (
+        "/waxseal/v1/keys/retire",
+        ClusterKeysRequest { compromised },
+    );
+    client.post_ignoring_response(path, &body).await?;
+    let mut result = json!({"finished": false});
+    let rotating = rotate(client, compromised, &mut result);
+    let outcome = args.format.aside(rotating).await;
+    // The result may have the new unlock key, so print it after a failure too.
+    let printed = args.format.print(&result, || Ok(()));
+    outcome.and(printed).map_err(|failure| match &failure.hint {
+        Some(hint) => Failure {
+            hint: Some(format!("{hint}; then {RESUME}")),
+            ..failure
+        },
+        None => failure.hint(RESUME),
+    })
+}
+
+/// Returns what the rotation will do, and who is affected.
+fn preview(status: &ClusterKeys) -> Vec<String> {
+    let mut actions = Vec::new();
+    let mut add = |applies: bool, action: String| actions.extend(applies.then_some(action));
+    add(
+        status.continues,
+        "continue an unfinished rotation".to_owned(),
+    );
+    for row in CREDENTIALS
+        .iter()
+        .filter(|it| it.method != Method::Operator)
+    {
+        let key = status.keys.iter().find(|it| it.name == row.name);
+        let Some(key) = key.filter(|it| !status.continues || it.state != Replaced) else {
+            continue;
+        };
+        let action = match (key.imported, row.effect) {
+            (true, _) => format!("keep {}, because only you can replace it", row.noun),
+            (false, "") => format!("replace {}", row.noun),
+            (false, effect) => format!("replace {}; {effect}", row.noun),
+        };
+        add(true, action);
+    }
+    let offline = if status.compromised {
+        "cut off these nodes unless they reconnect within 10 minutes"
+    } else {
+        "wait for these offline nodes"
+    };
+    for (names, action) in [
+        (&status.users, "invalidate the contexts of these users"),
+        (&status.offline_nodes, offline),
+        (
+            &status.former_managers,
+            "give new certificates and network keys to these former managers, unless you remove \
+             them first",
+        ),
+    ] {
+        add(!names.is_empty(), format!("{action}: {}", names.join(", ")));
+    }
+    let has_leaked = status.exposure.is_some() && !status.compromised;
+    add(has_leaked, "not treat the keys as leaked, although a former manager had them; to do that, add --compromised".to_owned());
+    add(
+        true,
+        "list the secrets and passwords that you must change yourself".to_owned(),
+    );
+    actions
+}
+
+async fn rotate(client: &Client, compromised: bool, result: &mut Value) -> Result<(), Failure> {
+    let mut status = read(client).await?;
+    for row in CREDENTIALS {
+        // This request may end the client's access, so everything else must be checked first.
+        if row.method == Method::UserCa {
+            check_others(&status, row)?;
+        }
+        let Some(state) = state_of(&status, row).filter(|it| **it != Manual) else {
+            continue;
+        };
+        if *state == Due {
+            output::line(format!("replacing {}", row.noun))?;
+        }
+        step(client, row.method, state, compromised, result).await?;
+        if row.method != Method::UserCa {
+            status = read(client).await?;
+        }
+    }
+    let is_left = |row: &&Credential| matches!(state_of(&status, row), Some(Staged | Manual));
+    let left = CREDENTIALS.iter().filter(is_left).map(|it| it.advice);
+    let mut left: Vec<_> = left.map(str::to_owned).collect();
+    if !status.users.is_empty() {
+        let users = status.users.join(", ");
+        left.push(format!(
+            "run `waxseal user context` on a manager for these users: {users}"
+        ));
+    }
+    left.push("save the output of `waxseal audit key` and `waxseal audit checkpoint`".to_owned());
+    left.push(
+        "run `waxseal backup create FILE`, because earlier backups are out of date".to_owned(),
+    );
+    (result["finished"], result["next_steps"]) = (json!(true), json!(left));
+    output::line("\nThe rotation has finished. Only you can take the remaining steps:\n")?;
+    (left.iter()).try_for_each(|it| output::line(format!("  - {}", shown(it))))
+}
+
+/// Replaces a key if it is due, and waits for the effect even if an earlier run replaced it.
+async fn step(
+    client: &Client,
+    method: Method,
+    state: &ClusterKeyState,
+    compromised: bool,
+    result: &mut Value,
+) -> Result<(), Failure> {
+    let change = async |change: KeyChange| client.post_ignoring_response(KEYS_ROUTE, &change).await;
+    match (method, *state == Due) {
+        (Method::NodeCa, is_due) => ca::replace_root(client, is_due, compromised).await?,
+        (Method::ServiceRoot, _) => {
+            let starts = *state == Due || (compromised && *state == Staged);
+            identity::rotate::replace_root(client, starts, compromised).await?;
+        }
+        (Method::NetworkKeys, true) => {
+            network::keys::rotate(client, false, WaitFlags::default()).await?;
+        }
+        (Method::NetworkKeys, false) => drop(network::keys::confirm(client, None).await?),
+        (Method::UnlockKey, true) => keys::rotate_unlock_key(client, result).await?,
+        (Method::UnlockKey, false) => {
+            output::line("the unlock key was already replaced; store this key:\n")?;
+            keys::show_unlock_key(client, result).await?;
+            keys::warn_about_unlock(client).await;
+        }
+        (Method::JoinTokens, true) => {
+            for token in [Rotate::ManagerToken, Rotate::WorkerToken] {
+                replace(client, &client.swarm().await?, token).await?;
+            }
+        }
+        (Method::TokenKey, true) => {
+            let (path, body) = (
+                "/waxseal/v1/identity/rotate-jwt",
+                JwtRotateRequest::default(),
+            );
+            client.post_ignoring_response(path, &body).await?;
+        }
+        (Method::SealingKey, true) => {
+            change(KeyChange {
+                rotate_sealing_key: true,
+                ..KeyChange::default()
+            })
+            .await?;
+        }
+        (Method::LoginKey, true) => {
+            change(KeyChange {
+                replace_next_login_key: true,
+                ..KeyChange::default()
+            })
+            .await?;
+        }
+        (Method::AuditKeys, true) => client.post_empty("/waxseal/v1/audit/rotate").await?,
+        (Method::UserCa, true) => client.post_empty("/waxseal/v1/users/ca/rotate").await?,
+        (Method::Automatic | Method::Operator, _) | (_, false) => {}
+    }
+    Ok(())
+}
+
+/// Fails if another key is still due, such as after a manager lost trust during the rotation.
+fn check_others(status: &ClusterKeys, last: &Credential) -> Result<(), Failure> {
+    let mut others = status.keys.iter().filter(|it| it.name != last.name);
+    others.find(|it| it.state == Due).map_or(Ok(()), |key| {
+        let text = format!(
+            "the rotation is incomplete, because {} is still due",
+            key.name
+        );
+        Err(Failure::refused(text))
+    })
+}
+
+fn state_of<'a>(status: &'a ClusterKeys, row: &Credential) -> Option<&'a ClusterKeyState> {
+    let key = status.keys.iter().find(|it| it.name == row.name);
+    key.map(|it| &it.state)
+}
+
+/// Reads the progress. The managers may briefly reject each other while their keys change.
+async fn read(client: &Client) -> Result<ClusterKeys, Failure> {
+    let wait = Wait::new("the managers", None);
+    wait.until(async |_| Ok(Some(client.cluster_keys().await?)))
+        .await
+}
+
+/// Warns if a former manager had keys that are still in use, or if the last backup is out of date.
+/// The change has already succeeded, so failing to check is not an error.
+pub(crate) async fn warn_about_keys(client: &Client) {
+    let status = client.cluster_keys().await.unwrap_or_default();
+    let exposure = "once that node is removed, run `waxseal swarm rotate-keys --compromised`";
+    for (problem, fix) in [
+        (status.exposure, exposure),
+        (status.outdated_backup, "run `waxseal backup create FILE`"),
+    ] {
+        if let Some(problem) = problem {
+            output::note(format!("warning: {}; {fix}", shown(&problem)));
+        }
+    }
+}

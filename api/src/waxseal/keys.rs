@@ -1,0 +1,115 @@
+//! `/waxseal/v1/keys`: the progress of replacing all of the cluster's keys.
+//!
+//! The client performs each step through that key's own route.
+
+use axum::{extract::State, response::Response};
+use http::StatusCode;
+use time::OffsetDateTime;
+use waxseal_api_types::keys::{ClusterKey, ClusterKeyState, ClusterKeys, ClusterKeysRequest};
+use waxseal_cluster::{
+    State as ClusterState,
+    objects::{DismissExposure, Node, NodeRole, NodeState, RetireKeys, command::Op},
+    trust::{
+        keys::{self, CREDENTIALS, Credential, Progress},
+        unlock_key::name_or_id,
+    },
+};
+
+use crate::{
+    health::describe_exposure,
+    http::{
+        error::{ApiError, Problem},
+        extract::{Caller, Json, Params},
+        respond,
+        routes::{Permission, Routes, doc},
+        state::ApiState,
+    },
+};
+
+pub(crate) fn routes() -> Routes {
+    Routes::new()
+        .get(
+            "/waxseal/v1/keys",
+            Permission::Admin,
+            doc("Show which of the cluster's keys still have to be replaced")
+                .query(&["compromised"])
+                .returns::<ClusterKeys>(),
+            inspect,
+        )
+        .post(
+            "/waxseal/v1/keys/retire",
+            Permission::Admin,
+            doc("Mark all keys as due, unless an earlier rotation is unfinished").no_content(),
+            retire,
+        )
+        .post(
+            "/waxseal/v1/keys/dismiss",
+            Permission::Admin,
+            doc("End the warning about the keys that a former manager had").no_content(),
+            dismiss,
+        )
+}
+
+async fn inspect(State(api): State<ApiState>, params: Params) -> Result<Response, Problem> {
+    let (compromised, now) = (params.lenient_bool("compromised"), api.node.now());
+    let status = api.read(|state| describe(state, compromised, now)).await?;
+    Ok(respond::ok(&status)?)
+}
+
+async fn retire(
+    State(api): State<ApiState>,
+    Caller(actor): Caller,
+    Json(ClusterKeysRequest { compromised }): Json<ClusterKeysRequest>,
+) -> Result<Response, Problem> {
+    let now = api.node.now();
+    let plan = api.read(|state| {
+        let plan = keys::plan_rotation(state, compromised, now);
+        keys::check_rotation(state, plan.compromised).map(|()| plan)
+    });
+    if !plan.await?.map_err(ApiError::from)?.continues {
+        let op = Op::RetireKeys(RetireKeys { compromised });
+        api.propose(actor, op).await?;
+    }
+    Ok(respond::empty(StatusCode::NO_CONTENT))
+}
+
+async fn dismiss(State(api): State<ApiState>, Caller(actor): Caller) -> Result<Response, Problem> {
+    let op = Op::DismissExposure(DismissExposure {});
+    api.propose(actor, op).await?;
+    Ok(respond::empty(StatusCode::NO_CONTENT))
+}
+
+fn describe(state: &ClusterState, compromised: bool, now: OffsetDateTime) -> ClusterKeys {
+    let key = |credential: &Credential| {
+        Some(ClusterKey {
+            name: credential.name.to_owned(),
+            state: match credential.progress(state, now)? {
+                Progress::Due => ClusterKeyState::Due,
+                Progress::Staged => ClusterKeyState::Staged,
+                Progress::Manual => ClusterKeyState::Manual,
+                Progress::Replaced => ClusterKeyState::Replaced,
+            },
+            imported: credential.is_imported(state, now),
+        })
+    };
+    let nodes = |is_listed: fn(&Node) -> bool| {
+        let nodes = state.nodes().filter(|it| is_listed(it));
+        nodes.map(|it| name_or_id(it).to_owned()).collect()
+    };
+    let users = state.users().filter(|it| !it.certificates.is_empty());
+    let plan = keys::plan_rotation(state, compromised, now);
+    let blocker = keys::check_rotation(state, plan.compromised).err();
+    ClusterKeys {
+        keys: CREDENTIALS.iter().filter_map(key).collect(),
+        continues: plan.continues,
+        compromised: plan.compromised,
+        blocker: blocker.map(|it| it.to_string()),
+        exposure: describe_exposure(state),
+        outdated_backup: keys::outdated_backup(state).map(|it| it.to_string()),
+        former_managers: nodes(|it| it.ever_manager && it.role() == NodeRole::Worker),
+        offline_nodes: nodes(|it| {
+            it.status.as_ref().map(|it| it.state()) != Some(NodeState::Ready)
+        }),
+        users: users.map(|it| it.name.clone()).collect(),
+    }
+}

@@ -1,0 +1,310 @@
+//! Tracks which of the cluster's keys still have to be replaced, and which backups are out of date.
+//!
+//! When a manager loses trust or a complete rotation starts, the state records a digest of every key
+//! in [`CREDENTIALS`] as *retired*. All progress is derived by comparing the current keys with those
+//! digests, so it doesn't matter which command replaces a key, or how often it is interrupted.
+
+mod table;
+#[cfg(test)]
+mod tests;
+
+use sha2::{Digest, Sha256};
+use time::OffsetDateTime;
+use waxseal_ca::TrustBundle;
+
+use self::table::Holdings;
+pub use self::table::{CREDENTIALS, Credential, Method};
+use super::{
+    floor::distrusts_manager,
+    history,
+    unlock_key::{is_reachable, name_or_id},
+};
+use crate::{
+    Change, REVOCATION_LEVEL, Refusal, State,
+    objects::{
+        Cluster, KeyLedger, KeyRotation, NodeRole, RetireKeys,
+        command::Op,
+        nodes::{desired_role, is_manager},
+    },
+    signer_urls,
+};
+
+/// How far the replacement of a credential has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Progress {
+    /// A retired key is in use, and a rotation can replace it.
+    Due,
+    /// A new key exists, but a retired key is still in use.
+    Staged,
+    /// Only the operator can replace it.
+    Manual,
+    /// No retired key is in use.
+    Replaced,
+}
+
+/// What a request for a complete rotation does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RotationPlan {
+    /// False if all keys must be retired first.
+    pub continues: bool,
+    /// True if the keys are treated as leaked.
+    pub compromised: bool,
+}
+
+/// Why a backup is out of date.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum OutdatedBackup {
+    /// The backup lacks the floor of the trust history.
+    #[error(
+        "the last backup is from before a change of the managers or the CA, so after a restore, \
+         each worker would need `waxseal node rejoin`"
+    )]
+    StrandsWorkers,
+    /// The backup has a key that a restore keeps.
+    #[error("restoring the last backup would bring back a key that has been replaced")]
+    RevivesKey,
+}
+
+impl Credential {
+    /// Returns `None` if the cluster doesn't have this credential, or replaces it automatically.
+    pub fn progress(&self, state: &State, now: OffsetDateTime) -> Option<Progress> {
+        let [current, next] = (self.keys)(&Holdings::of(state));
+        Some(match self.method {
+            Method::Operator => Progress::Manual,
+            _ if current.is_empty() && next.is_empty() => return None,
+            _ if !self.is_retired(state) => Progress::Replaced,
+            _ if next.iter().any(|key| !is_retired(state, key)) => Progress::Staged,
+            _ if self.is_imported(state, now) => Progress::Manual,
+            _ => Progress::Due,
+        })
+    }
+
+    /// Returns true if a generated key can't or must not take the place of the operator's key.
+    pub fn is_imported(&self, state: &State, now: OffsetDateTime) -> bool {
+        let has_own_ca = |cluster: &Cluster| {
+            let root = &cluster.root_ca.as_ref()?.ca_cert;
+            let settings = cluster.spec.as_ref()?.ca_config.as_ref();
+            Some(
+                !cluster.signing_way.is_empty()
+                    || settings
+                        .is_some_and(|it| !signer_urls(&it.external_cas, root, root).is_empty())
+                    || TrustBundle::from_pem(root, now)
+                        .is_ok_and(|it| !it.allows_subordinate_cas()),
+            )
+        };
+        let root = state.identity_authority().and_then(|it| it.root.as_ref());
+        match self.method {
+            Method::NodeCa => state.cluster().and_then(|it| has_own_ca(it)) == Some(true),
+            Method::ServiceRoot => root.is_some_and(|it| it.is_imported),
+            _ => false,
+        }
+    }
+
+    fn is_retired(&self, state: &State) -> bool {
+        let keys = self.all_keys(&Holdings::of(state));
+        keys.iter().any(|key| is_retired(state, key))
+    }
+
+    fn all_keys<'a>(&self, holdings: &Holdings<'a>) -> Vec<&'a [u8]> {
+        (self.keys)(holdings).concat()
+    }
+
+    /// Returns true if `one` has a key of this kind that `other` lacks.
+    fn differs(&self, one: &Holdings<'_>, other: &Holdings<'_>) -> bool {
+        let others = self.all_keys(other);
+        self.all_keys(one).iter().any(|key| !others.contains(key))
+    }
+}
+
+/// Returns true if `op` gives the managers a new key or join token. Creating an authority on first
+/// use, activating a key, and renewing a certificate with the same key don't count.
+pub fn rotates_key(state: &State, op: &Op) -> bool {
+    let old = Holdings::of(state);
+    (old.after(op)).is_some_and(|new| CREDENTIALS.iter().any(|it| it.differs(&new, &old)))
+}
+
+/// Decides whether a request for a complete rotation continues an unfinished one. A routine rotation
+/// starts again if the keys have leaked, because that may include the keys that it has generated.
+pub fn plan_rotation(state: &State, compromised: bool, now: OffsetDateTime) -> RotationPlan {
+    let is_due = |it: &Credential| it.progress(state, now) == Some(Progress::Due);
+    let started = ledger(state).filter(|_| CREDENTIALS.iter().any(is_due));
+    let (continues, compromised) = match started.map(KeyLedger::rotation) {
+        Some(KeyRotation::Compromised) => (true, true),
+        Some(KeyRotation::Routine) => (!compromised, compromised),
+        Some(KeyRotation::None) | None => (false, compromised),
+    };
+    RotationPlan {
+        continues,
+        compromised,
+    }
+}
+
+/// Checks that a complete rotation wouldn't send the new keys to a manager that isn't trusted.
+///
+/// # Errors
+/// Returns [`Refusal::Precondition`], which names the manager.
+pub fn check_rotation(state: &State, compromised: bool) -> Result<(), Refusal> {
+    state.require_level(REVOCATION_LEVEL, "replacing all keys")?;
+    for node in state.nodes().filter(|it| is_manager(it)) {
+        let problem = if desired_role(node) != NodeRole::Manager {
+            "is being demoted; wait for the demotion, which `waxseal status` shows"
+        } else if history::holders(state).all(|it| *it != node.id) {
+            "has lost trust; run `waxseal node demote` and `waxseal node rm --force` for it"
+        } else if compromised && !is_reachable(node) {
+            "is unreachable; start or unlock it if you trust it, and otherwise run `waxseal node \
+             demote` and `waxseal node rm --force` for it"
+        } else {
+            continue;
+        };
+        return Err(Refusal::precondition(format!(
+            "the keys can't be replaced yet, because node {} is still a manager and {problem}",
+            name_or_id(node)
+        )));
+    }
+    Ok(())
+}
+
+/// Returns the manager that was last revoked or forcibly removed, and the keys that it had that are
+/// still in use. Returns `None` if there are no such keys, or if the operator has dismissed this.
+pub fn exposure(state: &State) -> Option<(&str, Vec<&'static Credential>)> {
+    let name = Some(&ledger(state)?.exposed_to).filter(|it| !it.is_empty())?;
+    let is_in_use = |it: &&Credential| match it.method {
+        Method::Operator => false,
+        // Every cluster has this key, but it opens nothing until a store trusts it.
+        Method::LoginKey => state.sources().next().is_some() && it.is_retired(state),
+        _ => it.is_retired(state),
+    };
+    let keys: Vec<_> = CREDENTIALS.iter().filter(is_in_use).collect();
+    (!keys.is_empty()).then_some((name, keys))
+}
+
+/// Decides whether the last backup is out of date. Returns `None` if there is no backup.
+pub fn outdated_backup(state: &State) -> Option<OutdatedBackup> {
+    state.last_backup_at()?;
+    let lacks = |version: fn(&KeyLedger) -> u64| {
+        ledger(state).map(version) > state.cluster().map(|it| it.backup_version)
+    };
+    if history::of(state).is_some_and(|it| it.is_floor_due) || lacks(|it| it.floor_version) {
+        return Some(OutdatedBackup::StrandsWorkers);
+    }
+    lacks(|it| it.key_version).then_some(OutdatedBackup::RevivesKey)
+}
+
+/// What must be known about a command before it is applied.
+pub(crate) struct KeyWatch {
+    floor: Option<u64>,
+    /// True if the command gives up a key that a restore would bring back.
+    replaces_key: bool,
+    is_revocation: bool,
+    /// The name of the former manager that the command removes by force.
+    removed: Option<String>,
+}
+
+impl State {
+    /// Returns `None` if the cluster doesn't track its keys yet.
+    pub(crate) fn watch_keys(&self, op: &Op) -> Option<KeyWatch> {
+        let old = Holdings::of(self);
+        let network = self.cluster()?.network_keys.as_ref();
+        let replaces_key = match (op, old.after(op)) {
+            (Op::RetireNetworkKeys(_), _) => true,
+            (Op::RotateNetworkKeys(_), _) => network.is_some_and(|it| it.rotations_left() > 0),
+            (_, new) => new.is_some_and(|new| {
+                (CREDENTIALS.iter()).any(|it| it.survives_restore && it.differs(&old, &new))
+            }),
+        };
+        let removed = match op {
+            Op::RemoveNode(op) if op.force => self.node(&op.node_id).filter(|it| it.ever_manager),
+            _ => None,
+        };
+        (self.feature_level() >= REVOCATION_LEVEL).then(|| KeyWatch {
+            floor: history::of(self).map(|it| it.floor),
+            replaces_key,
+            is_revocation: matches!(op, Op::RevokeCertificates(_)),
+            removed: removed.map(|it| name_or_id(it).to_owned()),
+        })
+    }
+
+    /// Records what a command that was applied means for the keys and the backups.
+    pub(crate) fn track_keys(&mut self, watch: KeyWatch, changes: &[Change], version: u64) {
+        let distrust = changes.iter().find(|it| distrusts_manager(it));
+        // A demotion has already retired the keys of a removed node, unless it predates the ledger.
+        let is_untracked = ledger(self).is_none_or(|it| it.retired.is_empty());
+        if distrust.is_some() || (watch.removed.is_some() && is_untracked) {
+            self.retire_keys(KeyRotation::None);
+        }
+        let exposed_to = match distrust {
+            Some(Change::Certificate { new: Some(it), .. }) if watch.is_revocation => {
+                let name = self.node(&it.node_id).map(|it| name_or_id(it));
+                Some(name.unwrap_or(&it.node_id).to_owned())
+            }
+            _ => watch.removed,
+        };
+        if let Some(name) = exposed_to {
+            self.edit_ledger(|it| it.exposed_to = name);
+        }
+        if watch.replaces_key {
+            self.edit_ledger(|it| it.key_version = version);
+        }
+        if watch.floor != history::of(self).map(|it| it.floor) {
+            self.edit_ledger(|it| it.floor_version = version);
+        }
+    }
+
+    pub(crate) fn start_key_rotation(&mut self, op: RetireKeys) -> Result<(), Refusal> {
+        self.require_level(REVOCATION_LEVEL, "replacing all keys")?;
+        self.retire_keys(if op.compromised {
+            KeyRotation::Compromised
+        } else {
+            KeyRotation::Routine
+        });
+        Ok(())
+    }
+
+    /// Marks all current keys as retired.
+    fn retire_keys(&mut self, rotation: KeyRotation) {
+        let (holdings, is_exposed) = (Holdings::of(self), exposure(self).is_some());
+        let keys = CREDENTIALS
+            .iter()
+            .filter(|it| it.method != Method::Operator);
+        let retired = keys
+            .flat_map(|it| it.all_keys(&holdings))
+            .map(digest)
+            .collect();
+        self.edit_ledger(|ledger| {
+            ledger.retired = retired;
+            ledger.set_rotation(rotation);
+            if !is_exposed {
+                ledger.exposed_to.clear();
+            }
+        });
+    }
+
+    pub(crate) fn dismiss_exposure(&mut self) -> Result<(), Refusal> {
+        exposure(self).ok_or(Refusal::precondition(
+            "there is no warning about a former manager's keys to dismiss",
+        ))?;
+        self.edit_ledger(|it| it.exposed_to.clear());
+        Ok(())
+    }
+
+    /// Clients can't see the ledger, so the cluster object keeps its version.
+    fn edit_ledger(&mut self, edit: impl FnOnce(&mut KeyLedger)) {
+        if let Some(mut cluster) = self.cluster.as_deref().cloned() {
+            edit(cluster.key_ledger.get_or_insert_default());
+            self.set_cluster(cluster);
+        }
+    }
+}
+
+fn ledger(state: &State) -> Option<&KeyLedger> {
+    state.cluster()?.key_ledger.as_ref()
+}
+
+fn is_retired(state: &State, key: &[u8]) -> bool {
+    ledger(state).is_some_and(|it| it.retired.contains(&digest(key)))
+}
+
+fn digest(key: &[u8]) -> Vec<u8> {
+    let hasher = Sha256::new_with_prefix("waxseal retired key\0");
+    hasher.chain_update(key).finalize().to_vec()
+}

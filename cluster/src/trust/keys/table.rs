@@ -1,0 +1,200 @@
+//! The table of every credential that a manager or a backup holds.
+//!
+//! A test compares this table with the fields of the messages that `build.rs` redacts, so a new
+//! credential needs a row here.
+
+use crate::{
+    State,
+    objects::{
+        AccessAuthority, Cluster, IdentityAuthority, NetworkKeys, RootCa, SecretKeys, command::Op,
+    },
+};
+
+/// How a credential is replaced. Each of the rotations belongs to one credential.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the table describes the rotations")]
+pub enum Method {
+    JoinTokens,
+    NodeCa,
+    NetworkKeys,
+    ServiceRoot,
+    TokenKey,
+    SealingKey,
+    LoginKey,
+    UnlockKey,
+    AuditKeys,
+    UserCa,
+    /// The leader replaces it whenever a manager loses trust or the CA changes.
+    Automatic,
+    /// It comes from outside the cluster, which can't tell whether it was replaced.
+    Operator,
+}
+
+/// A kind of key, token, or password.
+#[derive(Debug)]
+pub struct Credential {
+    /// The name in the API.
+    pub name: &'static str,
+    /// The name in messages.
+    pub noun: &'static str,
+    /// How it is replaced.
+    pub method: Method,
+    /// Who is affected by the replacement, if anyone.
+    pub effect: &'static str,
+    /// What the operator must do if a rotation can't finish replacing it.
+    pub advice: &'static str,
+    /// False if a restore replaces it, so that a backup can't bring it back.
+    pub(super) survives_restore: bool,
+    /// Returns the keys that are in use, and the keys that are waiting to replace them.
+    pub(super) keys: for<'a> fn(&Holdings<'a>) -> [Vec<&'a [u8]>; 2],
+}
+
+/// The defaults for a row.
+const ROW: Credential = Credential {
+    name: "",
+    noun: "",
+    method: Method::Operator,
+    effect: "",
+    advice: "",
+    survives_restore: true,
+    keys: |_| [Vec::new(), Vec::new()],
+};
+
+/// Every credential, in the order of a complete rotation.
+///
+/// The join tokens and the CA come first, because they could be used to join and fetch the other new
+/// keys. The unlock key follows everything that waits, so that the new key is printed at the end.
+/// The audit keys always exist and don't wait, so a rotation is unfinished until it reaches them.
+/// The CA for users is last, because the operator's own connection may depend on it.
+#[rustfmt::skip]
+pub const CREDENTIALS: &[Credential] = &[
+    Credential { name: "join_tokens", noun: "the join tokens", method: Method::JoinTokens,
+        effect: "saved tokens stop working", survives_restore: false,
+        keys: |it| {
+            let tokens = it.root().and_then(|it| it.join_tokens.as_ref());
+            pair(tokens.into_iter().flat_map(|it| [&it.worker, &it.manager]), None)
+        }, ..ROW },
+    Credential { name: "node_ca", noun: "the CA for nodes", method: Method::NodeCa,
+        effect: "every node renews its certificate under a generated root, and limited join tokens \
+                 stop working",
+        advice: "replace your own CA for nodes with `waxseal ca rotate --compromised --cert FILE \
+                 --key FILE`",
+        keys: |it| {
+            let next = it.root().and_then(|it| it.root_rotation.as_ref());
+            pair(it.root().map(|it| &it.ca_key), next.map(|it| &it.ca_key))
+        }, ..ROW },
+    Credential { name: "trust_history_key", noun: "the trust history's key",
+        method: Method::Automatic, ..ROW },
+    Credential { name: "network_keys", noun: "the network keys", method: Method::NetworkKeys,
+        keys: |it| {
+            let keys = it.network.and_then(NetworkKeys::present).into_iter();
+            pair(keys.flat_map(|it| it.gossip.iter().chain(it.ipsec)).map(|it| &it.key), None)
+        }, ..ROW },
+    Credential { name: "service_root", noun: "the root for services", method: Method::ServiceRoot,
+        effect: "verifiers outside the cluster need the output of `waxseal identity bundle` again",
+        advice: "replace your own root for services with `waxseal identity rotate --cert FILE --key \
+                 FILE`, and add --compromised if its key has leaked",
+        keys: |it| pair(it.identity.and_then(|it| Some(&it.root.as_ref()?.key)),
+            it.identity.and_then(|it| Some(&it.next_root.as_ref()?.key))), ..ROW },
+    Credential { name: "token_key", noun: "the token key for services", method: Method::TokenKey,
+        effect: "verifiers outside the cluster need the output of `waxseal identity oidc` again",
+        advice: "give the new token key to its verifiers, and then run `waxseal identity rotate-jwt \
+                 --activate`",
+        keys: |it| pair(it.identity.and_then(|it| Some(&it.jwt_key.as_ref()?.key)),
+            it.identity.and_then(|it| Some(&it.next_jwt_key.as_ref()?.key))), ..ROW },
+    Credential { name: "sealing_key", noun: "the sealing key", method: Method::SealingKey,
+        effect: "existing sealed files keep working",
+        keys: |it| pair(it.secret.and_then(|it| Some(&it.sealing_keys.first()?.secret)), None),
+        ..ROW },
+    Credential { name: "login_key", noun: "the login key for sources", method: Method::LoginKey,
+        effect: "the new key isn't used until you activate it",
+        advice: "give the keys from `waxseal source key` to your stores, if you have any, and then \
+                 run `waxseal source key --activate`",
+        keys: |it| pair(it.secret.and_then(|it| Some(&it.login_key.as_ref()?.key)),
+            it.secret.and_then(|it| Some(&it.next_login_key.as_ref()?.key))), ..ROW },
+    // A new unlock key also erases the secrets for peer unlock.
+    Credential { name: "unlock_key", noun: "the unlock key", method: Method::UnlockKey,
+        effect: "you must store the new key, and its shares become invalid",
+        survives_restore: false,
+        keys: |it| pair(it.cluster.and_then(|it| Some(&it.unlock_key.as_ref()?.key)), None),
+        ..ROW },
+    Credential { name: "audit_keys", noun: "the audit log's keys", method: Method::AuditKeys,
+        effect: "auditors need the output of `waxseal audit key` again", survives_restore: false,
+        keys: |it| [it.audit.into_iter().flatten().collect(), Vec::new()], ..ROW },
+    Credential { name: "user_ca", noun: "the CA for users", method: Method::UserCa,
+        effect: "every user needs a new context", survives_restore: false,
+        keys: |it| pair(it.access.map(|it| &it.key), None), ..ROW },
+    Credential { name: "secrets", noun: "the values of secrets",
+        advice: "change the values of your secrets, and any passwords in configs, environment \
+                 variables, and driver options", ..ROW },
+    Credential { name: "previous_sealing_keys", noun: "the previous sealing keys",
+        advice: "seal new values into your sealed files, and then erase the previous keys with \
+                 `waxseal secret seal-key --remove KEY`",
+        keys: |it| {
+            let previous = it.secret.into_iter().flat_map(|it| it.sealing_keys.iter().skip(1));
+            pair(previous.map(|it| &it.secret), None)
+        }, ..ROW },
+    Credential { name: "registry_passwords", noun: "the registry passwords",
+        advice: "change the registry passwords that your services use, and deploy those services \
+                 again with --with-registry-auth", ..ROW },
+    Credential { name: "store_passwords", noun: "the passwords for stores",
+        advice: "revoke the secret ID of each source that uses AppRole, and set a new one with \
+                 `waxseal source update NAME --secret-id-file FILE`", ..ROW },
+    Credential { name: "outside_cas", noun: "the access to your own CAs",
+        advice: "if you imported a CA, stop trusting its key outside the cluster; if you use an \
+                 external CA, change its password", ..ROW },
+];
+
+fn pair<'a, T: AsRef<[u8]> + 'a>(
+    current: impl IntoIterator<Item = &'a T>,
+    next: Option<&'a T>,
+) -> [Vec<&'a [u8]>; 2] {
+    let bytes = |key: &'a T| Some(key.as_ref()).filter(|it| !it.is_empty());
+    let current = current.into_iter().filter_map(bytes);
+    [current.collect(), Vec::from_iter(next.and_then(bytes))]
+}
+
+/// The parts of a state that hold keys.
+#[derive(Clone, Copy)]
+pub(super) struct Holdings<'a> {
+    cluster: Option<&'a Cluster>,
+    network: Option<&'a NetworkKeys>,
+    identity: Option<&'a IdentityAuthority>,
+    secret: Option<&'a SecretKeys>,
+    access: Option<&'a AccessAuthority>,
+    audit: Option<[&'a [u8]; 2]>,
+}
+
+impl<'a> Holdings<'a> {
+    pub(super) fn of(state: &'a State) -> Holdings<'a> {
+        let (cluster, audit) = (state.cluster.as_deref(), state.audit.as_ref());
+        Holdings {
+            cluster,
+            network: cluster.and_then(|it| it.network_keys.as_ref()),
+            identity: state.identity.authority.as_deref(),
+            secret: state.sources.keys.as_deref(),
+            access: state.access.authority.as_deref(),
+            audit: audit.map(|it| [&it.signing_key[..], &it.sealing_key.current[..]]),
+        }
+    }
+
+    /// Returns the keys after a command that may replace some. Keys that are created on first use
+    /// replace nothing, and the network keys change twice a day anyway.
+    pub(super) fn after(mut self, op: &'a Op) -> Option<Holdings<'a>> {
+        match op {
+            Op::UpdateCluster(op) => self.cluster = self.cluster.and(op.cluster.as_ref()),
+            Op::SetIdentityAuthority(op) => {
+                self.identity = self.identity.and(op.authority.as_ref())
+            }
+            Op::SetSecretKeys(op) => self.secret = self.secret.and(op.keys.as_ref()),
+            Op::RotateAccessAuthority(op) => self.access = op.authority.as_ref(),
+            Op::RotateAuditKeys(op) => self.audit = Some([&op.signing_key, &op.sealing_key]),
+            _ => return None,
+        }
+        Some(self)
+    }
+
+    fn root(&self) -> Option<&'a RootCa> {
+        self.cluster?.root_ca.as_ref()
+    }
+}
