@@ -232,12 +232,7 @@ impl Cluster {
         self.has_failed_command |= rotated.is_err();
         report(rotated.map(drop));
         self.wait_until(|cluster| {
-            let manager = cluster.leader();
-            let cli = manager
-                .context("quorum: no manager is the leader")?
-                .node
-                .cli
-                .clone();
+            let cli = cluster.serving_manager()?.node.cli.clone();
             cluster.keyring.save(&cli)
         })
     }

@@ -268,6 +268,14 @@ impl Cluster {
         self.healthy().find(|it| it.is_leader())
     }
 
+    /// Returns a healthy manager that has a leader. The leader itself may be on a faulty host,
+    /// because it keeps its role as long as it can do its work.
+    pub(super) fn serving_manager(&self) -> Result<&Member> {
+        let has_leader = |it: &&Member| it.status.group.iter().any(|it| it.leader.is_some());
+        let manager = self.healthy().filter(has_leader).last();
+        manager.context("quorum: no manager has a leader")
+    }
+
     /// Returns true if the healthy hosts have a quorum at every stage of the role changes.
     pub(super) fn must_have_quorum(&self) -> bool {
         let counts = |it: &&Member| matches!(it.vote, Vote::Certain | Vote::Guarded);

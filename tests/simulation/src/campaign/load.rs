@@ -19,7 +19,7 @@ use waxseal_tests::{
 };
 
 use super::{
-    cluster::{Cluster, Member, Membership, Vote},
+    cluster::{Cluster, Membership, Vote},
     say,
     step::HostName,
 };
@@ -67,17 +67,7 @@ impl Load {
 
 impl Cluster {
     pub(super) fn write_marker(&mut self) -> Result<()> {
-        let has_leader = |it: &&Member| {
-            it.status
-                .group
-                .as_ref()
-                .is_some_and(|it| it.leader.is_some())
-        };
-        let manager = self.healthy().filter(has_leader).last();
-        let engine = &manager
-            .context("quorum: no manager has a leader")?
-            .node
-            .engine;
+        let engine = &self.serving_manager()?.node.engine;
         let name = format!("marker-{}", elapsed().as_micros());
         let created = engine.call(
             "POST",
