@@ -103,10 +103,10 @@ impl LeaderClock {
     }
 
     /// Returns a warning if the clock was far ahead of the log at startup and other managers
-    /// haven't confirmed the time yet.
+    /// haven't confirmed the time yet. Setting the clock back ends the warning.
     pub(crate) fn far_ahead_warning(&self) -> Option<String> {
         let (last, started) = (*self.last_before.get()?, self.started);
-        let gap = started.0 - last;
+        let gap = started.0.min(self.clock.now()) - last;
         let is_recent = started.1.elapsed() < FAR_AHEAD_WARNING_PERIOD;
         (gap > FAR_AHEAD && is_recent && !self.lease.is_clock_checked()).then(|| {
             format!(
