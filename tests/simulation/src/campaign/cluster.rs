@@ -45,6 +45,8 @@ pub(super) struct Cluster {
     pub(super) clock_set_at: Option<Instant>,
     /// The number of days that the date has jumped since the cluster was created.
     pub(super) skipped_days: u32,
+    /// The largest number of days by which a clock has been behind.
+    pub(super) set_back_days: u32,
     /// True if a backup was restored, or a new cluster was forced.
     pub(super) has_recovered: bool,
     /// The commands that are running in the background. Each returns its step if it succeeded.
@@ -120,6 +122,7 @@ impl Cluster {
             cut_off: Vec::new(),
             clock_set_at: None,
             skipped_days: 0,
+            set_back_days: 0,
             has_recovered: false,
             commands: Vec::new(),
             acknowledged: Vec::new(),
@@ -176,8 +179,10 @@ impl Cluster {
         if step == Step::Rotate(Key::CompromisedNodeCa) {
             self.cut_off.extend(self.names(|it| !it.is_healthy()));
         }
-        if matches!(step, Step::Skew(..)) {
+        if let Step::Skew(_, seconds) = step {
             self.clock_set_at = Some(Instant::now());
+            let days = -time::Duration::seconds(seconds).whole_days();
+            self.set_back_days = self.set_back_days.max(days.try_into().unwrap_or(0));
         }
         match step {
             Step::Cluster(..) => unreachable!("a schedule creates only one cluster"),

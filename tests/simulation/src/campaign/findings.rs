@@ -74,7 +74,8 @@ impl Cluster {
         for member in self.healthy().filter(|it| it.role.is_some()) {
             let (name, diagnosis) = (&member.node.name, diagnose(member)?);
             let mut problems = problems(&diagnosis);
-            problems.retain(|it| !self.is_chosen(it.code) && !is_ignored(it));
+            problems.retain(|it| !self.is_chosen(it.code) && !self.is_real_gap(it));
+            problems.retain(|it| !is_ignored(it));
             ensure!(
                 problems.is_empty(),
                 "health: {name} still reports {}",
@@ -122,6 +123,16 @@ impl Cluster {
             );
         }
         Ok(())
+    }
+
+    /// Returns true for the warning about a gap in the log that the schedule really caused. Fewer
+    /// than three managers can't tell such a gap from a wrong clock, so they warn for an hour.
+    fn is_real_gap(&self, finding: &Finding) -> bool {
+        let claim = (finding.explanation).split_once(" days ahead of the last log entry");
+        let days = claim.and_then(|(start, _)| start.rsplit(' ').next()?.parse::<u32>().ok());
+        finding.code == Code::ClockSkew
+            && self.healthy().filter(|it| it.is_manager()).count() < 3
+            && days.is_some_and(|days| days <= self.skipped_days + self.set_back_days)
     }
 
     /// Returns true if a finding with this code follows from what the operator did or didn't do.
