@@ -13,5 +13,5 @@ pub mod search;
 
 pub use campaign::step::{Schedule, Step};
 pub use child::{Outcome, simulate};
-pub use node::{Cli, Node, Tasks};
+pub use node::{Cli, Floor, Node, Tasks, copy_dir};
 pub use os::{Host, ROOT, Space, elapsed, skip};

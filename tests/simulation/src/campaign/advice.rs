@@ -96,6 +96,8 @@ const ACTIONS: &[(&str, Action)] = &[
     ("check the policy with", Action::Nothing),
     // The schedule decides when to create a backup.
     ("run waxseal backup create", Action::Nothing),
+    // The schedule also decides when to rotate keys.
+    ("run waxseal swarm rotate-keys", Action::Nothing),
     // The operator uses only the daemons' sockets.
     ("run waxseal user context", Action::Nothing),
     ("review the credentials", Action::Nothing),
@@ -188,6 +190,9 @@ impl Cluster {
             && named
                 .iter()
                 .all(|it| self.members[it].condition == Condition::Destroyed);
+        if advice.contains("node rm --force") {
+            self.key_findings.allow_exposure();
+        }
         let (operator, peer) = (self.operator(), self.leader().map(|it| it.node.remote()));
         let member = self.members.get_mut(&name).context("the host is missing")?;
         match action {

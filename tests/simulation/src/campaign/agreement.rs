@@ -12,7 +12,7 @@ use x509_parser::pem::parse_x509_pem;
 
 use super::{
     cluster::{Cluster, Member, Membership},
-    step::{HostName, Key, Step},
+    step::{HostName, Key, Role, Step},
 };
 
 impl Cluster {
@@ -47,12 +47,10 @@ impl Cluster {
             ca["rotating"] == false && are_unused,
             "rotation: the CA rotation didn't finish: {ca}"
         );
-        let checkpoint = |it: &Member| {
-            std::fs::read(it.node.data_root().join("swarm/certificates/swarm-trust")).ok()
-        };
+        let checkpoint = |it: &Member| it.node.trust_file("swarm-trust");
         // A rotation after a compromise isn't over until the history has a new key.
         ensure!(
-            checkpoint(leader).is_some_and(|it| !it.ends_with(b" \nend\n")),
+            checkpoint(leader).is_some_and(|it| !it.ends_with(" \nend\n")),
             "history: the leader's checkpoint has no key"
         );
         for member in &nodes {
@@ -62,6 +60,39 @@ impl Cluster {
                 member.node.name
             );
         }
+        self.check_floors(leader, &nodes)
+    }
+
+    /// Returns the hosts that have stopped being managers since the nodes last agreed.
+    pub(super) fn former_managers(&self) -> Vec<HostName> {
+        self.names(|it| it.role == Some(Role::Manager) && !(it.is_healthy() && it.is_manager()))
+    }
+
+    /// Requires that all nodes have the same floor, that it has moved if a manager has lost trust,
+    /// and that only a recovery moves it back.
+    fn check_floors(&self, leader: &Member, nodes: &[&Member]) -> Result<()> {
+        let floor = leader.node.floor().context("floor: the leader has none")?;
+        for Member { node, .. } in nodes {
+            ensure!(
+                node.floor().as_ref() == Some(&floor),
+                "floor: {} has saved a different floor than the leader",
+                node.name
+            );
+        }
+        let Some(earlier) = &self.settled_floor else {
+            return Ok(());
+        };
+        let former = self.former_managers();
+        ensure!(
+            former.is_empty() || floor != *earlier,
+            "floor: it hasn't moved, although {former:?} lost trust"
+        );
+        ensure!(
+            floor == *earlier || floor.number > earlier.number || self.recovered_floor.is_some(),
+            "floor: it moved back from {} to {}",
+            earlier.number,
+            floor.number
+        );
         Ok(())
     }
 

@@ -11,6 +11,7 @@ use waxseal_tests::eventually;
 
 use super::{
     cluster::{Cluster, Member, Membership, Vote},
+    keys::Expected,
     say,
     step::{HostName, Key, Role, Step},
 };
@@ -182,6 +183,27 @@ impl Cluster {
             }
             Ok(())
         });
+        Ok(())
+    }
+
+    /// Revokes a manager's certificate. That takes its vote away immediately, so the operator does
+    /// it only while the other managers have a quorum without it.
+    pub(super) fn revoke(&mut self, name: HostName) -> Result<()> {
+        let managers = self.names(|it| it.vote != Vote::None);
+        let certain = self.names(|it| it.is_healthy() && it.vote == Vote::Certain);
+        if managers != certain || managers.len() < 3 || !managers.contains(&name) {
+            return self.skip_step("the host isn't one of at least three healthy managers");
+        }
+        let member = self.member(name)?;
+        (member.vote, member.membership) = (Vote::Uncertain, Membership::Ended);
+        let line = format!("cert revoke --force --node {}", member.id());
+        let revoked = self.operator().run(&line).map(drop);
+        self.has_failed_command |= revoked.is_err();
+        self.key_findings.allow_exposure();
+        if revoked.is_ok() {
+            self.key_findings.exposure = Expected::Always;
+        }
+        report(revoked);
         Ok(())
     }
 

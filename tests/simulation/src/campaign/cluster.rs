@@ -13,12 +13,14 @@ use waxseal_api_types::{docker::LocalNodeState, status::NodeStatus};
 
 use super::{
     authority::Issuer,
+    former::DataCopy,
+    keys::KeyFindings,
     load::{Load, Marker},
     say,
     step::{Authority, HostName, Key, Role, Step, Unlock},
     unlock::Keyring,
 };
-use crate::Node;
+use crate::{Floor, Node};
 
 /// Timeout for the operator's reads. `status` itself waits up to six seconds for the leader.
 const READ_TIMEOUT: Duration = Duration::from_secs(7);
@@ -30,17 +32,21 @@ pub(super) struct Cluster {
     pub(super) members: BTreeMap<HostName, Member>,
     pub(super) issuer: Issuer,
     pub(super) keyring: Keyring,
+    pub(super) key_findings: KeyFindings,
     pub(super) load: Option<Load>,
     pub(super) markers: Vec<Marker>,
     /// The path of the latest backup, and the markers in it.
     pub(super) backup: Option<(String, Vec<Marker>)>,
-    /// True if the node CA may have changed since the latest backup.
-    pub(super) has_newer_ca_than_backup: bool,
+    /// A floor that the latest backup contains.
+    pub(super) backup_floor: Option<Floor>,
     /// The hosts that may be managers in the latest backup, which a restore removes.
     pub(super) backup_managers: Vec<HostName>,
     /// The hosts that may have to join again, because they were down during a rotation after a
-    /// compromise, or because a backup with an older CA was restored.
+    /// compromise.
     pub(super) cut_off: Vec<HostName>,
+    /// After a recovery, and until the nodes agree again, a floor that the recovered state has. A
+    /// worker with that floor must not need `node rejoin`.
+    pub(super) recovered_floor: Option<Floor>,
     /// The time of the last step that set a clock.
     pub(super) clock_set_at: Option<Instant>,
     /// The number of days that the date has jumped since the cluster was created.
@@ -57,6 +63,8 @@ pub(super) struct Cluster {
     pub(super) last_fault: Option<Instant>,
     /// The leader when the nodes last agreed.
     pub(super) settled_leader: Option<HostName>,
+    /// Every node's floor at that time.
+    pub(super) settled_floor: Option<Floor>,
     /// The steps since then.
     pub(super) recent_steps: Vec<Step>,
     /// The drastic things that the operator has done since then.
@@ -73,10 +81,13 @@ pub(super) struct Member {
     pub(super) status: NodeStatus,
     pub(super) condition: Condition,
     pub(super) vote: Vote,
+    /// True if the host may ever have been a manager.
+    pub(super) has_had_vote: bool,
     pub(super) membership: Membership,
     /// True if a write has possibly failed since the daemon started.
     pub(super) had_full_disk: bool,
     pub(super) locked_since: Option<Instant>,
+    pub(super) copy: Option<DataCopy>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -114,12 +125,14 @@ impl Cluster {
             members: BTreeMap::new(),
             issuer: Issuer::new(authority)?,
             keyring: Keyring::new(unlock),
+            key_findings: KeyFindings::default(),
             load: None,
             markers: Vec::new(),
             backup: None,
-            has_newer_ca_than_backup: false,
+            backup_floor: None,
             backup_managers: Vec::new(),
             cut_off: Vec::new(),
+            recovered_floor: None,
             clock_set_at: None,
             skipped_days: 0,
             set_back_days: 0,
@@ -129,6 +142,7 @@ impl Cluster {
             has_failed_command: false,
             last_fault: None,
             settled_leader: None,
+            settled_floor: None,
             recent_steps: Vec::new(),
             notes: BTreeSet::new(),
         })
@@ -175,7 +189,7 @@ impl Cluster {
 
     pub(super) fn perform(&mut self, step: Step) -> Result<()> {
         self.recent_steps.push(step);
-        self.has_newer_ca_than_backup |= step.changes_node_ca();
+        self.predict_key_findings(step);
         if step == Step::Rotate(Key::CompromisedNodeCa) {
             self.cut_off.extend(self.names(|it| !it.is_healthy()));
         }
@@ -192,6 +206,7 @@ impl Cluster {
                 self.demote(name, step)?
             }
             Step::Promote(name) => self.promote(name)?,
+            Step::Revoke(name) => self.revoke(name)?,
             Step::Renew(name) => self.renew(name)?,
             Step::Rotate(key) => self.rotate(key)?,
             Step::CertLifetime(days) => {
@@ -199,6 +214,8 @@ impl Cluster {
             }
             Step::Backup => self.back_up()?,
             Step::Force(name) => self.force_new_cluster(name)?,
+            Step::Copy(name) => self.copy_data(name)?,
+            Step::Revive(name, revival) => self.revive(name, revival)?,
             Step::Kill(name) => self.fault(name)?.kill(),
             Step::Stop(name) => self.stop(name)?,
             Step::Pause(name) => self.fault(name)?.pause(),
@@ -217,6 +234,8 @@ impl Cluster {
                 .set_clock(time::Duration::seconds(seconds)),
             Step::SkipDays(days) => {
                 self.skipped_days += u32::from(days);
+                // The certificates in the copies may expire, and then they prove nothing.
+                self.members.values_mut().for_each(|it| it.copy = None);
                 crate::skip(Duration::from_hours(24) * days.into());
             }
             Step::Mend(from, to) => self.mend(from, to)?,
@@ -250,9 +269,11 @@ impl Cluster {
                 status: NodeStatus::default(),
                 condition: Condition::Healthy,
                 vote: Vote::None,
+                has_had_vote: false,
                 membership: Membership::Optional,
                 had_full_disk: false,
                 locked_since: None,
+                copy: None,
             };
             self.members.insert(name, member);
         }

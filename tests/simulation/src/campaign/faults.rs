@@ -8,7 +8,7 @@ use super::{
     cluster::{Cluster, Condition, Vote},
     step::HostName,
 };
-use crate::{Node, Space};
+use crate::{Host, Node, Space};
 
 impl Cluster {
     /// Marks a host as faulty, and returns it.
@@ -71,11 +71,7 @@ impl Cluster {
             return Ok(());
         }
         member.condition = Condition::Healthy;
-        let host = member.node.host;
-        host.reconnect();
-        host.set_space(Space::Free);
-        host.set_sync_delay(Duration::ZERO);
-        host.set_clock(time::Duration::ZERO);
+        repair(member.node.host);
         member.node.resume();
         self.start(name)
     }
@@ -92,4 +88,12 @@ impl Cluster {
         }
         Ok(())
     }
+}
+
+/// Ends the faults of a host's network, disk, and clock.
+pub(super) fn repair(host: Host) {
+    host.reconnect();
+    host.set_space(Space::Free);
+    host.set_sync_delay(Duration::ZERO);
+    host.set_clock(time::Duration::ZERO);
 }

@@ -11,6 +11,7 @@ use waxseal_api_types::{
 use super::{
     changes::report,
     cluster::{Cluster, Member, Membership, Vote},
+    keys::Expected,
     say,
     settle::TIMEOUT,
 };
@@ -74,6 +75,14 @@ impl Cluster {
         for member in self.healthy().filter(|it| it.role.is_some()) {
             let (name, diagnosis) = (&member.node.name, diagnose(member)?);
             let mut problems = problems(&diagnosis);
+            for code in [Code::KeysExposed, Code::BackupOutdated] {
+                let is_due = member.is_manager() && self.expectation(code) == Expected::Always;
+                ensure!(
+                    !is_due || problems.iter().any(|it| it.code == code),
+                    "findings: {name} doesn't report {}",
+                    code.name()
+                );
+            }
             problems.retain(|it| !self.is_chosen(it.code) && !self.is_real_gap(it));
             problems.retain(|it| !is_ignored(it));
             ensure!(
@@ -149,7 +158,7 @@ impl Cluster {
             Code::UserCertificateExpiring => self.skipped_days >= USER_WARNING_DAYS,
             // The operator never runs `swarm dismiss-recovery`.
             Code::CredentialsMayBeStale => self.has_recovered,
-            _ => false,
+            _ => self.expectation(code) != Expected::Never,
         }
     }
 }

@@ -7,7 +7,7 @@ use waxseal_tests::Random;
 
 use super::{
     cluster::{Cluster, Condition, Member},
-    step::{Authority, HostName, Key, Role, Step, Unlock},
+    step::{Authority, HostName, Key, Revival, Role, Step, Unlock},
 };
 
 const MAX_MANAGERS: usize = 5;
@@ -80,6 +80,7 @@ impl Generator {
         match self.random.below(30) {
             0 | 1 if is_settled => self.disaster(),
             2 if is_settled => self.months_pass(),
+            10 | 11 if is_settled => self.former_manager_returns(),
             3..=9 => self.changes_during_fault(),
             _ => self.fault_during_changes(),
         }
@@ -156,6 +157,45 @@ impl Generator {
             }
         }
         self.steps.push(Step::Settle);
+    }
+
+    /// A manager loses trust, and its host then runs from a copy of its data.
+    fn former_manager_returns(&mut self) {
+        let name = self.take(Role::Manager);
+        self.steps.push(Step::Copy(name));
+        // Another manager must take over, and a worker must be there to be lured.
+        for (role, is_missing) in [
+            (Role::Manager, self.managers.is_empty()),
+            (Role::Worker, self.workers.is_empty()),
+        ] {
+            if is_missing {
+                let spare = self.spares.remove(0);
+                self.steps.extend([Step::Join(spare, role), Step::Settle]);
+            }
+        }
+        let losses = [
+            Step::Demote(name),
+            Step::Remove(name),
+            Step::Leave(name),
+            Step::Revoke(name),
+            Step::Revoke(name),
+            Step::Destroy(name),
+        ];
+        // The last three need a quorum without this manager.
+        let loss = self.pick(&losses[..if self.managers.len() < 2 { 3 } else { 6 }]);
+        self.steps.push(loss);
+        if self.one_in(2) {
+            // The manager keeps everything that it receives while it loses trust.
+            self.wait(1_000);
+            self.steps.push(Step::Copy(name));
+        }
+        if !self.managers.is_empty() && self.one_in(3) {
+            self.fault();
+            self.wait(4_000);
+        }
+        let revival = self.pick(&[Revival::Start, Revival::Force, Revival::Restore]);
+        self.steps
+            .extend([Step::Revive(name, revival), Step::Settle]);
     }
 
     /// The date jumps while some or all hosts are off.

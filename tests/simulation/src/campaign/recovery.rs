@@ -3,14 +3,15 @@
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
-use waxseal_api_types::status::LocalRole;
+use waxseal_api_types::{WarningCode, status::LocalRole};
 
 use super::{
     changes::report,
     cluster::{Cluster, Condition, Member, Membership, Vote},
+    say,
     step::HostName,
 };
-use crate::{ROOT, elapsed};
+use crate::{Node, ROOT, elapsed};
 
 /// An age key pair that protects only simulated backups. A passphrase would be slow by design.
 const RECIPIENT: &str = "age1d3a9a40rqxv4r258v7gat2zqrhh7ps3yqs2rmn2t8wfcan8g3a7qrds80l";
@@ -22,18 +23,12 @@ impl Cluster {
             return Ok(());
         };
         let path = format!("{ROOT}/{}.backup", elapsed().as_micros());
-        let created = load.record_backup(|| {
-            leader
-                .node
-                .cli
-                .ok(&["backup", "create", "--recipient", RECIPIENT, &path])
-        });
-        match created {
-            Ok(_) => {
+        let floor = leader.node.floor();
+        match load.record_backup(|| create_backup(&leader.node, &path)) {
+            Ok(()) => {
                 self.backup = Some((path, self.markers.clone()));
                 self.backup_managers = self.names(|it| it.vote != Vote::None);
-                self.has_newer_ca_than_backup =
-                    self.recent_steps.iter().any(|it| it.changes_node_ca());
+                self.backup_floor = floor;
             }
             Err(error) if self.backup.is_none() => return Err(error),
             Err(error) => report(Err(error)),
@@ -98,6 +93,7 @@ impl Cluster {
         self.note(format!("the operator forced a new cluster on {name}"));
         self.markers
             .retain(|marker| holders.iter().any(|it| marker.holders.contains(it)));
+        self.recovered_floor.clone_from(&self.settled_floor);
         let cli = &self.member(name)?.node.cli;
         cli.ok_line("swarm init --force-new-cluster")
             .context("recovery")?;
@@ -113,26 +109,15 @@ impl Cluster {
         for name in self.backup_managers.clone() {
             self.member(name)?.membership = Membership::Optional;
         }
-        // The restore itself rotates the root.
-        if std::mem::replace(&mut self.has_newer_ca_than_backup, true) {
-            self.cut_off = self.names(|_| true);
-        }
-        let identity = format!("{ROOT}/backup.key");
-        fs::write(&identity, IDENTITY)?;
-        let node = &self.member(name)?.node;
-        let flags = format!(
-            "--approve-nodes --detach --identity {identity} --advertise-addr {}",
-            node.remote()
-        );
-        node.cli
-            .ok_line(&format!("backup restore {flags} {path}"))
-            .context("recovery")?;
+        self.recovered_floor.clone_from(&self.backup_floor);
+        restore_backup(&self.member(name)?.node, &path).context("recovery")?;
         self.start_over(name)
     }
 
     /// Makes one host the only manager, and tells the workers its address.
     fn start_over(&mut self, manager: HostName) -> Result<()> {
         self.has_recovered = true;
+        self.key_findings.record_recovery();
         let recorded = self.markers.last().map_or(&[][..], |it| &it.nodes);
         for (name, member) in &mut self.members {
             (member.vote, member.membership) = match member.vote {
@@ -157,6 +142,38 @@ impl Cluster {
         Ok(())
     }
 
+    /// Runs `node rejoin` on a worker that may have seen more than the recovered state, or that
+    /// missed a compromise. Returns false if the worker must not need that command.
+    pub(super) fn rejoin_if_stranded(&mut self, name: HostName) -> bool {
+        let member = &self.members[&name];
+        let is_ahead =
+            self.recovered_floor.is_some() && member.node.floor() != self.recovered_floor;
+        let is_stranded = member.vote == Vote::None && (is_ahead || self.cut_off.contains(&name));
+        let mut warnings = member.status.warning_details.iter();
+        if is_stranded && !warnings.any(|it| it.code == WarningCode::RejoinPending) {
+            report(self.rejoin_with_token(name));
+        }
+        is_stranded
+    }
+
+    fn rejoin_with_token(&mut self, name: HostName) -> Result<()> {
+        let leader = self.leader().filter(|it| it.vote != Vote::None);
+        let leader = &leader.context("no leader")?.node;
+        let (cli, address, token) = (leader.cli.clone(), leader.remote(), leader.worker_token()?);
+        say(format_args!("  {name} is told to rejoin"));
+        let words = ["node", "rejoin", "--detach", "--token", &token, &address];
+        match self.members[&name].node.cli.ok(&words) {
+            // The recovered state has a CA that the worker knows was compromised.
+            Err(error) if error.to_string().contains("ca rotate --compromised") => {
+                self.note(format!("the operator replaced the CA that {name} rejects"));
+                let flags = self.issuer.next_flags("--")?;
+                cli.ok_line(&format!("ca rotate --compromised --deadline 10s {flags}"))
+            }
+            result => result,
+        }
+        .map(drop)
+    }
+
     /// Waits for all background commands, so that none of them reaches the recovered cluster.
     fn end_commands(&mut self) {
         while self.has_commands() {
@@ -167,4 +184,19 @@ impl Cluster {
     pub(super) fn unused_name(&self) -> HostName {
         HostName(self.members.keys().last().map_or(1, |last| last.0 + 1))
     }
+}
+
+pub(super) fn create_backup(manager: &Node, path: &str) -> Result<()> {
+    let words = ["backup", "create", "--recipient", RECIPIENT, path];
+    manager.cli.ok(&words).map(drop)
+}
+
+pub(super) fn restore_backup(node: &Node, path: &str) -> Result<()> {
+    let identity = format!("{ROOT}/backup.key");
+    fs::write(&identity, IDENTITY)?;
+    let line = format!(
+        "backup restore --approve-nodes --detach --identity {identity} --advertise-addr {} {path}",
+        node.remote()
+    );
+    node.cli.ok_line(&line).map(drop)
 }

@@ -7,7 +7,7 @@ use std::{
 
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
-use waxseal_api_types::{docker::LocalNodeState, status::LocalRole};
+use waxseal_api_types::{docker::LocalNodeState, nodes::Returns, status::LocalRole};
 
 use super::{
     changes::report,
@@ -60,6 +60,10 @@ impl Cluster {
             sleep(MIN_POLL_INTERVAL);
             self.wait_until(|cluster| cluster.check_agreement())?;
         }
+        // A restored cluster has no backup, and a backup in this round may be newer than the loss.
+        self.key_findings.is_backup_outdated |= !self.former_managers().is_empty()
+            && !self.has_recovered
+            && !self.recent_steps.contains(&Step::Backup);
         for member in self.members.values_mut() {
             member.certificate = member.read_certificate();
             (member.role, member.vote, member.membership) =
@@ -70,9 +74,14 @@ impl Cluster {
                 } else {
                     (Some(Role::Worker), Vote::None, Membership::Required)
                 };
+            member.record_lost_trust();
         }
         self.direct_load()?;
         self.settled_leader = self.names(|it| it.is_healthy() && it.is_leader()).pop();
+        // The floor can still be on its way to some nodes, so take the oldest one.
+        let floors = self.healthy().filter_map(|it| it.node.floor());
+        self.settled_floor = floors.min_by_key(|it| it.number);
+        self.recovered_floor = None;
         self.recent_steps.clear();
         self.cut_off.clear();
         self.notes.clear();
@@ -135,12 +144,16 @@ impl Cluster {
     fn tend(&mut self, name: HostName) -> Result<()> {
         let peer_error = self.name_peer_if_advised(name);
         let has_leader = self.leader().is_some() && self.must_have_quorum();
-        let member = self.members.get_mut(&name).context("the host is missing")?;
+        let member = self.member(name)?;
         member.observe()?;
-        let mut messages = member.status.warnings.iter().chain(&peer_error);
+        let messages = [&member.status.warnings[..], peer_error.as_slice()].concat();
+        let mentions = |text: &str| messages.iter().any(|it| it.contains(text));
+        let is_rejoining = mentions("node rejoin") && self.rejoin_if_stranded(name);
+        let member = self.members.get_mut(&name).context("the host is missing")?;
         if self.cut_off.contains(&name)
+            && !is_rejoining
             && member.vote == Vote::None
-            && messages.any(|it| it.contains("join again") || it.contains("then join"))
+            && (mentions("join again") || mentions("then join"))
         {
             say(format_args!(
                 "  {name} was cut off, and is told to join again"
@@ -194,7 +207,16 @@ impl Cluster {
             .filter(|id| self.healthy().all(|it| it.id() != *id))
             .collect();
         if !lost.is_empty() {
-            let (cli, lost) = (&leader.node.cli, lost.join(" "));
+            let is_worker = |id: &&str| {
+                self.members
+                    .values()
+                    .any(|it| it.id() == *id && !it.has_had_vote)
+            };
+            let (cli, are_workers) = (leader.node.cli.clone(), lost.iter().all(is_worker));
+            if !are_workers {
+                self.key_findings.allow_exposure();
+            }
+            let lost = lost.join(" ");
             cli.ok_line(&format!("node demote {lost}"))
                 .context("removal")?;
             cli.ok_line(&format!("node rm --force {lost}"))
@@ -202,7 +224,7 @@ impl Cluster {
             bail!("removal: {lost} is still listed");
         }
         if self.healthy().any(|it| !it.status.warnings.is_empty()) {
-            approve_rejoins(leader)?;
+            approve_rejoins(leader, self.has_recovered)?;
         }
         Ok(())
     }
@@ -217,23 +239,30 @@ impl Member {
     }
 }
 
-/// Admits the nodes that were offline for longer than the return window, or that have values that
-/// a recovery lost.
-fn approve_rejoins(leader: &Member) -> Result<()> {
-    let returns: Value = leader.read("/waxseal/v1/returns")?;
-    for node in returns["nodes"].as_array().into_iter().flatten() {
-        let id = node["node_id"].as_str().unwrap_or_default();
-        if node["unsaved_values"].is_array() || node["has_unlisted_values"] == true {
-            say(format_args!(
-                "  discarding the values on {}",
-                node["hostname"]
-            ));
-            let discard = ["node", "approve", "--detach", "--discard-unsaved", id];
-            report(leader.node.cli.ok(&discard).map(drop));
-        } else if node["waiting"]["approved"] == false {
-            say(format_args!("  approving {}", node["hostname"]));
-            report(leader.node.cli.ok(&["node", "approve", id]).map(drop));
+/// Admits the nodes that were offline for longer than the return window, or whose values or
+/// certificate records a recovery lost.
+fn approve_rejoins(leader: &Member, has_recovered: bool) -> Result<()> {
+    let returns: Returns = leader.read("/waxseal/v1/returns")?;
+    for node in returns.nodes {
+        let name = &node.hostname;
+        let waiting = node.waiting.as_ref().filter(|it| !it.approved);
+        let has_values = !node.unsaved_values.is_empty() || node.has_unlisted_values;
+        let is_unrecorded = waiting.is_some_and(|it| it.reason.contains("no record"));
+        ensure!(
+            has_recovered || !(has_values || is_unrecorded),
+            "approval: {name} waits for something that only a recovery can lose: {node:?}"
+        );
+        let mut words = vec!["node", "approve", "--detach", &node.node_id];
+        words.extend(waiting.iter().flat_map(|it| ["--key", &it.key]));
+        if has_values {
+            say(format_args!("  discarding the values on {name}"));
+            words.push("--discard-unsaved");
+        } else if waiting.is_some() {
+            say(format_args!("  approving {name}"));
+        } else {
+            continue;
         }
+        report(leader.node.cli.ok(&words).map(drop));
     }
     Ok(())
 }

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 pub struct Schedule(pub Vec<Step>);
 
 /// One thing that happens to a cluster. A fault lasts until `heal` or `settle`. Changes run in the
-/// background and can overlap, except for `rotate unlock`, `backup`, and `force`.
+/// background and can overlap, except for `rotate unlock`, `revoke`, `backup`, and `force`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Step {
@@ -33,6 +33,9 @@ pub enum Step {
     Promote(HostName),
     /// Makes a manager a worker.
     Demote(HostName),
+    /// Revokes a manager's certificate, provided that at least three managers are healthy. The next
+    /// check makes its host leave.
+    Revoke(HostName),
     /// Renews a node's certificate.
     Renew(HostName),
     /// Rotates a key.
@@ -43,6 +46,12 @@ pub enum Step {
     Backup,
     /// Runs `--force-new-cluster` on a manager, provided that no other manager is running.
     Force(HostName),
+
+    /// Keeps a copy of a manager's data directory, for `revive`.
+    Copy(HostName),
+    /// Settles, and then runs a host from its `copy` if that manager has lost trust. Requires that
+    /// the workers reject it while they can't reach any other host, and that they return.
+    Revive(HostName, Revival),
 
     /// Kills a daemon.
     Kill(HostName),
@@ -111,6 +120,18 @@ pub struct HostName(pub(super) u8);
 pub enum Role {
     Manager,
     Worker,
+}
+
+/// What a former manager does with the copy of its data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Revival {
+    /// Only starts the daemon.
+    Start,
+    /// Also runs `--force-new-cluster`.
+    Force,
+    /// Also creates a backup of that cluster, and restores it.
+    Restore,
 }
 
 /// Where the CA for nodes comes from.
@@ -201,13 +222,12 @@ impl fmt::Display for Schedule {
 }
 
 impl Step {
-    pub(super) fn changes_node_ca(self) -> bool {
-        matches!(self, Step::Rotate(Key::NodeCa | Key::CompromisedNodeCa))
-    }
-
     pub(super) fn changes_role_of(self, host: HostName) -> bool {
-        use Step::{Demote, Join, Leave, Promote, Remove};
-        matches!(self, Join(it, _) | Promote(it) | Demote(it) | Leave(it) | Remove(it) if it == host)
+        use Step::{Demote, Join, Leave, Promote, Remove, Revoke};
+        matches!(
+            self,
+            Join(it, _) | Promote(it) | Demote(it) | Leave(it) | Remove(it) | Revoke(it) if it == host
+        )
     }
 }
 

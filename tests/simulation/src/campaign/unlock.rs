@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 use serde_json::json;
 
 use super::{
@@ -79,6 +79,13 @@ impl Keyring {
             self.shares
                 .push(shares.lines().skip(1).map(str::to_owned).collect());
         }
+        Ok(())
+    }
+
+    /// Unlocks a daemon that was started from an old copy of a manager's data.
+    pub(super) fn unlock_copy(&self, node: &Node) -> Result<()> {
+        let is_unlocked = self.keys.iter().rev().any(|key| node.unlock(key).is_ok());
+        ensure!(is_unlocked, "no key unlocks the copy");
         Ok(())
     }
 

@@ -17,7 +17,7 @@ use waxseal_native::{Exit, LaunchError, LogOptions, LogRecord, TaskLaunch, is_na
 const SLOW_DELAY: Duration = Duration::from_secs(8);
 
 /// A task's secrets and configs, by path.
-type Files = BTreeMap<PathBuf, Vec<u8>>;
+pub(super) type Files = BTreeMap<PathBuf, Vec<u8>>;
 
 /// The tasks of one host, by ID.
 #[derive(Clone, Debug, Default)]

@@ -1,8 +1,10 @@
 //! A real Waxseal daemon on a simulated host.
 
 mod cli;
+mod data;
 mod disk;
 mod executor;
+mod lure;
 mod swarm;
 
 use std::{
@@ -27,7 +29,11 @@ use waxseal_ca::SystemClock;
 use waxseal_daemon::{DaemonConfig, HostOverride, LiveConfig};
 use waxseal_tests::{Engine, fault::FaultyDisk};
 
-pub use self::{cli::Cli, executor::Tasks};
+pub use self::{
+    cli::Cli,
+    data::{Floor, copy_dir},
+    executor::Tasks,
+};
 use crate::os::{Host, Process};
 
 /// Timeout for a daemon to open its socket or to stop.

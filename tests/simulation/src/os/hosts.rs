@@ -23,6 +23,10 @@ pub(super) struct HostState {
     /// The hosts that don't receive this host's packets.
     pub(super) cut_to: BTreeSet<Host>,
     pub(super) loses_responses: bool,
+    /// The host that receives this host's new connections, whatever their address.
+    pub(super) diverted_to: Option<Host>,
+    /// The hosts whose connections have reached a listener on this host.
+    pub(super) callers: BTreeSet<Host>,
 }
 
 impl Host {
@@ -111,13 +115,24 @@ impl Host {
         self.with(|host| host.loses_responses = true);
     }
 
+    /// Sends this host's new connections to `other`, as if that host had every other address.
+    pub fn divert_to(self, other: Host) {
+        self.with(|host| host.diverted_to = Some(other));
+    }
+
+    /// Returns the hosts that have connected to this host since the last call.
+    #[must_use]
+    pub fn take_callers(self) -> BTreeSet<Host> {
+        self.with(|host| std::mem::take(&mut host.callers))
+    }
+
     /// Ends all network faults that involve this host.
     pub fn reconnect(self) {
         for other in Host::all() {
             self.mend_to(other);
             other.mend_to(self);
         }
-        self.with(|host| host.loses_responses = false);
+        self.with(|host| (host.loses_responses, host.diverted_to) = (false, None));
     }
 
     /// Resets all of this host's connections at both ends, and discards the data in transit.
@@ -166,6 +181,8 @@ impl Kernel {
             booted_at: Some(self.now + self.skipped),
             cut_to: BTreeSet::new(),
             loses_responses: false,
+            diverted_to: None,
+            callers: BTreeSet::new(),
         });
         Host(last.into())
     }

@@ -280,6 +280,11 @@ impl Kernel {
         } else {
             self.host().address
         };
+        if let Some(other) = self.host().diverted_to.filter(|_| *remote.ip() != source)
+            && !remote.ip().is_loopback()
+        {
+            remote.set_ip(self.hosts[other.0].address);
+        }
         self.bind(id, SocketAddrV4::new(source, 0))?;
         self.network.sockets[id.0].remote = remote;
         if self.network.sockets[id.0].state == State::Udp {
@@ -435,6 +440,8 @@ impl Kernel {
         let Some(listener) = network.listener(host, remote) else {
             return network.fail(client, Errno::CONNREFUSED);
         };
+        let caller = network.sockets[client.0].host;
+        self.hosts[host.0].callers.insert(caller);
         let id = network.add(host, State::Connected);
         let server = &mut network.sockets[id.0];
         (server.local, server.remote) = (remote, local);

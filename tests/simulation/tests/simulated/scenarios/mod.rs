@@ -3,6 +3,7 @@
 
 mod certificates;
 mod erasure;
+mod former_managers;
 mod health;
 mod managers;
 mod own_ca;

@@ -1,8 +1,9 @@
 //! Setup that several scenarios share.
 
-use std::{fs, path::Path, time::Duration};
+use std::{fs, time::Duration};
 
 use anyhow::{Result, ensure};
+pub(super) use waxseal_simulation::copy_dir;
 use waxseal_simulation::{Node, ROOT};
 use waxseal_tests::{Engine, Workload, leader, settled};
 use x509_parser::{certificate::X509Certificate, pem::parse_x509_pem};
@@ -104,22 +105,4 @@ pub(super) fn certificate(node: &Node) -> Result<Vec<u8>> {
 pub(super) fn read_leaf<T>(node: &Node, field: fn(&X509Certificate<'_>) -> T) -> Result<T> {
     let (_, pem) = parse_x509_pem(&certificate(node)?)?;
     Ok(field(&pem.parse_x509()?))
-}
-
-/// Copies a directory recursively, with its permissions.
-pub(super) fn copy_dir(from: &Path, to: &Path) -> Result<()> {
-    fs::create_dir(to)?;
-    fs::set_permissions(to, fs::metadata(from)?.permissions())?;
-    let mut entries = fs::read_dir(from)?.collect::<Result<Vec<_>, _>>()?;
-    // The real file system's order can differ between runs.
-    entries.sort_by_key(fs::DirEntry::file_name);
-    for entry in entries {
-        let target = to.join(entry.file_name());
-        if entry.file_type()?.is_dir() {
-            copy_dir(&entry.path(), &target)?;
-        } else {
-            fs::copy(entry.path(), target)?;
-        }
-    }
-    Ok(())
 }

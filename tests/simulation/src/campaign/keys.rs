@@ -1,0 +1,74 @@
+//! Predicts the findings about a former manager's keys and about an outdated backup. The operator
+//! acts on neither, so they last.
+
+use waxseal_api_types::WarningCode as Code;
+
+use super::{
+    cluster::{Cluster, Vote},
+    step::{Key, Step},
+};
+
+/// Whether the managers report a finding.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Expected {
+    #[default]
+    Never,
+    /// A command with an unknown outcome may have caused it, or a recovery may have undone it.
+    Maybe,
+    Always,
+}
+
+#[derive(Default)]
+pub(super) struct KeyFindings {
+    pub(super) exposure: Expected,
+    /// True if a manager has certainly lost trust since the latest backup.
+    pub(super) is_backup_outdated: bool,
+    /// True if a key that a restore keeps was rotated. The rotation can end after a later backup.
+    has_rotated: bool,
+}
+
+impl KeyFindings {
+    /// Call this before a node that may have been a manager is revoked or removed by force.
+    pub(super) fn allow_exposure(&mut self) {
+        self.exposure = self.exposure.max(Expected::Maybe);
+    }
+
+    pub(super) fn record_recovery(&mut self) {
+        self.exposure = self.exposure.min(Expected::Maybe);
+        self.is_backup_outdated = false;
+    }
+}
+
+impl Cluster {
+    /// Call this before each step.
+    pub(super) fn predict_key_findings(&mut self, step: Step) {
+        for member in self.members.values_mut() {
+            member.has_had_vote |= member.vote != Vote::None;
+        }
+        match step {
+            Step::Remove(name) if self.members.get(&name).is_some_and(|it| it.has_had_vote) => {
+                self.key_findings.allow_exposure();
+            }
+            Step::Rotate(Key::ServiceCa | Key::Jwt | Key::Network | Key::Sealing | Key::Login) => {
+                self.key_findings.has_rotated = true;
+            }
+            Step::Backup => self.key_findings.is_backup_outdated = false,
+            _ => {}
+        }
+    }
+
+    pub(super) fn expectation(&self, code: Code) -> Expected {
+        let keys = &self.key_findings;
+        // Keys are also rotated automatically as the date advances.
+        let may_be_outdated = keys.has_rotated
+            || self.skipped_days > 0
+            || self.clock_set_at.is_some()
+            || self.leader().and_then(|it| it.node.floor()) != self.backup_floor;
+        match code {
+            Code::KeysExposed => keys.exposure,
+            Code::BackupOutdated if keys.is_backup_outdated => Expected::Always,
+            Code::BackupOutdated if may_be_outdated => Expected::Maybe,
+            _ => Expected::Never,
+        }
+    }
+}
