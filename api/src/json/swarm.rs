@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fmt};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use time::OffsetDateTime;
-use waxseal_cluster::{objects, signing_issuer, url_without_credentials};
+use waxseal_cluster::{objects, signing_issuer};
 
 use super::{
     address::subnet,
@@ -59,20 +59,15 @@ struct JoinTokens<'a> {
 }
 
 impl<'a> Swarm<'a> {
-    /// Converts the cluster for `GET /info`, omitting the join tokens and any credentials in
-    /// external CA URLs.
+    /// Converts the cluster for `GET /info`, omitting the join tokens.
     pub(crate) fn without_tokens(cluster: &'a objects::Cluster, now: OffsetDateTime) -> Swarm<'a> {
         let root_ca = cluster.root_ca.as_ref();
         let pools = cluster.default_addr_pool.iter();
         let pool: Vec<_> = pools.map(|pool| subnet(pool, ApiVersion::MIN)).collect();
-        let mut spec = spec_of(cluster);
-        for ca in &mut spec.ca_config.external_cas {
-            ca.url = url_without_credentials(&ca.url);
-        }
         Swarm {
             id: &cluster.id,
             meta: Meta::from_object(cluster.meta.as_ref()),
-            spec,
+            spec: cluster.spec.as_ref().map(Spec::from).unwrap_or_default(),
             tls_info: ClusterTlsInfo::from_cluster(cluster, now),
             root_rotation_in_progress: root_ca.is_some_and(|root| root.root_rotation.is_some()),
             default_addr_pool: (!pool.is_empty()).then_some(pool),
@@ -93,15 +88,13 @@ impl<'a> Swarm<'a> {
         }
     }
 
-    /// Converts the cluster for `GET /swarm`. External CA URLs are left intact, because clients
-    /// send the complete settings back in an update.
+    /// Converts the cluster for `GET /swarm`.
     pub(crate) fn with_tokens(cluster: &'a objects::Cluster, now: OffsetDateTime) -> Swarm<'a> {
         let tokens = cluster
             .root_ca
             .as_ref()
             .and_then(|root| root.join_tokens.as_ref());
         Swarm {
-            spec: spec_of(cluster),
             join_tokens: Some(JoinTokens {
                 worker: tokens.map_or("", |tokens| &tokens.worker),
                 manager: tokens.map_or("", |tokens| &tokens.manager),
@@ -109,10 +102,6 @@ impl<'a> Swarm<'a> {
             ..Swarm::without_tokens(cluster, now)
         }
     }
-}
-
-fn spec_of(cluster: &objects::Cluster) -> Spec {
-    cluster.spec.as_ref().map(Spec::from).unwrap_or_default()
 }
 
 /// The root that nodes trust, and the issuer of their certificates.
@@ -312,7 +301,7 @@ impl From<&objects::ExternalCa> for ExternalCa {
     fn from(ca: &objects::ExternalCa) -> ExternalCa {
         ExternalCa {
             protocol: "cfssl".to_owned(),
-            url: ca.url.clone(),
+            url: objects::ExternalCa::masked_url(&ca.url),
             options: ca.options.clone(),
             ca_cert: String::from_utf8_lossy(&ca.ca_cert).into_owned(),
         }

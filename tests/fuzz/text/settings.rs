@@ -8,12 +8,12 @@ use waxseal_client::Socket;
 use waxseal_cluster::{
     Cidr, identity,
     objects::{
-        Annotations, ContainerSpec, Driver, Node, NodeStatus, Role, SecretSpec, ServiceSpec,
-        StackGrant, Task,
+        Annotations, ContainerSpec, Driver, ExternalCa, Node, NodeStatus, Role, SecretSpec,
+        ServiceSpec, StackGrant, Task,
     },
     plan::parse_constraints,
     sources::take_origin,
-    url_without_credentials, variables,
+    variables,
 };
 use waxseal_daemon::MetricsAddress;
 use waxseal_secrets::{
@@ -417,7 +417,7 @@ fn advertised(input: &[u8]) -> bool {
 /// Checks that the password in an external CA's URL is hidden, and is sent in only one header.
 fn signer_url(input: &[u8]) -> bool {
     let url = text(input);
-    let shown = url_without_credentials(&url);
+    let shown = ExternalCa::masked_url(&url);
     let Some(request) = waxseal_manager::fuzz::signer_request(&url) else {
         return false;
     };

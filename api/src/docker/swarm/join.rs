@@ -5,7 +5,7 @@ use http::StatusCode;
 use waxseal_ca::{import, rotation::ChangeRefusal};
 use waxseal_cluster::{
     default_cluster_spec,
-    objects::{Availability, CaConfig},
+    objects::{Availability, CaConfig, ExternalCa},
     validate_cluster_spec,
 };
 
@@ -13,7 +13,7 @@ use super::address::{normalize_remote_addr, not_empty};
 use super::ca::ca_change_error;
 use super::forced::ForcedSettings;
 use super::overlay;
-use super::signer::{check_addresses, external_cas};
+use super::signer::{check_addresses, external_cas, external_cas_of};
 use crate::{
     cluster::{ClusterError, InitRequest, JoinRequest, LocalNode, LocalNodeState},
     http::{
@@ -44,11 +44,15 @@ pub(super) async fn init(
     } else {
         String::new()
     };
-    let request = init_request(&body)?;
+    let mut request = init_request(&body)?;
     let existing = api
         .store
         .local_cluster_object()
         .filter(|_| body.force_new_cluster);
+    if let Some(ca) = &mut request.spec.ca_config {
+        let stored = existing.as_deref().map(external_cas_of);
+        ExternalCa::unmask(&mut ca.external_cas, &stored.unwrap_or_default())?;
+    }
     let forced = existing.map(|cluster| ForcedSettings::new(body, &request, &cluster));
     let forced = forced.transpose()?;
     let node_id = api.node.init(request).await?;

@@ -6,7 +6,7 @@ use waxseal_ca::{
 };
 use waxseal_cluster::{
     objects::{self, Cluster as ClusterObject, external_ca::Protocol},
-    signer_urls, url_without_credentials,
+    signer_urls,
 };
 
 use crate::{
@@ -73,7 +73,7 @@ pub(super) fn check_addresses(cas: &[objects::ExternalCa]) -> Result<(), ApiErro
         None => Ok(()),
         Some(ca) => Err(ApiError::invalid_argument(format_args!(
             "invalid HTTP scheme: the external CA URL {:?} must start with https://",
-            url_without_credentials(&ca.url)
+            objects::ExternalCa::masked_url(&ca.url)
         ))),
     }
 }

@@ -6,7 +6,7 @@ use waxseal_autolock::UnlockKey;
 use waxseal_ca::{BundleDigest, JoinToken, rotation::RequestedCa, token::TOKEN_SECRET_BYTES};
 use waxseal_cluster::{
     Refusal, RotationOptions,
-    objects::{Cluster as ClusterObject, ClusterSpec, JoinTokens, UnlockKeyRecord},
+    objects::{Cluster as ClusterObject, ClusterSpec, ExternalCa, JoinTokens, UnlockKeyRecord},
     validate_cluster_spec, version_of,
 };
 use zeroize::Zeroizing;
@@ -76,7 +76,8 @@ pub(super) async fn update(
     let cert = std::mem::take(&mut spec.ca_config.signing_ca_cert);
     let key = std::mem::take(&mut spec.ca_config.signing_ca_key);
     let forced = spec.ca_config.force_rotate;
-    let cas = external_cas(&spec.ca_config.external_cas)?;
+    let mut cas = external_cas(&spec.ca_config.external_cas)?;
+    ExternalCa::unmask(&mut cas, &external_cas_of(&old))?;
     let mut spec = spec.into_replacement();
     if let Some(settings) = &mut spec.ca_config {
         settings.external_cas = cas;

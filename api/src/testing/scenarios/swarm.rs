@@ -135,14 +135,12 @@ async fn init_accepts_ca_settings_without_a_rotation() {
     assert_eq!(client.post("/swarm/init", &body).await.status, 200);
     let swarm = client.get("/swarm").await.json();
     let url = |of: &serde_json::Value| of["Spec"]["CAConfig"]["ExternalCAs"][0]["URL"].clone();
-    assert_eq!(url(&swarm), "https://jo:hunter2@ca.example/sign");
+    assert_eq!(url(&swarm), "https://***@ca.example/sign");
     assert_eq!(swarm["RootRotationInProgress"], false);
     let path = format!("/swarm/update?version={}", swarm["Version"]["Index"]);
     assert_eq!(client.post(&path, &swarm["Spec"]).await.status, 200);
     let swarm = client.get("/swarm").await.json();
     assert_eq!(swarm["RootRotationInProgress"], false);
-    // The password is shown only to clients that can change the settings, because they send it
-    // back.
     let info = client.get("/info").await;
     assert!(!info.text.contains("hunter2"));
     assert_eq!(
@@ -453,6 +451,61 @@ async fn without_its_key_a_root_needs_an_external_ca_that_answers() {
         (root.ca_key.is_empty(), root.root_rotation.is_some())
     });
     assert_eq!(key, (false, false));
+}
+
+#[tokio::test]
+async fn no_route_shows_an_external_cas_credentials_and_updates_keep_them() {
+    const URL: &str = "https://jo:hunter2@ca.example/sign?key=hunter2";
+    let cluster = FakeCluster::manager().await;
+    let client = Client::of(&cluster);
+    let cas = |url: &str| json!({"ExternalCAs": [{"Protocol": "cfssl", "URL": url}]});
+    let stored = || {
+        let spec = cluster.look(|state| state.cluster().unwrap().spec.clone().unwrap());
+        Vec::from_iter(
+            spec.ca_config
+                .unwrap()
+                .external_cas
+                .iter()
+                .map(|it| it.url.clone()),
+        )
+    };
+    assert_eq!(change_ca(&client, cas(URL)).await.0, 200);
+    assert_eq!(change_ca(&client, json!({"ForceRotate": 0})).await.0, 200);
+    assert_eq!(stored(), [URL]);
+    let spec = client.get("/swarm").await.json()["Spec"].take();
+    let masked = &spec["CAConfig"]["ExternalCAs"][0]["URL"];
+    assert_eq!(masked, "https://***@ca.example/sign?***");
+
+    cluster.set_group(crate::ManagerGroup::default());
+    let routes = crate::http::server::routes().into_parts().1;
+    for route in routes.iter().filter(|it| it.method == "GET") {
+        let query = if route.path == "/events" {
+            "?since=1&until=1795149341"
+        } else {
+            ""
+        };
+        let path = route.path.replace(['{', '*', '}'], "") + query;
+        let text = client.get(&path).await.text;
+        assert!(!text.contains("hunter2"), "{path}: {text}");
+    }
+
+    // The stored credentials never go to an edited address.
+    for url in [
+        "https://***@other.example/sign?***",
+        "https://***@ca.example/other?***",
+        "https://jo:hunter2@ca.example/sign?***",
+        "http://ca.example/sign?key=hunter2",
+    ] {
+        let (status, text) = change_ca(&client, cas(url)).await;
+        assert!(status == 400 && !text.contains("hunter2"), "{url}: {text}");
+    }
+    let mut init = json!({"ListenAddr": "0.0.0.0:2377", "Spec": spec});
+    let other = Client::of(&FakeCluster::inactive());
+    assert_eq!(other.post("/swarm/init", &init).await.status, 400);
+    init["ForceNewCluster"] = true.into();
+    let forced = client.post("/swarm/init", &init).await;
+    assert_eq!(forced.status, 200, "{}", forced.text);
+    assert_eq!(stored(), [URL]);
 }
 
 /// Settings are returned exactly as they were written.

@@ -10,7 +10,7 @@ use rustls::{ClientConfig, pki_types::ServerName};
 use tokio::{net::TcpStream, time::Instant};
 use tokio_rustls::{TlsConnector, client::TlsStream};
 use waxseal_ca::cfssl::MAX_RESPONSE_BYTES;
-use waxseal_cluster::url_without_credentials;
+use waxseal_cluster::objects::ExternalCa;
 use waxseal_wire::{connect_tcp, http1, peer_text};
 use zeroize::Zeroizing;
 
@@ -132,7 +132,7 @@ pub(super) async fn post(
 ) -> Result<(u16, Bytes), ExternalError> {
     let deadline = Instant::now() + REQUEST_TIMEOUT;
     let failed = |problem: String| ExternalError::Transport {
-        url: peer_text(&url_without_credentials(url)),
+        url: peer_text(&ExternalCa::masked_url(url)),
         problem: peer_text(&problem),
     };
     let answered = tokio::time::timeout_at(deadline, async {

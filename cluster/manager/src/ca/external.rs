@@ -12,7 +12,7 @@ use waxseal_ca::{
     cfssl::{node_request, read_response},
     signer_tls,
 };
-use waxseal_cluster::url_without_credentials;
+use waxseal_cluster::objects::ExternalCa;
 use waxseal_wire::peer_text;
 
 use super::endpoint::{post, reach};
@@ -174,7 +174,7 @@ impl ExternalSigner {
         for url in &self.urls {
             let answer = post(&self.tls, url, body.clone()).await;
             let taken = answer.and_then(|(status, body)| {
-                let pem = read_response(status, &body)?;
+                let pem = read_response(status, &body).map_err(|it| without_echo(it, url))?;
                 Ok(accept(&pem)?)
             });
             match taken {
@@ -194,12 +194,51 @@ impl ExternalSigner {
                 match reach(&self.tls, url).await {
                     Ok(()) => return true,
                     Err(problem) => {
-                        let (url, problem) = (url_without_credentials(url), peer_text(&problem));
+                        let (url, problem) = (ExternalCa::masked_url(url), peer_text(&problem));
                         tracing::info!(%url, %problem, "the external CA is not reachable");
                     }
                 }
             }
             false
         })
+    }
+}
+
+/// Removes the server's own text from an error if the URL has credentials or a query. Servers and
+/// proxies repeat parts of a request in many encodings, so searching the text isn't enough.
+fn without_echo(mut error: CfsslError, url: &str) -> CfsslError {
+    if let CfsslError::Status { body: text, .. }
+    | CfsslError::Json { problem: text }
+    | CfsslError::Refused { errors: text } = &mut error
+        && ExternalCa::masked_url(url) != url
+    {
+        "the response is hidden because it could repeat the URL's credentials; see the CA's log"
+            .clone_into(text);
+    }
+    error
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_response_cannot_repeat_the_credentials() {
+        for (status, body) in [
+            (404, "Cannot POST /sign?marker"),
+            (200, r#"{"success":"marker"}"#),
+            (400, r#"{"errors":[{"code":1,"message":"marker"}]}"#),
+        ] {
+            let error = || read_response(status, body.as_bytes()).unwrap_err();
+            for (url, is_shown) in [
+                ("https://a/sign", true),
+                ("https://a/sign?marker", false),
+                ("https://u:marker@a/sign", false),
+            ] {
+                let shown = without_echo(error(), url);
+                assert_eq!(shown.to_string().contains("marker"), is_shown, "{shown}");
+                assert_eq!(shown.is_final(), error().is_final());
+            }
+        }
     }
 }
