@@ -28,7 +28,11 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
             .filter_map(|it| node_certificate(inputs, state, it)),
     );
     findings.extend(state.users().filter_map(|it| user_certificate(inputs, it)));
-    findings.extend(state.join_tokens().filter_map(|it| join_token(inputs, it)));
+    findings.extend(
+        state
+            .join_tokens()
+            .filter_map(|it| join_token(inputs, state, it)),
+    );
     findings.extend(state.retained_values().filter_map(|value| {
         let end = OffsetDateTime::from_unix_timestamp(value.until).ok()?;
         let name = value.name;
@@ -171,8 +175,9 @@ fn user_certificate(inputs: &Inputs, user: &User) -> Option<Finding> {
 }
 
 /// Tokens are meant to expire, so only a forecast lists them.
-fn join_token(inputs: &Inputs, token: &LimitedToken) -> Option<Finding> {
-    if !inputs.is_forecast() || !token.status_at(inputs.now.unix_timestamp()).is_live() {
+fn join_token(inputs: &Inputs, state: &State, token: &LimitedToken) -> Option<Finding> {
+    let status = state.join_token_status(token, inputs.now.unix_timestamp());
+    if !inputs.is_forecast() || !status.is_live() {
         return None;
     }
     let end = date_time(token.expires_at.as_ref()?)?;

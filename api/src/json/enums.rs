@@ -152,7 +152,9 @@ shared_enums! {
     CertificateStatus => certificates::CertificateStatus {
         Requested, Valid, Superseded, Revoked, Expired,
     }
-    LimitedTokenStatus => join_tokens::TokenStatus { Open, Reserved, Spent, Expired, Revoked }
+    LimitedTokenStatus => join_tokens::TokenStatus {
+        Open, Reserved, Spent, Expired, Revoked, ReplacedRoot,
+    }
     waxseal_ca::rotation::Progress => ca::RotationState {
         Done, Queued, Asked, Renewing, Silent, Failed, Away, NeverSeen, Quarantined,
     }

@@ -7,7 +7,7 @@ use http::StatusCode;
 use prost_types::Timestamp;
 use waxseal_api_types::{
     Concealed,
-    join_tokens::{JoinToken, JoinTokenRequest, NewJoinToken, Reservation, TokenStatus},
+    join_tokens::{JoinToken, JoinTokenRequest, NewJoinToken, Reservation},
 };
 use waxseal_ca::{BundleDigest, generate_limited, token::TOKEN_SECRET_BYTES};
 use waxseal_cluster::{
@@ -155,8 +155,6 @@ fn find(state: &ClusterState, text: &str) -> Lookup<LimitedToken> {
 }
 
 fn describe(state: &ClusterState, token: &LimitedToken, now: i64) -> JoinToken {
-    let root = state.cluster().and_then(|cluster| cluster.root_ca.as_ref());
-    let is_current = root.is_some_and(|root| root.ca_cert_hash == token.root_hash);
     let reserved = token.reservations.iter().map(|one| Reservation {
         node_id: one.node_id.clone(),
         address: one.address.clone(),
@@ -165,10 +163,7 @@ fn describe(state: &ClusterState, token: &LimitedToken, now: i64) -> JoinToken {
     JoinToken {
         id: token.id.clone(),
         role: token.role().to_json(),
-        standing: match token.status_at(now) {
-            standing if is_current || !standing.is_live() => standing.to_json(),
-            _ => TokenStatus::ReplacedRoot,
-        },
+        standing: state.join_token_status(token, now).to_json(),
         created_at: timestamp_text(token.meta.and_then(|meta| meta.created_at).as_ref()),
         created_by: token.created_by.clone(),
         expires_at: timestamp_text(token.expires_at.as_ref()),

@@ -1,7 +1,7 @@
 //! Determines a client's role and stacks from its credential.
 
 use crate::{
-    ACCESS_LEVEL, Refusal, State,
+    ACCESS_LEVEL, CertificateStatus, Refusal, State,
     access::Scope,
     date_time,
     objects::{ApiClient, Role, UserCredential, api_client::Credential},
@@ -87,15 +87,15 @@ impl State {
         let Some(certificate) = certificates.find(|it| it.serial == credential.serial) else {
             return reject("is no longer valid");
         };
-        if certificate.revoked_at.is_some() {
-            return reject("was revoked");
+        match certificate.status_at(now) {
+            CertificateStatus::Valid => Ok(self.grant_with(user.role(), &user.stacks)),
+            CertificateStatus::Revoked => reject("was revoked"),
+            _ => {
+                let end = date_time(&certificate.not_after.unwrap_or_default());
+                let date = end.map(|time| format!(" on {}", time.date()));
+                reject(&format!("expired{}", date.unwrap_or_default()))
+            }
         }
-        let not_after = certificate.not_after.unwrap_or_default();
-        if not_after.seconds < now {
-            let date = date_time(&not_after).map(|time| format!(" on {}", time.date()));
-            return reject(&format!("expired{}", date.unwrap_or_default()));
-        }
-        Ok(self.grant_with(user.role(), &user.stacks))
     }
 
     fn grant_with(&self, role: Role, stacks: &[String]) -> Grant {

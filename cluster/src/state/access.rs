@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, mem::take, sync::Arc};
 
 use crate::{
+    CertificateStatus,
     objects::{AccessAuthority, Confinement, StateSnapshot, User, UserCertificate},
     state::{State, secrecy::wiped::wipe},
 };
@@ -45,10 +46,18 @@ impl Drop for AccessAuthority {
 }
 
 impl UserCertificate {
-    /// Returns true if the certificate is neither revoked nor expired at `now` (seconds since the
-    /// Unix epoch).
-    pub fn is_valid_at(&self, now: i64) -> bool {
-        self.revoked_at.is_none() && self.not_after.is_some_and(|end| end.seconds >= now)
+    /// Returns the certificate's status at `now` (seconds since the Unix epoch). Requests and lists
+    /// both use this result.
+    pub fn status_at(&self, now: i64) -> CertificateStatus {
+        match (self.revoked_at, self.not_after) {
+            (Some(_), _) => CertificateStatus::Revoked,
+            (None, Some(end)) if end.seconds >= now => CertificateStatus::Valid,
+            (None, _) => CertificateStatus::Expired,
+        }
+    }
+
+    pub(crate) fn is_valid_at(&self, now: i64) -> bool {
+        self.status_at(now) == CertificateStatus::Valid
     }
 }
 

@@ -7,7 +7,7 @@
 use std::net::IpAddr;
 
 use crate::{
-    Refusal,
+    Refusal, State,
     objects::{LimitedToken, cidr::Cidr},
 };
 
@@ -108,6 +108,17 @@ pub enum LimitedTokenStatus {
     Expired,
     /// The token was revoked.
     Revoked,
+    /// The token is for a root that has been replaced.
+    ReplacedRoot,
+}
+
+impl State {
+    /// Returns the status that a join with this token would find at `now` (seconds since the Unix
+    /// epoch).
+    pub fn join_token_status(&self, token: &LimitedToken, now: i64) -> LimitedTokenStatus {
+        let root = self.cluster().and_then(|it| it.root_ca.as_ref());
+        token.status_under(root.map_or("", |it| &it.ca_cert_hash), now)
+    }
 }
 
 impl LimitedTokenStatus {
@@ -121,8 +132,19 @@ impl LimitedTokenStatus {
 }
 
 impl LimitedToken {
-    /// Returns the token's status at `now` (seconds since the Unix epoch).
-    pub fn status_at(&self, now: i64) -> LimitedTokenStatus {
+    /// Returns the token's status while the root with this hash is current. Joins and lists both
+    /// use this result.
+    fn status_under(&self, root_hash: &str, now: i64) -> LimitedTokenStatus {
+        match self.status_at(now) {
+            status if status.is_live() && self.root_hash != root_hash => {
+                LimitedTokenStatus::ReplacedRoot
+            }
+            status => status,
+        }
+    }
+
+    /// Returns the token's status at `now` (seconds since the Unix epoch), ignoring its root.
+    pub(crate) fn status_at(&self, now: i64) -> LimitedTokenStatus {
         if self.revoked_at.is_some() {
             LimitedTokenStatus::Revoked
         } else if self.spent >= self.uses {
@@ -156,7 +178,9 @@ impl LimitedToken {
     pub(crate) fn dead_since(&self, now: i64) -> Option<i64> {
         let updated = self.meta.as_ref().and_then(|meta| meta.updated_at);
         match self.status_at(now) {
-            LimitedTokenStatus::Open | LimitedTokenStatus::Reserved => None,
+            LimitedTokenStatus::Open
+            | LimitedTokenStatus::Reserved
+            | LimitedTokenStatus::ReplacedRoot => None,
             LimitedTokenStatus::Expired => self.expires_at.as_ref().map(|end| end.seconds),
             LimitedTokenStatus::Spent | LimitedTokenStatus::Revoked => updated.map(|at| at.seconds),
         }
@@ -180,12 +204,19 @@ impl LimitedToken {
         now: i64,
     ) -> Result<Admission, TokenRefusal> {
         let id = || self.id.clone();
-        if self.revoked_at.is_some() {
-            return Err(TokenRefusal::Revoked { id: id() });
-        }
-        if self.has_expired(now) {
-            return Err(TokenRefusal::Expired { id: id() });
-        }
+        let is_free = match self.status_under(root_hash, now) {
+            LimitedTokenStatus::Open => true,
+            LimitedTokenStatus::Reserved => false,
+            LimitedTokenStatus::Revoked => return Err(TokenRefusal::Revoked { id: id() }),
+            LimitedTokenStatus::Expired => return Err(TokenRefusal::Expired { id: id() }),
+            LimitedTokenStatus::ReplacedRoot => {
+                return Err(TokenRefusal::ReplacedRoot { id: id() });
+            }
+            LimitedTokenStatus::Spent => {
+                let uses = self.uses;
+                return Err(TokenRefusal::Spent { id: id(), uses });
+            }
+        };
         if !self.allows_address(address) {
             return Err(TokenRefusal::Address {
                 id: id(),
@@ -193,16 +224,7 @@ impl LimitedToken {
                 networks: self.cidrs.join(", "),
             });
         }
-        if self.root_hash != root_hash {
-            return Err(TokenRefusal::ReplacedRoot { id: id() });
-        }
-        if self.spent >= self.uses {
-            return Err(TokenRefusal::Spent {
-                id: id(),
-                uses: self.uses,
-            });
-        }
-        if self.free_uses(now) > 0 {
+        if is_free {
             return Ok(Admission::Free);
         }
         let held = || {

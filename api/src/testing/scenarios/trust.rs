@@ -3,13 +3,20 @@
 use std::sync::Arc;
 
 use serde_json::{Value, json};
-use waxseal_cluster::objects::{
-    Actor, Certificate, IssuanceState, IssuanceStatus, RequestCertificate, StoreCertificate,
-    command::Op,
+use waxseal_cluster::{
+    objects::{
+        Actor, Certificate, IssuanceState, IssuanceStatus, RequestCertificate, StoreCertificate,
+        UserCertificate, command::Op,
+    },
+    timestamp,
 };
 
 use super::super::{FakeCluster, replay::Client};
-use crate::cluster::{NodeControl, Store};
+use crate::{
+    Server,
+    access::peer::Peer,
+    cluster::{NodeControl, Store},
+};
 
 const CERTIFICATES: &str = "/waxseal/v1/certificates";
 const TOKENS: &str = "/waxseal/v1/join-tokens";
@@ -187,4 +194,69 @@ async fn a_limited_token_is_shown_once_and_revoked() {
     let gone = client.send("DELETE", &path(&id[..8]), "").await;
     assert_eq!(gone.status, 204, "{}", gone.text);
     assert_eq!(client.get(TOKENS).await.json()[0]["standing"], "revoked");
+}
+
+#[tokio::test]
+async fn a_token_is_listed_as_open_only_if_it_admits_a_join() {
+    for standing in ["open", "revoked", "spent", "expired", "replaced root"] {
+        let cluster = FakeCluster::manager().await;
+        cluster.set_group(crate::ManagerGroup::default());
+        let client = Client::of(&cluster);
+        let body = json!({"role": "worker", "ttl_secs": 60, "uses": 1});
+        let created = client.post(TOKENS, &body).await.json();
+        let id = created["id"].as_str().unwrap();
+        cluster.edit(|snapshot| {
+            let token = &mut snapshot.join_tokens[0];
+            match standing {
+                "revoked" => token.revoked_at = token.expires_at,
+                "spent" => token.spent = 1,
+                "expired" => token.expires_at = Some(Default::default()),
+                "replaced root" => token.root_hash = "other".into(),
+                _ => {}
+            }
+        });
+        assert_eq!(client.get(TOKENS).await.json()[0]["standing"], standing);
+        let now = cluster.now().unix_timestamp();
+        let joined = cluster.look(|state| state.check_join(id, [127, 0, 0, 1].into(), now));
+        assert_eq!(joined.is_ok(), standing == "open");
+        let forecast = client.get("/waxseal/v1/findings?ahead_secs=3600").await;
+        assert_eq!(forecast.text.contains(id), joined.is_ok(), "{standing}");
+    }
+}
+
+#[tokio::test]
+async fn a_user_certificate_is_listed_as_valid_only_if_it_is_accepted() {
+    let cluster = FakeCluster::manager().await;
+    let admin = Client::of(&cluster);
+    let user = json!({"name": "alice", "role": "viewer"});
+    let created = admin.post("/waxseal/v1/users", &user).await.json();
+    let rotated = admin.post("/waxseal/v1/users/ca/rotate", &json!({})).await;
+    assert_eq!(rotated.status, 204);
+    let ca = cluster.look(|state| state.access_authority().unwrap().ca().unwrap());
+    let after_ca = Some(timestamp(ca.validity.not_after + time::Duration::DAY));
+    let past = Some(timestamp(cluster.now() - time::Duration::SECOND));
+    let records = [(1, after_ca, None), (2, past, None), (3, after_ca, past)];
+    cluster.edit(|snapshot| {
+        let records = records.map(|(serial, not_after, revoked_at)| UserCertificate {
+            serial: vec![serial],
+            not_after,
+            revoked_at,
+            ..UserCertificate::default()
+        });
+        snapshot.users[0].certificates = records.into();
+    });
+    let statuses = async || {
+        let listed = admin.get("/waxseal/v1/users").await.json();
+        [0, 1, 2].map(|it| listed[0]["certificates"][it]["status"].clone())
+    };
+    assert_eq!(statuses().await, ["valid", "expired", "revoked"]);
+    let server = Server::new(Arc::clone(&cluster).into());
+    for (serial, status) in [(1, 200), (2, 403), (3, 403)] {
+        let peer = Peer::user(created["id"].as_str().unwrap().into(), vec![serial], None);
+        let client = Client::over(server.service_for(peer));
+        assert_eq!(client.get("/waxseal/v1/whoami").await.status, status);
+    }
+    // No handshake succeeds after the CA has expired.
+    cluster.advance((ca.validity.not_after - cluster.now()).whole_seconds() + 60);
+    assert_eq!(statuses().await, ["expired", "expired", "revoked"]);
 }

@@ -6,14 +6,12 @@ use std::sync::Arc;
 
 use axum::{extract::State, response::Response};
 use http::StatusCode;
-use waxseal_api_types::{
-    certificates::CertificateStatus,
-    users::{
-        ClientRole, NewUserCertificate, User, UserCertificate, UserRequest, UserUpdateRequest,
-    },
+use time::OffsetDateTime;
+use waxseal_api_types::users::{
+    ClientRole, NewUserCertificate, User, UserCertificate, UserRequest, UserUpdateRequest,
 };
 use waxseal_cluster::{
-    State as ClusterState,
+    CertificateStatus, State as ClusterState,
     access::{Scope, parse_role, role_name},
     objects::{
         self, CreateUser, RemoveUser, Role, UpdateUser, api_client::Credential, command::Op,
@@ -29,7 +27,10 @@ use crate::{
         routes::{Permission, Routes, doc},
         state::ApiState,
     },
-    json::common::{new_id, timestamp_text},
+    json::{
+        common::{new_id, timestamp_text},
+        enums::SharedEnum,
+    },
 };
 
 const KIND: &str = "user";
@@ -108,7 +109,7 @@ async fn whoami(Caller(actor): Caller, Granted(grant): Granted) -> Result<Respon
 }
 
 async fn list(State(api): State<ApiState>) -> Result<Response, Problem> {
-    let now = api.node.now().unix_timestamp();
+    let now = api.node.now();
     let read = |state: &ClusterState| {
         let users = state.users().map(|user| describe(state, user, now));
         users.collect::<Vec<_>>()
@@ -206,7 +207,7 @@ async fn find(api: &ApiState, input: &str) -> Result<Arc<objects::User>, ApiErro
 }
 
 async fn read_user(api: &ApiState, input: &str) -> Result<User, ApiError> {
-    let now = api.node.now().unix_timestamp();
+    let now = api.node.now();
     let read = |state: &ClusterState| {
         let user = found(state.find_user(input), KIND, input)?;
         Ok(describe(state, &user, now))
@@ -214,17 +215,20 @@ async fn read_user(api: &ApiState, input: &str) -> Result<User, ApiError> {
     api.read(read).await?
 }
 
-fn describe(state: &ClusterState, user: &objects::User, now: i64) -> User {
+fn describe(state: &ClusterState, user: &objects::User, now: OffsetDateTime) -> User {
+    // Managers reject every handshake then, even if an earlier release issued a longer certificate.
+    let ca = state.access_authority().and_then(|it| it.ca());
+    let has_ca_expired = ca.is_some_and(|it| it.validity.has_expired(now));
     let meta = user.meta.unwrap_or_default();
     let is_unconfined =
         |stack: &&String| user.role() == Role::Deployer && state.confinement(stack).is_none();
     let certificates = user.certificates.iter().map(|it| UserCertificate {
         serial: hex::encode(&it.serial),
-        status: match it.revoked_at {
-            Some(_) => CertificateStatus::Revoked,
-            None if it.is_valid_at(now) => CertificateStatus::Valid,
-            None => CertificateStatus::Expired,
-        },
+        status: match it.status_at(now.unix_timestamp()) {
+            CertificateStatus::Valid if has_ca_expired => CertificateStatus::Expired,
+            status => status,
+        }
+        .to_json(),
         host: it.host.clone(),
         issued_at: timestamp_text(it.issued_at.as_ref()),
         expires_at: timestamp_text(it.not_after.as_ref()),
