@@ -20,6 +20,7 @@ use waxseal_async_impl::async_impl;
 use waxseal_ca::{JoinToken, rotation::UnsignedRoot};
 use waxseal_cluster::{
     Applied, ChangeRecord, State,
+    access::LocalRegistries,
     audit::Stored,
     chain_text, date_time,
     objects::{
@@ -427,9 +428,18 @@ impl Registry for DaemonCluster {
         &self,
         image: String,
         credentials: RegistryCredentials,
+        local: LocalRegistries,
     ) -> Result<ImageDescription, RegistryError> {
         let registries = self.0.context.config.registries();
-        registries.describe(&image, &credentials).await
+        registries.describe(&image, &credentials, &local).await
+    }
+
+    async fn check_address(
+        &self,
+        registry: String,
+        local: LocalRegistries,
+    ) -> Result<(), RegistryError> {
+        waxseal_registry::check_address(&registry, &local).await
     }
 
     async fn log_in(&self, credentials: RegistryCredentials) -> Result<String, RegistryError> {

@@ -1,15 +1,16 @@
 //! Registry endpoints: HTTPS or plain HTTP URLs, each with a configured HTTP client.
 
-use std::{fmt, net::IpAddr, sync::Arc, time::Duration};
+use std::{fmt, sync::Arc, time::Duration};
 
 use reqwest::{Client, Proxy, Url, redirect::Policy};
 use waxseal_api::RegistryError;
-use waxseal_cluster::Cidr;
+use waxseal_cluster::{Cidr, access::LocalRegistries};
 
 use crate::{
     Registries,
     certificates::RegistryCertificates,
     error_text::{authority, innermost},
+    local::{Reach, RemoteResolver, addresses, reach},
     proxy::Proxies,
     tls,
 };
@@ -20,17 +21,32 @@ const HUB_URL: &str = "https://registry-1.docker.io";
 /// Response timeout, the same as Docker Engine's.
 pub(crate) const REGISTRY_TIMEOUT: Duration = Duration::from_secs(15);
 /// Connection timeout, which leaves time to try the host's other addresses.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A registry URL and the client to use for it.
+#[derive(Clone)]
 pub(crate) struct Endpoint {
     /// The base URL. A mirror's URL may include a path.
     pub(crate) url: Url,
     /// A client configured with the registry's certificates.
-    pub(crate) client: Client,
+    client: Client,
+    /// Like `client`, but it rejects names that have a local address.
+    remote_client: Client,
+    local: LocalRegistries,
     pub(crate) proxies: Arc<Proxies>,
     /// True if this is the plain HTTP fallback for the preceding endpoint.
     pub(crate) is_plain_fallback: bool,
+}
+
+impl Endpoint {
+    /// Returns the client for one request, or an error if the URL is off-limits.
+    pub(crate) async fn client_for(&self, url: &Url) -> Result<&Client, RegistryError> {
+        Ok(match reach(url, &self.local).await? {
+            // With a proxy, the client resolves only the proxy's name, which may well be local.
+            Reach::Remote if self.proxies.for_url(url).is_none() => &self.remote_client,
+            Reach::Remote | Reach::Any => &self.client,
+        })
+    }
 }
 
 impl fmt::Debug for Endpoint {
@@ -49,6 +65,7 @@ impl Registries {
         &self,
         domain: &str,
         with_mirrors: bool,
+        local: &LocalRegistries,
     ) -> Result<Vec<Endpoint>, RegistryError> {
         let mut urls = Vec::new();
         if is_hub(domain) {
@@ -73,21 +90,25 @@ impl Registries {
             let is_insecure = text != HUB_URL && self.is_insecure(&url, &authority).await;
             let named = text.split_once("://").map_or("", |(_, rest)| rest);
             let named = named.split('/').next().unwrap_or_default();
-            let client = self.client(named, &authority, is_insecure, Arc::clone(&proxies))?;
-            let mut plain = url.clone();
-            endpoints.push(Endpoint {
+            let (client, remote_client) = self.clients(named, &authority, is_insecure, &proxies)?;
+            let mut endpoint = Endpoint {
                 url,
-                client: client.clone(),
+                client,
+                remote_client,
+                // The operator chose the mirrors.
+                local: if is_hub(domain) && text != HUB_URL {
+                    LocalRegistries::Any
+                } else {
+                    local.clone()
+                },
                 proxies: Arc::clone(&proxies),
                 is_plain_fallback: false,
-            });
-            if is_insecure && plain.scheme() == "https" && plain.set_scheme("http").is_ok() {
-                endpoints.push(Endpoint {
-                    url: plain,
-                    client,
-                    proxies: Arc::clone(&proxies),
-                    is_plain_fallback: true,
-                });
+            };
+            endpoints.push(endpoint.clone());
+            let url = &mut endpoint.url;
+            if is_insecure && url.scheme() == "https" && url.set_scheme("http").is_ok() {
+                endpoint.is_plain_fallback = true;
+                endpoints.push(endpoint);
             }
         }
         Ok(endpoints)
@@ -98,32 +119,22 @@ impl Registries {
         if self.insecure.iter().any(|entry| entry == authority) {
             return true;
         }
-        let name = url.host_str().unwrap_or_default();
-        let name = name.trim_start_matches('[').trim_end_matches(']');
-        let addresses: Vec<IpAddr> = match name.parse() {
-            Ok(address) => vec![address],
-            Err(_) => match tokio::net::lookup_host((name, 0)).await {
-                Ok(found) => found.map(|address| address.ip()).collect(),
-                // The name may be resolvable only by a proxy.
-                Err(_) => Vec::new(),
-            },
-        };
         let networks = self.insecure.iter().filter_map(|entry| entry.parse().ok());
         let networks: Vec<Cidr> = networks.collect();
-        addresses.iter().map(IpAddr::to_canonical).any(|address| {
+        addresses(url).await.into_iter().any(|address| {
             address.is_loopback() || networks.iter().any(|network| network.contains(address))
         })
     }
 
-    /// Creates a client with the system CAs and the certificates in the registry's directory. The
-    /// directory is named after the registry as the user wrote it, so it may end in `:443`.
-    fn client(
+    /// Creates both clients with the system CAs and the certificates in the registry's directory.
+    /// The directory is named after the registry as the user wrote it, so it may end in `:443`.
+    fn clients(
         &self,
         named: &str,
         authority: &str,
         is_insecure: bool,
-        proxies: Arc<Proxies>,
-    ) -> Result<Client, RegistryError> {
+        proxies: &Arc<Proxies>,
+    ) -> Result<(Client, Client), RegistryError> {
         let dir = Some(self.certificates.join(named)).filter(|dir| dir.is_dir());
         let dir = dir.unwrap_or_else(|| self.certificates.join(authority));
         let files = RegistryCertificates::read(&dir).map_err(|error| {
@@ -134,15 +145,19 @@ impl Registries {
             RegistryError::Failed(format!("cannot set up TLS for {authority}: {error}"))
         };
         let tls = tls::client_config(files.roots, files.identity, is_insecure).map_err(failed)?;
-        Client::builder()
-            .http1_only()
-            .connect_timeout(CONNECT_TIMEOUT)
-            .redirect(Policy::none())
-            .proxy(Proxy::custom(move |url| proxies.for_url(url).cloned()))
-            .user_agent(concat!("waxseal/", env!("CARGO_PKG_VERSION")))
-            .tls_backend_preconfigured(tls)
-            .build()
-            .map_err(|error| failed(innermost(&error)))
+        let builder = || {
+            let proxies = Arc::clone(proxies);
+            Client::builder()
+                .http1_only()
+                .connect_timeout(CONNECT_TIMEOUT)
+                .redirect(Policy::none())
+                .proxy(Proxy::custom(move |url| proxies.for_url(url).cloned()))
+                .user_agent(concat!("waxseal/", env!("CARGO_PKG_VERSION")))
+                .tls_backend_preconfigured(tls.clone())
+        };
+        let remote = builder().dns_resolver(RemoteResolver).build();
+        let clients = remote.and_then(|remote| Ok((builder().build()?, remote)));
+        clients.map_err(|error| failed(innermost(&error)))
     }
 }
 
@@ -150,10 +165,10 @@ impl Registries {
 mod tests {
     use std::fs;
 
-    use super::*;
+    use super::{LocalRegistries::Any, *};
 
     async fn urls(registries: &Registries, domain: &str) -> Vec<String> {
-        let endpoints = registries.endpoints(domain, true).await.unwrap();
+        let endpoints = registries.endpoints(domain, true, &Any).await.unwrap();
         let urls = endpoints.iter().map(|endpoint| endpoint.url.to_string());
         urls.collect()
     }
@@ -184,7 +199,7 @@ mod tests {
         };
         let expected = ["https://192.0.2.7/", "https://registry-1.docker.io/"];
         assert_eq!(urls(&registries, HUB).await, expected);
-        let for_login = registries.endpoints(HUB, false).await.unwrap();
+        let for_login = registries.endpoints(HUB, false, &Any).await.unwrap();
         assert_eq!(for_login.len(), 1);
     }
 
@@ -198,12 +213,22 @@ mod tests {
         let of_registry = dir.path().join("192.0.2.1:5000");
         fs::create_dir(&of_registry).unwrap();
         fs::write(of_registry.join("client.cert"), "x").unwrap();
-        let error = registries.endpoints("192.0.2.1:5000", true).await;
+        let error = registries.endpoints("192.0.2.1:5000", true, &Any).await;
         let error = error.unwrap_err().to_string();
         assert!(error.contains("client.cert"), "{error}");
         // The directory name may include the default port.
         fs::rename(&of_registry, dir.path().join("192.0.2.1:443")).unwrap();
-        assert!(registries.endpoints("192.0.2.1:5000", true).await.is_ok());
-        assert!(registries.endpoints("192.0.2.1:443", true).await.is_err());
+        assert!(
+            registries
+                .endpoints("192.0.2.1:5000", true, &Any)
+                .await
+                .is_ok()
+        );
+        assert!(
+            registries
+                .endpoints("192.0.2.1:443", true, &Any)
+                .await
+                .is_err()
+        );
     }
 }

@@ -10,6 +10,7 @@ mod error_text;
 #[doc(hidden)]
 pub mod fuzz;
 mod health_check;
+mod local;
 mod manifest;
 mod proxy;
 mod request;
@@ -22,13 +23,16 @@ mod tls;
 use std::{iter::Peekable, path::PathBuf, vec};
 
 use waxseal_api::{ImageDescription, RegistryCredentials, RegistryError};
-use waxseal_cluster::{ImageReference, objects::HealthConfig, plan::ServiceImage};
+use waxseal_cluster::{
+    ImageReference, access::LocalRegistries, objects::HealthConfig, plan::ServiceImage,
+};
 
 use crate::{
     endpoint::{Endpoint, HUB},
     session::{Scope, Session},
 };
 
+pub use local::check_address;
 pub use settings::SettingError;
 pub use waxseal_api::{JsonError, read_json};
 
@@ -69,8 +73,9 @@ impl Registries {
         &self,
         image: &str,
         credentials: &RegistryCredentials,
+        local: &LocalRegistries,
     ) -> Result<ImageDescription, RegistryError> {
-        let mut pull = self.pull(image, credentials).await?;
+        let mut pull = self.pull(image, credentials, local).await?;
         loop {
             let session = pull.next_session().await?;
             match manifest::describe(&session, &pull.repository, pull.reference).await {
@@ -93,7 +98,7 @@ impl Registries {
             let text = "the service refers to its image by ID, which registries don't support";
             return Err(RegistryError::NotFound(text.to_owned()));
         }
-        let mut pull = self.pull(&image.image, credentials).await?;
+        let mut pull = self.pull(&image.image, credentials, &image.local).await?;
         loop {
             let session = pull.next_session().await?;
             match health_check::read(&session, &pull.repository, pull.reference, image).await {
@@ -107,11 +112,12 @@ impl Registries {
         &self,
         image: &'a str,
         credentials: &'a RegistryCredentials,
+        local: &LocalRegistries,
     ) -> Result<Pull<'a>, RegistryError> {
         let invalid = || RegistryError::Failed("invalid reference format".to_owned());
         let image = ImageReference::parse(image).ok_or_else(invalid)?;
-        let domain = image.domain.unwrap_or(HUB);
-        let endpoints = self.endpoints(domain, true).await?;
+        let domain = image.registry();
+        let endpoints = self.endpoints(domain, true, local).await?;
         let is_hub = endpoint::is_hub(domain);
         let repository = if is_hub && !image.path.contains('/') {
             format!("library/{}", image.path)
@@ -138,7 +144,8 @@ impl Registries {
             "" => HUB,
             domain => domain,
         };
-        let mut attempts = Attempts::new(self.endpoints(domain, false).await?);
+        let endpoints = self.endpoints(domain, false, &LocalRegistries::Any).await?;
+        let mut attempts = Attempts::new(endpoints);
         let Some(mut session) = attempts.next_session(credentials).await else {
             return Err(attempts.error());
         };

@@ -2,7 +2,7 @@
 //! a request, and they only go to the origin (scheme, host, and port) that they're meant for.
 
 use reqwest::{
-    RequestBuilder, Response, StatusCode, Url,
+    Client, RequestBuilder, Response, StatusCode, Url,
     header::{ACCEPT, CONTENT_TYPE, LOCATION},
 };
 use tokio::time::Instant;
@@ -55,7 +55,7 @@ impl Request<'_> {
             if proxy.is_some_and(|proxy| !matches!(proxy.scheme(), "http" | "https")) {
                 return Err(failed("only HTTP and HTTPS proxies are supported"));
             }
-            let Some(request) = self.build(endpoint, &url) else {
+            let Some(request) = self.build(endpoint.client_for(&url).await?, &url) else {
                 return Err(failed(
                     "the token server redirected to a different origin, so the credentials were \
                      not sent",
@@ -86,16 +86,16 @@ impl Request<'_> {
     }
 
     /// Builds the request for one hop. Returns `None` if it would send a form to another origin.
-    fn build(&self, endpoint: &Endpoint, url: &Url) -> Option<RequestBuilder> {
+    fn build(&self, client: &Client, url: &Url) -> Option<RequestBuilder> {
         let is_trusted = url.origin() == self.trusted.origin();
-        let get = || endpoint.client.get(url.clone());
+        let get = || client.get(url.clone());
         let request = match self.secret {
             Secret::Basic { username, password } if is_trusted => {
                 get().basic_auth(username, Some(password))
             }
             Secret::Bearer(token) if is_trusted => get().bearer_auth(token),
             Secret::Form(form) if is_trusted => {
-                let post = endpoint.client.post(url.clone());
+                let post = client.post(url.clone());
                 let post = post.header(CONTENT_TYPE, "application/x-www-form-urlencoded");
                 post.body(form.to_owned())
             }

@@ -8,7 +8,7 @@ use tokio::{
     net::TcpListener,
 };
 
-use super::*;
+use super::{LocalRegistries::Any, *};
 
 /// The requests that a server received.
 type Requests = Arc<Mutex<String>>;
@@ -89,7 +89,9 @@ async fn a_null_in_an_answer_is_what_is_left_out() {
     let anonymous = RegistryCredentials::default();
     let describe = async |tag: &str| {
         let image = format!("{address}/a:{tag}");
-        Registries::default().describe(&image, &anonymous).await
+        Registries::default()
+            .describe(&image, &anonymous, &Any)
+            .await
     };
     let platforms = describe("index").await.unwrap().platforms.unwrap();
     assert_eq!(platforms.len(), 2);
@@ -123,7 +125,9 @@ fn redirect(location: &str) -> String {
 async fn describe(address: &str, credentials: &str) -> Result<ImageDescription, RegistryError> {
     let credentials = read_json(credentials.as_bytes()).unwrap();
     let image = format!("{address}/a:1");
-    Registries::default().describe(&image, &credentials).await
+    Registries::default()
+        .describe(&image, &credentials, &Any)
+        .await
 }
 
 fn has_credentials(requests: &Requests) -> bool {
@@ -221,8 +225,50 @@ async fn any_failure_of_a_mirror_leads_to_the_next_one() {
         registries.mirrors.push(mirror);
     }
     let anonymous = RegistryCredentials::default();
-    let found = registries.describe("nginx", &anonymous).await.unwrap();
-    assert_eq!(found.descriptor.size, 2);
+    // The operator chose the mirrors, so they don't need a grant.
+    for local in [Any, LocalRegistries::Granted(Vec::new())] {
+        let found = registries.describe("nginx", &anonymous, &local).await;
+        assert_eq!(found.unwrap().descriptor.size, 2);
+    }
+}
+
+#[tokio::test]
+async fn a_confined_lookup_reaches_only_granted_local_addresses() {
+    let (other, seen) = recording(vec![("/token", token()), ("/", index())]).await;
+    let by_name = other.replace("127.0.0.1", "localhost");
+    let (registries, anonymous) = (Registries::default(), RegistryCredentials::default());
+    for target in [&other, &by_name] {
+        let realm = BEARER.replace("HOST", target);
+        let moved = || redirect(&format!("http://{target}/x"));
+        let front = [
+            registry(vec![("/v2/", moved())]).await,
+            registry(vec![("/v2/a/", moved()), ("/v2/", index())]).await,
+            registry(vec![("/v2/a/", index()), ("/v2/", challenge(&realm))]).await,
+        ];
+        for address in front.iter().chain([target]) {
+            let mut granted = front.to_vec();
+            let image = ServiceImage {
+                stack: None,
+                service_id: String::new(),
+                image: format!("{address}/a:1"),
+                os: "linux".into(),
+                architecture: "amd64".into(),
+                local: LocalRegistries::Granted(granted.clone()),
+            };
+            let described = registries.describe(&image.image, &anonymous, &image.local);
+            let checks = registries.health_checks(&image, &anonymous);
+            for error in [described.await.unwrap_err(), checks.await.unwrap_err()] {
+                let is_denied = matches!(&error, RegistryError::Denied(it) if it.contains(target));
+                assert!(is_denied, "{error}");
+            }
+            assert_eq!(*seen.lock(), "");
+            granted.push(target.clone());
+            let local = LocalRegistries::Granted(granted);
+            let described = registries.describe(&image.image, &anonymous, &local);
+            described.await.unwrap();
+            assert_ne!(std::mem::take(&mut *seen.lock()), "");
+        }
+    }
 }
 
 /// Serves an index with an image for each of these platforms and configurations.
@@ -262,6 +308,7 @@ async fn check_times(
         image: format!("{}/a:1", registry(answers).await),
         os: "linux".into(),
         architecture: architecture.into(),
+        local: Any,
     };
     let (registries, anonymous) = (Registries::default(), RegistryCredentials::default());
     let checks = registries.health_checks(&image, &anonymous).await;

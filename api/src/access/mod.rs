@@ -37,17 +37,14 @@ use self::{
     permission::Permission,
     policy::Policy,
 };
-use crate::{
-    docker::distribution::check_lookup,
-    http::{
-        error::{ApiError, Denial},
-        respond::Streamed,
-        routes::Operation,
-        server::service::ApiBackend,
-        state::ApiState,
-        swarm_api::fallback,
-        version::unversioned,
-    },
+use crate::http::{
+    error::{ApiError, Denial},
+    respond::Streamed,
+    routes::Operation,
+    server::service::ApiBackend,
+    state::ApiState,
+    swarm_api::fallback,
+    version::unversioned,
 };
 
 /// The action recorded for a request that was denied.
@@ -206,11 +203,6 @@ impl Guard {
         let needed = permission.unwrap_or(Permission::Admin);
         if !needed.is_held_by(grant.role) {
             return Err(role_denial(call, grant.role, needed));
-        }
-        if needed == Permission::LookUpImages {
-            let image = call.path().trim_start_matches("/distribution/");
-            let image = image.strip_suffix("/json").unwrap_or(image);
-            check_lookup(&self.api, &grant.scope, image).await?;
         }
         // 3. Check the limits.
         let is_admin = grant.role == Role::Admin;

@@ -80,9 +80,9 @@ impl Permission {
     }
 
     /// Returns true if the host's engine may answer this role. Deployers and viewers see only the
-    /// cluster, so they can't read or change the engine's local networks and events.
+    /// cluster, so they can't read or change the engine's local networks and events. The engine
+    /// doesn't look up their images either, because it would connect to any address.
     pub(crate) fn reaches_engine(self, role: Role) -> bool {
-        matches!(role, Role::Admin | Role::Discovery)
-            || matches!(self, Permission::Connect | Permission::LookUpImages)
+        matches!(role, Role::Admin | Role::Discovery) || self == Permission::Connect
     }
 }

@@ -8,6 +8,7 @@ use base64::{
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize, de::IgnoredAny};
+use waxseal_cluster::access::LocalRegistries;
 use zeroize::Zeroizing;
 
 use crate::json::{
@@ -29,7 +30,15 @@ pub trait Registry: Send + Sync {
         &self,
         image: String,
         credentials: RegistryCredentials,
+        local: LocalRegistries,
     ) -> Result<ImageDescription, RegistryError>;
+    /// Fails if a registry, given as `host[:port]`, has a local address that `local` doesn't allow.
+    /// It doesn't connect to the registry.
+    async fn check_address(
+        &self,
+        registry: String,
+        local: LocalRegistries,
+    ) -> Result<(), RegistryError>;
     /// Checks credentials with a registry. Returns the identity token that replaces them, if the
     /// registry issues one.
     async fn log_in(&self, credentials: RegistryCredentials) -> Result<String, RegistryError>;

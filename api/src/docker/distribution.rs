@@ -12,7 +12,9 @@ use http::{StatusCode, request::Parts};
 use schemars::JsonSchema;
 use serde::Serialize;
 use waxseal_cluster::{
-    ImageReference, MAX_REGISTRY_AUTH_BYTES, access::Scope, objects::ServiceSpec,
+    ImageReference, MAX_REGISTRY_AUTH_BYTES,
+    access::{LocalRegistries, Scope},
+    objects::{Service, ServiceSpec},
     plan::is_host_image,
 };
 use zeroize::Zeroizing;
@@ -21,7 +23,7 @@ use crate::{
     cluster::{ImageDescription, ImageDescriptor, RegistryCredentials, RegistryError},
     http::{
         error::ApiError,
-        extract::Json,
+        extract::{Json, Visible},
         respond,
         routes::{Extracted, HandlerInputs, Permission, Routes, doc},
         state::{Api, ApiState},
@@ -95,6 +97,7 @@ impl Extracted for RegistryAuth {
 
 async fn inspect(
     State(api): State<ApiState>,
+    Visible(scope): Visible,
     Path(path): Path<String>,
     RegistryAuth(auth): RegistryAuth,
 ) -> Result<Response, ApiError> {
@@ -102,24 +105,57 @@ async fn inspect(
         .strip_suffix(SUFFIX)
         .filter(|image| !image.is_empty())
         .ok_or_else(ApiError::page_not_found)?;
+    let local = check_lookup(&api, &scope, image).await?;
     if is_host_image(image) {
         return respond::ok(&host());
     }
     check_reference(image)?;
     let credentials = auth.map(|text| RegistryCredentials::from_header(&text));
-    let described = api
-        .registry
-        .describe_image(image.to_owned(), credentials.unwrap_or_default());
+    let described =
+        api.registry
+            .describe_image(image.to_owned(), credentials.unwrap_or_default(), local);
     respond::ok(&described.await.map_err(registry_api_error)?)
 }
 
-/// Checks that a client may make this node look up an image in a registry.
-pub(crate) async fn check_lookup(api: &Api, scope: &Scope, image: &str) -> Result<(), ApiError> {
+/// Checks that a client may make this node look up an image in a registry. Returns the registries
+/// that the lookup may reach at local addresses.
+async fn check_lookup(api: &Api, scope: &Scope, image: &str) -> Result<LocalRegistries, ApiError> {
     if *scope == Scope::All {
-        return Ok(());
+        return Ok(LocalRegistries::Any);
     }
-    let checked = api.read(|state| state.check_image_lookup(scope, image));
-    Ok(checked.await??)
+    let checked = api.read(|state| {
+        state.check_image_lookup(scope, image)?;
+        Ok(state.local_registries(scope))
+    });
+    checked.await?
+}
+
+/// Returns the registry that a spec's image is pulled from.
+pub(crate) fn registry_of(spec: &ServiceSpec) -> Option<&str> {
+    let image = &spec.task.as_ref()?.container.as_ref()?.image;
+    Some(ImageReference::parse(image)?.registry())
+}
+
+/// Keeps a deployer from pointing a service at a local address, because engines pull from any
+/// address. The service that is being `updated` may keep its registry.
+pub(crate) async fn check_registry(
+    api: &Api,
+    scope: &Scope,
+    spec: &ServiceSpec,
+    updated: Option<&str>,
+) -> Result<(), ApiError> {
+    let Some(registry) = registry_of(spec).filter(|_| *scope != Scope::All) else {
+        return Ok(());
+    };
+    if let Some(input) = updated {
+        let old = api.find_visible::<Service>(scope, "service", input).await?;
+        if old.spec.as_ref().and_then(registry_of) == Some(registry) {
+            return Ok(());
+        }
+    }
+    let local = api.read(|state| state.local_registries(scope)).await?;
+    let checked = api.registry.check_address(registry.to_owned(), local).await;
+    checked.map_err(|error| ApiError::denied(error.to_string()))
 }
 
 /// Pins the image to its digest for older clients, which don't look it up themselves. Returns a
@@ -138,11 +174,11 @@ pub(crate) async fn pin_image(
         return None;
     }
     // If the image isn't allowed, the command reports that.
-    check_lookup(api, scope, &image).await.ok()?;
+    let local = check_lookup(api, scope, &image).await.ok()?;
     let credentials = RegistryCredentials::from_header(auth.unwrap_or_default());
     match api
         .registry
-        .describe_image(image.clone(), credentials)
+        .describe_image(image.clone(), credentials, local)
         .await
     {
         Ok(found) => {

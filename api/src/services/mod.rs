@@ -37,7 +37,7 @@ use zeroize::Zeroizing;
 use crate::{
     cluster::NodeControl,
     docker::{
-        distribution::{RegistryAuth, pin_image},
+        distribution::{RegistryAuth, check_registry, pin_image, registry_of},
         networks,
     },
     http::{
@@ -186,6 +186,7 @@ async fn create(
     grant.check_name("service", name)?;
     let scope = grant.scope;
     check_native(&*api.node, &spec)?;
+    check_registry(&api, &scope, &spec, None).await?;
     let sent = auth.as_ref().map(|auth| auth.as_str());
     let unpinned = pin_image(&api, &scope, version, &mut spec, sent).await;
     if let Some(auth) = auth {
@@ -262,10 +263,6 @@ fn set_registry_auth(spec: &mut ServiceSpec, auth: Option<Zeroizing<String>>) {
     }
 }
 
-fn stored_registry_auth(state: &State, spec: Option<&ServiceSpec>) -> Option<Zeroizing<String>> {
-    state.registry_auth(spec?.task.as_ref()?)
-}
-
 /// How an update request changes a service's spec.
 enum Change {
     /// Replaces the spec, using credentials from the request or from a stored spec.
@@ -300,19 +297,33 @@ impl Auth {
         }
     }
 
-    fn resolve(
+    /// Puts the credentials into `spec`. Stored credentials stay with the registry that they were
+    /// sent for. Returns a warning if they are dropped for that reason.
+    fn apply(
         self,
         state: &State,
         service: &Service,
-    ) -> Result<Option<Zeroizing<String>>, ApiError> {
-        match self {
-            Auth::Header(auth) => Ok(Some(auth)),
-            Auth::CurrentSpec => Ok(stored_registry_auth(state, service.spec.as_ref())),
-            Auth::PreviousSpec => match &service.previous_spec {
-                Some(previous) => Ok(stored_registry_auth(state, Some(previous))),
-                None => Err(ApiError::internal("service does not have a previous spec")),
-            },
-        }
+        spec: &mut ServiceSpec,
+    ) -> Result<Option<String>, ApiError> {
+        let source = match (self, &service.previous_spec) {
+            (Auth::Header(auth), _) => {
+                set_registry_auth(spec, Some(auth));
+                return Ok(None);
+            }
+            (Auth::CurrentSpec, _) => service.spec.as_ref(),
+            (Auth::PreviousSpec, Some(previous)) => Some(previous),
+            (Auth::PreviousSpec, None) => {
+                return Err(ApiError::internal("service does not have a previous spec"));
+            }
+        };
+        let mut auth = source.and_then(|it| state.registry_auth(it.task.as_ref()?));
+        let dropped = auth.take_if(|_| source.and_then(registry_of) != registry_of(spec));
+        set_registry_auth(spec, auth);
+        Ok(dropped.map(|_| {
+            "the stored registry credentials were removed, because the new image is in another \
+             registry; if the image is private, update the service again with --with-registry-auth"
+                .to_owned()
+        }))
     }
 }
 
@@ -344,6 +355,7 @@ async fn update(
             };
             let mut spec = into_object::service_spec(spec)?;
             check_native(&*api.node, &spec)?;
+            check_registry(&api, &scope, &spec, Some(&id)).await?;
             // Of the Docker CLI's commands, only `docker service update` sends this parameter.
             if is_cli && params.text("registryAuthFrom") == "spec" {
                 api.read(|state| state.complete_cap_add(&mut spec)).await?;
@@ -414,9 +426,9 @@ fn plan_update(
             state.check_identity_labels(&spec, service.spec.as_ref())?;
             state.check_variable_labels(scope, &spec, service.spec.as_ref())?;
             files::check_files(state, &spec, service.spec.as_ref())?;
-            set_registry_auth(&mut spec, auth.resolve(state, &service)?);
+            let dropped = auth.apply(state, &service, &mut spec)?;
             let mut warnings = warnings(&spec);
-            warnings.extend(ambiguity);
+            warnings.extend(ambiguity.into_iter().chain(dropped));
             update.spec = Some(*spec);
             Ok((update, warnings))
         }

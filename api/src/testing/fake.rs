@@ -15,8 +15,10 @@ use waxseal_async_impl::async_impl;
 use waxseal_autolock::UnlockKey;
 use waxseal_ca::{JoinToken, RootAuthority, rotation::UnsignedRoot};
 use waxseal_cluster::{
-    Applied, COMMAND_FORMAT, ChangeRecord, FEATURE_LEVEL, NETWORKS_LEVEL, NewCluster, PlainCipher,
-    State, feature_level_plugin, new_cluster, new_id,
+    Applied, COMMAND_FORMAT, ChangeRecord, FEATURE_LEVEL, ImageReference, NETWORKS_LEVEL,
+    NewCluster, PlainCipher, State,
+    access::LocalRegistries,
+    feature_level_plugin, new_cluster, new_id,
     objects::{
         self, Actor, Bootstrap, Command, CreateNode, StartNetworks, UpdateCluster, actor::Who,
         command::Op,
@@ -731,12 +733,31 @@ impl Store for FakeCluster {
 impl Registry for FakeCluster {
     async fn describe_image(
         &self,
-        _: String,
+        image: String,
         _: RegistryCredentials,
+        local: LocalRegistries,
     ) -> Result<ImageDescription, RegistryError> {
+        let registry = ImageReference::parse(&image).unwrap().registry();
+        self.check_address(registry.to_owned(), local).await?;
         Err(RegistryError::NotFound(
             "no registry is available".to_owned(),
         ))
+    }
+
+    /// Only `localhost` has a local address.
+    async fn check_address(
+        &self,
+        registry: String,
+        local: LocalRegistries,
+    ) -> Result<(), RegistryError> {
+        match local {
+            LocalRegistries::Granted(granted)
+                if registry.starts_with("localhost") && !granted.contains(&registry) =>
+            {
+                Err(RegistryError::Denied(format!("{registry} is local")))
+            }
+            _ => Ok(()),
+        }
     }
 
     async fn log_in(&self, _: RegistryCredentials) -> Result<String, RegistryError> {

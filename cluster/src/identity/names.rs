@@ -126,11 +126,7 @@ impl<'a> NameRules<'a> {
             return NameRules::new(state, name_of(task.service_annotations.as_ref()));
         };
         let mut rules = NameRules::for_spec(state, spec);
-        // The first deploy after a release may not have replaced this task yet.
-        let version = task.spec_version.map_or(0, |it| it.index);
-        if version < service.former_stack_until && task.spec != spec.task {
-            rules.confined = Some(&service.former_stack);
-        }
+        rules.confined = state.confining_stack_of_task(service, task);
         rules
     }
 

@@ -20,8 +20,9 @@ use waxseal_api_types::takeover::{
 };
 use waxseal_ca::{JoinToken, JoinTokens, RootAuthority, rotation::UnsignedRoot};
 use waxseal_cluster::{
-    Applied, ChangeRecord, FEATURE_LEVEL, NewCluster, PlainCipher, State, default_cluster_spec,
-    new_cluster,
+    Applied, ChangeRecord, FEATURE_LEVEL, NewCluster, PlainCipher, State,
+    access::LocalRegistries,
+    default_cluster_spec, new_cluster,
     objects::{
         self, Actor, Annotations, Bootstrap, Command, CreateNode, Node, NodeRole, NodeSpec,
         RefreshReport, UpdateCluster, VaultSource, actor::Who, command::Op,
@@ -371,10 +372,15 @@ impl Registry for InMemory {
         &self,
         _: String,
         _: RegistryCredentials,
+        _: LocalRegistries,
     ) -> Result<ImageDescription, RegistryError> {
         Err(RegistryError::NotFound(
             "no registry is available".to_owned(),
         ))
+    }
+
+    async fn check_address(&self, _: String, _: LocalRegistries) -> Result<(), RegistryError> {
+        Ok(())
     }
 
     async fn log_in(&self, _: RegistryCredentials) -> Result<String, RegistryError> {

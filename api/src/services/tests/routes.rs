@@ -363,6 +363,63 @@ async fn a_service_without_a_name_gets_one() {
 }
 
 #[tokio::test]
+async fn stored_credentials_stay_with_their_registry() {
+    for (from, to, is_kept) in [
+        ("r.example/a:1", "r.example/b/c:2", true),
+        ("a", "docker.io/library/b", true),
+        ("index.docker.io/a/b", "c/d", true),
+        ("r.example/a", "other.example/a", false),
+        ("r.example/a", "r.example:5000/a", false),
+        ("r.example/a", "r.example.other.example/a", false),
+        ("r.example/a", "r.example", false),
+        ("a", "r.example/a", false),
+    ] {
+        for source in ["", "spec", "previous-spec"] {
+            let cluster = FakeCluster::manager().await;
+            let client = Client::of(&cluster);
+            let spec =
+                |image| json!({"Name": "web", "TaskTemplate": {"ContainerSpec": {"Image": image}}});
+            let update = async |query: &str, headers: &[(&str, &str)], image| {
+                let version = client.version("web").await;
+                let path = format!("/services/web/update?version={version}&{query}");
+                let answer = client.send("POST", &path, headers, &spec(image)).await;
+                assert_eq!(answer.0, 200, "{}", answer.1);
+                let stored = cluster.look(|state| {
+                    let spec = state.services().next()?.spec.as_ref()?;
+                    Some(state.registry_auth(spec.task.as_ref()?)?.to_string())
+                });
+                (stored, answer.1.to_string())
+            };
+            client.create(&spec(from)).await;
+            update("", &[("X-Registry-Auth", "first")], from).await;
+            if source == "previous-spec" {
+                let (stored, _) = update("", &[("X-Registry-Auth", "second")], to).await;
+                assert_eq!(stored.as_deref(), Some("second"));
+            }
+            let (stored, answer) = update(&format!("registryAuthFrom={source}"), &[], to).await;
+            assert_eq!(
+                stored.as_deref(),
+                is_kept.then_some("first"),
+                "{to} {source}"
+            );
+            assert_eq!(
+                answer.contains("--with-registry-auth"),
+                !is_kept,
+                "{answer}"
+            );
+            // A rollback restores an image together with its own credentials.
+            let before = if source == "previous-spec" {
+                "second"
+            } else {
+                "first"
+            };
+            let (stored, _) = update("rollback=previous", &[], to).await;
+            assert_eq!(stored.as_deref(), Some(before));
+        }
+    }
+}
+
+#[tokio::test]
 async fn registry_credentials_are_stored_and_never_shown() {
     let cluster = FakeCluster::manager().await;
     let client = Client::of(&cluster);

@@ -193,6 +193,7 @@ mod tests {
             image: image.into(),
             os: "linux".into(),
             architecture: "x86_64".into(),
+            local: waxseal_cluster::access::LocalRegistries::Any,
         };
         images.checks(&image, SHORT_REUSE, Zeroizing::default)
     }

@@ -1,7 +1,11 @@
 //! The rules for images.
 
 use super::{Check, GrantKind, grants::quoted};
-use crate::objects::{Confinement, image::ImageReference, tasks::is_host_image};
+use crate::{
+    State,
+    access::Scope,
+    objects::{Confinement, image::ImageReference, tasks::is_host_image},
+};
 
 /// The value of `--image` that empties the list of repositories. It is never stored.
 pub(super) const ALL_IMAGES: &str = "*";
@@ -12,6 +16,30 @@ const DIGEST_REPOSITORIES: [&str; 3] = [
     "docker.io/library/sha384",
     "docker.io/library/sha512",
 ];
+
+/// The registries that a manager may reach at its own loopback or link-local addresses. Programs
+/// at those addresses often trust every local caller.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum LocalRegistries {
+    /// An administrator chose the image, so there is no restriction.
+    Any,
+    /// Only these registries, as `host[:port]`.
+    Granted(Vec<String>),
+}
+
+impl State {
+    /// Returns the local registries for an image that a client with this scope may have chosen.
+    /// An `--image` grant covers the registry that it names.
+    pub fn local_registries(&self, scope: &Scope) -> LocalRegistries {
+        let Scope::Stacks(stacks) = scope else {
+            return LocalRegistries::Any;
+        };
+        let stacks = stacks.iter().filter_map(|it| self.confinement(it));
+        let patterns = stacks.flat_map(|it| it.values(GrantKind::Image));
+        let registries = patterns.filter_map(|it| Some(it.split_once('/')?.0.to_owned()));
+        LocalRegistries::Granted(registries.collect())
+    }
+}
 
 impl Check<'_> {
     pub(super) fn image(&mut self, stack: &Confinement, image: &str) {
@@ -67,12 +95,9 @@ pub(super) fn pattern(text: &str) -> Option<String> {
 /// Returns a repository's full name, such as `docker.io/library/nginx`.
 fn repository(reference: ImageReference<'_>) -> String {
     let path = reference.path;
-    match reference.domain {
-        None | Some("docker.io" | "index.docker.io") if path.contains('/') => {
-            format!("docker.io/{path}")
-        }
-        None | Some("docker.io" | "index.docker.io") => format!("docker.io/library/{path}"),
-        Some(domain) => format!("{domain}/{path}"),
+    match reference.registry() {
+        "docker.io" if !path.contains('/') => format!("docker.io/library/{path}"),
+        registry => format!("{registry}/{path}"),
     }
 }
 

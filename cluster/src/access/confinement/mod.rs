@@ -29,6 +29,7 @@ use waxseal_secrets::Kind;
 pub use check::Violation;
 pub(super) use check::{Allow, Check};
 pub(super) use grants::quoted;
+pub use image::LocalRegistries;
 pub use preview::Preview;
 pub use request::EFFECTIVE_LABEL;
 pub use review::Review;
@@ -38,8 +39,8 @@ use crate::{
     Refusal, State,
     access::{Scope, owner_of, visibility::belongs_to},
     objects::{
-        Annotations, Confinement, NetworkAttachmentConfig, NetworkSpec, ServiceSpec, SetUsePolicy,
-        Task, names::name_of,
+        Annotations, Confinement, NetworkAttachmentConfig, NetworkSpec, Service, ServiceSpec,
+        SetUsePolicy, Task, names::name_of,
     },
 };
 
@@ -169,6 +170,21 @@ impl State {
         let spec = task.spec.as_deref();
         let overridden = spec.and_then(|spec| self.rules().overridden(name, spec));
         check.violations.is_empty() && overridden.is_none()
+    }
+
+    /// Returns the stack whose deployers may have written a task's spec. The first deploy after a
+    /// release may not have replaced the task yet.
+    pub(crate) fn confining_stack_of_task<'a>(
+        &'a self,
+        service: &'a Service,
+        task: &Task,
+    ) -> Option<&'a str> {
+        let spec = service.spec.as_ref()?;
+        let version = task.spec_version.map_or(0, |it| it.index);
+        if version < service.former_stack_until && task.spec != spec.task {
+            return Some(&service.former_stack);
+        }
+        self.confining_stack(spec)
     }
 
     /// Returns true if a deployer may have written `spec`, and `other` belongs to another stack.

@@ -24,7 +24,7 @@ pub struct ImageReference<'a> {
     pub digest: Option<&'a str>,
 }
 
-impl ImageReference<'_> {
+impl<'a> ImageReference<'a> {
     /// Parses a reference. Returns `None` if Docker Engine would reject it.
     #[must_use]
     pub fn parse(text: &str) -> Option<ImageReference<'_>> {
@@ -54,6 +54,13 @@ impl ImageReference<'_> {
             tag,
             digest,
         })
+    }
+
+    /// Returns the registry's `host[:port]`. Every name for Docker Hub becomes `docker.io`.
+    #[must_use]
+    pub fn registry(&self) -> &'a str {
+        let domain = self.domain.filter(|it| *it != "index.docker.io");
+        domain.unwrap_or("docker.io")
     }
 
     /// Returns the reference pinned to a digest, so that every node runs the same image. The tag is

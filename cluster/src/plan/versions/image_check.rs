@@ -14,7 +14,9 @@ use zeroize::Zeroizing;
 
 use super::{ServiceView, VersionPlan, failure::last_received_change, monitoring_left};
 use crate::{
-    State, is_final,
+    State,
+    access::{LocalRegistries, Scope},
+    is_final,
     objects::{
         ContainerSpec, HealthConfig, ImageCheck, KnownCheck, Platform, RecordImageChecks, Task,
         TaskState, VersionHistory,
@@ -46,6 +48,8 @@ pub struct ServiceImage {
     pub os: String,
     /// The node's architecture, such as `x86_64`.
     pub architecture: String,
+    /// The registries that the lookup may reach at the leader's local addresses.
+    pub local: LocalRegistries,
 }
 
 /// A task whose image must be looked up.
@@ -251,6 +255,8 @@ impl<'a> ServiceView<'a> {
         // A confined stack is identified by name, because a deployer can omit the label.
         let rules = self.state.rules();
         let owner = rules.owner(service_name(self.service));
+        let author = self.state.confining_stack_of_task(self.service, task);
+        let scope = author.map_or(Scope::All, |it| Scope::Stacks([it.to_owned()].into()));
         ImageLookup {
             image: ServiceImage {
                 stack: owner.map(|it| &it.stack).or(label).cloned(),
@@ -258,6 +264,7 @@ impl<'a> ServiceView<'a> {
                 image: container.image.clone(),
                 os,
                 architecture,
+                local: self.state.local_registries(&scope),
             },
             task_id: task.id.clone(),
             declared: container.healthcheck.clone().unwrap_or_default(),

@@ -8,10 +8,14 @@ use super::{
     rollouts::{Event, Simulation, plain},
 };
 use crate::{
-    objects::{HealthConfig, SetSecretRollout, TaskState, command::Op},
+    State,
+    access::LocalRegistries,
+    objects::{
+        Confinement, HealthConfig, Service, SetSecretRollout, StackGrant, TaskState, command::Op,
+    },
     observed_state,
     plan::{
-        image_check_problem, monitoring_left, pending_rejection, restarting_tasks,
+        image_check_problem, monitoring_left, pending_rejection, plan_versions, restarting_tasks,
         testing::container,
     },
     wanted_version,
@@ -250,6 +254,33 @@ fn a_late_lookup_doesnt_revive_a_failure_that_was_handled() {
     });
     simulation.run(&Event::Wait(30), false);
     assert_ne!(simulation.current(OBJECTS[0]), "first");
+}
+
+#[test]
+fn a_deployers_image_is_looked_up_with_its_stacks_grants() {
+    let (checks, delay) = (Ok(Vec::new()), i64::MAX);
+    let mut world = deployed(Registry { checks, delay }, None).world;
+    let local = |state: &State| {
+        let mut lookups = plan_versions(state, &|_| None, world.now)
+            .lookups
+            .into_iter();
+        let lookup = lookups.find(|it| it.image.service_id == "a");
+        lookup.unwrap().image.local
+    };
+    let state = &mut world.state;
+    assert_eq!(local(state), LocalRegistries::Any);
+    // A released stack has no grants, but its deployers wrote the spec.
+    let mut service = Service::clone(state.service("a").unwrap());
+    let spec = service.spec.as_mut().unwrap();
+    spec.request.get_or_insert_default().stack = "shop".into();
+    state.set_service("a", Some(service));
+    assert_eq!(local(state), LocalRegistries::Granted(Vec::new()));
+    let mut confinement = Confinement::default();
+    confinement.add(StackGrant::parse("image", "localhost:5000/shop/*").unwrap());
+    let confinements = &mut state.access.confinements;
+    confinements.insert("shop".into(), confinement.into());
+    let granted = vec!["localhost:5000".into()];
+    assert_eq!(local(state), LocalRegistries::Granted(granted));
 }
 
 #[test]
