@@ -72,7 +72,7 @@ impl State {
                 cursors.subnet = free.network().to_bits();
                 free
             } else {
-                self.check_subnet(&config.subnet, &chosen)?
+                self.check_subnet(names::network_name(network), &config.subnet, &chosen)?
             };
             chosen.extend([bounds(net)]);
             let config = complete(config, net);
@@ -117,7 +117,7 @@ impl State {
     }
 
     /// Checks a subnet that the user requested. `chosen` holds the new network's other subnets.
-    fn check_subnet(&self, text: &str, chosen: &Ranges) -> Result<Ipv4Net, Refusal> {
+    fn check_subnet(&self, own: &str, text: &str, chosen: &Ranges) -> Result<Ipv4Net, Refusal> {
         let net: Ipv4Net = text
             .parse()
             .map_err(|_| Refusal::invalid(format!("ipam configuration: invalid subnet {text}")))?;
@@ -136,6 +136,9 @@ impl State {
         let other = overlapping(&allocated.subnets, bounds(net));
         match other.and_then(|(first, _)| allocated.names.get(&first)) {
             None => Ok(net),
+            Some(name) if self.is_outsider(own, name) => Err(Refusal::precondition(format!(
+                "subnet {text} overlaps with a subnet outside this stack"
+            ))),
             Some(name) => Err(Refusal::precondition(format!(
                 "subnet {text} overlaps with a subnet of network {name}"
             ))),

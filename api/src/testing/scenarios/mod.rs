@@ -6,6 +6,7 @@ mod nodes;
 mod objects;
 mod openapi;
 mod recorded_events;
+mod stacks;
 mod swarm;
 mod system;
 mod transcripts;

@@ -16,7 +16,7 @@ use waxseal_cluster::{
         ChangeVersions, Config, Meta, Secret, SetSecretRollout, Task, VersionChange, command::Op,
         version_change::Change, version_record,
     },
-    plan::{monitored_failure, pending_rejection, restarting_tasks},
+    plan::{monitored_failure, pending_rejection, rejecting_service, restarting_tasks},
     shell_word,
 };
 use waxseal_secrets::Kind;
@@ -353,7 +353,12 @@ fn versions(
                 .count(),
             safe: kept.rollout() != version_record::Rollout::Immediate,
             invalidated: kept.number < history.valid_from,
-            problem: kept.problem,
+            problem: match rejecting_service(&kept.problem) {
+                Some(service) if !scope.owns(service) => {
+                    "a task outside your stacks failed with this version".to_owned()
+                }
+                _ => kept.problem,
+            },
             created_by: kept.created_by,
         });
     Some(Versions {

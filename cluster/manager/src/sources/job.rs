@@ -143,11 +143,14 @@ pub(super) fn compare(
         .iter()
         .find(|(id, result)| result.is_err() && state.has_readers(id));
     if let Some(other) = failed.and_then(|(id, _)| state.secret(id)) {
-        let held = error(&format!(
-            "its new value is held back, because {} has the same reference and can't be refreshed; \
-             fix that secret, or remove it from its services",
-            secret_name(other)
-        ));
+        // The other secret may belong to another stack, and only administrators see the detail.
+        let held = FetchError {
+            detail: format!("the other secret is {}", secret_name(other)),
+            ..error(
+                "its new value is held back, because another secret has the same reference and \
+                 can't be refreshed; fix that secret, or remove it from its services",
+            )
+        };
         op.changes
             .retain(|it| settled.iter().all(|(id, _)| *id != it.object_id));
         settled.extend(
@@ -174,4 +177,40 @@ fn outpaces_trials(secret: &Secret, now: OffsetDateTime) -> bool {
             .iter()
             .all(|it| !it.trials.is_empty() && it.problem.is_empty())
         && created_at.is_some_and(|at| (now - at).abs() < MAX_TRIAL_WAIT)
+}
+
+#[cfg(test)]
+mod tests {
+    use zeroize::Zeroizing;
+
+    use super::*;
+    use crate::testing::World;
+
+    #[test]
+    fn only_administrators_learn_which_secret_holds_back_another() {
+        let mut world = World::new();
+        world.create_secret("s2", b"old");
+        let secrets = ["s1", "s2"].map(|id| Arc::clone(world.state.secret(id).unwrap()));
+        let job = Job {
+            group: Group {
+                driver: "corp".into(),
+                reference: "db".into(),
+                subject: String::new(),
+            },
+            ids: Vec::new(),
+            forced: Vec::new(),
+            actor: Actor::default(),
+            is_scheduled: false,
+            accepts_older: false,
+        };
+        let values = [
+            Err(error("gone")),
+            Ok(Zeroizing::new(b"new".to_vec()).into()),
+        ];
+        let now = OffsetDateTime::UNIX_EPOCH;
+        let (_, results) = compare(&world.state, &job, &secrets, &values, now);
+        let held = results[1].1.as_ref().unwrap_err();
+        assert!(held.message.contains("held back") && !held.message.contains("s1"));
+        assert_eq!(held.detail, "the other secret is s1-name");
+    }
 }

@@ -12,7 +12,7 @@ use waxseal_secrets::Kind;
 
 use super::{
     DeliveryState, ServiceView, delivery_state,
-    failure::{FAILED_TASK, last_received_change},
+    failure::{last_received_change, rejecting_service},
     monitoring_left, objects_of_service,
 };
 use crate::{
@@ -241,9 +241,7 @@ impl<'a> ServiceView<'a> {
     }
 
     fn was_rejected_here(&self, version: &VersionRecord) -> bool {
-        version
-            .problem
-            .starts_with(&format!("{FAILED_TASK}{}.", service_name(self.service)))
+        rejecting_service(&version.problem) == Some(service_name(self.service))
     }
 
     /// Explains why tasks can't get a deployed file until an operator acts.

@@ -286,6 +286,13 @@ fn describe_failure(task: &Task) -> String {
     )
 }
 
+/// Returns the name of the service whose task caused a version's rejection, if a task did. The
+/// state stores only the result of `describe_failure`, and this is the only function that reads the
+/// name from it.
+pub fn rejecting_service(problem: &str) -> Option<&str> {
+    problem.strip_prefix(FAILED_TASK)?.split('.').next()
+}
+
 pub(super) fn command(changes: Vec<VersionChange>) -> Option<Op> {
     (!changes.is_empty()).then(|| {
         Op::ChangeVersions(ChangeVersions {

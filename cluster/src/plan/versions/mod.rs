@@ -24,7 +24,7 @@ use waxseal_secrets::{Following, FollowingError, Kind};
 pub use self::{
     delivery_state::{DeliveryState, delivery_state, is_replaced},
     deploy::{reported_update_status, unverified_tasks},
-    failure::{monitored_failure, pending_rejection},
+    failure::{monitored_failure, pending_rejection, rejecting_service},
     image_check::{ImageLookup, ServiceImage, image_check_problem},
     monitor::monitoring_left,
     trial::{Contact, Contacts, restarting_tasks},

@@ -8,7 +8,7 @@ use waxseal_secrets::Kind;
 use super::{
     ServiceView, VersionPlan,
     deploy::{File, deploy_settles_at, has_failed, is_in_stack},
-    failure::{FAILED_TASK, command},
+    failure::{FAILED_TASK, command, rejecting_service},
     objects_of_service,
 };
 use crate::{
@@ -93,8 +93,7 @@ impl<'a> ServiceView<'a> {
     /// Returns true if the service that failed with a version no longer uses the file, or has a new
     /// spec. In the file's own stack, the latest deploy must have updated that service first.
     fn is_failed_service_changed(&self, (kind, id): (Kind, &str), version: &VersionRecord) -> bool {
-        let task = version.problem.strip_prefix(FAILED_TASK);
-        let name = task.and_then(|it| it.split('.').next());
+        let name = rejecting_service(&version.problem);
         let service = name.and_then(|it| self.state.service_names.get(it));
         let Some(service) = service.filter(|it| objects_of_service(it).any(|it| it == (kind, id)))
         else {
