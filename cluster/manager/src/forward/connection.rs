@@ -5,20 +5,16 @@ use std::{sync::Arc, time::Duration};
 use tokio::{sync::watch, time};
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
-use waxseal_ca::{LiveTls, Role, Serial};
+use waxseal_ca::{LiveTls, Serial};
 use waxseal_cluster::Backoff;
-use waxseal_wire::{
-    Credentials, LeaderRoute, ManagerChannel, RemoteLeader, waxseal::ReadIndexRequest,
-};
+use waxseal_wire::{LeaderRoute, ManagerChannel, RemoteLeader, waxseal::ReadIndexRequest};
 
-use crate::{context::Core, election::Leader};
+use crate::{consensus::peers::Peers, context::Core, election::Leader};
 
 /// Delay before the second attempt to reach the leader. It doubles after each attempt.
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 
-/// Dial timeout. A lost first packet is only resent after a second, so dialing again is faster.
-const DIAL_TIMEOUT: Duration = Duration::from_millis(900);
 /// Interval and timeout for probes. The network can drop a connection silently, and nodes only wait
 /// 5 s.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
@@ -29,6 +25,7 @@ const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// readers can't hold up consensus.
 pub(crate) struct LeaderConnection {
     pub(crate) core: Arc<Core>,
+    pub(crate) peers: Peers,
     pub(crate) tls: Arc<LiveTls>,
     pub(crate) leader: watch::Receiver<Leader>,
     pub(crate) route: watch::Sender<LeaderRoute>,
@@ -92,13 +89,14 @@ impl LeaderConnection {
         self.route.send_replace(LeaderRoute::Unknown);
         let LeaderConnection {
             core,
+            peers,
             tls,
             leader,
             route,
             ..
         } = self;
         let dialled = tokio::select! {
-            dialled = connect(core, tls, node_id, addr) => dialled,
+            dialled = connect(peers, tls, node_id, addr) => dialled,
             changed = leader.changed() => return changed.is_ok(),
         };
         let Some(mut connected) = dialled else {
@@ -126,7 +124,7 @@ impl LeaderConnection {
                 }
                 // The leader will soon reject calls made with the old certificate. Calls in
                 // progress continue on the old connection.
-                next = reconnect(core, tls, *serial, node_id, addr) => connected = next,
+                next = reconnect(peers, tls, *serial, node_id, addr) => connected = next,
             }
         };
         route.send_replace(LeaderRoute::Unknown);
@@ -146,7 +144,7 @@ fn own_serial(tls: &LiveTls) -> Option<Serial> {
 
 /// Waits for this manager's certificate to change, then opens a new connection.
 async fn reconnect(
-    core: &Core,
+    peers: &Peers,
     tls: &Arc<LiveTls>,
     serial: Option<Serial>,
     node_id: &str,
@@ -155,38 +153,24 @@ async fn reconnect(
     loop {
         time::sleep(RENEWAL_CHECK_INTERVAL).await;
         if own_serial(tls) != serial
-            && let Some(connected) = connect(core, tls, node_id, addr).await
+            && let Some(connected) = connect(peers, tls, node_id, addr).await
         {
             return connected;
         }
     }
 }
 
-/// Connects to the leader and verifies its identity.
-async fn connect(core: &Core, tls: &Arc<LiveTls>, node_id: &str, addr: &str) -> Option<Connected> {
+/// Connects to the leader with the same checks as Raft's connections. Nodes rely on those checks,
+/// because they verify only the manager that relays their calls.
+async fn connect(peers: &Peers, tls: &LiveTls, node_id: &str, addr: &str) -> Option<Connected> {
     let serial = own_serial(tls);
-    let dialling = ManagerChannel::dial(addr, Credentials::Member(tls));
-    let channel = match time::timeout(DIAL_TIMEOUT, dialling).await {
-        Ok(Ok(channel)) => channel,
-        Ok(Err(error)) => {
-            tracing::debug!(%error, "the leader cannot be reached");
-            return None;
-        }
-        Err(_) => {
-            tracing::debug!(%addr, "the leader is not responding");
-            return None;
-        }
-    };
-    let is_leader = channel.server().is_some_and(|server| {
-        server.node_id == node_id
-            && server.role == Role::Manager
-            && server.cluster_id == core.cluster_id
-    });
-    if !is_leader {
-        tracing::warn!(%addr, "a different node responded at the leader's address");
-        return None;
-    }
-    Some(Connected { channel, serial })
+    let dialed = peers.dial_as(addr, Some(node_id)).await;
+    let dialed =
+        dialed.inspect_err(|error| tracing::debug!(%error, "the leader cannot be reached"));
+    Some(Connected {
+        channel: dialed.ok()?,
+        serial,
+    })
 }
 
 /// Completes when the leader stops responding or rejects our incarnation. A manager that has just

@@ -143,6 +143,7 @@ impl Manager {
             pending_recoveries: Default::default(),
         });
         let connection = LeaderConnection {
+            peers: raft_node.peers.clone(),
             core: Arc::clone(&core),
             tls: Arc::clone(&config.tls),
             leader: raft_node.leader(),
