@@ -86,8 +86,9 @@ fn unused_certificate(
         newest_unused(state, &node.id)?
     };
     // A Docker Engine keeps its session after a renewal, so only a later session is evidence.
-    let should_use =
-        is_waxseal_node(node) || session.expected_certificate.get() == Some(&newest.serial);
+    let should_use = is_waxseal_node(node)
+        || session.expected_certificate.get() == Some(&newest.serial)
+        || (is_unrecorded && newest.used_at != 0);
     // If two hosts share this identity, a renewal could lock out the real node.
     let is_contested = node.engine_move.is_some() || rejoin::possible_clone(node, now).is_some();
     (should_use && !is_contested && session.certificate != Some(newest.serial)).then_some(newest)

@@ -96,6 +96,7 @@ impl Dispatcher {
             };
             let addr = caller.address.ip().to_canonical().to_string();
             let reason = ReclaimWait::Unrecorded;
+            self.sessions.record_held(node_id);
             let waiting = await_approval(&self.core, node_id, presented, &reason, &addr);
             return Err(Status::unavailable(waiting.await?));
         }

@@ -377,8 +377,12 @@ impl Sessions {
         change(&mut self.fence.lock(), self.awake_clock.now())
     }
 
-    /// Records that a node's request for a session was rejected because of its unsaved values.
+    /// Records that a node's request for a session must wait for an operator. A request
+    /// with a forged certificate must not affect the real node's session.
     pub(super) fn record_held(&self, node_id: &str) {
+        if self.for_node(node_id).is_some_and(|it| it.is_alive()) {
+            return;
+        }
         let now = self.awake_clock.now();
         self.table.lock().held.insert(node_id.to_owned(), now);
     }
