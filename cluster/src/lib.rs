@@ -80,7 +80,7 @@ pub use state::{
     },
 };
 pub use trust::{
-    external_ca::{signer_urls, url_without_credentials},
+    external_ca::signer_urls,
     join_tokens::{
         LimitedTokenStatus, MAX_LIMITED_TOKENS, MAX_TOKEN_CIDRS, MAX_TOKEN_TTL_SECS,
         MAX_TOKEN_USES, RESERVATION_SECS, TokenRefusal,

@@ -10,11 +10,11 @@ use waxseal_ca::BundleDigest;
 
 use super::{line::Fields, service_details::service};
 use crate::{
-    State,
+    REVOCATION_LEVEL, State,
     objects::{
-        Annotations, Cluster, IdentityAuthority, NetworkSpec, NodeSpec, PeerUnlockPolicy,
-        SecretOrigin, SecretSource, ServiceSpec, VersionChange, command::Op, give_back::Step,
-        secret_origin::From as Origin, version_change::Change,
+        Annotations, Cluster, ExternalCa, IdentityAuthority, NetworkSpec, NodeSpec,
+        PeerUnlockPolicy, SecretOrigin, SecretSource, ServiceSpec, VersionChange, command::Op,
+        give_back::Step, secret_origin::From as Origin, version_change::Change,
     },
     state::feature_level::AUDIT_DETAILS_LEVEL,
     trust::external_ca::url_without_credentials,
@@ -210,10 +210,11 @@ fn cluster(to: &mut Settings, cluster: &Cluster) {
     }
     if let Some(ca) = &spec.ca_config {
         to.span("cert-expiry", ca.node_cert_expiry);
-        let urls = ca
-            .external_cas
-            .iter()
-            .map(|it| url_without_credentials(&it.url));
+        let mask = match cluster.feature_level {
+            REVOCATION_LEVEL.. => ExternalCa::masked_url,
+            _ => url_without_credentials,
+        };
+        let urls = ca.external_cas.iter().map(|it| mask(&it.url));
         // A query can hold a token.
         to.each(
             "external-ca",

@@ -9,12 +9,11 @@ use std::sync::Arc;
 use crate::{
     FEATURE_LEVEL, State,
     objects::{
-        Availability, Cluster, Node, NodeRole, RootRotation, Service,
+        Availability, Cluster, ExternalCa, Node, NodeRole, RootRotation, Service,
         nodes::{desired_role, is_manager, is_uncertified},
     },
     service_name,
     trust::unlock_key::name_or_id,
-    url_without_credentials,
 };
 
 /// Maximum number of names in one message. The rest appear as "and N more".
@@ -119,7 +118,7 @@ fn external_ca_urls(cluster: &Cluster) -> Vec<String> {
         .iter()
         .filter_map(|spec| spec.ca_config.as_ref());
     let cas = settings.flat_map(|settings| &settings.external_cas);
-    cas.map(|ca| url_without_credentials(&ca.url)).collect()
+    cas.map(|ca| ExternalCa::masked_url(&ca.url)).collect()
 }
 
 /// Describes what the new manager did and didn't inherit from the managers in the backup.

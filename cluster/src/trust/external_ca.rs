@@ -62,7 +62,7 @@ pub fn signer_urls(cas: &[ExternalCa], wanted: &[u8], current: &[u8]) -> Vec<Str
 
 /// Replaces a URL's username and password with `***`. Audit records depend on the exact result.
 /// It keeps the query, so use [`ExternalCa::masked_url`] to show a URL.
-pub fn url_without_credentials(url: &str) -> String {
+pub(crate) fn url_without_credentials(url: &str) -> String {
     let (scheme, rest) = url.split_once("://").unwrap_or(("", url));
     let end = rest.find(['/', '?', '#']).unwrap_or(rest.len());
     // An unescaped password may contain `/`, `?`, or `#`. In that case, the text before that
