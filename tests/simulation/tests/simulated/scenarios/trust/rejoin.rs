@@ -95,6 +95,22 @@ fn a_wrong_token_or_cluster_changes_nothing() -> Result<()> {
 }
 
 #[test]
+fn a_former_manager_with_the_same_root_rejects_the_current_token() -> Result<()> {
+    simulate(|| {
+        let [mut old, worker] = cluster(1, "")?;
+        let backup = back_up(&old)?;
+        old.kill();
+        let new = restore(&format!("--keep-root --approve-nodes {backup}"))?;
+        rejoin(&worker, &new, "")?;
+        recovers(&[&new, &worker])?;
+        old.up()?;
+        recovers(&[&old])?;
+        is_rejected(&worker, &new.worker_token()?, &old, "rotated or mistyped")?;
+        are_healthy(&[&new, &worker])
+    })
+}
+
+#[test]
 fn removed_and_revoked_nodes_and_managers_are_rejected() -> Result<()> {
     simulate(|| {
         let [mut old, demoted, removed, revoked] = cluster(2, "")?;
