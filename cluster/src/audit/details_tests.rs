@@ -21,7 +21,7 @@ use crate::{
 const NOT_LISTED: &str = "bootstrap observe_nodes change_tasks report_tasks order_versions \
     return_reservations note_signer note_return start_networks detach_container offer_gate \
     take_engine confirm_unlock_key confirm_machine extend_trust_history end_trials \
-    record_image_checks request_certificate";
+    record_image_checks request_certificate record_leadership require_value_check";
 
 /// Builds a command from some of its fields.
 macro_rules! op {
@@ -109,6 +109,7 @@ fn changes(state: &State) -> Vec<Op> {
         op!(SetUsePolicy, object_id: "s1"),
         op!(SetUsePolicy, object_id: "s1", policy: UsePolicy::default()),
         op!(SetRecovery),
+        op!(DismissExposure),
     ];
     ops.extend([Cause::ForceNewCluster, Cause::Copy].map(|it| op!(SetRecovery, cause: it as i32)));
     ops.extend([Step::Confirm, Step::Freeze, Step::Cancel, Step::ForceCancel].map(|it| op!(GiveBack, step: it)));
@@ -216,6 +217,8 @@ fn changes(state: &State) -> Vec<Op> {
             op!(NoteAccess, notes: [with(|it: &mut AccessNote| it.request = name.into())]),
             op!(NoteIdentities, services: [with(|it: &mut IssuedIdentities| it.serials = names())]),
             op!(StartAudit, origin: name),
+            op!(RotateAuditKeys as StartAudit, origin: name),
+            op!(RetireKeys, compromised: is_on),
         ]);
     }
     ops

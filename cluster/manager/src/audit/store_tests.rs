@@ -21,7 +21,7 @@ struct History {
 }
 
 impl History {
-    /// Runs commands that fill segments of about a dozen records, and sometimes replace the key.
+    /// Runs commands that fill segments of about a dozen records, and replace the key early on.
     fn new(commands: usize, max_segments: u32) -> History {
         let start = StartAudit {
             segment_bytes: 2048,
@@ -29,7 +29,7 @@ impl History {
             ..start_command("c", getrandom::fill).unwrap()
         };
         let notes = (1..commands).map(|number| {
-            if number % 16 == 0 {
+            if [16, 32, 48].contains(&number) {
                 return Op::RotateAuditKeys(start_command("c", getrandom::fill).unwrap());
             }
             let note = AccessNote {

@@ -131,6 +131,8 @@ fn a_forced_cluster_takes_back_the_manager_that_it_left_behind() -> Result<()> {
         let found = doctor.finds(Code::CredentialsMayBeStale, Warning, "cluster", "review")?;
         kept.cli.ok_line("swarm dismiss-recovery")?;
         found.says("`waxseal swarm dismiss-recovery`")?.clears()?;
+        // The manager's old record was removed by force.
+        kept.cli.ok_line("swarm dismiss-exposure")?;
         doctor.is_green()
     })
 }
