@@ -1,15 +1,24 @@
 //! Runs several managers of one cluster in one process, each with its own disk and port.
 
 use std::{
+    collections::BTreeMap,
     net::{Ipv4Addr, TcpListener},
     sync::Arc,
     time::{Duration, Instant},
 };
 
 use tokio::sync::broadcast;
-use waxseal_ca::{Clock, test_util::ManualClock};
-use waxseal_cluster::{ChangeRecord, objects::NodeRole};
-use waxseal_manager::{JoinCluster, Leader, Manager, ManagerConfig, NewCluster, Start, StartError};
+use waxseal_ca::{Clock, NodeCredentials, Role, test_util::ManualClock};
+use waxseal_cluster::{
+    ChangeRecord,
+    objects::{
+        Certificate, IssuanceState, IssuanceStatus, NodeRole, RequestCertificate, command::Op,
+    },
+    trust::floor::has_former_manager,
+};
+use waxseal_manager::{
+    JoinCluster, Leader, Manager, ManagerConfig, NewCluster, Start, StartError, component,
+};
 use waxseal_raft_store::DangerSimDisk;
 
 use crate::{
@@ -20,6 +29,8 @@ use crate::{
 
 /// A group of managers, and the state that outlives them.
 pub(crate) struct Group {
+    /// The certificates that have a record, by node ID. Other managers get a new one at each start.
+    recorded: BTreeMap<String, Arc<NodeCredentials>>,
     pub(crate) world: World,
     pub(crate) sites: Vec<Site>,
 }
@@ -81,6 +92,7 @@ impl Group {
     /// Like [`Group::of`], with `site` as the first manager.
     pub(crate) async fn founded_at(site: Site, managers: u64) -> Group {
         let mut group = Group {
+            recorded: BTreeMap::new(),
             world: World::new(),
             sites: vec![site],
         };
@@ -101,6 +113,9 @@ impl Group {
     pub(crate) fn config(&self, site: usize) -> ManagerConfig {
         let site = &self.sites[site];
         let config = self.world.config(&site.node_id, site.raft_id, site.port);
+        if let Some(credentials) = self.recorded.get(&site.node_id) {
+            config.tls.swap_identity(Arc::clone(credentials));
+        }
         let clock = Arc::new(ManualClock::at(self.world.clock.now() + site.ahead));
         ManagerConfig {
             clock,
@@ -124,6 +139,29 @@ impl Group {
         Ok(())
     }
 
+    /// Records the certificate that a manager uses from its next start. The others require that once
+    /// a manager has lost trust.
+    pub(crate) async fn record_certificate(&mut self, node_id: &str) {
+        let credentials = self.world.credentials(node_id, Role::Manager);
+        let key = credentials.key();
+        let op = Op::RequestCertificate(RequestCertificate {
+            node_id: node_id.into(),
+            certificate: Some(Certificate {
+                csr: key.csr_pem().unwrap().into_bytes(),
+                serial: credentials.identity().serial.as_bytes().to_vec(),
+                public_key_digest: key.public_key_digest().as_bytes().to_vec(),
+                status: Some(IssuanceStatus {
+                    state: IssuanceState::Renew.into(),
+                    err: String::new(),
+                }),
+                ..Certificate::default()
+            }),
+        });
+        let leader = self.sites[self.leader().await].manager();
+        leader.propose(component("test"), op).await.unwrap();
+        self.recorded.insert(node_id.into(), credentials);
+    }
+
     pub(crate) async fn join(&mut self, n: u64) -> Result<(), StartError> {
         let site = Site::new(n);
         let leader = self.leader().await;
@@ -133,6 +171,9 @@ impl Group {
             NodeRole::Manager,
         )
         .await;
+        if self.sites[leader].manager().read(has_former_manager) {
+            self.record_certificate(&site.node_id).await;
+        }
         // Any manager can point the joining node to the leader.
         let remotes = self.running().map(|running| self.sites[running].addr());
         let mut remotes: Vec<_> = remotes.collect();

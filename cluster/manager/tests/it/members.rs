@@ -298,6 +298,8 @@ async fn one_manager_continues_alone_if_the_others_are_lost() {
     group.write("still-alone").await;
     group.kill(leader);
     // The manager is still the only member after a restart, and others can join.
+    let node_id = group.sites[left].node_id.clone();
+    group.record_certificate(&node_id).await;
     group.kill(left);
     group.start(left, Start::Resume).await.unwrap();
     group.write("after").await;
