@@ -2,14 +2,14 @@
 
 use super::effect::Effect;
 use crate::{
-    MAX_PAST_ROOTS, Refusal,
+    MAX_PAST_ROOTS, REVOCATION_LEVEL, Refusal,
     objects::{Bootstrap, Cluster, NodeRole, UpdateCluster},
     state::{
         State,
         feature_level::{ENGINES_LEVEL, SAFE_SECRETS_LEVEL, SOURCES_LEVEL, SPEC_CHANGES_LEVEL},
         meta::{Stamp, check_version_if_given},
     },
-    trust::{history, unlock_key},
+    trust::{floor, history, unlock_key},
 };
 
 impl State {
@@ -62,6 +62,11 @@ impl State {
         new.key_ledger.clone_from(&old.key_ledger);
         new.takeover.clone_from(&old.takeover);
         new.trust_history = history::after_change(old, &new);
+        if (old.feature_level + 1..=new.feature_level).contains(&REVOCATION_LEVEL)
+            && let Some(history) = &mut new.trust_history
+        {
+            history.has_former_manager = floor::had_other_manager(self);
+        }
         // If there are other managers, the manager that forces a new cluster may have been behind.
         let managers = self
             .nodes()

@@ -40,6 +40,17 @@ pub fn has_former_manager(state: &State) -> bool {
     history::of(state).is_some_and(|it| it.has_former_manager)
 }
 
+/// Returns true if a state from before the floor existed shows that a manager has lost trust.
+pub(crate) fn had_other_manager(state: &State) -> bool {
+    let is_current = |id: &str| state.node(id).is_some_and(|it| is_manager(it));
+    let mut records = state
+        .certificates()
+        .filter(|it| it.role == NodeRole::Manager);
+    state.cluster().is_some_and(|it| it.restoration.is_some())
+        || state.nodes().any(|it| it.ever_manager && !is_manager(it))
+        || records.any(|it| it.revoked.is_some() || !is_current(&it.node_id))
+}
+
 /// Returns the workers that would reject Docker's managers, as far as the state knows.
 pub fn unreleased_workers(state: &State) -> impl Iterator<Item = &Node> {
     let history = history::of(state).filter(|it| it.floor != 0);

@@ -186,6 +186,7 @@ fn an_upgrade_makes_the_latest_link_the_floor() {
     let mut backup = state.clone();
     update(&mut state, |it| it.feature_level = REVOCATION_LEVEL);
     extend(&mut state);
+    assert!(has_former_manager(&state));
     let floor = after_session(&TrustFloor::default(), &state);
     let outdated = decide(&floor, 2, &signed(&with_former_manager));
     assert_eq!(outdated, Err(Distrust::Outdated));
