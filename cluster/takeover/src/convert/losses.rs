@@ -10,7 +10,7 @@ use prost::{
     encoding::{DecodeContext, decode_key, skip_field},
 };
 use waxseal_cluster::{
-    State, config_name, counted, objects::StateSnapshot, present_version, secret_name,
+    State, config_name, counted, objects::StateSnapshot, present_version, secret_name, trust::keys,
 };
 
 use super::{findings::Findings, networks, nodes, review, services, wire::encode};
@@ -112,7 +112,7 @@ fn effect(kind: Option<Kind>, field: u32) -> Option<Effect> {
         (Some(Cluster), 100..=102 | 110 | 111 | 130 | 195 | 200 | 201 | 210 | 220 | 250 | 321) => {
             Effect::None
         }
-        (Some(Cluster), 131 | 150 | 170 | 171 | 190 | 340) => Effect::Checked,
+        (Some(Cluster), 131 | 150 | 170 | 171 | 190 | 340 | 360) => Effect::Checked,
         (Some(Cluster), 140) => Effect::Lost(
             "return-window",
             "Docker doesn't let nodes rejoin automatically, so the return window is dropped",
@@ -186,6 +186,11 @@ fn check_values(state: &State, findings: &mut Findings) {
         let problem = "Docker won't warn that a recovery may have undone revocations";
         let fix = "review the credentials that `waxseal status` lists";
         findings.notice("recovery-warning", "", problem, fix);
+    }
+    if keys::exposure(state).is_some() {
+        let problem = "Docker won't warn that a former manager still has some of the swarm's keys";
+        let fix = "run `waxseal swarm rotate-keys --compromised` first";
+        findings.notice("keys-exposed", "", problem, fix);
     }
     if let users @ 1.. = state.users().count() {
         let users = counted(users, "user");
