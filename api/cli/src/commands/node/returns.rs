@@ -251,6 +251,17 @@ pub(crate) async fn approve_restored(client: &Client) -> Result<Vec<String>, Fai
             counted(count, "node")
         )),
     }?;
+    // The approval has taken effect even if this list can't be read.
+    for node in client.returns().await.iter().flat_map(|it| &it.nodes) {
+        if let Some(waiting) = node.waiting.as_ref().filter(|it| !it.approved) {
+            output::line(format!(
+                "node {0} is still waiting because its key needs approval; if `waxseal status` on \
+                 that node shows the same key, run `waxseal node approve {0} --key {1}`",
+                shown(&node.node_id),
+                shown(&waiting.key)
+            ))?;
+        }
+    }
     Ok(node_ids)
 }
 
