@@ -316,8 +316,12 @@ impl Auth {
                 return Err(ApiError::internal("service does not have a previous spec"));
             }
         };
-        let mut auth = source.and_then(|it| state.registry_auth(it.task.as_ref()?));
-        let dropped = auth.take_if(|_| source.and_then(registry_of) != registry_of(spec));
+        let stored = |it: &ServiceSpec| state.registry_auth(it.task.as_ref()?);
+        // Going back to the previous image's registry brings back its credentials.
+        let is_same = |it: &&ServiceSpec| registry_of(it) == registry_of(spec);
+        let same = (source.into_iter().chain(&service.previous_spec)).find(is_same);
+        let auth = same.and_then(stored);
+        let dropped = source.and_then(stored).filter(|_| auth.is_none());
         set_registry_auth(spec, auth);
         Ok(dropped.map(|_| {
             "the stored registry credentials were removed, because the new image is in another \

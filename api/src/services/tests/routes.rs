@@ -415,6 +415,11 @@ async fn stored_credentials_stay_with_their_registry() {
             };
             let (stored, _) = update("rollback=previous", &[], to).await;
             assert_eq!(stored.as_deref(), Some(before));
+            // So does going back to the previous image by name.
+            if source != "previous-spec" {
+                update("", &[], to).await;
+                assert_eq!(update("", &[], from).await.0.as_deref(), Some("first"));
+            }
         }
     }
 }
