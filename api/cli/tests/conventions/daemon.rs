@@ -179,6 +179,7 @@ fn response(request: &str, command: &str, has_changed: bool) -> Value {
             let state = if has_changed { "replaced" } else { "due" };
             json!({"keys": [{"name": "unlock_key", "state": state}]})
         }
+        (_, "/rejoin") => json!({"is_accepted": true, "has_session": true}),
         (_, "/findings") => json!({"coverage": "cluster"}),
         (_, "/managers") => json!({"managers": list}),
         (_, "/returns") => json!({"nodes": list}),
