@@ -129,8 +129,8 @@ fn rejection_status(rejection: Rejection, peer: &NodeIdentity) -> Status {
         }
         Rejection::UnknownNode => unknown_node_status(node_id),
         Rejection::RetiredIssuer => retired(
-            "signed by a previous issuer that is no longer accepted; run `docker swarm leave \
-             --force` on that node, then join it with a token",
+            "signed by a previous issuer that is no longer accepted; run `waxseal node rejoin` on \
+             a worker, or run `docker swarm leave --force` and join again",
         ),
         Rejection::ForeignSerial => denied(&format!(
             "the certificate for node {node_id} has a serial number that belongs to another node"

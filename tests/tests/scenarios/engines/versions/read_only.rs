@@ -106,7 +106,10 @@ const OTHERS: &[(&str, &str)] = &[
     ("join-token", "create revoke"),
     ("manager", "peer"),
     ("network", "rotate-keys"),
-    ("node", "approve copy-file demote promote renew rm update"),
+    (
+        "node",
+        "approve copy-file demote promote rejoin renew rm update",
+    ),
     (
         "secret",
         "create import prune refresh regenerate rm rollback update",

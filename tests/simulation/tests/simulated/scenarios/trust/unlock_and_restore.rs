@@ -213,7 +213,7 @@ fn an_operator_admits_a_worker_whose_expired_certificate_is_newer_than_the_backu
         worker.cli.ok(&["manager", "peer", &new.remote()])?;
         eventually("the worker waits", RECOVERY, || {
             let returns = new.cli.ok_line("node returns")?;
-            ensure!(returns.contains("is newer than the state"), "{returns}");
+            ensure!(returns.contains("no record of its certificate"), "{returns}");
             Ok(())
         })?;
         new.cli
