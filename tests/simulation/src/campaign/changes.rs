@@ -197,7 +197,10 @@ impl Cluster {
         let member = self.member(name)?;
         (member.vote, member.membership) = (Vote::Uncertain, Membership::Ended);
         let line = format!("cert revoke --force --node {}", member.id());
-        let revoked = self.operator().run(&line).map(drop);
+        // The revoked manager is cut off before it can report the result.
+        let mut operator = self.operator();
+        operator.0.retain(|(host, _)| *host != name.to_string());
+        let revoked = operator.run(&line).map(drop);
         self.has_failed_command |= revoked.is_err();
         self.key_findings.allow_exposure();
         if revoked.is_ok() {

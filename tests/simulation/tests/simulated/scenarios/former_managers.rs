@@ -24,6 +24,13 @@ fn add_worker(manager: &Node, name: &str) -> Result<Node> {
     Ok(worker)
 }
 
+/// Adds a worker whose tasks aren't rescheduled while a former manager keeps it offline.
+fn add_target(manager: &Node) -> Result<Node> {
+    let line = "swarm update --dispatcher-heartbeat 20s";
+    manager.cli.ok_line(line)?;
+    add_worker(manager, "worker")
+}
+
 fn is_ready(manager: &Node, worker: &Node) -> Result<()> {
     eventually("the worker is ready", SOON, || {
         let record = manager.engine.get(&format!("/nodes/{}", worker.name))?;
@@ -114,7 +121,7 @@ fn a_worker_rejects_a_removed_manager_whose_host_has_joined_again() -> Result<()
     simulate(|| {
         let mut first = Node::start("first")?;
         first.init(&[])?;
-        let mut worker = add_worker(&first, "worker")?;
+        let mut worker = add_target(&first)?;
         deploy(&first, &worker, "retired", "")?;
         let (copy, old_id) = (snapshot(&first)?, node_id(&first.engine)?);
         let others = [Node::start("second")?, Node::start("third")?];
@@ -144,7 +151,7 @@ fn a_worker_rejects_a_removed_manager_whose_host_has_joined_again() -> Result<()
 /// the history's next key from it.
 fn revoke_and_force(is_leader: bool) -> Result<()> {
     let mut group = Managers::start(3, &[])?;
-    let mut worker = add_worker(&group.nodes[0], "worker")?;
+    let mut worker = add_target(&group.nodes[0])?;
     deploy(&group.nodes[0], &worker, "current", "")?;
     let index = if is_leader {
         group.leader(0)?
@@ -181,7 +188,7 @@ fn a_worker_rejects_a_copy_from_before_a_compromised_rotation() -> Result<()> {
     simulate(|| {
         let manager = Node::start("manager")?;
         manager.init(&[])?;
-        let mut worker = add_worker(&manager, "worker")?;
+        let mut worker = add_target(&manager)?;
         deploy(&manager, &worker, "current", "")?;
         let mut thief = Node::prepare("thief");
         copy_dir(&manager.data_root(), &thief.data_root())?;
@@ -189,12 +196,9 @@ fn a_worker_rejects_a_copy_from_before_a_compromised_rotation() -> Result<()> {
         sleep(MOMENT);
         thief.host.isolate();
         thief.up()?;
-        // The copy signs a history that leads to a root of its own, with a higher number.
+        // The copy extends the history with the leaked key, as the real manager did.
         leads(&thief)?;
-        thief.cli.ok_line("node rm --force worker")?;
-        for _ in 0..3 {
-            thief.cli.ok_line("ca rotate")?;
-        }
+        thief.cli.ok_line("ca rotate --compromised --detach")?;
         rejects(&mut worker, &thief, &manager)
     })
 }
