@@ -307,7 +307,8 @@ fn a_certificate_whose_record_was_lost_needs_approval_and_is_then_renewed() -> R
         );
         let approve = ["node", "approve", "worker", "--key", &waiting.key];
         manager.cli.ok(&approve)?;
-        eventually("the worker renews its certificate", SOON, || {
+        // The leader asks for a renewal once the session is 30 seconds old.
+        eventually("the worker renews its certificate", SOON * 2, || {
             ensure!(certificate(&worker)? != unrecorded);
             Ok(())
         })?;
