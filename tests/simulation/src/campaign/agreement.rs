@@ -64,7 +64,7 @@ impl Cluster {
     }
 
     /// Returns the hosts that have stopped being managers since the nodes last agreed.
-    pub(super) fn former_managers(&self) -> Vec<HostName> {
+    fn former_managers(&self) -> Vec<HostName> {
         self.names(|it| it.role == Some(Role::Manager) && !(it.is_healthy() && it.is_manager()))
     }
 

@@ -75,14 +75,11 @@ impl Cluster {
         for member in self.healthy().filter(|it| it.role.is_some()) {
             let (name, diagnosis) = (&member.node.name, diagnose(member)?);
             let mut problems = problems(&diagnosis);
-            for code in [Code::KeysExposed, Code::BackupOutdated] {
-                let is_due = member.is_manager() && self.expectation(code) == Expected::Always;
-                ensure!(
-                    !is_due || problems.iter().any(|it| it.code == code),
-                    "findings: {name} doesn't report {}",
-                    code.name()
-                );
-            }
+            let is_due = member.is_manager() && self.key_findings.exposure == Expected::Always;
+            ensure!(
+                !is_due || problems.iter().any(|it| it.code == Code::KeysExposed),
+                "findings: {name} doesn't report the keys of a revoked manager"
+            );
             problems.retain(|it| !self.is_chosen(it.code) && !self.is_real_gap(it));
             problems.retain(|it| !is_ignored(it));
             ensure!(

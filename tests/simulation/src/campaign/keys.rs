@@ -1,5 +1,5 @@
 //! Predicts the findings about a former manager's keys and about an outdated backup. The operator
-//! acts on neither, so they last.
+//! acts on neither.
 
 use waxseal_api_types::WarningCode as Code;
 
@@ -21,8 +21,6 @@ pub(super) enum Expected {
 #[derive(Default)]
 pub(super) struct KeyFindings {
     pub(super) exposure: Expected,
-    /// True if a manager has certainly lost trust since the latest backup.
-    pub(super) is_backup_outdated: bool,
     /// True if a key that a restore keeps was rotated. The rotation can end after a later backup.
     has_rotated: bool,
 }
@@ -35,7 +33,6 @@ impl KeyFindings {
 
     pub(super) fn record_recovery(&mut self) {
         self.exposure = self.exposure.min(Expected::Maybe);
-        self.is_backup_outdated = false;
     }
 }
 
@@ -52,7 +49,6 @@ impl Cluster {
             Step::Rotate(Key::ServiceCa | Key::Jwt | Key::Network | Key::Sealing | Key::Login) => {
                 self.key_findings.has_rotated = true;
             }
-            Step::Backup => self.key_findings.is_backup_outdated = false,
             _ => {}
         }
     }
@@ -66,7 +62,7 @@ impl Cluster {
             || self.leader().and_then(|it| it.node.floor()) != self.backup_floor;
         match code {
             Code::KeysExposed => keys.exposure,
-            Code::BackupOutdated if keys.is_backup_outdated => Expected::Always,
+            // The clients also record backups, so this finding can clear at any time.
             Code::BackupOutdated if may_be_outdated => Expected::Maybe,
             _ => Expected::Never,
         }

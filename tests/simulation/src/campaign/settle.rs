@@ -60,10 +60,6 @@ impl Cluster {
             sleep(MIN_POLL_INTERVAL);
             self.wait_until(|cluster| cluster.check_agreement())?;
         }
-        // A restored cluster has no backup, and a backup in this round may be newer than the loss.
-        self.key_findings.is_backup_outdated |= !self.former_managers().is_empty()
-            && !self.has_recovered
-            && !self.recent_steps.contains(&Step::Backup);
         for member in self.members.values_mut() {
             member.certificate = member.read_certificate();
             (member.role, member.vote, member.membership) =
