@@ -67,7 +67,9 @@ impl Cluster {
         self.wait_until(|cluster| cluster.check_agreement())?;
         let mut workers = self.names(|it| it.role == Some(Role::Worker));
         workers.retain(|it| *it != name);
-        let copy = self.member(name)?.copy.as_ref();
+        let member = self.member(name)?;
+        // The clients use the managers' sockets, so their requests would reach the copy.
+        let copy = (member.copy.as_ref()).filter(|_| member.role != Some(Role::Manager));
         let copy = copy.filter(|it| it.has_lost_trust && !workers.is_empty());
         let Some(copy) = copy.map(|it| it.dir.clone()) else {
             return self.skip_step("there is no worker, or no copy of a former manager");
