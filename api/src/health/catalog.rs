@@ -128,6 +128,9 @@ fn entry(code: Code) -> (Severity, Audience, &'static str, &'static str, &'stati
             "A former manager has the cluster's keys",
             "run waxseal swarm rotate-keys --compromised; if you still trust that host or have \
              erased it, run waxseal swarm dismiss-exposure instead"),
+        Code::KeyRotationUnfinished => (Warning, Admin, "swarm rotate-keys",
+            "A rotation of the cluster's keys is unfinished",
+            "run waxseal swarm rotate-keys to continue it, unless that command is still running"),
         Code::NodeCertificateExpiring => (Warning, Admin, "cert ls",
             "A node's certificate isn't being renewed", ""),
         Code::UserCertificateExpiring => (Warning, Admin, "user ls",

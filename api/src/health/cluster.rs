@@ -7,7 +7,7 @@ use waxseal_api_types::{
 };
 use waxseal_cluster::{
     State, awaits_own_engine, counted, date_time,
-    objects::{Cluster, NodeRole, recovery::Cause},
+    objects::{Cluster, KeyRotation, NodeRole, recovery::Cause},
     plan::nodes_without_newest_keys,
     trust::{
         admission::{Hold, holds},
@@ -48,6 +48,10 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
     }
     if let Some(text) = describe_exposure(state) {
         findings.push(for_production(inputs, finding(Code::KeysExposed, text)));
+    }
+    if keys::unfinished_rotation(state, inputs.now) != KeyRotation::None {
+        let text = "`waxseal swarm rotate-keys` hasn't finished, so some old keys are still in use";
+        findings.push(finding(Code::KeyRotationUnfinished, text));
     }
     if !unlock_key::is_on(cluster) {
         let text = "autolock is off, so a copy of a manager's disk exposes every key and secret";

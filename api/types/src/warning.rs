@@ -228,6 +228,8 @@ pub enum WarningCode {
     KeysExposed,
     /// Restoring the last backup would disconnect the workers or bring back a replaced key.
     BackupOutdated,
+    /// `waxseal swarm rotate-keys` has started, but some keys are still due.
+    KeyRotationUnfinished,
     /// A newer daemon sent a code that this client doesn't know.
     #[default]
     #[serde(other)]
@@ -405,6 +407,10 @@ mod tests {
         (WarningCode::VariablesMissing, "variables_missing"),
         (WarningCode::KeysExposed, "keys_exposed"),
         (WarningCode::BackupOutdated, "backup_outdated"),
+        (
+            WarningCode::KeyRotationUnfinished,
+            "key_rotation_unfinished",
+        ),
         (WarningCode::Unknown, "unknown"),
     ];
 

@@ -73,7 +73,7 @@ impl State {
             self.record_former_manager();
         }
         if let Some(watch) = watch {
-            self.track_keys(watch, &effect.changes, stamp.version);
+            self.track_keys(watch, &effect.changes, &stamp);
         }
         self.version = stamp.version;
         self.last_time = Some(stamp.time);

@@ -20,13 +20,14 @@ use super::{
     unlock_key::{is_reachable, name_or_id},
 };
 use crate::{
-    Change, REVOCATION_LEVEL, Refusal, State,
+    Change, REVOCATION_LEVEL, Refusal, State, date_time,
     objects::{
         Cluster, KeyLedger, KeyRotation, NodeRole, RetireKeys,
         command::Op,
         nodes::{desired_role, is_manager},
     },
     signer_urls,
+    state::meta::Stamp,
 };
 
 /// How far the replacement of a credential has come.
@@ -123,15 +124,20 @@ pub fn rotates_key(state: &State, op: &Op) -> bool {
     (old.after(op)).is_some_and(|new| CREDENTIALS.iter().any(|it| it.differs(&new, &old)))
 }
 
+/// Returns the kind of the complete rotation that still has keys to replace, if any.
+pub fn unfinished_rotation(state: &State, now: OffsetDateTime) -> KeyRotation {
+    let is_due = |it: &Credential| it.progress(state, now) == Some(Progress::Due);
+    let started = ledger(state).filter(|_| CREDENTIALS.iter().any(is_due));
+    started.map_or(KeyRotation::None, KeyLedger::rotation)
+}
+
 /// Decides whether a request for a complete rotation continues an unfinished one. A routine rotation
 /// starts again if the keys have leaked, because that may include the keys that it has generated.
 pub fn plan_rotation(state: &State, compromised: bool, now: OffsetDateTime) -> RotationPlan {
-    let is_due = |it: &Credential| it.progress(state, now) == Some(Progress::Due);
-    let started = ledger(state).filter(|_| CREDENTIALS.iter().any(is_due));
-    let (continues, compromised) = match started.map(KeyLedger::rotation) {
-        Some(KeyRotation::Compromised) => (true, true),
-        Some(KeyRotation::Routine) => (!compromised, compromised),
-        Some(KeyRotation::None) | None => (false, compromised),
+    let (continues, compromised) = match unfinished_rotation(state, now) {
+        KeyRotation::Compromised => (true, true),
+        KeyRotation::Routine => (!compromised, compromised),
+        KeyRotation::None => (false, compromised),
     };
     RotationPlan {
         continues,
@@ -225,12 +231,13 @@ impl State {
     }
 
     /// Records what a command that was applied means for the keys and the backups.
-    pub(crate) fn track_keys(&mut self, watch: KeyWatch, changes: &[Change], version: u64) {
+    pub(crate) fn track_keys(&mut self, watch: KeyWatch, changes: &[Change], stamp: &Stamp) {
         let distrust = changes.iter().find(|it| distrusts_manager(it));
         // A demotion has already retired the keys of a removed node, unless it predates the ledger.
         let is_untracked = ledger(self).is_none_or(|it| it.retired.is_empty());
         if distrust.is_some() || (watch.removed.is_some() && is_untracked) {
-            self.retire_keys(KeyRotation::None);
+            let now = date_time(&stamp.time).unwrap_or(OffsetDateTime::UNIX_EPOCH);
+            self.retire_keys(unfinished_rotation(self, now));
         }
         let exposed_to = match distrust {
             Some(Change::Certificate { new: Some(it), .. }) if watch.is_revocation => {
@@ -243,10 +250,10 @@ impl State {
             self.edit_ledger(|it| it.exposed_to = name);
         }
         if watch.replaces_key {
-            self.edit_ledger(|it| it.key_version = version);
+            self.edit_ledger(|it| it.key_version = stamp.version);
         }
         if watch.floor != history::of(self).map(|it| it.floor) {
-            self.edit_ledger(|it| it.floor_version = version);
+            self.edit_ledger(|it| it.floor_version = stamp.version);
         }
     }
 

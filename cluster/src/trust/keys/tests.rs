@@ -17,7 +17,6 @@ use crate::{
         RotateAccessAuthority, RotateNetworkKeys, SealingKey, SecretKeys, SecretSource, SetSource,
         StartAudit, UnlockKeyRecord, UpdateCluster, UpdateNode,
     },
-    state::meta::Stamp,
     testing::{FlippingCipher, MANAGER, at, bootstrapped, certificate, node, run},
 };
 
@@ -435,9 +434,13 @@ fn a_rotation_continues_unless_its_new_keys_may_have_leaked_too() {
     world.replace(row(Method::NodeCa));
     assert_eq!([world.plan(false), world.plan(true)], [(true, true); 2]);
     world.demote("m2");
-    assert_eq!(world.plan(true), (false, true));
-    world.retire(true);
+    // The rotation keeps its mode, and the keys that it had replaced are due again.
+    assert_eq!([world.plan(false), world.plan(true)], [(true, true); 2]);
+    let progress = row(Method::NodeCa).progress(&world.state, NOW);
+    assert_eq!(progress, Some(Progress::Due));
     rotations().for_each(|it| world.replace(it));
+    assert_eq!(world.plan(false), (false, false));
+    world.demote("m3");
     assert_eq!(world.plan(false), (false, false));
 }
 

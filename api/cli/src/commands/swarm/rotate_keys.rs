@@ -33,7 +33,6 @@ and then replace the keys:
 
     waxseal swarm rotate-keys --compromised
 ";
-const RESUME: &str = "run `waxseal swarm rotate-keys` again to continue";
 
 /// Replace all of the cluster's keys and tokens, and list what you must change yourself
 ///
@@ -79,12 +78,14 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     let outcome = args.format.aside(rotating).await;
     // The result may have the new unlock key, so print it after a failure too.
     let printed = args.format.print(&result, || Ok(()));
+    let flag = if compromised { " --compromised" } else { "" };
+    let resume = format!("run `waxseal swarm rotate-keys{flag}` again to continue");
     outcome.and(printed).map_err(|failure| match &failure.hint {
         Some(hint) => Failure {
-            hint: Some(format!("{hint}; then {RESUME}")),
+            hint: Some(format!("{hint}; then {resume}")),
             ..failure
         },
-        None => failure.hint(RESUME),
+        None => failure.hint(resume),
     })
 }
 

@@ -221,3 +221,24 @@ fn a_backup_is_out_of_date_after_a_root_rotation() -> Result<()> {
         Ok(())
     })
 }
+
+#[test]
+fn an_interrupted_rotation_is_reported_without_a_former_manager() -> Result<()> {
+    simulate(|| {
+        let (manager, _worker) = pair("--autolock")?;
+        let (doctor, body) = (Doctor::on(&manager), json!({"compromised": true}));
+        let retired = manager
+            .engine
+            .call("POST", "/waxseal/v1/keys/retire", Some(&body))?;
+        retired.expect(204)?;
+        doctor.lacks(Code::KeysExposed)?;
+        doctor
+            .finds(
+                Code::KeyRotationUnfinished,
+                Warning,
+                "cluster",
+                "rotate-keys",
+            )?
+            .clears()
+    })
+}
