@@ -96,7 +96,6 @@ fn describe(state: &ClusterState, compromised: bool, now: OffsetDateTime) -> Clu
         let nodes = state.nodes().filter(|it| is_listed(it));
         nodes.map(|it| name_or_id(it).to_owned()).collect()
     };
-    let users = state.users().filter(|it| !it.certificates.is_empty());
     let plan = keys::plan_rotation(state, compromised, now);
     let blocker = keys::check_rotation(state, plan.compromised).err();
     ClusterKeys {
@@ -110,6 +109,6 @@ fn describe(state: &ClusterState, compromised: bool, now: OffsetDateTime) -> Clu
         offline_nodes: nodes(|it| {
             it.status.as_ref().map(|it| it.state()) != Some(NodeState::Ready)
         }),
-        users: users.map(|it| it.name.clone()).collect(),
+        users: state.users().map(|it| it.name.clone()).collect(),
     }
 }

@@ -23,7 +23,7 @@ pub struct ClusterKeys {
     pub former_managers: Vec<String>,
     /// The names of the nodes that aren't ready.
     pub offline_nodes: Vec<String>,
-    /// The names of the users who have certificates.
+    /// The names of all users.
     pub users: Vec<String>,
 }
 

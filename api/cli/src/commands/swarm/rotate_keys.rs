@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use waxseal_api_types::{
     identity::JwtRotateRequest,
     keys::{
+        ClusterKey,
         ClusterKeyState::{self, Due, Manual, Replaced, Staged},
         ClusterKeys, ClusterKeysRequest,
     },
@@ -41,7 +42,7 @@ and then replace the keys:
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// Treat the keys as leaked: wait at most 10 minutes for offline nodes, and stop trusting the
-    /// root and the token key for services immediately
+    /// root and the token key for services immediately. If you have users, run this on a manager
     #[arg(long)]
     compromised: bool,
     /// Don't ask for confirmation on a terminal
@@ -59,6 +60,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     if let Some(blocker) = &before.blocker {
         return Err(Failure::refused(blocker));
     }
+    must_replace_user_ca(&before, client.is_local())?;
     let actions = preview(&before);
     if args.dry_run {
         return dry_run::would(args.format, actions);
@@ -140,6 +142,12 @@ fn preview(status: &ClusterKeys) -> Vec<String> {
 async fn rotate(client: &Client, compromised: bool, result: &mut Value) -> Result<(), Failure> {
     let mut status = read(client).await?;
     for row in CREDENTIALS {
+        // Check before every step, because another manager may have lost trust in the meantime.
+        if must_replace_user_ca(&status, client.is_local())? {
+            output::line("replacing the CA for users")?;
+            step(client, Method::UserCa, &Due, compromised, result).await?;
+            status = read(client).await?;
+        }
         // This request may end the client's access, so everything else must be checked first.
         if row.method == Method::UserCa {
             check_others(&status, row)?;
@@ -231,6 +239,23 @@ async fn step(
     Ok(())
 }
 
+/// Returns true if a thief could use the CA for users to read the new keys as an administrator.
+/// Fails if replacing that CA would end this client's own access.
+fn must_replace_user_ca(status: &ClusterKeys, is_local: bool) -> Result<bool, Failure> {
+    let has_leaked = leaked_key(status, "user_ca").is_some();
+    if has_leaked && !is_local {
+        let text = "the leaked CA for users must be replaced first, which would end your access";
+        return Err(Failure::refused(text).hint("log in to a manager, and use its local socket"));
+    }
+    Ok(has_leaked)
+}
+
+/// Returns a key if the rotation treats it as leaked and hasn't replaced it yet.
+fn leaked_key<'a>(status: &'a ClusterKeys, name: &str) -> Option<&'a ClusterKey> {
+    let key = status.keys.iter().find(|it| it.name == name);
+    key.filter(|it| status.compromised && (!status.continues || it.state != Replaced))
+}
+
 /// Fails if another key is still due, such as after a manager lost trust during the rotation.
 fn check_others(status: &ClusterKeys, last: &Credential) -> Result<(), Failure> {
     let mut others = status.keys.iter().filter(|it| it.name != last.name);
@@ -266,6 +291,28 @@ pub(crate) async fn warn_about_keys(client: &Client) {
     ] {
         if let Some(problem) = problem {
             output::note(format!("warning: {}; {fix}", shown(&problem)));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_leaked_ca_for_users_is_replaced_first_and_only_on_a_local_socket() {
+        for (name, state, continues, compromised, is_first) in [
+            ("user_ca", "replaced", false, true, true),
+            ("user_ca", "due", true, true, true),
+            ("user_ca", "replaced", true, true, false),
+            ("user_ca", "due", true, false, false),
+            ("node_ca", "due", true, true, false),
+        ] {
+            let keys = json!([{"name": name, "state": state}]);
+            let status = json!({"keys": keys, "continues": continues, "compromised": compromised});
+            let status: ClusterKeys = serde_json::from_value(status).unwrap();
+            assert_eq!(must_replace_user_ca(&status, true).unwrap(), is_first);
+            assert_eq!(must_replace_user_ca(&status, false).is_err(), is_first);
         }
     }
 }

@@ -81,7 +81,8 @@ fn the_command_that_a_demotion_suggests_replaces_every_key() -> Result<()> {
         for ((old, new), line) in before.iter().zip(keys(first)?).zip(KEYS) {
             ensure!(*old != new, "`{line}` prints the same key");
         }
-        ensure!(first.engine.get("/waxseal/v1/keys")?["users"] == json!([]));
+        let first_step = output.lines().find(|it| it.starts_with("replacing "));
+        ensure!(first_step == Some("replacing the CA for users"), "{output}");
         Doctor::on(first).lacks(Code::KeysExposed)?;
 
         // The records from before the rotation are still readable, and extend the checkpoint.
