@@ -4,7 +4,7 @@ use clap::Subcommand;
 use serde_json::Value;
 use waxseal_api_types::{
     Concealed,
-    join_tokens::{JoinToken, JoinTokenRequest, NewJoinToken},
+    join_tokens::{JoinToken, JoinTokenRequest, NewJoinToken, TokenStatus},
 };
 use waxseal_client::Client;
 
@@ -151,6 +151,16 @@ async fn list(client: &Client, args: ListArgs) -> Result<(), Failure> {
         ]);
     }
     table.print()
+}
+
+/// Revokes every token, because a thief may have created some of them.
+pub(crate) async fn revoke_all(client: &Client) -> Result<(), Failure> {
+    for token in client.join_tokens().await? {
+        if token.standing != TokenStatus::Revoked {
+            client.delete(&format!("{ROUTE}/{}", token.id)).await?;
+        }
+    }
+    Ok(())
 }
 
 async fn revoke(client: &Client, args: RevokeArgs) -> Result<(), Failure> {

@@ -259,6 +259,10 @@ impl State {
 
     pub(crate) fn start_key_rotation(&mut self, op: RetireKeys) -> Result<(), Refusal> {
         self.require_level(REVOCATION_LEVEL, "replacing all keys")?;
+        if op.compromised {
+            // Whoever has the leaked keys can do everything that a former manager can.
+            self.record_former_manager();
+        }
         self.retire_keys(if op.compromised {
             KeyRotation::Compromised
         } else {

@@ -70,7 +70,8 @@ const ROW: Credential = Credential {
 #[rustfmt::skip]
 pub const CREDENTIALS: &[Credential] = &[
     Credential { name: "join_tokens", noun: "the join tokens", method: Method::JoinTokens,
-        effect: "saved tokens stop working", survives_restore: false,
+        effect: "saved tokens stop working, and --compromised also revokes all limited tokens",
+        survives_restore: false,
         keys: |it| {
             let tokens = it.root().and_then(|it| it.join_tokens.as_ref());
             pair(tokens.into_iter().flat_map(|it| [&it.worker, &it.manager]), None)
@@ -94,7 +95,8 @@ pub const CREDENTIALS: &[Credential] = &[
     Credential { name: "service_root", noun: "the root for services", method: Method::ServiceRoot,
         effect: "verifiers outside the cluster need the output of `waxseal identity bundle` again",
         advice: "replace your own root for services with `waxseal identity rotate --cert FILE --key \
-                 FILE`, and add --compromised if its key has leaked",
+                 FILE`; if the keys have leaked, add --compromised, because the leaked root and \
+                 token key are trusted until you do",
         keys: |it| pair(it.identity.and_then(|it| Some(&it.root.as_ref()?.key)),
             it.identity.and_then(|it| Some(&it.next_root.as_ref()?.key))), ..ROW },
     Credential { name: "token_key", noun: "the token key for services", method: Method::TokenKey,

@@ -479,6 +479,20 @@ fn routine_network_keys_and_a_backup_that_overlaps_a_change_are_judged_correctly
     );
 }
 
+#[test]
+fn only_a_compromised_rotation_is_a_loss_of_trust() {
+    for compromised in [false, true] {
+        let mut world = World::new();
+        let before = history::of(&world.state).unwrap().clone();
+        world.retire(compromised);
+        world.extend();
+        let after = history::of(&world.state).unwrap();
+        assert_eq!(after.has_former_manager, compromised);
+        assert_eq!(after.floor > before.floor, compromised);
+        assert_eq!(after.key != before.key, compromised);
+    }
+}
+
 proptest! {
     #![proptest_config(Config { cases: 48, rng_seed: RngSeed::Fixed(17), ..Config::default() })]
 

@@ -19,7 +19,7 @@ use waxseal_cluster::trust::keys::{CREDENTIALS, Credential, Method};
 
 use super::{Rotate, keys, replace};
 use crate::{
-    commands::{ca, identity, network, source::KEYS_ROUTE},
+    commands::{ca, identity, join_token, network, source::KEYS_ROUTE},
     dry_run,
     failure::Failure,
     input::confirm,
@@ -42,7 +42,8 @@ and then replace the keys:
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// Treat the keys as leaked: wait at most 10 minutes for offline nodes, and stop trusting the
-    /// root and the token key for services immediately. If you have users, run this on a manager
+    /// root and the token key for services immediately, unless you imported that root. If you have
+    /// users, run this on a manager
     #[arg(long)]
     compromised: bool,
     /// Don't ask for confirmation on a terminal
@@ -207,6 +208,9 @@ async fn step(
             keys::warn_about_unlock(client).await;
         }
         (Method::JoinTokens, true) => {
+            if compromised {
+                join_token::revoke_all(client).await?;
+            }
             for token in [Rotate::ManagerToken, Rotate::WorkerToken] {
                 replace(client, &client.swarm().await?, token).await?;
             }

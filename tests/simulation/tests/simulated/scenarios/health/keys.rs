@@ -243,3 +243,17 @@ fn an_interrupted_rotation_is_reported_without_a_former_manager() -> Result<()> 
             .clears()
     })
 }
+
+#[test]
+fn only_a_compromised_rotation_revokes_the_limited_tokens() -> Result<()> {
+    simulate(|| {
+        let (manager, _worker) = pair("--autolock")?;
+        manager.cli.ok_line("join-token create --role manager")?;
+        for (flag, standing) in [("--yes", "replaced root"), ("--compromised", "revoked")] {
+            said(&manager, &format!("swarm rotate-keys {flag}"))?;
+            let tokens = manager.engine.get("/waxseal/v1/join-tokens")?;
+            ensure!(tokens[0]["standing"] == standing, "{tokens}");
+        }
+        Ok(())
+    })
+}
