@@ -80,7 +80,8 @@ pub const CREDENTIALS: &[Credential] = &[
         effect: "every node renews its certificate under a generated root, and limited join tokens \
                  stop working",
         advice: "replace your own CA for nodes with `waxseal ca rotate --compromised --cert FILE \
-                 --key FILE`",
+                 --key FILE`; if you use an external CA, rotate to a new root, because stock \
+                 engines trust a former manager's certificate until you do",
         keys: |it| {
             let next = it.root().and_then(|it| it.root_rotation.as_ref());
             pair(it.root().map(|it| &it.ca_key), next.map(|it| &it.ca_key))

@@ -11,7 +11,7 @@ use crate::{
     FirstManager, RestoredRoot,
     audit::start_command,
     objects::{
-        AccessAuthority, Certificate, DismissExposure, IdentityAuthority, IdentityRoot,
+        AccessAuthority, Certificate, DismissExposure, ExternalCa, IdentityAuthority, IdentityRoot,
         IssuanceState, JoinTokens, JwtSigningKey, ManagerStatus, NetworkKey, NetworkKeys,
         Reachability, RecordBackup, RemoveNode, RetireNetworkKeys, RevokeCertificates,
         RotateAccessAuthority, RotateNetworkKeys, SealingKey, SecretKeys, SecretSource, SetSource,
@@ -491,6 +491,24 @@ fn only_a_compromised_rotation_is_a_loss_of_trust() {
         assert_eq!(after.floor > before.floor, compromised);
         assert_eq!(after.key != before.key, compromised);
     }
+}
+
+#[test]
+fn the_operator_must_replace_an_external_ca() {
+    let mut world = World::new();
+    let mut cluster = Cluster::clone(world.state.cluster().unwrap());
+    cluster.root_ca.as_mut().unwrap().ca_key.clear();
+    let settings = cluster
+        .spec
+        .as_mut()
+        .unwrap()
+        .ca_config
+        .get_or_insert_default();
+    settings.external_cas.push(ExternalCa::default());
+    world.state.set_cluster(cluster);
+    world.retire(true);
+    let progress = row(Method::NodeCa).progress(&world.state, NOW);
+    assert_eq!(progress, Some(Progress::Manual));
 }
 
 proptest! {
