@@ -210,7 +210,7 @@ pub(crate) struct KeyWatch {
 }
 
 impl State {
-    /// Returns `None` if the cluster doesn't track its keys yet.
+    /// Returns `None` if the cluster doesn't exist yet.
     pub(crate) fn watch_keys(&self, op: &Op) -> Option<KeyWatch> {
         let old = Holdings::of(self);
         let network = self.cluster()?.network_keys.as_ref();
@@ -225,7 +225,7 @@ impl State {
             Op::RemoveNode(op) if op.force => self.node(&op.node_id).filter(|it| it.ever_manager),
             _ => None,
         };
-        (self.feature_level() >= REVOCATION_LEVEL).then(|| KeyWatch {
+        Some(KeyWatch {
             floor: history::of(self).map(|it| it.floor),
             replaces_key,
             is_revocation: matches!(op, Op::RevokeCertificates(_)),
@@ -235,6 +235,10 @@ impl State {
 
     /// Records what a command that was applied means for the keys and the backups.
     pub(crate) fn track_keys(&mut self, watch: KeyWatch, changes: &[Change], stamp: &Stamp) {
+        // The command that raises the level also sets the floor, so check the level afterward.
+        if self.feature_level() < REVOCATION_LEVEL {
+            return;
+        }
         let distrust = changes.iter().find(|it| distrusts_manager(it));
         // A demotion has already retired the keys of a removed node, unless it predates the ledger.
         let is_untracked = ledger(self).is_none_or(|it| it.retired.is_empty());

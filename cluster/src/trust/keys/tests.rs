@@ -511,6 +511,24 @@ fn the_operator_must_replace_an_external_ca() {
     assert_eq!(progress, Some(Progress::Manual));
 }
 
+#[test]
+fn a_backup_is_out_of_date_once_the_new_level_sets_the_floor() {
+    let mut world = World::new();
+    let mut cluster = Cluster::clone(world.state.cluster().unwrap());
+    (cluster.feature_level, cluster.key_ledger) = (REVOCATION_LEVEL - 1, None);
+    cluster.trust_history.as_mut().unwrap().floor = 0;
+    world.state.set_cluster(cluster);
+    world.back_up();
+    world.add_manager("m2", 2);
+    world.extend();
+    assert_eq!(outdated_backup(&world.state), None);
+    world.update(|it| it.feature_level = REVOCATION_LEVEL);
+    assert_eq!(
+        outdated_backup(&world.state),
+        Some(OutdatedBackup::StrandsWorkers)
+    );
+}
+
 proptest! {
     #![proptest_config(Config { cases: 48, rng_seed: RngSeed::Fixed(17), ..Config::default() })]
 
