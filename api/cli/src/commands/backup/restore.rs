@@ -191,7 +191,8 @@ async fn print_restore_summary(
     output::line(
         "\nchanges made after the backup are lost, and objects removed since then are back: \
          review `waxseal secret ls` and `waxseal service ls`, and remove anything that shouldn't \
-         be there",
+         be there\n\nif the previous managers' keys or the backup may have leaked, run `waxseal \
+         swarm rotate-keys --compromised`, because the backup's keys are in use again",
     )?;
     if !restored.former_managers.is_empty() {
         let names: Vec<_> = restored
