@@ -72,23 +72,25 @@ pub(super) async fn root(client: &Client, args: &RootArgs) -> Result<(), Failure
         (body.cert, body.key) = (pair.cert_pem, Concealed(pair.key_pem));
     }
     let before = client.identity_status().await?;
+    let switch = algorithm_switch(&before).filter(|_| args.compromised);
     if args.dry_run {
         let tasks = counted(before.tasks, "task");
         let root = format!("replace the root for services, and renew the certificates of {tasks}");
         let leaked = "stop trusting the current root and token key immediately";
-        let actions = [Some(root.as_str()), args.compromised.then_some(leaked)];
+        let actions = [
+            Some(root.as_str()),
+            args.compromised.then_some(leaked),
+            switch,
+        ];
         return dry_run::would(args.format, actions.into_iter().flatten());
     }
     let path = format!("{ROUTE}/rotate");
     client.post_ignoring_response(&path, &body).await?;
     if args.compromised {
         output::note(format!("the token key was replaced too; {REPUBLISH}"));
-        if before.jwt_keys.iter().any(|key| key.algorithm == "RS256") {
-            output::note(
-                "tokens are now signed with ES256; if a verifier needs RS256, run `waxseal identity \
-                 rotate-jwt --key FILE` with a new RSA key",
-            );
-        }
+    }
+    if let Some(switch) = switch {
+        output::note(format!("the managers now {switch}"));
     }
     let mut latest = None;
     let outcome = args.format.aside(follow(client, args, &mut latest)).await;
@@ -99,6 +101,14 @@ pub(super) async fn root(client: &Client, args: &RootArgs) -> Result<(), Failure
         (Format::Json, None) if outcome.is_ok() => super::status(client, Format::Json).await,
         _ => outcome,
     }
+}
+
+/// Describes the change of algorithm that a compromised rotation causes, if any.
+pub(crate) fn algorithm_switch(before: &IdentityStatus) -> Option<&'static str> {
+    (before.jwt_keys.iter().any(|key| key.algorithm == "RS256")).then_some(
+        "sign tokens with ES256; if a verifier needs RS256, run `waxseal identity rotate-jwt --key \
+         FILE` with a new RSA key",
+    )
 }
 
 /// Waits for the rotation, and keeps the last status that it read in `latest`.

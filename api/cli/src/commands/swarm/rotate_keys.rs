@@ -62,7 +62,11 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         return Err(Failure::refused(blocker));
     }
     must_replace_user_ca(&before, client.is_local())?;
-    let actions = preview(&before);
+    let mut actions = preview(&before);
+    if leaked_key(&before, "service_root").is_some_and(|it| !it.imported) {
+        let status = client.identity_status().await?;
+        actions.extend(identity::rotate::algorithm_switch(&status).map(str::to_owned));
+    }
     if args.dry_run {
         return dry_run::would(args.format, actions);
     }

@@ -257,3 +257,27 @@ fn only_a_compromised_rotation_revokes_the_limited_tokens() -> Result<()> {
         Ok(())
     })
 }
+
+#[test]
+fn a_compromised_rotation_warns_before_it_replaces_an_rsa_token_key() -> Result<()> {
+    simulate(|| {
+        let (manager, _worker) = pair("--autolock")?;
+        let key = include_bytes!("../../../../../../ca/testdata/import/rsa.key");
+        fs::write(format!("{ROOT}/rsa.key"), key)?;
+        said(
+            &manager,
+            &format!("identity rotate-jwt --key {ROOT}/rsa.key"),
+        )?;
+        said(&manager, "identity rotate-jwt --activate")?;
+        for (line, warns) in [
+            ("swarm rotate-keys --dry-run", false),
+            ("identity rotate --compromised --dry-run", true),
+            ("swarm rotate-keys --compromised --dry-run", true),
+            ("swarm rotate-keys --compromised", true),
+        ] {
+            let text = said(&manager, line)?;
+            ensure!(text.contains("needs RS256") == warns, "{line}: {text}");
+        }
+        Ok(())
+    })
+}
