@@ -225,7 +225,8 @@ async fn print_restore_summary(
     if restored.workers > 0 {
         output::line(
             "\nif the manager addresses have changed, run this on each worker: waxseal manager \
-             peer ADDRESS\nworkers with a stock Docker Engine must leave and join again instead",
+             peer ADDRESS\nif a worker rejects this manager or joined after the backup, run \
+             `waxseal node rejoin` on it before you approve it\nworkers with a stock Docker Engine must leave and join again instead",
         )?;
     }
     match restored.root {
@@ -233,7 +234,9 @@ async fn print_restore_summary(
             "\nthe backup's CA has expired or its key is external, so a new root was generated. \
              To go back to your own CA, run `waxseal ca rotate --cert CHAIN --key KEY` before you \
              add any stock Docker Engines. If the CA or the managers changed after the backup, \
-             workers can't verify the new root, so they must leave the cluster and join again",
+             workers can't verify the new root, so run `waxseal node rejoin` on each of them. \
+             Stock Docker Engines and workers that this restore removed must leave the cluster and \
+             join again",
         )?,
         RootOutcome::Rotating => output::line(
             "\nthe root certificate is being rotated. The rotation finishes when all nodes have \
