@@ -14,7 +14,6 @@ use waxseal_cluster::{
     objects::{
         Certificate, IssuanceState, IssuanceStatus, NodeRole, RequestCertificate, command::Op,
     },
-    trust::floor::has_former_manager,
 };
 use waxseal_manager::{
     JoinCluster, Leader, Manager, ManagerConfig, NewCluster, Start, StartError, component,
@@ -139,8 +138,8 @@ impl Group {
         Ok(())
     }
 
-    /// Records the certificate that a manager uses from its next start. The others require that once
-    /// a manager has lost trust.
+    /// Records the certificate that a manager uses from its next start. Managers require records
+    /// once one of them has lost trust, so the managers that join later get records too.
     pub(crate) async fn record_certificate(&mut self, node_id: &str) {
         let credentials = self.world.credentials(node_id, Role::Manager);
         let key = credentials.key();
@@ -171,7 +170,7 @@ impl Group {
             NodeRole::Manager,
         )
         .await;
-        if self.sites[leader].manager().read(has_former_manager) {
+        if !self.recorded.is_empty() {
             self.record_certificate(&site.node_id).await;
         }
         // Any manager can point the joining node to the leader.

@@ -248,10 +248,19 @@ async fn certificates_of_an_aborted_root_are_refused_by_every_manager() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_manager_with_a_revoked_certificate_is_refused_by_the_others() {
-    let group = Group::of(3).await;
+    let mut group = Group::of(1).await;
+    group.record_certificate("manager1").await;
+    group.kill(0);
+    group
+        .start(0, waxseal_manager::Start::Resume)
+        .await
+        .unwrap();
+    for n in 2..=3 {
+        group.join(n).await.unwrap();
+    }
     let leader = group.leader().await;
     let follower = group.running().find(|site| *site != leader).unwrap();
-    // The certificate from the harness isn't recorded, so renew it as a manager would.
+    // Renew the follower's certificate, as its agent would.
     let node_id = group.sites[follower].node_id.clone();
     let own = group.world.credentials(&node_id, Role::Manager);
     let channel = dial(&group, &group.sites[leader].addr(), own).await;

@@ -192,6 +192,11 @@ proptest! {
             };
             let applied = state.apply(Command::new(Actor::default(), timestamp(swarm.now), op));
             prop_assert_eq!(applied.is_ok(), model.accepts(action), "{:?}", action);
+            // The leader adds the link that releases the workers, which the state needs to freeze.
+            if let Some(op) = waxseal_cluster::trust::history::next_link(&state, &ids[0]).unwrap() {
+                let op = Op::ExtendTrustHistory(op);
+                state.apply(Command::new(Actor::default(), timestamp(swarm.now), op)).unwrap();
+            }
             prop_assert_eq!(state.takeover().is_none(), model.is_finished);
             let first = state.takeover().map_or("", |it| &it.first_to_return);
             prop_assert_eq!(first, if model.is_frozen { &ids[1] } else { "" });

@@ -130,9 +130,10 @@ fn a_worker_that_missed_rotations_returns_unless_the_root_was_compromised() -> R
             Ok(())
         })?;
 
-        // 2. There is no path from a compromised root.
+        // 2. A certificate from a compromised root proves nothing. The node still follows the trust
+        //    history, so that it stops trusting whoever has that root's key.
         worker.stop()?;
-        rotate(&manager, &["--compromised"])?;
+        let third = rotate(&manager, &["--compromised"])?;
         worker.up()?;
         eventually("it is told to leave and join", SOON, || {
             let warnings = warnings(&worker)?;
@@ -142,7 +143,7 @@ fn a_worker_that_missed_rotations_returns_unless_the_root_was_compromised() -> R
             );
             Ok(())
         })?;
-        ensure!(held()? == second, "it took a root that nothing leads to");
+        ensure!(held()? == third, "it still trusts the compromised root");
         let state = seen(&manager, &id)?["Status"]["State"].clone();
         ensure!(state != "ready", "it is {state}");
         Ok(())

@@ -138,6 +138,16 @@ fn a_worker_that_renewed_after_the_backup_can_still_rejoin_later() -> Result<()>
         old.kill();
         let new = restore(&format!("--keep-root --approve-nodes {backup}"))?;
         worker.cli.ok(&["manager", "peer", &new.remote()])?;
+        // The previous manager could have signed that certificate, so its key needs approval.
+        eventually("the worker waits", RECOVERY, || {
+            let returns = new.cli.ok_line("node returns")?;
+            ensure!(
+                returns.contains("no record of its certificate"),
+                "{returns}"
+            );
+            Ok(())
+        })?;
+        new.cli.ok(&["node", "approve", &worker.name])?;
         recovers(&[&new, &worker])?;
         std::thread::sleep(std::time::Duration::from_secs(60));
         worker.stop()?;
@@ -213,7 +223,10 @@ fn an_operator_admits_a_worker_whose_expired_certificate_is_newer_than_the_backu
         worker.cli.ok(&["manager", "peer", &new.remote()])?;
         eventually("the worker waits", RECOVERY, || {
             let returns = new.cli.ok_line("node returns")?;
-            ensure!(returns.contains("no record of its certificate"), "{returns}");
+            ensure!(
+                returns.contains("no record of its certificate"),
+                "{returns}"
+            );
             Ok(())
         })?;
         new.cli
