@@ -83,6 +83,8 @@ pub(crate) struct AgentContext {
     pub(crate) seen: Mutex<Option<StatePosition>>,
     /// Held while the floor is changed or saved.
     pub(crate) floor_turn: tokio::sync::Mutex<()>,
+    /// Notified after the floor has changed.
+    pub(crate) floor_changes: watch::Sender<()>,
     /// Notified when a manager requests an early renewal.
     pub(crate) renew: Notify,
     /// Notified when this node must rejoin because certificate checks fail with every manager.
@@ -129,6 +131,7 @@ impl AgentContext {
             assigned: watch::Sender::default(),
             seen: Mutex::default(),
             floor_turn: Default::default(),
+            floor_changes: watch::Sender::default(),
             renew: Notify::new(),
             rejoin_needed: Notify::new(),
             new_managers: Notify::new(),

@@ -118,6 +118,21 @@ pub(crate) async fn follow(
     pending().await
 }
 
+/// Checks a session's manager again whenever the floor changes, which another connection can cause.
+/// Returns once that manager is no longer trusted.
+pub(crate) async fn until_distrusted(
+    tls: &LiveTls,
+    channel: &ManagerChannel,
+    mut changes: watch::Receiver<()>,
+) -> DialError {
+    while changes.changed().await.is_ok() {
+        if let Err(error) = verify_manager(tls, channel).await {
+            return error;
+        }
+    }
+    pending().await
+}
+
 /// Adopts the floor in a verified summary.
 pub(crate) async fn raise(context: &AgentContext, verified: &VerifiedTrust) {
     change(context, |held| floor::raise(held, verified)).await;
@@ -147,4 +162,5 @@ pub(crate) async fn change(context: &AgentContext, change: impl FnOnce(&TrustFlo
         None => info!("this node now accepts any manager with a valid certificate"),
     }
     context.tls.set_floor(new);
+    context.floor_changes.send_replace(());
 }

@@ -221,6 +221,7 @@ impl SessionLoop {
             .choose_manager(&self.tried)
             .ok_or(SessionEnd::NoManager)?;
         self.tried.push(manager.address.clone());
+        let floor_changes = context.floor_changes.subscribe();
         let channel = context.dial(&manager, is_another).await?;
         let description = context.describe();
         let registering = self.register(&channel, description.clone());
@@ -251,6 +252,7 @@ impl SessionLoop {
         tokio::select! {
             end = follow_messages(&context, &channel, first, messages, &announce) => end,
             never = floor::follow(&context, &channel, announced) => match never {},
+            error = floor::until_distrusted(&context.tls, &channel, floor_changes) => Err(error.into()),
             end = send_heartbeats(&context, &channel, session_id) => end,
             end = follow_assignments(&context, &channel, session_id, &self.assigned) => end,
             end = context.reports.send_all(&channel, session_id) => {
