@@ -288,7 +288,7 @@ fn two_swarms_warning(name: &str) -> String {
          reach the other. To keep this swarm, run `docker swarm leave --force` on the previous \
          managers, then join them to this swarm; later changes to the previous swarm will be \
          lost. To keep the previous swarm, run `docker swarm leave --force` here, then join this \
-         node to it"
+         node to it, and run `waxseal node rejoin` on the workers that connected to this swarm"
     )
 }
 
