@@ -281,3 +281,20 @@ fn a_compromised_rotation_warns_before_it_replaces_an_rsa_token_key() -> Result<
         Ok(())
     })
 }
+
+#[test]
+fn a_restore_explains_how_to_replace_leaked_keys_and_rejoin_workers() -> Result<()> {
+    simulate(|| {
+        let (manager, _worker) = pair("--autolock")?;
+        let backup = back_up(&manager)?;
+        manager.host.isolate();
+        let restored = Node::start("restored")?;
+        let address = restored.remote();
+        let line = format!("backup restore --detach --advertise-addr {address} {backup}");
+        let text = said(&restored, &line)?;
+        for advice in ["swarm rotate-keys --compromised", "node rejoin` on it"] {
+            ensure!(text.contains(advice), "{advice}: {text}");
+        }
+        Ok(())
+    })
+}
