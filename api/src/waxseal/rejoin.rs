@@ -200,7 +200,8 @@ fn shown_hostname(node: &Node) -> &str {
     }
 }
 
-/// Finds a node, also by the hostname that it claims. Its key decides whether it is the right one.
+/// Finds a node, falling back to the hostname that it claims. Only the node's key shows whether it
+/// is the right node.
 fn find_waiting(state: &waxseal_cluster::State, name: &str) -> Lookup<Node> {
     let claimant = state.nodes().find(|it| shown_hostname(it) == name);
     match (state.find_node(name), claimant) {

@@ -20,10 +20,10 @@ pub struct Checkpoint {
     pub key: Vec<u8>,
 }
 
-/// What a node knows about the trust that its cluster has taken away.
+/// What a node knows about the trust that its cluster has withdrawn.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TrustFloor {
-    /// The latest link that took trust away. The node accepts only managers that this link's key or
+    /// The latest link that withdrew trust. The node accepts only managers that this link's key or
     /// a later one vouches for. If this is `None`, a valid certificate is enough.
     pub link: Option<Checkpoint>,
     /// The keys of the CAs that an operator has marked as compromised, oldest first.

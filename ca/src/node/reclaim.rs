@@ -439,7 +439,8 @@ pub fn decide_reclaim(
     }
 }
 
-/// Decides on a worker that also has a valid join token, which the caller must have checked.
+/// Decides whether to readmit a worker that also has a valid join token. The caller must have
+/// checked the token.
 ///
 /// Returns `None` if the cluster recognizes the worker's key, so that the worker can continue like
 /// any other. The token doesn't prove which node this is, so any other key needs approval.
@@ -648,7 +649,7 @@ fn find_issuer<'i>(
     Ok(first)
 }
 
-/// Returns the node's record, or `None` if the cluster has never heard of the node.
+/// Returns the node's record, or `None` if the cluster doesn't know the node.
 fn eligible_record(
     identity: &NodeIdentity,
     view: &ReclaimView<'_>,

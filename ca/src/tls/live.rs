@@ -131,12 +131,13 @@ impl LiveTls {
         self.checkpoint.store(Some(Arc::new(checkpoint)));
     }
 
-    /// Returns what this node knows about the trust that its cluster has taken away.
+    /// Returns what this node knows about the trust that its cluster has withdrawn.
     pub fn floor(&self) -> Arc<TrustFloor> {
         self.floor.load_full()
     }
 
-    /// Replaces this node's floor. Handshakes don't check it, because that takes a call.
+    /// Replaces this node's floor. Handshakes don't check it, because the check requires a call to
+    /// the manager.
     pub fn set_floor(&self, floor: TrustFloor) {
         self.floor.store(Arc::new(floor));
     }

@@ -58,7 +58,7 @@ fn is_own_manager(tls: &LiveTls, channel: &ManagerChannel) -> bool {
     own.is_some_and(|own| channel.server_key() == Some(&own))
 }
 
-/// What the leader has said about the floor. It only tells this node to fetch a signed summary.
+/// The leader's announcement of the floor. It only prompts this node to fetch a signed summary.
 #[derive(Clone, Default, PartialEq)]
 pub(crate) struct Announced {
     link: Option<Checkpoint>,
@@ -138,8 +138,9 @@ pub(crate) async fn raise(context: &AgentContext, verified: &VerifiedTrust) {
     change(context, |held| floor::raise(held, verified)).await;
 }
 
-/// Saves and applies a new floor. A higher floor applies even if it can't be saved. A release
-/// doesn't, because the leader would rely on it, and a restart would undo it.
+/// Saves and applies a new floor. A higher floor applies even if it can't be saved. A release to
+/// Docker's managers applies only once it is saved, because the leader relies on it and a restart
+/// would undo an unsaved release.
 pub(crate) async fn change(context: &AgentContext, change: impl FnOnce(&TrustFloor) -> TrustFloor) {
     let _turn = context.floor_turn.lock().await;
     let held = context.tls.floor();

@@ -63,7 +63,7 @@ pub trait IdentityStore: Send + Sync {
     /// Stores this node's position in the trust history. Skips the write if it hasn't changed.
     fn save_checkpoint<'a>(&'a self, checkpoint: &'a Checkpoint) -> BoxFuture<'a, io::Result<()>>;
 
-    /// Stores what this node knows about the trust that the cluster has taken away.
+    /// Stores what this node knows about the trust that the cluster has withdrawn.
     fn save_floor<'a>(&'a self, floor: &'a TrustFloor) -> BoxFuture<'a, io::Result<()>>;
 
     /// Makes this node advertise the same address as the Docker Engine that it is adopting.

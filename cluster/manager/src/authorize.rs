@@ -29,7 +29,7 @@ pub(crate) fn caller(core: &Core, peer: &Peer, call: Call) -> Result<NodeIdentit
     to_result(decided, identity).map(|()| identity.clone())
 }
 
-/// Decides on a call from the peer of a request.
+/// Decides whether to admit a call from the peer that sent a request.
 ///
 /// # Errors
 /// Returns `Unauthenticated` if there is no certificate.
@@ -50,7 +50,7 @@ pub(crate) fn decide_on_caller(
     }))
 }
 
-/// Decides on a call at the current time.
+/// Decides whether to admit a call at the current time.
 pub(crate) fn decide(
     core: &Core,
     state: &State,

@@ -71,7 +71,7 @@ impl State {
         effect.changes
     }
 
-    /// Does the same for one node that has seen a state that the managers have lost.
+    /// Requires a value check for one node that has seen a state that the managers have lost.
     pub(super) fn check_values_of(&mut self, op: &RequireValueCheck, stamp: &Stamp) -> Effect {
         self.change_nodes([&op.node_id], stamp, |node| {
             node.require_value_check(op.since.unwrap_or(stamp.time));

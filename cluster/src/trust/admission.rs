@@ -238,14 +238,15 @@ pub fn admit_manager(
     };
     let proof = proof.filter(|it| it.checkpoint.number >= floor.number);
     let summary = &proof.ok_or(Distrust::Outdated)?.summary;
-    // Anyone can fetch a current summary, so it must name the key at the end of this connection.
+    // Anyone can fetch a current summary, so it must name the key that this connection's peer
+    // presented.
     let managers = summary.managers.iter().chain(&summary.signer);
     let mut listed = managers.flat_map(|it| &it.keys);
     let is_listed = listed.any(|it| key.is_some_and(|key| it.digest == key.as_bytes()));
     is_listed.then_some(()).ok_or(Distrust::Unlisted)
 }
 
-/// Returns what a node waits for that only an operator can resolve.
+/// Returns the holds on a node that only an operator can resolve.
 pub fn holds(state: &State, node: &Node, now: OffsetDateTime) -> Vec<Hold> {
     let now = timestamp(now);
     let pending = pending_rejoin(node, &now);

@@ -1,11 +1,11 @@
-//! The floor of the trust history, which is its latest link that took trust away.
+//! The floor of the trust history, which is its latest link that withdrew trust.
 //!
 //! A former manager keeps the CA's key, so a certificate doesn't prove that a host is still a
 //! manager. But it never receives the key of the link that follows its removal. A node therefore
 //! remembers that link, and talks only to managers that this key or a later one vouches for.
 //!
-//! Links that take nothing away, such as promotions, don't move the floor. A recovery from a state
-//! that lacks only such links needs nothing from the workers.
+//! Links that don't withdraw trust, such as promotions, don't move the floor. A recovery from a
+//! state that lacks only such links needs nothing from the workers.
 
 use waxseal_ca::{Checkpoint, PublicKeyDigest, TrustFloor};
 
@@ -40,7 +40,7 @@ pub fn has_former_manager(state: &State) -> bool {
     history::of(state).is_some_and(|it| it.has_former_manager)
 }
 
-/// Returns true if a state from before the floor existed shows that a manager has lost trust.
+/// Returns true if a state that predates floors shows that a manager has lost trust.
 pub(crate) fn had_other_manager(state: &State) -> bool {
     let is_current = |id: &str| state.node(id).is_some_and(|it| is_manager(it));
     let mut records = state
@@ -61,14 +61,14 @@ pub fn unreleased_workers(state: &State) -> impl Iterator<Item = &Node> {
     })
 }
 
-/// Returns true once every manager's host has confirmed the way back to Docker.
+/// Returns true once every manager's host has confirmed the move back to Docker.
 pub(crate) fn must_release(state: &State) -> bool {
     state.feature_level() >= REVOCATION_LEVEL
         && state.takeover().is_some_and(|it| !it.returning.is_empty())
         && state.unconfirmed_managers().next().is_none()
 }
 
-/// Returns true if the way back must wait for the link that releases the workers.
+/// Returns true if the move back to Docker must wait for the link that releases the workers.
 pub fn is_release_due(state: &State) -> bool {
     must_release(state) && !is_released(state)
 }
@@ -101,7 +101,7 @@ impl From<&TrustLink> for Checkpoint {
     }
 }
 
-/// Returns true if a change takes trust away from a manager or from one of its certificates.
+/// Returns true if a change withdraws trust from a manager or from one of its certificates.
 pub fn distrusts_manager(change: &Change) -> bool {
     match change {
         Change::Node { old, new } => {

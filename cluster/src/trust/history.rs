@@ -270,7 +270,7 @@ pub(crate) fn after_change(old: &Cluster, new: &Cluster) -> Option<TrustHistory>
         history.key.clear();
     }
     if has_floor && history.floor == 0 {
-        // Older links don't say what they changed, so any of them may have taken trust away.
+        // Older links don't say what they changed, so any of them may have withdrawn trust.
         history.floor = history.links.last().map_or(0, |it| it.number);
     }
     // The key leaked along with the CA's key, so nodes must stop trusting it before they renew.

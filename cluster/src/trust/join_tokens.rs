@@ -113,8 +113,7 @@ pub enum LimitedTokenStatus {
 }
 
 impl State {
-    /// Returns the status that a join with this token would find at `now` (seconds since the Unix
-    /// epoch).
+    /// Returns the token's status for a join at `now` (seconds since the Unix epoch).
     pub fn join_token_status(&self, token: &LimitedToken, now: i64) -> LimitedTokenStatus {
         let root = self.cluster().and_then(|it| it.root_ca.as_ref());
         token.status_under(root.map_or("", |it| &it.ca_cert_hash), now)

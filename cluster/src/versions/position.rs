@@ -24,8 +24,8 @@ impl State {
         })
     }
 
-    /// If a node's values must be checked because it has `seen` a state that this one doesn't
-    /// continue, returns when the current leadership began.
+    /// Returns the current leadership's start time if a node's values must be checked. That is the
+    /// case if this state doesn't descend from the state that the node has `seen`.
     pub fn unchecked_since(&self, node: &Node, seen: &StatePosition) -> Option<Timestamp> {
         let leaderships = &self.cluster()?.leaderships;
         let is_lost = match leaderships.iter().position(|it| it.id == seen.leadership) {

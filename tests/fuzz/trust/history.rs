@@ -1,5 +1,5 @@
-//! Fuzzes the signed trust history, which nodes accept from unverified peers, and the files in which
-//! a node stores its position in that history.
+//! Fuzzes the signed trust history, which nodes accept from unverified peers, and the files in
+//! which a node stores its position in that history.
 
 use std::sync::LazyLock;
 

@@ -483,7 +483,8 @@ impl Keys {
     }
 
     /// Loads what this node knows about the trust history. The next session replaces a missing
-    /// file. If the floor is damaged, the checkpoint takes its place, because it is never older.
+    /// file. If the floor is damaged, the checkpoint takes its place, because the checkpoint is
+    /// never older than the floor.
     pub(crate) fn load_history(swarm: &Path, tls: &LiveTls) {
         let read = |name| read_text(&swarm.join("certificates").join(name)).transpose();
         let checkpoint = read(CHECKPOINT).and_then(|it| issuer_rules::decode_checkpoint(&it.ok()?));

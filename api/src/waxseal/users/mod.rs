@@ -216,7 +216,8 @@ async fn read_user(api: &ApiState, input: &str) -> Result<User, ApiError> {
 }
 
 fn describe(state: &ClusterState, user: &objects::User, now: OffsetDateTime) -> User {
-    // Managers reject every handshake then, even if an earlier release issued a longer certificate.
+    // Once the CA has expired, managers reject every handshake, even if an earlier release issued a
+    // certificate that outlasts the CA.
     let ca = state.access_authority().and_then(|it| it.ca());
     let has_ca_expired = ca.is_some_and(|it| it.validity.has_expired(now));
     let meta = user.meta.unwrap_or_default();

@@ -1,8 +1,9 @@
 //! Moves this worker to a cluster that was recovered from a state older than the worker's floor.
 //!
-//! The trust history can't lead there, so an operator vouches for the cluster with a join token. As
-//! in a join, the token pins the root. The node then makes an ordinary [rejoin](super::rejoin)
-//! request that includes the token, and changes nothing until the leader has accepted it.
+//! The worker can't verify that cluster through the trust history, so an operator vouches for the
+//! cluster with a join token. As in a join, the token pins the root. The node then makes an
+//! ordinary [rejoin](super::rejoin) request that includes the token, and changes nothing until the
+//! leader has accepted it.
 
 use std::{future::pending, sync::Arc, time::Duration};
 
@@ -159,7 +160,7 @@ impl Request {
             None => prepared.insert(PreparedRequest::new()?),
         };
         let response = prove(context, &channel, csr, self.token.expose_text()).await?;
-        // 4. The connection vouches for the history's last link.
+        // 4. Trust the history's last link, because it arrived over the verified connection.
         let verified =
             (response.trust).and_then(|it| history::verify(&it.links.first()?.into(), &it));
         accepted.verified = Some(verified.ok_or(RejoinError::TokenIgnored)?);
@@ -208,8 +209,9 @@ impl Request {
 }
 
 impl Accepted {
-    /// Replaces what this node knows about its cluster. The old addresses go first and the old
-    /// floor goes last, so after a crash in between, the node only needs the same command again.
+    /// Replaces what this node knows about its cluster. The addresses are replaced first and the
+    /// floor last, so after a crash in between, the operator only has to run the same command
+    /// again.
     async fn adopt(self, context: &AgentContext, address: &str) -> std::io::Result<()> {
         let (AgentContext { store, tls, .. }, verified) = (context, self.verified.as_ref());
         // 1. Replace the managers.

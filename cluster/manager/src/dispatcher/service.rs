@@ -154,7 +154,8 @@ impl Dispatcher {
         });
     }
 
-    /// Records in the background that a node accepts Docker's managers, if the way back needs that.
+    /// Records in the background that a node accepts Docker's managers, if the move back to Docker
+    /// requires that.
     fn confirm_release(&self, node_id: &str) {
         let released_at = self.core.read(|state| {
             let history = state.cluster()?.trust_history.as_ref()?;

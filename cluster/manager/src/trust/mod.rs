@@ -48,7 +48,7 @@ struct Learned {
     /// The newest verified summary from another manager.
     summary: Option<Arc<TrustSummary>>,
     /// The managers that have signed a summary, with the keys that they present and the summary's
-    /// number. After a restart, no manager may have applied the record of such a key yet.
+    /// number. After a restart, it's possible that no manager has applied such a key's record yet.
     signers: BTreeMap<String, (Vec<ManagerKey>, u64)>,
     /// Each manager's Unix time, and when it was received.
     clocks: BTreeMap<String, (i64, Instant)>,
@@ -120,8 +120,9 @@ impl Trust {
         )
     }
 
-    /// Decides on a peer with everything that this manager has learned from the others.
-    /// `may_be_missed` is the guess for a manager that has no way to verify the peer.
+    /// Decides whether to admit a peer, using everything that this manager has learned from the
+    /// others. `may_be_missed` is true if this manager can't verify the peer and may lack its
+    /// records.
     pub(crate) fn admit(
         &self,
         state: &State,

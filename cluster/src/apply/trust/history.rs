@@ -29,7 +29,7 @@ impl State {
         let holders: Vec<_> = history::holders(self).cloned().collect();
         if self.feature_level() >= REVOCATION_LEVEL {
             let is_released = floor::must_release(self);
-            // A holder can also have been lost before the cluster reached this level.
+            // A key holder may also have lost trust before the cluster reached this level.
             let has_lost_holder = history.holders.iter().any(|it| !holders.contains(it));
             if mem::take(&mut history.is_floor_due)
                 || has_lost_holder

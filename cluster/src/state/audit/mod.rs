@@ -62,7 +62,7 @@ pub struct SegmentStart {
 #[derive(Clone)]
 pub struct SealingKey {
     pub(crate) current: Zeroizing<[u8; 32]>,
-    /// Replaced keys, each by the sequence number after its last record.
+    /// Replaced keys, each indexed by the sequence number after its last record.
     pub(crate) earlier: BTreeMap<u64, Zeroizing<[u8; 32]>>,
 }
 

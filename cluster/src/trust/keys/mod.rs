@@ -1,8 +1,9 @@
 //! Tracks which of the cluster's keys still have to be replaced, and which backups are out of date.
 //!
-//! When a manager loses trust or a complete rotation starts, the state records a digest of every key
-//! in [`CREDENTIALS`] as *retired*. All progress is derived by comparing the current keys with those
-//! digests, so it doesn't matter which command replaces a key, or how often it is interrupted.
+//! When a manager loses trust or a complete rotation starts, the state records a digest of every
+//! key in [`CREDENTIALS`] as *retired*. All progress is derived by comparing the current keys with
+//! those digests, so it doesn't matter which command replaces a key, or how often it is
+//! interrupted.
 
 mod table;
 #[cfg(test)]
@@ -61,7 +62,7 @@ pub enum OutdatedBackup {
          each worker would need `waxseal node rejoin`"
     )]
     StrandsWorkers,
-    /// The backup has a key that a restore keeps.
+    /// The backup has a replaced key that a restore would bring back.
     #[error("restoring the last backup would bring back a key that has been replaced")]
     RevivesKey,
 }
@@ -134,8 +135,9 @@ pub fn unfinished_rotation(state: &State, now: OffsetDateTime) -> KeyRotation {
     started.map_or(KeyRotation::None, KeyLedger::rotation)
 }
 
-/// Decides whether a request for a complete rotation continues an unfinished one. A routine rotation
-/// starts again if the keys have leaked, because that may include the keys that it has generated.
+/// Decides whether a request for a complete rotation continues an unfinished one. A routine
+/// rotation starts again if the keys have leaked, because that may include the keys that it has
+/// generated.
 pub fn plan_rotation(state: &State, compromised: bool, now: OffsetDateTime) -> RotationPlan {
     let (continues, compromised) = match unfinished_rotation(state, now) {
         KeyRotation::Compromised => (true, true),
@@ -179,7 +181,7 @@ pub fn exposure(state: &State) -> Option<(&str, Vec<&'static Credential>)> {
     let name = Some(&ledger(state)?.exposed_to).filter(|it| !it.is_empty())?;
     let is_in_use = |it: &&Credential| match it.method {
         Method::Operator => false,
-        // Every cluster has this key, but it opens nothing until a store trusts it.
+        // Every cluster has this key, but it grants no access until a store trusts it.
         Method::LoginKey => state.sources().next().is_some() && it.is_retired(state),
         _ => it.is_retired(state),
     };
@@ -199,7 +201,7 @@ pub fn outdated_backup(state: &State) -> Option<OutdatedBackup> {
     lacks(|it| it.key_version).then_some(OutdatedBackup::RevivesKey)
 }
 
-/// What must be known about a command before it is applied.
+/// Facts about a command that must be collected before it is applied.
 pub(crate) struct KeyWatch {
     floor: Option<u64>,
     /// True if the command gives up a key that a restore would bring back.

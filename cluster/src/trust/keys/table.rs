@@ -62,11 +62,11 @@ const ROW: Credential = Credential {
 
 /// Every credential, in the order of a complete rotation.
 ///
-/// The join tokens and the CA come first, because they could be used to join and fetch the other new
-/// keys. The unlock key follows everything that waits, so that the new key is printed at the end.
-/// The audit keys always exist and don't wait, so a rotation is unfinished until it reaches them.
-/// The CA for users is last, because the operator's own connection may depend on it. If it has
-/// leaked, it is replaced first instead, because an administrator can read the new keys.
+/// The join tokens and the CA come first, because they could be used to join and fetch the other
+/// new keys. The unlock key comes after every step that has to wait, so that the new key is printed
+/// at the end. The audit keys always exist and don't wait, so a rotation is unfinished until it
+/// reaches them. The CA for users is last, because the operator's own connection may depend on it.
+/// If it has leaked, it is replaced first instead, because an administrator can read the new keys.
 #[rustfmt::skip]
 pub const CREDENTIALS: &[Credential] = &[
     Credential { name: "join_tokens", noun: "the join tokens", method: Method::JoinTokens,

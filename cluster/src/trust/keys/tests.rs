@@ -59,7 +59,8 @@ const NOT_CREDENTIALS: &str = "
     VaultSource.addresses VaultSource.ca_cert VaultSource.namespace VaultSource.mount
     VaultSource.auth_mount VaultSource.role VersionChange.object_id VersionChange.problem";
 
-/// Returns the text and byte fields of the redacted messages, and all bytes that are named like keys.
+/// Returns the text and byte fields of the redacted messages, and all bytes that are named like
+/// keys.
 fn sensitive_fields() -> BTreeSet<String> {
     let (build, mut fields) = (include_str!("../../../build.rs"), BTreeSet::new());
     for file in fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/proto")).unwrap() {

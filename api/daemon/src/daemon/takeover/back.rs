@@ -256,8 +256,8 @@ pub(super) async fn await_turn(
     Ok(None)
 }
 
-/// Names the workers that are still due to confirm their release. Returns `None` once the state can
-/// be frozen. Workers that are down don't delay that.
+/// Names the workers that still have to confirm their release. Returns `None` once the state can be
+/// frozen. Workers that are down don't delay that.
 fn workers_to_release(state: &State) -> Option<String> {
     let is_up = |node: &&Node| node.status.iter().any(|it| it.state() != NodeState::Down);
     let workers = floor::unreleased_workers(state).filter(is_up);

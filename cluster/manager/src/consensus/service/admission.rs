@@ -129,7 +129,7 @@ impl RaftService {
             trust.admit(state, identity, admission::Call::Raft, may_be_missed)
         });
         match decided {
-            // Released managers recognize this text as a demotion.
+            // Managers that run earlier releases recognize this text as a demotion.
             Admission::Reject(Rejection::RoleChanged) => {
                 Err(Reason::RoleChanged.attach(denied(WORKER_REFUSAL)))
             }
