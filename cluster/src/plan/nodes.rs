@@ -17,6 +17,7 @@ use crate::{
         nodes::{desired_role, has_joined, is_uncertified, node_state},
     },
     observed_state, timestamp,
+    trust::admission::{Hold, holds},
     trust::rejoin::is_revoked,
     version_of,
 };
@@ -139,6 +140,7 @@ pub fn check_nodes(
         }
         let known = node_state(node);
         let session = sessions(&node.id);
+        let awaits_key = || holds(state, node, now).contains(&Hold::KeyApproval);
         let judged = match session {
             // A node with an open session has presented a valid certificate.
             _ if session.is_none_or(|session| !session.open) && is_revoked(state, node, now) => {
@@ -161,6 +163,10 @@ pub fn check_nodes(
             }
             (None, _) if session.is_some() && node.is_held() => {
                 let message = "its tasks have unsaved values; run `waxseal node returns`";
+                Some((NodeState::Unknown, message))
+            }
+            (None, _) if session.is_some_and(|it| !it.open) && awaits_key() => {
+                let message = "its key needs approval; run `waxseal node returns`";
                 Some((NodeState::Unknown, message))
             }
             (judged, _) => judged,

@@ -377,12 +377,8 @@ impl Sessions {
         change(&mut self.fence.lock(), self.awake_clock.now())
     }
 
-    /// Records that a node's request for a session must wait for an operator. A request
-    /// with a forged certificate must not affect the real node's session.
+    /// Records that a node's request for a session must wait for an operator.
     pub(super) fn record_held(&self, node_id: &str) {
-        if self.for_node(node_id).is_some_and(|it| it.is_alive()) {
-            return;
-        }
         let now = self.awake_clock.now();
         self.table.lock().held.insert(node_id.to_owned(), now);
     }
@@ -392,15 +388,17 @@ impl Sessions {
         /// A node waits up to 8 seconds between requests, and it also tries the lost managers.
         const HELD_PERIOD: Duration = Duration::from_secs(30);
         let asked_at = self.table.lock().held.get(node_id).copied();
-        let Some(asked_at) = asked_at else {
-            return Some(self.for_node(node_id)?.heartbeat());
-        };
-        Some(Heartbeat {
-            age: signed(self.awake_clock.now().saturating_sub(asked_at)),
+        let held = asked_at.map(|at| Heartbeat {
+            age: signed(self.awake_clock.now().saturating_sub(at)),
             period: signed(HELD_PERIOD),
             interrupted: false,
             open: false,
-        })
+        });
+        // A request with a forged certificate must not hide the real node's heartbeats.
+        let session = self.for_node(node_id);
+        let held = held.filter(|_| session.as_ref().is_none_or(|it| !it.is_alive()));
+        let beats = session.map(|it| it.heartbeat()).into_iter().chain(held);
+        beats.min_by_key(|it| it.age)
     }
 
     /// Returns the number of nodes that have a session.
