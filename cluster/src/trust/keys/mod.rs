@@ -73,10 +73,7 @@ impl Credential {
         let [current, next] = (self.keys)(&Holdings::of(state));
         Some(match self.method {
             Method::Operator => Progress::Manual,
-            // An external CA keeps its key, but a former manager's certificate still chains to it.
-            _ if current.is_empty() && next.is_empty() => {
-                return self.is_imported(state, now).then_some(Progress::Manual);
-            }
+            _ if current.is_empty() && next.is_empty() => return None,
             _ if !self.is_retired(state) => Progress::Replaced,
             _ if next.iter().any(|key| !is_retired(state, key)) => Progress::Staged,
             _ if self.is_imported(state, now) => Progress::Manual,

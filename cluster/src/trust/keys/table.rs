@@ -84,7 +84,8 @@ pub const CREDENTIALS: &[Credential] = &[
                  engines trust a former manager's certificate until you do",
         keys: |it| {
             let next = it.root().and_then(|it| it.root_rotation.as_ref());
-            pair(it.root().map(|it| &it.ca_key), next.map(|it| &it.ca_key))
+            pair(it.root().map(|it| key_or_root(&it.ca_key, &it.ca_cert)),
+                next.map(|it| key_or_root(&it.ca_key, &it.ca_cert)))
         }, ..ROW },
     Credential { name: "trust_history_key", noun: "the trust history's key",
         method: Method::Automatic, ..ROW },
@@ -148,6 +149,12 @@ pub const CREDENTIALS: &[Credential] = &[
         advice: "if you imported a CA, stop trusting its key outside the cluster; if you use an \
                  external CA, change its password", ..ROW },
 ];
+
+/// Identifies an external CA by its root. The cluster lacks that CA's key, but a former manager's
+/// certificate chains to the root until it is replaced.
+fn key_or_root<'a>(key: &'a Vec<u8>, root: &'a Vec<u8>) -> &'a Vec<u8> {
+    if key.is_empty() { root } else { key }
+}
 
 fn pair<'a, T: AsRef<[u8]> + 'a>(
     current: impl IntoIterator<Item = &'a T>,

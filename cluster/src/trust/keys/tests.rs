@@ -510,6 +510,9 @@ fn the_operator_must_replace_an_external_ca() {
     world.retire(true);
     let progress = row(Method::NodeCa).progress(&world.state, NOW);
     assert_eq!(progress, Some(Progress::Manual));
+    world.state.edit_ledger(|it| it.exposed_to = "m2".into());
+    let (_, exposed) = exposure(&world.state).unwrap();
+    assert!(exposed.iter().any(|it| it.method == Method::NodeCa));
 }
 
 #[test]
