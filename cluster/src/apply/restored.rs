@@ -14,8 +14,8 @@ use super::effect::Effect;
 use crate::{
     Refusal, TRUST_LEVEL, is_waxseal_node,
     objects::{
-        ApproveRestored, Availability, Cluster, JoinTokens, Node, NodeRole, NodeState, NodeStatus,
-        Restoration, RestoredNode, RootCa, SetUnsavedValues, UnlockKeyRecord,
+        ApproveRestored, Availability, Cluster, JoinTokens, KeyRotation, Node, NodeRole, NodeState,
+        NodeStatus, Restoration, RestoredNode, RootCa, SetUnsavedValues, UnlockKeyRecord,
         names::hostname,
         nodes::{is_manager, is_uncertified},
     },
@@ -124,6 +124,11 @@ impl State {
         if let Some(takeover) = &mut cluster.takeover {
             takeover.returning.clear();
             takeover.first_to_return.clear();
+        }
+        // The backup has the keys that an unfinished rotation had generated, so the next rotation
+        // must replace those too.
+        if let Some(ledger) = &mut cluster.key_ledger {
+            ledger.set_rotation(KeyRotation::None);
         }
         cluster.unlock_key = first.unlock_key;
         cluster.unlock_shares = None;
