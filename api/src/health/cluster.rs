@@ -69,7 +69,7 @@ pub(crate) fn describe_exposure(state: &State) -> Option<String> {
     let (name, keys) = keys::exposure(state)?;
     let keys = Vec::from_iter(keys.iter().map(|it| it.noun)).join(", ");
     Some(format!(
-        "manager {name} lost trust, but it had these keys, which are still in use: {keys}"
+        "manager {name} was revoked or forcibly removed, but its keys are still in use: {keys}"
     ))
 }
 

@@ -91,7 +91,7 @@ async fn start_rejoin(
     // The new managers can run anything as root on this host.
     let credential = actor.client.and_then(|it| it.credential);
     if !matches!(credential, None | Some(Credential::Socket(_))) {
-        let text = "a node can be told to rejoin only through a local socket; run this on its host";
+        let text = "rejoining requires the local socket; run this command on the worker's host";
         return Err(ApiError::denied(text).into());
     }
     let addr = normalize_remote_addr(&body.addr)?;

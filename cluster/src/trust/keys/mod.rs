@@ -157,7 +157,7 @@ pub fn check_rotation(state: &State, compromised: bool) -> Result<(), Refusal> {
         let problem = if desired_role(node) != NodeRole::Manager {
             "is being demoted; wait for the demotion, which `waxseal status` shows"
         } else if history::holders(state).all(|it| *it != node.id) {
-            "has lost trust; run `waxseal node demote` and `waxseal node rm --force` for it"
+            "is no longer trusted; run `waxseal node demote` and `waxseal node rm --force` for it"
         } else if compromised && !is_reachable(node) {
             "is unreachable; start or unlock it if you trust it, and otherwise run `waxseal node \
              demote` and `waxseal node rm --force` for it"

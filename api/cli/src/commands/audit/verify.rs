@@ -93,8 +93,8 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     })
 }
 
-/// Reads the operator's own checkpoint. The proof depends only on its size and hash, so a checkpoint
-/// from before the key changed doesn't need its key.
+/// Reads the operator's own checkpoint. The proof depends only on its size and hash, so a
+/// checkpoint from before the key changed doesn't need its key.
 fn read_earlier(
     path: &Path,
     key: &VerifierKey,

@@ -136,7 +136,7 @@ fn preview(status: &ClusterKeys) -> Vec<String> {
         add(!names.is_empty(), format!("{action}: {}", names.join(", ")));
     }
     let has_leaked = status.exposure.is_some() && !status.compromised;
-    add(has_leaked, "not treat the keys as leaked, although a former manager had them; to do that, add --compromised".to_owned());
+    add(has_leaked, "perform only a routine rotation, although a former manager had the keys; add --compromised if they leaked".to_owned());
     add(
         true,
         "list the secrets and passwords that you must change yourself".to_owned(),
@@ -269,7 +269,7 @@ fn check_others(status: &ClusterKeys, last: &Credential) -> Result<(), Failure> 
     let mut others = status.keys.iter().filter(|it| it.name != last.name);
     others.find(|it| it.state == Due).map_or(Ok(()), |key| {
         let text = format!(
-            "the rotation is incomplete, because {} is still due",
+            "the rotation is incomplete, because {} must still be replaced",
             key.name
         );
         Err(Failure::refused(text))
