@@ -30,7 +30,8 @@ fn end_task(swarm: &EngineSwarm, service: &str) -> Result<()> {
     let engine = &swarm.engines[0].docker;
     let label = format!("label=com.docker.swarm.service.name={service}");
     let id = engine.ok(&["ps", "-q", "--filter", &label])?;
-    engine.ok(&["exec", &id, "sh", "-c", ": > /end"])?;
+    // Detach, because the task may exit and kill this command before it returns.
+    engine.ok(&["exec", "-d", &id, "sh", "-c", ": > /end"])?;
     eventually("it ends", SOON, || {
         let left = engine.ok(&["ps", "-q", "--filter", &label])?;
         ensure!(left.is_empty(), "{left}");
