@@ -2,7 +2,10 @@
 //!
 //! The managers know which keys are still due, so this command keeps no progress of its own.
 
-use std::io::{self, IsTerminal};
+use std::{
+    io::{self, IsTerminal},
+    time::Duration,
+};
 
 use serde_json::{Value, json};
 use waxseal_api_types::{
@@ -81,7 +84,10 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     );
     client.post_ignoring_response(path, &body).await?;
     let mut result = json!({"finished": false});
-    let rotating = rotate(client, compromised, &mut result);
+    // New certificates can cause an election, so continue after a request fails briefly.
+    let mut wait = Wait::new("the managers", None);
+    wait.check_timeout = Duration::MAX;
+    let rotating = wait.until(async |_| rotate(client, compromised, &mut result).await.map(Some));
     let outcome = args.format.aside(rotating).await;
     // The result may have the new unlock key, so print it after a failure too.
     let printed = args.format.print(&result, || Ok(()));
