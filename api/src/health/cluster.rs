@@ -126,7 +126,7 @@ fn approvals(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>) {
         );
         let found = finding(Code::NodesAwaitApproval, text).fix(
             "run waxseal node approve --restored; first, use waxseal node rm --force to remove \
-             any that shouldn't rejoin",
+             any that shouldn't rejoin, and run waxseal node rejoin on any that reject the managers",
         );
         findings.push(found);
     }

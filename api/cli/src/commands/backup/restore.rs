@@ -206,6 +206,14 @@ async fn print_restore_summary(
             names.join(", ")
         ))?;
     }
+    if restored.workers > 0 {
+        output::line(
+            "\nif the manager addresses have changed, run this on each worker: waxseal manager \
+             peer ADDRESS\nif a worker rejects this manager or joined after the backup, run \
+             `waxseal node rejoin` on it before you approve it, or its tasks will be replaced\n\
+             workers with a stock Docker Engine must leave and join again instead",
+        )?;
+    }
     match (restored.workers, restored.waiting) {
         _ if approves_later => {}
         (0, _) => {}
@@ -221,13 +229,6 @@ async fn print_restore_summary(
                 "workers are waiting"
             }
         ))?,
-    }
-    if restored.workers > 0 {
-        output::line(
-            "\nif the manager addresses have changed, run this on each worker: waxseal manager \
-             peer ADDRESS\nif a worker rejects this manager or joined after the backup, run \
-             `waxseal node rejoin` on it before you approve it\nworkers with a stock Docker Engine must leave and join again instead",
-        )?;
     }
     match restored.root {
         RootOutcome::Replaced => output::line(
