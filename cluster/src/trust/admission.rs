@@ -165,14 +165,14 @@ fn check(
         Rejection::Expired,
     )?;
     // 2. A former manager can sign a certificate for any node, but it can't create the record.
-    let is_key_approved = || {
-        let approved = |(node, key): (&Arc<Node>, PublicKeyDigest)| {
-            is_approved(node, key.as_bytes(), &timestamp(now))
-        };
-        node.zip(peer.key).is_some_and(approved)
+    let is_known = |(node, key): (&Arc<Node>, PublicKeyDigest)| {
+        is_approved(node, key.as_bytes(), &timestamp(now))
+            || has_imported_key(state, identity, &key, now)
     };
-    let may_be_forged =
-        !has_record && !peer.is_vouched_for && has_former_manager(state) && !is_key_approved();
+    let may_be_forged = !has_record
+        && !peer.is_vouched_for
+        && has_former_manager(state)
+        && !node.zip(peer.key).is_some_and(is_known);
     // 3. Between managers, this state may be older than the peer's certificate or promotion.
     if matches!(call, Call::Raft | Call::Serve) {
         let is_recorded_manager = node.is_none_or(|it| it.role() == NodeRole::Manager);
@@ -197,6 +197,23 @@ fn check(
     )?;
     let is_worker = identity.role == Role::Worker;
     reject(is_worker && call == Call::Manager, Rejection::NotAManager)
+}
+
+/// Returns true if the node has a valid certificate from Docker's managers with this key and role.
+/// Docker can sign one request twice, and store only the certificate that the node didn't receive.
+fn has_imported_key(
+    state: &State,
+    identity: &NodeIdentity,
+    key: &PublicKeyDigest,
+    now: OffsetDateTime,
+) -> bool {
+    state.certificates_of(&identity.node_id).any(|record| {
+        record.origin == CertificateOrigin::Unknown
+            && record.public_key == *key.as_bytes()
+            && role_of(record.role) == identity.role
+            && record.status_at(now.unix_timestamp()) == CertificateStatus::Valid
+            && !has_retired_issuer(state, record)
+    })
 }
 
 fn require(is_met: bool, otherwise: Admission) -> Result<(), Admission> {

@@ -480,6 +480,35 @@ fn an_approval_admits_only_the_approved_key() {
 }
 
 #[test]
+fn a_certificate_that_docker_signed_twice_is_recognized_by_its_key() {
+    let mut state = started_at(REVOCATION_LEVEL);
+    add(&mut state, 2, NodeRole::Manager);
+    add(&mut state, 5, NodeRole::Worker);
+    demote(&mut state, 2);
+    // The node's record has the certificate 6, but the node received the certificate 9.
+    let mut imported = Node::clone(state.node("n5").unwrap());
+    let stored = imported.certificate.as_mut().unwrap();
+    (stored.serial, stored.certificate) = (vec![6], b"certificate".to_vec());
+    stored.public_key_digest = key(6).as_bytes().to_vec();
+    state.adopt_certificate(&imported);
+    let decide = |state: &State, role, number| {
+        let received = identity(5, 9, role);
+        let peer = Peer {
+            key: Some(key(number)),
+            ..(&received).into()
+        };
+        admit(state, "cluster1", peer, Call::Certificate, NOW)
+    };
+    let held = Admission::Wait(Hold::KeyApproval);
+    assert_eq!(decide(&state, Role::Worker, 9), held);
+    assert_eq!(decide(&state, Role::Worker, 5), held);
+    assert_eq!(decide(&state, Role::Manager, 6), held);
+    assert_eq!(decide(&state, Role::Worker, 6), Admission::Accept);
+    revoke(&mut state, 6);
+    assert_eq!(decide(&state, Role::Worker, 6), held);
+}
+
+#[test]
 fn a_certificate_that_would_be_rejected_is_not_listed_as_valid() {
     use CertificateStatus::{Revoked, Superseded, Valid};
     let mut state = started_at(REVOCATION_LEVEL);
