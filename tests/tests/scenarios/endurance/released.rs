@@ -28,6 +28,7 @@ const LIVE_FIELDS: &[(&str, &str)] = &[
     ("/nodes", "Version"),
     ("/nodes", "UpdatedAt"),
     ("/nodes", "Engine.EngineVersion"),
+    ("/nodes", "Engine.Labels.waxseal.version"),
     ("/nodes", "Engine.Plugins"),
     ("/nodes", "Platform.Architecture"),
     ("/nodes", "Resources.NanoCPUs"),
@@ -85,6 +86,12 @@ fn the_directories_of_4d508e7_open_completely() -> Result<()> {
     directories_open("4d508e7")
 }
 
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
+fn the_directories_of_b1ebaf7_open_completely() -> Result<()> {
+    directories_open("b1ebaf7")
+}
+
 /// The earlier release couldn't create backups.
 #[test]
 #[ignore = "needs root and Docker Engine; run tests/run"]
@@ -96,6 +103,12 @@ fn a_backup_of_62ec03a_is_restored_completely() -> Result<()> {
 #[ignore = "needs root and Docker Engine; run tests/run"]
 fn a_backup_of_4d508e7_is_restored_completely() -> Result<()> {
     backup_is_restored("4d508e7")
+}
+
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
+fn a_backup_of_b1ebaf7_is_restored_completely() -> Result<()> {
+    backup_is_restored("b1ebaf7")
 }
 
 fn backup_is_restored(release: &str) -> Result<()> {

@@ -10,7 +10,9 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
-use waxseal_cluster::{ACCESS_LEVEL, FEATURE_LEVEL, IDENTITY_LEVEL, feature_level_plugin};
+use waxseal_cluster::{
+    ACCESS_LEVEL, FEATURE_LEVEL, IDENTITY_LEVEL, TRUST_LEVEL, feature_level_plugin,
+};
 use waxseal_tests::{
     Engine, EngineSwarm, GatedLayout, Scene, Waxseal, Workload, Writer, eventually, leader,
     node_id, scenario, settled,
@@ -22,6 +24,9 @@ const MANAGERS: usize = 3;
 /// The worker's index, and the number of nodes.
 const WORKER: usize = MANAGERS;
 const NODES: usize = MANAGERS + 1;
+/// The files in which a node stores its place in the trust history, and its floor.
+const HISTORY: &str = "swarm-trust";
+const FLOOR: &str = "swarm-trust-floor";
 /// A secret that belongs to the stack `shop`, and that no task uses.
 const UNUSED: &str = "shop_unused";
 /// Number of writes that the clients must get acknowledged after each step.
@@ -42,6 +47,12 @@ fn managers_of_62ec03a_are_upgraded_under_load() -> Result<()> {
 #[ignore = "needs root, Docker Engine, and tests/releases/install; run tests/run --long"]
 fn managers_of_4d508e7_are_upgraded_under_load() -> Result<()> {
     upgrade("4d508e7", 13)
+}
+
+#[test]
+#[ignore = "needs root, Docker Engine, and tests/releases/install; run tests/run --long"]
+fn managers_of_b1ebaf7_are_upgraded_under_load() -> Result<()> {
+    upgrade("b1ebaf7", 16)
 }
 
 fn upgrade(release: &str, old_level: u32) -> Result<()> {
@@ -73,7 +84,13 @@ fn upgrade(release: &str, old_level: u32) -> Result<()> {
         cluster.install(WORKER, Version::New)?;
         cluster.secrets_reach_the_tasks()?;
         cluster.the_confined_service_follows_new_constraints()?;
-        ensure!((0..NODES).all(|index| has_trust_history(cluster.node(index))));
+        for index in 0..NODES {
+            let node = cluster.node(index);
+            ensure!(
+                has_file(node, HISTORY) && has_file(node, FLOOR),
+                "node {index}"
+            );
+        }
         // 5. Every manager has every acknowledged write.
         let written = writer.finish()?;
         for index in 0..MANAGERS {
@@ -251,7 +268,9 @@ impl<'a> Cluster<'a> {
                     .context(format!("manager {index}"))?;
                 level_10_waits(node)?;
             }
-            ensure!(!has_trust_history(node), "the history started too early");
+            let is_early = self.old_level < TRUST_LEVEL && has_file(node, HISTORY);
+            ensure!(!is_early, "the history started too early");
+            ensure!(!has_file(node, FLOOR), "the floor was set too early");
             let name = format!("mixed{}-{index}", self.secret_version);
             create_reader(node, &name, "--network front --endpoint-mode dnsrr bb:1")?;
             running(node, &name, NODES)?;
@@ -322,11 +341,11 @@ impl<'a> Cluster<'a> {
         self.install(index, Version::New)
     }
 
-    /// The old release stored settings from the stack's rules as if the service had requested them.
-    /// Previews list those settings until the next deploy. After that, rule changes apply to the
-    /// service.
+    /// Releases before level 14 stored settings from the stack's rules as if the service had
+    /// requested them. Previews list those settings until the next deploy. After that, rule changes
+    /// apply to the service.
     fn the_confined_service_follows_new_constraints(&self) -> Result<()> {
-        if self.confined.is_none() {
+        if self.confined.is_none() || self.old_level >= TRUST_LEVEL {
             return Ok(());
         }
         let manager = self.node(0);
@@ -388,10 +407,9 @@ fn program(scene: &Scene, index: usize) -> PathBuf {
     scene.dir().join(format!("waxseal-{index}"))
 }
 
-fn has_trust_history(node: &Waxseal) -> bool {
-    node.data_root()
-        .join("swarm/certificates/swarm-trust")
-        .exists()
+fn has_file(node: &Waxseal, name: &str) -> bool {
+    let directory = node.data_root().join("swarm/certificates");
+    directory.join(name).exists()
 }
 
 fn secret_data(version: u32) -> String {
