@@ -8,7 +8,7 @@ use std::{
 };
 
 use tokio::sync::broadcast;
-use waxseal_ca::{Clock, NodeCredentials, Role, test_util::ManualClock};
+use waxseal_ca::{CertificateExpiry, Clock, NodeCredentials, Role, test_util::ManualClock};
 use waxseal_cluster::{
     ChangeRecord,
     objects::{
@@ -23,7 +23,7 @@ use waxseal_raft_store::DangerSimDisk;
 use crate::{
     proxy::Proxy,
     slow_disk::{SlowDisk, Slowness},
-    support::{DEADLINE, World, add_node, create_secret, node},
+    support::{CLUSTER, DEADLINE, World, add_node, create_secret, node},
 };
 
 /// A group of managers, and the state that outlives them.
@@ -141,7 +141,10 @@ impl Group {
     /// Records the certificate that a manager uses from its next start. Managers require records
     /// once one of them has lost trust, so the managers that join later get records too.
     pub(crate) async fn record_certificate(&mut self, node_id: &str) {
-        let credentials = self.world.credentials(node_id, Role::Manager);
+        let serial = [8 + u8::try_from(self.recorded.len()).unwrap(); 20];
+        let expiry = CertificateExpiry::DEFAULT;
+        let credentials =
+            (self.world).issue_with_serial(CLUSTER, node_id, Role::Manager, expiry, serial);
         let key = credentials.key();
         let op = Op::RequestCertificate(RequestCertificate {
             node_id: node_id.into(),

@@ -162,6 +162,17 @@ impl World {
         role: Role,
         expiry: CertificateExpiry,
     ) -> Arc<NodeCredentials> {
+        self.issue_with_serial(cluster_id, node_id, role, expiry, [7; 20])
+    }
+
+    pub(crate) fn issue_with_serial(
+        &self,
+        cluster_id: &str,
+        node_id: &str,
+        role: Role,
+        expiry: CertificateExpiry,
+        serial: [u8; 20],
+    ) -> Arc<NodeCredentials> {
         use waxseal_ca::Clock;
         let now = self.clock.now();
         let key = NodeKey::generate().unwrap();
@@ -172,7 +183,7 @@ impl World {
             role,
             expiry,
         };
-        let serial = Serial::from_random([7; 20]).unwrap();
+        let serial = Serial::from_random(serial).unwrap();
         let issued = self.root.issue(&profile, &csr, serial, now).unwrap();
         NodeCredentials::new(issued.pem.as_bytes(), key, self.root.trust(), now).unwrap()
     }

@@ -302,7 +302,7 @@ fn followers_serve_users_but_locked_managers_and_workers_do_not() -> Result<()> 
         let said = eventually("the follower is demoted", SOON, || {
             first.cli.ok(&["node", "demote", &id])
         })?;
-        ensure!(said.contains("waxseal user rotate-ca"), "{said}");
+        ensure!(said.contains("waxseal swarm rotate-keys"), "{said}");
         eventually("the worker rejects users", SOON, is_rejected)
     })
 }

@@ -72,7 +72,10 @@ fn openssl_accepts_our_chain_and_reads_its_fields() -> Result<()> {
             let names = names
                 .map(|entry| Ok(entry?.file_name()))
                 .collect::<Result<Vec<_>>>()?;
-            let pem_files = names.iter().filter(|it| *it != "swarm-trust");
+            let history = ["swarm-trust", "swarm-trust-floor"];
+            let pem_files = names
+                .iter()
+                .filter(|it| history.iter().all(|name| *it != name));
             ensure!(pem_files.count() == 3, "{names:?}");
         }
         listener(&manager)?;
