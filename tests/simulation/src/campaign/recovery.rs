@@ -150,7 +150,10 @@ impl Cluster {
             self.recovered_floor.is_some() && member.node.floor() != self.recovered_floor;
         let is_stranded = member.vote == Vote::None && (is_ahead || self.cut_off.contains(&name));
         let mut warnings = member.status.warning_details.iter();
-        if is_stranded && !warnings.any(|it| it.code == WarningCode::RejoinPending) {
+        // A rejoin is in progress, unless its own warning asks for the command.
+        let is_waiting = warnings
+            .any(|it| it.code == WarningCode::RejoinPending && !it.message.contains("node rejoin"));
+        if is_stranded && !is_waiting {
             report(self.rejoin_with_token(name));
         }
         is_stranded
