@@ -207,7 +207,7 @@ fn managers_can_leave_right_after_their_demotion() -> Result<()> {
     simulate(|| {
         let group = Managers::start(3, &[])?;
         let said = group.nodes[0].cli.ok_line("node demote m0 m1")?;
-        ensure!(said.contains("unlock-key --rotate"), "{said}");
+        ensure!(said.contains("swarm rotate-keys"), "{said}");
         for node in &group.nodes[..2] {
             node.cli.ok_line("swarm leave")?;
         }
