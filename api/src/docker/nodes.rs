@@ -193,6 +193,7 @@ async fn remove(
         node_id: node.id.clone(),
         force: params.lenient_bool("force"),
         ban_expires_at: Some(ban_expires_at),
+        is_failed_join: false,
     });
     api.propose(actor, op).await?;
     Ok(respond::empty(StatusCode::OK))

@@ -366,6 +366,7 @@ mod tests {
             node_id: id.into(),
             force,
             ban_expires_at: ban_end.map(at),
+            is_failed_join: false,
         })
     }
 

@@ -146,6 +146,7 @@ fn op(state: &State, step: &Step) -> Option<Op> {
             node_id: format!("w{id}"),
             force: *force,
             ban_expires_at: end.map(at),
+            is_failed_join: false,
         }),
         Step::Observe(id, state) => Op::ObserveNodes(ObserveNodes {
             nodes: vec![NodeObservation {

@@ -361,6 +361,7 @@ fn removal(node: &Node, now: OffsetDateTime) -> RemoveNode {
         node_id: node.id.clone(),
         force: false,
         ban_expires_at: Some(not_after.unwrap_or_else(|| timestamp(now))),
+        is_failed_join: true,
     }
 }
 

@@ -524,6 +524,7 @@ fn a_certificate_that_would_be_rejected_is_not_listed_as_valid() {
         node_id: "n4".into(),
         force: true,
         ban_expires_at: None,
+        is_failed_join: false,
     };
     run(&mut state, Op::RemoveNode(op)).unwrap();
     start(&mut state, false);

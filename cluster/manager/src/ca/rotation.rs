@@ -201,6 +201,7 @@ impl Rotation {
             ban_expires_at: Some(until.unwrap_or_else(|| timestamp(now))),
             node_id,
             force: true,
+            is_failed_join: false,
         }
     }
 

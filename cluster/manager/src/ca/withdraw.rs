@@ -100,6 +100,7 @@ fn removal_commands(node: &Node, now: Timestamp) -> Vec<Op> {
         ban_expires_at: certificate
             .and_then(|certificate| certificate.not_after)
             .or(Some(now)),
+        is_failed_join: true,
     }));
     steps
 }

@@ -184,6 +184,7 @@ mod tests {
                 seconds: NOW + 1_000_000,
                 nanos: 0,
             }),
+            is_failed_join: false,
         }));
         assert_eq!(verify(&verifier, &demoted, None), refused);
     }

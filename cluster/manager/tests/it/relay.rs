@@ -185,6 +185,7 @@ async fn a_node_is_served_through_a_follower() {
             seconds: 1_900_000_000,
             nanos: 0,
         }),
+        is_failed_join: false,
     });
     let removed = Instant::now();
     group

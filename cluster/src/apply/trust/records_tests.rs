@@ -228,6 +228,7 @@ fn only_issued_certificates_stay_on_record() {
         node_id: "w1".into(),
         force: true,
         ban_expires_at: None,
+        is_failed_join: false,
     };
     run(&mut state, Op::RemoveNode(remove)).unwrap();
     assert_eq!(standing(&state, 3, 1002), None);

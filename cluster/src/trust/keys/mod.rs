@@ -221,7 +221,9 @@ impl State {
             }),
         };
         let removed = match op {
-            Op::RemoveNode(op) if op.force => self.node(&op.node_id).filter(|it| it.ever_manager),
+            Op::RemoveNode(op) if op.force && !op.is_failed_join => {
+                self.node(&op.node_id).filter(|it| it.ever_manager)
+            }
             _ => None,
         };
         Some(KeyWatch {

@@ -212,6 +212,7 @@ impl World {
             node_id,
             force,
             ban_expires_at: None,
+            is_failed_join: false,
         }));
     }
 
@@ -495,10 +496,31 @@ fn only_a_compromised_rotation_is_a_loss_of_trust() {
 }
 
 #[test]
+fn a_canceled_join_is_not_reported_as_an_exposure() {
+    for is_failed_join in [false, true] {
+        let mut world = World::new();
+        world.add_manager("m2", 2);
+        world.demote("m2");
+        world.run(Op::RemoveNode(RemoveNode {
+            node_id: "m2".into(),
+            force: true,
+            ban_expires_at: None,
+            is_failed_join,
+        }));
+        assert_eq!(exposure(&world.state).is_none(), is_failed_join);
+    }
+}
+
+#[test]
 fn the_operator_must_replace_an_external_ca() {
     let mut world = World::new();
     let mut cluster = Cluster::clone(world.state.cluster().unwrap());
-    cluster.root_ca.as_mut().unwrap().ca_key.clear();
+    let (root, external) = (
+        cluster.root_ca.as_mut().unwrap(),
+        waxseal_ca::RootAuthority::generate(NOW + time::Duration::days(1)),
+    );
+    root.ca_cert = external.unwrap().cert_pem().into();
+    root.ca_key.clear();
     let settings = cluster
         .spec
         .as_mut()

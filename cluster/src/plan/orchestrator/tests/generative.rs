@@ -243,6 +243,7 @@ fn happen(world: &mut World, event: &Event) {
                 node_id: format!("n{index}"),
                 force: true,
                 ban_expires_at: None,
+                is_failed_join: false,
             }));
         }
         Event::AddNode(index) => add_node(world, *index),

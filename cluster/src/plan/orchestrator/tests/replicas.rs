@@ -299,6 +299,7 @@ fn tasks_of_a_removed_node_move_and_their_records_are_removed() {
         node_id: "n1".to_owned(),
         force: true,
         ban_expires_at: None,
+        is_failed_join: false,
     }));
     world.run();
     assert_eq!(
