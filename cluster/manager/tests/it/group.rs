@@ -10,13 +10,16 @@ use std::{
 use tokio::sync::broadcast;
 use waxseal_ca::{CertificateExpiry, Clock, NodeCredentials, Role, test_util::ManualClock};
 use waxseal_cluster::{
-    ChangeRecord,
+    ChangeRecord, Refusal,
     objects::{
-        Certificate, IssuanceState, IssuanceStatus, NodeRole, RequestCertificate, command::Op,
+        Certificate, IssuanceState, IssuanceStatus, NodeRole, RequestCertificate, StoreCertificate,
+        command::Op,
     },
+    timestamp,
 };
 use waxseal_manager::{
-    JoinCluster, Leader, Manager, ManagerConfig, NewCluster, Start, StartError, component,
+    JoinCluster, Leader, Manager, ManagerConfig, NewCluster, ProposeError, Start, StartError,
+    component,
 };
 use waxseal_raft_store::DangerSimDisk;
 
@@ -161,6 +164,28 @@ impl Group {
         });
         let leader = self.sites[self.leader().await].manager();
         leader.propose(component("test"), op).await.unwrap();
+        // The node's next request would replace the record of a request that wasn't signed.
+        let identity = credentials.identity();
+        let op = Op::StoreCertificate(StoreCertificate {
+            node_id: node_id.into(),
+            certificate: Some(Certificate {
+                certificate: b"signed".into(),
+                serial: identity.serial.as_bytes().to_vec(),
+                not_before: Some(timestamp(identity.not_before)),
+                not_after: Some(timestamp(identity.not_after)),
+                status: Some(IssuanceStatus {
+                    state: IssuanceState::Issued.into(),
+                    err: String::new(),
+                }),
+                ..Certificate::default()
+            }),
+        });
+        // The leader may have signed the request itself.
+        let stored = leader.propose(component("test"), op).await;
+        assert!(matches!(
+            stored,
+            Ok(_) | Err(ProposeError::Refused(Refusal::Stale))
+        ));
         self.recorded.insert(node_id.into(), credentials);
     }
 
