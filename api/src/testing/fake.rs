@@ -7,18 +7,12 @@ use parking_lot::{Mutex, MutexGuard};
 use time::OffsetDateTime;
 use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
-use waxseal_api_types::takeover::{
-    CancelRequest, FinishRequest, Finished, Phase, RecoverRequest, RunRequest, TakeoverPlan,
-    TakeoverStatus,
-};
 use waxseal_async_impl::async_impl;
 use waxseal_autolock::UnlockKey;
 use waxseal_ca::{JoinToken, RootAuthority, rotation::UnsignedRoot};
 use waxseal_cluster::{
-    Applied, COMMAND_FORMAT, ChangeRecord, FEATURE_LEVEL, ImageReference, NETWORKS_LEVEL,
-    NewCluster, PlainCipher, State,
-    access::LocalRegistries,
-    feature_level_plugin, new_cluster, new_id,
+    Applied, COMMAND_FORMAT, ChangeRecord, FEATURE_LEVEL, NETWORKS_LEVEL, NewCluster, PlainCipher,
+    State, feature_level_plugin, new_cluster, new_id,
     objects::{
         self, Actor, Bootstrap, Command, CreateNode, StartNetworks, UpdateCluster, actor::Who,
         command::Op,
@@ -30,10 +24,9 @@ use waxseal_cluster::{
 use zeroize::Zeroizing;
 
 use crate::cluster::{
-    ClusterError, DaemonInfo, ImageDescription, InitRequest, JoinRequest, LocalNode,
-    LocalNodeState, LogLine, LogRequest, ManagerGroup, Membership, NodeControl, Registry,
-    RegistryCredentials, RegistryError, RestoreRequest, Restored, ShareProgress, StateReader,
-    Store, Takeover, Unlocked,
+    ClusterError, DaemonInfo, InitRequest, JoinRequest, LocalNode, LocalNodeState, LogLine,
+    LogRequest, ManagerGroup, Membership, NodeControl, RestoreRequest, Restored, ShareProgress,
+    StateReader, Store, Unlocked,
 };
 
 /// The time at which tests start: 2026-11-20T04:35:41Z.
@@ -727,88 +720,4 @@ impl Store for FakeCluster {
         let lines = self.lock().log.clone();
         Ok(stream::iter(lines.into_iter().map(Ok)).boxed())
     }
-}
-
-#[async_impl]
-impl Registry for FakeCluster {
-    async fn describe_image(
-        &self,
-        image: String,
-        _: RegistryCredentials,
-        local: LocalRegistries,
-    ) -> Result<ImageDescription, RegistryError> {
-        let registry = ImageReference::parse(&image).unwrap().registry();
-        self.check_address(registry.to_owned(), local).await?;
-        Err(RegistryError::NotFound(
-            "no registry is available".to_owned(),
-        ))
-    }
-
-    /// Only `localhost` has a local address.
-    async fn check_address(
-        &self,
-        registry: String,
-        local: LocalRegistries,
-    ) -> Result<(), RegistryError> {
-        match local {
-            LocalRegistries::Granted(granted)
-                if registry.starts_with("localhost") && !granted.contains(&registry) =>
-            {
-                Err(RegistryError::Denied(format!("{registry} is local")))
-            }
-            _ => Ok(()),
-        }
-    }
-
-    async fn log_in(&self, _: RegistryCredentials) -> Result<String, RegistryError> {
-        Err(RegistryError::NotFound(
-            "no registry is available".to_owned(),
-        ))
-    }
-}
-
-#[async_impl]
-impl Takeover for FakeCluster {
-    async fn status(&self) -> Result<TakeoverStatus, ClusterError> {
-        Ok(TakeoverStatus {
-            phase: Phase::None,
-            ..TakeoverStatus::default()
-        })
-    }
-
-    async fn check(&self) -> Result<TakeoverPlan, ClusterError> {
-        Err(no_engine())
-    }
-
-    async fn run(&self, _: RunRequest) -> Result<(), ClusterError> {
-        Err(no_engine())
-    }
-
-    async fn check_back(&self) -> Result<TakeoverPlan, ClusterError> {
-        Err(no_engine())
-    }
-
-    async fn back(&self, _: Actor) -> Result<(), ClusterError> {
-        Err(no_engine())
-    }
-
-    async fn cancel(&self, _: Actor, _: CancelRequest) -> Result<(), ClusterError> {
-        Err(no_engine())
-    }
-
-    async fn check_recover(&self, _: Vec<String>) -> Result<TakeoverPlan, ClusterError> {
-        Err(no_engine())
-    }
-
-    async fn recover(&self, _: Actor, _: RecoverRequest) -> Result<(), ClusterError> {
-        Err(no_engine())
-    }
-
-    async fn finish(&self, _: Actor, _: FinishRequest) -> Result<Finished, ClusterError> {
-        Err(no_engine())
-    }
-}
-
-fn no_engine() -> ClusterError {
-    ClusterError::Unavailable("no Docker Engine is available".to_owned())
 }

@@ -2,6 +2,7 @@
 
 mod described;
 mod fake;
+mod offline;
 mod replay;
 pub(crate) mod running;
 mod scenarios;

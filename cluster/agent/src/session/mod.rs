@@ -6,46 +6,36 @@
 //! aren't affected.
 
 mod adopt;
+mod end;
 mod held_values;
 mod logs;
 pub(crate) mod managers;
+mod messages;
 pub(crate) mod node_description;
 pub(crate) mod reports;
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use tokio::{sync::watch, time};
-use tonic::{Code, Request, Status, Streaming};
+use tonic::{Request, Streaming};
 use tracing::{debug, info, warn};
-use waxseal_ca::{Checkpoint, IssuerRules, PublicKeyDigest, Role, TrustBundle};
-use waxseal_cluster::objects::{Node, NodeDescription, NodeRole, NodeSpec};
+use waxseal_cluster::objects::NodeDescription;
 use waxseal_wire::{
-    DialError, ManagerChannel, Reason, Unreachable, announce_time,
-    assignments::{AssignedSet, AssignmentStream, SequenceError},
-    engine_text,
+    ManagerChannel, Reason, announce_time,
+    assignments::{AssignedSet, AssignmentStream},
     swarmkit::{AssignmentsRequest, HeartbeatRequest, SessionMessage, SessionRequest},
-    waxseal::HelloRequest,
 };
 
+pub(crate) use self::messages::is_stock;
+use self::{adopt::adopt_engines, end::SessionEnd, messages::follow_messages};
 use crate::{
-    backoff::SessionBackoff,
-    context::AgentContext,
-    floor,
-    node_certificate::{
-        certificate::call_with_timeout,
-        history::{Comparison, compare_over},
-        renew::{recorded_role, wants_renewal},
-    },
-    random::random,
-    session::{adopt::adopt_engines, managers::managers_from_peers},
-    status::SessionStatus,
-    task_identity::renew_identities,
-    tasks::variables::reject_unusable,
+    backoff::SessionBackoff, context::AgentContext, floor,
+    node_certificate::certificate::call_with_timeout, random::random, status::SessionStatus,
+    task_identity::renew_identities, tasks::variables::reject_unusable,
 };
 
 /// Timeout for the first message in a session.
 const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
-const ROOT_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Heartbeat interval to use if the manager doesn't specify one.
 const DEFAULT_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 /// Minimum heartbeat interval, which prevents a busy loop.
@@ -54,107 +44,6 @@ const MIN_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
 const REPORT_TIMEOUT: Duration = Duration::from_millis(200);
 /// How often to check the node description for changes.
 const DESCRIPTION_CHECK_INTERVAL: Duration = Duration::from_secs(20);
-
-const IGNORED_KEYS: &str = "network keys: this node has no Docker Engine, so it has no overlay networks; if tasks on this \
-     node need overlay networks, start the daemon with --engine";
-const IGNORED_ROLE: &str = "promotion to manager by a Docker Engine: this node remains a worker; Docker cannot \
-     demote it or renew its certificate; to undo the promotion, run `docker node rm --force` on a \
-     manager, run `docker swarm leave` on this node, and join again";
-const IGNORED_ISSUERS: &str =
-    "invalid certificate issuer rules: the previous rules still apply; upgrade the managers";
-const IGNORED_ROOT: &str = "a root certificate that this node's certificate does not chain to: check the root rotation \
-     on the managers";
-
-/// Maximum number of keys in an issuer list. This is more than a manager ever stores.
-const MAX_ISSUERS: usize = 256;
-
-/// The reason that a session ended.
-#[derive(Debug, thiserror::Error)]
-enum SessionEnd {
-    #[error("no manager addresses are known; add one with `waxseal manager peer HOST:2377`")]
-    NoManager,
-    #[error(transparent)]
-    Unreachable(#[from] DialError),
-    #[error("the manager did not respond within 5 s; see the manager's log")]
-    Silent,
-    #[error("{call}: {}{}", engine_text(.status), hint(.status))]
-    Call { call: &'static str, status: Status },
-    #[error("the manager closed {0}; see its log for the cause")]
-    Ended(&'static str),
-    #[error(transparent)]
-    Chain(#[from] SequenceError),
-    #[error("this node needs a certificate from the cluster's new root")]
-    MissedRoot,
-    /// The session must restart because the certificate, root, or node description changed.
-    #[error("{0}")]
-    Renewed(&'static str),
-}
-
-/// Returns generic advice to append, unless the manager's message already suggests a fix.
-fn hint(status: &Status) -> &'static str {
-    if status.message().contains("; ") {
-        ""
-    } else {
-        "; see the manager's log for details"
-    }
-}
-
-impl SessionEnd {
-    fn reason(&self) -> Option<Reason> {
-        match self {
-            SessionEnd::Call { status, .. } => Reason::of(status),
-            _ => None,
-        }
-    }
-
-    /// Returns true if the managers no longer accept this node as a member.
-    fn is_refusal(&self) -> bool {
-        match self {
-            SessionEnd::Unreachable(error) => {
-                matches!(error.cause, Unreachable::CertificateRefused { .. })
-            }
-            SessionEnd::Call { status, .. } => match self.reason() {
-                Some(reason) => reason.is_final(),
-                None => matches!(
-                    status.code(),
-                    Code::PermissionDenied | Code::Unauthenticated
-                ),
-            },
-            _ => false,
-        }
-    }
-
-    /// Returns true if either side rejected the other's certificate.
-    fn is_certificate_failure(&self) -> bool {
-        matches!(self, SessionEnd::Unreachable(error) if error.is_certificate_failure())
-    }
-
-    /// Returns true if the managers have recorded a different role for this node. They still accept
-    /// its current certificate for a renewal, which applies the new role.
-    fn is_role_change(&self) -> bool {
-        self.reason() == Some(Reason::RoleChanged)
-    }
-
-    /// Returns true if the manager's error message already suggests a fix.
-    fn has_advice(&self) -> bool {
-        matches!(self, SessionEnd::Call { status, .. } if hint(status).is_empty())
-    }
-
-    /// Returns true if another host has a session with this node's identity.
-    fn is_duplicate_session(&self) -> bool {
-        matches!(self, SessionEnd::Call { status, .. } if status.code() == Code::AlreadyExists)
-    }
-
-    /// Returns true if this node rejected a manager that the cluster may no longer trust.
-    fn is_distrust(&self) -> bool {
-        matches!(self, SessionEnd::Unreachable(it) if matches!(it.cause, Unreachable::Distrusted(_)))
-    }
-
-    /// Returns true if a verified manager reported that this node was removed.
-    fn is_removal(&self) -> bool {
-        self.reason() == Some(Reason::Removed)
-    }
-}
 
 /// Maintains a session with one of the managers. Never returns.
 pub(crate) async fn hold_sessions(
@@ -408,253 +297,6 @@ impl SessionLoop {
     }
 }
 
-/// Handles session messages about this node, the managers, and the root.
-async fn follow_messages(
-    context: &AgentContext,
-    channel: &ManagerChannel,
-    first: SessionMessage,
-    mut messages: Streaming<SessionMessage>,
-    announce: &watch::Sender<floor::Announced>,
-) -> Result<Infallible, SessionEnd> {
-    let mut message = first;
-    loop {
-        follow_message(context, channel, &mut message).await;
-        let received = loop {
-            follow_trust(context, channel, &message).await?;
-            announce.send_replace((&message).into());
-            let is_ignored = message.checkpoint.is_none()
-                && context.status.borrow().ignored.contains(&IGNORED_ROOT);
-            if is_ignored
-                || message.root_ca.is_empty()
-                || message.root_ca == context.tls.trust().pem()
-            {
-                break messages.message().await;
-            }
-            // The root couldn't be saved, and the manager won't send it again.
-            if let Ok(received) = time::timeout(ROOT_RETRY_INTERVAL, messages.message()).await {
-                break received;
-            }
-        };
-        message = match received {
-            Ok(Some(message)) => message,
-            Ok(None) => return Err(SessionEnd::Ended("the session")),
-            Err(status) => {
-                return Err(SessionEnd::Call {
-                    call: "Session",
-                    status,
-                });
-            }
-        };
-    }
-}
-
-async fn follow_message(
-    context: &AgentContext,
-    channel: &ManagerChannel,
-    message: &mut SessionMessage,
-) {
-    let is_used = context.containers.follow(message);
-    set_ignored(context, IGNORED_KEYS, !is_used);
-    follow_issuers(context, message).await;
-    if let Some(node) = message.node.take() {
-        follow_role(context, channel, &node).await;
-        follow_node(context, node);
-    }
-    let managers = managers_from_peers(&message.managers);
-    // Ignore an empty list, which would leave this node unable to reconnect.
-    if !managers.is_empty() && context.status.borrow().managers != managers {
-        context.set_managers(managers).await;
-    }
-}
-
-/// Applies the root and the checkpoint in a message.
-async fn follow_trust(
-    context: &AgentContext,
-    channel: &ManagerChannel,
-    message: &SessionMessage,
-) -> Result<(), SessionEnd> {
-    let is_trusted = || message.root_ca == context.tls.trust().pem();
-    let followed = if message.root_ca.is_empty() || is_trusted() {
-        set_ignored(context, IGNORED_ROOT, false);
-        Ok(())
-    } else {
-        let followed = follow_root(context, &message.root_ca).await;
-        follow_issuers(context, message).await;
-        followed
-    };
-    match message
-        .checkpoint
-        .clone()
-        .filter(|_| !message.root_ca.is_empty())
-    {
-        // The leader's checkpoint can be older than this node's, such as after a restore. If this
-        // node has a floor, only the floor decides which managers it trusts.
-        Some(link) if is_trusted() => {
-            let checkpoint = Checkpoint::from(&link);
-            if let Err(error) = context.store.save_checkpoint(&checkpoint).await {
-                warn!(%error, "failed to save this node's position in the trust history");
-                context.unsaved.notify_one();
-            }
-            context.tls.set_checkpoint(checkpoint);
-        }
-        Some(_) => follow_history(context, channel).await?,
-        None => {}
-    }
-    followed
-}
-
-/// Switches to a root that this node's certificate doesn't chain to, if the trust history confirms
-/// it. The node then rejoins to get a certificate from that root.
-async fn follow_history(
-    context: &AgentContext,
-    channel: &ManagerChannel,
-) -> Result<(), SessionEnd> {
-    let cluster_id = context.cluster_id().unwrap_or_default();
-    let Comparison::Current(update) = compare_over(&context.tls, &cluster_id, channel).await else {
-        return Ok(());
-    };
-    if let Err(error) = update.adopt(context).await {
-        warn!(%error, "failed to save the cluster's new root certificate, keeping the old root");
-        return Ok(());
-    }
-    context.rejoin_needed.notify_one();
-    Err(SessionEnd::MissedRoot)
-}
-
-/// Applies the issuer rules from the manager. They stay in effect until a manager sends new rules,
-/// so missing or invalid rules change nothing. Stock managers send none. A manager also gets rules
-/// from its cluster state, so it applies these only if the trust history shows that they're
-/// current.
-async fn follow_issuers(context: &AgentContext, message: &SessionMessage) {
-    let rules = parse_issuer_rules(message);
-    if let Err(InvalidRules) = rules
-        && !context.status.borrow().ignored.contains(&IGNORED_ISSUERS)
-    {
-        warn!("the manager sent invalid certificate issuer rules");
-    }
-    set_ignored(context, IGNORED_ISSUERS, rules.is_err());
-    let Ok(Some(mut rules)) = rules else {
-        return;
-    };
-    let trust = context.tls.trust();
-    if rules.only.is_none() && !message.root_ca.is_empty() && message.root_ca != trust.pem() {
-        // The old root needs its allowlist for as long as this node trusts that root.
-        rules.only.clone_from(&context.tls.issuer_rules().only);
-    }
-    // Use the rules even if they can't be saved.
-    if let Err(error) = context.store.save_issuers(&rules, &trust).await {
-        warn!(%error, "failed to save the certificate issuer rules");
-        context.unsaved.notify_one();
-    }
-    let role = context.tls.identity().map(|identity| identity.role);
-    let held = context.tls.checkpoint().map_or(0, |it| it.number);
-    let is_current = message
-        .checkpoint
-        .as_ref()
-        .is_some_and(|it| it.number >= held);
-    if (role == Some(Role::Worker) || is_current) && *context.tls.issuer_rules() != rules {
-        context.tls.set_issuer_rules(rules);
-    }
-}
-
-/// An issuer list has an invalid key or too many keys.
-#[derive(Debug, PartialEq)]
-struct InvalidRules;
-
-/// Returns the issuer rules in a message, or `None` if it has none.
-fn parse_issuer_rules(message: &SessionMessage) -> Result<Option<IssuerRules>, InvalidRules> {
-    if !message.issuer_rules {
-        return Ok(None);
-    }
-    let only = parse_issuer_keys(&message.issuers)?;
-    Ok(Some(IssuerRules {
-        only: (!only.is_empty()).then_some(only),
-        refused: parse_issuer_keys(&message.refused_issuers)?,
-    }))
-}
-
-fn parse_issuer_keys(keys: &[Vec<u8>]) -> Result<Vec<PublicKeyDigest>, InvalidRules> {
-    if keys.len() > MAX_ISSUERS {
-        return Err(InvalidRules);
-    }
-    let key = |bytes: &Vec<u8>| <[u8; 32]>::try_from(bytes.as_slice()).map_err(|_| InvalidRules);
-    let keys = keys.iter().map(key);
-    keys.map(|key| key.map(PublicKeyDigest::from_bytes))
-        .collect()
-}
-
-/// Requests a renewal if the role in the node's record differs from its certificate. Promotions in
-/// a stock swarm are ignored because Waxseal doesn't support swarmkit's Raft protocol.
-async fn follow_role(context: &AgentContext, channel: &ManagerChannel, node: &Node) {
-    let Some(identity) = context.tls.identity() else {
-        return;
-    };
-    let recorded = recorded_role(node);
-    let desired = node.spec.as_ref().map(NodeSpec::desired_role);
-    let promoted = recorded == Role::Manager || desired == Some(NodeRole::Manager);
-    let refused = promoted && identity.role == Role::Worker && is_stock(channel).await;
-    set_ignored(context, IGNORED_ROLE, refused);
-    if recorded != identity.role && !refused {
-        info!(role = recorded.ou(), "this node's role has changed");
-        context.renew.notify_one();
-    }
-}
-
-/// Returns true for a stock manager, which doesn't implement Waxseal's `Hello`.
-pub(crate) async fn is_stock(channel: &ManagerChannel) -> bool {
-    let mut hello = channel.hello();
-    let answer = call_with_timeout(HelloRequest::default(), |request| hello.greet(request)).await;
-    matches!(answer, Err(status) if status.code() == Code::Unimplemented)
-}
-
-fn follow_node(context: &AgentContext, node: Node) {
-    if wants_renewal(&node, context.newest_csr().as_deref()) {
-        context.renew.notify_one();
-    }
-    context
-        .status
-        .send_modify(|status| status.node = Some(Arc::new(node)));
-}
-
-/// Switches to a new trust bundle if this node's certificate chains to it.
-async fn follow_root(context: &AgentContext, pem: &[u8]) -> Result<(), SessionEnd> {
-    let trust = match TrustBundle::from_pem(pem, context.now()) {
-        Ok(trust) => trust,
-        Err(error) => {
-            warn!(%error, "the manager sent a root certificate that cannot be used");
-            set_ignored(context, IGNORED_ROOT, true);
-            return Ok(());
-        }
-    };
-    if let Err(error) = context.check_own_certificate(&trust) {
-        warn!(%error, "the manager sent a root certificate that this node's certificate does not chain to");
-        set_ignored(context, IGNORED_ROOT, true);
-        return Ok(());
-    }
-    set_ignored(context, IGNORED_ROOT, false);
-    if let Err(error) = context.store.save_trust(&trust).await {
-        warn!(%error, "failed to save the cluster's new root certificate, keeping the old root");
-        return Ok(());
-    }
-    info!(digest = %trust.digest(), "the cluster's root certificate changed");
-    context.tls.swap_trust(Arc::new(trust));
-    Err(SessionEnd::Renewed(
-        "the cluster's root certificate changed",
-    ))
-}
-
-fn set_ignored(context: &AgentContext, what: &'static str, ignored: bool) {
-    context.status.send_if_modified(|status| {
-        let noted = status.ignored.contains(&what);
-        if ignored && !noted {
-            status.ignored.push(what);
-        } else if !ignored && noted {
-            status.ignored.retain(|other| *other != what);
-        }
-        ignored != noted
-    });
-}
-
 /// Sends a heartbeat immediately, then at the interval specified in each response. A change in
 /// the containers' problems causes an extra heartbeat.
 async fn send_heartbeats(
@@ -751,60 +393,5 @@ async fn description_changes(context: &AgentContext, sent: &NodeDescription) {
             Ok(()) = declared.changed() => {}
             () = time::sleep(DESCRIPTION_CHECK_INTERVAL) => {}
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_unknown_node_is_told_to_join_again_and_keeps_its_tasks() {
-        let end = |status| SessionEnd::Call {
-            call: "Session",
-            status,
-        };
-        let unknown = end(waxseal_wire::unknown_node_status(&"n".repeat(25)));
-        assert!(unknown.is_refusal() && !unknown.is_removal());
-        assert!(unknown.to_string().ends_with("then join it again"));
-        // A Docker manager responds this way when only the session has ended.
-        assert!(!end(Status::not_found("node not registered")).is_refusal());
-    }
-
-    #[test]
-    fn issuer_rules_are_all_valid_or_ignored() {
-        let key = |byte: u8| vec![byte; 32];
-        let digest = |byte: u8| PublicKeyDigest::from_bytes([byte; 32]);
-        let message = |issuers: &[Vec<u8>], refused: &[Vec<u8>]| SessionMessage {
-            issuers: issuers.to_vec(),
-            refused_issuers: refused.to_vec(),
-            issuer_rules: true,
-            ..SessionMessage::default()
-        };
-        for lists in [
-            message(&[key(1), vec![1; 31]], &[]),
-            message(&[key(1)], &[vec![]]),
-            message(&[], &[vec![2; 33]]),
-            message(&vec![key(1); MAX_ISSUERS + 1], &[]),
-        ] {
-            assert_eq!(parse_issuer_rules(&lists), Err(InvalidRules));
-        }
-        // Without the `issuer_rules` flag, the lists are ignored. That isn't the same as accepting
-        // all issuers.
-        let silent = SessionMessage {
-            issuer_rules: false,
-            ..message(&[key(1)], &[])
-        };
-        assert_eq!(parse_issuer_rules(&silent), Ok(None));
-        let open = parse_issuer_rules(&message(&[], &[]));
-        assert_eq!(open, Ok(Some(IssuerRules::default())));
-        let rules = IssuerRules {
-            only: Some(vec![digest(1)]),
-            refused: vec![digest(2)],
-        };
-        assert_eq!(
-            parse_issuer_rules(&message(&[key(1)], &[key(2)])),
-            Ok(Some(rules))
-        );
     }
 }

@@ -1,0 +1,110 @@
+//! The reasons that a session ends, and what each one means for this node.
+
+use tonic::{Code, Status};
+use waxseal_wire::{DialError, Reason, Unreachable, assignments::SequenceError, engine_text};
+
+/// The reason that a session ended.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum SessionEnd {
+    #[error("no manager addresses are known; add one with `waxseal manager peer HOST:2377`")]
+    NoManager,
+    #[error(transparent)]
+    Unreachable(#[from] DialError),
+    #[error("the manager did not respond within 5 s; see the manager's log")]
+    Silent,
+    #[error("{call}: {}{}", engine_text(.status), hint(.status))]
+    Call { call: &'static str, status: Status },
+    #[error("the manager closed {0}; see its log for the cause")]
+    Ended(&'static str),
+    #[error(transparent)]
+    Chain(#[from] SequenceError),
+    #[error("this node needs a certificate from the cluster's new root")]
+    MissedRoot,
+    /// The session must restart because the certificate, root, or node description changed.
+    #[error("{0}")]
+    Renewed(&'static str),
+}
+
+/// Returns generic advice to append, unless the manager's message already suggests a fix.
+fn hint(status: &Status) -> &'static str {
+    if status.message().contains("; ") {
+        ""
+    } else {
+        "; see the manager's log for details"
+    }
+}
+
+impl SessionEnd {
+    pub(super) fn reason(&self) -> Option<Reason> {
+        match self {
+            SessionEnd::Call { status, .. } => Reason::of(status),
+            _ => None,
+        }
+    }
+
+    /// Returns true if the managers no longer accept this node as a member.
+    pub(super) fn is_refusal(&self) -> bool {
+        match self {
+            SessionEnd::Unreachable(error) => {
+                matches!(error.cause, Unreachable::CertificateRefused { .. })
+            }
+            SessionEnd::Call { status, .. } => match self.reason() {
+                Some(reason) => reason.is_final(),
+                None => matches!(
+                    status.code(),
+                    Code::PermissionDenied | Code::Unauthenticated
+                ),
+            },
+            _ => false,
+        }
+    }
+
+    /// Returns true if either side rejected the other's certificate.
+    pub(super) fn is_certificate_failure(&self) -> bool {
+        matches!(self, SessionEnd::Unreachable(error) if error.is_certificate_failure())
+    }
+
+    /// Returns true if the managers have recorded a different role for this node. They still accept
+    /// its current certificate for a renewal, which applies the new role.
+    pub(super) fn is_role_change(&self) -> bool {
+        self.reason() == Some(Reason::RoleChanged)
+    }
+
+    /// Returns true if the manager's error message already suggests a fix.
+    pub(super) fn has_advice(&self) -> bool {
+        matches!(self, SessionEnd::Call { status, .. } if hint(status).is_empty())
+    }
+
+    /// Returns true if another host has a session with this node's identity.
+    pub(super) fn is_duplicate_session(&self) -> bool {
+        matches!(self, SessionEnd::Call { status, .. } if status.code() == Code::AlreadyExists)
+    }
+
+    /// Returns true if this node rejected a manager that the cluster may no longer trust.
+    pub(super) fn is_distrust(&self) -> bool {
+        matches!(self, SessionEnd::Unreachable(it) if matches!(it.cause, Unreachable::Distrusted(_)))
+    }
+
+    /// Returns true if a verified manager reported that this node was removed.
+    pub(super) fn is_removal(&self) -> bool {
+        self.reason() == Some(Reason::Removed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unknown_node_is_told_to_join_again_and_keeps_its_tasks() {
+        let end = |status| SessionEnd::Call {
+            call: "Session",
+            status,
+        };
+        let unknown = end(waxseal_wire::unknown_node_status(&"n".repeat(25)));
+        assert!(unknown.is_refusal() && !unknown.is_removal());
+        assert!(unknown.to_string().ends_with("then join it again"));
+        // A Docker manager responds this way when only the session has ended.
+        assert!(!end(Status::not_found("node not registered")).is_refusal());
+    }
+}
