@@ -17,7 +17,7 @@ use tokio::{
 use waxseal_ca::{ChainError, Clock, LiveTls, Purpose, TrustBundle, chain_from_pem, verify_chain};
 use waxseal_cluster::objects::{NodeDescription, NodeReport, StatePosition};
 use waxseal_engine::Gate;
-use waxseal_wire::{Credentials, DialError, ManagerChannel, Unreachable, assignments::AssignedSet};
+use waxseal_wire::{DialError, ManagerChannel, Unreachable, assignments::AssignedSet};
 
 use crate::{
     floor,
@@ -248,10 +248,7 @@ impl AgentContext {
         is_another: bool,
     ) -> Result<ManagerChannel, DialError> {
         let address = &manager.address;
-        let dialling = async {
-            let channel = ManagerChannel::dial(address, Credentials::Member(&self.tls)).await?;
-            Ok((floor::verify_manager(&self.tls, &channel).await?, channel))
-        };
+        let dialling = floor::dial_verified(&self.tls, address, &self.tls);
         let dialled = if is_another {
             match timer::timeout(FAILOVER_TIMEOUT, dialling).await {
                 Ok(dialled) => dialled,
@@ -263,7 +260,7 @@ impl AgentContext {
         } else {
             dialling.await
         };
-        let (verified, channel) =
+        let (channel, verified) =
             dialled.inspect_err(|_| self.recent_failures().failed(address))?;
         if let Some(verified) = verified {
             floor::raise(self, &verified).await;

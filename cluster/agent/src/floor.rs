@@ -1,7 +1,7 @@
 //! Checks that a manager is still trusted, and keeps this node's floor in the trust history
 //! current. See [`waxseal_cluster::trust::floor`].
 
-use std::{convert::Infallible, future::pending, time::Duration};
+use std::{convert::Infallible, future::pending, sync::Arc, time::Duration};
 
 use tokio::{sync::watch, time::sleep};
 use tracing::{info, warn};
@@ -11,19 +11,31 @@ use waxseal_cluster::trust::{
     floor,
     history::VerifiedTrust,
 };
-use waxseal_wire::{DialError, ManagerChannel, Unreachable, swarmkit::SessionMessage};
+use waxseal_wire::{Credentials, DialError, ManagerChannel, Unreachable, swarmkit::SessionMessage};
 
 use crate::{context::AgentContext, node_certificate::history::fetch_history};
 
 /// Delay before asking again for a link that a follower hasn't applied yet.
 const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 
-/// Checks a new connection before this node sends anything else over it. Returns the summary that
-/// vouches for the manager, or `None` if this node needs none.
+/// Connects to a manager with the settings in `handshake`, and checks it against the floor in
+/// `held` before this node sends anything else. Also returns the summary that vouches for the
+/// manager, or `None` if this node needs none.
 ///
 /// # Errors
-/// Returns [`Unreachable::Distrusted`] if the manager can't prove that it is still trusted.
-pub async fn verify_manager(
+/// Returns [`Unreachable::Distrusted`] if the manager can't prove that it is still trusted, or
+/// another [`DialError`] if the connection fails.
+pub async fn dial_verified(
+    held: &LiveTls,
+    address: &str,
+    handshake: &Arc<LiveTls>,
+) -> Result<(ManagerChannel, Option<VerifiedTrust>), DialError> {
+    let channel = ManagerChannel::dial(address, Credentials::Member(handshake)).await?;
+    let verified = verify_manager(held, &channel).await?;
+    Ok((channel, verified))
+}
+
+async fn verify_manager(
     tls: &LiveTls,
     channel: &ManagerChannel,
 ) -> Result<Option<VerifiedTrust>, DialError> {

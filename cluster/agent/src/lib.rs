@@ -21,11 +21,13 @@ mod tasks;
 
 pub use agent::{Agent, KnownManagers, Renewals, StartError};
 pub use context::AgentConfig;
-pub use floor::verify_manager;
+pub use floor::dial_verified;
 pub use node_certificate::certificate::CertificateError;
 pub use node_certificate::history::fetch_managers;
 pub use node_certificate::join::{JoinError, JoinRequest, Joined, join};
-pub use node_certificate::rejoin::{ConnectError, connect_without_certificate, issuer_rules_for};
+pub use node_certificate::rejoin::{
+    ConnectError, connect_with_certificate, connect_without_certificate,
+};
 pub use node_certificate::token_rejoin::Rejoins;
 pub use node_certificate::withdraw::Withdrawal;
 pub use session::managers::ManagerAddress;

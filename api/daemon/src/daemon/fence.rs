@@ -180,11 +180,11 @@ impl Fencing {
             // Try all managers concurrently. Waiting for a dead host would let the task list expire
             // on the leader.
             let (context, call) = (&daemon.context, &call);
-            let (clock, tls) = (&context.clock, &context.locked_tls().ok()?);
+            let tls = &context.locked_tls().ok()?;
             let calls = node.other_managers().into_iter().map(|address| {
                 Box::pin(async move {
                     let channel =
-                        connect_without_certificate(tls, clock, &node.cluster_id, &address).await;
+                        connect_without_certificate(tls, &node.cluster_id, &address).await;
                     call(channel.map_err(drop)?).await
                 })
             });

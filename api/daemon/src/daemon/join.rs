@@ -8,7 +8,7 @@ use waxseal_agent::{JoinError, Joined, Withdrawal};
 use waxseal_api::{ClusterError, JoinRequest};
 use waxseal_api_types::ErrorReason;
 use waxseal_autolock::{KeyFile, KeyFileHeader, LocalNodeEvent, UnlockState};
-use waxseal_ca::{NodeCredentials, Role, TrustBundle};
+use waxseal_ca::{LiveTls, NodeCredentials, Role, TrustBundle};
 use waxseal_cluster::chain_text;
 
 use crate::{
@@ -249,15 +249,9 @@ impl WrittenJoin {
             addresses.record(&mut node_file);
             node_file.advertise_local = is_local(&addresses.advertise);
             let remotes: Vec<_> = managers.into_iter().map(|known| known.address).collect();
-            unlock = fetch_unlock_key(
-                &remotes,
-                &trust,
-                Default::default(),
-                &credentials,
-                &context.clock,
-            )
-            .await
-            .map_err(internal)?;
+            let tls = LiveTls::new(Arc::clone(&trust), None, Arc::clone(&context.clock));
+            let fetched = fetch_unlock_key(&remotes, &tls, &trust, &credentials).await;
+            unlock = fetched.map_err(internal)?;
             raft = Some(new_raft_keys().map_err(internal)?);
         }
         let header = KeyFileHeader {

@@ -4,7 +4,7 @@
 use std::{io, net::IpAddr, sync::Arc};
 
 use futures::future::BoxFuture;
-use waxseal_agent::{IdentityStore, ManagerAddress, issuer_rules_for};
+use waxseal_agent::{IdentityStore, ManagerAddress};
 use waxseal_ca::{Checkpoint, IssuerRules, NodeCredentials, Role, TrustBundle, TrustFloor};
 use waxseal_cluster::chain_text;
 
@@ -35,9 +35,7 @@ impl LocalManager {
         };
         let addresses =
             manager_addresses(&self.context, listen_asked, &file.advertise_asked, &remotes)?;
-        let rules = issuer_rules_for(&self.tls, trust);
-        let unlock =
-            fetch_unlock_key(&remotes, trust, rules, credentials, &self.context.clock).await?;
+        let unlock = fetch_unlock_key(&remotes, &self.tls, trust, credentials).await?;
         let raft = new_raft_keys()?;
         // 2. Remove the files of an earlier membership.
         self.context.clear_raft_dir()?;

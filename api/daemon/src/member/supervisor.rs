@@ -8,12 +8,12 @@ use std::{
 
 use tokio::sync::watch;
 use tonic::Code;
-use waxseal_agent::verify_manager;
+use waxseal_agent::dial_verified;
 use waxseal_ca::LiveTls;
 use waxseal_cluster::{Backoff, chain_text};
 use waxseal_manager::{Leader, Manager};
 use waxseal_wire::{
-    Credentials, ManagerChannel, engine_text,
+    engine_text,
     waxseal::{MembersRequest, ReadIndexRequest},
 };
 
@@ -190,12 +190,9 @@ async fn query_membership_status(
     raft_id: u64,
     incarnation: u64,
 ) -> Result<RaftMembershipStatus, String> {
-    let channel = ManagerChannel::dial(manager, Credentials::Member(tls))
-        .await
-        .map_err(|error| error.to_string())?;
     // The response can make this manager discard its log.
-    let verified = verify_manager(tls, &channel).await;
-    verified.map_err(|error| error.to_string())?;
+    let dialed = dial_verified(tls, manager, tls).await;
+    let (channel, _) = dialed.map_err(|error| error.to_string())?;
     let mut control = channel.control();
     let members = control.members(MembersRequest {}).await;
     let members = members.map_err(|status| engine_text(&status))?.into_inner();

@@ -2,10 +2,11 @@
 
 use std::{sync::Arc, time::Duration};
 
+use waxseal_agent::connect_with_certificate;
 use waxseal_autolock::{ParseUnlockKeyError, UnlockKey, UnlockState};
-use waxseal_ca::{Clock, IssuerRules, LiveTls, NodeCredentials, TrustBundle};
+use waxseal_ca::{LiveTls, NodeCredentials, TrustBundle};
 use waxseal_cluster::{State, Wiped};
-use waxseal_wire::{Credentials, ManagerChannel, engine_text, waxseal::UnlockKeyRequest};
+use waxseal_wire::{ManagerChannel, engine_text, waxseal::UnlockKeyRequest};
 
 /// Number of attempts to fetch the unlock key, since a leader change may be in progress.
 const MAX_ROUNDS: u32 = 5;
@@ -32,28 +33,25 @@ pub(crate) enum FetchKeyError {
 }
 
 /// Fetches the unlock key from the managers, using a manager certificate that isn't saved yet.
+/// `tls` is left unchanged, because the node must not adopt that certificate until its keys are on
+/// disk.
 pub(crate) async fn fetch_unlock_key(
     managers: &[String],
+    tls: &LiveTls,
     trust: &Arc<TrustBundle>,
-    rules: IssuerRules,
     credentials: &Arc<NodeCredentials>,
-    clock: &Arc<dyn Clock>,
 ) -> Result<UnlockState, FetchKeyError> {
-    // Use a separate `LiveTls`, because the node must not adopt this certificate until its keys are
-    // on disk.
-    let tls = LiveTls::new(
-        Arc::clone(trust),
-        Some(Arc::clone(credentials)),
-        Arc::clone(clock),
-    );
-    tls.set_issuer_rules(rules);
     let mut last = "no managers are known".to_owned();
     for round in 0..MAX_ROUNDS {
         if round > 0 {
             tokio::time::sleep(ROUND_INTERVAL).await;
         }
         for manager in managers {
-            match ask(manager, &tls).await {
+            let asked = match connect_with_certificate(tls, trust, credentials, manager).await {
+                Ok(channel) => ask(manager, &channel).await,
+                Err(error) => Err(error.to_string()),
+            };
+            match asked {
                 Ok((key, epoch)) => {
                     return unlock_state(&key, epoch).map_err(|_| FetchKeyError::Malformed);
                 }
@@ -68,10 +66,7 @@ pub(crate) async fn fetch_unlock_key(
 }
 
 /// Requests the key and its epoch from one manager. The key is empty while autolock is off.
-async fn ask(manager: &str, tls: &Arc<LiveTls>) -> Result<(Wiped, u64), String> {
-    let channel = ManagerChannel::dial(manager, Credentials::Member(tls))
-        .await
-        .map_err(|error| error.to_string())?;
+async fn ask(manager: &str, channel: &ManagerChannel) -> Result<(Wiped, u64), String> {
     let mut control = channel.control();
     let asking = control.unlock_key(UnlockKeyRequest {});
     let record = match tokio::time::timeout(CALL_TIMEOUT, asking).await {

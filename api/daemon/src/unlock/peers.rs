@@ -119,8 +119,7 @@ impl DaemonContext {
     /// Verifies and saves a manager's address while this manager is locked.
     pub(crate) async fn add_locked_peer(&self, addr: &str) -> Result<(), PeersError> {
         let (tls, node) = (self.locked_tls()?, self.node_file()?);
-        let channel =
-            connect_without_certificate(&tls, &self.clock, &node.cluster_id, addr).await?;
+        let channel = connect_without_certificate(&tls, &node.cluster_id, addr).await?;
         let manager = channel
             .server()
             .map(|it| ManagerAddress::new(&it.node_id, addr));
@@ -156,8 +155,7 @@ impl DaemonContext {
         manager: &str,
         key: &NodeKey,
     ) -> Result<UnlockKey, PeersError> {
-        let channel =
-            connect_without_certificate(tls, &self.clock, &node.cluster_id, manager).await?;
+        let channel = connect_without_certificate(tls, &node.cluster_id, manager).await?;
         let refused = |text: &str| PeersError::Refused(peer_text(text));
         let binding = channel.binding();
         let binding = binding.ok_or_else(|| refused("the peer does not support TLS 1.3"))?;

@@ -5,7 +5,7 @@ use std::{cmp::Ordering, convert::Infallible, io, sync::Arc, time::Duration};
 
 use tracing::{debug, info};
 use waxseal_ca::{
-    Checkpoint, Clock, LiveTls, ManagerKeys, NodeIdentity, PublicKeyDigest, TrustBundle,
+    Checkpoint, LiveTls, ManagerKeys, NodeCredentials, NodeIdentity, PublicKeyDigest, TrustBundle,
 };
 use waxseal_cluster::trust::history::{self, VerifiedTrust};
 use waxseal_wire::{Credentials, DialError, ManagerChannel, waxseal::HistoryRequest};
@@ -198,16 +198,21 @@ impl Update {
         Ok(has_new_root || has_new_rules)
     }
 
-    /// Connects to a manager without a client certificate, even if the cluster's CA has expired.
+    /// Connects to a manager that this update vouches for, even if the cluster's CA has expired.
     pub(crate) async fn dial(
         self: Arc<Self>,
+        held: &LiveTls,
         address: &str,
-        clock: &Arc<dyn Clock>,
+        credentials: Option<Arc<NodeCredentials>>,
     ) -> Result<ManagerChannel, DialError> {
-        let tls = LiveTls::new(Arc::clone(&self.trust), None, Arc::clone(clock));
+        let tls = LiveTls::new(
+            Arc::clone(&self.trust),
+            credentials,
+            Arc::clone(held.clock()),
+        );
         tls.set_issuer_rules(self.verified.rules.clone());
         tls.set_manager_keys(Arc::<Self>::downgrade(&self));
-        ManagerChannel::dial(address, Credentials::Member(&tls)).await
+        Ok(floor::dial_verified(held, address, &tls).await?.0)
     }
 
     fn managers(&self) -> Vec<ManagerAddress> {

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use tracing::{debug, info};
 use waxseal_ca::{
-    Clock, IssuerRules, KeyError, LiveTls, NodeCredentials, TrustBundle,
+    IssuerRules, KeyError, LiveTls, NodeCredentials, TrustBundle,
     reclaim::ReclaimStatement,
     root_path::{RootPathError, follow_root_path},
 };
@@ -26,7 +26,7 @@ use waxseal_wire::{
 
 use crate::{
     context::AgentContext,
-    floor::verify_manager,
+    floor::dial_verified,
     node_certificate::certificate::{
         CertificateError, IssuedChain, PreparedRequest, call_with_timeout,
     },
@@ -172,20 +172,6 @@ pub(crate) async fn rejoin_through_any(
     }
 }
 
-/// The state needed to verify managers. The node doesn't need a certificate of its own.
-#[derive(Clone, Copy)]
-pub(crate) struct Verifier<'a> {
-    pub(crate) tls: &'a LiveTls,
-    pub(crate) clock: &'a Arc<dyn Clock>,
-}
-
-impl Verifier<'_> {
-    fn from_context(context: &AgentContext) -> Verifier<'_> {
-        let AgentContext { tls, clock, .. } = context;
-        Verifier { tls, clock }
-    }
-}
-
 /// An error from connecting to one of the cluster's managers.
 #[derive(Debug, thiserror::Error)]
 #[error(transparent)]
@@ -197,7 +183,6 @@ pub struct ConnectError(RejoinError);
 /// Returns a [`ConnectError`] that describes what responded instead, or why nothing did.
 pub fn connect_without_certificate<'a>(
     tls: &'a LiveTls,
-    clock: &'a Arc<dyn Clock>,
     cluster_id: &'a str,
     manager: &'a str,
 ) -> BoxFuture<'a, Result<ManagerChannel, ConnectError>> {
@@ -205,13 +190,11 @@ pub fn connect_without_certificate<'a>(
         let compared = compare(tls, cluster_id, manager).await;
         let unreachable = |error: DialError| ConnectError(error.into());
         let channel = if let Comparison::Current(update) = compared.map_err(unreachable)? {
-            let dialed = Arc::new(*update).dial(manager, clock).await;
-            let channel = dialed.map_err(unreachable)?;
-            verify_manager(tls, &channel).await.map_err(unreachable)?;
-            channel
+            let dialed = Arc::new(*update).dial(tls, manager, None).await;
+            dialed.map_err(unreachable)?
         } else {
             let manager = ManagerAddress::from_address(manager);
-            let connected = connect_verified(Verifier { tls, clock }, &manager).await;
+            let connected = connect_verified(tls, &manager).await;
             connected.map_err(ConnectError)?.0
         };
         check_cluster(Some(cluster_id), &channel).map_err(ConnectError)?;
@@ -219,18 +202,37 @@ pub fn connect_without_certificate<'a>(
     })
 }
 
+/// Connects to a manager, using a client certificate that this node hasn't adopted yet. That
+/// certificate chains to `trust`. A node has no session while its role changes, so this uses the
+/// manager's trust history in case the CA has changed in the meantime.
+///
+/// # Errors
+/// Returns a [`DialError`] if the manager is unreachable or isn't trusted.
+pub async fn connect_with_certificate(
+    tls: &LiveTls,
+    trust: &Arc<TrustBundle>,
+    credentials: &Arc<NodeCredentials>,
+    manager: &str,
+) -> Result<ManagerChannel, DialError> {
+    let own = Some(Arc::clone(credentials));
+    match compare(tls, &credentials.identity().cluster_id, manager).await? {
+        Comparison::Current(update) => Arc::new(*update).dial(tls, manager, own).await,
+        _ => dial(tls, manager, trust, own).await,
+    }
+}
+
 /// Connects to a manager without using this node's certificate. The manager must verify against the
 /// trust bundle, or against a newer root that is linked to it by cross-signed certificates.
 async fn connect_verified(
-    verifier: Verifier<'_>,
+    tls: &LiveTls,
     manager: &ManagerAddress,
 ) -> Result<(ManagerChannel, Arc<TrustBundle>), RejoinError> {
-    let held = verifier.tls.trust();
-    match dial(verifier, manager, &held).await {
+    let held = tls.trust();
+    match dial(tls, &manager.address, &held, None).await {
         Ok(channel) => Ok((channel, held)),
         Err(error) if matches!(error.cause, Unreachable::UnknownIssuer) => {
-            let trust = fetch_trust(verifier, manager).await?;
-            Ok((dial(verifier, manager, &trust).await?, trust))
+            let trust = fetch_trust(tls, manager).await?;
+            Ok((dial(tls, &manager.address, &trust, None).await?, trust))
         }
         Err(error) => Err(error.into()),
     }
@@ -249,12 +251,13 @@ pub(crate) async fn check_manager(
     if let Comparison::Current(_) = compared {
         return Ok(());
     }
-    let (channel, _) = connect_verified(Verifier::from_context(context), manager)
-        .await
-        .map_err(|error| match error {
-            RejoinError::Unsupported => RejoinError::OtherServer,
-            error => explain(error, &compared, manager),
-        })?;
+    let (channel, _) =
+        connect_verified(&context.tls, manager)
+            .await
+            .map_err(|error| match error {
+                RejoinError::Unsupported => RejoinError::OtherServer,
+                error => explain(error, &compared, manager),
+            })?;
     check_cluster(context.cluster_id().as_deref(), &channel)
 }
 
@@ -294,7 +297,7 @@ async fn rejoin_through(
     // 1. Catch up with the cluster's history, and connect to the manager.
     let cluster_id = context.cluster_id().unwrap_or_default();
     let compared = compare(&context.tls, &cluster_id, &manager.address).await?;
-    let verifier = Verifier::from_context(context);
+    let tls = &context.tls;
     let (channel, trust) = match compared {
         Comparison::Current(update) => {
             let has_changed = update.adopt(context).await.map_err(RejoinError::Store)?;
@@ -302,9 +305,9 @@ async fn rejoin_through(
             if has_changed && context.is_valid_under(&trust) {
                 return Ok(Rejoined::Trust(trust));
             }
-            (dial(verifier, manager, &trust).await?, trust)
+            (dial(tls, &manager.address, &trust, None).await?, trust)
         }
-        other => connect_verified(verifier, manager)
+        other => connect_verified(tls, manager)
             .await
             .map_err(|error| explain(error, &other, manager))?,
     };
@@ -324,29 +327,28 @@ async fn rejoin_through(
     let trust = if chain.chains_to(&trust, now) {
         trust
     } else {
-        fetch_root_path(Verifier::from_context(context), &channel).await?
+        fetch_root_path(&context.tls, &channel).await?
     };
     let request = prepared.take().ok_or(RejoinError::NoBinding)?;
     let credentials = chain.check(request, &trust, now)?;
     Ok(Rejoined::Identity { credentials, trust })
 }
 
-/// Verifies the manager as a member would, including issuer rules, but sends no certificate.
+/// Verifies the manager as a member would, including issuer rules, but against `trust`.
 async fn dial(
-    verifier: Verifier<'_>,
-    manager: &ManagerAddress,
+    tls: &LiveTls,
+    address: &str,
     trust: &Arc<TrustBundle>,
+    credentials: Option<Arc<NodeCredentials>>,
 ) -> Result<ManagerChannel, DialError> {
-    let anonymous = LiveTls::new(Arc::clone(trust), None, Arc::clone(verifier.clock));
-    anonymous.set_issuer_rules(issuer_rules_for(verifier.tls, trust));
-    let channel = ManagerChannel::dial(&manager.address, Credentials::Member(&anonymous)).await?;
-    verify_manager(verifier.tls, &channel).await?;
-    Ok(channel)
+    let handshake = LiveTls::new(Arc::clone(trust), credentials, Arc::clone(tls.clock()));
+    handshake.set_issuer_rules(issuer_rules_for(tls, trust));
+    Ok(dial_verified(tls, address, &handshake).await?.0)
 }
 
 /// Returns the issuer rules to use with `trust`. If `trust` is a new root, drops the list of
 /// accepted issuers, which applied only to the previous root.
-pub fn issuer_rules_for(tls: &LiveTls, trust: &TrustBundle) -> IssuerRules {
+pub(super) fn issuer_rules_for(tls: &LiveTls, trust: &TrustBundle) -> IssuerRules {
     let rules = tls.issuer_rules();
     let is_held = trust.digest() == tls.trust().digest();
     IssuerRules {
@@ -357,28 +359,28 @@ pub fn issuer_rules_for(tls: &LiveTls, trust: &TrustBundle) -> IssuerRules {
 
 /// Fetches the current root and verifies it using cross-signed certificates.
 async fn fetch_trust(
-    verifier: Verifier<'_>,
+    tls: &LiveTls,
     manager: &ManagerAddress,
 ) -> Result<Arc<TrustBundle>, RejoinError> {
     let channel = ManagerChannel::dial(&manager.address, Credentials::FetchRoot).await?;
-    let trust = fetch_root_path(verifier, &channel).await?;
+    let trust = fetch_root_path(tls, &channel).await?;
     info!(digest = %trust.digest(), "the cluster has a new root, signed by the root that this node trusts");
     Ok(trust)
 }
 
 /// Requests and verifies the cross-signed certificates that lead to the current root.
 async fn fetch_root_path(
-    verifier: Verifier<'_>,
+    tls: &LiveTls,
     channel: &ManagerChannel,
 ) -> Result<Arc<TrustBundle>, RejoinError> {
-    let held = verifier.tls.trust();
+    let held = tls.trust();
     let request = PathRequest {
         held: held.digest().as_bytes().to_vec(),
     };
     let mut root_path = channel.root_path();
     let answer = call_with_timeout(request, |request| root_path.path(request)).await;
     let answer = answer.map_err(from_status)?;
-    let (rules, now) = (verifier.tls.issuer_rules(), verifier.clock.now());
+    let (rules, now) = (tls.issuer_rules(), tls.clock().now());
     let trust = follow_root_path(&held, &answer.steps, &answer.root, &rules, now)?;
     Ok(Arc::new(trust))
 }
