@@ -32,9 +32,9 @@ const REQUEST_DELAY: Duration = Duration::from_millis(500);
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Minimum delay after a failed renewal. Also how long to wait for a session to be restored.
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(5);
-/// Maximum interval between rejoin attempts, so that an operator who has fixed the connection
-/// doesn't have to wait long.
-const MAX_REJOIN_INTERVAL: Duration = Duration::from_secs(60);
+/// Maximum interval between attempts if this node is disconnected or the managers are waiting for
+/// it, so that an operator who has fixed the cause doesn't have to wait long.
+const MAX_URGENT_INTERVAL: Duration = Duration::from_secs(60);
 /// How often a node retries while it is waiting for approval.
 const APPROVAL_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of failures after which a manager assumes that it can't reach any other manager.
@@ -179,17 +179,21 @@ enum Outcome {
 /// Backs off after a failure, stopping early if a manager accepts this node again. Returns true if
 /// the managers rejected this node's certificate in the meantime.
 async fn pause(context: &AgentContext, error: &RenewError, failures: u32) -> bool {
+    let backoff = renewal_backoff(failures, random());
+    // A renewal starts before its scheduled time only on request.
+    let due = context.status.borrow().renewal.due;
+    let is_urgent = matches!(error, RenewError::Rejoin(_))
+        || due.is_some_and(|due| context.now() < due)
+        || context.is_out_of_validity()
+        || is_confirmed(context);
     let wait = match error {
         RenewError::Rejoin(error) if error.is_waiting() => {
             APPROVAL_POLL_INTERVAL + Duration::from_millis(random() % 1_000)
         }
-        RenewError::Rejoin(_) => renewal_backoff(failures, random()).min(MAX_REJOIN_INTERVAL),
         // Nodes can't connect to a leader with an invalid certificate, so pick up a new CA quickly.
         RenewError::Call(_) if context.is_out_of_validity() => MIN_RETRY_DELAY,
-        _ if context.is_out_of_validity() => {
-            renewal_backoff(failures, random()).min(MAX_REJOIN_INTERVAL)
-        }
-        _ => renewal_backoff(failures, random()),
+        _ if is_urgent => backoff.min(MAX_URGENT_INTERVAL),
+        _ => backoff,
     };
     let asked_again = async {
         let mut status = context.status.subscribe();

@@ -292,3 +292,29 @@ fn signs_nothing(manager: &Node, name: &str) -> Result<()> {
     joiner.cli.ok(&["swarm", "leave"])?;
     Ok(())
 }
+
+#[test]
+fn a_requested_renewal_finishes_soon_after_the_manager_signs_again() -> Result<()> {
+    simulate(|| {
+        let group = Managers::with(1, &[], |_, name| start_in_past(name))?;
+        let (manager, worker) = (&group.nodes[0], start_in_past("worker")?);
+        worker.join(&manager.worker_token()?, &manager.remote())?;
+        worker.host.set_clock(CORRECT);
+        manager.host.set_clock(CORRECT);
+        next_write(&manager.engine, "now", SOON)?;
+        let before = certificate(&worker)?;
+        // The manager doesn't trust a clock that keeps jumping, so the worker fails repeatedly.
+        manager.host.set_clock(-HOURS);
+        manager.cli.ok_line("node renew --detach worker")?;
+        for minute in 0..30 {
+            manager.host.set_clock(-HOURS - MINUTES * (minute % 2));
+            sleep(Duration::from_secs(60));
+        }
+        ensure!(certificate(&worker)? == before, "a certificate was signed");
+        manager.host.set_clock(CORRECT);
+        eventually("the worker renews", Duration::from_secs(70), || {
+            ensure!(certificate(&worker)? != before);
+            Ok(())
+        })
+    })
+}
