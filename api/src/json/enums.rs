@@ -150,7 +150,7 @@ shared_enums! {
     }
     LocalNodeState => docker::LocalNodeState { Inactive, Pending, Active, Locked, Error }
     CertificateStatus => certificates::CertificateStatus {
-        Requested, Valid, Superseded, Revoked, Expired,
+        Requested, NotYetValid, Valid, Superseded, Revoked, Expired,
     }
     LimitedTokenStatus => join_tokens::TokenStatus {
         Open, Reserved, Spent, Expired, Revoked, ReplacedRoot,

@@ -14,7 +14,7 @@ pub struct Certificate {
     /// Empty if the node has been removed.
     pub hostname: String,
     pub role: NodeRole,
-    /// `valid`, `revoked`, `superseded`, `expired`, or `requested`.
+    /// `valid`, `not yet valid`, `revoked`, `superseded`, `expired`, or `requested`.
     pub standing: CertificateStatus,
     /// The request's origin: `join`, `renewal`, `operator`, `rotation`, `return`, `founding`, or
     /// `unknown`.
@@ -105,6 +105,7 @@ pub struct NodeCertificate {
 string_enums! {
     enum CertificateStatus {
         Requested = "requested",
+        NotYetValid = "not yet valid",
         Valid = "valid",
         Superseded = "superseded",
         Revoked = "revoked",
@@ -117,5 +118,12 @@ string_enums! {
         Requested = "requested",
         Issued = "issued",
         Failed = "failed",
+    }
+}
+
+impl CertificateStatus {
+    /// Returns true if the certificate is valid, or will become valid unless it is revoked.
+    pub fn is_live(&self) -> bool {
+        matches!(self, Self::Valid | Self::NotYetValid)
     }
 }

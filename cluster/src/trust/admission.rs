@@ -323,6 +323,9 @@ pub fn certificate_statuses(
             {
                 CertificateStatus::Superseded
             }
+            CertificateStatus::Valid if now.unix_timestamp() < record.not_before => {
+                CertificateStatus::NotYetValid
+            }
             status => status,
         }
     }
@@ -361,9 +364,10 @@ fn check_record(state: &State, record: &Record, now: OffsetDateTime) -> Result<(
         CertificateStatus::Revoked => Err(Rejection::Revoked),
         CertificateStatus::Superseded => Err(Rejection::Superseded),
         // A manager can be recognized by the key of an expired certificate.
-        CertificateStatus::Requested | CertificateStatus::Valid | CertificateStatus::Expired => {
-            Ok(())
-        }
+        CertificateStatus::Requested
+        | CertificateStatus::NotYetValid
+        | CertificateStatus::Valid
+        | CertificateStatus::Expired => Ok(()),
     }
 }
 

@@ -510,7 +510,7 @@ fn a_certificate_that_docker_signed_twice_is_recognized_by_its_key() {
 
 #[test]
 fn a_certificate_that_would_be_rejected_is_not_listed_as_valid() {
-    use CertificateStatus::{Revoked, Superseded, Valid};
+    use CertificateStatus::{NotYetValid, Revoked, Superseded, Valid};
     let mut state = started_at(REVOCATION_LEVEL);
     add(&mut state, 2, NodeRole::Manager);
     add(&mut state, 3, NodeRole::Worker);
@@ -520,6 +520,9 @@ fn a_certificate_that_would_be_rejected_is_not_listed_as_valid() {
         [2, 3, 4].map(|it| status(state.certificate(&[it]).unwrap()))
     };
     assert_eq!(statuses(&state), [Valid; 3]);
+    let mut early = crate::Record::clone(state.certificate(&[3]).unwrap());
+    early.not_before = NOW.unix_timestamp() + 1;
+    assert_eq!(certificate_statuses(&state, NOW)(&early), NotYetValid);
     let op = RemoveNode {
         node_id: "n4".into(),
         force: true,

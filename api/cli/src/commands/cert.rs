@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use clap::Subcommand;
 use waxseal_api_types::{
-    certificates::{Certificate, CertificateStatus, Certificates, Revocation, RevokeRequest},
+    certificates::{Certificate, Certificates, Revocation, RevokeRequest},
     docker::NodeRole,
 };
 use waxseal_client::Client;
@@ -39,8 +39,8 @@ pub(crate) struct ListArgs {
     /// Show only this node's certificates (name, ID, or ID prefix)
     #[arg(long, value_name = "NODE")]
     node: Option<String>,
-    /// Filter by node, role, standing (valid, revoked, superseded, expired, requested), origin
-    /// (join, renewal, operator, rotation, return, founding), token, or serial
+    /// Filter by node, role, standing (valid, not yet valid, revoked, superseded, expired,
+    /// requested), origin (join, renewal, operator, rotation, return, founding), token, or serial
     #[arg(short, long = "filter", value_name = "KEY=VALUE")]
     filters: Vec<String>,
     /// Maximum number of certificates to show
@@ -199,7 +199,9 @@ async fn revoke(client: &Client, args: RevokeArgs) -> Result<(), Failure> {
 
 async fn preview_revocation(client: &Client, args: &RevokeArgs) -> Result<(), Failure> {
     let valid_for = async |node: &str| {
-        let query = filter_query(&[format!("node={node}"), "standing=valid".to_owned()])?;
+        let node = format!("node={node}");
+        let filters = [&node, "standing=valid", "standing=not yet valid"];
+        let query = filter_query(&filters.map(str::to_owned))?;
         let list = client.certificates().query(&query).await?;
         Ok::<_, Failure>(list.certificates)
     };
@@ -214,9 +216,7 @@ async fn preview_revocation(client: &Client, args: &RevokeArgs) -> Result<(), Fa
     let describe =
         |it: &Certificate| format!("revoke certificate {} of node {}", it.serial, it.node_id);
     let mut actions: Vec<String> = chosen.iter().map(describe).collect();
-    let in_use = chosen
-        .iter()
-        .filter(|it| it.standing == CertificateStatus::Valid);
+    let in_use = chosen.iter().filter(|it| it.standing.is_live());
     let mut cut_off = BTreeSet::new();
     for node in in_use.map(|it| &it.node_id).collect::<BTreeSet<_>>() {
         let valid = valid_for(node).await?;

@@ -256,6 +256,12 @@ async fn a_user_certificate_is_listed_as_valid_only_if_it_is_accepted() {
         let client = Client::over(server.service_for(peer));
         assert_eq!(client.get("/waxseal/v1/whoami").await.status, status);
     }
+    // TLS rejects a certificate that was signed while the clock was ahead.
+    let ahead = Some(timestamp(cluster.now() + time::Duration::hours(2)));
+    cluster.edit(|snapshot| snapshot.users[0].certificates[0].issued_at = ahead);
+    assert_eq!(statuses().await, ["not yet valid", "expired", "revoked"]);
+    cluster.advance(3660);
+    assert_eq!(statuses().await, ["valid", "expired", "revoked"]);
     // No handshake succeeds after the CA has expired.
     cluster.advance((ca.validity.not_after - cluster.now()).whole_seconds() + 60);
     assert_eq!(statuses().await, ["expired", "expired", "revoked"]);

@@ -10,9 +10,11 @@ use time::OffsetDateTime;
 use waxseal_api_types::users::{
     ClientRole, NewUserCertificate, User, UserCertificate, UserRequest, UserUpdateRequest,
 };
+use waxseal_ca::BACKDATE;
 use waxseal_cluster::{
     CertificateStatus, State as ClusterState,
     access::{Scope, parse_role, role_name},
+    date_time,
     objects::{
         self, CreateUser, RemoveUser, Role, UpdateUser, api_client::Credential, command::Op,
     },
@@ -223,10 +225,15 @@ fn describe(state: &ClusterState, user: &objects::User, now: OffsetDateTime) -> 
     let meta = user.meta.unwrap_or_default();
     let is_unconfined =
         |stack: &&String| user.role() == Role::Deployer && state.confinement(stack).is_none();
+    let starts_later = |it: &objects::UserCertificate| {
+        let issued_at = it.issued_at.as_ref().and_then(date_time);
+        issued_at.is_some_and(|at| at - now > BACKDATE)
+    };
     let certificates = user.certificates.iter().map(|it| UserCertificate {
         serial: hex::encode(&it.serial),
         status: match it.status_at(now.unix_timestamp()) {
             CertificateStatus::Valid if has_ca_expired => CertificateStatus::Expired,
+            CertificateStatus::Valid if starts_later(it) => CertificateStatus::NotYetValid,
             status => status,
         }
         .to_json(),

@@ -51,7 +51,7 @@ string_enums! {
 pub struct UserCertificate {
     /// The serial number, in hex.
     pub serial: String,
-    /// `valid`, `expired`, or `revoked`.
+    /// `valid`, `not yet valid`, `expired`, or `revoked`.
     pub status: CertificateStatus,
     /// The DNS name or IP address that the certificate's context connects to.
     pub host: String,

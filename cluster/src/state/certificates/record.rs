@@ -65,6 +65,8 @@ pub struct Revoked {
 pub enum CertificateStatus {
     /// The certificate was requested but hasn't been signed yet.
     Requested,
+    /// The certificate was signed while a clock was ahead, so TLS rejects it for now.
+    NotYetValid,
     /// The certificate is accepted.
     Valid,
     /// The node uses a newer certificate, and the grace period has passed.
@@ -80,6 +82,7 @@ impl CertificateStatus {
     pub fn as_str(self) -> &'static str {
         match self {
             CertificateStatus::Requested => "requested",
+            CertificateStatus::NotYetValid => "not yet valid",
             CertificateStatus::Valid => "valid",
             CertificateStatus::Superseded => "superseded",
             CertificateStatus::Revoked => "revoked",

@@ -250,7 +250,8 @@ fn stacks_text(user: &User) -> String {
 fn certificate_text(certificate: &UserCertificate) -> String {
     let status = match &certificate.revoked_at {
         Some(at) => format!("revoked {}", ago(at)),
-        None => format!("valid until {}", until(&certificate.expires_at)),
+        None if certificate.is_valid() => format!("valid until {}", until(&certificate.expires_at)),
+        None => certificate.status.to_string(),
     };
     format!("{} for {}, {status}", certificate.serial, certificate.host)
 }
@@ -283,7 +284,7 @@ async fn preview_revocation(client: &Client, args: &RevokeArgs) -> Result<(), Fa
             );
         }
     }
-    let valid = user.certificates.iter().filter(|it| it.is_valid());
+    let valid = user.certificates.iter().filter(|it| it.status.is_live());
     let mut actions: Vec<_> = valid
         .map(|it| format!("revoke certificate {} for user {}", it.serial, user.name))
         .collect();
@@ -297,7 +298,10 @@ async fn rotate_ca(client: &Client, args: &RotateArgs) -> Result<(), Failure> {
     if args.dry_run {
         let users = client.users().await?;
         let certificates = users.iter().flat_map(|it| &it.certificates);
-        let valid = counted(certificates.filter(|it| it.is_valid()).count(), "context");
+        let valid = counted(
+            certificates.filter(|it| it.status.is_live()).count(),
+            "context",
+        );
         let action = format!("replace the CA for users, which invalidates {valid}");
         return dry_run::would(Format::Table, [action]);
     }
