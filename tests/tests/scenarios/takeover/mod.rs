@@ -9,6 +9,7 @@ mod lost_hosts;
 mod port;
 mod preflight;
 mod recorded;
+mod release;
 mod roles;
 mod snapshot;
 mod stack;

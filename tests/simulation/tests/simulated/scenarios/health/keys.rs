@@ -1,6 +1,6 @@
 //! Tests `swarm rotate-keys`, and the findings about exposed keys and outdated backups.
 
-use std::fs;
+use std::{fs, thread, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
@@ -197,6 +197,36 @@ fn an_interrupted_rotation_continues_and_prints_the_unlock_key() -> Result<()> {
 }
 
 #[test]
+fn a_rotation_continues_after_its_manager_loses_the_leader() -> Result<()> {
+    simulate(|| {
+        let group = Managers::start(3, &["--autolock"])?;
+        let node = &group.nodes[group.followers()?[0]];
+        node.cli.ok_line("identity update")?;
+        let (before, cli) = (keys(node)?, node.cli.clone());
+        // Slow writes keep the command running until its manager is cut off.
+        for node in &group.nodes {
+            node.host.set_sync_delay(Duration::from_millis(100));
+        }
+        let command = thread::spawn(move || cli.run(&["swarm", "rotate-keys"]));
+        eventually("the first token is replaced", SOON, || {
+            ensure!(node.manager_token()? != before[0]);
+            Ok(())
+        })?;
+        node.host.isolate();
+        thread::sleep(SOON);
+        node.host.reconnect();
+        let output = command.join().expect("the command doesn't panic")?;
+        let text = output.out() + &output.err();
+        ensure!(output.code == 0 && text.contains("still waiting"), "{text}");
+        ensure!(text.contains(&node.unlock_key()?), "the key isn't shown");
+        for ((old, new), line) in before.iter().zip(keys(node)?).zip(KEYS) {
+            ensure!(*old != new, "`{line}` prints the same key");
+        }
+        Ok(())
+    })
+}
+
+#[test]
 fn a_backup_is_out_of_date_after_a_root_rotation() -> Result<()> {
     simulate(|| {
         let (manager, _worker) = pair("--autolock")?;
@@ -217,7 +247,7 @@ fn a_backup_is_out_of_date_after_a_root_rotation() -> Result<()> {
                 .says(reason)?
                 .clears()?;
             // The next backup's name must have a later time.
-            std::thread::sleep(std::time::Duration::from_secs(1));
+            thread::sleep(Duration::from_secs(1));
         }
         Ok(())
     })

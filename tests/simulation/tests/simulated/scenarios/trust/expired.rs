@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use waxseal_simulation::{Node, simulate};
 use waxseal_tests::{eventually, next_write};
 
-use super::{RECOVERY, cluster, recovers, skip_days};
+use super::{RECOVERY, cluster, recovers, set_role, skip_days};
 use crate::scenarios::{own_ca::Ca, support::certificate};
 
 #[derive(Clone, Copy, PartialEq)]
@@ -251,5 +251,16 @@ fn a_leader_renews_promptly_after_a_long_outage() -> Result<()> {
         recovers(&nodes.each_ref())?;
         ensure!((waxseal_simulation::elapsed() - start).as_secs() < 15);
         Ok(())
+    })
+}
+
+/// The managers have no record of the temporary certificates that they issue to themselves.
+#[test]
+fn expired_managers_recover_unaided_after_another_manager_was_demoted() -> Result<()> {
+    simulate(|| {
+        let mut nodes: [Node; 5] = cluster(4, "")?;
+        set_role(&nodes[0], &nodes[3], false)?;
+        pass_days(&mut nodes, 100, Nodes::Restart)?;
+        recovers(&nodes.each_ref())
     })
 }

@@ -278,3 +278,38 @@ fn a_worker_that_is_newer_than_the_backup_keeps_its_id_and_its_unsaved_value() -
         Ok(())
     })
 }
+
+#[test]
+fn the_same_command_finishes_a_rejoin_that_a_power_failure_interrupted() -> Result<()> {
+    const SYNC_DELAY: Duration = Duration::from_millis(100);
+    simulate(|| {
+        let [mut old, mut workers @ ..] = cluster::<8>(1, "")?;
+        let backup = back_up(&old)?;
+        old.cli.ok_line("ca rotate")?;
+        old.kill();
+        let new = restore(&backup)?;
+        new.cli.ok_line("node approve --restored --detach")?;
+        // Each worker loses power after a different number of writes.
+        for (index, worker) in (0..).zip(&mut workers) {
+            let (id, before) = (node_id(&worker.engine)?, files(worker)?);
+            let approval = ask(worker, &new)?;
+            worker.host.set_sync_delay(SYNC_DELAY);
+            new.cli.ok_line(&format!("{approval} --detach"))?;
+            eventually("the worker starts to save", SOON, || {
+                ensure!(files(worker)? != before);
+                Ok(())
+            })?;
+            thread::sleep(SYNC_DELAY * 2 * index);
+            worker.power_off();
+            worker.host.set_sync_delay(Duration::ZERO);
+            worker.up()?;
+            worker.reaches("active")?;
+            if rejoin(worker, &new, "--detach")?.contains("--key sha256:") {
+                new.cli.ok_line(&ask(worker, &new)?)?;
+            }
+            recovers(&[&new, worker])?;
+            ensure!(node_id(&worker.engine)? == id);
+        }
+        Ok(())
+    })
+}
