@@ -84,10 +84,18 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     );
     client.post_ignoring_response(path, &body).await?;
     let mut result = json!({"finished": false});
-    // New certificates can cause an election, so continue after a request fails briefly.
+    // New certificates can trigger an election, so retry requests that fail temporarily.
     let mut wait = Wait::new("the managers", None);
     wait.check_timeout = Duration::MAX;
-    let rotating = wait.until(async |_| rotate(client, compromised, &mut result).await.map(Some));
+    let mut finished_steps = 0;
+    let rotating = wait.until(async |_| {
+        let before = finished_steps;
+        match rotate(client, compromised, &mut result, &mut finished_steps).await {
+            // After any progress, a failure starts a new outage with its own timeout.
+            Err(failure) if failure.is_transient && finished_steps > before => Ok(None),
+            outcome => outcome.map(Some),
+        }
+    });
     let outcome = args.format.aside(rotating).await;
     // The result may have the new unlock key, so print it after a failure too.
     let printed = args.format.print(&result, || Ok(()));
@@ -150,9 +158,15 @@ fn preview(status: &ClusterKeys) -> Vec<String> {
     actions
 }
 
-async fn rotate(client: &Client, compromised: bool, result: &mut Value) -> Result<(), Failure> {
+async fn rotate(
+    client: &Client,
+    compromised: bool,
+    result: &mut Value,
+    finished_steps: &mut usize,
+) -> Result<(), Failure> {
     let mut status = read(client).await?;
-    for row in CREDENTIALS {
+    for (index, row) in CREDENTIALS.iter().enumerate() {
+        *finished_steps = index.max(*finished_steps);
         // Check before every step, because another manager may have lost trust in the meantime.
         if must_replace_user_ca(&status, client.is_local())? {
             output::line("replacing the CA for users")?;
