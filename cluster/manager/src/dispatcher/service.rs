@@ -96,10 +96,7 @@ impl Dispatcher {
             };
             let addr = caller.address.ip().to_canonical().to_string();
             let reason = ReclaimWait::Unrecorded;
-            // Without a recovery, the certificate is probably forged, and the real node may be down.
-            if self.core.read(|state| state.recovered_at().is_some()) {
-                self.sessions.record_held(node_id);
-            }
+            self.sessions.record_held(node_id);
             let waiting = await_approval(&self.core, node_id, presented, &reason, &addr);
             return Err(Status::unavailable(waiting.await?));
         }

@@ -318,6 +318,33 @@ fn a_certificate_whose_record_was_lost_needs_approval_and_is_then_renewed() -> R
     })
 }
 
+/// The manager can't tell that it was reverted, so it has no record of a recovery.
+#[test]
+fn a_worker_that_renewed_after_a_snapshot_keeps_its_task_while_it_waits() -> Result<()> {
+    simulate(|| {
+        let mut group = Managers::start(2, &[])?;
+        let manager = &mut group.nodes[0];
+        let worker = add_worker(manager, "worker")?;
+        deploy(manager, &worker, "current", "")?;
+        manager.cli.ok_line("node demote m1")?;
+        sleep(MOMENT * 2);
+        let (copy, tasks) = (snapshot(manager)?, worker.tasks.running());
+        manager.cli.ok_line("node renew worker")?;
+        sleep(MOMENT);
+        let sessions = worker.sessions()?;
+        manager.kill();
+        revert_in_place(&copy, &manager.data_root())?;
+        manager.up()?;
+        sleep(SOON * 4);
+        ensure!(worker.sessions()? == sessions, "the worker didn't wait");
+        manager.cli.ok_line("node approve worker")?;
+        worker.reconnects(sessions)?;
+        sleep(SOON);
+        ensure!(worker.tasks.running() == tasks, "the task was replaced");
+        Ok(())
+    })
+}
+
 #[test]
 fn a_forced_recovery_on_a_current_manager_needs_nothing_from_workers() -> Result<()> {
     simulate(|| {
