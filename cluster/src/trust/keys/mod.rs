@@ -9,12 +9,11 @@ mod table;
 #[cfg(test)]
 mod tests;
 
-use sha2::{Digest, Sha256};
 use time::OffsetDateTime;
 use waxseal_ca::TrustBundle;
 
-use self::table::Holdings;
 pub use self::table::{CREDENTIALS, Credential, Method};
+use self::table::{Holdings, KeyDigest};
 use super::{
     floor::distrusts_manager,
     history,
@@ -107,7 +106,7 @@ impl Credential {
         keys.iter().any(|key| is_retired(state, key))
     }
 
-    fn all_keys<'a>(&self, holdings: &Holdings<'a>) -> Vec<&'a [u8]> {
+    fn all_keys(&self, holdings: &Holdings<'_>) -> Vec<KeyDigest> {
         (self.keys)(holdings).concat()
     }
 
@@ -287,7 +286,7 @@ impl State {
             .filter(|it| it.method != Method::Operator);
         let retired = keys
             .flat_map(|it| it.all_keys(&holdings))
-            .map(digest)
+            .map(Vec::from)
             .collect();
         self.edit_ledger(|ledger| {
             ledger.retired = retired;
@@ -319,11 +318,6 @@ fn ledger(state: &State) -> Option<&KeyLedger> {
     state.cluster()?.key_ledger.as_ref()
 }
 
-fn is_retired(state: &State, key: &[u8]) -> bool {
-    ledger(state).is_some_and(|it| it.retired.contains(&digest(key)))
-}
-
-fn digest(key: &[u8]) -> Vec<u8> {
-    let hasher = Sha256::new_with_prefix("waxseal retired key\0");
-    hasher.chain_update(key).finalize().to_vec()
+fn is_retired(state: &State, key: &KeyDigest) -> bool {
+    ledger(state).is_some_and(|it| it.retired.iter().any(|retired| retired == key))
 }

@@ -3,6 +3,9 @@
 //! A test compares this table with the fields of the messages that `build.rs` redacts, so a new
 //! credential needs a row here.
 
+use sha2::{Digest, Sha256};
+use waxseal_ca::PublicKeyDigest;
+
 use crate::{
     State,
     objects::{
@@ -46,8 +49,11 @@ pub struct Credential {
     /// False if a restore replaces it, so that a backup can't bring it back.
     pub(super) survives_restore: bool,
     /// Returns the keys that are in use, and the keys that are waiting to replace them.
-    pub(super) keys: for<'a> fn(&Holdings<'a>) -> [Vec<&'a [u8]>; 2],
+    pub(super) keys: fn(&Holdings<'_>) -> [Vec<KeyDigest>; 2],
 }
+
+/// Identifies a key without revealing it.
+pub(super) type KeyDigest = [u8; 32];
 
 /// The defaults for a row.
 const ROW: Credential = Credential {
@@ -84,8 +90,9 @@ pub const CREDENTIALS: &[Credential] = &[
                  engines trust a former manager's certificate until you do",
         keys: |it| {
             let next = it.root().and_then(|it| it.root_rotation.as_ref());
-            pair(it.root().map(|it| key_or_root(&it.ca_key, &it.ca_cert)),
-                next.map(|it| key_or_root(&it.ca_key, &it.ca_cert)))
+            let intermediate = it.cluster.map(|it| &it.signing_way).filter(|it| !it.is_empty());
+            let current = intermediate.or(it.root().map(|it| &it.ca_cert));
+            [current, next.map(|it| &it.ca_cert)].map(|it| Vec::from_iter(public_key(it)))
         }, ..ROW },
     Credential { name: "trust_history_key", noun: "the trust history's key",
         method: Method::Automatic, ..ROW },
@@ -125,7 +132,7 @@ pub const CREDENTIALS: &[Credential] = &[
         ..ROW },
     Credential { name: "audit_keys", noun: "the audit log's keys", method: Method::AuditKeys,
         effect: "auditors need the output of `waxseal audit key` again", survives_restore: false,
-        keys: |it| [it.audit.into_iter().flatten().collect(), Vec::new()], ..ROW },
+        keys: |it| pair(it.audit.iter().flatten(), None), ..ROW },
     Credential { name: "user_ca", noun: "the CA for users", method: Method::UserCa,
         effect: "every user needs a new context", survives_restore: false,
         keys: |it| pair(it.access.map(|it| &it.key), None), ..ROW },
@@ -150,19 +157,23 @@ pub const CREDENTIALS: &[Credential] = &[
                  external CA, change its password", ..ROW },
 ];
 
-/// Identifies an external CA by its root. The cluster lacks that CA's key, but a former manager's
-/// certificate chains to the root until it is replaced.
-fn key_or_root<'a>(key: &'a Vec<u8>, root: &'a Vec<u8>) -> &'a Vec<u8> {
-    if key.is_empty() { root } else { key }
+/// Identifies a CA by its public key. That key stays the same if the certificate is renewed, or if
+/// the private key moves to or from an external CA.
+fn public_key(certificate: Option<&Vec<u8>>) -> Option<KeyDigest> {
+    PublicKeyDigest::of_certificate_pem(certificate?).map(|it| *it.as_bytes())
 }
 
 fn pair<'a, T: AsRef<[u8]> + 'a>(
     current: impl IntoIterator<Item = &'a T>,
     next: Option<&'a T>,
-) -> [Vec<&'a [u8]>; 2] {
-    let bytes = |key: &'a T| Some(key.as_ref()).filter(|it| !it.is_empty());
-    let current = current.into_iter().filter_map(bytes);
-    [current.collect(), Vec::from_iter(next.and_then(bytes))]
+) -> [Vec<KeyDigest>; 2] {
+    let digest = |key: &T| {
+        let key = Some(key.as_ref()).filter(|it| !it.is_empty())?;
+        let hasher = Sha256::new_with_prefix("waxseal retired key\0");
+        Some(hasher.chain_update(key).finalize().into())
+    };
+    let current = current.into_iter().filter_map(digest);
+    [current.collect(), Vec::from_iter(next.and_then(digest))]
 }
 
 /// The parts of a state that hold keys.

@@ -244,7 +244,11 @@ impl World {
                 let tokens = Some(JoinTokens { worker, manager });
                 return self.update(|it| it.root_ca.as_mut().unwrap().join_tokens = tokens);
             }
-            Method::NodeCa => return self.update(|it| it.root_ca.as_mut().unwrap().ca_key = key),
+            Method::NodeCa => {
+                let root = waxseal_ca::RootAuthority::generate(NOW + time::Duration::days(1));
+                let cert = root.unwrap().cert_pem().into();
+                return self.update(|it| it.root_ca.as_mut().unwrap().ca_cert = cert);
+            }
             Method::UnlockKey => {
                 let epoch = self.last_key.into();
                 return self.update(|it| it.unlock_key = Some(UnlockKeyRecord { key, epoch }));
@@ -456,7 +460,7 @@ fn only_a_key_that_was_generated_after_the_retirement_is_staged() {
     };
     let progress = |world: &World, method| row(method).progress(&world.state, NOW).unwrap();
     stage(&mut world);
-    world.update(|it| it.signing_way = b"intermediate".to_vec());
+    world.update(|it| it.signing_way = it.root_ca.as_ref().unwrap().ca_cert.clone());
     world.retire(true);
     assert_eq!(progress(&world, Method::LoginKey), Progress::Due);
     stage(&mut world);
@@ -468,6 +472,7 @@ fn only_a_key_that_was_generated_after_the_retirement_is_staged() {
 fn routine_network_keys_and_a_backup_that_overlaps_a_change_are_judged_correctly() {
     let mut world = World::new();
     world.replace(row(Method::NodeCa));
+    world.extend();
     assert_eq!(outdated_backup(&world.state), None);
     world.back_up();
     world.rotate_network_keys();
@@ -535,6 +540,16 @@ fn the_operator_must_replace_an_external_ca() {
     world.state.edit_ledger(|it| it.exposed_to = "m2".into());
     let (_, exposed) = exposure(&world.state).unwrap();
     assert!(exposed.iter().any(|it| it.method == Method::NodeCa));
+}
+
+#[test]
+fn moving_the_same_root_to_an_external_ca_and_back_does_not_replace_it() {
+    let mut world = with_managers();
+    world.revoke("m2");
+    for key in [Vec::new(), world.key()] {
+        world.update(|it| it.root_ca.as_mut().unwrap().ca_key = key);
+        assert!(world.exposed().contains(&"node_ca"));
+    }
 }
 
 #[test]
