@@ -125,8 +125,8 @@ fn approvals(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>) {
             counted(restored, "node")
         );
         let found = finding(Code::NodesAwaitApproval, text).fix(
-            "run waxseal node approve --restored; first, use waxseal node rm --force to remove \
-             any that shouldn't rejoin, and run waxseal node rejoin on any that reject the managers",
+            "remove unwanted nodes with waxseal node rm --force, and run waxseal node rejoin on each \
+             worker that rejects the managers; then run waxseal node approve --restored",
         );
         findings.push(found);
     }

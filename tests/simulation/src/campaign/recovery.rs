@@ -150,7 +150,7 @@ impl Cluster {
             self.recovered_floor.is_some() && member.node.floor() != self.recovered_floor;
         let is_stranded = member.vote == Vote::None && (is_ahead || self.cut_off.contains(&name));
         let mut warnings = member.status.warning_details.iter();
-        // A rejoin is in progress, unless its own warning asks for the command.
+        // This warning means that a rejoin is in progress, unless it suggests `node rejoin`.
         let is_waiting = warnings
             .any(|it| it.code == WarningCode::RejoinPending && !it.message.contains("node rejoin"));
         if is_stranded && !is_waiting {

@@ -210,8 +210,9 @@ async fn print_restore_summary(
         output::line(
             "\nif the manager addresses have changed, run this on each worker: waxseal manager \
              peer ADDRESS\nif a worker rejects this manager or joined after the backup, run \
-             `waxseal node rejoin` on it before you approve it, or its tasks will be replaced\n\
-             workers with a stock Docker Engine must leave and join again instead",
+             `waxseal node rejoin` on it\ndo that before you approve the worker; otherwise, its tasks \
+             will be replaced\nworkers with a stock Docker Engine can't use these commands, so they \
+             must leave the cluster and join again",
         )?;
     }
     match (restored.workers, restored.waiting) {

@@ -78,7 +78,7 @@ pub(crate) async fn rotate(
     Ok(result)
 }
 
-/// Waits for the engines to confirm the new keys, and warns about and returns the offline nodes.
+/// Waits for the engines to confirm the new keys. Warns if any nodes are offline, and returns them.
 pub(crate) async fn confirm(
     client: &Client,
     timeout: Option<Duration>,
