@@ -298,13 +298,13 @@ impl SessionLoop {
 }
 
 /// Sends a heartbeat immediately, then at the interval specified in each response. A change in
-/// the containers' problems causes an extra heartbeat.
+/// the containers' problems or in the floor causes an extra heartbeat.
 async fn send_heartbeats(
     context: &Arc<AgentContext>,
     channel: &ManagerChannel,
     session_id: &str,
 ) -> Result<Infallible, SessionEnd> {
-    let mut reporting = None;
+    let (mut reporting, mut floor_changes) = (None, context.floor_changes.subscribe());
     let mut problems = (context.containers.gate.as_ref()).map(|it| it.container_problems());
     loop {
         // A report reads the disk, and a stalled disk must not stop the heartbeats.
@@ -344,6 +344,7 @@ async fn send_heartbeats(
             biased;
             () = time::sleep(period.max(MIN_HEARTBEAT_INTERVAL)) => {}
             Some(()) = async { problems.as_mut()?.changed().await.ok() } => {}
+            Ok(()) = floor_changes.changed() => {}
         }
     }
 }

@@ -17,10 +17,10 @@ use waxseal_ca::{
     reclaim::{KnownCertificate, ReclaimWait},
 };
 use waxseal_cluster::{
-    Change,
+    Change, awaits_own_engine,
     objects::{
-        NodeClock, NodeObservation, NodeState, NodeStatus, ObserveNodes, ReportTasks, TaskReport,
-        command::Op,
+        Node, NodeClock, NodeObservation, NodeState, NodeStatus, ObserveNodes, ReportTasks,
+        TaskReport, command::Op,
     },
     plan::{PERIOD_SPREAD, heartbeat_period},
     random_id, serial_of,
@@ -435,6 +435,13 @@ pub(crate) fn notify(sessions: &Sessions, change: &Change) {
                 sessions.close(&node.id);
             } else if let Some(session) = sessions.for_node(&node.id) {
                 session.node_changed.notify_one();
+            }
+            // After a takeover, the floor is published once every manager has its engine.
+            let awaits = |node: &Option<Arc<Node>>| node.as_deref().is_some_and(awaits_own_engine);
+            if awaits(old) && !awaits(new) {
+                for session in sessions.all() {
+                    session.node_changed.notify_one();
+                }
             }
         }
         Change::Task { old, new } => {
