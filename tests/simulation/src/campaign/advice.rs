@@ -93,6 +93,7 @@ const ACTIONS: &[(&str, Action)] = &[
     ("on a manager, run waxseal node returns", Action::Nothing),
     ("see waxseal status on", Action::Nothing),
     ("wait a moment", Action::Nothing),
+    ("check again", Action::Nothing),
     ("check the policy with", Action::Nothing),
     // The schedule decides when to create a backup.
     ("run waxseal backup create", Action::Nothing),

@@ -66,7 +66,17 @@ impl Cluster {
             it.explanation.contains("a task is running again")
                 && it.explanation.contains("the host restarted")
         };
-        self.wait_until(|cluster| cluster.check_health(is_on_probation))?;
+        let is_slow = |member: &Member| {
+            let mut warnings = member.status.warning_details.iter();
+            warnings.any(|it| it.code == Code::SlowDisk)
+        };
+        self.wait_until(|cluster| {
+            // A manager notices that its disk has recovered only when it writes.
+            if cluster.healthy().any(is_slow) {
+                cluster.write_marker()?;
+            }
+            cluster.check_health(is_on_probation)
+        })?;
         let timeout = TIMEOUT.max(elapsed() * 2);
         self.poll(timeout, |cluster| cluster.check_health(|_| false))
     }
