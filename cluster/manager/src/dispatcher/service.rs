@@ -436,7 +436,7 @@ pub(crate) fn notify(sessions: &Sessions, change: &Change) {
             } else if let Some(session) = sessions.for_node(&node.id) {
                 session.node_changed.notify_one();
             }
-            // After a takeover, the floor is published once every manager has its engine.
+            // Workers get the trust floor only after a takeover has moved every manager's engine.
             let awaits = |node: &Option<Arc<Node>>| node.as_deref().is_some_and(awaits_own_engine);
             if awaits(old) && !awaits(new) {
                 for session in sessions.all() {

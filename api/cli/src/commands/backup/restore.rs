@@ -210,9 +210,9 @@ async fn print_restore_summary(
         output::line(
             "\nif the manager addresses have changed, run this on each worker: waxseal manager \
              peer ADDRESS\nif a worker rejects this manager or joined after the backup, run \
-             `waxseal node rejoin` on it\ndo that before you approve the worker; otherwise, its tasks \
-             will be replaced\nworkers with a stock Docker Engine can't use these commands, so they \
-             must leave the cluster and join again",
+             `waxseal node rejoin` on it\nrejoin such a worker before you approve it; otherwise, its \
+             tasks will be replaced\nworkers with a stock Docker Engine can't use these commands, so \
+             they must leave the cluster and join again",
         )?;
     }
     match (restored.workers, restored.waiting) {
