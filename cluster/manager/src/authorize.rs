@@ -100,11 +100,11 @@ pub(crate) fn to_result(decided: Admission, peer: &NodeIdentity) -> Result<(), S
 
 pub(crate) fn hold_status(hold: Hold, node_id: &str) -> Status {
     match hold {
-        Hold::KeyApproval => Status::unavailable(format!(
+        Hold::KeyApproval => awaits_approval(format!(
             "the cluster has no record of this node's certificate; run `waxseal node approve \
              {node_id}` on a manager"
         )),
-        Hold::Restored => Status::unavailable(format!(
+        Hold::Restored => awaits_approval(format!(
             "the cluster was restored from a backup and this node is waiting for approval; run \
              `waxseal node approve {node_id}` on a manager"
         )),
@@ -114,6 +114,10 @@ pub(crate) fn hold_status(hold: Hold, node_id: &str) -> Status {
         )),
         Hold::MovingEngine => Reason::TryAgain.attach(moving_engine(node_id)),
     }
+}
+
+pub(crate) fn awaits_approval(message: String) -> Status {
+    Reason::AwaitsApproval.attach(Status::unavailable(message))
 }
 
 fn rejection_status(rejection: Rejection, peer: &NodeIdentity) -> Status {

@@ -253,10 +253,11 @@ impl SessionLoop {
             debug!(%end, failures, "session failed, retrying");
         }
         if !self.would_hide_refusal(end) {
+            let awaits_approval = end.reason() == Some(Reason::AwaitsApproval);
             self.refused_by = self
                 .tried
                 .last()
-                .filter(|_| end.is_refusal() || is_held)
+                .filter(|_| end.is_refusal() || is_held || awaits_approval)
                 .cloned();
             self.context
                 .status

@@ -98,7 +98,7 @@ impl Dispatcher {
             let reason = ReclaimWait::Unrecorded;
             self.sessions.record_held(node_id);
             let waiting = await_approval(&self.core, node_id, presented, &reason, &addr);
-            return Err(Status::unavailable(waiting.await?));
+            return Err(authorize::awaits_approval(waiting.await?));
         }
         Ok(())
     }

@@ -27,6 +27,8 @@ pub enum Reason {
     TryAgain,
     /// The caller's tasks have secret or config values that the managers lost in a recovery.
     UnsavedValues,
+    /// An operator must approve the caller.
+    AwaitsApproval,
 }
 
 /// The status codes and texts that identify a reason if the peer doesn't send one. Docker and older
@@ -54,6 +56,7 @@ impl Reason {
         (Reason::NeedsCertificate, "needs-certificate"),
         (Reason::TryAgain, "try-again"),
         (Reason::UnsavedValues, "unsaved-values"),
+        (Reason::AwaitsApproval, "awaits-approval"),
     ];
 
     /// Adds this reason to a status, replacing any other.
