@@ -182,8 +182,14 @@ async fn a_manager_whose_log_was_removed_hands_its_state_to_another() {
     let mut group = Group::of(1).await;
     group.write("before").await;
     add_node(group.sites[0].manager(), "manager2", NodeRole::Manager).await;
-    let dir = Path::new("/sim");
-    for name in group.sites[0].disk.list(dir).unwrap() {
+    let (dir, begun) = (Path::new("/sim"), Instant::now());
+    let files = || group.sites[0].disk.list(dir).unwrap();
+    // A new manager writes a snapshot right away, and stops if that file disappears in the meantime.
+    while !files().iter().any(|name| name.ends_with(".snap")) {
+        assert!(begun.elapsed() < DEADLINE);
+        sleep(Duration::from_millis(20)).await;
+    }
+    for name in files() {
         group.sites[0].disk.remove(&dir.join(name)).unwrap();
     }
     let refused = create_secret(group.sites[0].manager(), "lost", 10).await;
