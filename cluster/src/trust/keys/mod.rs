@@ -203,7 +203,7 @@ pub(crate) struct KeyWatch {
     /// True if the command gives up a key that a restore would bring back.
     replaces_key: bool,
     is_revocation: bool,
-    /// The name of the former manager that the command removes by force.
+    /// The node's name, if the command forcibly removes a node that was once a manager.
     removed: Option<String>,
 }
 

@@ -69,7 +69,7 @@ impl Reason {
         status
     }
 
-    /// Returns the reason for a status, or `None` if it has none that this release knows.
+    /// Returns the reason for a status, or `None` if the reason is missing or unrecognized.
     pub fn of(status: &Status) -> Option<Reason> {
         if let Some(sent) = status.metadata().get(REASON_KEY) {
             let known = Reason::NAMES.iter().find(|(_, name)| sent == *name);
