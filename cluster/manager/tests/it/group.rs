@@ -256,11 +256,31 @@ impl Group {
             let manager = self.sites[site].manager();
             for id in ids {
                 while manager.read(|state| state.secret(id).is_none()) {
-                    assert!(begun.elapsed() < DEADLINE, "{site} lacks {id}");
+                    assert!(
+                        begun.elapsed() < DEADLINE,
+                        "{site} lacks {id}\n{}",
+                        self.describe()
+                    );
                     tokio::time::sleep(Duration::from_millis(2)).await;
                 }
             }
         }
+    }
+
+    /// Describes each running manager, for the message of a failed test.
+    fn describe(&self) -> String {
+        let describe = |site: usize| {
+            let manager = self.sites[site].manager();
+            format!(
+                "{site}: leader {:?}, lag {}, failure {:?}, warnings {:?}, members {:?}\n",
+                *manager.raft.leader().borrow(),
+                manager.raft.lag(),
+                futures::FutureExt::now_or_never(manager.failure()),
+                manager.warnings(),
+                manager.raft.members(),
+            )
+        };
+        self.running().map(describe).collect()
     }
 
     pub(crate) async fn end(self) {

@@ -162,7 +162,10 @@ impl World {
         role: Role,
         expiry: CertificateExpiry,
     ) -> Arc<NodeCredentials> {
-        self.issue_with_serial(cluster_id, node_id, role, expiry, [7; 20])
+        // Managers reject a second key under a serial number that they have seen.
+        let mut serial = [7; 20];
+        getrandom::fill(&mut serial[1..]).unwrap();
+        self.issue_with_serial(cluster_id, node_id, role, expiry, serial)
     }
 
     pub(crate) fn issue_with_serial(
