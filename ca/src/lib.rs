@@ -10,6 +10,7 @@
 //! | [`role`], [`identity`], [`serial`] | a certificate's cluster ID, role, node ID, and serial |
 //! | [`root`], [`digest`] | trust bundles and their digests |
 //! | [`authority`] | the signing CA, which issues node certificates |
+//! | [`authority::verdict`] | whether Waxseal, Docker Engine, and OpenSSL would accept a CA |
 //! | [`authority::access`] | the CA for users and for the managers' API certificates |
 //! | [`service`] | SPIFFE IDs, the root for services, and tasks' certificates and tokens |
 //! | [`profile`] | the required contents of a node certificate |
@@ -48,6 +49,7 @@ pub use authority::access::{AccessCa, canonical_host};
 pub use authority::cfssl::{CfsslError, ExternalCertificateError, ExternalIssuer};
 pub use authority::cross::CrossSignError;
 pub use authority::signing_key::SigningKeyError;
+pub use authority::verdict::{Objection, Problem, Verdict, Verifier, judge};
 pub use authority::{IssueError, IssuedCertificate, RootAuthority, RootAuthorityError};
 pub use clock::{Clock, SystemClock};
 pub use node::chain::{

@@ -25,6 +25,7 @@ pub use config::{
 };
 pub use live::{ClockTime, LiveTls, ManagerKeys};
 pub use verify::describe_handshake_failure;
+pub use waxseal_key_exchange::describe_unsupported;
 
 #[cfg(test)]
 mod tests;

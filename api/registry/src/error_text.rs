@@ -91,7 +91,10 @@ fn tls_reason(registry: &str, error: &rustls::Error) -> String {
         Error::InvalidCertificate(CertificateError::UnknownIssuer) => {
             own("x509: certificate signed by unknown authority")
         }
-        Error::InvalidCertificate(why) => format!("x509: {why}"),
+        Error::InvalidCertificate(why) => match waxseal_key_exchange::describe_unsupported(why) {
+            Some(text) => format!("x509: {text}"),
+            None => format!("x509: {why}"),
+        },
         Error::InvalidMessage(_) => format!(
             "http: server gave HTTP response to HTTPS client; if the registry doesn't use TLS, \
              start the managers with --insecure-registry {registry}"

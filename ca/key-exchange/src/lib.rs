@@ -1,4 +1,5 @@
-//! Adds the post-quantum key exchange X25519MLKEM768 to the ring provider for rustls.
+//! Adds the post-quantum key exchange X25519MLKEM768, and the signature algorithms that ring lacks,
+//! to the ring provider for rustls.
 //!
 //! The group is defined in draft-ietf-tls-ecdhe-mlkem. Despite its name, ML-KEM always comes first:
 //!
@@ -8,9 +9,10 @@
 //! | Server's share | ciphertext, 1,088 bytes | 32 bytes |
 //! | Shared secret | 32 bytes | 32 bytes |
 //!
-//! ML-KEM is generic code, so it is compiled in the crate that calls it. This crate is separate
-//! from `waxseal-ca` so that every profile can optimize it without slowing down the build.
+//! ML-KEM and ECDSA are generic code, so they are compiled in the crate that calls them. This crate
+//! is separate from `waxseal-ca` so that every profile can optimize it without slowing the build.
 
+mod signatures;
 mod verifier;
 
 use std::hint::black_box;
@@ -25,6 +27,7 @@ use rustls::{
     },
     ffdhe_groups::FfdheGroup,
 };
+pub use signatures::{CA_ALGORITHMS, describe_unsupported};
 pub use verifier::ServerVerifier;
 use zeroize::Zeroizing;
 
@@ -38,6 +41,7 @@ const INVALID_SHARE: Error = Error::PeerMisbehaved(PeerMisbehaved::InvalidKeySha
 pub fn provider() -> CryptoProvider {
     let mut provider = default_provider();
     provider.kx_groups.insert(0, &X25519MlKem768);
+    provider.signature_verification_algorithms = signatures::TLS_ALGORITHMS;
     provider
 }
 

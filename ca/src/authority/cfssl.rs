@@ -14,6 +14,7 @@ use x509_parser::certificate::X509Certificate;
 use x509_parser::prelude::FromDer;
 use x509_parser::x509::SubjectPublicKeyInfo;
 
+use crate::authority::verdict::{Verdict, judge};
 use crate::authority::{IssuedCertificate, authority_key_id, key_id, subject_key_id};
 use crate::node::chain::{IssuerInfo, issuer_info};
 use crate::node::identity::NodeIdentity;
@@ -41,15 +42,6 @@ const CA_TRUE: &str = "30030101ff";
 const GO_ZERO_TIME: &str = "0001-01-01T00:00:00Z";
 
 const CERTIFICATE: &str = "CERTIFICATE";
-/// Signature algorithms allowed for leaves: ECDSA or RSA with SHA-2, the same as for roots.
-const LEAF_SIGNATURES: [&str; 6] = [
-    "1.2.840.10045.4.3.2",
-    "1.2.840.10045.4.3.3",
-    "1.2.840.10045.4.3.4",
-    "1.2.840.113549.1.1.11",
-    "1.2.840.113549.1.1.12",
-    "1.2.840.113549.1.1.13",
-];
 
 /// An error from an external CA. The messages match swarmkit's.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -434,7 +426,7 @@ impl ExternalIssuer {
         let in_profile = |violation| ExternalCertificateError::Profile { violation };
         let violation = |field| in_profile(ProfileViolation { field });
         let signature = certificate.signature_algorithm.algorithm.to_id_string();
-        if !LEAF_SIGNATURES.contains(&signature.as_str()) {
+        if !signature::is_supported(&certificate) {
             return Err(violation("signature"));
         }
         let serial = Serial::from_bytes(tbs.raw_serial()).map_err(|_| violation("serial"))?;
@@ -491,6 +483,10 @@ impl ExternalIssuer {
         // Nodes that trust only the current root need this certificate, so it must not expire soon.
         if certificate.validity().not_after.to_datetime() < now + MIN_ROOT_LIFETIME {
             return Err(other("remaining lifetime to less than a year"));
+        }
+        let chain = pem::write_all(CERTIFICATE, [&der[..], &self.der]);
+        if !judge(chain.as_bytes(), b"", now).allows_cross_signature(&Verdict::default()) {
+            return Err(other("usages or constraints"));
         }
         Ok(pem::write(CERTIFICATE, &der).to_string())
     }

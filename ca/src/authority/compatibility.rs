@@ -9,7 +9,7 @@ use x509_parser::x509::X509Name;
 use crate::authority::subject_key_id;
 use crate::import;
 use crate::node::identity::has_single_attributes;
-use crate::x509::signature::{is_unverifiable_root, named_curve_oid};
+use crate::x509::signature::{is_sha512_on_small_curve, named_curve_oid};
 
 /// Returns whether older managers support the first CA certificate in `cert_pem`. Its key must be
 /// P-256 or P-384, or RSA if an external CA holds it. A CA that signs locally also needs a subject
@@ -23,7 +23,7 @@ pub(crate) fn old_managers_support(cert_pem: &[u8], signs_here: bool) -> bool {
         return false;
     };
     let curve = named_curve_oid(certificate.public_key());
-    if curve == Some(OID_NIST_EC_P521) || is_unverifiable_root(&certificate) {
+    if curve == Some(OID_NIST_EC_P521) || is_sha512_on_small_curve(&certificate, &certificate) {
         return false;
     }
     let always_signed = || {

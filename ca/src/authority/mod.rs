@@ -8,6 +8,7 @@ pub mod cross;
 mod permanent;
 pub mod rotation;
 pub(crate) mod signing_key;
+pub mod verdict;
 
 use std::fmt;
 
@@ -107,7 +108,9 @@ pub enum RootAuthorityError {
         problem: ChainError,
     },
     /// The key belongs to a different certificate.
-    #[error("certificate key mismatch; provide the private key that matches the root certificate")]
+    #[error(
+        "certificate key mismatch; provide the private key that matches the signing certificate"
+    )]
     KeyMismatch,
     /// An intermediate is required, but only a root was provided.
     #[error(

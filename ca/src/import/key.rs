@@ -6,7 +6,7 @@ use x509_parser::prelude::FromDer;
 use zeroize::Zeroizing;
 
 use super::ImportError;
-use super::text::ENCRYPTED;
+use super::encrypted::is_encrypted;
 use crate::authority::signing_key::{
     Curve, EC_PUBLIC_KEY, RSA_ENCRYPTION, SigningKey, SigningKeyError,
 };
@@ -14,7 +14,7 @@ use crate::x509::der;
 use crate::x509::der::{INTEGER, NULL, OCTET_STRING, OID, SEQUENCE, Value};
 use crate::x509::pem::Block;
 
-const PKCS8: &str = "PRIVATE KEY";
+pub(super) const PKCS8: &str = "PRIVATE KEY";
 pub(super) const PKCS1: &str = "RSA PRIVATE KEY";
 pub(super) const SEC1: &str = "EC PRIVATE KEY";
 
@@ -53,7 +53,7 @@ fn distinct_keys(blocks: &[Block]) -> Vec<&Block> {
     let mut keys: Vec<&Block> = Vec::new();
     for block in blocks {
         let is_key = [PKCS8, PKCS1, SEC1].contains(&block.label.as_str());
-        if is_key && !keys.contains(&block) {
+        if is_key && !is_encrypted(block) && !keys.contains(&block) {
             keys.push(block);
         }
     }
@@ -169,7 +169,7 @@ fn pkcs8(algorithm: &[&[u8]], key: &[u8]) -> Zeroizing<Vec<u8>> {
 fn missing_key_error(blocks: &[Block]) -> ImportError {
     let has = |part: &str| blocks.iter().any(|block| block.label.contains(part));
     match () {
-        () if has(ENCRYPTED) => ImportError::Encrypted,
+        () if blocks.iter().any(is_encrypted) => ImportError::Encrypted,
         () if has("OPENSSH PRIVATE KEY") => ImportError::OpenSsh,
         () if has("PRIVATE KEY") => SigningKeyError::Unsupported.into(),
         () if has("REQUEST") => ImportError::NoKey {

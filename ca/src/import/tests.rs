@@ -243,3 +243,104 @@ proptest! {
         }
     }
 }
+
+const PBES2_KEY: &[u8] = include_bytes!("../../testdata/import/pbes2.key");
+const TRADITIONAL_KEY: &[u8] = include_bytes!("../../testdata/import/traditional.key");
+const PKCS7: &[u8] = include_bytes!("../../testdata/import/chain.p7b");
+
+#[test]
+fn an_encrypted_key_needs_its_passphrase() {
+    let cert = include_bytes!("../../testdata/import/p256.crt");
+    let plain = signing_pair(cert, P256_KEY).unwrap().key_pem;
+    let der = blocks(PBES2_KEY).unwrap().remove(0).der;
+    for file in [PBES2_KEY, TRADITIONAL_KEY, &der] {
+        let unread = signing_pair(cert, file).err();
+        assert_eq!(unread, Some(SigningPairError::Key(ImportError::Encrypted)));
+        // Some of these produce valid padding.
+        for wrong in 0..600_u32 {
+            let decrypted = decrypt_key(file, &wrong.to_be_bytes());
+            assert_eq!(decrypted.err(), Some(ImportError::WrongPassphrase));
+        }
+        let key = decrypt_key(file, b"secret").unwrap();
+        assert!(signing_pair(cert, key.as_bytes()).unwrap().key_pem == plain);
+    }
+}
+
+#[test]
+fn a_key_that_demands_too_much_work_is_not_decrypted() {
+    use pkcs5::pbes2::{EncryptionScheme, Kdf, Parameters, Pbkdf2Params, Salt, ScryptParams};
+    let scrypt = |cost_parameter, block_size, parallelization| {
+        Kdf::Scrypt(ScryptParams {
+            salt: Salt::new([0; 8]).unwrap(),
+            cost_parameter,
+            block_size,
+            parallelization,
+            key_length: None,
+        })
+    };
+    let slow = Kdf::Pbkdf2(Pbkdf2Params::hmac_sha256(5_000_001, &[0; 8]).unwrap());
+    for kdf in [
+        slow,
+        scrypt(1 << 30, 8, 1),
+        scrypt(1 << 14, 8, 60_000),
+        scrypt(0, 8, 1),
+        scrypt(1 << 40, 0, 1),
+    ] {
+        let encryption = EncryptionScheme::Aes256Cbc { iv: [0; 16] };
+        let scheme = pkcs5::EncryptionScheme::from(Parameters { kdf, encryption });
+        let mut buffer = [0; 256];
+        let scheme = pkcs5::der::Encode::encode_to_slice(&scheme, &mut buffer).unwrap();
+        let file = der::write(
+            der::SEQUENCE,
+            &[scheme, &der::write(der::OCTET_STRING, &[&[0; 32]])],
+        );
+        let decrypted = decrypt_key(&file, b"secret");
+        assert_eq!(decrypted.err(), Some(ImportError::UnsupportedEncryption));
+    }
+}
+
+#[test]
+fn pkcs7_is_read_under_any_label_and_pkcs12_is_recognized() {
+    let der = blocks(PKCS7).unwrap().remove(0).der;
+    for file in [PKCS7, &der, pem::write("CERTIFICATE", &der).as_bytes()] {
+        assert_eq!(certificates(file).unwrap().len(), 2);
+    }
+    for start in [
+        &[0x30, 0x80, 2, 1, 3, 0x30][..],
+        &[0x30, 0x82, 9, 9, 2, 1, 3, 0x30],
+    ] {
+        assert_eq!(certificates(start), Err(ImportError::Pkcs12));
+    }
+}
+
+#[test]
+fn a_chain_is_picked_from_a_file_that_also_has_a_cross_signed_root() {
+    use crate::test_roots::{NOW, cross_sign, foreign_params};
+    let params = foreign_params(std::time::Duration::from_secs(60));
+    let [root_key, key] = [(); 2].map(|()| rcgen::KeyPair::generate().unwrap());
+    let root = params.self_signed(&root_key).unwrap().pem();
+    let mut below = params.clone();
+    below
+        .distinguished_name
+        .push(rcgen::DnType::CommonName, "below");
+    let below = below
+        .signed_by(&key, &rcgen::Issuer::from_params(&params, &root_key))
+        .unwrap()
+        .pem();
+    let loaded =
+        crate::RootAuthority::from_pem(root.as_bytes(), root_key.serialize_pem().as_bytes(), NOW);
+    let cross = cross_sign(
+        &loaded.unwrap(),
+        &crate::RootAuthority::generate(NOW).unwrap(),
+    );
+    let (file, chain) = (format!("{cross}{root}{below}"), format!("{below}{root}"));
+    assert_eq!(chain_pem(file.as_bytes()).unwrap(), chain);
+    // An earlier certificate for the same root is skipped, and so is a missing line break.
+    let mut earlier = params.clone();
+    earlier.not_after = NOW;
+    let earlier = earlier.self_signed(&root_key).unwrap().pem();
+    let file = format!("{}{file}", earlier.trim_end());
+    assert_eq!(chain_pem(file.as_bytes()).unwrap(), chain);
+    let pair = signing_pair(file.as_bytes(), key.serialize_pem().as_bytes());
+    assert_eq!(pair.unwrap().cert_pem, chain);
+}

@@ -12,7 +12,7 @@ use crate::x509::pem::{Block, PemError};
 pub const MAX_FILE_BYTES: usize = 1 << 20;
 /// Maximum number of base64 characters in one block.
 const MAX_BLOCK_CHARS: usize = 64 * 1024;
-/// Label for encrypted keys. Also assigned to legacy keys that are encrypted via PEM headers.
+/// Label for encrypted PKCS#8 keys.
 pub(super) const ENCRYPTED: &str = "ENCRYPTED PRIVATE KEY";
 
 const UTF8_MARK: &[u8] = &[0xef, 0xbb, 0xbf];
@@ -32,7 +32,8 @@ pub(super) fn blocks(file: &[u8]) -> Result<Vec<Block>, ImportError> {
     let text = unquoted.as_ref().map_or(text, |text| text.as_slice());
     let mut blocks = Vec::new();
     let mut open: Option<PendingBlock<'_>> = None;
-    for line in text.split(|byte| matches!(byte, b'\n' | b'\r')) {
+    let lines = text.split(|byte| matches!(byte, b'\n' | b'\r'));
+    for line in lines.flat_map(split_joined) {
         // Each of several concatenated files may start with a byte order mark.
         let line = line.strip_prefix(UTF8_MARK).unwrap_or(line).trim_ascii();
         match (open.take(), boundary(line)?) {
@@ -52,6 +53,15 @@ pub(super) fn blocks(file: &[u8]) -> Result<Vec<Block>, ImportError> {
         Some(_) => Err(PemError::Boundary.into()),
         None => Ok(blocks),
     }
+}
+
+/// Separates the two boundaries that share a line if a concatenated file lacks its last line break.
+fn split_joined(line: &[u8]) -> impl Iterator<Item = &[u8]> {
+    const BEGIN: &[u8] = b"-----BEGIN ";
+    let at = line.windows(BEGIN.len()).position(|part| part == BEGIN);
+    let at = at.filter(|_| line.trim_ascii_start().starts_with(b"-----END "));
+    let (end, begin) = line.split_at(at.unwrap_or(line.len()));
+    std::iter::once(end).chain(at.map(|_| begin))
 }
 
 /// Decodes UTF-16 as written by PowerShell, with or without a byte order mark. Non-ASCII characters
@@ -130,7 +140,7 @@ fn boundary(line: &[u8]) -> Result<Option<(Edge, &[u8])>, PemError> {
 
 struct PendingBlock<'t> {
     label: &'t [u8],
-    encrypted: bool,
+    cipher: Option<String>,
     base64: Zeroizing<Vec<u8>>,
 }
 
@@ -138,16 +148,20 @@ impl<'t> PendingBlock<'t> {
     fn new(label: &'t [u8], text: usize) -> PendingBlock<'t> {
         PendingBlock {
             label,
-            encrypted: false,
+            cipher: None,
             // Allocate once, because a growing buffer would leave copies of the key in memory.
             base64: Zeroizing::new(Vec::with_capacity(text.min(MAX_BLOCK_CHARS))),
         }
     }
 
-    /// Adds a line. RFC 1421 headers are used only to detect encrypted blocks.
+    /// Adds a line. RFC 1421 headers are ignored, unless they describe encryption.
     fn add(&mut self, line: &[u8]) -> Result<(), ImportError> {
         if line.contains(&b':') {
-            self.encrypted |= line.starts_with(b"Proc-Type") && line.ends_with(b"ENCRYPTED");
+            if let Some(cipher) = line.strip_prefix(b"DEK-Info:") {
+                self.cipher = Some(String::from_utf8_lossy(cipher.trim_ascii()).into_owned());
+            } else if line.starts_with(b"Proc-Type") && line.ends_with(b"ENCRYPTED") {
+                self.cipher.get_or_insert_default();
+            }
             return Ok(());
         }
         if self.base64.len() + line.len() > MAX_BLOCK_CHARS {
@@ -160,14 +174,13 @@ impl<'t> PendingBlock<'t> {
 
     fn close(self) -> Result<Block, ImportError> {
         let mut der = Zeroizing::new(Vec::with_capacity(self.base64.len()));
-        let label = if self.encrypted {
-            ENCRYPTED.to_owned()
-        } else {
-            String::from_utf8_lossy(self.label).into_owned()
-        };
         STANDARD
             .decode_vec(self.base64.as_slice(), &mut der)
             .map_err(|_| PemError::Body)?;
-        Ok(Block { label, der })
+        Ok(Block {
+            label: String::from_utf8_lossy(self.label).into_owned(),
+            der,
+            cipher: self.cipher,
+        })
     }
 }

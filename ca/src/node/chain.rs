@@ -18,7 +18,7 @@ use crate::x509::digest::PublicKeyDigest;
 use crate::x509::pem::{Limits, PemError, SurroundingText};
 pub use crate::x509::root::IssuerInfo;
 use crate::x509::root::{MAX_BUNDLE_BYTES, MAX_ROOTS, TrustBundle, may_sign_certificates};
-use crate::x509::signature::CHAIN_ALGORITHMS;
+use crate::x509::signature::CA_ALGORITHMS;
 use crate::x509::validity::{CaKind, CaValidity};
 use crate::x509::{pem, signature};
 
@@ -246,7 +246,7 @@ pub struct IssuerRules {
     /// If set, only leaves signed by these keys are accepted. This is needed when the root also has
     /// CAs that don't belong to the cluster.
     pub only: Option<Vec<PublicKeyDigest>>,
-    /// Keys that the root has signed but whose leaves are no longer accepted.
+    /// CA keys that the root has signed, but whose leaf certificates are no longer accepted.
     pub refused: Vec<PublicKeyDigest>,
 }
 
@@ -281,6 +281,17 @@ pub fn verify_chain(
     now: OffsetDateTime,
     purpose: Purpose,
 ) -> Result<VerifiedChain, ChainError> {
+    verify_path(certs, trust, &[], now, purpose)
+}
+
+/// Like [`verify_chain`], but also rejects a path that leads through a CA with a `refused` key.
+pub(crate) fn verify_path(
+    certs: &[CertificateDer<'_>],
+    trust: &TrustBundle,
+    refused: &[PublicKeyDigest],
+    now: OffsetDateTime,
+    purpose: Purpose,
+) -> Result<VerifiedChain, ChainError> {
     // 1. Check the size limits before parsing anything or verifying signatures.
     check_limits(certs)?;
     let (leaf, intermediates) = certs.split_first().ok_or(ChainLimitError::Empty)?;
@@ -308,7 +319,7 @@ pub fn verify_chain(
     let end_entity = EndEntityCert::try_from(leaf).map_err(from_webpki)?;
     let path = end_entity
         .verify_for_usage(
-            CHAIN_ALGORITHMS,
+            CA_ALGORITHMS,
             &anchors,
             intermediates,
             unix_time(now),
@@ -322,8 +333,13 @@ pub fn verify_chain(
         })?;
     // 4. Check what webpki doesn't: the intermediates' key usages and the root's path length.
     for intermediate in path.intermediate_certificates() {
-        if !may_sign_certificates(&parse(&intermediate.der())?) {
+        let der = intermediate.der();
+        let certificate = parse(&der)?;
+        if !may_sign_certificates(&certificate) {
             return Err(ChainError::MayNotSign);
+        }
+        if refused.contains(&PublicKeyDigest::of_spki(certificate.public_key().raw)) {
+            return Err(ChainError::FormerIssuer);
         }
     }
     let between = path.intermediate_certificates().count();

@@ -12,7 +12,7 @@ use x509_parser::x509::SubjectPublicKeyInfo;
 
 use crate::node::chain::{ChainError, IssuerInfo, IssuerRules, first_certificate};
 use crate::skew::time_text;
-use crate::x509::root::{ROOT_SIGNATURES, TrustBundle, TrustError, may_sign_certificates};
+use crate::x509::root::{TrustBundle, TrustError, may_sign_certificates};
 use crate::x509::signature;
 
 /// Maximum number of steps (cross-signed certificates) in a path, one per stored previous root.
@@ -166,7 +166,7 @@ fn follow_step(
 /// Returns whether `issuer` signed the certificate with an algorithm allowed for roots.
 pub(crate) fn is_signed_by(certificate: &X509Certificate<'_>, issuer: &IssuerInfo) -> bool {
     let is_named = certificate.issuer().as_raw() == issuer.subject_der;
-    if !is_named || !ROOT_SIGNATURES.contains(&certificate.signature_algorithm.algorithm) {
+    if !is_named || !signature::is_supported(certificate) {
         return false;
     }
     match SubjectPublicKeyInfo::from_der(&issuer.public_key_der) {

@@ -174,14 +174,20 @@ impl JoinToken {
         presented.is_ok_and(|presented| self.same(&presented.fingerprint).into())
     }
 
+    /// Returns a token with the same secret, for another trust bundle.
+    pub fn for_bundle(&self, digest: BundleDigest) -> Self {
+        Self::generate(digest, &self.secret())
+    }
+
     /// Returns the digest of the secret, which is what gets stored for a limited token.
     pub(crate) fn secret_digest(&self) -> SecretDigest {
+        SecretDigest::from_secret(&self.secret())
+    }
+
+    fn secret(&self) -> Zeroizing<[u8; TOKEN_SECRET_BYTES]> {
         let secret = self.text.rsplit('-').next().unwrap_or_default();
         // This can't fail because the text was validated or generated when the token was created.
-        let mut secret = read_base36::<TOKEN_SECRET_BYTES>(secret).unwrap_or_default();
-        let digest = SecretDigest::from_secret(&secret);
-        secret.zeroize();
-        digest
+        Zeroizing::new(read_base36(secret).unwrap_or_default())
     }
 
     fn same(&self, fingerprint: &[u8; 32]) -> Choice {

@@ -16,8 +16,9 @@ use crate::import::{self, ImportError, SigningPairError};
 use crate::node::profile::{AltName, LeafProfile, Usage, backdated, check_only_common_name};
 use crate::skew::time_text;
 use crate::{
-    CA_SERVER_NAME, CrossSignError, Csr, IssueError, IssuerInfo, ProfileViolation, Role,
-    RootAuthority, RootAuthorityError, Serial, SigningKeyError, TrustError,
+    CA_SERVER_NAME, CrossSignError, Csr, IssueError, IssuerInfo, Objection, Problem,
+    ProfileViolation, Role, RootAuthority, RootAuthorityError, Serial, SigningKeyError, TrustError,
+    judge,
 };
 
 const ROOT_VALIDITY: time::Duration = time::Duration::days(3650);
@@ -131,6 +132,9 @@ pub enum ServiceCaError {
          this host's clock, or rotate with --compromised"
     )]
     NotValid,
+    /// A verifier would reject the root for another reason.
+    #[error(transparent)]
+    Rejected(Objection),
     /// Cross-signing failed for another reason.
     #[error(transparent)]
     CrossSign(CrossSignError),
@@ -188,7 +192,10 @@ impl ServiceCa {
         if !ca.0.trust().allows_subordinate_cas() {
             return Err(ServiceCaError::PathLength);
         }
-        Ok(ca)
+        // Tasks can run any program, so every verifier must accept the root.
+        let verdict = judge(pair.cert_pem.as_bytes(), pair.key_pem.as_bytes(), now);
+        let objection = verdict.objections.into_iter().next();
+        objection.map_or(Ok(ca), |it| Err(it.into()))
     }
 
     /// Returns the root certificate as a single PEM block.
@@ -265,18 +272,12 @@ impl ServiceCa {
     }
 }
 
-/// Rejects a root if verifiers would reject its chains because of an extension that it has or
-/// lacks.
+/// Checks what SPIFFE IDs and strict TLS clients require of a root, beyond what nodes do.
 fn check_extensions(root: &X509Certificate<'_>) -> Result<(), ServiceCaError> {
     for extension in root.extensions() {
         match extension.parsed_extension() {
             _ if extension.oid == OID_X509_EXT_NAME_CONSTRAINTS => {
                 return Err(ServiceCaError::NameConstraints);
-            }
-            ParsedExtension::ExtendedKeyUsage(usage)
-                if !(usage.server_auth && usage.client_auth) =>
-            {
-                return Err(ServiceCaError::ExtendedKeyUsage);
             }
             ParsedExtension::BasicConstraints(_) if !extension.critical => {
                 return Err(ServiceCaError::MissingExtension {
@@ -284,11 +285,8 @@ fn check_extensions(root: &X509Certificate<'_>) -> Result<(), ServiceCaError> {
                     value: "critical,CA:TRUE",
                 });
             }
-            ParsedExtension::BasicConstraints(_)
-            | ParsedExtension::ExtendedKeyUsage(_)
-            | ParsedExtension::KeyUsage(_)
-            | ParsedExtension::SubjectAlternativeName(_) => {}
-            _ if extension.critical => {
+            // rustls would reject this root once it is cross-signed.
+            ParsedExtension::CertificatePolicies(_) if extension.critical => {
                 let oid = extension.oid.to_id_string();
                 return Err(ServiceCaError::CriticalExtension { oid });
             }
@@ -365,6 +363,16 @@ impl From<RootAuthorityError> for ServiceCaError {
             Certificate(TrustError::Expired { not_after, .. }) => Self::Expired { not_after },
             Key(SigningKeyError::Unsupported | SigningKeyError::Rsa) => Self::UnsupportedKey,
             other => Self::Root(other),
+        }
+    }
+}
+
+impl From<Objection> for ServiceCaError {
+    fn from(objection: Objection) -> Self {
+        match objection.problem {
+            Problem::ExtendedKeyUsage => Self::ExtendedKeyUsage,
+            Problem::CriticalExtension(oid) => Self::CriticalExtension { oid },
+            _ => Self::Rejected(objection),
         }
     }
 }

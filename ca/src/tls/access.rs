@@ -25,7 +25,7 @@ use crate::node::chain::{unix_time, wall_time};
 use crate::node::key::NodeKey;
 use crate::x509::foreign_certificate::ForeignCertificate;
 use crate::x509::root::TrustBundle;
-use crate::x509::signature::CHAIN_ALGORITHMS;
+use crate::x509::signature::CA_ALGORITHMS;
 
 /// A manager's API certificate and key, and the CA that its users' certificates must come from.
 pub struct ApiCredentials {
@@ -97,7 +97,7 @@ impl ApiCredentials {
         let anchors = self.trust.valid_anchors(now);
         let at = unix_time(now.min(dates.not_after));
         let usage = KeyUsage::client_auth();
-        match leaf.verify_for_usage(CHAIN_ALGORITHMS, &anchors, &[], at, usage, None, None) {
+        match leaf.verify_for_usage(CA_ALGORITHMS, &anchors, &[], at, usage, None, None) {
             Ok(_) => Ok(()),
             Err(webpki::Error::CertNotValidYet { .. }) => Err(CertificateError::NotValidYet.into()),
             Err(_) => Err(CertificateError::UnknownIssuer.into()),

@@ -14,7 +14,7 @@ use crate::clock::Clock;
 use crate::node::chain::{ChainError, IssuerRules, NodeCredentials, VerifiedChain, unix_time};
 use crate::node::identity::NodeIdentity;
 use crate::node::{
-    chain::{Purpose, verify_chain},
+    chain::{Purpose, verify_path},
     history::{Checkpoint, TrustFloor},
     identity::peer_identity,
 };
@@ -157,7 +157,8 @@ impl LiveTls {
         chain: &[CertificateDer<'_>],
         purpose: Purpose,
     ) -> Result<NodeIdentity, ChainError> {
-        let verified = verify_chain(chain, &self.trust(), self.clock.now(), purpose)
+        let (trust, rules) = (self.trust(), self.issuer_rules());
+        let verified = verify_path(chain, &trust, &rules.refused, self.clock.now(), purpose)
             .and_then(|verified| self.check_issuer(&verified).map(|()| verified.identity));
         let Some(keys) = self
             .manager_keys

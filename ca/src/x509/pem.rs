@@ -20,6 +20,8 @@ const LINE_CHARS: usize = 64;
 pub(crate) struct Block {
     pub(crate) label: String,
     pub(crate) der: Zeroizing<Vec<u8>>,
+    /// The `DEK-Info` header, which names the cipher and its IV, if the block is encrypted.
+    pub(crate) cipher: Option<String>,
 }
 
 /// Controls whether to skip text outside of blocks, such as the output of `openssl x509 -text`.
@@ -151,6 +153,7 @@ fn read_body<'a>(
             return Ok(Block {
                 label: label.to_owned(),
                 der,
+                cipher: None,
             });
         }
         base64.push_str(line);

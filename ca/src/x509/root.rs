@@ -3,11 +3,8 @@
 use rustls::pki_types::{CertificateDer, TrustAnchor};
 use time::OffsetDateTime;
 use x509_parser::certificate::X509Certificate;
-use x509_parser::error::X509Error;
 use x509_parser::oid_registry::{
     OID_EC_P256, OID_NIST_EC_P384, OID_NIST_EC_P521, OID_PKCS1_RSAENCRYPTION,
-    OID_PKCS1_SHA256WITHRSA, OID_PKCS1_SHA384WITHRSA, OID_PKCS1_SHA512WITHRSA,
-    OID_SIG_ECDSA_WITH_SHA256, OID_SIG_ECDSA_WITH_SHA384, OID_SIG_ECDSA_WITH_SHA512, Oid,
 };
 use x509_parser::prelude::FromDer;
 use x509_parser::public_key::PublicKey;
@@ -15,7 +12,7 @@ use x509_parser::public_key::PublicKey;
 use crate::skew::time_text;
 use crate::x509::digest::BundleDigest;
 use crate::x509::pem::{Limits, PemError, SurroundingText};
-use crate::x509::signature::{is_unverifiable_root, named_curve_oid};
+use crate::x509::signature::named_curve_oid;
 use crate::x509::validity::{CaKind, CaValidity};
 use crate::x509::{pem, signature};
 
@@ -25,20 +22,10 @@ pub const MAX_BUNDLE_BYTES: usize = 64 * 1024;
 pub const MAX_ROOTS: usize = 16;
 /// Minimum remaining lifetime for a rotation's new root.
 pub(crate) const MIN_ROOT_LIFETIME: time::Duration = time::Duration::days(365);
-/// The smallest RSA key size that ring can verify.
-const MIN_RSA_BITS: usize = 2048;
+/// The RSA key sizes that ring can verify.
+const RSA_BITS: std::ops::RangeInclusive<usize> = 2048..=8192;
 /// First byte of an uncompressed point (SEC 1 section 2.3.3).
 const UNCOMPRESSED: u8 = 4;
-
-/// Signature algorithms that Docker Engine accepts in roots.
-pub(crate) const ROOT_SIGNATURES: [Oid<'static>; 6] = [
-    OID_PKCS1_SHA256WITHRSA,
-    OID_PKCS1_SHA384WITHRSA,
-    OID_PKCS1_SHA512WITHRSA,
-    OID_SIG_ECDSA_WITH_SHA256,
-    OID_SIG_ECDSA_WITH_SHA384,
-    OID_SIG_ECDSA_WITH_SHA512,
-];
 
 /// One or more self-signed roots, with their exact PEM bytes.
 #[derive(Debug, Clone)]
@@ -75,7 +62,7 @@ pub enum TrustError {
         /// Position in the bundle.
         position: usize,
     },
-    /// The algorithm is rejected by Docker Engine or unsupported by ring.
+    /// The signature algorithm isn't supported.
     #[error(
         "root certificate {position} is signed with {algorithm}; use ECDSA (P-256, P-384, or \
          P-521) or RSA (at least 2048 bits) with SHA-256, SHA-384, or SHA-512"
@@ -323,13 +310,11 @@ impl Root {
         let Ok(([], certificate)) = X509Certificate::from_der(der) else {
             return Err(malformed);
         };
-        let algorithm = &certificate.signature_algorithm.algorithm;
-        let unsupported = || TrustError::UnsupportedSignature {
-            position,
-            algorithm: algorithm_name(algorithm),
-        };
-        if !ROOT_SIGNATURES.contains(algorithm) || !is_verifiable(&certificate) {
-            return Err(unsupported());
+        if !signature::is_supported(&certificate) {
+            return Err(TrustError::UnsupportedSignature {
+                position,
+                algorithm: signature::unsupported_name(&certificate),
+            });
         }
         if certificate.subject().as_raw() != certificate.issuer().as_raw() {
             return Err(TrustError::NotSelfSigned { position });
@@ -340,12 +325,8 @@ impl Root {
         if !has_usable_key(&certificate) {
             return Err(TrustError::UnsupportedKey { position });
         }
-        match signature::check(&certificate, certificate.public_key()) {
-            Ok(()) => {}
-            Err(X509Error::SignatureUnsupportedAlgorithm) if is_unverifiable_root(&certificate) => {
-            }
-            Err(X509Error::SignatureUnsupportedAlgorithm) => return Err(unsupported()),
-            Err(_) => return Err(TrustError::BadSignature { position }),
+        if signature::check(&certificate, certificate.public_key()).is_err() {
+            return Err(TrustError::BadSignature { position });
         }
         let not_before = certificate.validity().not_before.to_datetime();
         let not_after = certificate.validity().not_after.to_datetime();
@@ -385,37 +366,20 @@ impl Root {
     }
 }
 
-/// Returns whether the key type is P-256, P-384, P-521, or RSA. ring checks the RSA key size.
-fn is_verifiable(certificate: &X509Certificate<'_>) -> bool {
+/// Returns whether the key is RSA with a supported size, or an uncompressed point on P-256, P-384,
+/// or P-521.
+pub(crate) fn has_usable_key(certificate: &X509Certificate<'_>) -> bool {
     let key = certificate.public_key();
-    match named_curve_oid(key) {
-        Some(curve) => [OID_EC_P256, OID_NIST_EC_P384, OID_NIST_EC_P521].contains(&curve),
-        None => key.algorithm.algorithm == OID_PKCS1_RSAENCRYPTION,
-    }
-}
-
-/// Returns whether ring supports the key: RSA with at least 2048 bits, or an uncompressed point.
-fn has_usable_key(certificate: &X509Certificate<'_>) -> bool {
-    match certificate.public_key().parsed() {
-        Ok(PublicKey::RSA(key)) => key.key_size() >= MIN_RSA_BITS,
-        Ok(PublicKey::EC(point)) => point.data().first() == Some(&UNCOMPRESSED),
+    match (key.parsed(), named_curve_oid(key)) {
+        (Ok(PublicKey::RSA(rsa)), _) => {
+            key.algorithm.algorithm == OID_PKCS1_RSAENCRYPTION && RSA_BITS.contains(&rsa.key_size())
+        }
+        (Ok(PublicKey::EC(point)), Some(curve)) => {
+            [OID_EC_P256, OID_NIST_EC_P384, OID_NIST_EC_P521].contains(&curve)
+                && point.data().first() == Some(&UNCOMPRESSED)
+        }
         _ => false,
     }
-}
-
-/// Returns a readable name for an unsupported signature algorithm.
-fn algorithm_name(algorithm: &Oid<'_>) -> String {
-    let id = algorithm.to_id_string();
-    match id.as_str() {
-        "1.3.101.112" => "Ed25519",
-        "1.3.101.113" => "Ed448",
-        "1.2.840.113549.1.1.4" => "MD5 and RSA",
-        "1.2.840.113549.1.1.5" => "SHA-1 and RSA",
-        "1.2.840.113549.1.1.10" => "RSA-PSS",
-        "1.2.840.10045.4.1" => "SHA-1 and ECDSA",
-        other => other,
-    }
-    .to_owned()
 }
 
 /// Returns whether a certificate is a CA certificate that may sign other certificates.

@@ -1,79 +1,18 @@
-//! Certificate signature verification. Docker Engine accepts P-521 roots, which ring doesn't
-//! support, so the `p521` crate verifies those.
+//! Verifies certificate signatures outside of a chain, with the algorithms that chains accept.
 
-use p521::ecdsa::signature::hazmat::PrehashVerifier;
-use p521::ecdsa::{DerSignature, VerifyingKey};
-use ring::digest;
-use rustls::pki_types::{
-    AlgorithmIdentifier, InvalidSignature, SignatureVerificationAlgorithm, alg_id,
-};
-use webpki::ring as algorithms;
+use rustls::pki_types::SignatureVerificationAlgorithm;
+pub(crate) use waxseal_key_exchange::CA_ALGORITHMS;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::error::X509Error;
 use x509_parser::oid_registry::{
-    OID_EC_P256, OID_KEY_TYPE_EC_PUBLIC_KEY, OID_NIST_EC_P384, OID_NIST_EC_P521,
-    OID_SIG_ECDSA_WITH_SHA256, OID_SIG_ECDSA_WITH_SHA384, OID_SIG_ECDSA_WITH_SHA512, Oid,
+    OID_EC_P256, OID_KEY_TYPE_EC_PUBLIC_KEY, OID_NIST_EC_P384, OID_SIG_ECDSA_WITH_SHA512, Oid,
 };
 use x509_parser::x509::SubjectPublicKeyInfo;
 
-/// Signature algorithms accepted in a chain: the verifiable ECDSA and RSA algorithms with SHA-2
-/// that Docker Engine accepts in roots. Ed25519 is omitted because Docker Engine rejects it.
-pub(crate) static CHAIN_ALGORITHMS: &[&dyn SignatureVerificationAlgorithm] = &[
-    algorithms::ECDSA_P256_SHA256,
-    algorithms::ECDSA_P256_SHA384,
-    algorithms::ECDSA_P384_SHA256,
-    algorithms::ECDSA_P384_SHA384,
-    algorithms::RSA_PKCS1_2048_8192_SHA256,
-    algorithms::RSA_PKCS1_2048_8192_SHA384,
-    algorithms::RSA_PKCS1_2048_8192_SHA512,
-    &P521_SHA256,
-    &P521_SHA384,
-    &P521_SHA512,
-];
+use crate::x509::der;
 
-static P521_SHA256: P521 = P521 {
-    hash: &digest::SHA256,
-    signature: alg_id::ECDSA_SHA256,
-};
-static P521_SHA384: P521 = P521 {
-    hash: &digest::SHA384,
-    signature: alg_id::ECDSA_SHA384,
-};
-static P521_SHA512: P521 = P521 {
-    hash: &digest::SHA512,
-    signature: alg_id::ECDSA_SHA512,
-};
-
-#[derive(Debug)]
-struct P521 {
-    hash: &'static digest::Algorithm,
-    signature: AlgorithmIdentifier,
-}
-
-impl SignatureVerificationAlgorithm for P521 {
-    fn verify_signature(
-        &self,
-        public_key: &[u8],
-        message: &[u8],
-        signature: &[u8],
-    ) -> Result<(), InvalidSignature> {
-        let key = VerifyingKey::from_sec1_bytes(public_key).map_err(|_| InvalidSignature)?;
-        let signature = DerSignature::from_bytes(signature).map_err(|_| InvalidSignature)?;
-        let hash = digest::digest(self.hash, message);
-        key.verify_prehash(hash.as_ref(), &signature)
-            .map_err(|_| InvalidSignature)
-    }
-
-    fn public_key_alg_id(&self) -> AlgorithmIdentifier {
-        alg_id::ECDSA_P521
-    }
-
-    fn signature_alg_id(&self) -> AlgorithmIdentifier {
-        self.signature
-    }
-}
-
-/// Verifies that `key` signed the certificate.
+/// Verifies that `key` signed the certificate. Also accepts SHA-1 and Ed25519, so callers that
+/// decide on trust must check [`is_supported`] too.
 ///
 /// # Errors
 /// Same as [`X509Certificate::verify_signature`].
@@ -81,24 +20,35 @@ pub(crate) fn check(
     certificate: &X509Certificate<'_>,
     key: &SubjectPublicKeyInfo<'_>,
 ) -> Result<(), X509Error> {
-    if named_curve_oid(key) != Some(OID_NIST_EC_P521) {
+    let key_type = der::sequence(key.raw).and_then(|parts| Some(parts.first()?.contents));
+    let mut fitting = algorithms(certificate);
+    let Some(algorithm) = fitting.find(|it| Some(it.public_key_alg_id().as_ref()) == key_type)
+    else {
         return certificate.verify_signature(Some(key));
-    }
-    let algorithm = &certificate.signature_algorithm.algorithm;
-    let algorithm = match () {
-        () if *algorithm == OID_SIG_ECDSA_WITH_SHA256 => &P521_SHA256,
-        () if *algorithm == OID_SIG_ECDSA_WITH_SHA384 => &P521_SHA384,
-        () if *algorithm == OID_SIG_ECDSA_WITH_SHA512 => &P521_SHA512,
-        () => return Err(X509Error::SignatureUnsupportedAlgorithm),
     };
     let (key, signature) = (&key.subject_public_key, &certificate.signature_value);
-    algorithm
-        .verify_signature(
-            &key.data,
-            certificate.tbs_certificate.as_ref(),
-            &signature.data,
-        )
+    let signed = certificate.tbs_certificate.as_ref();
+    (algorithm.verify_signature(&key.data, signed, &signature.data))
         .map_err(|_| X509Error::SignatureVerificationError)
+}
+
+/// Returns whether a chain may contain a certificate with this signature algorithm.
+pub(crate) fn is_supported(certificate: &X509Certificate<'_>) -> bool {
+    algorithms(certificate).next().is_some()
+}
+
+/// Returns the algorithms that match the certificate's signature, for all types of keys.
+fn algorithms(
+    certificate: &X509Certificate<'_>,
+) -> impl Iterator<Item = &'static dyn SignatureVerificationAlgorithm> {
+    let tbs = &certificate.tbs_certificate;
+    let mut fields = der::sequence(tbs.as_ref()).unwrap_or_default().into_iter();
+    let named = fields.find(|field| field.tag == der::SEQUENCE);
+    let named = named.filter(|_| tbs.signature == certificate.signature_algorithm);
+    let matches = move |it: &&dyn SignatureVerificationAlgorithm| {
+        named.is_some_and(|named| named.contents == it.signature_alg_id().as_ref())
+    };
+    CA_ALGORITHMS.iter().copied().filter(matches)
 }
 
 /// Returns whether `ca` issued the certificate, checking both the issuer name and the signature.
@@ -107,18 +57,30 @@ pub(crate) fn is_issued_by(certificate: &X509Certificate<'_>, ca: &X509Certifica
         && check(certificate, ca.public_key()).is_ok()
 }
 
-/// Returns whether a root is signed with SHA-512 on P-256 or P-384, as happens when SHA-512 is the
-/// default hash for `openssl`. ring can't verify that combination, but the key is usable, and a
-/// trusted root's self-signature doesn't prove anything anyway.
-pub(crate) fn is_unverifiable_root(certificate: &X509Certificate<'_>) -> bool {
-    let (outer, inner) = (
-        &certificate.signature_algorithm,
-        &certificate.tbs_certificate.signature,
-    );
-    outer == inner
-        && outer.algorithm == OID_SIG_ECDSA_WITH_SHA512
-        && [Some(OID_EC_P256), Some(OID_NIST_EC_P384)]
-            .contains(&named_curve_oid(certificate.public_key()))
+/// Returns whether `ca` used SHA-512 with a P-256 or P-384 key, which Waxseal 0.3 can't verify.
+pub(crate) fn is_sha512_on_small_curve(
+    certificate: &X509Certificate<'_>,
+    ca: &X509Certificate<'_>,
+) -> bool {
+    certificate.signature_algorithm.algorithm == OID_SIG_ECDSA_WITH_SHA512
+        && [Some(OID_EC_P256), Some(OID_NIST_EC_P384)].contains(&named_curve_oid(ca.public_key()))
+}
+
+/// Returns a readable name for a signature algorithm that isn't supported.
+pub(crate) fn unsupported_name(certificate: &X509Certificate<'_>) -> String {
+    let id = certificate.signature_algorithm.algorithm.to_id_string();
+    match id.as_str() {
+        "1.3.101.112" => "Ed25519",
+        "1.3.101.113" => "Ed448",
+        "1.2.840.113549.1.1.4" => "MD5 and RSA",
+        "1.2.840.113549.1.1.5" => "SHA-1 and RSA",
+        "1.2.840.113549.1.1.14" => "SHA-224 and RSA",
+        "1.2.840.113549.1.1.10" => "RSA-PSS, but not with SHA-2 and a salt as long as the hash",
+        "1.2.840.10045.4.1" => "SHA-1 and ECDSA",
+        "1.2.840.10045.4.3.1" => "SHA-224 and ECDSA",
+        other => return format!("the algorithm {other}"),
+    }
+    .to_owned()
 }
 
 pub(crate) fn named_curve_oid<'k>(key: &'k SubjectPublicKeyInfo<'_>) -> Option<Oid<'k>> {

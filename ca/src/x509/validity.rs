@@ -9,6 +9,7 @@ use std::fmt;
 use time::{Duration, OffsetDateTime};
 use x509_parser::certificate::X509Certificate;
 use x509_parser::prelude::FromDer;
+use x509_parser::x509::X509Name;
 
 use crate::skew::time_text;
 use crate::x509::digest::PublicKeyDigest;
@@ -95,16 +96,21 @@ impl CaValidity {
     }
 
     pub(crate) fn new(kind: CaKind, certificate: &X509Certificate<'_>) -> Self {
-        let subject = certificate.subject().to_string();
-        let subject = subject.chars().filter(|it| !it.is_control());
         Self {
             kind,
-            subject: subject.take(MAX_SUBJECT_CHARS).collect(),
+            subject: name_text(certificate.subject()),
             key: PublicKeyDigest::of_spki(certificate.public_key().raw),
             not_before: certificate.validity().not_before.to_datetime(),
             not_after: certificate.validity().not_after.to_datetime(),
         }
     }
+}
+
+/// Returns a name as text that is safe to put in a message.
+pub(crate) fn name_text(name: &X509Name<'_>) -> String {
+    let text = name.to_string();
+    let printable = text.chars().filter(|it| !it.is_control());
+    printable.take(MAX_SUBJECT_CHARS).collect()
 }
 
 impl fmt::Display for CaValidity {

@@ -17,6 +17,9 @@ const KEY: &[u8] = include_bytes!("../../../ca/testdata/import/p256.key");
 const RSA_CERTIFICATE: &[u8] = include_bytes!("../../../ca/testdata/import/rsa.pem");
 const RSA_KEY: &[u8] = include_bytes!("../../../ca/testdata/import/rsa.key");
 const P521: &[u8] = include_bytes!("../../../ca/testdata/import/p521.pem");
+const PBES2_KEY: &[u8] = include_bytes!("../../../ca/testdata/import/pbes2.key");
+const TRADITIONAL_KEY: &[u8] = include_bytes!("../../../ca/testdata/import/traditional.key");
+const PKCS7: &[u8] = include_bytes!("../../../ca/testdata/import/chain.p7b");
 
 pub(crate) fn targets() -> Vec<Target> {
     const WORDS: &[&str] = &[
@@ -42,7 +45,10 @@ const PARTS: &[Part] = &[
             [RSA_KEY, RSA_CERTIFICATE].concat()
         ]
     ),
-    part!(certificates, [CERTIFICATE, P521, der(RSA_CERTIFICATE)]),
+    part!(
+        certificates,
+        [CERTIFICATE, P521, PKCS7, der(RSA_CERTIFICATE)]
+    ),
     part!(
         key,
         [
@@ -53,6 +59,8 @@ const PARTS: &[Part] = &[
         ]
     ),
     part!(client_certificate, [der(CERTIFICATE)]),
+    part!(encrypted_key, [PBES2_KEY, TRADITIONAL_KEY]),
+    part!(chain, [PKCS7, CERTIFICATE, der(RSA_CERTIFICATE)]),
 ];
 
 fn der(file: &[u8]) -> Vec<u8> {
@@ -97,4 +105,15 @@ fn client_certificate(input: &[u8]) -> bool {
         assert!(version1_key(input).is_some());
     }
     ForeignCertificate::read(input).is_some()
+}
+
+fn encrypted_key(input: &[u8]) -> bool {
+    import::decrypt_key(input, b"secret").is_ok()
+}
+
+/// The input is a CA's chain, which is ordered and judged.
+fn chain(input: &[u8]) -> bool {
+    let judge =
+        |pem: String| waxseal_ca::judge(pem.as_bytes(), b"", time::OffsetDateTime::UNIX_EPOCH);
+    import::chain_pem(input).map(judge).is_ok()
 }

@@ -1,25 +1,20 @@
 //! Decides whether a requested CA change starts, continues, or aborts a root rotation, or just
 //! replaces the signing key.
 //!
-//! The error messages and the order of the checks match swarmkit.
+//! Any CA can replace any other. The current root cross-signs the new one if it can.
 
 use time::OffsetDateTime;
+use zeroize::Zeroizing;
 
+use super::refusal::ChangeRefusal;
 use crate::authority::cfssl::cross_sign_request;
 use crate::authority::compatibility::old_managers_support;
-use crate::authority::cross::CrossSignError;
-use crate::authority::{IssueError, RootAuthority, RootAuthorityError};
-use crate::import;
-use crate::import::{ImportError, SigningPairError};
-use crate::node::chain::{
-    ChainError, IssuerInfo, Purpose, chain_from_pem, first_certificate, verify_chain,
-};
-use crate::node::key::NodeKey;
-use crate::node::profile::{CertificateExpiry, NodeProfile};
-use crate::node::role::Role;
-use crate::x509::csr::Csr;
+use crate::authority::verdict::{Verifier, judge};
+use crate::authority::{RootAuthority, RootAuthorityError};
+use crate::import::{self, ImportError, SigningPairError};
+use crate::node::chain::IssuerInfo;
 use crate::x509::root::{MIN_ROOT_LIFETIME, TrustBundle, TrustError};
-use crate::x509::serial::Serial;
+use crate::x509::validity::{CaKind, CaValidity};
 
 /// Intermediates are often issued for a year or less, and they are easier to replace than roots.
 const MIN_INTERMEDIATE_LIFETIME: time::Duration = time::Duration::days(30);
@@ -35,7 +30,7 @@ pub struct CurrentCa<'a> {
     /// The operator's signing intermediate, followed by any other intermediates. Empty if the root
     /// signs directly.
     pub issuer_chain_pem: &'a [u8],
-    /// The new root, if a rotation is in progress.
+    /// The new CA, as in [`NewRoot::cert_pem`], if a rotation is in progress.
     pub target_pem: Option<&'a [u8]>,
     /// The counter value from the last forced rotation.
     pub forced: u64,
@@ -45,16 +40,17 @@ pub struct CurrentCa<'a> {
 pub struct RequestedCa {
     cert_pem: String,
     /// The key, or its parse error. The error is reported only if the certificate is valid.
-    key_pem: Result<zeroize::Zeroizing<String>, ImportError>,
+    key_pem: Result<Zeroizing<String>, ImportError>,
     forced: u64,
+    assumes_key: bool,
 }
 
 impl RequestedCa {
     /// Parses an operator's files in any format that [`crate::import`] accepts.
     ///
-    /// `cert` is either a root to rotate to, or an intermediate under the current root followed by
-    /// the rest of its chain. It may be empty. `key` is the matching key, or empty if an external
-    /// CA holds the key. `forced` is a counter, and changing its value requests a new root.
+    /// `cert` is either a root, or an intermediate with the rest of its chain. It may be empty.
+    /// `key` is the matching key, or empty if an external CA holds the key. `forced` is a counter,
+    /// and changing its value requests a new root.
     ///
     /// # Errors
     /// Returns a [`ChangeRefusal`] if a file contains no certificate or key.
@@ -63,12 +59,12 @@ impl RequestedCa {
             (true, false) => return Err(ChangeRefusal::KeyAlone),
             (true, true) => (String::new(), Ok(Default::default())),
             (false, true) => {
-                let cert = import::certificates_pem(cert);
+                let cert = import::chain_pem(cert);
                 let cert = cert.map_err(ChangeRefusal::Unreadable)?;
                 (cert, Ok(Default::default()))
             }
             (false, false) => {
-                let cert_alone = import::certificates_pem(cert);
+                let cert_alone = import::chain_pem(cert);
                 let cert_alone = cert_alone.map_err(ChangeRefusal::InvalidRoot)?;
                 match import::signing_pair(cert, key) {
                     Ok(pair) => (pair.cert_pem, Ok(pair.key_pem)),
@@ -83,7 +79,20 @@ impl RequestedCa {
             cert_pem,
             key_pem,
             forced,
+            assumes_key: false,
         })
+    }
+
+    /// Treats a missing key as one that the operator will provide later. Use this only to preview
+    /// a change.
+    pub fn assume_key(mut self) -> RequestedCa {
+        self.assumes_key = true;
+        self
+    }
+
+    /// Returns whether the request names a CA whose key an external CA holds.
+    pub fn is_external(&self) -> bool {
+        !self.cert_pem.is_empty() && !self.has_key() && !self.assumes_key
     }
 
     /// Returns the normalized certificates, one PEM block each, or an empty string if none was
@@ -97,37 +106,47 @@ impl RequestedCa {
         !matches!(&self.key_pem, Ok(key) if key.is_empty())
     }
 
-    /// Loads the requested root or intermediate, or generates a root if none was given. This is for
-    /// replacing a root that can't cross-sign its successor.
+    /// Loads the requested root or intermediate, or generates a root if none was given.
     ///
     /// # Errors
     /// Returns a [`ChangeRefusal`] if the CA can't sign node certificates or expires too soon.
     pub fn authority(&self, now: OffsetDateTime) -> Result<RootAuthority, ChangeRefusal> {
+        let new = self.check(now)?;
+        check_lifetime(&new.cert_pem, now)?;
+        new.authority(now).map_err(ChangeRefusal::Unsuitable)
+    }
+
+    /// Judges the requested CA, or generates a root if none was given.
+    fn check(&self, now: OffsetDateTime) -> Result<NewRoot, ChangeRefusal> {
         let cert = self.cert_pem.as_bytes();
-        let key = self
-            .key_pem
-            .as_ref()
-            .map_err(ChangeRefusal::from_key_error)?;
-        let authority = match IssuerInfo::all_from_pem(cert) {
-            _ if cert.is_empty() => RootAuthority::generate(now),
-            Ok(all) if all.len() > 1 => {
-                RootAuthority::intermediate_from_pem(cert, key.as_bytes(), now)
-            }
-            _ => RootAuthority::from_pem(cert, key.as_bytes(), now),
-        };
-        let authority = authority.map_err(ChangeRefusal::Unsuitable)?;
-        if authority.not_after() < now + MIN_INTERMEDIATE_LIFETIME
-            || authority.trust().not_after() < now + MIN_ROOT_LIFETIME
-        {
-            return Err(ChangeRefusal::ExpiresTooSoon);
+        if cert.is_empty() {
+            let generated = RootAuthority::generate(now).map_err(ChangeRefusal::Unsuitable)?;
+            return Ok(NewRoot::from(&generated));
         }
-        check_trial_leaf(
-            &authority,
-            authority.issuer_chain_pem(),
-            authority.trust(),
-            now,
-        )?;
-        Ok(authority)
+        // For a plain root, the errors start like Docker Engine's.
+        match TrustBundle::from_pem(cert, now) {
+            Ok(roots) if roots.count() > 1 => return Err(ChangeRefusal::Several),
+            Err(
+                error @ (TrustError::Expired { .. }
+                | TrustError::NotValidYet { .. }
+                | TrustError::NotACa { .. }),
+            ) => {
+                return Err(ChangeRefusal::NotARoot(error));
+            }
+            _ => {}
+        }
+        let key = self.key_pem.as_ref();
+        let verdict = judge(cert, key.map_or(&[], |it| it.as_bytes()), now);
+        verdict.require(Verifier::Waxseal)?;
+        let new = NewRoot {
+            cert_pem: self.cert_pem.clone(),
+            key_pem: key.map_err(ChangeRefusal::from_key_error)?.clone(),
+            cross_signed_pem: String::new(),
+        };
+        if self.is_external() && !new.issuer_chain_pem().is_empty() {
+            return Err(ChangeRefusal::ExternalIntermediate);
+        }
+        Ok(new)
     }
 
     /// Returns the forced rotation counter.
@@ -143,7 +162,7 @@ pub enum Change {
     /// Keep the current root and sign with this key. Aborts any rotation in progress.
     KeepRoot {
         /// The key in PKCS#8 PEM format. Empty for an external CA.
-        key_pem: zeroize::Zeroizing<String>,
+        key_pem: Zeroizing<String>,
         /// The key's intermediate followed by any other intermediates, in PEM format. Empty if the
         /// key belongs to the root.
         issuer_chain_pem: String,
@@ -151,7 +170,7 @@ pub enum Change {
     /// Continue the rotation in progress with this key.
     Continue {
         /// The key in PKCS#8 PEM format. Empty for an external CA.
-        key_pem: zeroize::Zeroizing<String>,
+        key_pem: Zeroizing<String>,
     },
     /// Start a rotation, replacing any rotation in progress.
     Rotate(Box<NewRoot>),
@@ -160,41 +179,72 @@ pub enum Change {
 }
 
 impl Change {
+    /// Returns the chain of the CA that signs after this change, from the signer to the root.
+    pub fn cert_pem(&self, present: &CurrentCa<'_>) -> Vec<u8> {
+        match self {
+            Change::Nothing => [present.issuer_chain_pem, present.cert_pem].concat(),
+            Change::KeepRoot {
+                issuer_chain_pem, ..
+            } => [issuer_chain_pem.as_bytes(), present.cert_pem].concat(),
+            Change::Continue { .. } => present.target_pem.unwrap_or_default().to_vec(),
+            Change::Rotate(new) => new.cert_pem.clone().into_bytes(),
+            Change::RotateOnceSigned(new) => new.root.cert_pem.clone().into_bytes(),
+        }
+    }
+
     /// Returns whether managers of all versions support the CA. Managers below feature level 6
     /// support fewer kinds of roots.
     pub fn old_managers_support(&self, present: &CurrentCa<'_>) -> bool {
-        let (cert, key) = match self {
+        let key = match self {
             Change::Nothing => return true,
-            Change::KeepRoot {
-                key_pem,
-                issuer_chain_pem,
-            } if issuer_chain_pem.is_empty() => (present.cert_pem, key_pem),
-            Change::KeepRoot {
-                key_pem,
-                issuer_chain_pem,
-            } => (issuer_chain_pem.as_bytes(), key_pem),
-            Change::Continue { key_pem } => (present.target_pem.unwrap_or_default(), key_pem),
-            Change::Rotate(new) => (new.cert_pem.as_bytes(), &new.key_pem),
-            Change::RotateOnceSigned(new) => (new.cert_pem.as_bytes(), &new.key_pem),
+            Change::KeepRoot { key_pem, .. } | Change::Continue { key_pem } => key_pem,
+            Change::Rotate(new) => &new.key_pem,
+            Change::RotateOnceSigned(new) => &new.root.key_pem,
         };
-        old_managers_support(cert, !key.is_empty())
+        old_managers_support(&self.cert_pem(present), !key.is_empty())
     }
 }
 
-/// The target root of a rotation.
+/// The CA that a rotation installs.
 pub struct NewRoot {
-    /// The certificate as a single PEM block.
+    /// The root as a single PEM block. If an intermediate signs, its chain comes first.
     pub cert_pem: String,
-    /// The key in PKCS#8 PEM format. Empty for an external CA.
-    pub key_pem: zeroize::Zeroizing<String>,
-    /// The new root cross-signed by the current root, as a single PEM block.
+    /// The signing key in PKCS#8 PEM format. Empty for an external CA.
+    pub key_pem: Zeroizing<String>,
+    /// The new root cross-signed by the current root, as a single PEM block. If that isn't
+    /// possible, this is empty, and nodes must trust the new root before they renew.
     pub cross_signed_pem: String,
+}
+
+impl NewRoot {
+    /// Returns the root alone.
+    pub fn root_pem(&self) -> &str {
+        split_last(&self.cert_pem).1
+    }
+
+    /// Returns the intermediates, starting with the signer. Empty if the root signs directly.
+    pub fn issuer_chain_pem(&self) -> &str {
+        split_last(&self.cert_pem).0
+    }
+
+    fn authority(&self, now: OffsetDateTime) -> Result<RootAuthority, RootAuthorityError> {
+        RootAuthority::load(self.cert_pem.as_bytes(), self.key_pem.as_bytes(), now)
+    }
+}
+
+impl From<&RootAuthority> for NewRoot {
+    fn from(authority: &RootAuthority) -> NewRoot {
+        NewRoot {
+            cert_pem: [authority.issuer_chain_pem(), authority.cert_pem()].concat(),
+            key_pem: authority.key_pem(),
+            cross_signed_pem: String::new(),
+        }
+    }
 }
 
 /// A new root that an external CA has yet to cross-sign.
 pub struct UnsignedRoot {
-    cert_pem: String,
-    key_pem: zeroize::Zeroizing<String>,
+    root: NewRoot,
     /// The body of the request to the external CA.
     pub request: String,
     /// The subject and key that the cross-signed certificate must have.
@@ -202,104 +252,12 @@ pub struct UnsignedRoot {
 }
 
 impl UnsignedRoot {
-    /// Adds the cross-signed certificate, which the caller must have already checked.
+    /// Adds the cross-signed certificate, which the caller must have already checked. Pass an empty
+    /// string if the external CA didn't sign.
     pub fn signed(self, cross_signed_pem: String) -> NewRoot {
         NewRoot {
-            cert_pem: self.cert_pem,
-            key_pem: self.key_pem,
             cross_signed_pem,
-        }
-    }
-}
-
-/// The reason that a change was rejected.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum ChangeRefusal {
-    /// A key was given without a certificate.
-    #[error("if a signing CA key is provided, the signing CA cert must also be provided")]
-    KeyAlone,
-    /// External CAs hold the keys for both the current and new roots, so this manager can't get the
-    /// new root cross-signed.
-    #[error(
-        "rotating from one external CA to a different external CA is not supported; first rotate \
-         to an internal root with `docker swarm ca --rotate`, then rotate to the other external CA"
-    )]
-    BothExternal,
-    /// The cluster signs with an intermediate, and the root's key is offline.
-    #[error(
-        "cannot cross-sign a new root because the cluster signs with an intermediate and does not \
-         have the root's key; provide a new intermediate under the same root with `waxseal ca \
-         rotate --cert CHAIN --key KEY`, or replace the root when status warns that it will expire"
-    )]
-    RootIsOffline,
-    /// The intermediate belongs to a different root.
-    #[error(
-        "the intermediate does not chain to the root that the cluster trusts; provide an \
-         intermediate under that root, or replace the root when status warns that it will expire"
-    )]
-    OtherRoot,
-    /// The current root may sign only node certificates.
-    #[error(
-        "the current root cannot cross-sign a new root because its path length is 0, which \
-         forbids subordinate CAs; replace the root when status warns that it will expire"
-    )]
-    PathLength,
-    /// The certificate can't be parsed, and a key was given.
-    #[error(
-        "invalid root certificates: {{\"code\":1003,\"message\":\"Failed to parse \
-         certificate\"}}; {0}"
-    )]
-    InvalidRoot(ImportError),
-    /// The certificate can't be parsed, and no key was given.
-    #[error("could not parse the desired CA certificate; {0}")]
-    Unreadable(ImportError),
-    /// There are several certificates.
-    #[error("the desired CA certificate cannot contain multiple certificates")]
-    Several,
-    /// The certificate isn't a root that nodes would accept.
-    #[error("error while validating Root CA Certificate: {0}")]
-    NotARoot(TrustError),
-    /// The root expires within a year, or the intermediate within 30 days.
-    #[error("CA certificate expires too soon")]
-    ExpiresTooSoon,
-    /// The key is encrypted.
-    #[error(
-        "malformed private key: {{\"code\":2100,\"message\":\"Private key is encrypted.\"}}; {0}"
-    )]
-    EncryptedKey(ImportError),
-    /// The key can't be used for signing.
-    #[error("malformed private key: {0}")]
-    Key(ImportError),
-    /// The key belongs to a different certificate.
-    #[error("certificate key mismatch")]
-    KeyMismatch,
-    /// The new certificate reuses the old key.
-    #[error("Cannot update to a cert with an identical key")]
-    SameKey,
-    /// The CA can't sign node certificates.
-    #[error("{0}")]
-    Unsuitable(RootAuthorityError),
-    /// Nodes would reject the certificates that the root signs.
-    #[error(
-        "nodes would reject the certificates that this root signs: {0}; create a root without \
-         name constraints"
-    )]
-    Constrained(ChainError),
-    /// A certificate request couldn't be created for the new root's key.
-    #[error("failed to create a certificate request for the new root's key: {0}")]
-    Request(IssueError),
-    /// The current root couldn't cross-sign the new root.
-    #[error("unable to generate a cross-signed certificate for root rotation: {0}")]
-    CrossSign(CrossSignError),
-}
-
-impl ChangeRefusal {
-    fn from_key_error(error: &ImportError) -> ChangeRefusal {
-        match error {
-            ImportError::Encrypted => ChangeRefusal::EncryptedKey(ImportError::Encrypted),
-            ImportError::KeyMismatch => ChangeRefusal::KeyMismatch,
-            other => ChangeRefusal::Key(other.clone()),
+            ..self.root
         }
     }
 }
@@ -314,225 +272,130 @@ pub fn decide_change(
     wanted: &RequestedCa,
     now: OffsetDateTime,
 ) -> Result<Change, ChangeRefusal> {
+    let trust = TrustBundle::from_pem(present.cert_pem, now);
+    let has_expired = matches!(trust, Err(TrustError::Expired { .. }));
+    // 1. A routine rotation must not take the cluster out of the operator's PKI.
     if wanted.cert_pem.is_empty() {
         if wanted.forced == present.forced {
             return Ok(Change::Nothing);
         }
-        let root = RootAuthority::generate(now).map_err(ChangeRefusal::Unsuitable)?;
-        return rotate(present, &TargetRoot::WithKey(Box::new(root)), now);
+        let next = present
+            .target_pem
+            .and_then(|it| IssuerInfo::all_from_pem(it).ok());
+        let has_intermediate =
+            !present.issuer_chain_pem.is_empty() || next.is_some_and(|it| it.len() > 1);
+        if has_intermediate && !has_expired {
+            return Err(ChangeRefusal::RootIsOffline);
+        }
     }
-    // 1. An intermediate under the current root changes only the issuer, not the trust bundle.
-    if let Some(change) = change_to_intermediate(present, wanted, now)? {
-        return Ok(change);
-    }
-    // 2. Check that the certificate and key are usable.
-    let root = TargetRoot::read(wanted, now)?;
-    if root.trust().not_after() < now + MIN_ROOT_LIFETIME {
-        return Err(ChangeRefusal::ExpiresTooSoon);
-    }
-    // 3. Requesting the current root aborts any rotation in progress.
-    if root.is_first_in(present.cert_pem) {
+    // 2. Check that the CA is usable. A root that is already trusted may stay until it expires.
+    let mut new = wanted.check(now)?;
+    let keeps_root = import::same_certificates(new.root_pem().as_bytes(), present.cert_pem);
+    let chain = new.issuer_chain_pem();
+    check_lifetime(
+        if keeps_root && !chain.is_empty() {
+            chain
+        } else {
+            &new.cert_pem
+        },
+        now,
+    )?;
+    // 3. A CA with the current root only changes the signer, and aborts any rotation in progress.
+    if keeps_root {
         return Ok(Change::KeepRoot {
-            key_pem: root.key_pem(),
-            issuer_chain_pem: String::new(),
+            issuer_chain_pem: chain.to_owned(),
+            key_pem: new.key_pem,
         });
     }
     // 4. Requesting the target of the rotation in progress continues that rotation.
-    if present
-        .target_pem
-        .is_some_and(|target| root.is_first_in(target))
-    {
-        let key_pem = root.key_pem();
+    let is_new = |target: &[u8]| import::same_certificates(target, new.cert_pem.as_bytes());
+    if present.target_pem.is_some_and(is_new) {
+        let key_pem = new.key_pem;
         return Ok(Change::Continue { key_pem });
     }
-    rotate(present, &root, now)
-}
-
-/// Returns the change that switches to an operator's intermediate. Returns `None` unless the
-/// request has both a key and a chain that ends at a root.
-fn change_to_intermediate(
-    present: &CurrentCa<'_>,
-    wanted: &RequestedCa,
-    now: OffsetDateTime,
-) -> Result<Option<Change>, ChangeRefusal> {
-    let cert = wanted.cert_pem.as_bytes();
-    let certificates = IssuerInfo::all_from_pem(cert);
-    let key = match &wanted.key_pem {
-        Ok(key) if !key.is_empty() => key.as_bytes(),
-        _ => return Ok(None),
+    let Ok(trust) = trust else {
+        return Ok(Change::Rotate(Box::new(new)));
     };
-    if certificates.is_ok_and(|all| all.len() < 2) {
-        return Ok(None);
-    }
-    let authority = RootAuthority::intermediate_from_pem(cert, key, now);
-    let authority = match authority {
-        Ok(authority) => authority,
-        Err(RootAuthorityError::KeyMismatch) => return Err(ChangeRefusal::KeyMismatch),
-        Err(
-            error @ RootAuthorityError::IssuerChain {
-                problem: ChainError::Expired { .. } | ChainError::CaExpired { .. },
-            },
-        ) => return Err(ChangeRefusal::Unsuitable(error)),
-        // This isn't a chain. Fall through to the root checks, which report swarmkit's errors.
-        Err(_) => return Ok(None),
-    };
-    if first_certificate(present.cert_pem).as_deref() != authority.trust().only_root() {
-        return Err(ChangeRefusal::OtherRoot);
-    }
-    if authority.not_after() < now + MIN_INTERMEDIATE_LIFETIME {
-        return Err(ChangeRefusal::ExpiresTooSoon);
-    }
-    Ok(Some(Change::KeepRoot {
-        key_pem: authority.key_pem(),
-        issuer_chain_pem: authority.issuer_chain_pem().to_owned(),
-    }))
-}
-
-/// The root to rotate to, either provided by the operator or generated.
-enum TargetRoot {
-    /// The key is available locally.
-    WithKey(Box<RootAuthority>),
-    /// An external CA holds the key.
-    CertificateOnly(Box<TrustBundle>),
-}
-
-impl TargetRoot {
-    fn read(wanted: &RequestedCa, now: OffsetDateTime) -> Result<TargetRoot, ChangeRefusal> {
-        let cert = wanted.cert_pem.as_bytes();
-        let trust = TrustBundle::from_pem(cert, now).map_err(ChangeRefusal::NotARoot)?;
-        trust.only_root().ok_or(ChangeRefusal::Several)?;
-        let key = match &wanted.key_pem {
-            Ok(key) if key.is_empty() => {
-                return Ok(TargetRoot::CertificateOnly(Box::new(trust)));
-            }
-            Ok(key) => key.as_bytes(),
-            Err(error) => return Err(ChangeRefusal::from_key_error(error)),
-        };
-        let authority = RootAuthority::from_pem(cert, key, now);
-        let authority = authority.map_err(|error| match error {
-            RootAuthorityError::Key(error) => ChangeRefusal::Key(error.into()),
-            RootAuthorityError::KeyMismatch => ChangeRefusal::KeyMismatch,
-            RootAuthorityError::SeveralCertificates => ChangeRefusal::Several,
-            RootAuthorityError::Certificate(error) => ChangeRefusal::NotARoot(error),
-            other => ChangeRefusal::Unsuitable(other),
-        })?;
-        Ok(TargetRoot::WithKey(Box::new(authority)))
-    }
-
-    fn trust(&self) -> &TrustBundle {
-        match self {
-            TargetRoot::WithKey(authority) => authority.trust(),
-            TargetRoot::CertificateOnly(trust) => trust,
-        }
-    }
-
-    fn key_pem(&self) -> zeroize::Zeroizing<String> {
-        match self {
-            TargetRoot::WithKey(authority) => authority.key_pem(),
-            TargetRoot::CertificateOnly(_) => zeroize::Zeroizing::default(),
-        }
-    }
-
-    /// Returns the exact PEM text that the cluster stores. Join tokens contain its digest.
-    fn cert_pem(&self) -> String {
-        match self {
-            TargetRoot::WithKey(authority) => authority.cert_pem().to_owned(),
-            TargetRoot::CertificateOnly(trust) => String::from_utf8_lossy(trust.pem()).into_owned(),
-        }
-    }
-
-    /// Returns whether this root is the first certificate in `pem`.
-    fn is_first_in(&self, pem: &[u8]) -> bool {
-        first_certificate(pem).is_some_and(|der| Some(der.as_slice()) == self.trust().only_root())
-    }
-}
-
-fn rotate(
-    present: &CurrentCa<'_>,
-    root: &TargetRoot,
-    now: OffsetDateTime,
-) -> Result<Change, ChangeRefusal> {
-    if !present.issuer_chain_pem.is_empty() {
-        return Err(ChangeRefusal::RootIsOffline);
-    }
-    let present_trust =
-        TrustBundle::from_pem(present.cert_pem, now).map_err(ChangeRefusal::NotARoot)?;
-    if !present_trust.allows_subordinate_cas() {
-        return Err(ChangeRefusal::PathLength);
-    }
-    if let TargetRoot::WithKey(authority) = root {
-        check_trial_leaf(authority, "", authority.trust(), now)?;
-    }
-    if present.key_pem.is_empty() {
-        return request_cross_signing(&present_trust, root, now);
-    }
-    let old = RootAuthority::from_pem(present.cert_pem, present.key_pem, now)
-        .map_err(ChangeRefusal::Unsuitable)?;
-    let cross_signed_pem = old
-        .cross_sign(root.trust(), now)
-        .map_err(|error| match error {
-            CrossSignError::SameKey => ChangeRefusal::SameKey,
-            other => ChangeRefusal::CrossSign(other),
-        })?;
-    if let TargetRoot::WithKey(authority) = root {
-        check_trial_leaf(authority, &cross_signed_pem, &present_trust, now)?;
-    }
-    Ok(Change::Rotate(Box::new(NewRoot {
-        cert_pem: root.cert_pem(),
-        key_pem: root.key_pem(),
-        cross_signed_pem,
-    })))
-}
-
-/// Signs a trial node certificate and verifies it as a node would. This catches roots with name
-/// constraints, for which a rotation would never finish.
-fn check_trial_leaf(
-    root: &RootAuthority,
-    cross_signed_pem: &str,
-    trust: &TrustBundle,
-    now: OffsetDateTime,
-) -> Result<(), ChangeRefusal> {
-    let fault = || ChangeRefusal::CrossSign(CrossSignError::Signing);
-    let request = NodeKey::generate().and_then(|key| key.csr_pem());
-    let csr = request.ok().and_then(|pem| Csr::parse(pem.as_bytes()).ok());
-    let serial = Serial::from_bytes(&[1]).map_err(|_| fault())?;
-    let profile = NodeProfile {
-        cluster_id: "trial".to_owned(),
-        node_id: "trial".to_owned(),
-        role: Role::Manager,
-        expiry: CertificateExpiry::DEFAULT,
-    };
-    let issued = root.issue(&profile, &csr.ok_or_else(fault)?, serial, now);
-    let issued = issued.map_err(|_| fault())?;
-    let chain = chain_from_pem(format!("{}{cross_signed_pem}", issued.pem).as_bytes());
-    let chain = chain.map_err(ChangeRefusal::Constrained)?;
-    for purpose in [Purpose::Client, Purpose::Server] {
-        verify_chain(&chain, trust, now, purpose).map_err(ChangeRefusal::Constrained)?;
-    }
-    Ok(())
-}
-
-fn request_cross_signing(
-    present: &TrustBundle,
-    root: &TargetRoot,
-    now: OffsetDateTime,
-) -> Result<Change, ChangeRefusal> {
-    let TargetRoot::WithKey(authority) = root else {
-        return Err(ChangeRefusal::BothExternal);
-    };
-    let info = authority.issuer_info();
-    if info.public_key_der == present.issuer_info().public_key_der {
+    // 5. The managers tell from a certificate's issuer key whether its node has renewed.
+    let signer = |pem: &[u8]| IssuerInfo::all_from_pem(pem).ok()?.into_iter().next();
+    let signers = signer(&Change::Nothing.cert_pem(present)).zip(signer(new.cert_pem.as_bytes()));
+    if signers.is_some_and(|(old, new)| old != new && old.public_key_der == new.public_key_der) {
         return Err(ChangeRefusal::SameKey);
     }
-    let csr = authority.csr_pem().map_err(ChangeRefusal::Request)?;
-    let request = cross_sign_request(&csr, authority.cert_pem().as_bytes(), now)
-        .map_err(ChangeRefusal::NotARoot)?;
-    Ok(Change::RotateOnceSigned(Box::new(UnsignedRoot {
-        cert_pem: root.cert_pem(),
-        key_pem: root.key_pem(),
-        request,
-        info: info.clone(),
-    })))
+    // 6. Cross-sign the new root if possible.
+    if present.key_pem.is_empty() {
+        if let Some((request, info)) =
+            request_cross_signature(&trust, &new, wanted.assumes_key, now)
+        {
+            return Ok(Change::RotateOnceSigned(Box::new(UnsignedRoot {
+                root: new,
+                request,
+                info,
+            })));
+        }
+    } else {
+        new.cross_signed_pem = cross_sign(present, &trust, &new, now).unwrap_or_default();
+    }
+    Ok(Change::Rotate(Box::new(new)))
+}
+
+/// Splits PEM text before its last block.
+fn split_last(pem: &str) -> (&str, &str) {
+    pem.split_at(pem.rfind("-----BEGIN ").unwrap_or(0))
+}
+
+fn check_lifetime(cert_pem: &str, now: OffsetDateTime) -> Result<(), ChangeRefusal> {
+    let root = TrustBundle::from_pem(split_last(cert_pem).1.as_bytes(), now).ok();
+    let roots = root.iter().flat_map(|it| it.validities().cloned());
+    let all = CaValidity::all_from_pem(CaKind::Intermediate, cert_pem.as_bytes());
+    let is_plain_root = root.is_some() && all.len() == 1;
+    let mut needed = (roots.map(|it| (it, MIN_ROOT_LIFETIME)))
+        .chain(all.into_iter().map(|it| (it, MIN_INTERMEDIATE_LIFETIME)));
+    match needed.find(|(ca, lifetime)| ca.not_after < now + *lifetime) {
+        None => Ok(()),
+        Some(_) if is_plain_root => Err(ChangeRefusal::ExpiresTooSoon),
+        Some((ca, _)) => Err(ChangeRefusal::ChainExpiresTooSoon(Box::new(ca))),
+    }
+}
+
+/// Returns the new root as the current root signs it. Returns `None` if the cluster doesn't have
+/// that root's key, or if some nodes would reject the longer chain.
+fn cross_sign(
+    present: &CurrentCa<'_>,
+    trust: &TrustBundle,
+    new: &NewRoot,
+    now: OffsetDateTime,
+) -> Option<String> {
+    let old = RootAuthority::from_pem(present.cert_pem, present.key_pem, now).ok()?;
+    let root = TrustBundle::from_pem(new.root_pem().as_bytes(), now).ok()?;
+    let cross_signed = old.cross_sign(&root, now).ok()?;
+    let chain = [new.issuer_chain_pem(), &cross_signed, old.cert_pem()].concat();
+    let own = judge(new.cert_pem.as_bytes(), b"", now);
+    let is_accepted = judge(chain.as_bytes(), b"", now).allows_cross_signature(&own)
+        && (new.authority(now).ok())
+            .is_none_or(|it| it.sign_trials(&cross_signed, trust, now).is_ok());
+    is_accepted.then_some(cross_signed)
+}
+
+/// Returns the request for an external CA's cross-signature, and the new root's subject and key.
+/// The protocol needs a certificate request, so it needs the new root's private key.
+fn request_cross_signature(
+    trust: &TrustBundle,
+    new: &NewRoot,
+    assumes_key: bool,
+    now: OffsetDateTime,
+) -> Option<(String, IssuerInfo)> {
+    let cert = new.cert_pem.as_bytes();
+    let info = TrustBundle::from_pem(cert, now).ok()?.issuer_info().clone();
+    if !trust.allows_subordinate_cas() || info.public_key_der == trust.issuer_info().public_key_der
+    {
+        return None;
+    }
+    if assumes_key {
+        return Some((String::new(), info));
+    }
+    let csr = new.authority(now).ok()?.csr_pem().ok()?;
+    Some((cross_sign_request(&csr, cert, now).ok()?, info))
 }
 
 #[cfg(test)]
@@ -605,7 +468,9 @@ mod tests {
                 excluded_subtrees: Vec::new(),
             });
         });
-        assert!(matches!(names, Err(ChangeRefusal::Constrained(_))));
+        assert!(
+            matches!(names, Err(ChangeRefusal::Rejected(it)) if it.problem == crate::Problem::DnsConstraints)
+        );
     }
 
     #[test]
@@ -666,6 +531,24 @@ mod tests {
     }
 
     #[test]
+    fn a_generated_root_never_replaces_an_intermediate_that_signs() {
+        let (root, other) = (generated(), generated());
+        let chain = [other.cert_pem(), root.cert_pem()].concat();
+        for (issuer_chain, target) in [(other.cert_pem(), None), ("", Some(chain.as_bytes()))] {
+            let present = CurrentCa {
+                cert_pem: root.cert_pem().as_bytes(),
+                key_pem: b"key",
+                issuer_chain_pem: issuer_chain.as_bytes(),
+                target_pem: target,
+                forced: 0,
+            };
+            let wanted = RequestedCa::read(b"", b"", 1).unwrap();
+            let refused = decide_change(&present, &wanted, NOW).err();
+            assert_eq!(refused, Some(ChangeRefusal::RootIsOffline));
+        }
+    }
+
+    #[test]
     fn any_other_counter_asks_for_a_new_root() {
         let present = PresentRoot::new();
         assert!(matches!(
@@ -717,10 +600,8 @@ mod tests {
     #[test]
     fn without_the_present_key_its_external_ca_cross_signs() {
         let (root, other) = (generated(), generated());
-        let Err(refused) = decide_with_external_ca(&root, other.cert_pem(), "") else {
-            panic!("not refused");
-        };
-        assert!(refused.starts_with("rotating from one external CA to a different external CA"));
+        let external = decide_with_external_ca(&root, other.cert_pem(), "");
+        assert!(matches!(external, Ok(Change::Rotate(new)) if new.cross_signed_pem.is_empty()));
         for (cert, key) in [
             ("", String::new()),
             (other.cert_pem(), other.key_pem().to_string()),
@@ -764,7 +645,7 @@ mod tests {
     }
 
     #[test]
-    fn a_root_with_path_length_0_cannot_be_rotated() {
+    fn a_root_with_path_length_0_is_replaced_without_a_cross_signature() {
         let key = rcgen::KeyPair::generate().unwrap();
         let mut params = crate::test_roots::foreign_params(Duration::from_secs(2 * 365 * 86_400));
         params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Constrained(0));
@@ -778,8 +659,8 @@ mod tests {
                 forced: 0,
             };
             let wanted = RequestedCa::read(b"", b"", 1).unwrap();
-            let refused = decide_change(&present, &wanted, NOW).err();
-            assert_eq!(refused, Some(ChangeRefusal::PathLength));
+            let change = decide_change(&present, &wanted, NOW);
+            assert!(matches!(change, Ok(Change::Rotate(new)) if new.cross_signed_pem.is_empty()));
         }
     }
 }

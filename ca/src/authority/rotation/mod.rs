@@ -10,6 +10,7 @@ mod pace;
 mod plan;
 #[cfg(test)]
 mod properties;
+mod refusal;
 #[cfg(test)]
 mod tests;
 
@@ -18,11 +19,10 @@ use time::{Duration, OffsetDateTime};
 use crate::node::chain::IssuerInfo;
 use crate::node::role::Role;
 
-pub use change::{
-    Change, ChangeRefusal, CurrentCa, NewRoot, RequestedCa, UnsignedRoot, decide_change,
-};
+pub use change::{Change, CurrentCa, NewRoot, RequestedCa, UnsignedRoot, decide_change};
 pub use pace::{MAX_WINDOW, Pace};
 pub use plan::plan;
+pub use refusal::ChangeRefusal;
 
 /// How long a member can ignore a renewal request before it is skipped so that another member can
 /// renew in its place.

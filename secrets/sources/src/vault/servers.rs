@@ -27,7 +27,7 @@ use rustls::{
     pki_types::{CertificateDer, pem::PemObject},
 };
 use tokio::{sync::OnceCell, time::Instant};
-use waxseal_key_exchange::ServerVerifier;
+use waxseal_key_exchange::{ServerVerifier, describe_unsupported};
 use zeroize::Zeroizing;
 
 use super::{
@@ -412,6 +412,9 @@ fn describe_tls(error: &rustls::Error) -> &'static str {
         rustls::Error::InvalidCertificate(
             CertificateError::Expired | ExpiredContext { .. } | NotValidYetContext { .. },
         ) => "its certificate has expired or isn't valid yet; renew it, or correct the clock",
+        rustls::Error::InvalidCertificate(why) if let Some(text) = describe_unsupported(why) => {
+            text
+        }
         rustls::Error::InvalidCertificate(_) => {
             "its certificate can't be verified; set --ca-cert to the CA that signed it, or to the \
              certificate itself if it is self-signed"

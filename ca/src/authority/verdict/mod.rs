@@ -1,0 +1,212 @@
+//! Decides whether a CA can sign node certificates, regardless of how it is installed.
+//!
+//! [`judge`] checks each certificate in the CA's chain against what each verifier requires. It then
+//! signs a trial certificate for each role, and verifies it as a node would. Loading a CA doesn't
+//! involve this check, so an installed CA still loads even if it would fail the check.
+
+mod problem;
+mod rules;
+
+use rustls::pki_types::CertificateDer;
+use time::OffsetDateTime;
+use x509_parser::certificate::X509Certificate;
+use x509_parser::prelude::FromDer;
+
+use crate::node::chain::first_certificate;
+use crate::x509::validity::{CaKind, CaValidity};
+use crate::{
+    CertificateExpiry, Csr, NodeCredentials, NodeKey, NodeProfile, Role, RootAuthority,
+    RootAuthorityError, Serial, TrustBundle, import,
+};
+
+pub use problem::Problem;
+
+/// A program that verifies node certificates.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Verifier {
+    /// Waxseal 0.4 and later.
+    Waxseal,
+    /// Waxseal 0.3 and earlier.
+    EarlierWaxseal,
+    /// A stock Docker Engine from 20.10 to 28, as a worker.
+    Docker,
+    /// `openssl verify` with its default settings, for both sides of a TLS connection.
+    OpenSsl,
+}
+
+/// The reasons that verifiers would reject a CA's certificates. Empty if they all accept them.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Verdict {
+    /// The objections, starting with those to the signing certificate.
+    pub objections: Vec<Objection>,
+}
+
+/// One property of one certificate that some verifiers reject.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{certificate} {problem}")]
+pub struct Objection {
+    /// Names the certificate, such as `the root CA certificate "CN=example"`.
+    pub certificate: String,
+    /// The property, and how to fix it.
+    pub problem: Problem,
+    rejected_by: &'static [Verifier],
+}
+
+impl Verifier {
+    /// Every verifier.
+    pub const ALL: &[Verifier] = &[
+        Verifier::Waxseal,
+        Verifier::EarlierWaxseal,
+        Verifier::Docker,
+        Verifier::OpenSsl,
+    ];
+
+    /// Returns the name that operators know.
+    pub fn name(self) -> &'static str {
+        match self {
+            Verifier::Waxseal => "Waxseal",
+            Verifier::EarlierWaxseal => "Waxseal before 0.4",
+            Verifier::Docker => "stock Docker Engines",
+            Verifier::OpenSsl => "OpenSSL",
+        }
+    }
+}
+
+impl Verdict {
+    /// Returns the objections that make this verifier reject the CA.
+    pub fn against(&self, verifier: Verifier) -> impl Iterator<Item = &Objection> {
+        self.objections
+            .iter()
+            .filter(move |it| it.is_from(verifier))
+    }
+
+    /// Checks that a verifier accepts the CA.
+    ///
+    /// # Errors
+    /// Returns the verifier's first objection.
+    pub fn require(&self, verifier: Verifier) -> Result<(), Objection> {
+        self.against(verifier).next().cloned().map_or(Ok(()), Err)
+    }
+
+    /// Returns true if every kind of node that accepts the `new` CA also accepts its chain through
+    /// a cross-signed root. `self` is the verdict on that chain. The chain length limit already
+    /// reserves a slot for the cross-signed root.
+    pub(crate) fn allows_cross_signature(&self, new: &Verdict) -> bool {
+        let nodes = [
+            Verifier::Waxseal,
+            Verifier::EarlierWaxseal,
+            Verifier::Docker,
+        ];
+        let mut accepting = nodes.into_iter().filter(|it| new.require(*it).is_ok());
+        accepting.all(|node| self.against(node).all(|it| it.problem == Problem::TooLong))
+    }
+}
+
+impl Objection {
+    /// Returns true if this is a reason for the verifier to reject the CA.
+    pub fn is_from(&self, verifier: Verifier) -> bool {
+        let has = |verifier| self.rejected_by.contains(&verifier);
+        has(verifier) || (verifier == Verifier::EarlierWaxseal && has(Verifier::Waxseal))
+    }
+
+    fn unusable(cert_pem: &[u8], error: impl ToString) -> Objection {
+        let signer = first_certificate(cert_pem).unwrap_or_default();
+        let signer = X509Certificate::from_der(&signer).ok();
+        Objection {
+            certificate: signer.map_or_else(|| "the CA".to_owned(), |(_, it)| describe(&it)),
+            problem: Problem::Unusable(error.to_string()),
+            rejected_by: &[Verifier::Waxseal],
+        }
+    }
+}
+
+/// Judges a CA. `cert_pem` has the signing certificate, any other intermediates, and then the root.
+/// `key_pem` is the signing key in PKCS#8 format. If it's empty, as for an external CA, no trial
+/// certificates are signed.
+pub fn judge(cert_pem: &[u8], key_pem: &[u8], now: OffsetDateTime) -> Verdict {
+    let objections = match import::certificates(cert_pem) {
+        Ok(chain) => objections(&chain, now),
+        Err(error) => vec![Objection::unusable(cert_pem, error)],
+    };
+    let mut verdict = Verdict { objections };
+    if !key_pem.is_empty() && verdict.require(Verifier::Waxseal).is_ok() {
+        let loaded = RootAuthority::load(cert_pem, key_pem, now).map_err(|it| it.to_string());
+        let tried = loaded.and_then(|it| it.sign_trials("", it.trust(), now));
+        let failure = tried.err().map(|it| Objection::unusable(cert_pem, it));
+        verdict.objections.extend(failure);
+    }
+    verdict
+}
+
+fn objections(chain: &[CertificateDer<'_>], now: OffsetDateTime) -> Vec<Objection> {
+    let parsed = chain.iter().flat_map(|der| X509Certificate::from_der(der));
+    let chain: Vec<_> = parsed.map(|(_, certificate)| certificate).collect();
+    let mut objections = Vec::new();
+    for (position, certificate) in chain.iter().enumerate() {
+        let found = rules::check(&chain, position, now).into_iter();
+        objections.extend(found.map(|(problem, rejected_by)| Objection {
+            certificate: describe(certificate),
+            problem,
+            rejected_by,
+        }));
+    }
+    objections
+}
+
+fn describe(certificate: &X509Certificate<'_>) -> String {
+    let is_root = certificate.subject().as_raw() == certificate.issuer().as_raw();
+    let kind = if is_root {
+        CaKind::Root
+    } else {
+        CaKind::Intermediate
+    };
+    CaValidity::new(kind, certificate).to_string()
+}
+
+impl RootAuthority {
+    /// Loads a root, or an intermediate with its chain, that is new to the cluster.
+    ///
+    /// # Errors
+    /// Returns the first reason that Waxseal nodes can't use this CA. See [`judge`].
+    pub fn import(cert_pem: &[u8], key_pem: &[u8], now: OffsetDateTime) -> Result<Self, Objection> {
+        judge(cert_pem, key_pem, now).require(Verifier::Waxseal)?;
+        Self::load(cert_pem, key_pem, now).map_err(|it| Objection::unusable(cert_pem, it))
+    }
+
+    pub(crate) fn load(
+        cert_pem: &[u8],
+        key_pem: &[u8],
+        now: OffsetDateTime,
+    ) -> Result<Self, RootAuthorityError> {
+        match import::certificates(cert_pem) {
+            Ok(chain) if chain.len() > 1 => Self::intermediate_from_pem(cert_pem, key_pem, now),
+            _ => Self::from_pem(cert_pem, key_pem, now),
+        }
+    }
+
+    /// Signs a certificate for each role, and checks it like a node that has these roots.
+    pub(crate) fn sign_trials(
+        &self,
+        cross_signed_pem: &str,
+        trust: &TrustBundle,
+        now: OffsetDateTime,
+    ) -> Result<(), String> {
+        let sign = |role| -> Result<(), Box<dyn std::error::Error>> {
+            let key = NodeKey::generate()?;
+            let profile = NodeProfile {
+                cluster_id: "trial".to_owned(),
+                node_id: "trial".to_owned(),
+                role,
+                expiry: CertificateExpiry::DEFAULT,
+            };
+            let csr = Csr::parse(key.csr_pem()?.as_bytes())?;
+            let leaf = self.issue(&profile, &csr, Serial::from_bytes(&[1])?, now)?;
+            let chain = leaf.pem + self.issuer_chain_pem() + cross_signed_pem;
+            NodeCredentials::new(chain.as_bytes(), key, trust, now)?;
+            Ok(())
+        };
+        self.key.check_can_sign().map_err(|it| it.to_string())?;
+        let mut roles = [Role::Manager, Role::Worker].into_iter();
+        roles.try_for_each(sign).map_err(|it| it.to_string())
+    }
+}
