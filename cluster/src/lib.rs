@@ -80,18 +80,18 @@ pub use state::{
     },
 };
 pub use trust::{
-    external_ca::signer_urls,
+    external_ca::{SignerProbe, signer_urls},
     join_tokens::{
         LimitedTokenStatus, MAX_LIMITED_TOKENS, MAX_TOKEN_CIDRS, MAX_TOKEN_TTL_SECS,
         MAX_TOKEN_USES, RESERVATION_SECS, TokenRefusal,
     },
     root::{
         COMPROMISED_TIMEOUT, MAX_PAST_ROOTS, Renewed, RotationOptions, TokenSecrets,
-        abort_rotation, change_issuer, close_issuers, closing_time, extends_root, finish_rotation,
-        is_closed_issuer, issuer_rules, local_authority, node_certificate_expiry, replace_root,
-        requires_certificate_record, root_validity, signing_certificate, signing_issuer,
-        signing_root, start_rotation,
+        abort_rotation, change_issuer, close_issuers, closing_time, finish_rotation,
+        is_closed_issuer, issuer_rules, node_certificate_expiry, requires_certificate_record,
+        start_rotation,
     },
+    signing_ca::{SigningCa, signing_certificate, signing_issuer},
 };
 pub use validate::{
     validate_annotations, validate_cluster_spec, validate_config_spec, validate_network_spec,

@@ -271,7 +271,15 @@ fn failure_from_response(status: http::StatusCode, text: &str) -> Failure {
 }
 
 /// Hints for Docker Engine messages that lack one, as pairs of substring and hint.
-const HINTS: [(&str, &str); 8] = [
+const HINTS: [(&str, &str); 10] = [
+    (
+        "CA certificate expires too soon",
+        "provide a root that is valid for another year",
+    ),
+    (
+        "valid, reachable external CA",
+        "check that the CA is running and configured for that root; the manager's log has the cause",
+    ),
     (
         " is in use by the following service",
         "remove it from those services first, with `waxseal service update --secret-rm` or \

@@ -8,9 +8,12 @@ use std::{
 };
 
 use waxseal_autolock::{
-    Entry, EntryKind, MAX_SAVED_KEYS_BYTES, MAX_SHARES, SavedText, sealed_file,
+    Entry, EntryKind, MAX_SAVED_KEYS_BYTES, MAX_SHARES, SavedText,
+    backup::{Identity, read_passphrases},
+    sealed_file,
 };
-use waxseal_ca::import::{self, MAX_FILE_BYTES, SigningPair, SigningPairError};
+use waxseal_ca::import::{self, ImportError, MAX_FILE_BYTES, SigningPair, SigningPairError};
+use waxseal_cluster::shell_word;
 use zeroize::Zeroizing;
 
 use crate::{failure::Failure, output};
@@ -93,18 +96,65 @@ pub(crate) fn single_line(name: &str, what: &str) -> Result<Zeroizing<String>, F
     }
 }
 
-/// Reads a CA certificate and its key. Each argument is a flag name and a path.
+/// Reads a CA certificate and its key. Each is given as a flag name and a path. An encrypted key
+/// is decrypted with the passphrase from the file, or from a prompt.
 ///
 /// # Errors
 /// Fails if a file is unreadable or doesn't contain a certificate or key.
 pub(crate) fn signing_pair(
     cert: (&str, &Path),
     key: (&str, &Path),
+    passphrase_file: Option<&Path>,
 ) -> Result<SigningPair, Failure> {
-    import::signing_pair(&flag_file(cert)?, &flag_file(key)?).map_err(|error| match error {
-        SigningPairError::Certificate(what) => bad_file(cert, &what),
-        SigningPairError::Key(what) => bad_file(key, &what),
+    let (cert_file, key_file) = (flag_file(cert)?, flag_file(key)?);
+    let mut pair = import::signing_pair(&cert_file, &key_file);
+    if let Err(SigningPairError::Key(ImportError::Encrypted)) = pair {
+        let plain = decrypt_key(key, &key_file, passphrase_file)?;
+        pair = import::signing_pair(&cert_file, plain.as_bytes());
+    } else if pair.is_ok() && passphrase_file.is_some() {
+        output::note("warning: the key isn't encrypted, so the passphrase wasn't needed");
+    }
+    pair.map_err(|error| match error {
+        SigningPairError::Certificate(error) => import_failure(cert, &error),
+        SigningPairError::Key(error) => import_failure(key, &error),
     })
+}
+
+fn decrypt_key(
+    key: (&str, &Path),
+    file: &[u8],
+    passphrase_file: Option<&Path>,
+) -> Result<Zeroizing<String>, Failure> {
+    let source = match passphrase_file {
+        Some(path) => KeyFile::read(path, "passphrase")?,
+        None if io::stdin().is_terminal() => KeyFile::from_stdin("passphrase for the key")?,
+        None => {
+            return Err(bad_file(key, &"the private key is encrypted")
+                .hint("add --key-passphrase-file FILE, or run this command in a terminal"));
+        }
+    };
+    let passphrases = read_passphrases(&source.bytes, |warning| source.warn(warning));
+    let mut result = Err(ImportError::WrongPassphrase);
+    for passphrase in passphrases.map_err(|error| source.error(error))? {
+        if let (Identity::Passphrase(text), Err(ImportError::WrongPassphrase)) =
+            (passphrase, &result)
+        {
+            result = import::decrypt_key(file, text.as_bytes());
+        }
+    }
+    result.map_err(|error| import_failure(key, &error))
+}
+
+/// Explains why a certificate or key file can't be imported.
+pub(crate) fn import_failure(named: (&str, &Path), error: &ImportError) -> Failure {
+    if *error != ImportError::Pkcs12 {
+        return bad_file(named, error);
+    }
+    let [old, new] = [named.1, &named.1.with_added_extension("pem")].map(shell_word);
+    bad_file(named, &"it is in PKCS#12 format").hint(format!(
+        "run `openssl pkcs12 -in {old} -out {new}`, and use {new} as both the certificate and the \
+         key; if OpenSSL reports an unsupported algorithm, add -legacy"
+    ))
 }
 
 /// Reads a certificate or key file, given a flag name and a path.
@@ -282,7 +332,7 @@ mod tests {
     fn a_refusal_names_the_option_and_the_file() {
         let dir = tempfile::tempdir().unwrap();
         let (cert, key) = (dir.path().join("cert.pem"), dir.path().join("key.pem"));
-        let pair = || signing_pair(("--ca-cert", &cert), ("--ca-key", &key));
+        let pair = || signing_pair(("--ca-cert", &cert), ("--ca-key", &key), None);
         let missing = pair().err().unwrap().message;
         assert!(missing.starts_with(&format!(
             "--ca-cert {}: cannot read the file",

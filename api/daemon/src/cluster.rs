@@ -19,7 +19,7 @@ use waxseal_api_types::nodes::RejoinProgress;
 use waxseal_async_impl::async_impl;
 use waxseal_ca::{JoinToken, rotation::UnsignedRoot};
 use waxseal_cluster::{
-    Applied, ChangeRecord, State,
+    Applied, ChangeRecord, SignerProbe, State,
     access::LocalRegistries,
     audit::Stored,
     chain_text, date_time,
@@ -179,10 +179,14 @@ impl NodeControl for DaemonCluster {
         }
     }
 
-    async fn reaches_signer(&self, urls: Vec<String>, root: Vec<u8>) -> Result<bool, ClusterError> {
+    async fn probe_signer(
+        &self,
+        urls: Vec<String>,
+        root: Vec<u8>,
+    ) -> Result<SignerProbe, ClusterError> {
         let signer = self.0.manager()?.external_signer(urls, &root);
         let signer = signer.map_err(|error| ClusterError::InvalidArgument(chain_text(&error)))?;
-        Ok(signer.is_reachable().await)
+        Ok(signer.probe().await)
     }
 
     async fn cross_sign(

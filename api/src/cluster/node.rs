@@ -13,6 +13,7 @@ pub use waxseal_autolock::LocalNodeState;
 use waxseal_autolock::backup::FileKey;
 use waxseal_ca::{JoinToken, rotation::UnsignedRoot};
 use waxseal_cluster::{
+    SignerProbe,
     objects::{ClusterSpec, ContainerSpec, GenericResource, NodeReport},
     plan::MemberView,
 };
@@ -65,9 +66,13 @@ pub trait NodeControl: Send + Sync {
     async fn rejoin(&self, addr: String, token: JoinToken) -> Result<(), ClusterError>;
     /// Returns the progress of [`NodeControl::rejoin`].
     fn rejoin_progress(&self) -> RejoinProgress;
-    /// Returns true if an external CA at one of these URLs responds with a server certificate that
+    /// Checks whether an external CA at one of these URLs responds with a server certificate that
     /// chains to `root` (PEM).
-    async fn reaches_signer(&self, urls: Vec<String>, root: Vec<u8>) -> Result<bool, ClusterError>;
+    async fn probe_signer(
+        &self,
+        urls: Vec<String>,
+        root: Vec<u8>,
+    ) -> Result<SignerProbe, ClusterError>;
     /// Asks the external CA at these URLs to cross-sign a new root with the key of `root` (PEM).
     /// Returns the verified certificate as PEM. CA errors become [`ClusterError::Internal`].
     async fn cross_sign(

@@ -6,7 +6,7 @@ use waxseal_api_types::{
     findings::{Finding, Severity},
 };
 use waxseal_cluster::{
-    State, awaits_approval, date_time, hostname,
+    State, awaits_approval, date_time, hostname, is_waxseal_node,
     objects::{Availability, Node, NodeRole, NodeState, Reachability},
     plan::is_revoked,
     trust::unlock_key::name_or_id,
@@ -210,6 +210,11 @@ fn down(node: &Node, removal: &str, now: OffsetDateTime) -> Finding {
         }
         None => format!("node {name} is not responding"),
     };
+    if node.quarantined_at.is_some() && !is_waxseal_node(node) {
+        fix = format!(
+            "{name} missed a root rotation, so run docker swarm leave on it and join it again"
+        );
+    }
     let found = finding(Code::NodeDown, text).fix(fix);
     // A drained worker is down for maintenance.
     let is_drained = (node.spec.iter()).any(|it| it.availability() == Availability::Drain);

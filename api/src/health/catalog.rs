@@ -237,6 +237,8 @@ fn entry(code: Code) -> (Severity, Audience, &'static str, &'static str, &'stati
             "The external CA is failing", "fix the external CA"),
         Code::NodeCaExpiring => (Warning, Admin, "ca status",
             "A CA for nodes must be replaced", "replace the certificate with waxseal ca rotate"),
+        Code::NodeCaRejected => (Critical, Admin, "ca status",
+            "Some programs reject the CA for nodes", "replace the certificate with waxseal ca rotate"),
         Code::UserCaExpiring => (Warning, Admin, "user rotate-ca",
             "The CA for users must be replaced", ""),
         Code::NodesAwaitApproval => (Critical, Admin, "node returns",

@@ -5,12 +5,14 @@ use waxseal_api_types::{
     WarningCode as Code,
     findings::{Finding, Severity},
 };
+use waxseal_ca::Verifier;
 use waxseal_cluster::{
-    State, awaits_own_engine, counted, date_time,
+    SigningCa, State, awaits_own_engine, counted, date_time,
     objects::{Cluster, KeyRotation, NodeRole, recovery::Cause},
     plan::nodes_without_newest_keys,
     trust::{
         admission::{Hold, holds},
+        ca_change::verifier_of,
         keys,
         unlock_key::{self, name_or_id},
     },
@@ -36,6 +38,7 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
         let text = format!("no certificates have been signed since {since}: {error}");
         finding(Code::ExternalCaFailing, text)
     }));
+    findings.extend(rejected_ca(inputs, state, cluster));
     findings.extend(recovery(state, cluster));
     approvals(inputs, state, findings);
     findings.extend(root_rotation(inputs, state, cluster));
@@ -49,7 +52,7 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
     if let Some(text) = describe_exposure(state) {
         findings.push(for_production(inputs, finding(Code::KeysExposed, text)));
     }
-    if keys::unfinished_rotation(state, inputs.now) != KeyRotation::None {
+    if keys::unfinished_rotation(state) != KeyRotation::None {
         let text = "`waxseal swarm rotate-keys` hasn't finished, so some old keys are still in use";
         findings.push(finding(Code::KeyRotationUnfinished, text));
     }
@@ -62,6 +65,23 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
         findings.extend(report.findings(!inputs.local.unlock_ways.is_empty()));
         findings.extend(report.rotation_finding());
     }
+}
+
+/// Reports a CA that nodes reject. It is only a notice if the cluster has no such node.
+fn rejected_ca(inputs: &Inputs, state: &State, cluster: &Cluster) -> Option<Finding> {
+    let verdict = SigningCa::of(cluster).verdict(inputs.now);
+    let mut nodes = state.nodes().filter_map(|it| verifier_of(it));
+    let affected = nodes.find(|it| verdict.require(*it).is_err());
+    let verifier = affected.unwrap_or(Verifier::Docker);
+    let (name, objection) = (verifier.name(), verdict.require(verifier).err()?);
+    let found = finding(
+        Code::NodeCaRejected,
+        format!("the CA is rejected by {name}: {objection}"),
+    );
+    Some(match affected {
+        Some(_) => found,
+        None => found.severity(Severity::Notice),
+    })
 }
 
 /// Names the keys that a revoked or forcibly removed manager had, if any are still in use.
@@ -147,7 +167,7 @@ fn approvals(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>) {
 }
 
 fn root_rotation(inputs: &Inputs, state: &State, cluster: &Cluster) -> Option<Finding> {
-    let rotation = cluster.root_ca.as_ref()?.root_rotation.as_ref()?;
+    let rotation = cluster.rotation()?;
     let wait = rotation_wait_reason(state, inputs.now)?;
     let text = format!("the root rotation is waiting for {wait}");
     let found = finding(Code::RootRotationWaiting, text);

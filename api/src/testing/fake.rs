@@ -12,7 +12,7 @@ use waxseal_autolock::UnlockKey;
 use waxseal_ca::{JoinToken, RootAuthority, rotation::UnsignedRoot};
 use waxseal_cluster::{
     Applied, COMMAND_FORMAT, ChangeRecord, FEATURE_LEVEL, NETWORKS_LEVEL, NewCluster, PlainCipher,
-    State, feature_level_plugin, new_cluster, new_id,
+    SignerProbe, State, feature_level_plugin, new_cluster, new_id,
     objects::{
         self, Actor, Bootstrap, Command, CreateNode, StartNetworks, UpdateCluster, actor::Who,
         command::Op,
@@ -478,8 +478,11 @@ impl NodeControl for FakeCluster {
         Default::default()
     }
 
-    async fn reaches_signer(&self, _: Vec<String>, _: Vec<u8>) -> Result<bool, ClusterError> {
-        Ok(self.lock().signer.is_some())
+    async fn probe_signer(&self, _: Vec<String>, _: Vec<u8>) -> Result<SignerProbe, ClusterError> {
+        Ok(match self.lock().signer {
+            Some(_) => SignerProbe::Reachable,
+            None => SignerProbe::Unreachable("connection refused".to_owned()),
+        })
     }
 
     async fn cross_sign(

@@ -88,8 +88,9 @@ async fn create(
     // 1. Read the current root CA, whose digest goes into the token.
     let root = api
         .read(|state| {
-            let root = state.cluster()?.root_ca.as_ref()?;
-            Some((BundleDigest::of(&root.ca_cert), root.ca_cert_hash.clone()))
+            let cluster = state.cluster()?;
+            let hash = cluster.root_ca.as_ref()?.ca_cert_hash.clone();
+            Some((BundleDigest::of(&cluster.trusted_roots()), hash))
         })
         .await?;
     let (digest, root_hash) =

@@ -4,7 +4,6 @@
 
 use axum::{extract::State, response::Response};
 use http::StatusCode;
-use time::OffsetDateTime;
 use waxseal_api_types::keys::{ClusterKey, ClusterKeyState, ClusterKeys, ClusterKeysRequest};
 use waxseal_cluster::{
     State as ClusterState,
@@ -51,8 +50,8 @@ pub(crate) fn routes() -> Routes {
 }
 
 async fn inspect(State(api): State<ApiState>, params: Params) -> Result<Response, Problem> {
-    let (compromised, now) = (params.lenient_bool("compromised"), api.node.now());
-    let status = api.read(|state| describe(state, compromised, now)).await?;
+    let compromised = params.lenient_bool("compromised");
+    let status = api.read(|state| describe(state, compromised)).await?;
     Ok(respond::ok(&status)?)
 }
 
@@ -61,9 +60,8 @@ async fn retire(
     Caller(actor): Caller,
     Json(ClusterKeysRequest { compromised }): Json<ClusterKeysRequest>,
 ) -> Result<Response, Problem> {
-    let now = api.node.now();
     let plan = api.read(|state| {
-        let plan = keys::plan_rotation(state, compromised, now);
+        let plan = keys::plan_rotation(state, compromised);
         keys::check_rotation(state, plan.compromised).map(|()| plan)
     });
     if !plan.await?.map_err(ApiError::from)?.continues {
@@ -79,24 +77,24 @@ async fn dismiss(State(api): State<ApiState>, Caller(actor): Caller) -> Result<R
     Ok(respond::empty(StatusCode::NO_CONTENT))
 }
 
-fn describe(state: &ClusterState, compromised: bool, now: OffsetDateTime) -> ClusterKeys {
+fn describe(state: &ClusterState, compromised: bool) -> ClusterKeys {
     let key = |credential: &Credential| {
         Some(ClusterKey {
             name: credential.name.to_owned(),
-            state: match credential.progress(state, now)? {
+            state: match credential.progress(state)? {
                 Progress::Due => ClusterKeyState::Due,
                 Progress::Staged => ClusterKeyState::Staged,
                 Progress::Manual => ClusterKeyState::Manual,
                 Progress::Replaced => ClusterKeyState::Replaced,
             },
-            imported: credential.is_imported(state, now),
+            imported: credential.is_imported(state),
         })
     };
     let nodes = |is_listed: fn(&Node) -> bool| {
         let nodes = state.nodes().filter(|it| is_listed(it));
         nodes.map(|it| name_or_id(it).to_owned()).collect()
     };
-    let plan = keys::plan_rotation(state, compromised, now);
+    let plan = keys::plan_rotation(state, compromised);
     let blocker = keys::check_rotation(state, plan.compromised).err();
     ClusterKeys {
         keys: CREDENTIALS.iter().filter_map(key).collect(),

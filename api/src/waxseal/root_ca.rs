@@ -3,11 +3,12 @@
 //! Each node's progress is computed from this manager's state with `rotation::plan`, which the
 //! leader also uses. No nodes are contacted.
 
+mod commands;
+
 use axum::{extract::State, response::Response};
-use http::StatusCode;
 use time::{Duration, OffsetDateTime};
 use waxseal_api_types::ca::{
-    CaCertificate, NodeContact, NodeProgress, OpenIssuer, PastRoot, RootStatus, RotateRequest,
+    CaCertificate, NodeContact, NodeProgress, OpenIssuer, PastRoot, RootStatus, RotationPlan,
     RotationState, SignerError,
 };
 use waxseal_ca::{
@@ -15,20 +16,19 @@ use waxseal_ca::{
     rotation::{self, Contact, Kind, Member, Plan, Progress, Wait},
 };
 use waxseal_cluster::{
-    Refusal, RotationOptions, abort_rotation, closing_time, counted, date_time,
-    objects::{Actor, Cluster as ClusterObject, Laggards, PastIssuer, RootCa, RootRotation},
-    plan::rotation_view,
-    signer_urls, signing_certificate, signing_root, timestamp,
-    trust::expiry::ClusterCa,
-    version_of,
+    SigningCa, closing_time, counted, date_time,
+    objects::{Cluster as ClusterObject, Laggards, PastIssuer, RootCa, RootRotation},
+    plan::{rotation_view, unprepared_nodes},
+    signing_certificate,
+    trust::{ca_change, expiry::ClusterCa},
 };
 
+pub(crate) use self::commands::rotate_to;
+use self::commands::{abort, plan, rotate};
 use crate::{
     cluster::ClusterError,
-    docker::swarm::ca::{change_root, parse_requested_ca},
     http::{
-        error::{ApiError, Code, Problem},
-        extract::{Caller, Json},
+        error::{ApiError, Problem},
         respond,
         routes::{Permission, Routes, doc},
         state::ApiState,
@@ -36,16 +36,8 @@ use crate::{
     json::{
         common::{time_text, timestamp_text},
         enums::SharedEnum,
-        swarm::Concealed,
     },
 };
-
-/// Default rotation deadline, after which the rotation finishes without the remaining nodes.
-const DEFAULT_DEADLINE_SECS: u64 = 10 * 60;
-/// Maximum deadline (one year).
-const MAX_DEADLINE_SECS: u64 = 365 * 24 * 60 * 60;
-/// Maximum attempts, since concurrent changes to the cluster object can cause conflicts.
-const MAX_ATTEMPTS: usize = 4;
 
 pub(crate) fn routes() -> Routes {
     Routes::new()
@@ -60,6 +52,12 @@ pub(crate) fn routes() -> Routes {
             Permission::Admin,
             doc("Rotate the root certificate").accepts(),
             rotate,
+        )
+        .post(
+            "/waxseal/v1/ca/plan",
+            Permission::Admin,
+            doc("Show what a rotation would do").returns::<RotationPlan>(),
+            plan,
         )
         .post(
             "/waxseal/v1/ca/abort",
@@ -84,6 +82,7 @@ fn status_of(state: &waxseal_cluster::State, now: OffsetDateTime) -> Option<Root
     let target = issuers.into_iter().next()?;
     let view = rotation_view(state, cluster, &target, usize::MAX, now);
     let plan = rotation::plan(&view);
+    let unprepared = unprepared_nodes(state, cluster, &view);
     let members = view.members.iter();
     let names: Vec<(String, String)> = members
         .filter_map(|member| state.node(member.node_id))
@@ -98,6 +97,7 @@ fn status_of(state: &waxseal_cluster::State, now: OffsetDateTime) -> Option<Root
             let context = NodeContext {
                 rotating: view.rotation.is_some(),
                 progress: *progress,
+                is_unprepared: unprepared.contains(&member.node_id),
                 error: &error,
                 now,
             };
@@ -110,7 +110,19 @@ fn status_of(state: &waxseal_cluster::State, now: OffsetDateTime) -> Option<Root
         .iter()
         .filter(|progress| **progress == Progress::Done)
         .count();
-    Some(summary(state, cluster, root, &plan, done, nodes, now))
+    let mut status = summary(state, cluster, root, &plan, done, nodes, now);
+    if !unprepared.is_empty() {
+        let nodes = counted(unprepared.len(), "node");
+        let end = status
+            .deadline
+            .as_deref()
+            .map(|at| format!("; the wait ends at {at}"));
+        status.waits_for = Some(format!(
+            "{nodes} to trust the new root{}",
+            end.unwrap_or_default()
+        ));
+    }
+    Some(status)
 }
 
 /// Returns the condition that a root rotation is waiting for, if one is in progress.
@@ -119,7 +131,7 @@ pub(crate) fn rotation_wait_reason(
     now: OffsetDateTime,
 ) -> Option<String> {
     // Avoid scanning every node unless a rotation is in progress.
-    state.cluster()?.root_ca.as_ref()?.root_rotation.as_ref()?;
+    state.cluster()?.rotation()?;
     status_of(state, now)?.waits_for
 }
 
@@ -149,7 +161,8 @@ fn summary(
     let roots = CaValidity::all_from_pem(CaKind::Root, &root.ca_cert);
     RootStatus {
         rotating: rotation.is_some(),
-        signer: signer(cluster, root).to_owned(),
+        signer: signer(cluster).to_owned(),
+        warnings: ca_change::warnings(SigningCa::of(cluster), now),
         signer_trouble: trouble,
         root_digest: digest(&root.ca_cert),
         target_digest: rotation.map(|rotation| digest(&rotation.ca_cert)),
@@ -217,25 +230,14 @@ fn open_issuer(past: &PastIssuer, nodes: &[NodeProgress]) -> OpenIssuer {
     }
 }
 
-fn signer(cluster: &ClusterObject, root: &RootCa) -> &'static str {
-    let cert = signing_root(root);
-    let key = match &root.root_rotation {
-        Some(rotation) => &rotation.ca_key,
-        None => &root.ca_key,
-    };
-    let settings = cluster
-        .spec
-        .as_ref()
-        .and_then(|spec| spec.ca_config.as_ref());
-    let cas = settings.map_or(&[][..], |settings| &settings.external_cas);
-    // An external CA with a URL takes precedence over a local key.
-    if key.is_empty() || !signer_urls(cas, cert, &root.ca_cert).is_empty() {
-        return "external CA";
-    }
-    if root.root_rotation.is_none() && !cluster.signing_way.is_empty() {
-        "intermediate"
-    } else {
+fn signer(cluster: &ClusterObject) -> &'static str {
+    let ca = SigningCa::of(cluster);
+    if ca.key.is_empty() || !ca.external_urls(cluster).is_empty() {
+        "external CA"
+    } else if ca.issuer_chain.is_empty() {
         "root"
+    } else {
+        "intermediate"
     }
 }
 
@@ -280,6 +282,8 @@ fn wait_text(wait: Wait, rotation: Option<&RootRotation>) -> String {
 struct NodeContext<'a> {
     rotating: bool,
     progress: Progress,
+    /// True if the rotation is waiting for the node to trust the new root.
+    is_unprepared: bool,
     /// The reason that the node's certificate was not signed.
     error: &'a str,
     now: OffsetDateTime,
@@ -318,7 +322,12 @@ fn node_of(member: &Member<'_>, context: &NodeContext<'_>, hostname: String) -> 
             Contact::Never => NodeContact::NeverSeen,
         },
         progress: context.progress.to_json(),
-        reason: reason(member, matters, context.error, context.now),
+        reason: if context.is_unprepared && member.contact == Contact::Here {
+            "hasn't confirmed that it trusts the new root; if this persists, check its log"
+                .to_owned()
+        } else {
+            reason(member, matters, context.error, context.now)
+        },
         since: since.map(time_text),
     }
 }
@@ -370,164 +379,10 @@ fn reason(member: &Member<'_>, progress: Progress, error: &str, now: OffsetDateT
     }
 }
 
-fn options(body: &RotateRequest, now: OffsetDateTime) -> Result<RotationOptions, ApiError> {
-    let bad = |text: &str| ApiError::invalid_argument(text);
-    let laggards = match (body.laggards.as_deref(), body.deadline_secs) {
-        (Some("wait"), Some(_)) => {
-            return Err(bad(
-                "a deadline has no effect with --laggards wait; use --laggards quarantine or evict",
-            ));
-        }
-        // If the root key is compromised, don't wait indefinitely for nodes by default.
-        (None, None) if body.compromised => Laggards::Quarantine,
-        (Some("wait") | None, None) => Laggards::Wait,
-        (Some("quarantine"), _) | (None, Some(_)) => Laggards::Quarantine,
-        (Some("evict"), _) => Laggards::Evict,
-        (Some(_), _) => {
-            return Err(bad("laggards must be wait, quarantine, or evict"));
-        }
-    };
-    let deadline = match laggards {
-        Laggards::Wait => None,
-        _ => Some(body.deadline_secs.unwrap_or(DEFAULT_DEADLINE_SECS)),
-    };
-    if deadline.is_some_and(|secs| secs > MAX_DEADLINE_SECS) {
-        return Err(bad("the deadline must be at most one year from now"));
-    }
-    let deadline = deadline
-        .and_then(|secs| i64::try_from(secs).ok())
-        .map(|secs| timestamp(now + Duration::seconds(secs)));
-    Ok(RotationOptions {
-        laggards,
-        deadline,
-        pace: body.pace.unwrap_or(0),
-        compromised: body.compromised,
-    })
-}
-
-/// Starts a rotation or changes the deadline of the current one. Returns 202.
-async fn rotate(
-    State(api): State<ApiState>,
-    Caller(actor): Caller,
-    Json(body): Json<RotateRequest>,
-) -> Result<Response, Problem> {
-    let options = options(&body, api.node.now())?;
-    let edit = if body.running {
-        Edit::End(options)
-    } else {
-        Edit::Rotate {
-            cert: body.cert,
-            key: body.key,
-            options,
-        }
-    };
-    change(&api, actor, &edit).await?;
-    Ok(respond::empty(StatusCode::ACCEPTED))
-}
-
-/// Starts a rotation to a root whose key is held by an external CA.
-///
-/// # Errors
-/// Returns the same errors as an update to the cluster settings.
-pub(crate) async fn rotate_to(api: &ApiState, actor: Actor, cert: String) -> Result<(), ApiError> {
-    let edit = Edit::Rotate {
-        cert,
-        key: Concealed::default(),
-        options: RotationOptions::default(),
-    };
-    change(api, actor, &edit).await
-}
-
-enum Edit {
-    Rotate {
-        cert: String,
-        key: Concealed,
-        options: RotationOptions,
-    },
-    End(RotationOptions),
-    Abort,
-}
-
-async fn apply_edit(
-    api: &ApiState,
-    cluster: &mut ClusterObject,
-    edit: &Edit,
-) -> Result<(), ApiError> {
-    match edit {
-        Edit::Rotate { cert, key, options } => {
-            let root = cluster.root_ca.as_ref();
-            let forced = root.map_or(0, |root| root.last_forced_rotation);
-            let given = !cert.is_empty() || !key.0.is_empty();
-            let forced = if given {
-                forced
-            } else {
-                forced.wrapping_add(1)
-            };
-            let wanted = parse_requested_ca(cert, key, forced)?;
-            change_root(api, cluster, &wanted, *options).await?;
-            // Store the forced-rotation counter in the cluster spec. `docker swarm update` sends
-            // the spec back, and a stale counter would start another rotation.
-            if let Some(spec) = &mut cluster.spec {
-                spec.ca_config.get_or_insert_default().force_rotate = forced;
-            }
-            Ok(())
-        }
-        Edit::End(options) => update_rotation_options(cluster, *options),
-        Edit::Abort => {
-            active_rotation(cluster)?;
-            abort_rotation(cluster, timestamp(api.node.now()));
-            Ok(())
-        }
-    }
-}
-
-fn update_rotation_options(
-    cluster: &mut ClusterObject,
-    options: RotationOptions,
-) -> Result<(), ApiError> {
-    let rotation = active_rotation(cluster)?;
-    rotation.deadline = options.deadline;
-    rotation.laggards = options.laggards.into();
-    rotation.pace = options.pace;
-    rotation.compromised |= options.compromised;
-    Ok(())
-}
-
-fn active_rotation(cluster: &mut ClusterObject) -> Result<&mut RootRotation, ApiError> {
-    let root = cluster.root_ca.as_mut();
-    root.and_then(|root| root.root_rotation.as_mut())
-        .ok_or_else(|| {
-            ApiError::rpc(
-                Code::FailedPrecondition,
-                "no root rotation is in progress; see `waxseal ca status`",
-            )
-        })
-}
-
-/// Aborts a rotation and keeps the current root. Returns 202.
-async fn abort(State(api): State<ApiState>, Caller(actor): Caller) -> Result<Response, Problem> {
-    change(&api, actor, &Edit::Abort).await?;
-    Ok(respond::empty(StatusCode::ACCEPTED))
-}
-
-/// Applies an edit to the current cluster object, retrying on a version conflict.
-async fn change(api: &ApiState, actor: Actor, edit: &Edit) -> Result<(), ApiError> {
-    for _ in 0..MAX_ATTEMPTS {
-        let old = api.cluster_object().await?;
-        let mut new = ClusterObject::clone(&old);
-        apply_edit(api, &mut new, edit).await?;
-        let version = version_of(old.meta.as_ref());
-        match api.update_cluster(actor.clone(), new, version).await {
-            Err(error) if error == ApiError::from(Refusal::Stale) => {}
-            outcome => return outcome,
-        }
-    }
-    Err(Refusal::Stale.into())
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
+    use waxseal_cluster::{objects::Actor, timestamp, version_of};
 
     use super::*;
     use crate::{

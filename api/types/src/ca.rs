@@ -1,5 +1,7 @@
 //! The root certificate and its rotation.
 
+use std::ops::Not;
+
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -27,6 +29,9 @@ pub struct RootStatus {
     pub expires_at: Option<DateTime>,
     /// The CA certificates for nodes, users, and services.
     pub certificates: Vec<CaCertificate>,
+    /// Programs that reject the signing CA, and other risks that come with it.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub started_at: Option<DateTime>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -161,9 +166,53 @@ pub struct RotateRequest {
     pub pace: Option<u32>,
     /// True if the key of the current root or issuer has leaked.
     pub compromised: bool,
-    /// An operator-provided root certificate as PEM, used together with `key`.
+    /// True to switch to a generated root, even if your intermediate signs now.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub generate: bool,
+    /// True to start even if some nodes can't follow and must join again.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub leave_behind: bool,
+    /// The URLs of the external CA that has the key for `cert`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub external_ca_urls: Vec<Concealed>,
+    /// Your own root, or your intermediate with its chain, as PEM.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub cert: String,
     #[serde(skip_serializing_if = "Concealed::is_empty")]
     pub key: Concealed,
+}
+
+/// What a rotation would do.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct RotationPlan {
+    /// How the nodes would follow. Omitted if the CA itself is rejected.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub method: Option<RotationMethod>,
+    /// Whether each program would accept the new CA's certificates.
+    pub verdicts: Vec<CaVerdict>,
+    /// The IDs and names of the nodes that would have to join again.
+    pub must_rejoin: Vec<String>,
+    pub warnings: Vec<String>,
+    /// The reason that the request would be rejected.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
+}
+
+/// One program's verdict on a CA.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct CaVerdict {
+    pub program: String,
+    /// The reasons that the program would reject the CA. Empty if it would accept it.
+    pub problems: Vec<String>,
+}
+
+string_enums! {
+    enum RotationMethod {
+        SameRoot = "same root",
+        CrossSigned = "cross-signed",
+        Announced = "announced",
+        Immediate = "immediate",
+    }
 }

@@ -99,6 +99,8 @@ pub enum WarningCode {
     ExternalCaFailing,
     /// A root or intermediate CA certificate for nodes has expired or expires soon.
     NodeCaExpiring,
+    /// Some programs reject the certificates that the CA for nodes signs.
+    NodeCaRejected,
     /// The CA certificate for users has expired or expires soon.
     UserCaExpiring,
     /// Nodes are waiting for approval to rejoin.
@@ -313,6 +315,7 @@ mod tests {
         (WarningCode::NodeReplaced, "node_replaced"),
         (WarningCode::ExternalCaFailing, "external_ca_failing"),
         (WarningCode::NodeCaExpiring, "node_ca_expiring"),
+        (WarningCode::NodeCaRejected, "node_ca_rejected"),
         (WarningCode::UserCaExpiring, "user_ca_expiring"),
         (WarningCode::NodesAwaitApproval, "nodes_await_approval"),
         (

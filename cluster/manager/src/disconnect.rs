@@ -115,8 +115,8 @@ impl Disconnector {
     /// root. Managers that are recognized by their keys stay connected.
     async fn close_old_root_connections(self) {
         let is_trusted = |state: &State| {
-            let root = state.cluster().and_then(|it| it.root_ca.as_ref());
-            root.is_some_and(|it| self.raft_node.trust.uses_root(&it.ca_cert))
+            let roots = state.cluster().map(|it| it.trusted_roots());
+            roots.is_some_and(|it| self.raft_node.trust.uses_root(&it))
         };
         while !self.core.read(is_trusted) {
             tokio::time::sleep(ROOT_POLL_INTERVAL).await;

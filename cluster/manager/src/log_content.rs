@@ -101,7 +101,7 @@ impl LogContent {
 
     /// Returns the cluster's root certificates in PEM.
     pub fn root_pem(&self) -> Option<Vec<u8>> {
-        self.state(|state| Some(state.cluster()?.root_ca.as_ref()?.ca_cert.clone()))
+        self.state(|state| Some(state.cluster()?.trusted_roots()))
     }
 
     /// Returns this node's latest recorded certificate and its intermediates in PEM.

@@ -92,7 +92,15 @@ impl State {
             && new.feature_level >= SAFE_SECRETS_LEVEL;
         let rotates =
             unlock_key::is_tracked(&new) && unlock_key::epoch(&new) != unlock_key::epoch(old);
+        let [old_hash, new_hash] =
+            [old, &new].map(|it| it.root_ca.as_ref().map(|it| &it.ca_cert_hash));
+        let new_hash = new_hash
+            .filter(|_| new_hash != old_hash && new.feature_level >= REVOCATION_LEVEL)
+            .cloned();
         let mut changes = vec![self.set_cluster(new)];
+        if let Some(hash) = new_hash {
+            changes.extend(self.revoke_revived_tokens(&hash, stamp));
+        }
         if rotates {
             changes.extend(self.invalidate_enrollments());
         }

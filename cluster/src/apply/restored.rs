@@ -12,7 +12,7 @@ use waxseal_ca::rotation::NewRoot;
 
 use super::effect::Effect;
 use crate::{
-    Refusal, TRUST_LEVEL, is_waxseal_node,
+    Refusal, SigningCa, TRUST_LEVEL, is_waxseal_node,
     objects::{
         ApproveRestored, Availability, Cluster, JoinTokens, KeyRotation, Node, NodeRole, NodeState,
         NodeStatus, Restoration, RestoredNode, RootCa, SetUnsavedValues, UnlockKeyRecord,
@@ -23,7 +23,7 @@ use crate::{
     state::{State, meta::Stamp},
     trust::{
         history,
-        root::{RotationOptions, replace_unusable_root, start_rotation},
+        root::{RotationOptions, pin_join_tokens, replace_unusable_root, start_rotation},
     },
 };
 
@@ -138,6 +138,9 @@ impl State {
         }
         let root = cluster.root_ca.get_or_insert_default();
         root.join_tokens = Some(first.tokens);
+        if cluster.trusted_roots() != SigningCa::current(&cluster).root {
+            pin_join_tokens(&mut cluster);
+        }
         cluster.meta = stamp.updated(old.meta.as_ref());
         self.set_cluster(cluster);
         self.record_former_manager();

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use crate::{
     FEATURE_LEVEL, State,
     objects::{
-        Availability, Cluster, ExternalCa, Node, NodeRole, RootRotation, Service,
+        Availability, Cluster, ExternalCa, Node, NodeRole, Service,
         nodes::{desired_role, is_manager, is_uncertified},
     },
     service_name,
@@ -60,7 +60,7 @@ fn setting_changes(old: &Cluster, new: &Cluster) -> [Option<String>; 7] {
     let had_shares = old
         .unlock_shares
         .is_some_and(|shares| Some(shares.epoch) == key_epoch);
-    let (old_rotation, new_rotation) = (rotation(old), rotation(new));
+    let (old_rotation, new_rotation) = (old.rotation(), new.rotation());
     let is_aborted =
         old_rotation.is_some_and(|old| new_rotation.is_none_or(|new| new.ca_cert != old.ca_cert));
     let had_deadline = old_rotation.is_some_and(|rotation| rotation.deadline.is_some());
@@ -106,10 +106,6 @@ fn setting_changes(old: &Cluster, new: &Cluster) -> [Option<String>; 7] {
             )
         }),
     ]
-}
-
-fn rotation(cluster: &Cluster) -> Option<&RootRotation> {
-    cluster.root_ca.as_ref()?.root_rotation.as_ref()
 }
 
 fn external_ca_urls(cluster: &Cluster) -> Vec<String> {
@@ -362,11 +358,11 @@ mod tests {
         edit_cluster(&mut backup, |cluster| {
             cluster.unlock_key = Some(UnlockKeyRecord::default());
             cluster.unlock_shares = Some(UnlockShares::default());
-            cluster.root_ca.as_mut().unwrap().root_rotation = Some(RootRotation {
+            cluster.root_ca.as_mut().unwrap().root_rotation = Some(crate::objects::RootRotation {
                 ca_cert: b"operator's root".to_vec(),
                 deadline: Some(at(2_000)),
                 compromised: true,
-                ..RootRotation::default()
+                ..crate::objects::RootRotation::default()
             });
             let settings = cluster.spec.as_mut().unwrap().ca_config.as_mut().unwrap();
             settings.external_cas.push(ExternalCa {
@@ -388,7 +384,7 @@ mod tests {
             cross_signed_pem: String::new(),
         };
         let (restored, changes) = restore(&backup, RestoredRoot::Rotated(Box::new(new)));
-        let running = rotation(restored.cluster().unwrap()).unwrap();
+        let running = restored.cluster().unwrap().rotation().unwrap();
         assert!(running.compromised && running.deadline.is_none());
         for text in ["was canceled", "no longer has a deadline", "can't sign"] {
             assert!(changes.contains(text), "{text}: {changes}");

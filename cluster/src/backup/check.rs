@@ -6,7 +6,7 @@ use time::OffsetDateTime;
 use waxseal_ca::{RootAuthorityError, TrustBundle};
 
 use crate::{
-    State, hostname, is_final, local_authority,
+    SigningCa, State, hostname, is_final,
     objects::{Cluster, NodeRole, references},
     service_name,
 };
@@ -120,10 +120,9 @@ fn key_problems(cluster: &Cluster, now: OffsetDateTime) -> Vec<String> {
             problems.push(format!("{what}: {error}"));
         }
     };
-    let (chain, next) = (&cluster.signing_way, &root.root_rotation);
     let kept = |key: &[u8]| !key.is_empty();
     if kept(&root.ca_key) {
-        let checked = local_authority(&root.ca_cert, chain, &root.ca_key, now);
+        let checked = SigningCa::current(cluster).load(now);
         check(
             "the root certificate and the signing key",
             checked.map(drop),
@@ -135,9 +134,11 @@ fn key_problems(cluster: &Cluster, now: OffsetDateTime) -> Vec<String> {
             checked.map(drop).map_err(Into::into),
         );
     }
-    if let Some(next) = next.as_ref().filter(|next| kept(&next.ca_key)) {
-        let checked = local_authority(&next.ca_cert, &[], &next.ca_key, now);
-        check("the next root certificate and its key", checked.map(drop));
+    if let Some(next) = SigningCa::next(cluster).filter(|next| kept(next.key)) {
+        check(
+            "the next root certificate and its key",
+            next.load(now).map(drop),
+        );
     }
     problems
 }

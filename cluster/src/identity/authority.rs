@@ -146,13 +146,21 @@ impl State {
 /// Returns every CA certificate that nodes trust, trusted recently, or are about to trust.
 fn node_cas(cluster: &Cluster) -> impl Iterator<Item = &Vec<u8>> {
     let roots = cluster.root_ca.iter().flat_map(|root| {
-        let next = root.root_rotation.as_ref().map(|it| &it.ca_cert);
-        next.into_iter().chain([&root.ca_cert])
+        let next = root
+            .root_rotation
+            .iter()
+            .flat_map(|it| [&it.ca_cert, &it.issuer_chain]);
+        next.chain([&root.ca_cert])
     });
     roots
         .chain([&cluster.signing_way])
         .chain(cluster.past_roots.iter().map(|it| &it.ca_cert))
-        .chain(cluster.past_issuers.iter().map(|it| &it.cert))
+        .chain(
+            cluster
+                .past_issuers
+                .iter()
+                .flat_map(|it| [&it.cert, &it.root]),
+        )
 }
 
 impl IdentityAuthority {

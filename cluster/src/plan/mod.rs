@@ -54,7 +54,7 @@ pub use roles::{
     MemberView, RoleStep, RolesPlan, is_being_demoted, joins, keeps_quorum, plan_roles,
     request_role,
 };
-pub use rotation::rotation_view;
+pub use rotation::{rotation_view, unprepared_nodes};
 pub use scheduler::{
     constraint::{Constraint, ConstraintError, Operator, parse_constraints, satisfies_all},
     schedule, unplaceable,

@@ -9,13 +9,17 @@ use waxseal_ca::{
 };
 
 use crate::{
-    State, date_time,
+    SigningCa, State, date_time,
     objects::{
         self, Cluster, IssuanceState, IssuanceStatus, Node, NodeRole, NodeState, NodeStatus,
         RootRotation, nodes::is_uncertified,
     },
     state::feature_level::is_waxseal_node,
+    trust::{ca_change::follows_history, signing_ca::lists_root},
 };
+
+/// How long online nodes have to trust an announced root, regardless of the deadline.
+const MIN_ANNOUNCEMENT: Duration = Duration::seconds(30);
 
 /// Returns all nodes that were ever issued a certificate, and the options of any rotation in
 /// progress. Nodes without a certificate don't need to rotate, as the new root will sign theirs.
@@ -29,13 +33,10 @@ pub fn rotation_view<'a>(
     window: usize,
     now: OffsetDateTime,
 ) -> View<'a> {
-    let rotation = cluster
-        .root_ca
-        .as_ref()
-        .and_then(|root| root.root_rotation.as_ref());
+    let rotation = cluster.rotation();
     let key = PublicKeyDigest::of_spki(&target.public_key_der);
-    let chain = str::from_utf8(&cluster.signing_way).unwrap_or_default();
-    View {
+    let chain = str::from_utf8(SigningCa::of(cluster).issuer_chain).unwrap_or_default();
+    let mut view = View {
         target,
         rotation: rotation.map(options),
         members: state
@@ -45,7 +46,49 @@ pub fn rotation_view<'a>(
             .collect(),
         window: rotation.and_then(pace).map_or(window, NonZeroUsize::get),
         now,
+    };
+    if !unprepared_nodes(state, cluster, &view).is_empty() {
+        view.window = 0;
     }
+    view
+}
+
+/// Returns the nodes that must confirm that they trust an announced root before any node renews.
+/// Otherwise, they couldn't verify a manager that has renewed.
+pub fn unprepared_nodes<'a>(state: &State, cluster: &Cluster, view: &View<'a>) -> Vec<&'a str> {
+    let announced = cluster.rotation().filter(|it| it.is_announced());
+    let (Some(rotation), Some(options)) = (announced, view.rotation) else {
+        return Vec::new();
+    };
+    let deadline = options
+        .deadline
+        .filter(|_| options.laggards != Laggards::Wait);
+    let is_over = deadline.is_some_and(|at| view.now >= at);
+    let is_unprepared = |member: &&Member<'a>| {
+        let Some(node) = state.node(member.node_id) else {
+            return false;
+        };
+        let held = node
+            .description
+            .as_ref()
+            .and_then(|it| it.tls_info.as_ref());
+        let has_root = held.is_some_and(|it| lists_root(&it.trust_root, &rotation.ca_cert));
+        let is_awaited = match member.contact {
+            Contact::Here => !is_over || view.now < options.started_at + MIN_ANNOUNCEMENT,
+            // The operator agreed to leave behind the nodes that were offline at the start.
+            Contact::Away(since) if since >= Some(options.started_at) => {
+                !is_over && !follows_history(node)
+            }
+            Contact::Away(_) | Contact::Never => false,
+        };
+        is_awaited && !has_root
+    };
+    (view
+        .members
+        .iter()
+        .filter(is_unprepared)
+        .map(|it| it.node_id))
+    .collect()
 }
 
 fn options(rotation: &RootRotation) -> Options {

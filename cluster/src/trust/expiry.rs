@@ -4,9 +4,8 @@ use time::OffsetDateTime;
 use waxseal_ca::{CaKind, CaValidity};
 
 use crate::{
-    State,
+    SigningCa, State,
     objects::{AccessAuthority, Cluster, IdentityAuthority},
-    signer_urls,
 };
 
 /// Whose certificates a CA signs.
@@ -81,9 +80,8 @@ impl ClusterCa {
                  own CA"
             }
             (Fix::RotateExternal, false) => {
-                "replace it with `waxseal ca rotate`, and then move to the external CA's new root \
-                 with `docker swarm ca --rotate --ca-cert FILE --external-ca \
-                 protocol=cfssl,url=URL`"
+                "move to the external CA's new root with `waxseal ca rotate --cert FILE \
+                 --external-ca-url URL`"
             }
             (Fix::FinishRotation, false) => {
                 "a rotation is replacing it; run `waxseal ca status` to see what it's waiting for"
@@ -137,13 +135,14 @@ pub fn node_cas(cluster: &Cluster) -> Vec<ClusterCa> {
     let Some(root) = &cluster.root_ca else {
         return Vec::new();
     };
-    let settings = cluster.spec.as_ref().and_then(|it| it.ca_config.as_ref());
-    let external = settings.map_or(&[][..], |it| &it.external_cas);
     let fix = if root.root_rotation.is_some() {
         Fix::FinishRotation
     } else if !cluster.signing_way.is_empty() {
         Fix::Import
-    } else if signer_urls(external, &root.ca_cert, &root.ca_cert).is_empty() {
+    } else if SigningCa::current(cluster)
+        .external_urls(cluster)
+        .is_empty()
+    {
         Fix::Rotate
     } else {
         Fix::RotateExternal
@@ -152,6 +151,7 @@ pub fn node_cas(cluster: &Cluster) -> Vec<ClusterCa> {
         [
             (CaKind::CrossSigned, &it.cross_signed_ca_cert, fix),
             (CaKind::Root, &it.ca_cert, Fix::Rotate),
+            (CaKind::Intermediate, &it.issuer_chain, Fix::Import),
         ]
     });
     let current = [

@@ -7,6 +7,19 @@ use crate::{
     objects::{ExternalCa, external_ca::Protocol},
 };
 
+/// The result of connecting to an external CA.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum SignerProbe {
+    /// The CA's TLS certificate is valid.
+    Reachable,
+    /// The CA's TLS certificate was rejected, for this reason.
+    Untrusted(String),
+    /// The CA rejected this manager's certificate.
+    RejectsClient,
+    /// No certificate was received, for this reason.
+    Unreachable(String),
+}
+
 impl ExternalCa {
     /// Returns a URL as every response, log, and error shows it. The username, the password, and
     /// the query become `***`.

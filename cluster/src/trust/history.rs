@@ -12,7 +12,7 @@ use waxseal_ca::{
 
 use super::{floor, rejoin::known_issuers, root::issuer_rules};
 use crate::{
-    REVOCATION_LEVEL, Record, State, TRUST_LEVEL,
+    REVOCATION_LEVEL, Record, SigningCa, State, TRUST_LEVEL,
     objects::{
         Cluster, ExtendTrustHistory, ManagerKey, Node, NodeRole, PastIssuer, SignedTrust,
         TrustHistory, TrustLink, TrustSummary, TrustedManager,
@@ -127,7 +127,7 @@ pub fn sign(
         number: history.number,
         version: state.version(),
         incarnation: cluster.incarnation,
-        root: cluster.root_ca.as_ref()?.ca_cert.clone(),
+        root: cluster.trusted_roots(),
         issuers: rules.only.iter().flatten().map(bytes).collect(),
         refused_issuers: rules.refused.iter().map(bytes).collect(),
         managers: managers(state).map(describe).collect(),
@@ -156,22 +156,19 @@ pub fn sign(
 /// Returns the keys of the CAs that are marked as compromised, including those that a rotation is
 /// still replacing.
 fn compromised_issuers(cluster: &Cluster) -> impl Iterator<Item = PublicKeyDigest> {
-    let root = cluster
-        .root_ca
-        .iter()
-        .filter(|_| is_replacing_compromised(cluster));
+    let current = cluster.rotation().filter(|it| it.compromised);
+    let current = current.map(|_| SigningCa::current(cluster).certificate());
+    compromised_in_the_past(cluster).chain(current.and_then(PublicKeyDigest::of_certificate_pem))
+}
+
+/// Returns the keys of the CAs that were replaced because they were compromised.
+pub(crate) fn compromised_in_the_past(cluster: &Cluster) -> impl Iterator<Item = PublicKeyDigest> {
     let past_roots = cluster.past_roots.iter();
     let past_issuers = past_roots.clone().flat_map(|it| &it.issuers);
     let past_issuers = past_issuers.chain(&cluster.past_issuers);
     (past_roots.filter(|it| it.compromised).map(|it| &it.ca_cert))
         .chain(past_issuers.filter(|it| it.compromised).map(|it| &it.cert))
-        .chain(root.map(|it| &it.ca_cert))
         .filter_map(|pem| PublicKeyDigest::of_certificate_pem(pem))
-}
-
-fn is_replacing_compromised(cluster: &Cluster) -> bool {
-    let rotation = cluster.root_ca.iter().flat_map(|it| &it.root_rotation);
-    rotation.into_iter().any(|it| it.compromised)
 }
 
 /// Follows the links from a node's checkpoint to the summary. Returns `None` if a signature is
@@ -257,8 +254,7 @@ pub fn manager_keys(state: &State, node_id: &str, now: OffsetDateTime) -> Vec<Re
 /// Returns the history that goes with a changed cluster object.
 pub(crate) fn after_change(old: &Cluster, new: &Cluster) -> Option<TrustHistory> {
     let mut history = old.trust_history.clone()?;
-    let [old_root, new_root] = [old, new].map(|it| it.root_ca.as_ref().map(|root| &root.ca_cert));
-    let has_new_root = old_root != new_root;
+    let has_new_root = old.trusted_roots() != new.trusted_roots();
     let is_newly_cut_off =
         |it: &PastIssuer| it.compromised && it.closed && !old.past_issuers.contains(it);
     let ends_compromise = (has_new_root && new.past_roots.last().is_some_and(|it| it.compromised))

@@ -1,6 +1,7 @@
 //! Trust within the cluster: roots, certificates, join tokens, and removed nodes.
 
 pub mod admission;
+pub mod ca_change;
 pub mod expiry;
 pub(crate) mod external_ca;
 pub mod floor;
@@ -10,6 +11,7 @@ pub mod keys;
 pub mod peer_unlock;
 pub mod rejoin;
 pub(crate) mod root;
+pub(crate) mod signing_ca;
 pub mod unlock_key;
 #[cfg(test)]
 mod unlock_model;

@@ -8,6 +8,7 @@ use prost_types::Timestamp;
 use time::OffsetDateTime;
 use waxseal_ca::{CaKind, CaValidity, IssuerInfo, reclaim::KnownIssuer};
 
+use super::signing_ca::{SigningCa, lists_root};
 use crate::{
     CertificateStatus, Record, TRUST_LEVEL,
     objects::{
@@ -207,11 +208,10 @@ fn invalidity_reason(node: &Node, cluster: &Cluster, now: &Timestamp) -> Option<
             ca.not_after.date()
         ));
     }
-    let root = cluster.root_ca.as_ref()?;
     let held = node.description.as_ref()?.tls_info.as_ref()?;
     let missed = !held.trust_root.is_empty()
-        && held.trust_root != root.ca_cert
-        && root.root_rotation.is_none();
+        && !lists_root(&held.trust_root, SigningCa::current(cluster).root)
+        && cluster.rotation().is_none();
     missed
         .then(|| "it was offline when the root was rotated, or it couldn't switch to it".to_owned())
 }
@@ -230,24 +230,16 @@ pub fn is_revoked(state: &State, node: &Node, now: OffsetDateTime) -> bool {
 /// Returns the cluster's issuers: the current root, the next root during a rotation, and all
 /// previous issuers.
 pub fn known_issuers(cluster: &Cluster) -> Vec<KnownIssuer> {
-    let root = cluster.root_ca.as_ref();
-    let rotation = root.and_then(|root| root.root_rotation.as_ref());
     let present = |issuer| KnownIssuer {
         issuer,
         retired_at: None,
         compromised: false,
     };
     // If the operator supplied the root, accept only the intermediate that this cluster signs with.
-    let now = match (&cluster.signing_way, root) {
-        (chain, _) if !chain.is_empty() => parse_known_issuers(chain, present)
-            .into_iter()
-            .take(1)
-            .collect(),
-        (_, Some(root)) => parse_known_issuers(&root.ca_cert, present),
-        (_, None) => Vec::new(),
-    };
-    let next = rotation.map_or_else(Vec::new, |rotation| {
-        parse_known_issuers(&rotation.ca_cert, present)
+    let cas = [Some(SigningCa::current(cluster)), SigningCa::next(cluster)];
+    let in_use = cas.into_iter().flatten().flat_map(|ca| {
+        let issuers = parse_known_issuers(ca.certificate(), present);
+        issuers.into_iter().take(1)
     });
     let past = cluster.past_roots.iter().flat_map(|past| {
         let retired_at = past.retired_at.as_ref().and_then(date_time);
@@ -267,8 +259,7 @@ pub fn known_issuers(cluster: &Cluster) -> Vec<KnownIssuer> {
         });
         issuers.into_iter().take(1)
     });
-    let all = now.into_iter().chain(next).chain(below).chain(past);
-    all.collect()
+    in_use.chain(below).chain(past).collect()
 }
 
 /// Returns one issuer per certificate, or none if the PEM can't be parsed.

@@ -3,18 +3,19 @@
 use prost_types::Timestamp;
 use time::OffsetDateTime;
 use waxseal_ca::{
-    BundleDigest, CaKind, CaValidity, CertificateExpiry, IssuerInfo, IssuerRules, JoinTokens,
-    PublicKeyDigest, Role, RootAuthority, RootAuthorityError, TOKEN_SECRET_BYTES, TrustBundle,
-    rotation::NewRoot,
+    BundleDigest, CaKind, CaValidity, CertificateExpiry, IssuerInfo, IssuerRules, JoinToken,
+    JoinTokens, PublicKeyDigest, Role, TOKEN_SECRET_BYTES, rotation::NewRoot,
 };
 
+use super::signing_ca::{SigningCa, signing_certificate};
 use crate::{
-    TRUST_LEVEL,
+    REVOCATION_LEVEL, TRUST_LEVEL,
     objects::{
         Cluster, JoinTokens as TokenTexts, Laggards, PastIssuer, PastRoot, RootCa, RootRotation,
         timestamps::date_time,
     },
     state::feature_level::ISSUERS_LEVEL,
+    timestamp,
 };
 
 /// Maximum number of recorded past roots, which also limits the length of a chain from a past root
@@ -47,56 +48,6 @@ pub struct RotationOptions {
 /// The secrets for a new root's worker and manager join tokens, in that order.
 pub type TokenSecrets = [[u8; TOKEN_SECRET_BYTES]; 2];
 
-/// Returns the root for newly issued certificates. During a rotation, this is the new root.
-pub fn signing_root(root: &RootCa) -> &[u8] {
-    match &root.root_rotation {
-        Some(rotation) => &rotation.ca_cert,
-        None => &root.ca_cert,
-    }
-}
-
-/// Returns PEM that starts with the certificate of the CA that signs node certificates. During a
-/// rotation, that is the new root. Otherwise it is the operator's intermediate, if any, or the
-/// root.
-pub fn signing_certificate(cluster: &Cluster) -> &[u8] {
-    let Some(root) = &cluster.root_ca else {
-        return &[];
-    };
-    match (&root.root_rotation, cluster.signing_way.as_slice()) {
-        (None, chain) if !chain.is_empty() => chain,
-        _ => signing_root(root),
-    }
-}
-
-/// Returns the subject and key of the CA that signs node certificates, or `None` if that CA is a
-/// root that is not valid at `now`.
-pub fn signing_issuer(cluster: &Cluster, now: OffsetDateTime) -> Option<IssuerInfo> {
-    let pem = signing_certificate(cluster);
-    let is_below = cluster.root_ca.as_ref()?.root_rotation.is_none();
-    if is_below && !cluster.signing_way.is_empty() {
-        return IssuerInfo::all_from_pem(pem).ok()?.into_iter().next();
-    }
-    let root = TrustBundle::from_pem(pem, now).ok()?;
-    Some(root.issuer_info().clone())
-}
-
-/// Loads a CA whose key is in the state: the first intermediate in `issuer_chain`, or else the
-/// root.
-///
-/// # Errors
-/// Fails if the key doesn't match the certificate, or if the certificate is not valid at `now`.
-pub fn local_authority(
-    root: &[u8],
-    issuer_chain: &[u8],
-    key: &[u8],
-    now: OffsetDateTime,
-) -> Result<RootAuthority, RootAuthorityError> {
-    match issuer_chain {
-        [] => RootAuthority::from_pem(root, key, now),
-        chain => RootAuthority::intermediate_from_pem(&[chain, root].concat(), key, now),
-    }
-}
-
 /// Changes the CA that signs node certificates, keeps the root, and aborts any rotation in
 /// progress. `chain_pem` leads from the new issuer to the root, and is empty if the root itself
 /// signs. `key_pem` is the issuer's key, and is empty for an external CA.
@@ -116,10 +67,7 @@ pub fn change_issuer(
 
 /// Returns PEM that starts with the CA that signs unless a rotation is in progress.
 fn trusted_issuer(cluster: &Cluster) -> &[u8] {
-    match (cluster.signing_way.as_slice(), &cluster.root_ca) {
-        ([], Some(root)) => &root.ca_cert,
-        (chain, _) => chain,
-    }
+    SigningCa::current(cluster).certificate()
 }
 
 fn replace_issuer(
@@ -173,12 +121,45 @@ pub fn abort_rotation(cluster: &mut Cluster, now: Timestamp) {
     };
     cluster.signer_trouble = None;
     // Older managers can't read this record, and they don't support other issuers anyway.
-    if cluster.feature_level >= ISSUERS_LEVEL {
-        let target = PastIssuer {
-            target: true,
-            ..past_issuer(&rotation.ca_cert, now)
-        };
-        record_issuer(cluster, target);
+    if cluster.feature_level < ISSUERS_LEVEL {
+        return;
+    }
+    // If both roots have certified the same intermediate, only the other root is withdrawn.
+    let key = PublicKeyDigest::of_certificate_pem;
+    let (root, chain) = (&rotation.ca_cert, &rotation.issuer_chain);
+    let has_own_signer = !chain.is_empty() && key(chain) != key(trusted_issuer(cluster));
+    let mut target = past_issuer(if has_own_signer { chain } else { root }, now);
+    target.target = true;
+    if rotation.is_announced() || !chain.is_empty() {
+        target.root.clone_from(root);
+    }
+    if rotation.is_announced() {
+        // Nodes reject a bundle that has an expired root.
+        let end = CaValidity::all_from_pem(CaKind::Root, root).pop();
+        target.closes_at = end.map(|it| timestamp(it.not_after - time::Duration::DAY));
+        target.closed = target.closes_at.is_some_and(|at| at.seconds <= now.seconds);
+        target.is_announced = true;
+    }
+    record_issuer(cluster, target);
+    pin_join_tokens(cluster);
+}
+
+/// Makes the join tokens pin the roots that nodes trust now, and keeps their secrets.
+pub(crate) fn pin_join_tokens(cluster: &mut Cluster) {
+    let digest = BundleDigest::of(&cluster.trusted_roots());
+    let has_level = cluster.feature_level >= REVOCATION_LEVEL;
+    let Some(root) = cluster.root_ca.as_mut().filter(|_| has_level) else {
+        return;
+    };
+    root.ca_cert_hash = digest.to_string();
+    for text in root
+        .join_tokens
+        .iter_mut()
+        .flat_map(|it| [&mut it.worker, &mut it.manager])
+    {
+        if let Ok(token) = JoinToken::parse(text) {
+            token.for_bundle(digest).expose_text().clone_into(text);
+        }
     }
 }
 
@@ -261,6 +242,7 @@ pub fn close_issuers(
     for past in new.past_issuers.iter_mut().filter(|past| is_over(past)) {
         past.closed = true;
     }
+    pin_join_tokens(&mut new);
     Some(new)
 }
 
@@ -298,11 +280,12 @@ pub fn node_certificate_expiry(cluster: &Cluster) -> CertificateExpiry {
 /// Returns `None` if only the root has ever signed. A node that is offline during a rotation
 /// doesn't have the new root yet, so it must not be restricted to the previous issuers.
 fn pinned_issuers(cluster: &Cluster) -> Option<Vec<PublicKeyDigest>> {
-    let has_others = cluster.past_issuers.iter().any(|past| !past.target);
-    if cluster.signing_way.is_empty() && !has_others {
+    let is_other = |past: &PastIssuer| !past.target || !(past.closed || past.root.is_empty());
+    let cas = [SigningCa::current(cluster), SigningCa::of(cluster)];
+    if cas.iter().all(|it| it.issuer_chain.is_empty()) && !cluster.past_issuers.iter().any(is_other)
+    {
         return None;
     }
-
     let past = cluster.past_issuers.iter().filter(|past| !past.closed);
     let own = [trusted_issuer(cluster), signing_certificate(cluster)].into_iter();
     let own = own.filter_map(PublicKeyDigest::of_certificate_pem);
@@ -315,26 +298,24 @@ fn pinned_issuers(cluster: &Cluster) -> Option<Vec<PublicKeyDigest>> {
 /// These are the roots of aborted rotations and, if the cluster went back to an earlier root, the
 /// roots in between.
 fn refused_issuers(cluster: &Cluster) -> Vec<PublicKeyDigest> {
-    let Some(root) = &cluster.root_ca else {
-        return Vec::new();
-    };
-    let closed = |past: &&PastIssuer| past.target && past.closed;
-    let closed = cluster.past_issuers.iter().filter(closed);
-    let mut keys: Vec<_> = closed.filter_map(key_of).collect();
-    if cluster.past_roots.is_empty() {
+    let key = PublicKeyDigest::of_certificate_pem;
+    let targets = cluster.past_issuers.iter().filter(|past| past.target);
+    let closed = targets.clone().filter(|past| past.closed);
+    let mut keys = Vec::from_iter(closed.flat_map(|it| [key_of(it), key(&it.root)]).flatten());
+    if keys.is_empty() && cluster.past_roots.is_empty() {
         return keys;
     }
-    let key = PublicKeyDigest::of_certificate_pem;
-    let (present, signs) = (key(&root.ca_cert), key(signing_root(root)));
-    let former: Vec<_> = cluster
-        .past_roots
-        .iter()
-        .map(|past| key(&past.ca_cert))
-        .collect();
+    let present = key(SigningCa::current(cluster).root);
+    let former = Vec::from_iter(cluster.past_roots.iter().map(|past| key(&past.ca_cert)));
     if let Some(before) = former.iter().rposition(|past| *past == present) {
-        let since = former.into_iter().skip(before + 1);
-        keys.extend(since.filter(|past| *past != signs).flatten());
+        keys.extend(former.into_iter().skip(before + 1).flatten());
     }
+    // A CA that the cluster uses again is no longer refused.
+    let open = targets.filter(|past| !past.closed).map(|past| &*past.root);
+    let own = [SigningCa::current(cluster), SigningCa::of(cluster)];
+    let own = own.into_iter().flat_map(|it| [it.root, it.certificate()]);
+    let in_use = Vec::from_iter(own.chain(open).filter_map(key));
+    keys.retain(|key| !in_use.contains(key));
     keys
 }
 
@@ -353,8 +334,8 @@ pub fn requires_certificate_record(cluster: &Cluster, key: &PublicKeyDigest) -> 
     cluster.past_issuers.iter().any(past)
 }
 
-/// Starts a rotation, replacing any in progress. The issuer changes immediately. The trusted root
-/// and the join tokens change when the rotation finishes.
+/// Starts a rotation, replacing any in progress. The issuer changes immediately. When the rotation
+/// finishes, nodes stop trusting the current root, and the join tokens get new secrets.
 pub fn start_rotation(
     cluster: &mut Cluster,
     new: &NewRoot,
@@ -366,7 +347,8 @@ pub fn start_rotation(
     forget_issuer(cluster, key);
     let root = cluster.root_ca.get_or_insert_default();
     root.root_rotation = Some(RootRotation {
-        ca_cert: new.cert_pem.as_bytes().to_vec(),
+        ca_cert: new.root_pem().into(),
+        issuer_chain: new.issuer_chain_pem().into(),
         ca_key: new.key_pem.as_bytes().to_vec(),
         cross_signed_ca_cert: new.cross_signed_pem.as_bytes().to_vec(),
         started_at: Some(now),
@@ -375,28 +357,37 @@ pub fn start_rotation(
         pace: options.pace,
         compromised: options.compromised,
     });
+    pin_join_tokens(cluster);
 }
 
 /// Replaces the root at once, without cross-signing. Waxseal nodes follow through the trust
 /// history. Other nodes can follow only if the new root [extends](extends_root) the old one.
-pub fn replace_root(
+pub(crate) fn replace_root(
     cluster: &mut Cluster,
-    authority: &RootAuthority,
+    new: &NewRoot,
     secrets: &TokenSecrets,
     options: RotationOptions,
     now: Timestamp,
 ) {
-    let keeps_key = extends_root(cluster, authority);
-    let (key, chain) = (authority.key_pem(), authority.issuer_chain_pem());
+    let keeps_key = extends_root(cluster, new);
     let old_issuer = past_issuer(trusted_issuer(cluster), now);
-    let old_cert = install_root(cluster, authority.cert_pem().as_bytes().to_vec(), secrets);
-    replace_issuer(cluster, old_issuer, &key, chain, options, now);
+    let old_cert = install_root(cluster, new.root_pem().into(), secrets);
+    replace_issuer(
+        cluster,
+        old_issuer,
+        &new.key_pem,
+        new.issuer_chain_pem(),
+        options,
+        now,
+    );
     if !keeps_key {
         retire_root(cluster, old_cert, Vec::new(), options.compromised, now);
     }
-    if let Some(settings) = cluster.spec.as_mut().and_then(|it| it.ca_config.as_mut()) {
+    let settings = cluster.spec.as_mut().and_then(|it| it.ca_config.as_mut());
+    if let Some(settings) = settings.filter(|_| !new.key_pem.is_empty()) {
         settings.external_cas.clear();
     }
+    pin_join_tokens(cluster);
 }
 
 /// Replaces a restored CA that can't sign. Records the old CA so that nodes can rejoin.
@@ -412,18 +403,10 @@ pub(crate) fn replace_unusable_root(cluster: &mut Cluster, root: RootCa, now: Ti
 }
 
 /// Returns true if a CA's root has the same subject and key as the cluster's root.
-pub fn extends_root(cluster: &Cluster, authority: &RootAuthority) -> bool {
-    let roots = cluster
-        .root_ca
-        .as_ref()
-        .and_then(|it| IssuerInfo::all_from_pem(&it.ca_cert).ok());
-    roots.is_some_and(|roots| roots.contains(authority.trust().issuer_info()))
-}
-
-/// Returns the validity of the trusted root.
-pub fn root_validity(cluster: &Cluster) -> Option<CaValidity> {
-    let roots = CaValidity::all_from_pem(CaKind::Root, &cluster.root_ca.as_ref()?.ca_cert);
-    roots.into_iter().min_by_key(|root| root.not_after)
+pub(crate) fn extends_root(cluster: &Cluster, new: &NewRoot) -> bool {
+    let [old, new] = [SigningCa::current(cluster).root, new.root_pem().as_bytes()]
+        .map(|pem| IssuerInfo::all_from_pem(pem).unwrap_or_default());
+    new.iter().any(|it| old.contains(it))
 }
 
 /// Finishes a rotation by switching the trusted root and the join tokens. Returns `None` if no
@@ -437,14 +420,25 @@ pub fn finish_rotation(
     let root = new.root_ca.as_mut()?;
     let rotation = root.root_rotation.take()?;
     root.ca_key = rotation.ca_key;
+    let intermediate = std::mem::replace(&mut new.signing_way, rotation.issuer_chain);
+    if !intermediate.is_empty() {
+        record_issuer(&mut new, past_issuer(&intermediate, now));
+    }
     let old_cert = install_root(&mut new, rotation.ca_cert, secrets);
-    retire_root(
-        &mut new,
-        old_cert,
-        rotation.cross_signed_ca_cert,
-        rotation.compromised,
-        now,
-    );
+    // An external CA without a certificate signs for whichever root is current, so pin it to the
+    // old root.
+    let settings = new.spec.iter_mut().flat_map(|it| &mut it.ca_config);
+    for ca in settings.flat_map(|it| &mut it.external_cas) {
+        if ca.ca_cert.trim_ascii().is_empty() {
+            ca.ca_cert.clone_from(&old_cert);
+        }
+    }
+    let (cross_signed, compromised) = (rotation.cross_signed_ca_cert, rotation.compromised);
+    retire_root(&mut new, old_cert, cross_signed, compromised, now);
+    // The cluster never had the key of a root above an intermediate, so it may return to that root.
+    if let Some(past) = new.past_roots.last_mut() {
+        past.compromised &= intermediate.is_empty();
+    }
     Some(new)
 }
 

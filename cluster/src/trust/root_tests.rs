@@ -94,7 +94,7 @@ fn former_issuers_below_the_same_root_stay_accepted() {
         ca_key: b"key".to_vec(),
         ..RootCa::default()
     });
-    let issuer = |cluster: &Cluster| signing_issuer(cluster, now);
+    let issuer = |cluster: &Cluster| crate::signing_issuer(cluster, now);
     assert_eq!(pinned_issuers(&cluster), None);
     // Setting the root's own key again doesn't add an issuer.
     change_issuer(&mut cluster, "again", "", COMPROMISED, at(1));

@@ -20,7 +20,7 @@ use waxseal_api_types::takeover::{
 };
 use waxseal_ca::{JoinToken, JoinTokens, RootAuthority, rotation::UnsignedRoot};
 use waxseal_cluster::{
-    Applied, ChangeRecord, FEATURE_LEVEL, NewCluster, PlainCipher, State,
+    Applied, ChangeRecord, FEATURE_LEVEL, NewCluster, PlainCipher, SignerProbe, State,
     access::LocalRegistries,
     default_cluster_spec, new_cluster,
     objects::{
@@ -205,7 +205,7 @@ impl NodeControl for InMemory {
         Default::default()
     }
 
-    async fn reaches_signer(&self, _: Vec<String>, _: Vec<u8>) -> Result<bool, ClusterError> {
+    async fn probe_signer(&self, _: Vec<String>, _: Vec<u8>) -> Result<SignerProbe, ClusterError> {
         Err(ClusterError::NotManager)
     }
 

@@ -1,21 +1,23 @@
 //! `waxseal ca`.
 
+mod plan;
+
 use std::{path::PathBuf, time::Duration};
 
-use clap::{Subcommand, ValueEnum};
+use clap::{ArgGroup, Subcommand, ValueEnum};
 use waxseal_api_types::{
     Concealed,
     ca::{NodeContact, NodeProgress, OpenIssuer, RootStatus, RotateRequest, RotationState},
 };
+use waxseal_ca::import;
 use waxseal_client::Client;
-use waxseal_cluster::counted;
 
 use crate::{
     commands::swarm::warn_about_keys,
     dry_run,
     failure::{Exit, Failure},
     flags,
-    input::signing_pair,
+    input::{flag_file, import_failure, signing_pair},
     output::{self, Format, Table, decode_response, shown},
     wait::{Wait, WaitFlags},
 };
@@ -49,25 +51,27 @@ enum Laggards {
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  waxseal ca rotate --plan           show which nodes are offline
-  waxseal ca rotate --deadline 1h    rotate, and wait up to an hour for offline nodes")]
+  waxseal ca rotate --plan                    show which nodes are offline
+  waxseal ca rotate --plan --cert chain.pem   check a CA before you install it
+  waxseal ca rotate --deadline 1h             rotate, and wait up to an hour for offline nodes")]
+#[command(group = ArgGroup::new("signer").multiple(true).args(["key", "external_ca_url", "plan"]))]
 pub(crate) struct RotateArgs {
-    /// Show which nodes would renew and which would delay the rotation, without changing anything
-    #[arg(long, conflicts_with_all = ["abort", "running", "cert"])]
+    /// Show whether the new CA works and how each node would follow, without changing anything
+    #[arg(long, conflicts_with_all = ["abort", "running"])]
     plan: bool,
     /// Finish after this time, such as 90s, 10m, or 2h, even if some nodes have not renewed
-    /// [default: 10m with --compromised or --laggards, else none]
+    /// [default: 10m with --compromised, --leave-behind, or --laggards, else none]
     #[arg(long, value_name = "DURATION", value_parser = flags::seconds)]
     deadline: Option<u64>,
     /// How to handle nodes that have not renewed by the deadline [default: quarantine with
-    /// --deadline or --compromised, else wait]
+    /// --deadline, --compromised, or --leave-behind, else wait]
     #[arg(long, value_enum)]
     laggards: Option<Laggards>,
     /// Maximum number of nodes that renew at the same time; by default, the leader chooses
     #[arg(long, value_name = "NODES", value_parser = clap::value_parser!(u32).range(1..=100_000))]
     pace: Option<u32>,
-    /// Treat the current root or issuer key as leaked: the old root doesn't cross-sign the new one,
-    /// and nodes that miss the deadline must join again
+    /// Treat the current signing key as leaked. It stays trusted until the rotation finishes, and
+    /// nodes that miss the deadline can't rejoin automatically
     #[arg(long)]
     compromised: bool,
     /// Change --deadline, --laggards, or --pace for the rotation in progress
@@ -76,14 +80,24 @@ pub(crate) struct RotateArgs {
     /// Cancel the rotation in progress and keep the current root
     #[arg(long, conflicts_with_all = ["deadline", "laggards", "pace", "compromised", "cert"])]
     abort: bool,
-    /// Use your own root certificate, or an intermediate certificate (with its chain) issued by the
-    /// current root. An intermediate takes over signing without changing the root or the join
-    /// tokens
-    #[arg(long, value_name = "FILE", requires = "key")]
+    /// Use your own root certificate, or an intermediate certificate with its chain and root
+    #[arg(long, value_name = "FILE", requires = "signer")]
     cert: Option<PathBuf>,
-    /// Unencrypted private key for the certificate in --cert
+    /// Private key for the signing certificate in --cert
     #[arg(long, value_name = "FILE", requires = "cert")]
     key: Option<PathBuf>,
+    /// Read the passphrase for an encrypted --key from this file, or from standard input for -
+    #[arg(long, value_name = "FILE", requires = "key")]
+    key_passphrase_file: Option<PathBuf>,
+    /// URL of a cfssl server that has the key for the root in --cert; can be repeated
+    #[arg(long, value_name = "URL", requires = "cert", conflicts_with = "key")]
+    external_ca_url: Vec<String>,
+    /// Switch to a generated root, even if your own intermediate signs now
+    #[arg(long, conflicts_with_all = ["abort", "running", "cert"])]
+    generate: bool,
+    /// Rotate even if some offline nodes can't follow and must join again; --plan lists them
+    #[arg(long, conflicts_with_all = ["abort", "running"])]
+    leave_behind: bool,
     #[command(flatten)]
     wait: WaitFlags,
     #[arg(long, help = dry_run::HELP, conflicts_with = "plan")]
@@ -135,9 +149,6 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure
 }
 
 async fn rotate(client: &Client, args: RotateArgs) -> Result<(), Failure> {
-    if args.plan {
-        return plan(client, args.format).await;
-    }
     let laggards = args.laggards.map(|laggards| match laggards {
         Laggards::Wait => "wait",
         Laggards::Quarantine => "quarantine",
@@ -149,18 +160,43 @@ async fn rotate(client: &Client, args: RotateArgs) -> Result<(), Failure> {
         laggards: laggards.map(str::to_owned),
         pace: args.pace,
         compromised: args.compromised,
+        generate: args.generate,
+        leave_behind: args.leave_behind,
+        external_ca_urls: Vec::from_iter(
+            args.external_ca_url
+                .iter()
+                .map(|it| Concealed(it.clone().into())),
+        ),
         ..RotateRequest::default()
     };
-    if let (Some(cert), Some(key)) = (&args.cert, &args.key) {
-        let pair = signing_pair(("--cert", cert), ("--key", key))?;
-        (body.cert, body.key) = (pair.cert_pem, Concealed(pair.key_pem));
+    match (&args.cert, &args.key) {
+        (Some(cert), Some(key)) => {
+            let passphrase = args.key_passphrase_file.as_deref();
+            let pair = signing_pair(("--cert", cert), ("--key", key), passphrase)?;
+            (body.cert, body.key) = (pair.cert_pem, Concealed(pair.key_pem));
+        }
+        (Some(cert), None) => {
+            let chain = import::chain_pem(&flag_file(("--cert", cert))?);
+            body.cert = chain.map_err(|error| import_failure(("--cert", cert), &error))?;
+        }
+        (None, _) => {}
+    }
+    if args.plan {
+        return plan::show(client, &body, args.format).await;
     }
     if args.dry_run {
-        return preview(client, &args).await;
+        return plan::dry_run(client, &args, &body).await;
     }
     args.format.aside(change(client, &args, &body)).await?;
     warn_about_keys(client).await;
     print_json(client, args.format).await
+}
+
+/// Prints the risks that come with the signing CA. The CA is installed, so an error is ignored.
+pub(crate) async fn warn_about_ca(client: &Client) {
+    for warning in client.root_status().await.unwrap_or_default().warnings {
+        output::note(format!("warning: {}", shown(&warning)));
+    }
 }
 
 async fn change(client: &Client, args: &RotateArgs, body: &RotateRequest) -> Result<(), Failure> {
@@ -174,6 +210,9 @@ async fn change(client: &Client, args: &RotateArgs, body: &RotateRequest) -> Res
     client
         .post_ignoring_response(&format!("{ROUTE}/rotate"), body)
         .await?;
+    if args.cert.is_some() {
+        warn_about_ca(client).await;
+    }
     if args.wait.detach {
         return output::line(
             "the rotation has started; run `waxseal ca status --watch` to follow its progress, and \
@@ -182,44 +221,6 @@ async fn change(client: &Client, args: &RotateArgs, body: &RotateRequest) -> Res
     }
     watch(client, args.wait.timeout).await?;
     await_renewals(client, args.wait.timeout).await
-}
-
-async fn preview(client: &Client, args: &RotateArgs) -> Result<(), Failure> {
-    let status = client.root_status().await?;
-    if (args.abort || args.running) && !status.rotating {
-        return Err(Failure::refused("no rotation is in progress"));
-    }
-    let root = &status.root_digest;
-    let renewal = format!(
-        "renew the certificates of {}; {} can't renew right now (see --plan)",
-        counted(status.nodes.len(), "node"),
-        hindered(&status)
-    );
-    let actions = if args.abort {
-        vec![format!("cancel the rotation, and keep the root {root}")]
-    } else if args.running {
-        vec!["change the settings of the rotation in progress".to_owned()]
-    } else if args.cert.is_some() {
-        let change = format!(
-            "sign with the certificate in --cert; unless that is an intermediate of the root \
-             {root}, the root and the join tokens would be replaced"
-        );
-        vec![change, renewal]
-    } else {
-        vec![
-            format!("replace the root {root} and the join tokens"),
-            renewal,
-        ]
-    };
-    dry_run::would(args.format, actions)
-}
-
-/// Counts the nodes that would delay a rotation.
-fn hindered(status: &RootStatus) -> usize {
-    let trouble = |node: &&NodeProgress| {
-        node.contact != NodeContact::Here || node.progress == RotationState::Silent
-    };
-    status.nodes.iter().filter(trouble).count()
 }
 
 async fn print_json(client: &Client, format: Format) -> Result<(), Failure> {
@@ -250,9 +251,9 @@ async fn await_renewals(client: &Client, timeout: Option<Duration>) -> Result<()
         if status.rotating || status.nodes.iter().all(is_settled) {
             if done.is_some() {
                 wait.line(bar(&status))?;
-                if status.nodes_done < status.nodes_total {
-                    print_pending_nodes(&status)?;
-                }
+            }
+            if status.nodes_done < status.nodes_total && !status.rotating {
+                print_pending_nodes(&status)?;
             }
             return Ok(Some(()));
         }
@@ -298,32 +299,6 @@ pub(crate) async fn replace_root(
     await_renewals(client, None).await
 }
 
-async fn plan(client: &Client, format: Format) -> Result<(), Failure> {
-    let raw = client.root_status().raw().await?;
-    if format == Format::Json {
-        return output::json(&raw);
-    }
-    let status: RootStatus = decode_response(raw)?;
-    let hindered = hindered(&status);
-    output::line(format!(
-        "{} would need to renew, and {hindered} of them can't right now",
-        counted(status.nodes.len(), "node")
-    ))?;
-    let mut table = Table::new(&["ID", "HOSTNAME", "ROLE", "KIND", "NOW", "SINCE", "PROBLEM"]);
-    for node in &status.nodes {
-        table.row([
-            node.id.clone(),
-            node.hostname.clone(),
-            node.role.clone(),
-            node.kind.clone(),
-            node.contact.to_string(),
-            node.since.clone().unwrap_or_default().0,
-            node.reason.clone(),
-        ]);
-    }
-    table.print()
-}
-
 async fn status(client: &Client, args: &StatusArgs) -> Result<(), Failure> {
     // Only a wait retries, so a daemon that isn't running is reported immediately.
     let raw = client.root_status().raw().await?;
@@ -355,7 +330,8 @@ fn show(status: &RootStatus) -> Result<(), Failure> {
         );
         output::line(shown(&line))?;
     }
-    for warning in status.certificates.iter().flat_map(|ca| &ca.warning) {
+    let expirations = status.certificates.iter().flat_map(|ca| &ca.warning);
+    for warning in expirations.chain(&status.warnings) {
         output::line(format!("Warning: {}", shown(warning)))?;
     }
     if let Some(trouble) = &status.signer_trouble {

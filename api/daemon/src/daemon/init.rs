@@ -6,11 +6,10 @@ use waxseal_api::{ClusterError, InitRequest};
 use waxseal_autolock::{KeyFile, KeyFileHeader, UnlockKey};
 use waxseal_ca::{
     BundleDigest, CertificateExpiry, Csr, IssuedCertificate, JoinTokens, NodeCredentials, NodeKey,
-    NodeProfile, PublicKeyDigest, Role, RootAuthority, RootAuthorityError, Serial,
-    TOKEN_SECRET_BYTES, TrustBundle, chain_from_pem,
+    NodeProfile, PublicKeyDigest, Role, RootAuthority, Serial, TOKEN_SECRET_BYTES, TrustBundle,
 };
 use waxseal_cluster::{
-    NewCluster as NewClusterObject, chain_text, new_cluster,
+    NewCluster as NewClusterObject, new_cluster,
     objects::{
         Annotations, Availability, Certificate, Cluster, IssuanceState, IssuanceStatus,
         JoinTokens as TokenTexts, ManagerStatus, Membership, Node, NodeRole, NodeSpec, NodeState,
@@ -92,8 +91,7 @@ pub(crate) async fn create_cluster(
     context: &Arc<DaemonContext>,
     plan: InitPlan,
 ) -> Result<Member, ClusterError> {
-    let authority = authority(&plan.request, context.clock.now())
-        .map_err(|error| ClusterError::InvalidArgument(chain_text(&error)))?;
+    let authority = authority(&plan.request, context.clock.now())?;
     let unlock_key = plan
         .request
         .auto_lock_managers
@@ -206,17 +204,14 @@ pub(crate) fn new_unlock_key() -> Result<UnlockKey, ClusterError> {
 fn authority(
     request: &InitRequest,
     now: time::OffsetDateTime,
-) -> Result<RootAuthority, RootAuthorityError> {
+) -> Result<RootAuthority, ClusterError> {
     let provided = request.spec.ca_config.as_ref();
     let Some(ca) = provided.filter(|ca| !ca.signing_ca_cert.is_empty()) else {
-        return RootAuthority::generate(now);
+        return RootAuthority::generate(now)
+            .map_err(|it| ClusterError::InvalidArgument(it.to_string()));
     };
-    let is_chain = chain_from_pem(&ca.signing_ca_cert).is_ok_and(|chain| chain.len() > 1);
-    if is_chain {
-        RootAuthority::intermediate_from_pem(&ca.signing_ca_cert, &ca.signing_ca_key, now)
-    } else {
-        RootAuthority::from_pem(&ca.signing_ca_cert, &ca.signing_ca_key, now)
-    }
+    RootAuthority::import(&ca.signing_ca_cert, &ca.signing_ca_key, now)
+        .map_err(|objection| ClusterError::InvalidArgument(objection.to_string()))
 }
 
 fn new_state(

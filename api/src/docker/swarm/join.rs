@@ -10,7 +10,6 @@ use waxseal_cluster::{
 };
 
 use super::address::{normalize_remote_addr, not_empty};
-use super::ca::ca_change_error;
 use super::forced::ForcedSettings;
 use super::overlay;
 use super::signer::{check_addresses, external_cas, external_cas_of};
@@ -133,7 +132,7 @@ fn signing_ca(spec: &Spec) -> Result<CaConfig, ApiError> {
     let (cert, key) = (&ca.signing_ca_cert, &ca.signing_ca_key.0);
     let (cert, key) = match (cert.is_empty(), key.is_empty()) {
         (true, true) => Default::default(),
-        (true, false) => return Err(ca_change_error(&ChangeRefusal::KeyAlone)),
+        (true, false) => return Err(ApiError::invalid_argument(ChangeRefusal::KeyAlone)),
         (false, _) => {
             let pair = import::signing_pair(cert.as_bytes(), key.as_bytes());
             let pair = pair.map_err(ApiError::invalid_argument)?;

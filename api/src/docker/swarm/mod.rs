@@ -5,7 +5,7 @@ pub(crate) mod ca;
 mod forced;
 mod join;
 mod overlay;
-mod signer;
+pub(crate) mod signer;
 mod update;
 
 pub(crate) use address::normalize_remote_addr;

@@ -1,38 +1,40 @@
 //! External CAs, including those that hold the cluster's root key.
 
-use waxseal_ca::{
-    import,
-    rotation::{NewRoot, UnsignedRoot},
-};
+use waxseal_ca::{import, rotation::UnsignedRoot};
 use waxseal_cluster::{
+    SignerProbe, SigningCa,
     objects::{self, Cluster as ClusterObject, external_ca::Protocol},
-    signer_urls,
 };
 
+use super::ca::Mode;
 use crate::{
     cluster::ClusterError,
-    http::{
-        error::{ApiError, Code},
-        state::ApiState,
-    },
-    json::swarm::ExternalCa,
+    http::{error::ApiError, state::ApiState},
+    json::swarm::{Concealed, ExternalCa},
 };
 
 /// Maximum number of external CAs. They are tried in sequence, for up to 5 s each.
 const MAX_EXTERNAL_CAS: usize = 16;
+
+const REJECTS_CLIENT: &str = "it rejects this manager's certificate, so add the roots that the \
+    managers use now to its trusted client CAs";
 
 /// Parses the external CAs in a request.
 ///
 /// # Errors
 /// Fails if there are too many CAs, or if one uses a protocol other than cfssl.
 pub(super) fn external_cas(given: &[ExternalCa]) -> Result<Vec<objects::ExternalCa>, ApiError> {
-    if given.len() > MAX_EXTERNAL_CAS {
+    check_count(given.len())?;
+    given.iter().map(external_ca).collect()
+}
+
+fn check_count(count: usize) -> Result<(), ApiError> {
+    if count > MAX_EXTERNAL_CAS {
         return Err(ApiError::invalid_argument(format!(
-            "too many external CAs: got {}, but the maximum is {MAX_EXTERNAL_CAS}",
-            given.len()
+            "too many external CAs: got {count}, but the maximum is {MAX_EXTERNAL_CAS}"
         )));
     }
-    given.iter().map(external_ca).collect()
+    Ok(())
 }
 
 fn external_ca(given: &ExternalCa) -> Result<objects::ExternalCa, ApiError> {
@@ -86,46 +88,144 @@ pub(super) fn external_cas_of(cluster: &ClusterObject) -> Vec<objects::ExternalC
     settings.map_or_else(Vec::new, |settings| settings.external_cas.clone())
 }
 
+/// Makes these URLs the only external CAs for the root in `cert`.
+///
+/// # Errors
+/// Fails if a URL doesn't use HTTPS, or if the cluster would have too many.
+pub(crate) fn set_external_cas(
+    cluster: &mut ClusterObject,
+    cert: &str,
+    urls: &[Concealed],
+) -> Result<(), ApiError> {
+    let is_current = import::same_certificates(cert.as_bytes(), SigningCa::current(cluster).root);
+    let mut cas = external_cas_of(cluster);
+    cas.retain(|it| match it.ca_cert.trim_ascii() {
+        [] => !is_current,
+        root => !import::same_certificates(root, cert.as_bytes()),
+    });
+    cas.extend(urls.iter().map(|url| objects::ExternalCa {
+        protocol: Protocol::Cfssl.into(),
+        url: url.0.to_string(),
+        ca_cert: cert.into(),
+        ..objects::ExternalCa::default()
+    }));
+    check_count(cas.len())?;
+    check_addresses(&cas)?;
+    let spec = cluster.spec.get_or_insert_default();
+    spec.ca_config.get_or_insert_default().external_cas = cas;
+    Ok(())
+}
+
 /// A cluster's external CAs, according to its new settings.
-pub(super) struct Signers<'a> {
-    pub(super) api: &'a ApiState,
-    pub(super) cas: Vec<objects::ExternalCa>,
-    /// The trusted root, as PEM.
-    pub(super) current: Vec<u8>,
+pub(crate) struct Signers<'a> {
+    pub(crate) api: &'a ApiState,
+    pub(crate) cluster: &'a ClusterObject,
+}
+
+/// The response to a request for a cross-signature.
+pub(super) enum CrossSignature {
+    Signed(String),
+    /// The CA is reachable, but wasn't asked.
+    Expected,
+    Failed(String),
 }
 
 impl Signers<'_> {
-    /// Checks that a CA holding the key of `root` responds. `which` names the root in the error.
-    pub(super) async fn check_reachable(&self, root: &[u8], which: &str) -> Result<(), ApiError> {
-        let urls = signer_urls(&self.cas, root, &self.current);
-        let node = &self.api.node;
-        let reached = !urls.is_empty() && node.reaches_signer(urls, root.to_vec()).await?;
-        if reached {
-            Ok(())
-        } else {
-            Err(ApiError::invalid_argument(format_args!(
-                "there must be at least one valid, reachable external CA corresponding to the \
-                 {which} CA certificate"
-            )))
+    fn urls(&self, root: &[u8]) -> Vec<String> {
+        let ca = SigningCa {
+            root,
+            ..SigningCa::default()
+        };
+        ca.external_urls(self.cluster)
+    }
+
+    async fn probe(&self, urls: Vec<String>, root: &[u8]) -> Result<SignerProbe, ApiError> {
+        if urls.is_empty() {
+            return Ok(SignerProbe::Unreachable(
+                "no URL is configured for it".to_owned(),
+            ));
         }
+        Ok(self.api.node.probe_signer(urls, root.to_vec()).await?)
+    }
+
+    pub(super) async fn rejects_this_manager(&self, root: &[u8]) -> Result<bool, ApiError> {
+        Ok(self.probe(self.urls(root), root).await? == SignerProbe::RejectsClient)
+    }
+
+    /// Checks that a CA holding the key of `root` responds. `which` names the root in the error.
+    pub(crate) async fn check_reachable(&self, root: &[u8], which: &str) -> Result<(), ApiError> {
+        let cause = match self.probe(self.urls(root), root).await? {
+            SignerProbe::Reachable => return Ok(()),
+            SignerProbe::Untrusted(cause) => format!("; {cause}"),
+            SignerProbe::RejectsClient => format!("; {REJECTS_CLIENT}"),
+            // For this case, the message must be exactly Docker Engine's.
+            SignerProbe::Unreachable(problem) => {
+                tracing::info!(%problem, "the external CA is not reachable");
+                String::new()
+            }
+        };
+        Err(ApiError::invalid_argument(format_args!(
+            "there must be at least one valid, reachable external CA corresponding to the {which} \
+             CA certificate{cause}"
+        )))
+    }
+
+    /// Checks the TLS certificate of each CA that starts signing with these settings. A CA that is
+    /// down is accepted, as in Docker Engine, and is reported once it fails to sign.
+    pub(super) async fn check_added(&self, old: &ClusterObject) -> Result<(), ApiError> {
+        let ca = SigningCa::of(self.cluster);
+        let known = Signers {
+            cluster: old,
+            ..*self
+        }
+        .urls(ca.root);
+        let mut added = self.urls(ca.root);
+        added.retain(|it| !known.contains(it));
+        if !added.is_empty() && !ca.issuer_chain.is_empty() {
+            return Err(ApiError::invalid_argument(
+                "an external CA can't sign while your intermediate does; to move to it, run \
+                 `waxseal ca rotate --cert ROOT --external-ca-url URL`",
+            ));
+        }
+        let probes = added.into_iter().map(async |url| {
+            let shown = objects::ExternalCa::masked_url(&url);
+            let cause = match self.probe(vec![url], ca.root).await? {
+                SignerProbe::Untrusted(cause) => cause,
+                SignerProbe::RejectsClient => REJECTS_CLIENT.to_owned(),
+                SignerProbe::Reachable | SignerProbe::Unreachable(_) => return Ok(()),
+            };
+            Err(ApiError::invalid_argument(format_args!(
+                "the managers can't use the external CA at {shown}: {cause}"
+            )))
+        });
+        futures::future::try_join_all(probes).await.map(drop)
     }
 
     /// Asks the current root's external CA to cross-sign the new root.
-    pub(super) async fn cross_sign(&self, new: UnsignedRoot) -> Result<NewRoot, ApiError> {
-        let urls = signer_urls(&self.cas, &self.current, &self.current);
-        let signed = self
+    pub(super) async fn cross_sign(
+        &self,
+        new: &UnsignedRoot,
+        mode: Mode,
+    ) -> Result<CrossSignature, ApiError> {
+        let root = SigningCa::current(self.cluster).root;
+        match self.probe(self.urls(root), root).await? {
+            SignerProbe::Untrusted(cause) | SignerProbe::Unreachable(cause) => {
+                return Ok(CrossSignature::Failed(cause));
+            }
+            SignerProbe::RejectsClient => {
+                return Ok(CrossSignature::Failed(REJECTS_CLIENT.to_owned()));
+            }
+            SignerProbe::Reachable if mode == Mode::Preview => return Ok(CrossSignature::Expected),
+            SignerProbe::Reachable => {}
+        }
+        match self
             .api
             .node
-            .cross_sign(urls, self.current.clone(), &new)
-            .await;
-        match signed {
-            Ok(pem) => Ok(new.signed(pem)),
-            Err(ClusterError::Internal(problem)) => Err(ApiError::rpc(
-                Code::Internal,
-                format_args!(
-                    "unable to generate a cross-signed certificate for root rotation: {problem}"
-                ),
-            )),
+            .cross_sign(self.urls(root), root.to_vec(), new)
+            .await
+        {
+            Ok(pem) => Ok(CrossSignature::Signed(pem)),
+            Err(ClusterError::Internal(problem)) => Ok(CrossSignature::Failed(problem)),
             Err(error) => Err(error.into()),
         }
     }

@@ -5,15 +5,16 @@ use http::StatusCode;
 use waxseal_autolock::UnlockKey;
 use waxseal_ca::{BundleDigest, JoinToken, rotation::RequestedCa, token::TOKEN_SECRET_BYTES};
 use waxseal_cluster::{
-    Refusal, RotationOptions,
+    Refusal,
     objects::{Cluster as ClusterObject, ClusterSpec, ExternalCa, JoinTokens, UnlockKeyRecord},
+    trust::ca_change::Request,
     validate_cluster_spec, version_of,
 };
 use zeroize::Zeroizing;
 
 use super::{
     ca::{change_root, parse_requested_ca},
-    signer::{check_addresses, external_cas, external_cas_of},
+    signer::{Signers, check_addresses, external_cas, external_cas_of},
 };
 use crate::{
     http::{
@@ -112,10 +113,12 @@ pub(super) async fn with_settings(
         .is_some_and(|encryption| encryption.auto_lock_managers);
     new.spec = Some(spec);
     // The CA key is stored only with the root CA, never in the cluster spec.
-    change_root(api, &mut new, wanted, RotationOptions::default()).await?;
+    change_root(api, &mut new, wanted, Request::default()).await?;
     let cas = external_cas_of(&new);
     check_addresses(&cas)?;
     if cas != external_cas_of(old) {
+        let cluster = &new;
+        Signers { api, cluster }.check_added(old).await?;
         // Clear any signing error, which came from the previous external CAs.
         new.signer_trouble = None;
     }
@@ -126,10 +129,10 @@ pub(super) async fn with_settings(
 
 /// Replaces the secret part of the selected tokens, keeping the CA digest.
 fn rotate_tokens(cluster: &mut ClusterObject, rotate: Rotate) -> Result<(), ApiError> {
+    let digest = BundleDigest::of(&cluster.trusted_roots());
     let Some(root) = &mut cluster.root_ca else {
         return Ok(());
     };
-    let digest = BundleDigest::of(&root.ca_cert);
     let tokens = root.join_tokens.get_or_insert_with(JoinTokens::default);
     if rotate.worker_token {
         tokens.worker = new_token(digest)?;

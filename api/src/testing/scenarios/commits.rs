@@ -27,6 +27,7 @@ const WITHOUT_COMMIT: &[&str] = &[
     "POST /swarm/leave",
     "POST /swarm/unlock",
     "POST /waxseal/v1/backup",
+    "POST /waxseal/v1/ca/plan",
     "POST /waxseal/v1/managers/peer",
     "POST /waxseal/v1/rejoin",
     "POST /waxseal/v1/restore",

@@ -578,25 +578,27 @@ async fn a_root_with_an_external_key_is_rotated_with_a_signature_of_the_external
     assert_eq!(change_ca(&client, given).await.0, 200);
     assert!(root_of(&cluster).ca_key.is_empty());
     assert!(!is_in_trouble().await);
-    // 2. A rotation to another root with an external key fails.
+    // 2. A root whose key another external CA holds can't be cross-signed, so it is announced.
+    let is_announced = || root_of(&cluster).root_rotation.unwrap().is_announced();
     let other = RootAuthority::generate(cluster.now()).unwrap();
     let second = json!({"Protocol": "cfssl", "URL": "https://a", "CACert": other.cert_pem()});
     let both = json!([cas[0], second]);
     let asked = json!({"SigningCACert": other.cert_pem(), "ExternalCAs": both});
-    let (status, text) = change_ca(&client, asked).await;
-    assert_eq!(status, 400);
-    assert!(
-        text.contains("a different external CA is not supported"),
-        "{text}"
-    );
-    // 3. A rotation to a new local root succeeds if the external CA signs it.
+    assert_eq!(change_ca(&client, asked).await.0, 200);
+    assert!(is_announced());
+    // 3. A routine rotation needs the external CA's signature, but a requested root doesn't.
     let (status, text) = change_ca(&client, json!({"ForceRotate": 1})).await;
     assert_eq!(status, 500);
     let refusal = "unable to generate a cross-signed certificate for root rotation: the CA is";
-    assert!(text.contains(refusal), "{text}");
-    assert!(root_of(&cluster).root_rotation.is_none());
+    assert!(
+        text.contains(refusal) && text.contains("--generate"),
+        "{text}"
+    );
+    let generate = json!({"generate": true});
+    let answer = client.post("/waxseal/v1/ca/rotate", &generate).await;
+    assert!(answer.status == 202 && is_announced(), "{}", answer.text);
     cluster.set_signer(true);
-    assert_eq!(change_ca(&client, json!({"ForceRotate": 1})).await.0, 200);
+    assert_eq!(change_ca(&client, json!({"ForceRotate": 2})).await.0, 200);
     let rotation = root_of(&cluster).root_rotation.unwrap();
     assert!(rotation.cross_signed_ca_cert.starts_with(b"cross-signed"));
     assert!(!rotation.ca_key.is_empty());

@@ -1,16 +1,16 @@
 //! Parses an external CA's URL and sends individual requests to it.
 
-use std::{sync::Arc, time::Duration};
+use std::{io, sync::Arc, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use http::{HeaderValue, Request, Uri, header};
 use http_body_util::Full;
-use rustls::{ClientConfig, pki_types::ServerName};
-use tokio::{net::TcpStream, time::Instant};
+use rustls::{CertificateError, ClientConfig, Error as TlsError, pki_types::ServerName};
+use tokio::{io::AsyncReadExt, net::TcpStream, time::Instant};
 use tokio_rustls::{TlsConnector, client::TlsStream};
-use waxseal_ca::cfssl::MAX_RESPONSE_BYTES;
-use waxseal_cluster::objects::ExternalCa;
+use waxseal_ca::{cfssl::MAX_RESPONSE_BYTES, tls::describe_unsupported};
+use waxseal_cluster::{SignerProbe, objects::ExternalCa};
 use waxseal_wire::{connect_tcp, http1, peer_text};
 use zeroize::Zeroizing;
 
@@ -18,6 +18,8 @@ use super::external::ExternalError;
 
 /// Timeout for a request to one address, including the response.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// In TLS 1.3, a server rejects a client's certificate one round trip after the handshake.
+const ALERT_TIMEOUT: Duration = Duration::from_millis(300);
 const HTTPS_PORT: u16 = 443;
 
 /// An external CA's address. Credentials in the URL are sent only to that CA, using basic
@@ -57,17 +59,14 @@ impl Endpoint {
         })
     }
 
-    async fn connect(&self, tls: &Arc<ClientConfig>) -> Result<TlsStream<TcpStream>, String> {
-        let name = ServerName::try_from(self.host.clone()).map_err(|error| error.to_string())?;
-        let stream = connect_tcp(&self.host, self.port)
-            .await
-            .map_err(|error| error.to_string())?;
+    async fn connect(&self, tls: &Arc<ClientConfig>) -> io::Result<TlsStream<TcpStream>> {
+        let name = ServerName::try_from(self.host.clone()).map_err(io::Error::other)?;
+        let stream = connect_tcp(&self.host, self.port).await?;
         // Disable Nagle's algorithm because messages are small and each waits for a response.
         let _ = stream.set_nodelay(true);
         TlsConnector::from(Arc::clone(tls))
             .connect(name, stream)
             .await
-            .map_err(|error| error.to_string())
     }
 
     pub(super) fn request(&self, body: Bytes) -> Result<Request<Full<Bytes>>, http::Error> {
@@ -116,12 +115,31 @@ fn unescape(part: &str, plain: &mut Vec<u8>) {
     }
 }
 
-/// Checks that an address accepts a connection, and returns the reason if it doesn't.
-pub(super) async fn reach(tls: &Arc<ClientConfig>, url: &str) -> Result<(), String> {
-    let reached = tokio::time::timeout(REQUEST_TIMEOUT, async {
-        Endpoint::parse(url)?.connect(tls).await.map(drop)
+/// Connects to an address without sending a request.
+pub(super) async fn probe(tls: &Arc<ClientConfig>, url: &str) -> SignerProbe {
+    let connected = tokio::time::timeout(REQUEST_TIMEOUT, async {
+        let endpoint = Endpoint::parse(url).map_err(io::Error::other)?;
+        endpoint.connect(tls).await
     });
-    reached.await.unwrap_or_else(|_| Err(timeout_message()))
+    let (error, is_connected) = match connected.await {
+        Ok(Ok(mut stream)) => match tokio::time::timeout(ALERT_TIMEOUT, stream.read_u8()).await {
+            Ok(Err(error)) => (error, true),
+            _ => return SignerProbe::Reachable,
+        },
+        Ok(Err(error)) => (error, false),
+        Err(_) => return SignerProbe::Unreachable(timeout_message()),
+    };
+    SignerProbe::Untrusted(match error.get_ref().and_then(|it| it.downcast_ref()) {
+        Some(TlsError::AlertReceived(_)) if is_connected => return SignerProbe::RejectsClient,
+        Some(TlsError::InvalidCertificate(
+            CertificateError::UnknownIssuer | CertificateError::BadSignature,
+        )) => "its certificate wasn't issued by the root that it signs with".to_owned(),
+        Some(TlsError::InvalidCertificate(error)) => {
+            describe_unsupported(error).map_or_else(|| peer_text(&error.to_string()), str::to_owned)
+        }
+        _ if is_connected => return SignerProbe::Reachable,
+        _ => return SignerProbe::Unreachable(peer_text(&error.to_string())),
+    })
 }
 
 /// Sends one `POST` request and returns the response's status and body.
@@ -139,7 +157,8 @@ pub(super) async fn post(
         let endpoint = Endpoint::parse(url).map_err(failed)?;
         let request = endpoint.request(body);
         let request = request.map_err(|error| failed(error.to_string()))?;
-        let stream = endpoint.connect(tls).await.map_err(failed)?;
+        let stream = endpoint.connect(tls).await;
+        let stream = stream.map_err(|error| failed(error.to_string()))?;
         let response = http1::send_once(stream, request).await;
         let response = response.map_err(|error| failed(error.to_string()))?;
         let status = response.status().as_u16();

@@ -12,10 +12,9 @@ use waxseal_ca::{
     cfssl::{node_request, read_response},
     signer_tls,
 };
-use waxseal_cluster::objects::ExternalCa;
-use waxseal_wire::peer_text;
+use waxseal_cluster::{SignerProbe, objects::ExternalCa};
 
-use super::endpoint::{post, reach};
+use super::endpoint::{post, probe};
 
 /// An error from signing with an external CA. The first few messages use the wording that users of
 /// the protocol expect.
@@ -186,20 +185,19 @@ impl ExternalSigner {
         Err(last)
     }
 
-    /// Returns true if any address accepts a connection and presents a server certificate from the
-    /// expected root. No request is sent.
-    pub fn is_reachable(&self) -> BoxFuture<'_, bool> {
+    /// Checks whether any address presents a server certificate from the expected root, without
+    /// sending a request. If all addresses fail, reports a rejected certificate over other errors.
+    pub fn probe(&self) -> BoxFuture<'_, SignerProbe> {
         Box::pin(async move {
+            let mut result = SignerProbe::Unreachable(ExternalError::NoUrls.to_string());
             for url in &self.urls {
-                match reach(&self.tls, url).await {
-                    Ok(()) => return true,
-                    Err(problem) => {
-                        let (url, problem) = (ExternalCa::masked_url(url), peer_text(&problem));
-                        tracing::info!(%url, %problem, "the external CA is not reachable");
-                    }
+                match (probe(&self.tls, url).await, &result) {
+                    (SignerProbe::Reachable, _) => return SignerProbe::Reachable,
+                    (_, SignerProbe::Untrusted(_) | SignerProbe::RejectsClient) => {}
+                    (failure, _) => result = failure,
                 }
             }
-            false
+            result
         })
     }
 }

@@ -8,9 +8,9 @@ use waxseal_ca::{
     PublicKeyDigest, RootAuthority, chain::MAX_CHAIN_CERTIFICATES,
 };
 use waxseal_cluster::{
-    ROTATION_LEVEL, date_time, local_authority, node_certificate_expiry,
+    ROTATION_LEVEL, SigningCa, date_time, node_certificate_expiry,
     objects::{Cluster, JoinTokens as TokenTexts, PastRoot, RootCa, RootRotation},
-    signer_urls, signing_certificate,
+    signing_certificate,
     trust::expiry::node_cas,
     version_of,
 };
@@ -21,7 +21,8 @@ use super::external::{ExternalConfigError, ExternalSigner};
 /// root. This lets a node that was offline for up to a day accept managers that have renewed.
 const CROSS_SIGNED_PERIOD: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Maximum cross-signed roots from past rotations. The leaf and a current rotation use two slots.
+/// Maximum number of cross-signed roots from past rotations. Each of the operator's intermediates
+/// reduces this limit by one. The leaf and a current rotation use the other two slots in a chain.
 const MAX_CROSS_SIGNED_ROOTS: usize = MAX_CHAIN_CERTIFICATES - 2;
 
 /// The CA's parsed view of the cluster object.
@@ -116,8 +117,7 @@ impl Issuer {
         let signer = if first_to_expire.validity.has_expired(now) {
             Signer::Unusable(first_to_expire.describe(now))
         } else {
-            signer(cluster, root, tls, now)
-                .unwrap_or_else(|error| Signer::Unusable(error.to_string()))
+            signer(cluster, tls, now).unwrap_or_else(|error| Signer::Unusable(error.to_string()))
         };
         Ok(Issuer {
             cluster_id: cluster.id.clone(),
@@ -129,7 +129,7 @@ impl Issuer {
             names_issuer: cluster.feature_level >= ROTATION_LEVEL,
             tokens: JoinTokens::parse(worker, manager)?,
             expiry,
-            intermediates: intermediates(root, &cluster.past_roots),
+            intermediates: intermediates(root, &cluster.past_roots, SigningCa::of(cluster)),
         })
     }
 
@@ -171,40 +171,29 @@ impl Issuer {
 /// root and, during a rotation, the new root.
 fn signer(
     cluster: &Cluster,
-    root: &RootCa,
     tls: &Arc<LiveTls>,
     now: OffsetDateTime,
 ) -> Result<Signer, IssuerError> {
-    // During a rotation, the new root is already signing even though nodes don't trust it yet.
-    let (cert, key) = match &root.root_rotation {
-        Some(rotation) => (&rotation.ca_cert, &rotation.ca_key),
-        None => (&root.ca_cert, &root.ca_key),
-    };
-    let settings = cluster
-        .spec
-        .as_ref()
-        .and_then(|spec| spec.ca_config.as_ref());
-    let cas = settings.map_or(&[][..], |settings| &settings.external_cas);
-    let urls = signer_urls(cas, cert, &root.ca_cert);
-    if urls.is_empty() && !key.is_empty() {
-        // Only the current root can have an issuer chain.
-        let issuer_chain: &[u8] = match &root.root_rotation {
-            Some(_) => &[],
-            None => &cluster.signing_way,
-        };
-        let authority = local_authority(cert, issuer_chain, key, now)?;
-        return Ok(Signer::Local(Box::new(authority)));
+    let ca = SigningCa::of(cluster);
+    let urls = ca.external_urls(cluster);
+    if urls.is_empty() && !ca.key.is_empty() {
+        return Ok(Signer::Local(Box::new(ca.load(now)?)));
     }
-    let mut trusted = vec![root.ca_cert.as_slice()];
-    if root.root_rotation.is_some() {
-        trusted.push(cert);
-    }
-    let signer = ExternalSigner::new(urls, cert, &trusted, tls, now)?;
+    let trusted = [SigningCa::current(cluster).root, ca.root];
+    let signer = ExternalSigner::new(urls, ca.root, &trusted, tls, now)?;
     Ok(Signer::External(Box::new(signer)))
 }
 
 /// Returns the cross-signed certificates from the signing root to the trusted and earlier roots.
-fn intermediates(root: &RootCa, past: &[PastRoot]) -> Vec<Intermediate> {
+fn intermediates(root: &RootCa, past: &[PastRoot], ca: SigningCa<'_>) -> Vec<Intermediate> {
+    if root
+        .root_rotation
+        .as_ref()
+        .is_some_and(|it| it.is_announced())
+    {
+        return Vec::new();
+    }
+    let own = CaValidity::all_from_pem(CaKind::Intermediate, ca.issuer_chain).len();
     let text = |pem: &[u8]| String::from_utf8_lossy(pem).into_owned();
     let of_rotation = |rotation: &RootRotation| Intermediate {
         pem: text(&rotation.cross_signed_ca_cert),
@@ -225,7 +214,7 @@ fn intermediates(root: &RootCa, past: &[PastRoot]) -> Vec<Intermediate> {
         .iter()
         .rev()
         .map_while(of_past)
-        .take(MAX_CROSS_SIGNED_ROOTS);
+        .take(MAX_CROSS_SIGNED_ROOTS.saturating_sub(own));
     rotation.into_iter().chain(past).collect()
 }
 
@@ -252,7 +241,7 @@ mod tests {
             ..RootCa::default()
         };
         let shown = |root: &RootCa, past: &[PastRoot]| -> Vec<(String, Option<i64>)> {
-            intermediates(root, past)
+            intermediates(root, past, SigningCa::default())
                 .into_iter()
                 .map(|one| (one.pem, one.until.map(OffsetDateTime::unix_timestamp)))
                 .collect()

@@ -12,13 +12,13 @@ use waxseal_ca::{
     rotation::{self, Action, Pace, Plan, Progress},
 };
 use waxseal_cluster::{
-    Change, ROTATION_LEVEL, Renewed, TokenSecrets, close_issuers, finish_rotation,
+    Change, ROTATION_LEVEL, Renewed, SigningCa, TokenSecrets, close_issuers, finish_rotation,
     objects::{
         Cluster, MarkForRenewal, Node, NodeState, NodeStatus, QuarantineNodes, RemoveNode,
         UpdateCluster, command::Op,
     },
     plan::{is_uncertified, rotation_view},
-    root_validity, signing_issuer, timestamp,
+    signing_issuer, timestamp,
     trust::{floor::distrusts_manager, history},
     version_of,
 };
@@ -76,16 +76,13 @@ impl LeaderLoop for Rotation {
         let Some(Planned { plan, cluster }) = self.plan_actions(now) else {
             return Ok(MAX_INTERVAL);
         };
-        let rotation = cluster
-            .root_ca
-            .as_ref()
-            .and_then(|it| it.root_rotation.as_ref());
+        let rotation = cluster.rotation();
         if rotation.is_some_and(|it| plan.has_quorum || !it.compromised)
             && cluster.trust_history.is_some()
-            && root_validity(&cluster).is_some_and(|root| root.has_expired(now))
+            && SigningCa::current(&cluster).has_expired(now)
             && self.core.leader_client.time().is_confirmed()
         {
-            // No node can renew under the old root anymore, so there is nothing to wait for.
+            // No node can renew under the old CA anymore, so there is nothing to wait for.
             self.finish(&cluster, now).await?;
             return Ok(RETRY_INTERVAL);
         }

@@ -65,10 +65,9 @@ impl Ca {
         let key = csr.public_key_digest();
         self.spawn_signing(node_id.clone(), csr);
         let chain_pem = self.issued_chain(&node_id, key).await?;
-        let root_pem = self.core.read(|state| {
-            let root = state.cluster()?.root_ca.as_ref()?;
-            Some(root.ca_cert.clone())
-        });
+        let root_pem = self
+            .core
+            .read(|state| Some(state.cluster()?.trusted_roots()));
         Ok(OwnCertificate {
             chain_pem,
             root_pem: root_pem.unwrap_or_default(),
@@ -128,10 +127,9 @@ pub(crate) fn certify_temporarily(
         };
         let issued = authority.issue(&profile, &csr, new_serial()?, now);
         let issued = issued.map_err(|error| failed(&error))?;
-        let root = cluster.root_ca.as_ref();
         Ok(OwnCertificate {
             chain_pem: issuer.chain(issued, Vec::new(), now).pem.into_bytes(),
-            root_pem: root.map_or_else(Vec::new, |root| root.ca_cert.clone()),
+            root_pem: cluster.trusted_roots(),
         })
     };
     Some(certify())

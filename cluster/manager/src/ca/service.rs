@@ -595,10 +595,7 @@ impl ca_server::Ca for CaService {
         &self,
         _request: Request<GetRootCaCertificateRequest>,
     ) -> Result<Response<GetRootCaCertificateResponse>, Status> {
-        let certificate = self.0.read(|state| {
-            let root = state.cluster()?.root_ca.as_ref()?;
-            Some(root.ca_cert.clone())
-        });
+        let certificate = self.0.read(|state| Some(state.cluster()?.trusted_roots()));
         let certificate = certificate
             .ok_or_else(|| Status::unavailable("the manager has not caught up; try again"))?;
         Ok(Response::new(GetRootCaCertificateResponse { certificate }))

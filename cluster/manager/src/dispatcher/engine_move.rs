@@ -35,8 +35,7 @@ const MANAGERS_PAUSE: Duration = Duration::from_millis(500);
 
 /// Returns a node's root CAs: the cluster's, plus the gate's if it is moving to a gate.
 pub(super) fn roots(node: &Node, cluster: &Cluster) -> Vec<u8> {
-    let root = cluster.root_ca.as_ref();
-    let mut roots = root.map(|root| root.ca_cert.clone()).unwrap_or_default();
+    let mut roots = cluster.trusted_roots();
     if let Some(gate) = ready(node) {
         roots.extend_from_slice(&gate.gate_root);
     }

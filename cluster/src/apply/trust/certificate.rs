@@ -13,7 +13,7 @@ use crate::{
         StoreCertificate, actor::Who, timestamps::later,
     },
     state::{State, meta::Stamp},
-    trust::root::signing_certificate,
+    trust::signing_ca::signing_certificate,
 };
 
 impl State {

@@ -63,10 +63,28 @@ impl State {
     ) -> Result<Effect, Refusal> {
         let old = self.join_tokens.get(&op.token_id).cloned();
         let old = old.ok_or_else(|| Refusal::not_found("join token", &op.token_id))?;
+        Ok(self.revoke_token(&old, stamp).into())
+    }
+
+    /// Revokes the tokens whose roots have become current again. These tokens were already listed
+    /// as unusable, so they must not start working again.
+    pub(crate) fn revoke_revived_tokens(&mut self, root_hash: &str, stamp: &Stamp) -> Vec<Change> {
+        let tokens = self
+            .join_tokens
+            .values()
+            .filter(|it| it.root_hash == root_hash);
+        let tokens = Vec::from_iter(tokens.cloned());
+        tokens
+            .iter()
+            .flat_map(|it| self.revoke_token(it, stamp))
+            .collect()
+    }
+
+    fn revoke_token(&mut self, old: &LimitedToken, stamp: &Stamp) -> Vec<Change> {
         if old.revoked_at.is_some() {
-            return Ok(Effect::default());
+            return Vec::new();
         }
-        let mut new = LimitedToken::clone(&old);
+        let mut new = old.clone();
         new.revoked_at = Some(stamp.time);
         new.meta = stamp.updated(old.meta.as_ref());
         let mut changes = Vec::new();
@@ -74,7 +92,7 @@ impl State {
             changes.extend(self.undo_join(&reservation, "its join token was revoked", stamp));
         }
         self.set_join_token(new);
-        Ok(changes.into())
+        changes
     }
 
     /// Releases reservations that weren't used in time.

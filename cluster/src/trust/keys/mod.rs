@@ -9,9 +9,6 @@ mod table;
 #[cfg(test)]
 mod tests;
 
-use time::OffsetDateTime;
-use waxseal_ca::TrustBundle;
-
 pub use self::table::{CREDENTIALS, Credential, Method};
 use self::table::{Holdings, KeyDigest};
 use super::{
@@ -20,13 +17,12 @@ use super::{
     unlock_key::{is_reachable, name_or_id},
 };
 use crate::{
-    Change, REVOCATION_LEVEL, Refusal, State, date_time,
+    Change, REVOCATION_LEVEL, Refusal, SigningCa, State,
     objects::{
         Cluster, KeyLedger, KeyRotation, NodeRole, RetireKeys,
         command::Op,
         nodes::{desired_role, is_manager},
     },
-    signer_urls,
     state::meta::Stamp,
 };
 
@@ -68,34 +64,27 @@ pub enum OutdatedBackup {
 
 impl Credential {
     /// Returns `None` if the cluster doesn't have this credential, or replaces it automatically.
-    pub fn progress(&self, state: &State, now: OffsetDateTime) -> Option<Progress> {
+    pub fn progress(&self, state: &State) -> Option<Progress> {
         let [current, next] = (self.keys)(&Holdings::of(state));
         Some(match self.method {
             Method::Operator => Progress::Manual,
             _ if current.is_empty() && next.is_empty() => return None,
             _ if !self.is_retired(state) => Progress::Replaced,
             _ if next.iter().any(|key| !is_retired(state, key)) => Progress::Staged,
-            _ if self.is_imported(state, now) => Progress::Manual,
+            _ if self.is_imported(state) => Progress::Manual,
             _ => Progress::Due,
         })
     }
 
     /// Returns true if a generated key can't or must not take the place of the operator's key.
-    pub fn is_imported(&self, state: &State, now: OffsetDateTime) -> bool {
+    pub fn is_imported(&self, state: &State) -> bool {
         let has_own_ca = |cluster: &Cluster| {
-            let root = &cluster.root_ca.as_ref()?.ca_cert;
-            let settings = cluster.spec.as_ref()?.ca_config.as_ref();
-            Some(
-                !cluster.signing_way.is_empty()
-                    || settings
-                        .is_some_and(|it| !signer_urls(&it.external_cas, root, root).is_empty())
-                    || TrustBundle::from_pem(root, now)
-                        .is_ok_and(|it| !it.allows_subordinate_cas()),
-            )
+            let mut cas = [SigningCa::current(cluster), SigningCa::of(cluster)].into_iter();
+            cas.any(|ca| !ca.issuer_chain.is_empty() || !ca.external_urls(cluster).is_empty())
         };
         let root = state.identity_authority().and_then(|it| it.root.as_ref());
         match self.method {
-            Method::NodeCa => state.cluster().and_then(|it| has_own_ca(it)) == Some(true),
+            Method::NodeCa => state.cluster().is_some_and(|it| has_own_ca(it)),
             Method::ServiceRoot => root.is_some_and(|it| it.is_imported),
             _ => false,
         }
@@ -125,8 +114,8 @@ pub fn rotates_key(state: &State, op: &Op) -> bool {
 }
 
 /// Returns the kind of the complete rotation that still has keys to replace, if any.
-pub fn unfinished_rotation(state: &State, now: OffsetDateTime) -> KeyRotation {
-    let is_due = |it: &Credential| it.progress(state, now) == Some(Progress::Due);
+pub fn unfinished_rotation(state: &State) -> KeyRotation {
+    let is_due = |it: &Credential| it.progress(state) == Some(Progress::Due);
     let started = ledger(state).filter(|_| CREDENTIALS.iter().any(is_due));
     started.map_or(KeyRotation::None, KeyLedger::rotation)
 }
@@ -134,8 +123,8 @@ pub fn unfinished_rotation(state: &State, now: OffsetDateTime) -> KeyRotation {
 /// Decides whether a request for a complete rotation continues an unfinished one. A routine
 /// rotation starts again if the keys have leaked, because that may include the keys that it has
 /// generated.
-pub fn plan_rotation(state: &State, compromised: bool, now: OffsetDateTime) -> RotationPlan {
-    let (continues, compromised) = match unfinished_rotation(state, now) {
+pub fn plan_rotation(state: &State, compromised: bool) -> RotationPlan {
+    let (continues, compromised) = match unfinished_rotation(state) {
         KeyRotation::Compromised => (true, true),
         KeyRotation::Routine => (!compromised, compromised),
         KeyRotation::None => (false, compromised),
@@ -243,8 +232,7 @@ impl State {
         // A demotion has already retired the keys of a removed node, unless it predates the ledger.
         let is_untracked = ledger(self).is_none_or(|it| it.retired.is_empty());
         if distrust.is_some() || (watch.removed.is_some() && is_untracked) {
-            let now = date_time(&stamp.time).unwrap_or(OffsetDateTime::UNIX_EPOCH);
-            self.retire_keys(unfinished_rotation(self, now));
+            self.retire_keys(unfinished_rotation(self));
         }
         let exposed_to = match distrust {
             Some(Change::Certificate { new: Some(it), .. }) if watch.is_revocation => {

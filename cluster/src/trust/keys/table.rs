@@ -7,7 +7,7 @@ use sha2::{Digest, Sha256};
 use waxseal_ca::PublicKeyDigest;
 
 use crate::{
-    State,
+    SigningCa, State,
     objects::{
         AccessAuthority, Cluster, IdentityAuthority, NetworkKeys, RootCa, SecretKeys, command::Op,
     },
@@ -89,10 +89,8 @@ pub const CREDENTIALS: &[Credential] = &[
                  --key FILE`; if you use an external CA, rotate to a new root, because stock \
                  engines trust a former manager's certificate until you do",
         keys: |it| {
-            let next = it.root().and_then(|it| it.root_rotation.as_ref());
-            let intermediate = it.cluster.map(|it| &it.signing_way).filter(|it| !it.is_empty());
-            let current = intermediate.or(it.root().map(|it| &it.ca_cert));
-            [current, next.map(|it| &it.ca_cert)].map(|it| Vec::from_iter(public_key(it)))
+            [it.cluster.map(SigningCa::current), it.cluster.and_then(SigningCa::next)]
+                .map(|ca| Vec::from_iter(public_key(ca.map(SigningCa::certificate))))
         }, ..ROW },
     Credential { name: "trust_history_key", noun: "the trust history's key",
         method: Method::Automatic, ..ROW },
@@ -159,8 +157,8 @@ pub const CREDENTIALS: &[Credential] = &[
 
 /// Identifies a CA by its public key. That key stays the same if the certificate is renewed, or if
 /// the private key moves to or from an external CA.
-fn public_key(certificate: Option<&Vec<u8>>) -> Option<KeyDigest> {
-    PublicKeyDigest::of_certificate_pem(certificate?).map(|it| *it.as_bytes())
+fn public_key(certificate: Option<impl AsRef<[u8]>>) -> Option<KeyDigest> {
+    PublicKeyDigest::of_certificate_pem(certificate?.as_ref()).map(|it| *it.as_bytes())
 }
 
 fn pair<'a, T: AsRef<[u8]> + 'a>(

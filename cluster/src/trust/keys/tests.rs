@@ -20,7 +20,7 @@ use crate::{
     testing::{FlippingCipher, MANAGER, at, bootstrapped, certificate, node, run},
 };
 
-const NOW: OffsetDateTime = OffsetDateTime::UNIX_EPOCH;
+const NOW: time::OffsetDateTime = time::OffsetDateTime::UNIX_EPOCH;
 
 /// The fields that hold each credential.
 #[rustfmt::skip]
@@ -55,7 +55,8 @@ const NOT_CREDENTIALS: &str = "
     KeyLedger.exposed_to MachineRecord.public_key MachineRecord.hardware PastIssuer.key
     RefreshReport.secret_id RefreshReport.error RefreshReport.detail RetainedValue.name
     RetainedValue.stack RootCa.ca_cert RootCa.ca_cert_hash RootRotation.ca_cert
-    RootRotation.cross_signed_ca_cert SealingKey.public_key StartAudit.origin TrustHistory.holders
+    RootRotation.cross_signed_ca_cert RootRotation.issuer_chain
+    SealingKey.public_key StartAudit.origin TrustHistory.holders
     VaultSource.addresses VaultSource.ca_cert VaultSource.namespace VaultSource.mount
     VaultSource.auth_mount VaultSource.role VersionChange.object_id VersionChange.problem";
 
@@ -331,7 +332,7 @@ impl World {
     }
 
     fn plan(&self, compromised: bool) -> (bool, bool) {
-        let plan = plan_rotation(&self.state, compromised, NOW);
+        let plan = plan_rotation(&self.state, compromised);
         (plan.continues, plan.compromised)
     }
 }
@@ -442,7 +443,7 @@ fn a_rotation_continues_unless_its_new_keys_may_have_leaked_too() {
     world.demote("m2");
     // The rotation keeps its mode, and the keys that it had replaced are due again.
     assert_eq!([world.plan(false), world.plan(true)], [(true, true); 2]);
-    let progress = row(Method::NodeCa).progress(&world.state, NOW);
+    let progress = row(Method::NodeCa).progress(&world.state);
     assert_eq!(progress, Some(Progress::Due));
     rotations().for_each(|it| world.replace(it));
     assert_eq!(world.plan(false), (false, false));
@@ -458,7 +459,7 @@ fn only_a_key_that_was_generated_after_the_retirement_is_staged() {
         keys.next_login_key.get_or_insert_default().key = world.key();
         world.run(keys.into_op());
     };
-    let progress = |world: &World, method| row(method).progress(&world.state, NOW).unwrap();
+    let progress = |world: &World, method| row(method).progress(&world.state).unwrap();
     stage(&mut world);
     world.update(|it| it.signing_way = it.root_ca.as_ref().unwrap().ca_cert.clone());
     world.retire(true);
@@ -535,7 +536,7 @@ fn the_operator_must_replace_an_external_ca() {
     settings.external_cas.push(ExternalCa::default());
     world.state.set_cluster(cluster);
     world.retire(true);
-    let progress = row(Method::NodeCa).progress(&world.state, NOW);
+    let progress = row(Method::NodeCa).progress(&world.state);
     assert_eq!(progress, Some(Progress::Manual));
     world.state.edit_ledger(|it| it.exposed_to = "m2".into());
     let (_, exposed) = exposure(&world.state).unwrap();
@@ -626,7 +627,7 @@ proptest! {
             }
             for it in rotations() {
                 let expected = if due.contains(it.name) { Progress::Due } else { Progress::Replaced };
-                prop_assert_eq!(it.progress(&world.state, NOW), Some(expected), "{}", it.name);
+                prop_assert_eq!(it.progress(&world.state), Some(expected), "{}", it.name);
             }
             prop_assert_eq!(world.plan(true).0, !due.is_empty());
         }

@@ -3,10 +3,10 @@
 use time::OffsetDateTime;
 use waxseal_ca::{JoinTokens, Role, RootAuthority, import::signing_pair};
 use waxseal_cluster::{
-    FEATURE_LEVEL, chain_text,
+    FEATURE_LEVEL, SigningCa, chain_text,
     networks::KEYS_IN_USE,
     objects::{Ban, Cluster, NetworkKey, NetworkKeys, RootCa, UnlockKeyRecord},
-    signer_urls, timestamp, version_of,
+    timestamp, version_of,
 };
 use zeroize::{Zeroize, Zeroizing};
 
@@ -124,9 +124,10 @@ pub(super) fn wipe_root_key(cluster: &mut Cluster) {
 
 /// Returns true if an external CA signs certificates. Entries for earlier roots are unused.
 pub(super) fn has_external_ca(cluster: &Cluster, root: &RootCa) -> bool {
-    let settings = cluster.spec.as_ref().and_then(|it| it.ca_config.as_ref());
-    let external = settings.map_or(&[][..], |it| &it.external_cas);
-    root.ca_key.is_empty() || !signer_urls(external, &root.ca_cert, &root.ca_cert).is_empty()
+    root.ca_key.is_empty()
+        || !SigningCa::current(cluster)
+            .external_urls(cluster)
+            .is_empty()
 }
 
 fn authority(
@@ -152,7 +153,7 @@ fn authority(
     // the join tokens pin them.
     let pair = signing_pair(&root.ca_cert, &root.ca_key).map_err(|error| chain_text(&error));
     let loaded = pair.and_then(|pair| {
-        RootAuthority::from_pem(&root.ca_cert, pair.key_pem.as_bytes(), now)
+        RootAuthority::import(&root.ca_cert, pair.key_pem.as_bytes(), now)
             .map_err(|error| chain_text(&error))
     });
     let report = |error: &String| {

@@ -1,8 +1,9 @@
 //! Finds what prevents giving a cluster to stock managers, and what they can't keep.
 
 use time::OffsetDateTime;
+use waxseal_ca::{Problem, Verifier};
 use waxseal_cluster::{
-    CertificateStatus, State, awaits_approval, config_ids,
+    CertificateStatus, SigningCa, State, awaits_approval, config_ids,
     identity::{settings_of, uses_identity},
     is_final, is_waxseal_node,
     objects::{Cluster, Node, NodeRole, Service, ServiceSpec, TaskState},
@@ -29,7 +30,7 @@ use super::{
 pub fn check_export(state: &State, now: OffsetDateTime) -> Vec<Finding> {
     let mut findings = Findings::default();
     if let Some(cluster) = state.cluster() {
-        check_ca(state, cluster, &mut findings);
+        check_ca(state, cluster, now, &mut findings);
         check_settings(cluster, &mut findings);
     }
     for node in state.nodes() {
@@ -87,10 +88,17 @@ fn check_origins(state: &State, findings: &mut Findings) {
     }
 }
 
-fn check_ca(state: &State, cluster: &Cluster, findings: &mut Findings) {
+fn check_ca(state: &State, cluster: &Cluster, now: OffsetDateTime, findings: &mut Findings) {
     let Some(root) = &cluster.root_ca else { return };
     let rotate = "run `waxseal ca rotate` and wait for it to finish";
-    if root.root_rotation.is_some() {
+    // Docker's managers also verify clients, so they need a root that allows both usages.
+    let mut objections = SigningCa::current(cluster)
+        .verdict(now)
+        .objections
+        .into_iter();
+    let objection = objections
+        .find(|it| it.is_from(Verifier::Docker) || it.problem == Problem::ExtendedKeyUsage);
+    if root.root_rotation.is_some() || cluster.trusted_roots() != root.ca_cert {
         let problem = "a root rotation is in progress";
         findings.block("root-rotation", "", problem, "wait for it to finish");
     } else if has_external_ca(cluster, root) {
@@ -98,7 +106,11 @@ fn check_ca(state: &State, cluster: &Cluster, findings: &mut Findings) {
         findings.block("external-ca", "", problem, rotate);
     } else if !cluster.signing_way.is_empty() {
         let problem = "an intermediate CA signs the swarm's certificates";
-        findings.block("intermediate-ca", "", problem, rotate);
+        let fix = "run `waxseal ca rotate --generate` and wait for it to finish";
+        findings.block("intermediate-ca", "", problem, fix);
+    } else if let Some(objection) = objection {
+        let problem = format!("Docker's managers can't use the swarm's root CA: {objection}");
+        findings.block("root-unusable", "", &problem, rotate);
     }
     let mut workers = state.nodes().filter(|it| it.role() == NodeRole::Worker);
     if cluster.past_issuers.iter().any(|it| !it.target) && workers.any(|it| is_waxseal_node(it)) {

@@ -9,7 +9,7 @@ use proptest::{
 };
 use waxseal_ca::PublicKeyDigest;
 use waxseal_cluster::{
-    State, is_final, local_authority,
+    SigningCa, State, is_final,
     objects::{
         Actor, Annotations, ChangeTasks, Command, CreateNetwork, CreateService, HealthConfig,
         Network, NetworkAttachmentConfig, NetworkSpec, Node, RemoveNetwork, RemoveService,
@@ -48,7 +48,7 @@ fn recorded_swarms_import_without_findings() {
         let key = cluster.unlock_key.as_ref().map(|it| it.key.clone());
         assert!(key == unlock_key(name).map(|it| it.expose_bytes().to_vec()));
         let root = cluster.root_ca.as_ref().unwrap();
-        local_authority(&root.ca_cert, &[], &root.ca_key, swarm.now).unwrap();
+        SigningCa::current(cluster).load(swarm.now).unwrap();
         let record = state.certificates_of(&swarm.own.node_id).next().unwrap();
         let issuer = PublicKeyDigest::of_certificate_pem(&root.ca_cert).unwrap();
         assert_eq!(record.issuer.as_deref().unwrap(), issuer.as_bytes());

@@ -37,6 +37,11 @@ impl Issuer {
     pub(super) fn next_flags(&mut self, prefix: &str) -> Result<String> {
         self.issued += 1;
         let name = format!("ca-{}", self.issued);
+        // Replacing an offline root is a rotation without a cross-signature.
+        if self.issued.is_multiple_of(2) {
+            let parameters = parameters(&format!("offline-{name}"));
+            self.offline_root = CertifiedIssuer::self_signed(parameters, KeyPair::generate()?)?;
+        }
         let (key, root) = (KeyPair::generate()?, &self.offline_root);
         let chain = match self.authority {
             Authority::Generated => return Ok(String::new()),

@@ -30,9 +30,12 @@ pub(crate) struct RootArgs {
     /// Use your own self-signed root instead of a generated one
     #[arg(long, value_name = "FILE", requires = "key")]
     cert: Option<PathBuf>,
-    /// Unencrypted private key for the certificate in --cert
+    /// Private key for the certificate in --cert
     #[arg(long, value_name = "FILE", requires = "cert")]
     key: Option<PathBuf>,
+    /// Read the passphrase for an encrypted --key from this file, or from standard input for -
+    #[arg(long, value_name = "FILE", requires = "key")]
+    key_passphrase_file: Option<PathBuf>,
     /// Treat the root and the token key as leaked, and replace both immediately. Handshakes fail
     /// until programs have reloaded their files
     #[arg(long)]
@@ -68,7 +71,11 @@ pub(super) async fn root(client: &Client, args: &RootArgs) -> Result<(), Failure
         ..IdentityRotateRequest::default()
     };
     if let (Some(cert), Some(key)) = (&args.cert, &args.key) {
-        let pair = signing_pair(("--cert", cert), ("--key", key))?;
+        let pair = signing_pair(
+            ("--cert", cert),
+            ("--key", key),
+            args.key_passphrase_file.as_deref(),
+        )?;
         (body.cert, body.key) = (pair.cert_pem, Concealed(pair.key_pem));
     }
     let before = client.identity_status().await?;

@@ -8,6 +8,7 @@ use waxseal_client::Client;
 
 use super::{AddressFlags, is_auto_locked, settings::SettingFlags};
 use crate::{
+    commands::ca::warn_about_ca,
     commands::status::warn_about_recovery,
     commands::swarm::keys,
     dry_run,
@@ -35,9 +36,12 @@ pub(crate) struct Args {
     /// cluster, specify an intermediate certificate with its chain
     #[arg(long, value_name = "FILE", requires = "ca_key")]
     ca_cert: Option<PathBuf>,
-    /// Unencrypted private key for the first certificate in --ca-cert
+    /// Private key for the signing certificate in --ca-cert
     #[arg(long, value_name = "FILE", requires = "ca_cert")]
     ca_key: Option<PathBuf>,
+    /// Read the passphrase for an encrypted --ca-key from this file, or from standard input for -
+    #[arg(long, value_name = "FILE", requires = "ca_key")]
+    key_passphrase_file: Option<PathBuf>,
     /// Recover from the permanent loss of the other managers by making this node the only manager,
     /// with its current cluster state
     #[arg(long)]
@@ -81,7 +85,11 @@ async fn initialize(client: &Client, args: Args) -> Result<Value, Failure> {
     let mut spec = json!({});
     args.settings.write(&mut spec);
     if let (Some(cert), Some(key)) = (&args.ca_cert, &args.ca_key) {
-        let pair = signing_pair(("--ca-cert", cert), ("--ca-key", key))?;
+        let pair = signing_pair(
+            ("--ca-cert", cert),
+            ("--ca-key", key),
+            args.key_passphrase_file.as_deref(),
+        )?;
         spec["CAConfig"]["SigningCACert"] = pair.cert_pem.into();
         spec["CAConfig"]["SigningCAKey"] = pair.key_pem.as_str().into();
     }
@@ -117,6 +125,9 @@ async fn initialize(client: &Client, args: Args) -> Result<Value, Failure> {
     if init.force_new_cluster {
         warn_about_recovery(client).await;
         super::warn_about_keys(client).await;
+    }
+    if args.ca_cert.is_some() {
+        warn_about_ca(client).await;
     }
     let swarm = client.swarm().await?;
     let address = manager_address(client, &node_id).await?;

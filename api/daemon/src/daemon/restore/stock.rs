@@ -9,7 +9,7 @@ use waxseal_api::{ClusterError, Restored, StockManager};
 use waxseal_api_types::backup::RootOutcome;
 use waxseal_autolock::UnlockKey;
 use waxseal_cluster::{
-    State, Successor, chain_text, hostname, local_authority,
+    SigningCa, State, Successor, chain_text, hostname,
     objects::{Availability, NodeRole},
     timestamp,
 };
@@ -37,7 +37,7 @@ pub(super) async fn import(
     let root = cluster.root_ca.as_ref();
     let root = root.ok_or_else(|| refused("the imported state has no root certificate"))?;
     // 1. Issue this daemon a certificate for the stock manager's node.
-    let authority = local_authority(&root.ca_cert, &cluster.signing_way, &root.ca_key, now);
+    let authority = SigningCa::current(&cluster).load(now);
     let authority = authority.map_err(|error| refused(&chain_text(&error)))?;
     let key = cluster.unlock_key.as_ref().filter(|it| !it.key.is_empty());
     let unlock_key = key.map(|record| UnlockKey::from_slice(&record.key));

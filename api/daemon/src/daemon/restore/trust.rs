@@ -5,13 +5,13 @@ use time::OffsetDateTime;
 use waxseal_autolock::UnlockKey;
 use waxseal_ca::{
     BundleDigest, RootAuthority,
-    rotation::{Change, ChangeRefusal, CurrentCa, RequestedCa, decide_change},
+    rotation::{Change, ChangeRefusal, RequestedCa},
 };
 use waxseal_cluster::{
-    RestoredRoot,
+    RestoredRoot, SigningCa,
     backup::has_autolock,
-    local_authority,
     objects::{Cluster, JoinTokens, RootCa, UnlockKeyRecord},
+    trust::ca_change,
 };
 
 use crate::{
@@ -71,8 +71,11 @@ const KEPT_ON_REQUEST: &str = "the root certificate was kept, so the previous ma
 const KEPT_INTERMEDIATE: &str = "your root certificate and intermediate CA were kept, because the root's key isn't in the \
      backup. The previous managers still have the intermediate's key; replace it with `waxseal ca \
      rotate --cert CHAIN --key KEY` after the workers have reconnected";
-const KEPT_PATH_LENGTH: &str = "your root certificate was kept, because its path length constraint doesn't allow it to sign \
-     a new root. The previous managers still have its signing key";
+const KEPT_ROTATION: &str = "the root rotation in the backup continues. The previous managers still have the new CA's key, \
+     so rotate again after it has finished; see `waxseal ca status`";
+const KEPT_UNSIGNED: &str = "your root certificate was kept, because its path length or its other constraints don't allow \
+     it to sign a new root. The previous managers still have its signing key; replace it with \
+     `waxseal ca rotate` after the workers have reconnected";
 
 /// Returns the CA that signs the new manager's certificate, the restored cluster's root, and a
 /// message for the operator if the root is kept.
@@ -90,7 +93,8 @@ fn choose_restored_root(
         // The cluster uses an external CA, which this manager can't call until it has a
         // certificate.
         [] => None,
-        key => local_authority(&root.ca_cert, chain, key, now)
+        _ => SigningCa::current(cluster)
+            .load(now)
             .inspect_err(
                 |error| tracing::warn!(%error, "the backup's root CA cannot sign certificates"),
             )
@@ -107,25 +111,23 @@ fn choose_restored_root(
         }));
         return Ok((authority, replaced, None));
     };
+    if !chain.is_empty() && cluster.rotation().is_some() {
+        return Ok((authority, RestoredRoot::Kept, Some(KEPT_ROTATION)));
+    }
     if !chain.is_empty() {
         return Ok((authority, RestoredRoot::Kept, Some(KEPT_INTERMEDIATE)));
     }
     if keeps_root {
         return Ok((authority, RestoredRoot::Kept, Some(KEPT_ON_REQUEST)));
     }
-    let present = CurrentCa {
-        cert_pem: &root.ca_cert,
-        key_pem: &root.ca_key,
-        issuer_chain_pem: chain,
-        target_pem: None,
-        forced: root.last_forced_rotation,
-    };
     let wanted = RequestedCa::read(&[], &[], root.last_forced_rotation.wrapping_add(1))?;
-    match decide_change(&present, &wanted, now) {
-        Ok(Change::Rotate(new)) => Ok((authority, RestoredRoot::Rotated(new), None)),
-        Ok(_) => Err("the root certificate can't be replaced; restore with --keep-root".into()),
-        Err(ChangeRefusal::PathLength) => {
-            Ok((authority, RestoredRoot::Kept, Some(KEPT_PATH_LENGTH)))
+    match ca_change::decide(cluster, &wanted, now) {
+        Ok(Change::Rotate(new)) if !new.cross_signed_pem.is_empty() => {
+            Ok((authority, RestoredRoot::Rotated(new), None))
+        }
+        Ok(_) => Ok((authority, RestoredRoot::Kept, Some(KEPT_UNSIGNED))),
+        Err(ChangeRefusal::RootIsOffline) => {
+            Ok((authority, RestoredRoot::Kept, Some(KEPT_ROTATION)))
         }
         Err(error) => Err(format!("{error}; restore with --keep-root").into()),
     }

@@ -13,7 +13,7 @@ use waxseal_ca::{
     TrustBundle, chain_from_pem, verify_chain,
 };
 use waxseal_cluster::{
-    State, Successor, local_authority,
+    SigningCa, State, Successor,
     objects::{Availability, EngineMove},
 };
 use waxseal_engine::Gate;
@@ -142,13 +142,7 @@ pub(super) fn write_node_files(
 /// Returns the cluster's CA.
 pub(super) fn authority(state: &State, now: OffsetDateTime) -> Result<RootAuthority, AnyError> {
     let cluster = state.cluster().ok_or("the swarm has no cluster object")?;
-    let root = cluster.root_ca.as_ref().ok_or("the swarm has no root")?;
-    Ok(local_authority(
-        &root.ca_cert,
-        &cluster.signing_way,
-        &root.ca_key,
-        now,
-    )?)
+    Ok(SigningCa::current(cluster).load(now)?)
 }
 
 /// Returns the cluster's unlock key, or `None` if autolock is off.

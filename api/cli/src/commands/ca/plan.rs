@@ -1,0 +1,179 @@
+//! `waxseal ca rotate --plan` and `--dry-run`.
+
+use serde_json::json;
+use waxseal_api_types::ca::{
+    NodeContact, NodeProgress, RootStatus, RotateRequest, RotationMethod, RotationPlan,
+    RotationState,
+};
+use waxseal_client::{Client, without_rpc_prefix};
+use waxseal_cluster::counted;
+
+use super::{ROUTE, RotateArgs};
+use crate::{
+    dry_run,
+    failure::Failure,
+    output::{self, Format, Table, decode_response, shown},
+};
+
+/// Prints the plan. Fails if the operator chose a CA, and the change would be rejected.
+pub(super) async fn show(
+    client: &Client,
+    body: &RotateRequest,
+    format: Format,
+) -> Result<(), Failure> {
+    let mut raw = client.root_status().raw().await?;
+    let plan = fetch(client, body).await?;
+    if format == Format::Json {
+        raw["plan"] = json!(plan);
+        output::json(&raw)?;
+    } else {
+        print_plan(&plan, !body.cert.is_empty())?;
+        print_nodes(&decode_response(raw)?)?;
+    }
+    match plan.error {
+        Some(error) if !body.cert.is_empty() || body.generate => {
+            return Err(Failure::refused(error));
+        }
+        Some(error) => output::note(format!(
+            "warning: this would be rejected: {}",
+            shown(&error)
+        )),
+        None => {}
+    }
+    Ok(())
+}
+
+/// Older daemons can't plan, but can still list the nodes.
+async fn fetch(client: &Client, body: &RotateRequest) -> Result<RotationPlan, Failure> {
+    match client
+        .post::<_, RotationPlan>(&format!("{ROUTE}/plan"), body)
+        .await
+    {
+        Err(error) if error.is_unsupported() && body.cert.is_empty() => Ok(RotationPlan::default()),
+        Err(error) => Err(error.into()),
+        Ok(plan) => Ok(RotationPlan {
+            error: plan.error.map(|it| without_rpc_prefix(&it).to_owned()),
+            ..plan
+        }),
+    }
+}
+
+fn describe(method: &RotationMethod) -> &'static str {
+    match method {
+        RotationMethod::SameRoot => "keep the root and the join tokens",
+        RotationMethod::CrossSigned => {
+            "cross-sign the new root, and then replace the root and the join tokens"
+        }
+        RotationMethod::Announced => {
+            "have the nodes trust both roots, because the new one can't be cross-signed, and then \
+             replace the root and the join tokens"
+        }
+        _ => "replace the root and the join tokens immediately",
+    }
+}
+
+fn print_plan(plan: &RotationPlan, has_own_ca: bool) -> Result<(), Failure> {
+    for verdict in plan.verdicts.iter().filter(|_| has_own_ca) {
+        let result = if verdict.problems.is_empty() {
+            "Accepted"
+        } else {
+            "Rejected"
+        };
+        output::line(format!("{result} by {}", shown(&verdict.program)))?;
+        for problem in &verdict.problems {
+            output::line(format!("  {}", shown(problem)))?;
+        }
+    }
+    for warning in &plan.warnings {
+        output::line(format!("Warning: {}", shown(warning)))?;
+    }
+    let Some(method) = &plan.method else {
+        return Ok(());
+    };
+    output::line(format!("The rotation would {}", describe(method)))?;
+    if !plan.must_rejoin.is_empty() {
+        let nodes = plan.must_rejoin.join(", ");
+        output::line(format!(
+            "These nodes can't follow, and must join again: {}",
+            shown(&nodes)
+        ))?;
+    } else if plan.error.is_none() {
+        output::line("Every node that is online can follow")?;
+    }
+    Ok(())
+}
+
+fn print_nodes(status: &RootStatus) -> Result<(), Failure> {
+    output::line(format!(
+        "{} would need to renew, and {} of them can't right now",
+        counted(status.nodes.len(), "node"),
+        hindered(status)
+    ))?;
+    let mut table = Table::new(&["ID", "HOSTNAME", "ROLE", "KIND", "NOW", "SINCE", "PROBLEM"]);
+    for node in &status.nodes {
+        table.row([
+            node.id.clone(),
+            node.hostname.clone(),
+            node.role.clone(),
+            node.kind.clone(),
+            node.contact.to_string(),
+            node.since.clone().unwrap_or_default().0,
+            node.reason.clone(),
+        ]);
+    }
+    table.print()
+}
+
+pub(super) async fn dry_run(
+    client: &Client,
+    args: &RotateArgs,
+    body: &RotateRequest,
+) -> Result<(), Failure> {
+    let status = client.root_status().await?;
+    if args.abort || args.running {
+        if !status.rotating {
+            return Err(Failure::refused("no rotation is in progress"));
+        }
+        let action = if args.abort {
+            format!(
+                "cancel the rotation, and keep the root {}",
+                status.root_digest
+            )
+        } else {
+            "change the settings of the rotation in progress".to_owned()
+        };
+        return dry_run::would(args.format, [action]);
+    }
+    let plan = fetch(client, body).await?;
+    if let Some(error) = plan.error {
+        return Err(Failure::refused(error));
+    }
+    let change = match plan.method {
+        Some(RotationMethod::SameRoot) => "sign with the CA in --cert, and keep",
+        _ => "replace",
+    };
+    let actions = [
+        format!(
+            "{change} the root {} and the join tokens",
+            status.root_digest
+        ),
+        format!(
+            "renew the certificates of {}; {} can't renew right now (see --plan)",
+            counted(status.nodes.len(), "node"),
+            hindered(&status)
+        ),
+    ];
+    let left = plan
+        .must_rejoin
+        .iter()
+        .map(|node| format!("leave node {node} behind"));
+    dry_run::would(args.format, actions.into_iter().chain(left))
+}
+
+/// Counts the nodes that would delay a rotation.
+fn hindered(status: &RootStatus) -> usize {
+    let trouble = |node: &&NodeProgress| {
+        node.contact != NodeContact::Here || node.progress == RotationState::Silent
+    };
+    status.nodes.iter().filter(trouble).count()
+}

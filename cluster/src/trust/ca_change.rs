@@ -1,0 +1,439 @@
+//! Decides how the nodes follow a change of their CA, and whether the change is allowed.
+
+use std::sync::Arc;
+
+use time::OffsetDateTime;
+use waxseal_ca::{
+    CaKind, CaValidity, IssuerInfo, PublicKeyDigest, TrustBundle, Verdict, Verifier, judge,
+    rotation::{Change, ChangeRefusal, CurrentCa, NewRoot, RequestedCa, decide_change},
+};
+
+use super::{
+    expiry::node_cas,
+    history::compromised_in_the_past,
+    root::{
+        COMPROMISED_TIMEOUT, RotationOptions, TokenSecrets, change_issuer, replace_root,
+        start_rotation,
+    },
+    signing_ca::{SigningCa, lists_root},
+};
+use crate::{
+    ISSUERS_LEVEL, REVOCATION_LEVEL, ROOTS_LEVEL, ROTATION_LEVEL, Refusal, TRUST_LEVEL, node_name,
+    objects::{Cluster, Node, NodeRole, NodeState, nodes::is_uncertified},
+    reported_feature_level, timestamp,
+};
+
+const SHARED_ROOT: &str = "stock Docker Engines accept a manager certificate from any CA under \
+    this intermediate's root, even a replaced one; if the cluster has stock engines, use a root \
+    that is dedicated to the cluster";
+
+const REPLACE_FIRST: &str = "nodes need their current certificates to follow this change, so \
+    --compromised would disconnect all of them; replace the CA without that flag, and then rotate \
+    again with it";
+
+const COMPROMISE_RUNNING: &str = "a rotation is replacing a compromised root; wait for it to \
+    finish, or cancel it with `waxseal ca rotate --abort` and rotate again with `--compromised` \
+    after this change";
+
+/// How the nodes get from one CA to the next.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Method {
+    /// The root stays, and the nodes renew if the signer changes.
+    SameRoot,
+    /// The nodes renew with chains that lead to both roots, and then switch roots.
+    CrossSigned,
+    /// The nodes trust both roots, renew, and then drop the old root.
+    Announced,
+    /// The root is replaced first, because nodes can't renew under the old root or don't need to.
+    Immediate,
+}
+
+/// What the operator asked for, apart from the CA.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Request {
+    /// The options for the rotation.
+    pub options: RotationOptions,
+    /// True if the change may strand nodes that can't follow it.
+    pub leaves_behind: bool,
+    /// True if the change is part of creating the cluster.
+    pub is_new_cluster: bool,
+}
+
+/// The circumstances of a change.
+pub struct Context<'a> {
+    /// The cluster object, with any new settings.
+    pub cluster: &'a Cluster,
+    /// Every node.
+    pub nodes: &'a [Arc<Node>],
+    /// True if an external CA signs, and this manager's certificate for calling it has expired.
+    pub is_locked_out: bool,
+    /// The current time.
+    pub now: OffsetDateTime,
+}
+
+/// A change of the CA, and its consequences.
+pub struct CaChange {
+    /// How the nodes follow.
+    pub method: Method,
+    /// The verdict on the new CA.
+    pub verdict: Verdict,
+    /// Other warnings for the operator.
+    pub warnings: Vec<String>,
+    /// The nodes that can't follow, with their IDs and names.
+    pub must_rejoin: Vec<String>,
+    /// The changed cluster object, or the reason that the change is rejected.
+    pub outcome: Result<Cluster, Refusal>,
+}
+
+/// Decides what a request changes. See [`decide_change`].
+///
+/// # Errors
+/// Returns a [`ChangeRefusal`] if no cluster could use the requested CA.
+pub fn decide(
+    cluster: &Cluster,
+    wanted: &RequestedCa,
+    now: OffsetDateTime,
+) -> Result<Change, ChangeRefusal> {
+    with_current(cluster, |current| decide_change(current, wanted, now))
+}
+
+fn with_current<T>(cluster: &Cluster, read: impl FnOnce(&CurrentCa<'_>) -> T) -> T {
+    let current = SigningCa::current(cluster);
+    let next = SigningCa::next(cluster).map(SigningCa::chain_pem);
+    read(&CurrentCa {
+        cert_pem: current.root,
+        key_pem: current.key,
+        issuer_chain_pem: current.issuer_chain,
+        target_pem: next.as_deref(),
+        forced: cluster
+            .root_ca
+            .as_ref()
+            .map_or(0, |it| it.last_forced_rotation),
+    })
+}
+
+/// Returns the warnings for an installed CA.
+pub fn warnings(ca: SigningCa<'_>, now: OffsetDateTime) -> Vec<String> {
+    let objections = ca.verdict(now).objections.into_iter().map(|objection| {
+        let from = Verifier::ALL.iter().filter(|it| objection.is_from(**it));
+        let names = Vec::from_iter(from.map(|it| it.name())).join(" and by ");
+        format!("this CA's certificates would be rejected by {names}: {objection}")
+    });
+    objections.chain(shared_root(&ca.chain_pem())).collect()
+}
+
+fn shared_root(chain_pem: &[u8]) -> Option<String> {
+    (keys_in(chain_pem).len() > 1).then(|| SHARED_ROOT.to_owned())
+}
+
+/// Returns the program with which a node verifies certificates, once the node has reported it.
+pub fn verifier_of(node: &Node) -> Option<Verifier> {
+    node.description.as_ref()?;
+    Some(match reported_feature_level(node) {
+        None => Verifier::Docker,
+        Some(REVOCATION_LEVEL..) => Verifier::Waxseal,
+        Some(_) => Verifier::EarlierWaxseal,
+    })
+}
+
+/// Checks that a new CA's chain has no leaked key. If `has_leaked` is true, the current signing key
+/// is also treated as leaked.
+///
+/// # Errors
+/// Returns [`Refusal::Invalid`] with the name of the certificate.
+pub fn check_leaked_keys(cluster: &Cluster, chain: &[u8], has_leaked: bool) -> Result<(), Refusal> {
+    let current = keys_in(&SigningCa::current(cluster).chain_pem());
+    let earlier = compromised_in_the_past(cluster).filter(|it| !current.contains(it));
+    let leaked = Vec::from_iter(earlier.chain(current.first().copied().filter(|_| has_leaked)));
+    let new = CaValidity::all_from_pem(CaKind::Root, chain);
+    match new.iter().find(|it| leaked.contains(&it.key)) {
+        None => Ok(()),
+        Some(CaValidity { subject, .. }) => Err(Refusal::invalid(format!(
+            "the key of the CA certificate {subject:?} is marked as compromised, or would be \
+             after this change; use a chain without that key"
+        ))),
+    }
+}
+
+/// Returns true if a node can learn a new root from the trust history after being offline.
+pub(crate) fn follows_history(node: &Node) -> bool {
+    reported_feature_level(node) >= Some(TRUST_LEVEL)
+}
+
+impl Context<'_> {
+    /// Plans a change. `secrets` are for new join tokens.
+    pub fn plan(
+        &self,
+        mut change: Change,
+        mut request: Request,
+        secrets: &TokenSecrets,
+    ) -> CaChange {
+        let (cluster, running) = (self.cluster, self.cluster.rotation());
+        let chain = with_current(cluster, |current| change.cert_pem(current));
+        // The old key is still compromised if the rotation switches to another CA.
+        let is_replaced = matches!(change, Change::Rotate(_)) || self.has_other_signer(&chain);
+        if let Some(running) = running.filter(|it| it.compromised && is_replaced) {
+            let options = &mut request.options;
+            options.compromised = true;
+            if options.deadline.is_none() && running.deadline.is_some() {
+                options.deadline = Some(timestamp(self.now + COMPROMISED_TIMEOUT));
+                options.laggards = running.laggards();
+            }
+        }
+        // Certificates from an earlier attempt may depend on the root staying announced.
+        let is_listed = |root: &[u8]| lists_root(&cluster.trusted_roots(), root);
+        change = match change {
+            Change::Rotate(mut new) if is_listed(new.root_pem().as_bytes()) => {
+                new.cross_signed_pem.clear();
+                Change::Rotate(new)
+            }
+            Change::RotateOnceSigned(new) if is_listed(&chain) => {
+                Change::Rotate(Box::new(new.signed(String::new())))
+            }
+            other => other,
+        };
+        let method = match &change {
+            Change::Nothing | Change::KeepRoot { .. } => Method::SameRoot,
+            Change::Continue { .. } if running.is_some_and(|it| it.is_announced()) => {
+                Method::Announced
+            }
+            Change::Continue { .. } | Change::RotateOnceSigned(_) => Method::CrossSigned,
+            Change::Rotate(new) => self.method(new, request),
+        };
+        let verdict = judge(&chain, &[], self.now);
+        let must_rejoin = match &change {
+            Change::Rotate(new) if !self.extends_root(new) => self.must_rejoin(method),
+            _ => Vec::new(),
+        };
+        let outcome = (self.check_level(&change, method))
+            .and_then(|()| self.check_keys(&chain, method, request.options.compromised))
+            .and_then(|()| self.check_verifiers(&verdict))
+            .and_then(|()| self.check_stranded(&must_rejoin, request))
+            .and_then(|()| self.apply(change, method, request.options, secrets));
+        CaChange {
+            method,
+            warnings: Vec::from_iter(
+                shared_root(&chain)
+                    .into_iter()
+                    .chain(self.expiring_root(method)),
+            ),
+            verdict,
+            must_rejoin,
+            outcome,
+        }
+    }
+
+    fn method(&self, new: &NewRoot, request: Request) -> Method {
+        // A root that a restore generated is only a placeholder for the operator's own CA.
+        let restored_at = self.cluster.restoration.as_ref().map(|it| it.at);
+        let replaces_stand_in = restored_at == Some(self.cluster.root_since)
+            && self.cluster.rotation().is_none()
+            && !new.issuer_chain_pem().is_empty()
+            && !request.options.compromised
+            && self.must_rejoin(Method::Immediate).is_empty();
+        if self.has_expired() || self.is_locked_out || replaces_stand_in || self.extends_root(new) {
+            Method::Immediate
+        } else if new.cross_signed_pem.is_empty() {
+            Method::Announced
+        } else {
+            Method::CrossSigned
+        }
+    }
+
+    fn expiring_root(&self, method: Method) -> Option<String> {
+        let root =
+            CaValidity::all_from_pem(CaKind::Root, SigningCa::current(self.cluster).root).pop()?;
+        (method == Method::Announced && root.needs_replacement(self.now)).then(|| {
+            format!(
+                "the current root {}; a stock Docker Engine that is stopped while it trusts both \
+                 roots must start before then, or join again",
+                root.expiration_text(self.now)
+            )
+        })
+    }
+
+    fn has_expired(&self) -> bool {
+        SigningCa::current(self.cluster).has_expired(self.now)
+    }
+
+    fn extends_root(&self, new: &NewRoot) -> bool {
+        super::root::extends_root(self.cluster, new)
+    }
+
+    /// A node without a trust history learns a root only from a session.
+    fn must_rejoin(&self, method: Method) -> Vec<String> {
+        self.names(|node| {
+            let is_online = node
+                .status
+                .as_ref()
+                .is_some_and(|it| it.state() == NodeState::Ready);
+            let misses = method == Method::Immediate || (method == Method::Announced && !is_online);
+            let end = node.certified_until.map(|it| it.seconds);
+            let is_valid = end.is_none_or(|end| self.now.unix_timestamp() <= end);
+            misses && is_valid && !follows_history(node) && !is_uncertified(node)
+        })
+    }
+
+    fn names(&self, is_wanted: impl Fn(&Node) -> bool) -> Vec<String> {
+        let nodes = self.nodes.iter().filter(|node| is_wanted(node));
+        let names = nodes.map(|node| format!("{} ({})", node.id, node_name(node)));
+        names.collect()
+    }
+
+    fn check_level(&self, change: &Change, method: Method) -> Result<(), Refusal> {
+        let (level, what) = match (change, method) {
+            (_, Method::Announced) => (REVOCATION_LEVEL, "a rotation without a cross-signature"),
+            (_, Method::Immediate) => (TRUST_LEVEL, "replacing the root without cross-signing"),
+            (Change::Rotate(new), _) if !new.issuer_chain_pem().is_empty() => (
+                REVOCATION_LEVEL,
+                "rotating to an intermediate under another root",
+            ),
+            _ if !with_current(self.cluster, |current| change.old_managers_support(current)) => {
+                (ROOTS_LEVEL, "this type of root CA")
+            }
+            (
+                Change::KeepRoot {
+                    issuer_chain_pem, ..
+                },
+                _,
+            ) if issuer_chain_pem.as_bytes() != self.cluster.signing_way => {
+                (ISSUERS_LEVEL, "changing the issuer under the root CA")
+            }
+            _ => (ROTATION_LEVEL, "rotating the root CA"),
+        };
+        self.require_level(level, what)
+    }
+
+    fn require_level(&self, level: u32, what: &str) -> Result<(), Refusal> {
+        let reached = self.cluster.feature_level;
+        if reached >= level {
+            return Ok(());
+        }
+        let behind = self.names(|node| {
+            node.role() == NodeRole::Manager && reported_feature_level(node) < Some(level)
+        });
+        let behind = Some(behind.join(", ")).filter(|it| !it.is_empty());
+        Err(Refusal::precondition(format!(
+            "{what} requires feature level {level}, but the managers are at level {reached}; \
+             upgrade waxseal on {}",
+            behind.as_deref().unwrap_or("the outdated managers")
+        )))
+    }
+
+    /// Checks that the new chain has no leaked key, and that nodes can follow with `--compromised`.
+    fn check_keys(&self, chain: &[u8], method: Method, compromised: bool) -> Result<(), Refusal> {
+        let has_expired = || {
+            node_cas(self.cluster)
+                .iter()
+                .any(|it| it.validity.has_expired(self.now))
+        };
+        if compromised && (has_expired() || self.is_locked_out) {
+            return Err(Refusal::precondition(match self.cluster.rotation() {
+                Some(running) if running.compromised => COMPROMISE_RUNNING,
+                _ => REPLACE_FIRST,
+            }));
+        }
+        // If the signer doesn't change, the flag means that earlier signers' keys have leaked.
+        let is_replaced = method != Method::SameRoot || self.has_other_signer(chain);
+        check_leaked_keys(self.cluster, chain, compromised && is_replaced)
+    }
+
+    fn has_other_signer(&self, chain: &[u8]) -> bool {
+        let key = PublicKeyDigest::of_certificate_pem;
+        key(chain) != key(SigningCa::current(self.cluster).certificate())
+    }
+
+    fn check_verifiers(&self, verdict: &Verdict) -> Result<(), Refusal> {
+        for verifier in [Verifier::Docker, Verifier::EarlierWaxseal] {
+            let nodes = self
+                .names(|node| verifier_of(node) == Some(verifier))
+                .join(", ");
+            if let (Err(objection), false) = (verdict.require(verifier), nodes.is_empty()) {
+                let name = verifier.name();
+                return Err(Refusal::invalid(format!(
+                    "{name} would reject this CA, which affects {nodes}: {objection}"
+                )));
+            }
+        }
+        match verdict.require(Verifier::EarlierWaxseal) {
+            Ok(()) => Ok(()),
+            Err(_) => self.require_level(REVOCATION_LEVEL, "this CA's signature algorithm"),
+        }
+    }
+
+    /// An expired CA has already disconnected every node, so replacing it makes nothing worse.
+    fn check_stranded(&self, nodes: &[String], request: Request) -> Result<(), Refusal> {
+        if nodes.is_empty() || request.leaves_behind || self.has_expired() {
+            return Ok(());
+        }
+        Err(Refusal::precondition(format!(
+            "the new root can't be cross-signed, so these nodes would have to join again: {}; \
+             start the ones that are offline, remove them, or add --leave-behind to \
+             `waxseal ca rotate`",
+            nodes.join(", ")
+        )))
+    }
+
+    fn apply(
+        &self,
+        change: Change,
+        method: Method,
+        options: RotationOptions,
+        secrets: &TokenSecrets,
+    ) -> Result<Cluster, Refusal> {
+        let (mut cluster, now) = (self.cluster.clone(), timestamp(self.now));
+        match change {
+            Change::Nothing | Change::RotateOnceSigned(_) => {}
+            Change::KeepRoot {
+                key_pem,
+                issuer_chain_pem,
+            } => change_issuer(&mut cluster, &key_pem, &issuer_chain_pem, options, now),
+            Change::Continue { key_pem } => {
+                let root = cluster.root_ca.as_mut();
+                if let Some(rotation) = root.and_then(|it| it.root_rotation.as_mut()) {
+                    rotation.ca_key = key_pem.as_bytes().to_vec();
+                    rotation.compromised |= options.compromised;
+                    if options.deadline.is_some() {
+                        (rotation.deadline, rotation.laggards) =
+                            (options.deadline, options.laggards.into());
+                    }
+                }
+            }
+            Change::Rotate(new) if method != Method::Immediate => {
+                start_rotation(&mut cluster, &new, options, now);
+            }
+            Change::Rotate(new)
+                if new.key_pem.is_empty() && (self.has_expired() || self.is_locked_out) =>
+            {
+                return Err(Refusal::precondition(
+                    "the managers have no valid certificates with which to call an external CA; \
+                     first run `waxseal ca rotate --generate`, and then rotate to the external CA",
+                ));
+            }
+            Change::Rotate(new) => replace_root(&mut cluster, &new, secrets, options, now),
+        }
+        if let (Method::Announced, Err(error)) = (
+            method,
+            TrustBundle::from_pem(&cluster.trusted_roots(), self.now),
+        ) {
+            return Err(Refusal::precondition(format!(
+                "nodes can't trust the old and the new roots at the same time: {error}"
+            )));
+        }
+        // Any signing error came from the previous CA.
+        cluster.signer_trouble = None;
+        Ok(cluster)
+    }
+}
+
+fn keys_in(chain_pem: &[u8]) -> Vec<PublicKeyDigest> {
+    let certificates = IssuerInfo::all_from_pem(chain_pem).unwrap_or_default();
+    let keys = certificates
+        .iter()
+        .map(|it| PublicKeyDigest::of_spki(&it.public_key_der));
+    keys.collect()
+}
+
+#[cfg(test)]
+#[path = "ca_change_tests.rs"]
+mod tests;

@@ -1,0 +1,647 @@
+//! A model of nodes that follow a CA change with real certificates. Like stock engines, they learn
+//! roots only from their sessions, so a single rejected handshake would strand one.
+
+use proptest::prelude::Rng;
+use proptest::test_runner::{RngAlgorithm, TestRng};
+use rcgen::{
+    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
+};
+use time::Duration;
+use waxseal_ca::{
+    BundleDigest, CertificateExpiry, Csr, JoinToken, JoinTokens, LiveTls, NodeKey, NodeProfile,
+    Purpose, Role, RootAuthority, Serial, chain_from_pem,
+    rotation::{self, Action, Progress},
+    test_util::ManualClock,
+    verify_chain,
+};
+
+use super::*;
+use crate::{
+    FEATURE_LEVEL, Renewed, State, abort_rotation, close_issuers, finish_rotation, issuer_rules,
+    objects::{self, IssuanceState, Laggards, ManagerStatus, NodeStatus, NodeTlsInfo},
+    plan::rotation_view,
+    signing_certificate, signing_issuer,
+    testing::{bootstrapped, certificate, node},
+};
+
+const NOW: OffsetDateTime = time::macros::datetime!(2027-01-01 00:00 UTC);
+const SECRETS: TokenSecrets = [[3; 16], [4; 16]];
+const NODES: [&str; 3] = ["m1", "m2", "w1"];
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Kind {
+    Generated,
+    OwnRoot,
+    PathLengthZero,
+    /// Under the company's root, so two of these share a root.
+    CompanyIntermediate,
+    /// Under a root of its own.
+    OtherIntermediate,
+    DeepIntermediate,
+    External,
+    /// An external CA that doesn't cross-sign.
+    UnwillingExternal,
+}
+
+const KINDS: [Kind; 8] = [
+    Kind::Generated,
+    Kind::OwnRoot,
+    Kind::PathLengthZero,
+    Kind::CompanyIntermediate,
+    Kind::OtherIntermediate,
+    Kind::DeepIntermediate,
+    Kind::External,
+    Kind::UnwillingExternal,
+];
+
+struct Ca {
+    issuer: Issuer<'static, KeyPair>,
+    chain: String,
+}
+
+impl Ca {
+    fn new(name: &str, parent: Option<&Ca>) -> Ca {
+        Ca::with(name, parent, KeyPair::generate().unwrap(), |_| {})
+    }
+
+    fn with(name: &str, parent: Option<&Ca>, key: KeyPair, edit: fn(&mut CertificateParams)) -> Ca {
+        let mut params = CertificateParams::default();
+        params.distinguished_name.push(DnType::CommonName, name);
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        edit(&mut params);
+        let chain = match parent {
+            Some(parent) => params.signed_by(&key, &parent.issuer).unwrap().pem() + &parent.chain,
+            None => params.self_signed(&key).unwrap().pem(),
+        };
+        let issuer = Issuer::new(params, key);
+        Ca { issuer, chain }
+    }
+
+    fn key(&self) -> KeyPair {
+        KeyPair::from_pem(&self.issuer.key().serialize_pem()).unwrap()
+    }
+
+    fn authority(&self) -> RootAuthority {
+        let key = self.issuer.key().serialize_pem();
+        RootAuthority::import(self.chain.as_bytes(), key.as_bytes(), NOW).unwrap()
+    }
+}
+
+fn create(kind: Kind, name: &str, company: &Ca) -> RootAuthority {
+    let key = KeyPair::generate().unwrap();
+    let ca = match kind {
+        Kind::Generated => return RootAuthority::generate(NOW).unwrap(),
+        Kind::OwnRoot | Kind::External | Kind::UnwillingExternal => Ca::new(name, None),
+        Kind::PathLengthZero => Ca::with(name, None, key, |it| {
+            it.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+        }),
+        Kind::CompanyIntermediate => Ca::new(name, Some(company)),
+        Kind::OtherIntermediate => Ca::new(name, Some(&Ca::new("offline", None))),
+        Kind::DeepIntermediate => {
+            Ca::new(name, Some(&Ca::new("policy", Some(&Ca::new("top", None)))))
+        }
+    };
+    ca.authority()
+}
+
+fn is_external(kind: Kind) -> bool {
+    matches!(kind, Kind::External | Kind::UnwillingExternal)
+}
+
+struct Host {
+    tls: Arc<LiveTls>,
+    chain: String,
+}
+
+struct World {
+    state: State,
+    hosts: Vec<Host>,
+    /// Every CA that was ever installed, with its key.
+    cas: Vec<(Kind, RootAuthority)>,
+    rng: TestRng,
+}
+
+impl World {
+    fn new(kind: Kind, ca: RootAuthority, seed: u8) -> World {
+        let mut state = bootstrapped();
+        let mut cluster = Cluster::clone(state.cluster().unwrap());
+        cluster.feature_level = FEATURE_LEVEL;
+        cluster.signing_way = ca.issuer_chain_pem().into();
+        let tokens = JoinTokens::generate(ca.trust().digest(), &[1; 16], &[2; 16]);
+        let root = cluster.root_ca.as_mut().unwrap();
+        root.ca_cert = ca.cert_pem().into();
+        root.ca_key = Vec::from_iter(ca.key_pem().bytes().filter(|_| !is_external(kind)));
+        root.join_tokens = Some(objects::JoinTokens {
+            worker: tokens.token(Role::Worker).expose_text().to_owned(),
+            manager: tokens.token(Role::Manager).expose_text().to_owned(),
+        });
+        state.set_cluster(cluster);
+        let host = |_| Host {
+            tls: LiveTls::new(
+                Arc::new(ca.trust().clone()),
+                None,
+                Arc::new(ManualClock::at(NOW)),
+            ),
+            chain: String::new(),
+        };
+        let mut world = World {
+            state,
+            hosts: NODES.map(host).into(),
+            cas: vec![(kind, ca)],
+            rng: TestRng::from_seed(RngAlgorithm::ChaCha, &[seed; 32]),
+        };
+        for (index, id) in NODES.into_iter().enumerate() {
+            let is_manager = id.starts_with('m');
+            let mut node = node(
+                id,
+                if is_manager {
+                    NodeRole::Manager
+                } else {
+                    NodeRole::Worker
+                },
+            );
+            (node.certified_until, node.first_session_at) =
+                (Some(timestamp(NOW)), Some(timestamp(NOW)));
+            node.manager_status = is_manager.then(ManagerStatus::default);
+            node.status = Some(NodeStatus {
+                state: NodeState::Ready.into(),
+                ..NodeStatus::default()
+            });
+            world.state.set_node(id, Some(node));
+            world.renew(index);
+            world.deliver(index);
+        }
+        world
+    }
+
+    fn cluster(&self) -> Cluster {
+        Cluster::clone(self.state.cluster().unwrap())
+    }
+
+    fn ca_of(&self, pem: &[u8]) -> &(Kind, RootAuthority) {
+        let wanted = IssuerInfo::all_from_pem(pem).unwrap().remove(0);
+        let is_it = |ca: &RootAuthority| {
+            *ca.issuer_info() == wanted && {
+                pem == ca.issuer_chain_pem().as_bytes() || pem == ca.cert_pem().as_bytes()
+            }
+        };
+        self.cas.iter().find(|(_, ca)| is_it(ca)).unwrap()
+    }
+
+    fn edit(&mut self, index: usize, edit: impl FnOnce(&mut Node)) {
+        let mut node = Node::clone(self.state.node(NODES[index]).unwrap());
+        edit(&mut node);
+        self.state.set_node(NODES[index], Some(node));
+    }
+
+    fn plan(
+        &self,
+        kind: Kind,
+        ca: &RootAuthority,
+        request: Request,
+    ) -> Result<CaChange, ChangeRefusal> {
+        let (cluster, new) = (self.cluster(), NewRoot::from(ca));
+        let key = if is_external(kind) { "" } else { &new.key_pem };
+        let wanted = RequestedCa::read(new.cert_pem.as_bytes(), key.as_bytes(), 0)?;
+        let change = match decide(&cluster, &wanted, NOW)? {
+            Change::RotateOnceSigned(new) => {
+                let signed = match self.ca_of(SigningCa::current(&cluster).root) {
+                    (Kind::External, old) => old.cross_sign(ca.trust(), NOW).unwrap(),
+                    _ => String::new(),
+                };
+                Change::Rotate(Box::new(new.signed(signed)))
+            }
+            other => other,
+        };
+        let context = Context {
+            cluster: &cluster,
+            nodes: &Vec::from_iter(self.state.nodes().cloned()),
+            is_locked_out: false,
+            now: NOW,
+        };
+        Ok(context.plan(change, request, &SECRETS))
+    }
+
+    fn start(&mut self, kind: Kind, ca: RootAuthority, request: Request) -> Method {
+        let change = self.plan(kind, &ca, request).unwrap();
+        assert_eq!(change.must_rejoin, [""; 0]);
+        self.cas.push((kind, ca));
+        self.set_cluster(change.outcome.unwrap());
+        change.method
+    }
+
+    fn set_cluster(&mut self, cluster: Cluster) {
+        // Managers read the rules from their own state.
+        for host in &self.hosts[..2] {
+            host.tls.set_issuer_rules(issuer_rules(&cluster));
+        }
+        self.state.set_cluster(cluster);
+        self.check();
+    }
+
+    fn issue(&self, ca: &RootAuthority, index: usize) -> String {
+        let profile = NodeProfile {
+            cluster_id: "cluster".to_owned(),
+            node_id: NODES[index].to_owned(),
+            role: if index < 2 {
+                Role::Manager
+            } else {
+                Role::Worker
+            },
+            expiry: CertificateExpiry::DEFAULT,
+        };
+        let csr = NodeKey::generate().unwrap().csr_pem().unwrap();
+        let (csr, serial) = (
+            Csr::parse(csr.as_bytes()).unwrap(),
+            Serial::from_bytes(&[1]).unwrap(),
+        );
+        let cluster = self.cluster();
+        let cross = cluster
+            .rotation()
+            .map_or(&[][..], |it| &it.cross_signed_ca_cert);
+        let leaf = ca.issue(&profile, &csr, serial, NOW).unwrap();
+        leaf.pem + ca.issuer_chain_pem() + str::from_utf8(cross).unwrap()
+    }
+
+    fn renew(&mut self, index: usize) {
+        let ca = &self.ca_of(signing_certificate(&self.cluster())).1;
+        let (chain, issuer) = (self.issue(ca, index), ca.issuer_info().clone());
+        self.edit(index, |node| {
+            node.certificate = Some(objects::Certificate {
+                certificate: chain.clone().into(),
+                issuer: PublicKeyDigest::of_spki(&issuer.public_key_der)
+                    .as_bytes()
+                    .into(),
+                ..certificate(IssuanceState::Issued, 10 + index as u8)
+            });
+            let held = node
+                .description
+                .get_or_insert_default()
+                .tls_info
+                .get_or_insert_default();
+            held.cert_issuer_subject = issuer.subject_der;
+            held.cert_issuer_public_key = issuer.public_key_der;
+        });
+        self.hosts[index].chain = chain;
+    }
+
+    /// Sends a session message. A node takes only roots that its own certificate chains to.
+    fn deliver(&mut self, index: usize) {
+        let (cluster, host) = (self.cluster(), &self.hosts[index]);
+        let trust = TrustBundle::from_pem(&cluster.trusted_roots(), NOW).unwrap();
+        let chain = chain_from_pem(host.chain.as_bytes()).unwrap();
+        verify_chain(&chain, &trust, NOW, Purpose::Client).unwrap();
+        host.tls.swap_trust(Arc::new(trust));
+        // The worker stands for a stock engine, which has no issuer rules.
+        if index < 2 {
+            host.tls.set_issuer_rules(issuer_rules(&cluster));
+        }
+        self.edit(index, |node| {
+            let held: &mut NodeTlsInfo = node
+                .description
+                .as_mut()
+                .unwrap()
+                .tls_info
+                .as_mut()
+                .unwrap();
+            held.trust_root = cluster.trusted_roots();
+        });
+    }
+
+    fn accepts(&self, index: usize, chain: &str) -> bool {
+        let chain = chain_from_pem(chain.as_bytes()).unwrap();
+        self.hosts[index]
+            .tls
+            .verify_peer(&chain, Purpose::Server)
+            .is_ok()
+    }
+
+    /// Every node accepts every other, and the join tokens lead to a bundle that does too.
+    fn check(&self) {
+        let cluster = self.cluster();
+        let roots = cluster.trusted_roots();
+        let trust = TrustBundle::from_pem(&roots, NOW).unwrap();
+        for (from, host) in self.hosts.iter().enumerate() {
+            let chain = chain_from_pem(host.chain.as_bytes()).unwrap();
+            verify_chain(&chain, &trust, NOW, Purpose::Server).unwrap();
+            for to in (0..NODES.len()).filter(|to| *to != from) {
+                assert!(self.accepts(to, &host.chain), "{to} rejects {from}");
+            }
+        }
+        let tokens = cluster.root_ca.unwrap().join_tokens.unwrap();
+        let token = JoinToken::parse(&tokens.worker).unwrap();
+        assert_eq!(token.digest(), BundleDigest::of(&roots));
+    }
+
+    /// Takes one random step: a session message, a requested renewal, or the leader's next actions.
+    fn step(&mut self) {
+        let index = self.rng.next_u32() as usize % NODES.len();
+        match self.rng.next_u32() % 3 {
+            0 => self.deliver(index),
+            1 if self.is_asked(index) => {
+                self.deliver(index);
+                self.renew(index);
+                self.check();
+            }
+            _ => self.lead(),
+        }
+    }
+
+    fn is_asked(&self, index: usize) -> bool {
+        let record = self.state.node(NODES[index]).unwrap().certificate.as_ref();
+        record.unwrap().status.as_ref().unwrap().state() == IssuanceState::Rotate
+    }
+
+    fn lead(&mut self) {
+        let cluster = self.cluster();
+        let target = signing_issuer(&cluster, NOW).unwrap();
+        let plan = rotation::plan(&rotation_view(&self.state, &cluster, &target, 2, NOW));
+        for action in plan.actions {
+            match action {
+                Action::RequestRenewal(ids) => {
+                    for index in (0..NODES.len()).filter(|it| ids.iter().any(|id| id == NODES[*it]))
+                    {
+                        self.edit(index, |node| {
+                            let status = node.certificate.as_mut().unwrap().status.as_mut();
+                            status.unwrap().set_state(IssuanceState::Rotate);
+                        });
+                    }
+                }
+                Action::Finish => {
+                    return self
+                        .set_cluster(finish_rotation(&cluster, &SECRETS, timestamp(NOW)).unwrap());
+                }
+                other => panic!("{other:?}"),
+            }
+        }
+        if plan.progress.iter().all(|it| *it == Progress::Done)
+            && let Some(closed) = close_issuers(&cluster, Renewed::All, Some(NOW))
+        {
+            self.set_cluster(closed);
+        }
+    }
+
+    fn take_some_steps(&mut self) {
+        (0..self.rng.next_u32() % 30).for_each(|_| self.step());
+    }
+
+    /// Runs until one root is left. Then only the signing CA's certificates are accepted.
+    fn settle(&mut self) {
+        for steps in 0.. {
+            let cluster = self.cluster();
+            if cluster.rotation().is_none() && cluster.past_issuers.iter().all(|it| it.closed) {
+                break;
+            }
+            assert!(steps < 2000, "the rotation doesn't finish");
+            self.step();
+        }
+        (0..NODES.len()).for_each(|index| self.deliver(index));
+        self.check();
+        let cluster = self.cluster();
+        assert_eq!(cluster.trusted_roots(), SigningCa::current(&cluster).root);
+        let signer = self.ca_of(signing_certificate(&cluster)).1.issuer_info();
+        for (kind, ca) in self.cas.iter().filter(|(_, ca)| ca.issuer_info() != signer) {
+            assert!(
+                !self.accepts(0, &self.issue(ca, 1)),
+                "{kind:?} is still accepted"
+            );
+        }
+    }
+}
+
+fn request(compromised: bool) -> Request {
+    let options = RotationOptions {
+        compromised,
+        ..RotationOptions::default()
+    };
+    Request {
+        options,
+        ..Request::default()
+    }
+}
+
+fn expected_method(from: Kind, to: Kind) -> Method {
+    let is_root = !matches!(
+        to,
+        Kind::CompanyIntermediate | Kind::OtherIntermediate | Kind::DeepIntermediate
+    );
+    match from {
+        Kind::CompanyIntermediate if to == from => Method::SameRoot,
+        Kind::Generated | Kind::OwnRoot => Method::CrossSigned,
+        Kind::External if is_root && !is_external(to) => Method::CrossSigned,
+        _ => Method::Announced,
+    }
+}
+
+fn for_every_pair(test: impl Fn(&mut World, Kind, &Ca, bool)) {
+    let company = Ca::new("company", None);
+    let pairs = KINDS
+        .into_iter()
+        .flat_map(|from| KINDS.map(|to| (from, to)));
+    for (seed, (from, to)) in (0..).zip(pairs) {
+        for compromised in [false, true] {
+            println!("seed {seed}: {from:?} to {to:?}, compromised: {compromised}");
+            let mut world = World::new(from, create(from, "first", &company), seed);
+            test(&mut world, to, &company, compromised);
+        }
+    }
+}
+
+#[test]
+fn every_kind_of_ca_replaces_every_other_and_back_without_a_rejected_handshake() {
+    for_every_pair(|world, to, company, compromised| {
+        let from = world.cas[0].0;
+        for (from, to, name) in [(from, to, "second"), (to, from, "third")] {
+            let method = world.start(to, create(to, name, company), request(compromised));
+            assert_eq!(method, expected_method(from, to));
+            world.settle();
+            let signer = signing_issuer(&world.cluster(), NOW);
+            assert_eq!(
+                signer.as_ref(),
+                Some(world.cas.last().unwrap().1.issuer_info())
+            );
+        }
+    });
+}
+
+#[test]
+fn a_rotation_can_be_aborted_or_replaced_at_any_step() {
+    for_every_pair(|world, to, company, is_replaced| {
+        world.start(to, create(to, "second", company), request(false));
+        world.take_some_steps();
+        let mut cluster = world.cluster();
+        if is_replaced {
+            // A renewal that is under way doesn't wait for the next announcement.
+            while (0..NODES.len()).any(|index| world.is_asked(index)) {
+                world.step();
+            }
+            let kind = KINDS[world.rng.next_u32() as usize % KINDS.len()];
+            world.start(kind, create(kind, "third", company), request(false));
+        } else {
+            abort_rotation(&mut cluster, timestamp(NOW));
+            world.set_cluster(cluster);
+        }
+        world.settle();
+    });
+}
+
+#[test]
+fn an_intermediate_can_keep_its_key_under_another_root() {
+    for aborts in [false, true] {
+        let first = Ca::new("issuing", Some(&Ca::new("old", None)));
+        let again = Ca::with("issuing", Some(&Ca::new("new", None)), first.key(), |_| {});
+        let mut world = World::new(Kind::OtherIntermediate, first.authority(), 1);
+        world.start(Kind::OtherIntermediate, again.authority(), request(false));
+        if aborts {
+            (0..NODES.len()).for_each(|index| world.deliver(index));
+            world.renew(0);
+            let mut cluster = world.cluster();
+            abort_rotation(&mut cluster, timestamp(NOW));
+            world.set_cluster(cluster);
+        }
+        world.settle();
+    }
+}
+
+#[test]
+fn other_cas_under_the_root_of_an_aborted_rotation_are_rejected() {
+    let company = Ca::new("company", None);
+    for from in [Kind::Generated, Kind::PathLengthZero] {
+        let mut world = World::new(from, create(from, "first", &company), 1);
+        let kind = Kind::CompanyIntermediate;
+        world.start(kind, create(kind, "ours", &company), request(false));
+        world.deliver(0);
+        let stranger = world.issue(&create(kind, "theirs", &company), 1);
+        assert!(!world.accepts(0, &stranger));
+        let mut cluster = world.cluster();
+        abort_rotation(&mut cluster, timestamp(NOW));
+        world.set_cluster(cluster);
+        assert!(!world.accepts(0, &stranger));
+        world.settle();
+        assert!(!world.accepts(0, &stranger));
+    }
+}
+
+#[test]
+fn an_offline_engine_needs_the_flag_and_is_awaited_only_if_it_left_after_the_start() {
+    let (company, kind) = (Ca::new("company", None), Kind::PathLengthZero);
+    let mut world = World::new(kind, create(kind, "first", &company), 1);
+    world.edit(2, |node| {
+        node.status.as_mut().unwrap().set_state(NodeState::Down)
+    });
+    let next = RootAuthority::generate(NOW).unwrap();
+    let change = world.plan(Kind::Generated, &next, request(false)).unwrap();
+    assert!(change.must_rejoin.len() == 1 && change.must_rejoin[0].starts_with("w1"));
+    assert!(
+        change
+            .outcome
+            .unwrap_err()
+            .to_string()
+            .contains("--leave-behind")
+    );
+
+    let mut asked = request(false);
+    let deadline = NOW + Duration::MINUTE;
+    asked.leaves_behind = true;
+    (asked.options.deadline, asked.options.laggards) =
+        (Some(timestamp(deadline)), Laggards::Quarantine);
+    let cluster = world
+        .plan(Kind::Generated, &next, asked)
+        .unwrap()
+        .outcome
+        .unwrap();
+    world.set_cluster(cluster.clone());
+    (0..2).for_each(|index| world.deliver(index));
+    for (since, windows) in [(NOW - Duration::SECOND, [2, 2]), (NOW, [0, 2])] {
+        world.edit(2, |node| node.state_since = Some(timestamp(since)));
+        let window = |now| rotation_view(&world.state, &cluster, next.issuer_info(), 2, now).window;
+        assert_eq!([NOW, deadline].map(window), windows);
+    }
+}
+
+#[test]
+fn a_new_intermediate_under_the_old_root_inherits_a_reported_leak() {
+    let (company, kind) = (Ca::new("company", None), Kind::CompanyIntermediate);
+    let mut world = World::new(kind, create(kind, "leaked", &company), 1);
+    let leaked = keys_in(&world.cluster().signing_way)[0];
+    world.start(
+        Kind::Generated,
+        create(Kind::Generated, "", &company),
+        request(true),
+    );
+    world.start(kind, create(kind, "next", &company), request(false));
+    assert!(compromised_in_the_past(&world.cluster()).any(|it| it == leaked));
+}
+
+#[test]
+fn a_leaked_key_is_never_installed() {
+    let (root, kind) = (Ca::new("root", None), Kind::OwnRoot);
+    let is_rejected = |world: &World, ca: &Ca, compromised| {
+        let outcome = world
+            .plan(kind, &ca.authority(), request(compromised))
+            .unwrap()
+            .outcome;
+        outcome.is_err_and(|it| it.to_string().contains("marked as compromised"))
+    };
+    let mut world = World::new(kind, root.authority(), 1);
+    let (below, extended) = (
+        Ca::new("below", Some(&root)),
+        Ca::with("root", None, root.key(), |_| {}),
+    );
+    assert!(is_rejected(&world, &below, true) && is_rejected(&world, &extended, true));
+    assert!(!is_rejected(&world, &below, false) && !is_rejected(&world, &extended, false));
+    // A second target doesn't make the cluster forget the leak.
+    let mut urgent = request(true);
+    urgent.options.deadline = Some(timestamp(NOW + Duration::MINUTE));
+    world.start(kind, Ca::new("second", None).authority(), urgent);
+    world.start(kind, Ca::new("third", None).authority(), request(false));
+    assert!(world.cluster().rotation().unwrap().deadline.is_some());
+    world.settle();
+    assert!(is_rejected(&world, &root, false) && is_rejected(&world, &below, false));
+}
+
+#[test]
+fn a_ca_that_only_engines_reject_is_rejected_while_the_cluster_has_one() {
+    let mut world = World::new(Kind::Generated, RootAuthority::generate(NOW).unwrap(), 1);
+    let ca = Ca::with("clients", None, KeyPair::generate().unwrap(), |it| {
+        it.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+    });
+    let outcome = |world: &World| {
+        world
+            .plan(Kind::OwnRoot, &ca.authority(), request(false))
+            .unwrap()
+            .outcome
+    };
+    let error = outcome(&world).unwrap_err().to_string();
+    assert!(
+        error.contains("w1") && error.contains("extended key usage"),
+        "{error}"
+    );
+    (0..NODES.len()).for_each(|index| world.edit(index, |node| node.description = None));
+    let installed = outcome(&world).unwrap();
+    assert!(warnings(SigningCa::of(&installed), NOW)[0].contains("stock Docker Engines"));
+}
+
+#[test]
+fn managers_below_level_17_never_get_an_announced_root_or_a_new_intermediate() {
+    let company = Ca::new("company", None);
+    for (from, to) in [
+        (Kind::PathLengthZero, Kind::Generated),
+        (Kind::Generated, Kind::CompanyIntermediate),
+    ] {
+        let mut world = World::new(from, create(from, "first", &company), 1);
+        let mut cluster = world.cluster();
+        cluster.feature_level = REVOCATION_LEVEL - 1;
+        world.set_cluster(cluster);
+        let outcome = world
+            .plan(to, &create(to, "second", &company), request(false))
+            .unwrap()
+            .outcome;
+        assert!(
+            outcome
+                .unwrap_err()
+                .to_string()
+                .contains("requires feature level 17")
+        );
+    }
+}
