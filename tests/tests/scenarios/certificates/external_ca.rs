@@ -356,33 +356,28 @@ fn the_root_rotates_to_an_external_ca_and_away_from_it() -> Result<()> {
             verifies(&directory.join("founding.pem"), chain)?;
         }
 
-        // 2. Rotating from one external CA directly to another isn't supported.
+        // 2. An external CA whose TLS certificate comes from another root is rejected.
         let other = scene.dir().join("other");
         root(&other, "/CN=other")?;
         let mut another = Cfssl::new(&other)?;
         another.also_serves(&fs::read_to_string(&brought)?)?;
         another.start()?;
-        let path = other.join("root.pem").display().to_string();
-        let both = format!("{external},cacert={}", brought.display());
         let option = another.option();
-        // The 20.10 and 26 CLIs overwrite `cacert` with the value of `--ca-cert`.
-        let newest = manager.docker.by(&scene.machine().docker()?.newest_cli()?);
-        let refused = newest.fails(&[
-            "swarm",
-            "ca",
-            "--rotate",
-            "--ca-cert",
-            &path,
-            "--external-ca",
-            &both,
-            "--external-ca",
-            &option,
-        ])?;
-        let text = "rotating from one external CA to a different external CA is not supported";
-        ensure!(refused.contains(text), "{refused}");
-        another.stop()?;
+        let refused = (manager.docker).fails(&["swarm", "update", "--external-ca", &option])?;
+        ensure!(refused.contains("wasn't issued by the root"), "{refused}");
 
-        // 3. Rotate back to an internal root. cfssl cross-signs it, and is then no longer used.
+        // 3. Rotate to that CA and its root, after the first one was shut down.
+        cfssl.stop()?;
+        let (mut cfssl, brought) = (another, other.join("root.pem"));
+        manager.cli.ok_line(&format!(
+            "ca rotate --compromised --cert {} --external-ca-url {}",
+            brought.display(),
+            option.trim_start_matches("protocol=cfssl,url=")
+        ))?;
+        ensure!(trusted()?.trim() == fs::read_to_string(&brought)?.trim());
+        are_ready(&manager, 3)?;
+
+        // 4. Rotate back to an internal root. cfssl cross-signs it, and is then no longer used.
         manager.docker.ok(&rotate)?;
         let own = scene.dir().join("own.pem");
         fs::write(&own, trusted()?)?;
@@ -399,7 +394,7 @@ fn the_root_rotates_to_an_external_ca_and_away_from_it() -> Result<()> {
 }
 
 /// Generates intermediate CAs under one root, each with a key and a certificate.
-fn intermediates(directory: &Path) -> Result<()> {
+pub(super) fn intermediates(directory: &Path) -> Result<()> {
     root(directory, "/CN=offline")?;
     fs::write(
         directory.join("ca.ext"),
@@ -509,10 +504,10 @@ fn an_intermediate_signs_and_others_below_its_root_make_no_members() -> Result<(
         stranger(scene, &manager, &directory, "ours", "theirs")?;
         are_ready(&manager, 3)?;
 
-        // The cluster can't cross-sign a new root, but another CA under the same root can take
+        // A routine rotation keeps the operator's PKI, and another CA under the same root can take
         // over.
         let refused = manager.docker.fails(&["swarm", "ca", "--rotate"])?;
-        ensure!(refused.contains("under the same root"), "{refused}");
+        ensure!(refused.contains("--generate"), "{refused}");
         let (next, key) = (directory.join("next-chain.pem"), directory.join("next.key"));
         let (next, key) = (next.display().to_string(), key.display().to_string());
         let before = fs::read(&chains[2])?;

@@ -1,5 +1,6 @@
 //! Joining, certificates, join tokens, and the root CA.
 
+mod any_ca;
 mod chains;
 mod external_ca;
 mod hsm;
@@ -12,3 +13,4 @@ mod rejoins;
 mod revocation;
 mod rotation;
 mod tokens;
+mod verdicts;

@@ -19,6 +19,7 @@ const NOT_SIMULATED: &[Code] = &[
     Code::IngressNetworkFull,
     Code::NetworkKeysWaiting,
     Code::TakeoverUnfinished,
+    Code::NodeCaRejected,
     // These describe the real kernel and file system.
     Code::LowDiskSpace,
     Code::MemoryUnprotected,

@@ -1,6 +1,7 @@
 //! Tests that no absence, expiration, or role change strands a cluster.
 
 mod absence;
+mod announced;
 mod expired;
 mod lifetime;
 mod rejections;
