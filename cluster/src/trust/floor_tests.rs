@@ -102,12 +102,14 @@ fn revoke(state: &mut State, number: u8) {
     run(state, Op::RevokeCertificates(op)).unwrap();
 }
 
-fn start(state: &mut State, compromised: bool) {
+fn start(state: &mut State, compromised: bool, is_announced: bool) {
     let root = RootAuthority::generate(NOW).unwrap();
+    // Nothing here verifies the cross-signature.
+    let cross_signed = if is_announced { "" } else { root.cert_pem() };
     let new = NewRoot {
         cert_pem: root.cert_pem().to_owned(),
         key_pem: root.key_pem(),
-        cross_signed_pem: String::new(),
+        cross_signed_pem: cross_signed.to_owned(),
     };
     let options = RotationOptions {
         compromised,
@@ -204,6 +206,7 @@ enum Event {
     RevokeWorker,
     StartRotation {
         compromised: bool,
+        is_announced: bool,
     },
     FinishRotation,
 }
@@ -215,7 +218,9 @@ fn events() -> impl Strategy<Value = Vec<Event>> {
         1 => Just(Event::Visit),
         1 => Just(Event::Revoke),
         1 => Just(Event::RevokeWorker),
-        1 => any::<bool>().prop_map(|compromised| Event::StartRotation { compromised }),
+        1 => any::<(bool, bool)>().prop_map(|(compromised, is_announced)| {
+            Event::StartRotation { compromised, is_announced }
+        }),
         1 => Just(Event::FinishRotation),
     ];
     vec(event, 1..9)
@@ -243,9 +248,13 @@ fn happen(state: &mut State, managers: &mut Vec<u8>, number: u8, event: Event) -
             revoke(state, number);
             false
         }
-        Event::StartRotation { compromised } if !is_rotating => {
-            start(state, compromised);
-            compromised
+        Event::StartRotation {
+            compromised,
+            is_announced,
+        } if !is_rotating => {
+            start(state, compromised, is_announced);
+            // An announcement changes the trusted roots, which counts as a CA change.
+            compromised || is_announced
         }
         Event::FinishRotation if is_rotating => {
             let finish = |it: &_| finish_rotation(it, &TokenSecrets::default(), at(2)).unwrap();
@@ -530,7 +539,7 @@ fn a_certificate_that_would_be_rejected_is_not_listed_as_valid() {
         is_failed_join: false,
     };
     run(&mut state, Op::RemoveNode(op)).unwrap();
-    start(&mut state, false);
+    start(&mut state, false, false);
     assert_eq!(statuses(&state), [Valid, Valid, Revoked]);
     happen(&mut state, &mut Vec::new(), 0, Event::FinishRotation);
     // The other managers still recognize a manager by its key.
