@@ -272,10 +272,9 @@ fn a_dry_run_only_reads_and_says_what_would_happen() {
         let output = daemon.ok();
         assert!(output.out.contains("would "), "{name}: {}", output.out);
         let requests = &daemon.log.lock().requests;
-        assert!(
-            requests.iter().all(|it| it.starts_with("GET ")),
-            "{name}: {requests:?}"
-        );
+        // A plan only reads, but it needs a body for the new CA's certificates.
+        let is_read = |it: &String| it.starts_with("GET ") || it == "POST /waxseal/v1/ca/plan";
+        assert!(requests.iter().all(is_read), "{name}: {requests:?}");
         let backups = std::fs::read_dir(daemon.dir.path().join("backups")).unwrap();
         let backups: Vec<_> = backups.map(|it| it.unwrap().path()).collect();
         assert_eq!(backups, [daemon.dir.path().join(OLD_BACKUP)], "{name}");
