@@ -161,7 +161,8 @@ impl Cluster {
                 self.keyring.uses_peers() && managers < 3
             }
             // The operator doesn't create backups or replace certificates as the date advances.
-            Code::BackupOverdue => self.skipped_days > 1,
+            // A backup also looks older if the clock was behind when it was created.
+            Code::BackupOverdue => self.skipped_days + self.set_back_days > 1,
             Code::UserCertificateExpiring => self.skipped_days >= USER_WARNING_DAYS,
             // The operator never runs `swarm dismiss-recovery`.
             Code::CredentialsMayBeStale => self.has_recovered,
