@@ -65,6 +65,8 @@ struct State {
     /// The current members, once they are known.
     members: Option<Vec<RaftId>>,
     is_only_voter: bool,
+    /// True if [`LeaderLease::is_clock_checked`] has been true since this manager started.
+    was_clock_checked: bool,
     /// See [`LeaderLease::changed`].
     changed: Arc<Notify>,
 }
@@ -157,6 +159,7 @@ impl LeaderLease {
             former_log: None,
             members: None,
             is_only_voter: false,
+            was_clock_checked: false,
             changed: Arc::default(),
         })))
     }
@@ -370,6 +373,7 @@ impl LeaderLease {
             if state.is_only_voter {
                 return;
             }
+            state.was_clock_checked |= leading.ahead.len() >= WITNESSES;
             if leading.has_jumped(own, at) {
                 leading.jumped = true
             } else {
@@ -402,6 +406,11 @@ impl LeaderLease {
         let state = self.0.lock();
         let leading = state.leading.as_ref();
         !state.is_only_voter && leading.is_some_and(|leading| leading.ahead.len() >= WITNESSES)
+    }
+
+    /// Returns true if the clock has been checked at any time, even during an earlier term.
+    pub(crate) fn was_clock_checked(&self) -> bool {
+        self.0.lock().was_clock_checked
     }
 
     /// Returns whether this leader's clock agrees with the others, or `None` until a quorum has
