@@ -12,7 +12,10 @@ use futures::future::join_all;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
-use waxseal_cluster::{objects::SignedTrust, trust::history};
+use waxseal_cluster::{
+    objects::{NodeRole, SignedTrust},
+    trust::history,
+};
 use waxseal_wire::{
     Credentials, ManagerChannel,
     waxseal::{ClockReading, HistoryRequest, HistoryResponse},
@@ -41,6 +44,22 @@ impl RaftNode {
             .chain(newer)
             .filter(|(_, addr)| !addr.is_empty())
             .collect()
+    }
+
+    /// Returns true if this manager has no leader, and another manager has a newer state in which
+    /// this one is no longer a voter.
+    pub fn missed_its_demotion(&self) -> bool {
+        let id = &self.me.node_id;
+        let was_removed = self.members().iter().all(|it| it.node_id != *id);
+        let state = self.trust.state.read();
+        // After a restart, both states may be from before this node's promotion.
+        let was_manager = state
+            .node(id)
+            .is_some_and(|it| it.role() == NodeRole::Manager);
+        let newer = self.trust.newer(&state);
+        (was_manager || was_removed)
+            && !self.trust.has_leader()
+            && newer.is_some_and(|it| it.managers.iter().all(|it| it.voter_id != self.me.raft_id))
     }
 
     /// Returns the node ID and address of each manager that could help to elect a leader, but came
@@ -165,6 +184,9 @@ impl RaftNode {
     fn receive(&self, signed: Option<&SignedTrust>, clock: Option<&ClockReading>) {
         if let Some(signed) = signed {
             self.trust.learn(signed);
+            if let Some(newer) = self.trust.newer(&self.trust.state.read()) {
+                self.me.learn_incarnation(newer.incarnation);
+            }
         }
         if let Some(clock) = clock {
             self.trust.record_clock(clock);

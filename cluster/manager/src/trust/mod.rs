@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use waxseal_ca::{BACKDATE, LiveTls, ManagerKeys, NodeIdentity, PublicKeyDigest, Serial};
 use waxseal_cluster::{
     State, issuer_rules,
-    objects::{ManagerKey, SignedTrust, TrustSummary, TrustedManager},
+    objects::{ManagerKey, NodeRole, SignedTrust, TrustSummary, TrustedManager},
     serial_of,
     trust::{
         admission::{self, Admission, Call, Peer, admit},
@@ -185,10 +185,17 @@ impl Trust {
         let (state, summary) = (self.state.read(), verified.summary);
         let mut learned = self.learned.lock();
         let known = learned.summary.as_ref().map(|it| (it.number, it.version));
-        if state
-            .cluster()
-            .is_none_or(|it| it.incarnation != summary.incarnation)
-        {
+        // A new manager may have received only the part of the log from before a recovery.
+        let is_joining = self.tls.identity().is_some_and(|own| {
+            let record = state.node(&own.node_id);
+            record.is_none_or(|it| it.role() != NodeRole::Manager)
+                && summary.managers.iter().any(|it| it.node_id == own.node_id)
+        });
+        let is_same_swarm = state.cluster().is_some_and(|it| {
+            it.incarnation == summary.incarnation
+                || (is_joining && it.incarnation < summary.incarnation)
+        });
+        if !is_same_swarm {
             return;
         }
         if let Some(signer) = summary.signer.clone() {

@@ -18,6 +18,7 @@ use crate::Space;
 const NODE_ID_LENGTH: usize = 25;
 /// Precedes the text of another node's report.
 const REPORT: &str = " reports: ";
+pub(super) const LAST_RESORT: &str = "only if all remaining managers are permanently lost";
 const OVERDUE: &str = "a manager came back after the return window";
 
 #[derive(Clone, Copy)]
@@ -78,6 +79,8 @@ const ACTIONS: &[(&str, Action)] = &[
         "if the other managers are permanently lost",
         Action::Nothing,
     ),
+    (LAST_RESORT, Action::Nothing),
+    ("run waxseal status on a remaining manager", Action::Nothing),
     ("if the other managers' addresses changed", Action::Nothing),
     ("if the managers reject this node", Action::Nothing),
     ("to keep this host", Action::Nothing),

@@ -6,6 +6,7 @@ use anyhow::{Context, Result, ensure};
 use waxseal_api_types::{WarningCode, status::LocalRole};
 
 use super::{
+    advice::LAST_RESORT,
     changes::report,
     cluster::{Cluster, Condition, Member, Membership, Vote},
     say,
@@ -44,13 +45,15 @@ impl Cluster {
         self.end_commands();
         let mut survivors = Vec::new();
         self.wait_until(|cluster| {
-            let advises = |it: &Member| {
-                it.status
-                    .next
-                    .iter()
-                    .any(|step| step.contains("init --force-new-cluster"))
+            let advises = |it: &Member, text: &str| {
+                it.is_healthy() && it.status.next.iter().any(|step| step.contains(text))
             };
-            survivors = cluster.names(|it| it.is_healthy() && advises(it));
+            let remaining =
+                cluster.names(|it| it.is_healthy() && it.is_manager() && !advises(it, LAST_RESORT));
+            survivors = cluster.names(|it| {
+                advises(it, "init --force-new-cluster")
+                    && (remaining.is_empty() || !advises(it, LAST_RESORT))
+            });
             let has_state = cluster
                 .healthy()
                 .any(|it| it.status.role == Some(LocalRole::Manager));

@@ -457,6 +457,19 @@ fn next_steps(view: &View, problems: &Problems) -> Vec<String> {
              node"
                 .to_owned(),
         ],
+        _ if view
+            .manager()
+            .is_some_and(|it| it.raft.missed_its_demotion()) =>
+        {
+            vec![
+            "run waxseal status on a remaining manager, because this node was demoted and its data \
+             is outdated"
+                .to_owned(),
+            "only if all remaining managers are permanently lost, run waxseal swarm init \
+             --force-new-cluster on this node"
+                .to_owned(),
+        ]
+        }
         LocalNodeState::Pending | LocalNodeState::Active if problems.is_joining_voter => vec![
             "keep this node running, because it may already count toward the quorum; the join \
              finishes once this node and the other managers can reach each other"
