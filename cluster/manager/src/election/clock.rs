@@ -108,7 +108,7 @@ impl LeaderClock {
         let (last, started) = (*self.last_before.get()?, self.started);
         let gap = started.0.min(self.clock.now()) - last;
         let is_recent = started.1.elapsed() < FAR_AHEAD_WARNING_PERIOD;
-        (gap > FAR_AHEAD && is_recent && !self.lease.was_clock_checked()).then(|| {
+        (gap > FAR_AHEAD && is_recent && !self.lease.was_clock_confirmed()).then(|| {
             format!(
                 "this host's clock was {} days ahead of the last log entry when the manager \
                  started; correct the clock, unless the host was really offline for that long",

@@ -65,8 +65,8 @@ struct State {
     /// The current members, once they are known.
     members: Option<Vec<RaftId>>,
     is_only_voter: bool,
-    /// True if [`LeaderLease::is_clock_checked`] has been true since this manager started.
-    was_clock_checked: bool,
+    /// True if the other managers have agreed with this clock since this manager started.
+    was_clock_confirmed: bool,
     /// See [`LeaderLease::changed`].
     changed: Arc<Notify>,
 }
@@ -159,7 +159,7 @@ impl LeaderLease {
             former_log: None,
             members: None,
             is_only_voter: false,
-            was_clock_checked: false,
+            was_clock_confirmed: false,
             changed: Arc::default(),
         })))
     }
@@ -373,7 +373,8 @@ impl LeaderLease {
             if state.is_only_voter {
                 return;
             }
-            state.was_clock_checked |= leading.ahead.len() >= WITNESSES;
+            state.was_clock_confirmed |=
+                leading.ahead.len() >= WITNESSES && leading.agrees_with_median();
             if leading.has_jumped(own, at) {
                 leading.jumped = true
             } else {
@@ -408,9 +409,9 @@ impl LeaderLease {
         !state.is_only_voter && leading.is_some_and(|leading| leading.ahead.len() >= WITNESSES)
     }
 
-    /// Returns true if the clock has been checked at any time, even during an earlier term.
-    pub(crate) fn was_clock_checked(&self) -> bool {
-        self.0.lock().was_clock_checked
+    /// Returns true if the other managers have agreed with this clock, even in an earlier term.
+    pub(crate) fn was_clock_confirmed(&self) -> bool {
+        self.0.lock().was_clock_confirmed
     }
 
     /// Returns whether this leader's clock agrees with the others, or `None` until a quorum has
@@ -426,18 +427,7 @@ impl LeaderLease {
         if !quorum.is_reached(is_known) {
             return None;
         }
-        let mut ahead: Vec<_> = leading.ahead.values().copied().collect();
-        if state.is_only_voter || ahead.len() < WITNESSES {
-            return Some(true);
-        }
-        ahead.sort_unstable();
-        // With an even number of clocks, use the closer of the two middle values.
-        let middle = [ahead[(ahead.len() - 1) / 2], ahead[ahead.len() / 2]];
-        Some(
-            middle
-                .iter()
-                .any(|ahead| ahead.abs() <= MAX_CLOCK_DEVIATION),
-        )
+        Some(state.is_only_voter || leading.ahead.len() < WITNESSES || leading.agrees_with_median())
     }
 
     /// Returns true unless a member's clock is known to differ from this leader's.
@@ -565,6 +555,16 @@ impl LeaderLease {
 }
 
 impl ActiveLeader {
+    /// Returns true if this clock is close to the median of the others. With an even number of
+    /// clocks, either middle value counts.
+    fn agrees_with_median(&self) -> bool {
+        let mut ahead: Vec<_> = self.ahead.values().copied().collect();
+        ahead.sort_unstable();
+        let middle = [ahead.len().saturating_sub(1) / 2, ahead.len() / 2];
+        let mut middle = middle.into_iter().filter_map(|index| ahead.get(index));
+        middle.any(|ahead| ahead.abs() <= MAX_CLOCK_DEVIATION)
+    }
+
     fn has_jumped(&self, now: OffsetDateTime, at: Instant) -> bool {
         let keeps_pace = |(then, since): (OffsetDateTime, Instant)| {
             let passed = at.saturating_duration_since(since);
