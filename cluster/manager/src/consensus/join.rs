@@ -95,9 +95,8 @@ impl RaftNode {
             let Some(remote) = queue.pop_front() else {
                 break;
             };
-            // An interrupted attempt can leave a state that is too old to recognize the managers.
-            if !self.members().is_empty() {
-                self.exchange_history(&remote).await;
+            if cluster.remotes.contains(&remote) {
+                self.exchange_before_joining(&remote).await;
             }
             let channel = match self.peers.dial(&remote).await {
                 Ok(channel) => channel,

@@ -52,7 +52,7 @@ impl RaftNode {
         let id = &self.me.node_id;
         let was_removed = self.members().iter().all(|it| it.node_id != *id);
         let state = self.trust.state.read();
-        // After a restart, both states may be from before this node's promotion.
+        // After a restart, this manager's state and the summary may both predate its promotion.
         let was_manager = state
             .node(id)
             .is_some_and(|it| it.role() == NodeRole::Manager);
@@ -107,7 +107,25 @@ impl RaftNode {
 
     /// Updates whichever manager is behind: this one or the one at `addr`.
     pub(crate) async fn exchange_history(&self, addr: &str) {
-        if let Ok(Err(error)) = timeout(TIMEOUT, self.try_exchange(addr)).await {
+        self.exchange(addr, false).await;
+    }
+
+    /// Prepares to resume an interrupted join, which can leave a state that is too old to recognize
+    /// the manager at `addr`. That state can even be from before `--force-new-cluster`.
+    pub(crate) async fn exchange_before_joining(&self, addr: &str) {
+        let members = self.members();
+        let is_voter = (members.iter()).any(|it| it.raft_id == self.me.raft_id && it.voter);
+        if members.is_empty() || is_voter {
+            return;
+        }
+        self.exchange(addr, true).await;
+        if let Some(newer) = self.trust.newer(&self.trust.state.read()) {
+            self.me.learn_incarnation(newer.incarnation);
+        }
+    }
+
+    async fn exchange(&self, addr: &str, is_joining: bool) {
+        if let Ok(Err(error)) = timeout(TIMEOUT, self.try_exchange(addr, is_joining)).await {
             tracing::trace!(%addr, %error, "could not exchange the trust history");
         }
     }
@@ -123,7 +141,7 @@ impl RaftNode {
                 "this manager belongs to a different cluster",
             ));
         }
-        self.receive(request.offer.as_ref(), request.clock.as_ref());
+        self.receive(request.offer.as_ref(), request.clock.as_ref(), false);
         let held = history::find_link(&self.trust.state.read(), &request.key);
         let (number, version) = position(&self.trust.state.read());
         Ok(HistoryResponse {
@@ -160,7 +178,11 @@ impl RaftNode {
         }
     }
 
-    async fn try_exchange(&self, addr: &str) -> Result<(), Box<dyn Error + Send + Sync>> {
+    async fn try_exchange(
+        &self,
+        addr: &str,
+        is_joining: bool,
+    ) -> Result<(), Box<dyn Error + Send + Sync>> {
         let mut peer = ManagerChannel::dial(addr, Credentials::FetchRoot)
             .await?
             .root_path();
@@ -172,7 +194,7 @@ impl RaftNode {
             offer: None,
         };
         let response = peer.history(request.clone()).await?.into_inner();
-        self.receive(response.trust.as_ref(), response.clock.as_ref());
+        self.receive(response.trust.as_ref(), response.clock.as_ref(), is_joining);
         if (response.number, response.version) < position(&self.trust.state.read()) {
             request.key.clear();
             request.offer = self.sign_history(response.number);
@@ -181,12 +203,14 @@ impl RaftNode {
         Ok(())
     }
 
-    fn receive(&self, signed: Option<&SignedTrust>, clock: Option<&ClockReading>) {
+    fn receive(
+        &self,
+        signed: Option<&SignedTrust>,
+        clock: Option<&ClockReading>,
+        is_joining: bool,
+    ) {
         if let Some(signed) = signed {
-            self.trust.learn(signed);
-            if let Some(newer) = self.trust.newer(&self.trust.state.read()) {
-                self.me.learn_incarnation(newer.incarnation);
-            }
+            self.trust.learn(signed, is_joining);
         }
         if let Some(clock) = clock {
             self.trust.record_clock(clock);

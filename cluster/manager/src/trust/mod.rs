@@ -172,8 +172,9 @@ impl Trust {
     }
 
     /// Verifies another manager's summary, and keeps it if it's the newest so far. A manager that
-    /// has a leader learns everything from the log instead.
-    fn learn(&self, signed: &SignedTrust) {
+    /// has a leader learns everything from the log instead. Only a manager that `is_joining` accepts
+    /// a summary from after a recovery that its state lacks.
+    fn learn(&self, signed: &SignedTrust, is_joining: bool) {
         if self.has_leader() {
             return;
         }
@@ -185,15 +186,15 @@ impl Trust {
         let (state, summary) = (self.state.read(), verified.summary);
         let mut learned = self.learned.lock();
         let known = learned.summary.as_ref().map(|it| (it.number, it.version));
-        // A new manager may have received only the part of the log from before a recovery.
-        let is_joining = self.tls.identity().is_some_and(|own| {
+        // If the recovered cluster has this node's promotion, it has every earlier entry too.
+        let is_promoted_later = self.tls.identity().is_some_and(|own| {
             let record = state.node(&own.node_id);
             record.is_none_or(|it| it.role() != NodeRole::Manager)
                 && summary.managers.iter().any(|it| it.node_id == own.node_id)
         });
         let is_same_swarm = state.cluster().is_some_and(|it| {
             it.incarnation == summary.incarnation
-                || (is_joining && it.incarnation < summary.incarnation)
+                || (is_joining && is_promoted_later && it.incarnation < summary.incarnation)
         });
         if !is_same_swarm {
             return;
