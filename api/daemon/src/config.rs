@@ -118,6 +118,9 @@ impl DaemonConfig {
                     RegistryError::Failed(text) | RegistryError::TooManyRequests(text) => {
                         ImageError::Temporary(text)
                     }
+                    RegistryError::RetryAfter(error, delay) => {
+                        ImageError::RetryAfter(error.to_string(), delay)
+                    }
                     error => ImageError::Permanent(error.to_string()),
                 })
             })

@@ -37,8 +37,8 @@ struct Check {
     retries: i64,
 }
 
-/// Returns the health check of each image variant that matches a platform. Nodes don't report their
-/// CPU variant, so a node could run any of these image variants.
+/// Returns the health check of each image variant that suits a platform best. Nodes don't report
+/// their CPU variant, such as `v7`, so a node could run any of these image variants.
 pub(crate) async fn read(
     session: &Session<'_>,
     repository: &str,
@@ -46,11 +46,6 @@ pub(crate) async fn read(
     wanted: &ServiceImage,
 ) -> Result<Vec<HealthConfig>, RegistryError> {
     let failed = |why: &str| RegistryError::Failed(format!("{repository}:{reference} {why}"));
-    let matches = |it: &Platform| {
-        (it.os.is_empty() || it.os.eq_ignore_ascii_case(&wanted.os))
-            && (it.architecture.is_empty()
-                || family(&it.architecture) == family(&wanted.architecture))
-    };
     // An index can list other indexes.
     let (mut references, mut configs) = (vec![reference.to_owned()], Vec::new());
     let mut fetched = 0;
@@ -63,10 +58,10 @@ pub(crate) async fn read(
         };
         configs.extend(parsed.config);
         let platforms = parsed.description.platforms.iter().flatten();
-        for (_, digest) in platforms
-            .zip(parsed.manifests)
-            .filter(|(it, _)| matches(it))
-        {
+        let ranks: Vec<_> = platforms.map(|it| rank(it, wanted)).collect();
+        let best = ranks.iter().flatten().min();
+        let entries = ranks.iter().zip(parsed.manifests);
+        for (_, digest) in entries.filter(|(it, _)| it.is_some() && it.as_ref() == best) {
             references.push(digest.ok_or_else(|| failed("has an invalid index"))?);
         }
         if references.len() > MAX_MANIFESTS {
@@ -88,13 +83,30 @@ pub(crate) async fn read(
     Ok(checks)
 }
 
-/// Groups architectures whose images an engine may run on the same kernel. Accepts the names that
-/// kernels use and the names that images use.
-fn family(architecture: &str) -> &str {
+/// Ranks an index entry as an engine does, or returns `None` if the node can't run it. The node's
+/// own architecture comes first, then its 32-bit predecessor (`Only` in containerd's `platforms`
+/// package), and then an entry that doesn't name an architecture.
+fn rank(entry: &Platform, node: &ServiceImage) -> Option<u8> {
+    let rank = match (
+        normalize(&node.architecture),
+        normalize(&entry.architecture),
+    ) {
+        (_, "") => 2,
+        ("amd64", "386") | ("arm64", "arm") => 1,
+        (own, offered) if own.eq_ignore_ascii_case(offered) => 0,
+        _ => return None,
+    };
+    (entry.os.is_empty() || entry.os.eq_ignore_ascii_case(&node.os)).then_some(rank)
+}
+
+/// Converts a kernel's name for an architecture to the name that images use.
+fn normalize(architecture: &str) -> &str {
     match architecture {
-        "amd64" | "x86_64" | "x86-64" | "386" | "i386" | "i686" => "x86",
+        "x86_64" | "x86-64" => "amd64",
+        "i386" | "i686" => "386",
+        "aarch64" | "arm64" => "arm64",
         "loongarch64" => "loong64",
-        name if name.starts_with("arm") || name == "aarch64" => "arm",
+        name if name.starts_with("arm") => "arm",
         name => name,
     }
 }

@@ -16,6 +16,7 @@ const MANIFEST: &str = "application/vnd.docker.distribution.manifest.v2+json";
 const MANIFEST_LIST: &str = "application/vnd.docker.distribution.manifest.list.v2+json";
 const OCI_MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 const OCI_INDEX: &str = "application/vnd.oci.image.index.v1+json";
+const MEDIA_TYPES: [&str; 4] = [MANIFEST, MANIFEST_LIST, OCI_MANIFEST, OCI_INDEX];
 /// The size limit that the Distribution specification recommends for registries.
 const MAX_MANIFEST_BYTES: usize = 4 << 20;
 /// Maximum size of an image config, which is typically a few KiB. If a config is larger, its
@@ -42,8 +43,9 @@ struct Config {
 }
 
 #[derive(Default, Deserialize)]
-#[serde(default)]
+#[serde(default, rename_all = "camelCase")]
 struct Entry {
+    media_type: String,
     digest: String,
     platform: Platform,
 }
@@ -106,7 +108,7 @@ pub(crate) async fn fetch(
     repository: &str,
     reference: &str,
 ) -> Result<Parsed, RegistryError> {
-    let accept = [MANIFEST, MANIFEST_LIST, OCI_MANIFEST, OCI_INDEX].join(", ");
+    let accept = MEDIA_TYPES.join(", ");
     let path = format!("/v2/{repository}/manifests/{reference}");
     let (served_as, content) = session.get(&path, &accept, MAX_MANIFEST_BYTES).await?;
     parse(&content, served_as, repository, reference)
@@ -146,7 +148,7 @@ pub(crate) fn parse(
     } else {
         manifest.media_type.clone()
     };
-    if ![MANIFEST, MANIFEST_LIST, OCI_MANIFEST, OCI_INDEX].contains(&media_type.as_str()) {
+    if !MEDIA_TYPES.contains(&media_type.as_str()) {
         let shown: String = media_type
             .chars()
             .filter(|c| !c.is_control())
@@ -161,6 +163,8 @@ pub(crate) fn parse(
     let is_digest = |digest: &String| ImageReference::parse(&format!("a@{digest}")).is_some();
     let entries = manifest.manifests.into_iter();
     let (platforms, manifests): (Vec<_>, _) = entries
+        // The OCI image specification requires clients to tolerate entries of unknown types.
+        .filter(|entry| entry.media_type.is_empty() || MEDIA_TYPES.contains(&&*entry.media_type))
         .map(|entry| (entry.platform, Some(entry.digest).filter(is_digest)))
         .unzip();
     let config = manifest.config.map(|config| config.digest);

@@ -1,12 +1,15 @@
 //! Sends a request and follows its redirects. This is the only place where credentials are added to
 //! a request, and they only go to the origin (scheme, host, and port) that they're meant for.
 
+use std::time::Duration;
+
 use reqwest::{
     Client, RequestBuilder, Response, StatusCode, Url,
-    header::{ACCEPT, CONTENT_TYPE, LOCATION},
+    header::{ACCEPT, CONTENT_TYPE, DATE, HeaderMap, LOCATION, RETRY_AFTER},
 };
 use tokio::time::Instant;
 use waxseal_api::RegistryError;
+use waxseal_ca::{Clock as _, SystemClock};
 
 use crate::{
     endpoint::{Endpoint, REGISTRY_TIMEOUT},
@@ -112,8 +115,25 @@ impl Request<'_> {
 
 pub(crate) async fn refused(response: Response) -> RegistryError {
     let status = response.status();
+    let delay = retry_after(response.headers());
     let content = body(response, MAX_ERROR_BYTES).await.unwrap_or_default();
-    error_text::from_status_and_body(status, &content)
+    let error = error_text::from_status_and_body(status, &content);
+    match delay.filter(|_| status == StatusCode::TOO_MANY_REQUESTS || status.is_server_error()) {
+        Some(delay) => RegistryError::RetryAfter(error.into(), delay),
+        None => error,
+    }
+}
+
+/// Parses `Retry-After` (RFC 9110, section 10.2.3). A date is compared with the response's own
+/// date, if it has one, because the registry's clock may differ from this host's.
+fn retry_after(headers: &HeaderMap) -> Option<Duration> {
+    let text = |name| headers.get(name)?.to_str().ok();
+    let date = |name| httpdate::parse_http_date(text(name)?).ok();
+    if let Ok(seconds) = text(RETRY_AFTER)?.parse() {
+        return Some(Duration::from_secs(seconds));
+    }
+    let now = date(DATE).unwrap_or_else(|| SystemClock.now().into());
+    date(RETRY_AFTER)?.duration_since(now).ok()
 }
 
 /// Reads a response body, failing if it exceeds `limit` bytes.

@@ -1,6 +1,6 @@
 //! Lookups and logins against mock registries on the loopback interface.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use tokio::{
@@ -248,8 +248,7 @@ async fn a_confined_lookup_reaches_only_granted_local_addresses() {
         for address in front.iter().chain([target]) {
             let mut granted = front.to_vec();
             let image = ServiceImage {
-                stack: None,
-                service_id: String::new(),
+                confining_stack: None,
                 image: format!("{address}/a:1"),
                 os: "linux".into(),
                 architecture: "amd64".into(),
@@ -303,8 +302,7 @@ async fn check_times(
     architecture: &str,
 ) -> Result<Vec<i64>, String> {
     let image = ServiceImage {
-        stack: None,
-        service_id: String::new(),
+        confining_stack: None,
         image: format!("{}/a:1", registry(answers).await),
         os: "linux".into(),
         architecture: architecture.into(),
@@ -355,6 +353,7 @@ async fn an_unreadable_image_isnt_mistaken_for_one_without_a_health_check() {
 async fn health_checks_are_read_for_the_platform_of_the_node() {
     let none = r#"{"config":{"Healthcheck":null}}"#;
     let variants = [
+        ("386", SLOW),
         ("amd64", FAST),
         ("arm", SLOW),
         ("arm", FAST),
@@ -363,11 +362,71 @@ async fn health_checks_are_read_for_the_platform_of_the_node() {
     ];
     for (architecture, times) in [
         ("x86_64", vec![9]),
-        ("armv7l", vec![607, 9, 0]),
-        ("aarch64", vec![607, 9, 0]),
+        ("i686", vec![607]),
+        ("armv7l", vec![607, 9]),
+        ("aarch64", vec![0]),
     ] {
         assert_eq!(check_times(image(&variants), architecture).await, Ok(times));
     }
+}
+
+#[tokio::test]
+async fn another_architecture_is_read_only_if_the_image_lacks_the_nodes_own() {
+    for (node, variants, time) in [
+        ("x86_64", [("", FAST), ("386", SLOW)], 607),
+        ("aarch64", [("", FAST), ("arm", SLOW)], 607),
+        ("i686", [("", FAST), ("amd64", SLOW)], 9),
+        ("armv7l", [("", FAST), ("arm64", SLOW)], 9),
+        ("s390x", [("", FAST), ("s390x", SLOW)], 607),
+    ] {
+        assert_eq!(check_times(image(&variants), node).await, Ok(vec![time]));
+    }
+}
+
+#[tokio::test]
+async fn an_index_entry_of_an_unknown_type_is_ignored() {
+    let mut answers = image(&[("386", FAST)]);
+    let (_, index) = answers[2].1.split_once("\r\n\r\n").unwrap();
+    let entries = r#"[{"mediaType":"application/xml"},{"mediaType":"application/vnd.example",
+        "digest":"new:1","platform":{"os":"linux","architecture":"amd64"}},
+        {"mediaType":"application/vnd.oci.image.manifest.v1+json","#;
+    let kind = "Content-Type: application/vnd.oci.image.index.v1+json\r\n";
+    answers[2].1 = answer("200 OK", kind, &index.replace("[{", entries));
+    assert_eq!(check_times(answers.clone(), "x86_64").await, Ok(vec![9]));
+    let (image, anonymous) = (registry(answers).await + "/a:1", Default::default());
+    let found = Registries::default()
+        .describe(&image, &anonymous, &Any)
+        .await;
+    assert_eq!(found.unwrap().platforms.unwrap().len(), 1);
+}
+
+#[tokio::test]
+async fn retry_after_is_a_number_of_seconds_or_a_date() {
+    let delay = async |status: &str, headers: String| {
+        let address = registry(vec![("/v2/", answer(status, &headers, ""))]).await;
+        match describe(&address, "{}").await.unwrap_err() {
+            RegistryError::RetryAfter(_, delay) => Some(delay),
+            _ => None,
+        }
+    };
+    for (status, value, seconds) in [
+        ("429 Slow", "120", Some(120)),
+        ("503 Busy", "0", Some(0)),
+        ("429 Slow", "18446744073709551615", Some(u64::MAX)),
+        ("429 Slow", "Sun, 06 Nov 1994 08:49:37 GMT", Some(37)),
+        ("429 Slow", "Sunday, 06-Nov-94 08:49:37 GMT", Some(37)),
+        ("503 Busy", "Sun Nov  6 08:49:37 1994", Some(37)),
+        ("429 Slow", "Sun, 06 Nov 1994 08:48:00 GMT", None),
+        ("429 Slow", "-1", None),
+        ("429 Slow", "soon", None),
+        ("404 Not Found", "120", None),
+    ] {
+        let headers = format!("Date: Sun, 06 Nov 1994 08:49:00 GMT\r\nRetry-After: {value}\r\n");
+        let expected = seconds.map(Duration::from_secs);
+        assert_eq!(delay(status, headers).await, expected, "{value}");
+    }
+    let without_date = "Retry-After: Fri, 31 Dec 9999 23:59:59 GMT\r\n".to_owned();
+    assert!(delay("429 Slow", without_date).await > Some(Duration::from_secs(1 << 32)));
 }
 
 #[tokio::test]
@@ -387,8 +446,8 @@ async fn an_index_can_list_another_index() {
 }
 
 #[tokio::test]
-async fn a_platform_that_was_not_copied_is_skipped() {
-    let mut answers = image(&[("386", SLOW), ("amd64", FAST)]);
+async fn a_variant_that_was_not_copied_is_skipped() {
+    let mut answers = image(&[("amd64", SLOW), ("amd64", FAST)]);
     let unknown = r#"{"errors":[{"code":"MANIFEST_UNKNOWN","message":"manifest unknown"}]}"#;
     answers[1].1 = answer("404 Not Found", "", unknown);
     assert_eq!(check_times(answers, "x86_64").await, Ok(vec![9]));

@@ -1,6 +1,8 @@
 //! Image registry operations that the API needs: resolving image names and checking credentials.
 //! The daemon provides them by implementing [`Registry`].
 
+use std::time::Duration;
+
 use async_trait::async_trait;
 use base64::{
     Engine as _, alphabet,
@@ -205,6 +207,9 @@ pub enum RegistryError {
     /// The registry is unreachable or sent an invalid response.
     #[error("{0}")]
     Failed(String),
+    /// The registry sent this error with a `Retry-After` header. The delay has no upper limit.
+    #[error("{0}")]
+    RetryAfter(Box<RegistryError>, Duration),
 }
 
 #[cfg(test)]

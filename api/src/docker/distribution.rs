@@ -249,6 +249,7 @@ fn registry_api_error(error: RegistryError) -> ApiError {
         RegistryError::Denied(_) => StatusCode::FORBIDDEN,
         RegistryError::TooManyRequests(_) => StatusCode::TOO_MANY_REQUESTS,
         RegistryError::Failed(_) => StatusCode::INTERNAL_SERVER_ERROR,
+        RegistryError::RetryAfter(error, _) => return registry_api_error(*error.clone()),
     };
     ApiError::new(status, error.to_string())
 }

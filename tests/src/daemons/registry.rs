@@ -51,6 +51,7 @@ struct Shared {
     health_check: serde_json::Value,
     granted: BTreeMap<String, usize>,
     refused: usize,
+    daemon_pulls: usize,
 }
 
 impl Registry {
@@ -107,6 +108,18 @@ impl Registry {
         self.with(|shared| shared.granted.get(tag).copied().unwrap_or(0))
     }
 
+    /// Returns how many manifests Waxseal daemons requested. Docker Hub counts each as a pull.
+    #[must_use]
+    pub fn daemon_pulls(&self) -> usize {
+        self.with(|shared| shared.daemon_pulls)
+    }
+
+    /// Returns the digest of the image that was pushed last.
+    #[must_use]
+    pub fn digest(&self) -> String {
+        self.with(|shared| shared.manifest.clone())
+    }
+
     /// Returns the number of requests with a wrong or missing password.
     #[must_use]
     pub fn refused(&self) -> usize {
@@ -153,6 +166,9 @@ impl Registry {
             head.read_line(&mut header)?;
             if header.trim().is_empty() {
                 break;
+            }
+            if header.starts_with("user-agent: waxseal/") && path.contains("/manifests/") {
+                self.with(|shared| shared.daemon_pulls += 1);
             }
             if let Some((name, value)) = header.split_once(':')
                 && name.eq_ignore_ascii_case("authorization")

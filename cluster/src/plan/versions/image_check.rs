@@ -35,13 +35,12 @@ use crate::{
 /// Maximum length of a stored error, which can contain URLs that the registry chose.
 const MAX_PROBLEM_BYTES: usize = 512;
 
-/// A service's image, as it runs on one platform.
+/// A service's image, as it runs on one platform. Services may share a lookup if this and their
+/// credentials are equal.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ServiceImage {
-    /// The service's stack, if it has one.
-    pub stack: Option<String>,
-    /// The service whose credentials are used. The result must not be reused for other services.
-    pub service_id: String,
+    /// The confined stack whose deployer chose the image. Other stacks never share its lookups.
+    pub confining_stack: Option<String>,
     /// The image reference.
     pub image: String,
     /// The node's operating system, such as `linux`.
@@ -57,6 +56,10 @@ pub struct ServiceImage {
 pub struct ImageLookup {
     /// The image to look up.
     pub image: ServiceImage,
+    /// The service's stack, if it has one.
+    pub stack: Option<String>,
+    /// The service whose credentials are used.
+    pub service_id: String,
     /// True if a rollout needs the result now.
     pub is_urgent: bool,
     /// True if an earlier lookup for this task failed.
@@ -69,7 +72,7 @@ impl ImageLookup {
     /// Returns the credentials for the lookup. Prefers the service's credentials to the task's,
     /// because the service's credentials are newer.
     pub fn credentials(&self, state: &State) -> Option<Zeroizing<String>> {
-        let service = state.service(&self.image.service_id)?;
+        let service = state.service(&self.service_id)?;
         let specs = [
             service.spec.as_ref().and_then(|it| it.task.as_deref()),
             state.task(&self.task_id)?.spec.as_deref(),
@@ -259,13 +262,14 @@ impl<'a> ServiceView<'a> {
         let scope = author.map_or(Scope::All, |it| Scope::Stacks([it.to_owned()].into()));
         ImageLookup {
             image: ServiceImage {
-                stack: owner.map(|it| &it.stack).or(label).cloned(),
-                service_id: self.service.id.clone(),
+                confining_stack: author.map(str::to_owned),
                 image: container.image.clone(),
                 os,
                 architecture,
                 local: self.state.local_registries(&scope),
             },
+            stack: owner.map(|it| &it.stack).or(label).cloned(),
+            service_id: self.service.id.clone(),
             task_id: task.id.clone(),
             declared: container.healthcheck.clone().unwrap_or_default(),
             is_urgent,

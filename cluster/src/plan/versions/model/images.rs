@@ -264,8 +264,11 @@ fn a_deployers_image_is_looked_up_with_its_stacks_grants() {
         let mut lookups = plan_versions(state, &|_| None, world.now)
             .lookups
             .into_iter();
-        let lookup = lookups.find(|it| it.image.service_id == "a");
-        lookup.unwrap().image.local
+        let lookup = lookups.find(|it| it.service_id == "a");
+        let image = lookup.unwrap().image;
+        let stack = (image.local != LocalRegistries::Any).then_some("shop");
+        assert_eq!(image.confining_stack.as_deref(), stack);
+        image.local
     };
     let state = &mut world.state;
     assert_eq!(local(state), LocalRegistries::Any);

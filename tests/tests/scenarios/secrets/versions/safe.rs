@@ -203,6 +203,42 @@ fn a_safe_rollout_on_a_stock_engine_reads_the_health_check_from_the_registry() -
 
 #[test]
 #[ignore = "needs root and Docker Engine; run tests/run"]
+fn services_with_the_same_digest_and_credentials_share_one_lookup() -> Result<()> {
+    scenario("versions-pulls", |scene| {
+        let manager = scene.waxseal("manager")?;
+        manager.init(&["--availability", "drain"])?;
+        let engine = Dockerd::start_pulling(scene, "engine")?;
+        engine.join(&manager.worker_token()?, &manager.remote())?;
+        let registry = Registry::start(scene.address(), scene.dir())?;
+        registry.set_password("right");
+        let docker = &manager.docker;
+        docker.ok_with_input(&["secret", "create", "key", "-"], b"good")?;
+        let (host, digest) = (&registry.host, registry.digest());
+        for (number, password) in ["wrong", "right", "right", "right"].iter().enumerate() {
+            let config = registry.client_config(&scene.dir().join("client"), password)?;
+            let detach = *password == "wrong";
+            docker.ok_line(&format!(
+                "--config {config} service create -q --detach={detach} --name app{number} \
+                 --secret key --network host --stop-signal KILL --restart-condition none \
+                 --update-monitor 1ms --no-resolve-image --with-registry-auth \
+                 {host}/private/bb:{number}@{digest}"
+            ))?;
+        }
+        docker.ok_line("service rm app0")?;
+        let said = manager.cli.run_with_input(&SAFE, b"good too")?;
+        ensure!(
+            said.code == 0 && !said.err().contains("can't read the image"),
+            "{said:?}"
+        );
+        // One request has the wrong password.
+        let pulls = registry.daemon_pulls();
+        ensure!(pulls == 2, "{pulls} pulls");
+        Ok(())
+    })
+}
+
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn only_the_current_spec_prevents_a_removal() -> Result<()> {
     scenario("versions-removal", |scene| {
         let mut node = scene.waxseal("node")?;
