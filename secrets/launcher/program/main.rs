@@ -1,4 +1,4 @@
-//! Sets environment variables from files, and executes a command: `launcher -- COMMAND...`.
+//! Sets environment variables from files, and executes a command: `launcher [--] COMMAND...`.
 //!
 //! `WAXSEAL_SECRET_ENV` has a comma-separated list of `NAME=PATH` items. If the list also has the
 //! item `init`, and the launcher is PID 1, the command runs in a child process. The command never
@@ -31,8 +31,18 @@ fn main(mut arguments: &mut [Text], environment: &[Text]) -> ! {
         signals_group |= flag == b"-g";
         arguments = &mut arguments[1..];
     }
-    if arguments.len() < 4 || arguments[1].bytes() != b"--" {
-        fail(LAUNCHER_FAILURE, &[b"usage: docker-init -- COMMAND..."]);
+    let is_option = |it: &Text| it.bytes().starts_with(b"-") && it.bytes() != b"--";
+    let has_unknown_option = arguments.get(1).is_some_and(is_option);
+    // As in tini, the first `--` is optional, and it may also follow the program's name.
+    if let Some(separator) = arguments.iter().position(|it| it.bytes() == b"--") {
+        (0..separator)
+            .rev()
+            .for_each(|at| arguments.swap(at, at + 1));
+        arguments = &mut arguments[1..];
+    }
+    if has_unknown_option || arguments.len() < 3 {
+        let usage = b"usage: docker-init [-g] [-s] [--] COMMAND...";
+        fail(LAUNCHER_FAILURE, &[usage]);
     }
     let list = find(environment, LAUNCHER_VARIABLE.as_bytes()).unwrap_or_default();
     let items = list.split(|byte| *byte == b',');
@@ -100,17 +110,17 @@ fn read_variable(name: &[u8], path: &[u8]) -> Text {
 
 /// Searches `PATH` for the command in `arguments`, and executes it.
 fn execute(arguments: &mut [Text], environment: &[Text], is_init: bool) -> ! {
-    let name = arguments[2].bytes();
+    let name = arguments[1].bytes();
     let search_path = find(environment, b"PATH").filter(|_| !name.contains(&b'/'));
     let mut reason = Errno::NO_ENTRY;
     for directory in search_path.unwrap_or_default().split(|byte| *byte == b':') {
         let separator: &[u8] = if directory.is_empty() { b"" } else { b"/" };
         let path = Text::join(&[directory, separator, name]);
-        let mut error = system::execute(path, &arguments[2..], environment);
+        let mut error = system::execute(path, &arguments[1..], environment);
         // Docker's own init runs a script that doesn't start with `#!` in the shell.
         if error == Errno::NO_EXEC && is_init {
-            (arguments[1], arguments[2]) = (Text::join(&[b"/bin/sh"]), path);
-            system::execute(arguments[1], &arguments[1..], environment);
+            (arguments[0], arguments[1]) = (Text::join(&[b"/bin/sh"]), path);
+            system::execute(arguments[0], arguments, environment);
         }
         if error == Errno::NOT_DIRECTORY {
             error = Errno::NO_ENTRY;

@@ -100,6 +100,44 @@ fn a_command_that_cannot_run_has_the_exit_code_of_a_shell() {
     assert_fails(&host.run(&[], &["script"]), 126, "exec format error");
 }
 
+/// Docker's `docker-init` is a static build of tini.
+#[test]
+#[ignore = "needs tini; run tests/run"]
+fn the_command_is_the_one_that_tini_runs() {
+    let host = Host::new();
+    for (line, expected) in [
+        ("echo a", Some("a\n")),
+        ("echo", Some("\n")),
+        ("-s -g echo a b", Some("a b\n")),
+        ("-g -- echo a -g -- b", Some("a -g -- b\n")),
+        ("echo -- -n a", Some("a")),
+        ("echo a -- b -- c", Some("a b -- c\n")),
+        ("echo a --", Some("a\n")),
+        ("", None),
+        ("-g", None),
+        ("-s --", None),
+        ("-x echo a", None),
+        ("-x -- echo a", None),
+        ("-- -- echo a", None),
+    ] {
+        for program in ["tini-static".into(), host.0.path().join("launcher")] {
+            let mut command = Command::new(&program);
+            let output = command.args(line.split_whitespace()).output().unwrap();
+            let printed = output.status.success().then_some(&output.stdout[..]);
+            assert_eq!(printed, expected.map(str::as_bytes), "{program:?} {line}");
+        }
+    }
+}
+
+/// With glibc, tini takes these options for its own, or rejects them. With musl, it doesn't.
+#[test]
+fn options_after_the_name_of_the_program_are_passed_to_it() {
+    let host = Host::new();
+    let mut command = Command::new(host.0.path().join("launcher"));
+    let output = command.args(["sh", "-c", "echo $0", "-g"]).output();
+    assert_eq!(output.unwrap().stdout, b"-g\n");
+}
+
 #[test]
 fn an_init_process_runs_a_plain_script_in_the_shell() {
     let host = Host::new();

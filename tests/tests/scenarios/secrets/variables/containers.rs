@@ -299,20 +299,13 @@ fn a_template_reads_the_version_of_a_config_that_its_task_has(swarm: &EngineSwar
 
 fn an_entrypoint_can_use_the_launcher_as_its_init_process(swarm: &EngineSwarm) -> Result<()> {
     let node = &swarm.managers.nodes[0];
-    let command = [
-        "bb:1",
-        "/sbin/docker-init",
-        "-s",
-        "-g",
-        "--",
-        "sh",
-        "-c",
-        INIT,
-    ];
-    create(&node.docker, "nested", "--secret pw", &command)?;
-    logs(node, "nested", "PW=one; parent 1; zombies 0")?;
-    prints(&node.docker, "service ls -f name=nested", "1/1")?;
-    node.docker.ok_line("service rm nested").map(drop)
+    for (name, options) in [("nested", &["-s", "-g", "--"][..]), ("bare", &[])] {
+        let command = [&["bb:1", "/sbin/docker-init"], options, &["sh", "-c", INIT]].concat();
+        create(&node.docker, name, "--secret pw", &command)?;
+        logs(node, name, "PW=one; parent 1; zombies 0")?;
+        prints(&node.docker, &format!("service ls -f name={name}"), "1/1")?;
+    }
+    node.docker.ok_line("service rm nested bare").map(drop)
 }
 
 fn an_init_process_reaps_and_forwards_signals(swarm: &EngineSwarm) -> Result<()> {
