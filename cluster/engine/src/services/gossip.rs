@@ -96,8 +96,10 @@ async fn exchange(
     if timeout_at(end, engine.peek(&mut [0])).await?? == 0 {
         return Err("the client sent nothing".into());
     }
-    loop {
-        if let Some(other) = connect_engine(other_engine_addresses(context).await?).await {
+    // A lone engine must not wait. It doesn't set up its ingress network until the exchange ends,
+    // and if it stops before then, it leaves that network's VXLAN interface behind.
+    while let Some(others) = other_engine_addresses(context).await? {
+        if let Some(other) = connect_engine(others).await {
             return Ok(introduce(engine, other).await?);
         }
         if Instant::now() + RETRY_INTERVAL > end {
@@ -105,23 +107,22 @@ async fn exchange(
         }
         sleep(RETRY_INTERVAL).await;
     }
+    Ok(())
 }
 
-/// Fetches the addresses of other engines from a manager.
-async fn other_engine_addresses(context: &GateContext) -> Result<Vec<IpAddr>, Status> {
+/// Fetches the addresses of other engines from a manager. Returns `None` if there are none.
+async fn other_engine_addresses(context: &GateContext) -> Result<Option<Vec<IpAddr>>, Status> {
     let manager = context.manager.borrow().clone();
     let Some(manager) = manager else {
-        return Ok(Vec::new());
+        return Ok(Some(Vec::new()));
     };
     let others = match manager.engines().others(OtherEnginesRequest {}).await {
         // Docker's managers don't offer this call, but each of them is an engine.
         Err(status) if status.code() == Code::Unimplemented => {
-            return Ok(context.cluster.borrow().managers.clone());
+            return Ok(Some(context.cluster.borrow().managers.clone()));
         }
-        others => others?,
+        others => others?.into_inner(),
     };
-    let addresses = others.into_inner().addresses.into_iter();
-    Ok(addresses
-        .filter_map(|address| address.parse().ok())
-        .collect())
+    let addresses = others.addresses.iter().filter_map(|it| it.parse().ok());
+    Ok((!others.is_alone).then(|| addresses.collect()))
 }

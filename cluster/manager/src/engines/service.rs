@@ -42,10 +42,12 @@ impl engines_server::Engines for Engines {
             let own = state.node(&identity.node_id)?;
             gossip::others(state, gossip::node_address(own)?)
         });
+        let is_alone = others.as_ref().is_some_and(Vec::is_empty);
         let addresses = others.unwrap_or_default().into_iter();
         let addresses = addresses.take(MAX_INTRODUCTIONS);
         Ok(Response::new(OtherEnginesResponse {
             addresses: addresses.map(|address| address.to_string()).collect(),
+            is_alone,
         }))
     }
 

@@ -1,10 +1,12 @@
 //! Tests hosts on which only one of the daemon and the engine has failed.
 
-use std::{fs, time::Duration};
+use std::{fs, process::Command, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use waxseal_tests::{EngineSwarm, GatedLayout, Waxseal, eventually, holds_for, node_id, scenario};
+use waxseal_tests::{
+    EngineSwarm, GatedLayout, Waxseal, eventually, holds_for, node_id, run, scenario,
+};
 
 use super::{SOON, WAIT, create, pids, say};
 
@@ -241,6 +243,27 @@ fn a_restarted_engine_gets_the_gossip_port_back_from_its_manager() -> Result<()>
             ensure!(listens("udp")?);
             Ok(())
         })
+    })
+}
+
+/// An engine that stops during its first gossip exchange doesn't remove its ingress network's VXLAN
+/// interface. The gate extends that exchange by 6 seconds if another engine may still be starting.
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
+fn a_lone_engine_does_not_wait_for_others() -> Result<()> {
+    scenario("gate-gossip-alone", |scene| {
+        let swarm = EngineSwarm::gated(scene, 1, 0, &[], &[])?;
+        let pid = swarm.managers.nodes[0].pid()?.to_string();
+        let exchange = "exec 3<>/dev/tcp/127.0.0.2/7946 && echo >&3 && echo sent && cat <&3";
+        let mut command = Command::new("nsenter");
+        command.args(["-t", &pid, "-n", "timeout", "5", "bash", "-c", exchange]);
+        let output = run(&mut command, SOON)?;
+        const TIMED_OUT: i32 = 124;
+        ensure!(
+            output.out().contains("sent") && output.code != TIMED_OUT,
+            "{output:?}"
+        );
+        Ok(())
     })
 }
 
