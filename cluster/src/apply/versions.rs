@@ -8,19 +8,20 @@ use super::effect::Effect;
 use crate::{
     Refusal, Wiped,
     objects::{
-        Annotations, ChangeVersions, OrderVersions, Secret, StoreRevision, SuppliedData,
+        Annotations, ChangeVersions, OrderVersions, Rejection, Secret, StoreRevision, SuppliedData,
         VersionChange, VersionHistory, VersionRecord, names::secret_name, references,
-        timestamps::later, version_change::Change as Wanted, version_record::Rollout,
+        rejection::Cause, timestamps::later, version_change::Change as Wanted,
+        version_record::Rollout,
     },
     state::{
         State,
         change::Change,
         feature_level::{VERSION_HISTORY_LEVEL, VERSIONS_LEVEL},
-        history::{FIRST_VERSION, ROLLED_BACK},
+        history::FIRST_VERSION,
         meta::{Stamp, check_version},
         versions::SealedData,
     },
-    versions::{Supplied, stack_of},
+    versions::{ROLLED_BACK, Supplied, stack_of},
 };
 
 /// A change to one object that has been validated and can no longer fail.
@@ -165,16 +166,20 @@ impl State {
         if change.safe {
             step.rollout = Rollout::Safe;
         }
+        let (problem, cause) = (
+            &change.problem,
+            change.rejection.filter(|_| self.records_evidence()),
+        );
         match change.change.ok_or(Refusal::missing("change"))? {
             Wanted::Data(data) => self.choose_data(&mut step, Wiped::new(data), author, stamp)?,
             Wanted::Supplied(supplied) => self.supply_data(&mut step, supplied, author, stamp)?,
             Wanted::Rollback(version) => {
-                self.roll_back_version(&mut step, version, &change.problem, stamp)?;
+                self.roll_back_version(&mut step, version, (problem, cause), stamp)?;
             }
-            Wanted::Pause(_) => step.history.set_problem(present, &change.problem),
+            Wanted::Pause(_) => step.history.reject(present, problem, cause),
             Wanted::Reject(version) => {
                 self.require_level(VERSION_HISTORY_LEVEL, "rejecting an earlier version")?;
-                step.history.set_problem(version, &change.problem);
+                step.history.reject(version, problem, cause);
             }
             Wanted::Retry(version) => {
                 self.require_level(VERSION_HISTORY_LEVEL, "retrying a deployed version")?;
@@ -343,7 +348,7 @@ impl State {
         &self,
         step: &mut Step,
         version: u64,
-        problem: &str,
+        (problem, cause): (&str, Option<Rejection>),
         stamp: &Stamp,
     ) -> Result<(), Refusal> {
         let Step { kind, history, .. } = step;
@@ -369,9 +374,12 @@ impl State {
             return Ok(());
         }
         if !is_recorded || !problem.is_empty() {
-            history.set_problem(present, problem);
+            history.reject(present, problem, cause);
         } else if (version == 0 || target < present) && !history.is_rejected(present) {
-            history.set_problem(present, ROLLED_BACK);
+            let cause = self
+                .records_evidence()
+                .then(|| Rejection::from_cause(Cause::RolledBack));
+            history.reject(present, ROLLED_BACK, cause);
         }
         self.make_current(history, target, stamp);
         if problem.is_empty() {

@@ -64,8 +64,7 @@ pub use task::{Place, attachments, build_task, is_current};
 pub use versions::{
     Contact, Contacts, DeliveryState, ImageLookup, ServiceImage, VersionPlan, check_version_labels,
     delivery_state, image_check_problem, is_replaced, monitored_failure, monitoring_left,
-    pending_rejection, plan_versions, rejecting_service, reported_update_status, restarting_tasks,
-    unverified_tasks,
+    pending_rejection, plan_versions, reported_update_status, restarting_tasks, unverified_tasks,
 };
 
 pub use crate::{

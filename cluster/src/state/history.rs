@@ -3,19 +3,27 @@
 use std::{cmp::Reverse, collections::BTreeSet};
 
 use prost_types::Timestamp;
+use time::OffsetDateTime;
 use waxseal_secrets::Kind;
 
 use crate::{
-    State,
-    objects::{VersionChange, VersionHistory, VersionRecord},
-    state::{feature_level::VERSION_HISTORY_LEVEL, meta::Stamp},
+    State, date_time,
+    objects::{
+        Rejection, VersionChange, VersionHistory, VersionRecord, rejection::Cause,
+        version_record::Rollout,
+    },
+    state::{
+        feature_level::{REVOCATION_LEVEL, VERSION_HISTORY_LEVEL},
+        meta::Stamp,
+    },
 };
 
 /// The version that an object is created with.
 pub(crate) const FIRST_VERSION: u64 = 1;
 
-/// The reason recorded for a version that an operator rolled back.
-pub(crate) const ROLLED_BACK: &str = "rolled back manually";
+/// How long a safe rollout can roll back, in addition to the monitoring period. After that, the
+/// previous value may have been revoked, so the service's own failure action applies.
+pub(crate) const ROLLBACK_WINDOW_SECS: i64 = 3600;
 
 /// How long a client may still be waiting for the result of its deploy.
 pub(crate) const DEPLOY_WAIT_SECS: i64 = 3600;
@@ -51,6 +59,15 @@ impl VersionRecord {
     pub(crate) fn began_at(&self) -> Option<&Timestamp> {
         self.accepted_at.as_ref().or(self.created_at.as_ref())
     }
+
+    pub(crate) fn began(&self) -> Option<OffsetDateTime> {
+        self.began_at().and_then(date_time)
+    }
+
+    /// Returns true if this version has a safe rollout.
+    pub fn is_safe(&self) -> bool {
+        self.rollout() != Rollout::Immediate
+    }
 }
 
 impl VersionHistory {
@@ -74,22 +91,20 @@ impl VersionHistory {
     }
 
     pub(crate) fn is_rejected(&self, number: u64) -> bool {
-        self.version(number)
-            .is_some_and(|kept| !kept.problem.is_empty())
+        self.version(number).is_some_and(VersionRecord::is_rejected)
     }
 
-    pub(crate) fn set_problem(&mut self, number: u64, problem: &str) {
+    pub(crate) fn reject(&mut self, number: u64, problem: &str, cause: Option<Rejection>) {
         if let Some(kept) = self.versions.iter_mut().find(|kept| kept.number == number) {
-            problem.clone_into(&mut kept.problem);
+            (kept.problem, kept.rejection) = (problem.to_owned(), cause);
         }
     }
 
     /// Clears a version's rejection, if it has one.
     pub(crate) fn accept(&mut self, number: u64, at: Option<Timestamp>) {
-        let rejected =
-            |kept: &&mut VersionRecord| kept.number == number && !kept.problem.is_empty();
+        let rejected = |kept: &&mut VersionRecord| kept.number == number && kept.is_rejected();
         if let Some(kept) = self.versions.iter_mut().find(rejected) {
-            (kept.problem, kept.accepted_at) = (String::new(), at);
+            (kept.problem, kept.rejection, kept.accepted_at) = (String::new(), None, at);
         }
     }
 
@@ -131,8 +146,10 @@ impl VersionHistory {
 
     /// Returns the requested version if an operator rolled it back.
     pub(crate) fn rolled_back_manually(&self) -> Option<&VersionRecord> {
-        self.version(self.requested())
-            .filter(|it| it.problem == ROLLED_BACK)
+        self.version(self.requested()).filter(|it| {
+            it.rejected_for()
+                .is_some_and(|it| it.cause() == Cause::RolledBack)
+        })
     }
 
     /// Records that the current version is being replaced, which makes it the next rollback target
@@ -184,7 +201,7 @@ impl VersionHistory {
     fn is_usable(&self, version: &VersionRecord) -> bool {
         // Before feature level 10, a manual rollback didn't mark the version that it replaced.
         let was_rolled_back = version.last_current == 0 && version.number > self.present;
-        version.problem.is_empty() && !was_rolled_back
+        !version.is_rejected() && !was_rolled_back
     }
 }
 
@@ -208,6 +225,11 @@ impl State {
             }],
             ..VersionHistory::default()
         })
+    }
+
+    /// Returns true if all managers record the rollout fields that feature level 17 added.
+    pub(crate) fn records_evidence(&self) -> bool {
+        self.feature_level() >= REVOCATION_LEVEL
     }
 
     /// Returns true if all managers record the fields that feature level 10 added. Below that

@@ -5,7 +5,7 @@
 //! | Fact | Recorded in | Written by |
 //! |---|---|---|
 //! | The current version, and the order of the previous ones | `VersionHistory` | `ChangeVersions` or a deploy |
-//! | Why a version was rejected | `VersionRecord.problem` | A task failure or a rollback |
+//! | Why a version was rejected | `VersionRecord.rejection` | A task failure or a rollback |
 //! | What a task was *ordered* to have | `TaskVersions.versions` | Task creation or `OrderVersions` |
 //! | What its node *confirmed* | `VersionReport` | The node |
 //! | Which changes the task *received* | `TaskVersions.received` | Task creation or a confirmation |
@@ -29,6 +29,7 @@ mod gap;
 mod node;
 mod orders;
 mod position;
+mod rejection;
 mod supplied;
 #[cfg(test)]
 mod tests;
@@ -46,5 +47,6 @@ pub use orders::{
     wanted_version,
 };
 pub(crate) use orders::{order_number, version_in};
+pub(crate) use rejection::ROLLED_BACK;
 pub(crate) use supplied::Supplied;
 pub use supplied::{STACK_LABEL, stack_of};

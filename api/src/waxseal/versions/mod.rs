@@ -14,9 +14,9 @@ use waxseal_cluster::{
     access::{Owned, Scope},
     objects::{
         ChangeVersions, Config, Meta, Secret, SetSecretRollout, Task, VersionChange, command::Op,
-        version_change::Change, version_record,
+        version_change::Change,
     },
-    plan::{monitored_failure, pending_rejection, rejecting_service, restarting_tasks},
+    plan::{monitored_failure, pending_rejection, restarting_tasks},
     shell_word,
 };
 use waxseal_secrets::Kind;
@@ -328,8 +328,10 @@ fn versions(
         .versions
         .iter_mut()
         .find(|kept| kept.number == history.present);
-    if let Some(current) = current.filter(|current| current.problem.is_empty()) {
-        current.problem = pending_rejection(state, kind, &id).unwrap_or_default();
+    if let Some(current) = current.filter(|current| !current.is_rejected())
+        && let Some((problem, cause)) = pending_rejection(state, (kind, &id))
+    {
+        (current.problem, current.rejection) = (problem, Some(cause));
     }
     let tasks = state.tasks_with(kind, &id);
     let mut tasks: Vec<_> = tasks
@@ -351,10 +353,10 @@ fn versions(
                 .iter()
                 .filter(|task| task.version == kept.number)
                 .count(),
-            safe: kept.rollout() != version_record::Rollout::Immediate,
+            safe: kept.is_safe(),
             invalidated: kept.number < history.valid_from,
-            problem: match rejecting_service(&kept.problem) {
-                Some(service) if !scope.owns(service) => {
+            problem: match kept.failed_task() {
+                Some(failed) if !scope.owns(&failed.service_name) => {
                     "a task outside your stacks failed with this version".to_owned()
                 }
                 _ => kept.problem,

@@ -5,7 +5,7 @@ use waxseal_secrets::{Kind, Mode, OnFailure};
 
 use super::{ServiceView, resumes_update};
 use crate::{
-    State, held_version, is_final,
+    State, held_version,
     objects::{
         NodeState, Service, Task, TaskState,
         nodes::node_state,
@@ -188,12 +188,8 @@ impl ServiceView<'_> {
     }
 
     pub(super) fn has_urgent_replacement(&self) -> bool {
-        let mut tasks = self.state.tasks_of_service(&self.service.id);
-        tasks.any(|it| {
-            is_wanted(it)
-                && !is_final(it)
-                && self.needs_urgent_replacement(it)
-                && self.method(it) == DeliveryState::Replaced
+        self.live_tasks().any(|it| {
+            self.needs_urgent_replacement(it) && self.method(it) == DeliveryState::Replaced
         })
     }
 
@@ -217,14 +213,12 @@ impl ServiceView<'_> {
 
     /// Returns true if a current version was rejected and the task doesn't have it yet.
     fn is_held_back(&self, task: &Task) -> bool {
-        objects_of(task).any(|(kind, id)| {
-            let history = self.state.history(kind, id);
-            history.is_some_and(|of| {
-                of.is_rejected(of.present)
-                    && held_version(task, id) != of.present
-                    && of
-                        .current()
-                        .is_some_and(|it| self.on_failure(of, it) != OnFailure::Continue)
+        objects_of(task).any(|object @ (kind, id)| {
+            let current = self.state.history(kind, id).and_then(|it| it.current());
+            current.is_some_and(|it| {
+                it.is_rejected()
+                    && held_version(task, id) != it.number
+                    && self.on_failure(object, it) != OnFailure::Continue
             })
         })
     }

@@ -8,18 +8,15 @@
 use std::collections::BTreeSet;
 
 use time::{Duration, OffsetDateTime};
-use waxseal_secrets::Kind;
 
 use super::{
-    DeliveryState, ServiceView, delivery_state,
-    failure::{last_received_change, rejecting_service},
+    Attempt, DeliveryState, Object, ServiceView, delivery_state, last_received_change,
     monitoring_left, objects_of_service,
 };
 use crate::{
     State, is_final,
     objects::{
-        Service, Task, TaskState, UpdateStatus, VersionHistory, VersionRecord,
-        tasks::{is_job, is_wanted},
+        Service, Task, TaskState, UpdateStatus, VersionHistory, tasks::is_job,
         update_status::State as UpdateState,
     },
     observed_state,
@@ -43,7 +40,7 @@ const DEPLOY_QUIET_TIME: Duration = Duration::seconds(2);
 const SERVICE_UPDATE_TIMEOUT: Duration = Duration::MINUTE;
 
 /// A secret or config, with its history.
-pub(super) type File<'a> = (Kind, &'a str, &'a VersionHistory);
+pub(super) type File<'a> = (Object<'a>, &'a VersionHistory);
 
 /// Returns when the rollout may start, if a deploy just changed one of the service's files.
 pub(crate) fn deploy_settles_at(
@@ -61,7 +58,9 @@ pub(crate) fn deploy_settles_at(
         // Ignore times far in the future, which come from an incorrect clock.
         let deployed_at = opt_date_time(history.reverted_at.or(created_at).as_ref())
             .filter(|at| *at < after(now, DEPLOY_QUIET_TIME))?;
-        let wait = if updated_at < Some(deployed_at) && is_in_stack(state, service, (kind, id)) {
+        let wait = if updated_at < Some(deployed_at)
+            && ServiceView::new(state, service).is_in_stack((kind, id))
+        {
             SERVICE_UPDATE_TIMEOUT
         } else {
             DEPLOY_QUIET_TIME
@@ -69,13 +68,6 @@ pub(crate) fn deploy_settles_at(
         Some(after(deployed_at, wait))
     });
     ends.max().filter(|until| *until > now)
-}
-
-/// Returns true if a service belongs to the stack that deploys a secret or config.
-pub(super) fn is_in_stack(state: &State, service: &Service, (kind, id): (Kind, &str)) -> bool {
-    let spec = service.spec.as_ref();
-    stack_of(spec.and_then(|it| it.annotations.as_ref()))
-        == stack_of(state.payload_annotations(kind, id))
 }
 
 /// Returns the status that clients see instead of the stored one, if the safe rollout of a deploy
@@ -125,20 +117,13 @@ pub fn unverified_tasks<'a>(
     now: OffsetDateTime,
 ) -> BTreeSet<&'a str> {
     let view = ServiceView::new(state, service);
-
-    let mut unverified = BTreeSet::new();
-    for file in view
+    let files = view
         .deployed_files()
-        .filter(|it| view.deploy_failure(*it).is_none())
-    {
-        let is_undecided = view.is_undecided(file, now);
-        let live = state
-            .tasks_of_service(&service.id)
-            .filter(|it| is_wanted(it) && !is_final(it));
-        let pending = live.filter(|it| is_undecided || view.is_unverified(it, file, now));
-        unverified.extend(pending.map(|it| it.id.as_str()));
-    }
-    unverified
+        .filter(|it| view.deploy_failure(*it).is_none());
+    files
+        .flat_map(|it| view.unverified_tasks(it, now))
+        .map(|it| it.id.as_str())
+        .collect()
 }
 
 pub(super) fn has_failed(history: &VersionHistory) -> bool {
@@ -147,16 +132,14 @@ pub(super) fn has_failed(history: &VersionHistory) -> bool {
 
 impl<'a> ServiceView<'a> {
     pub(super) fn files(&self) -> impl Iterator<Item = File<'a>> {
-        objects_of_service(self.service)
-            .filter_map(|(kind, id)| Some((kind, id, self.history_to_judge(kind, id)?)))
+        objects_of_service(self.service).filter_map(|it| Some((it, self.history_to_judge(it)?)))
     }
 
-    /// Returns views of the services whose specs have a secret or config.
-    pub(super) fn users(&self, kind: Kind, id: &str) -> Vec<ServiceView<'a>> {
-        let users: BTreeSet<_> = self.state.services_using(kind, id).collect();
-        let services = users.into_iter().filter_map(|it| self.state.service(it));
-        let users = services.filter(|it| objects_of_service(it).any(|it| it == (kind, id)));
-        users.map(|it| ServiceView::new(self.state, it)).collect()
+    /// Returns true if the service belongs to the stack that deploys a secret or config.
+    pub(super) fn is_in_stack(&self, (kind, id): Object<'_>) -> bool {
+        let spec = self.service.spec.as_ref();
+        stack_of(spec.and_then(|it| it.annotations.as_ref()))
+            == stack_of(self.state.payload_annotations(kind, id))
     }
 
     /// Returns the files that were just deployed with this service, but that only other stacks use.
@@ -168,14 +151,13 @@ impl<'a> ServiceView<'a> {
             .is_some_and(|(at, now)| now.seconds - at.seconds <= DEPLOY_WAIT_SECS);
         let is_safe = state.cluster().is_some_and(|it| it.safe_rollouts);
         let all = (is_recent && is_safe).then(|| state.versioned());
-        all.into_iter().flatten().filter_map(move |(kind, id)| {
-            let is_own = |service| is_in_stack(state, service, (kind, id));
-            let history = state
-                .history(kind, id)
-                .filter(|it| self.was_deployed_with(it) && is_own(self.service))?;
-            let users = self.users(kind, id);
-            (!users.is_empty() && !users.iter().any(|it| is_own(it.service)))
-                .then_some((kind, id, history))
+        all.into_iter().flatten().filter_map(move |object| {
+            let history = state.history(object.0, object.1);
+            let history =
+                history.filter(|it| self.was_deployed_with(it) && self.is_in_stack(object))?;
+            let users = || ServiceView::users(state, object).filter(|it| it.uses(object));
+            (users().next().is_some() && !users().any(|it| it.is_in_stack(object)))
+                .then_some((object, history))
         })
     }
 
@@ -185,7 +167,7 @@ impl<'a> ServiceView<'a> {
         history.deployed_in > self.service.previous_spec_changed
     }
 
-    pub(super) fn is_newer_than(&self, kind: Kind, id: &str) -> bool {
+    pub(super) fn is_newer_than(&self, (kind, id): Object<'_>) -> bool {
         self.service.spec_changed > version_of(self.state.payload_meta(kind, id))
     }
 
@@ -193,21 +175,19 @@ impl<'a> ServiceView<'a> {
     /// service has had another update, which has its own result.
     fn deployed_files(&self) -> impl Iterator<Item = File<'a>> {
         let files = self.files().chain(self.exported_files());
-        files.filter(move |(kind, id, history)| {
+        files.filter(move |&(object, history)| {
             let is_relevant = if has_failed(history) {
-                self.was_deployed_with(history) || !self.is_newer_than(*kind, id)
+                self.was_deployed_with(history) || !self.is_newer_than(object)
             } else {
                 !is_job(self.service)
             };
-            history.deployed_in != 0
-                && is_relevant
-                && is_in_stack(self.state, self.service, (*kind, id))
+            history.deployed_in != 0 && is_relevant && self.is_in_stack(object)
         })
     }
 
     /// Explains why a deployed file was rejected, unless it is about to be retried.
-    fn deploy_failure(&self, (kind, id, history): File<'_>) -> Option<String> {
-        if !has_failed(history) || self.is_retry_due((kind, id, history)) {
+    fn deploy_failure(&self, file @ ((kind, id), history): File<'_>) -> Option<String> {
+        if !has_failed(history) || self.is_retry_due(file) {
             return None;
         }
         let name = &self.state.payload_annotations(kind, id)?.name;
@@ -222,7 +202,8 @@ impl<'a> ServiceView<'a> {
             ));
         };
         // The caller may not be allowed to see other services' tasks.
-        let reason = if self.was_rejected_here(last) {
+        let failed = last.failed_task();
+        let reason = if failed.is_some_and(|it| it.service_name == service_name(self.service)) {
             &last.problem
         } else {
             "another service's task failed with it"
@@ -240,31 +221,28 @@ impl<'a> ServiceView<'a> {
         ))
     }
 
-    fn was_rejected_here(&self, version: &VersionRecord) -> bool {
-        rejecting_service(&version.problem) == Some(service_name(self.service))
-    }
-
     /// Explains why tasks can't get a deployed file until an operator acts.
     fn obstacle(&self, now: OffsetDateTime) -> Option<String> {
         // A retry is about to remove the obstacle.
         if self.deployed_files().any(|(.., it)| has_failed(it)) {
             return None;
         }
-        let (kind, id, _) = self.deployed_files().find(|&(kind, id, history)| {
-            let mut tasks = self.state.tasks_of_service(&self.service.id);
-            (self.was_deployed_with(history) || self.is_undecided((kind, id, history), now))
-                && tasks.any(|task| {
-                    !is_final(task)
-                        && objects_of(task).any(|it| it == (kind, id))
-                        && match delivery_state(self.state, task, kind, id) {
-                            DeliveryState::Paused | DeliveryState::Newer => true,
-                            DeliveryState::Unable => {
-                                !is_job(self.service) && self.has_current_spec(task)
+        let ((kind, id), _) = self
+            .deployed_files()
+            .find(|&file @ ((kind, id), history)| {
+                (self.was_deployed_with(history) || self.is_undecided(file, now))
+                    && self.tasks().any(|task| {
+                        !is_final(task)
+                            && objects_of(task).any(|it| it == (kind, id))
+                            && match delivery_state(self.state, task, kind, id) {
+                                DeliveryState::Paused | DeliveryState::Newer => true,
+                                DeliveryState::Unable => {
+                                    !is_job(self.service) && self.has_current_spec(task)
+                                }
+                                _ => false,
                             }
-                            _ => false,
-                        }
-                })
-        })?;
+                    })
+            })?;
         let name = &self.state.payload_annotations(kind, id)?.name;
         Some(format!(
             "some tasks can't get the new version of {kind} {name}; run `waxseal {kind} ps {name}` \
@@ -280,32 +258,33 @@ impl<'a> ServiceView<'a> {
     /// Returns true if a file is on trial, or if the leader is about to reject or retry it. An
     /// exported file is undecided for as long as another stack's task can still fail with it.
     fn is_undecided(&self, file: File<'_>, now: OffsetDateTime) -> bool {
-        let (kind, id, history) = file;
-        if !objects_of_service(self.service).any(|it| it == (kind, id)) {
-            let mut users = self.users(kind, id);
-            users.retain(|it| it.history_to_judge(kind, id).is_some() && !is_job(it.service));
-            return users.iter().any(|user| {
-                let tasks = self.state.tasks_of_service(&user.service.id);
-                let mut live = tasks.filter(|it| is_wanted(it) && !is_final(it));
-                user.is_undecided(file, now) || live.any(|it| user.is_unverified(it, file, now))
+        let (object, history) = file;
+        if !self.uses(object) {
+            return ServiceView::users(self.state, object).any(|user| {
+                user.uses(object)
+                    && user.history_to_judge(object).is_some()
+                    && !is_job(user.service)
+                    && (user.is_undecided(file, now)
+                        || !user.unverified_tasks(file, now).is_empty())
             });
         }
         has_failed(history)
             || history
                 .current()
-                .is_some_and(|it| self.is_on_trial(history, it))
-            || self
-                .blamed(|history, held| held == history.present)
-                .contains_key(id)
-            || !self.unjudged_exits((kind, id)).is_empty()
+                .is_some_and(|it| self.is_on_trial(object, it))
+            || self.blamed(Attempt::is_current).contains_key(object.1)
+            || !self.unjudged_exits(object).is_empty()
     }
 
-    fn is_unverified(
-        &self,
-        task: &Task,
-        (kind, id, history): File<'_>,
-        now: OffsetDateTime,
-    ) -> bool {
+    fn unverified_tasks(&self, file: File<'_>, now: OffsetDateTime) -> Vec<&'a Task> {
+        let is_undecided = self.is_undecided(file, now);
+        self.live_tasks()
+            .filter(|it| is_undecided || self.is_unverified(it, file, now))
+            .collect()
+    }
+
+    fn is_unverified(&self, task: &Task, file: File<'_>, now: OffsetDateTime) -> bool {
+        let ((kind, id), history) = file;
         if !objects_of(task).any(|it| it == (kind, id)) {
             return false;
         }

@@ -12,7 +12,7 @@ use time::{Duration, OffsetDateTime};
 use waxseal_secrets::Kind;
 use zeroize::Zeroizing;
 
-use super::{ServiceView, VersionPlan, failure::last_received_change, monitoring_left};
+use super::{ServiceView, VersionPlan, last_received_change, monitoring_left};
 use crate::{
     State,
     access::{LocalRegistries, Scope},
@@ -287,7 +287,7 @@ impl<'a> ServiceView<'a> {
                     let change = || last_received_change(self.state, task, id);
                     version.rollout() != Rollout::Immediate
                         && !self.overrides("monitor", version)
-                        && (self.is_on_trial(history, version)
+                        && (self.is_on_trial((kind, id), version)
                             || change().is_some_and(|it| it.previous != version.number))
                 })
         };

@@ -4,14 +4,17 @@
 //! whose files can't be updated in place are replaced by a service update ([`is_replaced`]).
 //! [`crate::versions`] describes the state that these decisions are based on.
 
+mod attempt;
 mod delivery_state;
 mod deploy;
+mod evidence;
 mod failure;
 mod image_check;
 #[cfg(test)]
 mod model;
 mod monitor;
 mod retry;
+mod succession;
 #[cfg(test)]
 mod tests;
 mod trial;
@@ -21,21 +24,22 @@ use std::collections::BTreeSet;
 use time::{Duration, OffsetDateTime};
 use waxseal_secrets::{Following, FollowingError, Kind};
 
+use self::attempt::{Attempt, held_versions, last_received_change};
 pub use self::{
     delivery_state::{DeliveryState, delivery_state, is_replaced},
     deploy::{reported_update_status, unverified_tasks},
-    failure::{monitored_failure, pending_rejection, rejecting_service},
+    failure::{monitored_failure, pending_rejection},
     image_check::{ImageLookup, ServiceImage, image_check_problem},
     monitor::monitoring_left,
     trial::{Contact, Contacts, restarting_tasks},
 };
 pub(super) use self::{
     deploy::deploy_settles_at,
-    failure::{
-        awaits_verdict, caused_update, held_withdrawn_version, inherited_versions, is_excused,
-        is_retried,
-    },
+    failure::awaits_verdict,
     retry::awaits_retry,
+    succession::{
+        caused_update, held_withdrawn_version, inherited_versions, is_excused, is_retried,
+    },
     trial::{MAX_RESTART_WAIT, tasks_awaiting_trial},
 };
 use super::{
@@ -52,6 +56,9 @@ use crate::{
     versions::{is_confirmed, order_problem, report_of},
 };
 
+/// A secret or config, by kind and ID.
+type Object<'a> = (Kind, &'a str);
+
 /// The commands that are due, and when to plan again.
 #[derive(Debug, Default)]
 pub struct VersionPlan {
@@ -61,6 +68,12 @@ pub struct VersionPlan {
     pub lookups: Vec<ImageLookup>,
     /// When to plan again if nothing changes in the meantime.
     pub wake_at: Option<OffsetDateTime>,
+}
+
+impl VersionPlan {
+    fn wake(&mut self, at: Option<OffsetDateTime>) {
+        self.wake_at = earlier(self.wake_at, at);
+    }
 }
 
 /// Validates the labels that control how a service's tasks receive new versions.
@@ -74,31 +87,16 @@ pub fn check_version_labels(spec: &ServiceSpec) -> Result<(), Refusal> {
 
 /// Plans which tasks get new versions now.
 pub fn plan_versions(state: &State, contacts: Contacts<'_>, now: OffsetDateTime) -> VersionPlan {
-    let users = state
-        .versioned()
-        .flat_map(|(kind, id)| state.services_using(kind, id));
-    let users: BTreeSet<&str> = users.collect();
-    let services = users.into_iter().filter_map(|id| state.service(id));
-    let services: Vec<_> = services
-        .map(|service| ServiceView::new(state, service))
-        .collect();
+    let users = (state.versioned()).flat_map(|(kind, id)| state.services_using(kind, id));
+    let services: Vec<_> = ServiceView::from_ids(state, users).collect();
     // Handle failures first, and one at a time, because each affects all services. Reject earlier
     // versions before current ones, so that a rollback doesn't land on a bad version.
-    let rejection = services
-        .iter()
-        .find_map(ServiceView::reject_earlier_versions);
-    let rejection = rejection.or_else(|| {
-        services
-            .iter()
-            .find_map(ServiceView::reject_current_versions)
-    });
     let mut plan = VersionPlan::default();
-    let retry = || {
-        services
-            .iter()
-            .find_map(|service| service.retry_deployed_versions(now, &mut plan))
-    };
-    if let Some(change) = rejection.or_else(retry) {
+    let all = || services.iter();
+    let change = (all().find_map(ServiceView::reject_earlier_versions))
+        .or_else(|| all().find_map(ServiceView::reject_current_versions))
+        .or_else(|| all().find_map(|it| it.retry_deployed_versions(now, &mut plan)));
+    if let Some(change) = change {
         plan.ops.push(change);
         return plan;
     }
@@ -122,7 +120,7 @@ pub(super) fn resumes_update(state: &State, service: &Service) -> bool {
         || ServiceView::new(state, service).has_urgent_replacement()
 }
 
-fn objects_of_service(service: &Service) -> impl Iterator<Item = (Kind, &str)> {
+fn objects_of_service(service: &Service) -> impl Iterator<Item = Object<'_>> {
     let spec = service.spec.iter().filter_map(|spec| spec.task.as_deref());
     spec.flat_map(payloads_of)
 }
@@ -146,10 +144,7 @@ struct ServiceView<'a> {
 impl<'a> ServiceView<'a> {
     fn new(state: &'a State, service: &'a Service) -> ServiceView<'a> {
         // Invalid labels are rejected when they are set, but older services may have them.
-        let rules = service
-            .spec
-            .as_ref()
-            .and_then(|spec| parse_labels(spec).ok());
+        let rules = service.spec.as_ref().and_then(|it| parse_labels(it).ok());
         ServiceView {
             state,
             service,
@@ -157,25 +152,48 @@ impl<'a> ServiceView<'a> {
         }
     }
 
+    fn from_task(state: &'a State, task: &Task) -> Option<Self> {
+        Some(Self::new(state, state.service(&task.service_id)?))
+    }
+
+    fn from_ids(
+        state: &'a State,
+        ids: impl Iterator<Item = &'a str>,
+    ) -> impl Iterator<Item = Self> {
+        let services = BTreeSet::from_iter(ids).into_iter();
+        services.filter_map(|id| Some(Self::new(state, state.service(id)?)))
+    }
+
+    /// Returns the services whose specs or tasks use an object.
+    fn users(state: &'a State, (kind, id): Object<'a>) -> impl Iterator<Item = Self> {
+        Self::from_ids(state, state.services_using(kind, id))
+    }
+
+    fn uses(&self, object: Object<'_>) -> bool {
+        objects_of_service(self.service).any(|it| it == object)
+    }
+
+    fn tasks(&self) -> impl Iterator<Item = &'a Task> + use<'a> {
+        self.state
+            .tasks_of_service(&self.service.id)
+            .map(|it| &**it)
+    }
+
+    /// Returns the tasks that are meant to run and haven't terminated.
+    fn live_tasks(&self) -> impl Iterator<Item = &'a Task> + use<'a> {
+        self.tasks().filter(|it| is_wanted(it) && !is_final(it))
+    }
+
     /// Requests a switch to the current versions for all tasks that aren't running yet, and for the
     /// next batch of running tasks.
     fn order_changes(&self, now: OffsetDateTime, plan: &mut VersionPlan) {
-        let tasks = self.state.tasks_of_service(&self.service.id);
-        let live = tasks
-            .map(|task| &**task)
-            .filter(|task| is_wanted(task) && !is_final(task));
-        let live: Vec<&Task> = live.collect();
-        let mut behind: Vec<&Task> = live
-            .iter()
-            .copied()
-            .filter(|task| self.state.needs_order(task))
-            .collect();
+        let mut behind: Vec<&Task> = self.live_tasks().collect();
+        behind.retain(|task| self.state.needs_order(task));
         if behind.is_empty() {
             return;
         }
         if let Some(until) = deploy_settles_at(self.state, self.service, now) {
-            plan.wake_at = earlier(plan.wake_at, Some(until));
-            return;
+            return plan.wake(Some(until));
         }
         let waiting = tasks_awaiting_trial(self.state, self.service);
         let gets_all = |task: &Task| {
@@ -195,7 +213,9 @@ impl<'a> ServiceView<'a> {
             .partition(|task| observed_state(task) == TaskState::Running);
         running.sort_by_key(|task| task.slot);
         let free = self.rules.parallelism.map_or(usize::MAX, |limit| {
-            let busy = live.iter().filter(|task| self.is_busy(task, now, plan));
+            let busy = self
+                .live_tasks()
+                .filter(|task| self.is_busy(task, now, plan));
             limit.saturating_sub(busy.count())
         });
         due.extend(running.into_iter().take(free));
@@ -230,7 +250,7 @@ impl<'a> ServiceView<'a> {
         let rested = opt_date_time(confirmed_at.as_ref())
             .map(|at| after(at, to_signed_duration(self.rules.delay)));
         let rested = rested.filter(|until| *until > now);
-        plan.wake_at = earlier(plan.wake_at, rested);
+        plan.wake(rested);
         rested.is_some()
     }
 }

@@ -1,27 +1,25 @@
 //! Decides how long a task is watched after it gets a version, and what happens if it fails.
 
 use time::{Duration, OffsetDateTime};
-use waxseal_secrets::{Kind, Mode, OnFailure};
+use waxseal_secrets::{Mode, OnFailure};
 
 use super::{
-    ServiceView,
+    Attempt, Object, ServiceView,
     delivery_state::is_reachable,
-    failure::last_received_change,
     image_check::{image_check_millis, is_pinned},
     to_signed_duration,
 };
 use crate::{
     State,
     objects::{
-        HealthConfig, Task, TaskState, VersionHistory, VersionRecord, tasks::is_wanted,
-        version_record::Rollout,
+        HealthConfig, Task, TaskState, VersionRecord, tasks::is_wanted, version_record::Rollout,
     },
     observed_state,
     plan::{
-        task::{running_since, stop_grace_period},
+        task::{running_since, status_time, stop_grace_period},
         times::{after, clamped_duration, opt_date_time},
     },
-    versions::{can_change, held_version, report_of},
+    versions::{can_change, report_of},
 };
 
 /// Docker's default for both the interval and the timeout of a health check.
@@ -90,64 +88,48 @@ fn declared_check_time(task: &Task) -> Duration {
 pub fn monitoring_left(
     state: &State,
     task: &Task,
-    (kind, id): (Kind, &str),
+    object: Object<'_>,
     now: OffsetDateTime,
 ) -> Option<Duration> {
-    let view = ServiceView::new(
-        state,
-        state
-            .service(&task.service_id)
-            .filter(|_| is_wanted(task))?,
-    );
-    let history = state.history(kind, id)?;
-    let current = history
-        .current()
-        .filter(|it| it.number == held_version(task, id))?;
-    let is_trial = view.is_on_trial(history, current);
-    let has_changed =
-        last_received_change(state, task, id).is_some_and(|it| it.previous != current.number);
-    let left = match view.monitored_until(task, id, current) {
-        Some(until) => until - now,
-        None if observed_state(task) == TaskState::Running && view.awaits_image_check(task) => {
-            view.monitoring_period(task, current).max(Duration::SECOND)
+    let view = ServiceView::from_task(state, task).filter(|_| is_wanted(task))?;
+    let attempt = view.attempt(task, object).filter(Attempt::is_current)?;
+    let is_reachable = is_reachable(state, task);
+    let left = match (attempt.monitored_until(), observed_state(task)) {
+        (Some(until), _) => until - now,
+        (None, TaskState::Running) if view.awaits_image_check(task) => {
+            attempt.period().max(Duration::SECOND)
         }
-        None if observed_state(task) != TaskState::Starting => return None,
         // The period begins after the task's first successful health check.
-        None if is_reachable(state, task) => view.monitoring_period(task, current),
-        None => Duration::ZERO,
+        (None, TaskState::Starting) if is_reachable => attempt.period(),
+        (None, TaskState::Starting) => Duration::ZERO,
+        (None, _) => return None,
     };
-    (is_trial || has_changed && (left.is_positive() || !is_reachable(state, task)))
+    (attempt.is_on_trial() || attempt.is_change() && (left.is_positive() || !is_reachable))
         .then(|| left.max(Duration::ZERO))
 }
 
 impl ServiceView<'_> {
+    fn has_label(&self, rule: &str) -> bool {
+        let annotations = self.service.spec.iter().flat_map(|it| &it.annotations);
+        let mut labels = annotations.flat_map(|it| it.labels.keys());
+        labels.any(|it| it.strip_prefix("waxseal.secrets.") == Some(rule))
+    }
+
     /// Returns true if the service's own setting for a rule, such as `monitor`, applies to a
     /// version.
     pub(super) fn overrides(&self, rule: &str, version: &VersionRecord) -> bool {
         match version.rollout() {
             Rollout::Immediate => true,
             Rollout::Safe => false,
-            Rollout::SafeByDefault => {
-                let annotations = self
-                    .service
-                    .spec
-                    .as_ref()
-                    .and_then(|it| it.annotations.as_ref());
-                annotations
-                    .is_some_and(|it| it.labels.contains_key(&format!("waxseal.secrets.{rule}")))
-            }
+            Rollout::SafeByDefault => self.has_label(rule),
         }
     }
 
     /// Returns what happens if one of the service's tasks fails with a version.
-    pub(super) fn on_failure(
-        &self,
-        history: &VersionHistory,
-        version: &VersionRecord,
-    ) -> OnFailure {
+    pub(super) fn on_failure(&self, (kind, id): Object<'_>, version: &VersionRecord) -> OnFailure {
+        let valid_from = self.state.history(kind, id).map_or(0, |it| it.valid_from);
         // A pinned service's new tasks get the version too, so a safe rollout watches them.
-        let is_ignored = self.rules.mode == Mode::Pin && version.rollout() == Rollout::Immediate;
-        if is_ignored || version.number <= history.valid_from {
+        if self.rules.mode == Mode::Pin && !version.is_safe() || version.number <= valid_from {
             OnFailure::Continue
         } else if self.overrides("failure-action", version) {
             self.rules.on_failure
@@ -155,36 +137,41 @@ impl ServiceView<'_> {
             OnFailure::Rollback
         }
     }
+}
 
-    pub(super) fn monitoring_period(&self, task: &Task, version: &VersionRecord) -> Duration {
-        let own = to_signed_duration(self.rules.monitor);
-        if self.overrides("monitor", version) {
+impl Attempt<'_> {
+    /// Returns the length of the monitoring period.
+    pub(super) fn period(&self) -> Duration {
+        let own = to_signed_duration(self.view.rules.monitor);
+        let health = health_check_time(self.task);
+        if health.is_zero() || self.view.overrides("monitor", self.version) {
             return own;
         }
-        let health = health_check_time(task);
         // An engine reports an unhealthy container only after it has stopped the container.
-        let stopping = if health.is_zero() {
-            health
-        } else {
-            stop_grace_period(task)
-        };
-        own.saturating_add(health).saturating_add(stopping)
+        (own.saturating_add(health)).saturating_add(stop_grace_period(self.task))
     }
 
-    /// Returns the end of a task's monitoring period, or `None` if the task hasn't been running
-    /// yet or its image hasn't been looked up.
-    pub(super) fn monitored_until(
-        &self,
-        task: &Task,
-        id: &str,
-        version: &VersionRecord,
-    ) -> Option<OffsetDateTime> {
-        let changed =
-            last_received_change(self.state, task, id).and_then(|it| opt_date_time(it.at.as_ref()));
+    /// Returns the end of the monitoring period, or `None` if the task hasn't been running yet or
+    /// its image hasn't been looked up.
+    pub(super) fn monitored_until(&self) -> Option<OffsetDateTime> {
+        let task = self.task;
+        let changed = self.change().and_then(|it| opt_date_time(it.at.as_ref()));
         let began = running_since(task).max(changed)?;
-        let is_starting =
-            task.running_since.is_none() && observed_state(task) != TaskState::Running;
-        (!is_starting && !self.awaits_image_check(task))
-            .then(|| after(began, self.monitoring_period(task, version)))
+        let has_run = task.running_since.is_some() || observed_state(task) == TaskState::Running;
+        (has_run && !self.view.awaits_image_check(task)).then(|| after(began, self.period()))
+    }
+
+    /// Returns true if the task ended within its monitoring period, or before that began.
+    pub(super) fn ended_early(&self) -> bool {
+        // An election can delay the failure report, so also check the node's own timestamps.
+        let by_node = || {
+            let confirmed_at = self.task.contents.as_ref()?.confirmed_at;
+            self.change()?.at.filter(|it| Some(*it) == confirmed_at)?;
+            let written = opt_date_time(report_of(self.task)?.at.as_ref())?;
+            let exited = opt_date_time(self.task.status.as_ref()?.timestamp.as_ref())?;
+            Some((written..=after(written, self.period())).contains(&exited))
+        };
+        (self.monitored_until()).is_none_or(|until| status_time(self.task) <= Some(until))
+            || by_node() == Some(true)
     }
 }

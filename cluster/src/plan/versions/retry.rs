@@ -3,20 +3,16 @@
 use std::collections::BTreeMap;
 
 use time::OffsetDateTime;
-use waxseal_secrets::Kind;
 
 use super::{
-    ServiceView, VersionPlan,
-    deploy::{File, deploy_settles_at, has_failed, is_in_stack},
-    failure::{FAILED_TASK, command, rejecting_service},
-    objects_of_service,
+    Object, ServiceView, VersionPlan,
+    deploy::{File, deploy_settles_at, has_failed},
+    failure::{command, version_change},
 };
 use crate::{
     State,
-    objects::{
-        Service, VersionChange, VersionHistory, VersionRecord, command::Op, version_change::Change,
-    },
-    plan::times::{earlier, opt_date_time},
+    objects::{Rejection, Service, VersionHistory, command::Op, version_change::Change},
+    plan::times::opt_date_time,
     version_of,
 };
 
@@ -28,15 +24,17 @@ pub(crate) fn awaits_retry(state: &State, service: &Service) -> bool {
     files.any(|file| view.is_retry_due(file))
 }
 
-/// Returns the deployed version if a task failure rejected it and no operator has acted since.
-fn retriable_version(history: &VersionHistory) -> Option<&VersionRecord> {
+/// Returns the failure that rejected a deployed version, if no operator has acted since.
+fn retriable_failure(history: &VersionHistory) -> Option<Rejection> {
     let latest = history.version(history.requested())?;
     let is_overruled =
         opt_date_time(history.chosen_at().as_ref()) > opt_date_time(latest.created_at.as_ref());
-    (latest.deployed && latest.problem.starts_with(FAILED_TASK) && !is_overruled).then_some(latest)
+    latest
+        .failed_task()
+        .filter(|_| latest.deployed && !is_overruled)
 }
 
-impl<'a> ServiceView<'a> {
+impl ServiceView<'_> {
     /// Retries a failed deploy's unchanged files after a later deploy replaces or reverts a
     /// rejected file, or changes the spec that the failed task used. A failure rejects every file
     /// in the deploy, even though the cause may be a single file or the spec.
@@ -45,63 +43,49 @@ impl<'a> ServiceView<'a> {
         now: OffsetDateTime,
         plan: &mut VersionPlan,
     ) -> Option<Op> {
-        let retry = command(self.due_retries().into_values().collect())?;
+        let due = self.files().filter(|it| self.retries(*it));
+        let due: BTreeMap<_, _> = due.map(|file| (file.0.1, file)).collect();
+        let retry = command(due.into_values().map(|(object, history)| {
+            version_change(object, history, Change::Retry(history.requested()))
+        }))?;
         // The deploy may be about to replace these files too.
         let settles_at = deploy_settles_at(self.state, self.service, now);
-        plan.wake_at = earlier(plan.wake_at, settles_at);
+        plan.wake(settles_at);
         settles_at.is_none().then_some(retry)
     }
 
-    pub(super) fn is_retry_due(&self, (kind, id, history): File<'_>) -> bool {
-        let is_due = |user: &ServiceView<'_>| user.due_retries().contains_key(id);
-        retriable_version(history).is_some() && self.users(kind, id).iter().any(is_due)
+    pub(super) fn is_retry_due(&self, file @ (object, history): File<'_>) -> bool {
+        retriable_failure(history).is_some()
+            && ServiceView::users(self.state, object).any(|user| {
+                user.uses(object) && user.history_to_judge(object).is_some() && user.retries(file)
+            })
     }
 
-    fn due_retries(&self) -> BTreeMap<&'a str, VersionChange> {
-        let is_fixed = |problem: &String| {
-            self.files().any(|(.., history)| {
-                let is_replaced = history.current().is_some_and(|it| it.deployed);
-                !has_failed(history)
-                    && (is_replaced || history.reverted_at.is_some())
-                    && history.versions.iter().any(|kept| kept.problem == *problem)
-            })
+    fn retries(&self, (object @ (kind, id), history): File<'_>) -> bool {
+        let Some(failure) = retriable_failure(history) else {
+            return false;
         };
-        let retried = self.files().filter_map(|(kind, id, history)| {
-            let latest = retriable_version(history)?;
-            let has_new_spec = || {
-                // A rejection changes the object's version, so a deploy causes at most one retry.
-                let is_redeployed =
-                    history.deployed_in == version_of(self.state.payload_meta(kind, id));
-                let is_updated = self.was_deployed_with(history) && self.is_newer_than(kind, id)
-                    || !is_in_stack(self.state, self.service, (kind, id));
-                is_redeployed && is_updated && self.is_failed_service_changed((kind, id), latest)
-            };
-            (is_fixed(&latest.problem) || has_new_spec()).then(|| {
-                let change = VersionChange {
-                    object_id: id.to_owned(),
-                    is_config: kind == Kind::Config,
-                    expected: history.present,
-                    change: Some(Change::Retry(history.requested())),
-                    ..VersionChange::default()
-                };
-                (id, change)
-            })
+        let is_fixed = self.files().any(|(_, other)| {
+            let is_replaced = other.current().is_some_and(|it| it.deployed);
+            !has_failed(other)
+                && (is_replaced || other.reverted_at.is_some())
+                && (other.versions.iter()).any(|it| it.failed_task().as_ref() == Some(&failure))
         });
-        retried.collect()
+        // A rejection changes the object's version, so a deploy causes at most one retry.
+        let is_redeployed = history.deployed_in == version_of(self.state.payload_meta(kind, id));
+        let is_updated = self.was_deployed_with(history) && self.is_newer_than(object)
+            || !self.is_in_stack(object);
+        is_fixed || is_redeployed && is_updated && self.is_failed_service_changed(object, &failure)
     }
 
     /// Returns true if the service that failed with a version no longer uses the file, or has a new
     /// spec. In the file's own stack, the latest deploy must have updated that service first.
-    fn is_failed_service_changed(&self, (kind, id): (Kind, &str), version: &VersionRecord) -> bool {
-        let name = rejecting_service(&version.problem);
-        let service = name.and_then(|it| self.state.service_names.get(it));
-        let Some(service) = service.filter(|it| objects_of_service(it).any(|it| it == (kind, id)))
-        else {
-            return true;
-        };
-        let view = ServiceView::new(self.state, service);
-        let mut tasks = self.state.tasks_of_service(&service.id);
-        (view.is_newer_than(kind, id) || !is_in_stack(self.state, service, (kind, id)))
-            && !tasks.any(|it| version.problem.contains(&it.id) && view.has_current_spec(it))
+    fn is_failed_service_changed(&self, object: Object<'_>, failure: &Rejection) -> bool {
+        let service = self.state.service_names.get(&failure.service_name);
+        let view = service.map(|it| ServiceView::new(self.state, it));
+        view.filter(|it| it.uses(object)).is_none_or(|view| {
+            (view.is_newer_than(object) || !view.is_in_stack(object))
+                && !(view.tasks()).any(|it| it.id == failure.task_id && view.has_current_spec(it))
+        })
     }
 }

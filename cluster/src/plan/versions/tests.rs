@@ -242,7 +242,7 @@ fn a_failure_that_is_reported_late_is_judged_by_the_nodes_clock() {
         });
         state.apply(crate::testing::command(1030, op)).unwrap();
         assert_eq!(
-            pending_rejection(&state, Kind::Secret, "s1").is_some(),
+            pending_rejection(&state, (Kind::Secret, "s1")).is_some(),
             is_rejected
         );
         follows(&mut state, 1030);

@@ -10,10 +10,10 @@ use time::{Duration, OffsetDateTime};
 use waxseal_secrets::{Kind, OnFailure};
 
 use super::{
-    DeliveryState, ServiceView, VersionPlan,
+    DeliveryState, Object, ServiceView, VersionPlan,
     delivery_state::{is_reachable, is_update_paused},
-    failure::was_already_failing,
-    objects_of_service,
+    evidence::Evidence,
+    held_versions,
 };
 use crate::{
     State, is_final,
@@ -28,7 +28,7 @@ use crate::{
     plan::{
         orchestrator::tasks_awaiting_restart,
         task::{created_at, status_time},
-        times::{after, earlier, opt_date_time},
+        times::{after, opt_date_time},
     },
     versions::{held_version, objects_of, wanted_version},
 };
@@ -86,10 +86,7 @@ pub(crate) fn tasks_awaiting_trial<'a>(
     service: &'a Service,
 ) -> BTreeSet<&'a str> {
     let view = ServiceView::new(state, service);
-    let objects: BTreeSet<_> = state
-        .tasks_of_service(&service.id)
-        .flat_map(|it| objects_of(it))
-        .collect();
+    let objects: BTreeSet<_> = view.tasks().flat_map(objects_of).collect();
     let trials = objects.into_iter().filter_map(|object| view.trial(object));
     let waiting = trials
         .flat_map(|it| it.waiting)
@@ -104,35 +101,34 @@ pub(crate) fn tasks_awaiting_trial<'a>(
 /// Returns the failed tasks whose replacements will be the first in their slots to get an object's
 /// current version. Also returns tasks that exited while using that version and are still waiting
 /// for an image lookup.
-pub fn restarting_tasks<'a>(state: &'a State, (kind, id): (Kind, &str)) -> Vec<&'a Task> {
-    let users: BTreeSet<_> = state.services_using(kind, id).collect();
-    let services = users.into_iter().filter_map(|it| state.service(it));
-    services
-        .map(|it| ServiceView::new(state, it))
-        .flat_map(|it| [it.restarting((kind, id)), it.unjudged_exits((kind, id))].concat())
+pub fn restarting_tasks<'a>(state: &'a State, object: Object<'a>) -> Vec<&'a Task> {
+    let users = ServiceView::users(state, object);
+    users
+        .flat_map(|it| [it.restarting(object), it.unjudged_exits(object)].concat())
         .collect()
 }
 
 /// Ends the trials of an object's current version that have passed.
 pub(super) fn end_trials(
     state: &State,
-    (kind, id): (Kind, &str),
+    object @ (kind, id): Object<'_>,
     contacts: Contacts<'_>,
     now: OffsetDateTime,
     plan: &mut VersionPlan,
 ) {
     let current = state.history(kind, id).and_then(VersionHistory::current);
-    let Some(current) = current.filter(|it| it.problem.is_empty()) else {
+    let Some(current) = current.filter(|it| !it.is_rejected()) else {
         return;
     };
     let (mut passed, mut is_under_way) = (Vec::new(), false);
     for service_id in &current.trials {
-        let view = state
+        let judge =
+            |service| ServiceView::new(state, service).judge_trial(object, contacts, now, plan);
+        match state
             .service(service_id)
-            .map(|it| ServiceView::new(state, it));
-        match view.map_or(Verdict::Passed, |it| {
-            it.judge_trial((kind, id), contacts, now, plan)
-        }) {
+            .map(|it| &**it)
+            .map_or(Verdict::Passed, judge)
+        {
             Verdict::Passed => passed.push(service_id.clone()),
             Verdict::UnderWay => is_under_way = true,
             Verdict::Stalled => {}
@@ -150,9 +146,9 @@ pub(super) fn end_trials(
 
 impl<'a> ServiceView<'a> {
     /// Returns true if one of the service's tasks still has to succeed with a version.
-    pub(super) fn is_on_trial(&self, history: &VersionHistory, version: &VersionRecord) -> bool {
+    pub(super) fn is_on_trial(&self, object: Object<'_>, version: &VersionRecord) -> bool {
         version.trials.contains(&self.service.id)
-            && self.on_failure(history, version) != OnFailure::Continue
+            && self.on_failure(object, version) != OnFailure::Continue
     }
 
     /// Returns true if a task lacks a version that is on trial in its service.
@@ -163,24 +159,21 @@ impl<'a> ServiceView<'a> {
         })
     }
 
-    fn version_on_trial(&self, (kind, id): (Kind, &str)) -> Option<&'a VersionRecord> {
-        let history = self.state.history(kind, id)?;
-        history
-            .current()
-            .filter(|it| self.is_on_trial(history, it) && it.problem.is_empty())
+    fn version_on_trial(&self, object @ (kind, id): Object<'_>) -> Option<&'a VersionRecord> {
+        let current = self.state.history(kind, id)?.current();
+        current.filter(|it| self.is_on_trial(object, it) && !it.is_rejected())
     }
 
-    fn trial(&self, (kind, id): (Kind, &str)) -> Option<Trial<'a>> {
-        let version = self.version_on_trial((kind, id))?;
-        let mut trying = self.restarting((kind, id));
+    fn trial(&self, object @ (_, id): Object<'_>) -> Option<Trial<'a>> {
+        let version = self.version_on_trial(object)?;
+        let mut trying = self.restarting(object);
         let (mut chosen, mut waiting) = (Vec::new(), Vec::new());
-        let began = opt_date_time(version.began_at());
+        let began = version.began();
         let is_paused = is_update_paused(self.state, self.service);
-        let tasks = self
-            .state
-            .tasks_of_service(&self.service.id)
-            .map(|it| &**it);
-        for task in tasks.filter(|task| objects_of(task).any(|it| it == (kind, id))) {
+        for task in self
+            .tasks()
+            .filter(|task| objects_of(task).any(|it| it == object))
+        {
             let is_ordered = wanted_version(task, id) == version.number;
             let has_version = held_version(task, id) == version.number;
             if is_final(task) || !is_wanted(task) {
@@ -189,7 +182,9 @@ impl<'a> ServiceView<'a> {
                 let has_exited = observed_state(task) == TaskState::Complete
                     && status_time(task) >= began
                     && !is_job(self.service)
-                    || self.has_failed_with(task, (kind, id));
+                    || self
+                        .attempt(task, object)
+                        .is_some_and(|it| it.evidence() == Evidence::Against);
                 trying.extend((has_version && has_exited).then_some(task));
             } else if observed_state(task) < TaskState::Assigned {
                 // A task that had no node before the rollout may never start. A newer one may only
@@ -213,7 +208,7 @@ impl<'a> ServiceView<'a> {
         chosen.sort_by_cached_key(|task| {
             let is_down = observed_state(task) != TaskState::Running;
             let latest = objects_of(task)
-                .filter_map(|it| opt_date_time(self.version_on_trial(it)?.began_at()))
+                .filter_map(|it| self.version_on_trial(it)?.began())
                 .max();
             let is_restarting = is_down && Some(after(created_at(task), MAX_RESTART_WAIT)) > latest;
             (
@@ -239,25 +234,22 @@ impl<'a> ServiceView<'a> {
 
     /// Returns the failed tasks whose replacements will soon start with another version of an
     /// object, or will retry the same version.
-    fn restarting(&self, (kind, id): (Kind, &str)) -> Vec<&'a Task> {
-        if !objects_of_service(self.service).any(|it| it == (kind, id)) {
-            return Vec::new();
-        }
+    fn restarting(&self, object: Object<'_>) -> Vec<&'a Task> {
         let mut tasks = tasks_awaiting_restart(self.state, self.service, MAX_RESTART_WAIT);
         let current = self
             .state
-            .history(kind, id)
+            .history(object.0, object.1)
             .and_then(VersionHistory::current);
         let retried_at = opt_date_time(current.and_then(|it| it.accepted_at.as_ref()));
-        tasks.retain(|it| {
-            held_version(it, id) != self.state.current_version(kind, id)
-                || status_time(it) < retried_at
-                || was_already_failing(self.state, it, id)
-        });
-        tasks.retain(|it| {
-            observed_state(it) != TaskState::Complete
-                || self.holds_rejected(it)
-                || status_time(it) < retried_at
+        tasks.retain(|task| {
+            let is_untried = held_version(task, object.1)
+                != self.state.current_version(object.0, object.1)
+                || self
+                    .attempt(task, object)
+                    .is_some_and(|it| it.is_left_to_successor());
+            let has_failed = observed_state(task) != TaskState::Complete
+                || held_versions(self.state, task).any(|(_, it)| it.is_rejected());
+            self.uses(object) && (status_time(task) < retried_at || is_untried && has_failed)
         });
         tasks
     }
@@ -284,25 +276,21 @@ impl<'a> ServiceView<'a> {
 
     fn judge_trial(
         &self,
-        (kind, id): (Kind, &str),
+        object: Object<'_>,
         contacts: Contacts<'_>,
         now: OffsetDateTime,
         plan: &mut VersionPlan,
     ) -> Verdict {
-        let Some(Trial {
-            version,
-            trying,
-            chosen,
-            waiting,
-        }) = self.trial((kind, id))
-        else {
+        let Some(trial) = self.trial(object) else {
             return Verdict::Passed;
         };
+        let (version, trying, chosen) = (trial.version, &trial.trying, &trial.chosen);
+        let attempts = trying.iter().filter_map(|it| self.attempt(it, object));
+        let attempts = attempts.filter(|it| it.is_current());
         // Tasks that run to completion may all exit before the monitoring period ends.
-        let has_completed = trying.iter().any(|it| {
-            observed_state(it) == TaskState::Complete
-                && held_version(it, id) == version.number
-                && status_time(it) >= opt_date_time(version.began_at())
+        let has_completed = attempts.clone().any(|it| {
+            observed_state(it.task) == TaskState::Complete
+                && status_time(it.task) >= version.began()
         });
         // If tasks normally complete, don't wait for the next one unless it replaces a running one.
         let is_running = trying.iter().any(|it| {
@@ -312,50 +300,39 @@ impl<'a> ServiceView<'a> {
                 || !(observed_state(it) == TaskState::Complete || repeats || is_job(self.service))
         });
         if chosen.is_empty()
-            && waiting.is_empty()
+            && trial.waiting.is_empty()
             && (trying.is_empty() || has_completed || !is_running && self.tasks_complete(version))
         {
             return Verdict::Passed;
         }
+        let is_active = |task: &Task| !is_final(task) && is_reachable(self.state, task);
         let mut is_monitoring = false;
-        let mut is_starting = !self.restarting((kind, id)).is_empty()
-            || !chosen.is_empty() && {
-                let held_back = tasks_awaiting_trial(self.state, self.service);
-                chosen.iter().any(|it| !held_back.contains(it.id.as_str()))
-            };
-        for task in trying
-            .into_iter()
-            .filter(|it| !is_final(it) && is_reachable(self.state, it))
+        for attempt in attempts.filter(|it| is_active(it.task) && !self.state.is_unchecked(it.task))
         {
-            is_starting = true;
-            let has_version =
-                held_version(task, id) == version.number && !self.state.is_unchecked(task);
-            is_monitoring |= has_version
-                && observed_state(task) == TaskState::Running
-                && self.awaits_image_check(task);
-            let Some(until) = self
-                .monitored_until(task, id, version)
-                .filter(|_| has_version)
-            else {
+            let Evidence::For(until) = attempt.evidence() else {
+                // The task is starting, or its image hasn't been looked up.
+                is_monitoring |= observed_state(attempt.task) == TaskState::Running;
                 continue;
             };
             is_monitoring = true;
-            if contacts(&task.node_id)
+            if contacts(&attempt.task.node_id)
                 .is_some_and(|it| it.length >= MIN_CONTACT && after(until, it.silence) <= now)
             {
                 return Verdict::Passed;
             }
-            plan.wake_at = earlier(
-                plan.wake_at,
-                Some(until.max(after(now, HEARTBEAT_POLL_INTERVAL))),
-            );
+            plan.wake(Some(until.max(after(now, HEARTBEAT_POLL_INTERVAL))));
         }
-        let gives_up_at = opt_date_time(version.began_at())
-            .map(|it| after(it, MAX_START_WAIT))
-            .filter(|it| is_starting && *it > now);
-        plan.wake_at = earlier(plan.wake_at, gives_up_at);
+        let is_starting = trying.iter().any(|it| is_active(it))
+            || !self.restarting(object).is_empty()
+            || !chosen.is_empty() && {
+                let held_back = tasks_awaiting_trial(self.state, self.service);
+                chosen.iter().any(|it| !held_back.contains(it.id.as_str()))
+            };
+        let gives_up_at = version.began().map(|it| after(it, MAX_START_WAIT));
+        let gives_up_at = gives_up_at.filter(|it| is_starting && *it > now);
+        plan.wake(gives_up_at);
         // A confined stack must not be able to delay the rotation of a secret that it doesn't own.
-        if (is_monitoring || gives_up_at.is_some()) && self.history_to_judge(kind, id).is_some() {
+        if (is_monitoring || gives_up_at.is_some()) && self.history_to_judge(object).is_some() {
             Verdict::UnderWay
         } else {
             Verdict::Stalled

@@ -224,7 +224,7 @@ fn a_failure_before_the_lookup_ends_keeps_the_rollout_open() {
     while simulation.current(OBJECTS[0]) != "first" {
         let state = &simulation.world.state;
         let is_open = !restarting_tasks(state, OBJECTS[0]).is_empty();
-        assert!(is_open || pending_rejection(state, Kind::Secret, "pw").is_some());
+        assert!(is_open || pending_rejection(state, (Kind::Secret, "pw")).is_some());
         assert!(seconds < 40);
         simulation.run(&Event::Wait(1), false);
         seconds += 1;

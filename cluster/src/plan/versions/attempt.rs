@@ -1,0 +1,102 @@
+//! Pairs a task with a version that it holds.
+
+use waxseal_secrets::OnFailure;
+
+use super::{Object, ServiceView};
+use crate::{
+    State, held_version,
+    objects::{ReceivedChange, Task, VersionHistory, VersionRecord},
+    state::history::FIRST_VERSION,
+    versions::{is_confirmed, objects_of, report_of},
+};
+
+/// One task's run with one version of a secret or config.
+#[derive(Clone, Copy)]
+pub(super) struct Attempt<'a> {
+    pub(super) view: &'a ServiceView<'a>,
+    pub(super) task: &'a Task,
+    pub(super) object: Object<'a>,
+    pub(super) history: &'a VersionHistory,
+    pub(super) version: &'a VersionRecord,
+}
+
+/// Returns the versions in a task's files, for the objects that have a history.
+pub(super) fn held_versions<'a>(
+    state: &'a State,
+    task: &'a Task,
+) -> impl Iterator<Item = (&'a VersionHistory, &'a VersionRecord)> {
+    objects_of(task).filter_map(|(kind, id)| {
+        let history = state.history(kind, id)?;
+        Some((history, history.version(held_version(task, id))?))
+    })
+}
+
+/// Returns the latest version change that a task received for a secret or config.
+pub(super) fn last_received_change(state: &State, task: &Task, id: &str) -> Option<ReceivedChange> {
+    let order = task.contents.as_ref()?;
+    if state.records_version_history() {
+        return order.received.iter().find(|it| it.object_id == id).cloned();
+    }
+    // During an upgrade, only the latest in-place change is known.
+    let before = order.before.iter().find(|before| before.object_id == id);
+    (order.changed != 0 && is_confirmed(task)).then(|| ReceivedChange {
+        previous: before.map_or(FIRST_VERSION, |before| before.version),
+        at: report_of(task).and_then(|report| report.at),
+        ..ReceivedChange::default()
+    })
+}
+
+impl<'a> ServiceView<'a> {
+    /// Returns `None` if the task doesn't use the object, or its version isn't in the history.
+    pub(super) fn attempt(&'a self, task: &'a Task, object: Object<'_>) -> Option<Attempt<'a>> {
+        let object @ (kind, id) = objects_of(task).find(|it| *it == object)?;
+        let history = self.state.history(kind, id)?;
+        Some(Attempt {
+            view: self,
+            task,
+            object,
+            history,
+            version: history.version(held_version(task, id))?,
+        })
+    }
+
+    pub(super) fn attempts(&'a self, task: &'a Task) -> impl Iterator<Item = Attempt<'a>> {
+        objects_of(task).filter_map(move |object| self.attempt(task, object))
+    }
+
+    /// Returns the service's attempts with an object's current version.
+    pub(super) fn current_attempts(
+        &'a self,
+        object: Object<'_>,
+    ) -> impl Iterator<Item = Attempt<'a>> {
+        let attempts = self.tasks().filter_map(move |it| self.attempt(it, object));
+        attempts.filter(Attempt::is_current)
+    }
+}
+
+impl Attempt<'_> {
+    pub(super) fn is_current(&self) -> bool {
+        self.version.number == self.history.present
+    }
+
+    pub(super) fn change(&self) -> Option<ReceivedChange> {
+        last_received_change(self.view.state, self.task, self.object.1)
+    }
+
+    /// Returns the version that the task, or the task that it replaced, held before.
+    pub(super) fn previous(&self) -> u64 {
+        self.change().map_or(self.version.number, |it| it.previous)
+    }
+
+    pub(super) fn is_change(&self) -> bool {
+        self.previous() != self.version.number
+    }
+
+    pub(super) fn is_on_trial(&self) -> bool {
+        self.view.is_on_trial(self.object, self.version)
+    }
+
+    pub(super) fn on_failure(&self) -> OnFailure {
+        self.view.on_failure(self.object, self.version)
+    }
+}

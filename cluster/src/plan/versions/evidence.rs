@@ -1,0 +1,158 @@
+//! Decides what a task's outcome proves about a version. [`Attempt::evidence`] has the table, and
+//! trials, rejections, and status output only read its result.
+
+use time::{Duration, OffsetDateTime};
+use waxseal_secrets::OnFailure;
+
+use super::{
+    Attempt, MAX_RESTART_WAIT, ServiceView, held_versions,
+    image_check::image_check_millis,
+    monitor::{has_health_check, health_check_time},
+};
+use crate::{
+    objects::{
+        ExitHealth, Task, TaskState, VersionRecord,
+        restart_policy::Condition,
+        tasks::{is_job, is_wanted},
+    },
+    observed_state,
+    plan::{
+        task::{created_at, status_time},
+        times::{clamped_duration, opt_date_time},
+    },
+    version_of,
+};
+
+/// A task that has existed for longer than this is no longer part of a restart loop.
+const RESTART_LOOP_TIME: Duration = Duration::minutes(5);
+
+/// What has happened to a task, according to its status alone.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Outcome {
+    /// The task is starting or running.
+    Live,
+    /// The managers stopped the task, or gave up on its node.
+    Stopped,
+    Crashed,
+    /// The engine stopped an unhealthy container, whose program then exited with 0.
+    Unhealthy,
+    Completed,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Evidence {
+    /// The version works if the task is still running at this time.
+    For(OffsetDateTime),
+    Against,
+    None,
+}
+
+pub(super) fn outcome(task: &Task) -> Outcome {
+    match observed_state(task) {
+        TaskState::Complete if exit_health(task) == ExitHealth::Unhealthy => Outcome::Unhealthy,
+        TaskState::Complete => Outcome::Completed,
+        TaskState::Failed | TaskState::Rejected => Outcome::Crashed,
+        state if state <= TaskState::Running => Outcome::Live,
+        _ => Outcome::Stopped,
+    }
+}
+
+pub(super) fn exit_health(task: &Task) -> ExitHealth {
+    let status = task.status.as_ref();
+    status.map_or(ExitHealth::Unknown, |it| it.exit_health())
+}
+
+/// Returns how a task's predecessor exited, if that happened shortly before this time.
+pub(super) fn recent_exit(task: &Task, at: Option<OffsetDateTime>) -> Option<TaskState> {
+    let exit = task.contents.as_ref()?.predecessor_exit();
+    (at? - created_at(task) < RESTART_LOOP_TIME).then_some(exit)
+}
+
+impl Attempt<'_> {
+    /// The first row that matches applies.
+    pub(super) fn evidence(&self) -> Evidence {
+        match outcome(self.task) {
+            Outcome::Live => self.monitored_until().map_or(Evidence::None, Evidence::For),
+            Outcome::Stopped => Evidence::None,
+            _ if !self.was_watched() || self.is_left_to_successor() => Evidence::None,
+            Outcome::Crashed => Evidence::Against,
+            Outcome::Unhealthy if self.version.is_safe() => Evidence::Against,
+            _ if self.has_quit() => Evidence::Against,
+            Outcome::Unhealthy | Outcome::Completed => Evidence::None,
+        }
+    }
+
+    /// Returns true if the task ended while it was being watched, and that end is still relevant.
+    fn was_watched(&self) -> bool {
+        let (task, service) = (self.task, self.view.service);
+        // An operator may have deliberately selected this version again after the failure.
+        let is_overruled = status_time(task) < opt_date_time(self.version.accepted_at.as_ref());
+        // A service's new labels don't apply to failures handled before they were set.
+        let is_handled = task.desired_state() == TaskState::Remove
+            || !is_wanted(task) && version_of(task.meta.as_ref()) < service.spec_changed;
+        (self.is_on_trial() || self.is_change() && self.ended_early())
+            && self.on_failure() != OnFailure::Continue
+            && !is_overruled
+            && !is_handled
+    }
+
+    /// Returns true if a crashed task was in a trial, or had just been restarted, when its files
+    /// changed. Its earlier data may have caused the crash, so its successor's result counts.
+    pub(super) fn is_left_to_successor(&self) -> bool {
+        let change = self.change().unwrap_or_default();
+        let restart = self.task.spec.as_ref().and_then(|it| it.restart.as_ref());
+        let restarts_soon = restart.is_none_or(|it| {
+            it.condition() != Condition::None
+                && it.max_attempts == 0
+                && (it.delay).is_none_or(|delay| clamped_duration(&delay) <= MAX_RESTART_WAIT)
+        });
+        let follows_failure =
+            recent_exit(self.task, opt_date_time(change.at.as_ref())) == Some(TaskState::Failed);
+        outcome(self.task) == Outcome::Crashed
+            && restarts_soon
+            && (change.interrupts_trial || follows_failure)
+    }
+
+    /// Returns true if a task that exited with 0 was expected to keep running.
+    pub(super) fn has_quit(&self) -> bool {
+        let (view, task, is_safe) = (self.view, self.task, self.version.is_safe());
+        if observed_state(task) != TaskState::Complete || is_job(view.service) {
+            return false;
+        }
+        let restart = task.spec.as_ref().and_then(|it| it.restart.as_ref());
+        if restart.is_none_or(|it| it.condition() == Condition::Any) {
+            // Some programs run in a loop by exiting, but they rarely have a health check.
+            let has_check =
+                has_health_check(view.state, task) || image_check_millis(task) > Some(0);
+            return recent_exit(task, status_time(task)) != Some(TaskState::Complete)
+                || is_safe && has_check;
+        }
+        // A task may be meant to complete. Its exit is suspicious if other replicas have outlasted
+        // it, or if the version reached a running replica. In the second case, the exit is normal
+        // if earlier tasks completed and the node reports that the container wasn't unhealthy.
+        let predecessor = task.contents.as_ref().map(|it| it.predecessor_exit());
+        let is_restart = predecessor == Some(TaskState::Failed);
+        let was_running = (self.change()).is_some_and(|it| it.at.is_some() || !is_restart);
+        let is_known = exit_health(task) != ExitHealth::Unknown;
+        let is_excused = is_known && view.tasks_complete(self.version);
+        let may_be_unhealthy = is_restart && !is_known && !health_check_time(task).is_zero();
+        let is_outlasted = view.tasks().any(|it| {
+            observed_state(it) == TaskState::Running && Some(created_at(it)) < self.version.began()
+        });
+        is_safe && (was_running && !is_excused || may_be_unhealthy || is_outlasted)
+    }
+}
+
+impl ServiceView<'_> {
+    /// Returns true if the service's tasks normally exit with 0, based on the tasks that ran before
+    /// this version.
+    pub(super) fn tasks_complete(&self, version: &VersionRecord) -> bool {
+        is_job(self.service)
+            || self.tasks().any(|it| {
+                outcome(it) == Outcome::Completed
+                    && exit_health(it) != ExitHealth::Stopped
+                    && status_time(it) < version.began()
+                    && !held_versions(self.state, it).any(|(_, held)| held.is_rejected())
+            })
+    }
+}
