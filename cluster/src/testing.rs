@@ -231,6 +231,10 @@ pub(crate) fn task_of(state: &State, service_id: &str, id: &str, node_id: &str) 
 pub(crate) fn status(state: TaskState) -> TaskStatus {
     TaskStatus {
         state: state.into(),
+        container: (state == TaskState::Failed).then(|| crate::objects::ContainerStatus {
+            exit_code: 1,
+            ..Default::default()
+        }),
         ..TaskStatus::default()
     }
 }

@@ -73,7 +73,7 @@ impl<'a> Versioned<'a> {
 
     /// The finding omits the reason, because that names a task that may belong to another stack.
     fn rejected(&self) -> Option<Finding> {
-        let current = self.history.current().filter(|it| !it.problem.is_empty())?;
+        let current = self.history.current().filter(|it| it.is_rejected())?;
         let (kind, name, version) = (self.kind, self.name, current.number);
         let text = format!("a task failed with version {version} of {kind} {name}");
         let word = shell_word(name);
@@ -91,7 +91,7 @@ impl<'a> Versioned<'a> {
         let mut versions = history.versions.iter();
         let last = versions
             .find(|it| it.number == history.requested())
-            .filter(|it| it.number != history.present && !it.problem.is_empty())?;
+            .filter(|it| it.number != history.present && it.is_rejected())?;
         let has_origin = state.secret(self.id).is_some_and(|it| it.origin.is_some());
         let [decided, created] =
             [history.chosen_at(), last.created_at].map(|it| it.as_ref().and_then(date_time));
@@ -122,12 +122,14 @@ impl<'a> Versioned<'a> {
 
     /// Tasks that a service pins to their versions are meant to keep them.
     fn rollout(&self, state: &State) -> Option<Finding> {
-        use DeliveryState::{InPlace, Paused, Pinned, Replaced, Unable, UpdatePaused, Waiting};
+        use DeliveryState::{
+            InPlace, NodePaused, Paused, Pinned, Replaced, Unable, UpdatePaused, Waiting,
+        };
         let (mut blocked, mut pending, mut pinned) = (0, 0, 0);
         let outdated = self.tasks.iter();
         for task in outdated.filter(|it| held_version(it, self.id) != self.history.present) {
             match delivery_state(state, task, self.kind, self.id) {
-                Unable | Paused | UpdatePaused => blocked += 1,
+                Unable | Paused | UpdatePaused | NodePaused => blocked += 1,
                 InPlace if order_problem(task).is_some() => blocked += 1,
                 InPlace | Replaced | Waiting => pending += 1,
                 Pinned => pinned += 1,

@@ -13,6 +13,10 @@ pub struct VersionsRequest {
     /// Tries the new data on one task of each service first, and rolls it back if a task fails.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub safe: bool,
+    /// Delivers the new data by replacing tasks, except for jobs and services with the `inplace` or
+    /// `pin` policy.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub replace: bool,
 }
 
 /// How the cluster rolls out new versions of secrets and configs by default.
@@ -67,11 +71,15 @@ pub struct Versions {
     pub versions: Vec<StoredVersion>,
     /// The unfinished tasks that use the object.
     pub tasks: Vec<TaskVersion>,
-    /// How a task failed soon after it got the current version, or empty if none did.
+    /// How a task failed soon after it got the current version, or why no task of a service runs
+    /// with that version. Empty if neither happened.
     pub failure: String,
     /// The number of failed tasks that are about to be restarted with the current version, plus
     /// the number of tasks whose exit may still cause the leader to reject that version.
     pub restarting: usize,
+    /// The services and tasks that the current version's rollout skips, with the reasons.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub skipped: Vec<String>,
 }
 
 /// One version of a secret or config.
@@ -109,6 +117,10 @@ pub struct TaskVersion {
     pub since: DateTime,
     /// True if no operator action is needed: the task will get the current version or stop.
     pub pending: bool,
+    /// True if the rollout doesn't wait for this task, because the task is stopping, has no node,
+    /// or keeps failing for another reason.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub skipped: bool,
     /// Whether the reload signal was sent.
     pub signal: String,
     /// The reason that the task lacks the current version.

@@ -197,6 +197,14 @@ pub struct Exit {
     pub message: Option<String>,
 }
 
+impl Exit {
+    /// Returns true if the task was lost with its shim or its host, so that its own exit code is
+    /// unknown. A shim adds a message only if the task ran out of memory.
+    pub fn is_lost(&self) -> bool {
+        self.message.is_some() && !self.oom
+    }
+}
+
 /// The native task features that this host supports, as shown by `waxseal node inspect`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostReport {

@@ -17,7 +17,7 @@ use crate::{
         State,
         change::Change,
         feature_level::{VERSION_HISTORY_LEVEL, VERSIONS_LEVEL},
-        history::FIRST_VERSION,
+        history::{FIRST_VERSION, ROLLBACK_WINDOW_SECS},
         meta::{Stamp, check_version},
         versions::SealedData,
     },
@@ -37,6 +37,7 @@ struct Step {
     revision: Option<StoreRevision>,
     /// How a new version is rolled out.
     rollout: Rollout,
+    replaces_tasks: bool,
 }
 
 /// A validated file from `docker stack deploy`.
@@ -149,6 +150,7 @@ impl State {
             supplied: None,
             revision: None,
             rollout: self.default_rollout(),
+            replaces_tasks: false,
         })
     }
 
@@ -163,6 +165,7 @@ impl State {
         if change.expected != 0 && change.expected != present {
             return Err(Refusal::Stale);
         }
+        step.replaces_tasks = change.replace && self.records_evidence();
         if change.safe {
             step.rollout = Rollout::Safe;
         }
@@ -216,6 +219,21 @@ impl State {
         let (kind, id) = (step.kind, &step.object_id.clone());
         if !self.is_current_data(kind, id, &data) {
             self.add_version(step, data, false, author, stamp)?;
+        } else if let Some(same) = (step.history.current())
+            .filter(|it| step.replaces_tasks && !it.replaces_tasks)
+            .cloned()
+        {
+            // The tasks have this data, but may never have read it. If it is recent and fails, the
+            // rollback must skip it, which it does for a version that was never current.
+            self.add_version(step, data, false, author, stamp)?;
+            let began = same.began_at().map_or(0, |it| it.seconds);
+            let mut versions = step.history.versions.iter_mut();
+            if let Some(same) = versions.find(|it| it.number == same.number)
+                && stamp.time.seconds - began <= ROLLBACK_WINDOW_SECS
+                && same.number != FIRST_VERSION
+            {
+                same.last_current = 0;
+            }
         } else if !self.awaits_decision(kind, id) {
             return Ok(());
         }
@@ -320,6 +338,7 @@ impl State {
             was_generated,
             created_at: Some(stamp.time),
             deployed,
+            replaces_tasks: step.replaces_tasks,
             created_by: author.to_owned(),
             ..VersionRecord::default()
         });

@@ -148,6 +148,7 @@ pub(super) fn of_command(state: &State, op: &Op) -> Fields {
 pub(super) fn of_version_change(change: &VersionChange) -> Fields {
     let mut new = Settings::default();
     new.set("safe", change.safe)
+        .set("replace", change.replace)
         .set("keep-newer", change.keep_newer);
     match &change.change {
         Some(Change::Keep(count)) => new.each("keep", [count]),

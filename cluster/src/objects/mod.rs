@@ -4,6 +4,7 @@ pub(crate) mod cidr;
 pub(crate) mod durations;
 pub(crate) mod error_text;
 pub mod generic_resources;
+mod health_check;
 pub(crate) mod ids;
 pub(crate) mod image;
 pub(crate) mod names;

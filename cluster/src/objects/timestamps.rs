@@ -35,3 +35,10 @@ pub(crate) fn micros(time: &Timestamp) -> u64 {
     let micros = u64::try_from(time.nanos / 1000).unwrap_or(0);
     seconds.saturating_mul(1_000_000).saturating_add(micros)
 }
+
+/// Converts a duration, treating a negative value as zero.
+pub(crate) fn clamped_duration(length: &prost_types::Duration) -> time::Duration {
+    let length = time::Duration::seconds(length.seconds)
+        .saturating_add(time::Duration::nanoseconds(i64::from(length.nanos)));
+    length.max(time::Duration::ZERO)
+}

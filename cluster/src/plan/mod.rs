@@ -62,9 +62,10 @@ pub use scheduler::{
 pub use shortfall::{Shortfall, ShortfallCause, shortfall, stalled_update};
 pub use task::{Place, attachments, build_task, is_current};
 pub use versions::{
-    Contact, Contacts, DeliveryState, ImageLookup, ServiceImage, VersionPlan, check_version_labels,
-    delivery_state, image_check_problem, is_replaced, monitored_failure, monitoring_left,
-    pending_rejection, plan_versions, reported_update_status, restarting_tasks, unverified_tasks,
+    Contact, Contacts, DeliveryState, Exclusion, ImageLookup, RolloutStatus, ServiceImage,
+    VersionPlan, check_version_labels, delivery_state, exclusion, image_check_problem, is_replaced,
+    monitoring_left, pending_rejection, plan_versions, reported_update_status, rollout_status,
+    unverified_tasks,
 };
 
 pub use crate::{

@@ -240,8 +240,7 @@ impl World {
             task_id: task_id.to_owned(),
             status: Some(TaskStatus {
                 timestamp: Some(timestamp(self.now)),
-                state: state as i32,
-                ..TaskStatus::default()
+                ..crate::testing::status(state)
             }),
         };
         let node_id = task.node_id.clone();

@@ -1,20 +1,14 @@
 //! Converts the timestamps and durations in objects to the types that plans use.
 
-use prost_types::{Duration as ProtoDuration, Timestamp};
+use prost_types::Timestamp;
 use time::{Duration, OffsetDateTime};
 
 use crate::date_time;
+pub(super) use crate::objects::timestamps::clamped_duration;
 
 /// Converts a timestamp. Returns `None` if it is missing or invalid.
 pub(super) fn opt_date_time(at: Option<&Timestamp>) -> Option<OffsetDateTime> {
     at.and_then(date_time)
-}
-
-/// Converts a duration, treating a negative value as zero.
-pub(super) fn clamped_duration(length: &ProtoDuration) -> Duration {
-    let length = Duration::seconds(length.seconds)
-        .saturating_add(Duration::nanoseconds(i64::from(length.nanos)));
-    length.max(Duration::ZERO)
 }
 
 /// Returns `at + length`, saturating at the maximum time.
@@ -46,12 +40,12 @@ mod tests {
 
     #[test]
     fn a_negative_span_is_none_at_all() {
-        let negative = ProtoDuration {
+        let negative = prost_types::Duration {
             seconds: -5,
             nanos: -1,
         };
         assert_eq!(clamped_duration(&negative), Duration::ZERO);
-        let endless = ProtoDuration {
+        let endless = prost_types::Duration {
             seconds: i64::MAX,
             nanos: i32::MAX,
         };

@@ -173,6 +173,22 @@ pub fn reported_feature_level(node: &Node) -> Option<u32> {
     is_waxseal_node(node).then(|| levels.max().unwrap_or(DEFAULT_LEVEL))
 }
 
+impl crate::objects::ChangeVersions {
+    /// Returns the feature level that these changes need, and what they need it for.
+    pub fn required_level(&self) -> (u32, &'static str) {
+        let changes = || self.changes.iter();
+        if changes().any(|it| it.replace) {
+            (REVOCATION_LEVEL, "replacing tasks to deliver a version")
+        } else if changes().any(|it| it.keep_newer) {
+            (VARIABLES_LEVEL, "keeping the newer data in tasks")
+        } else if changes().any(|it| it.safe) {
+            (SAFE_SECRETS_LEVEL, "a safe rollout")
+        } else {
+            (VERSIONS_LEVEL, "changing the data of a secret or config")
+        }
+    }
+}
+
 impl Op {
     /// Returns the feature level that this operation requires, and a description for error
     /// messages. Returns `None` for operations from the first release.
@@ -195,16 +211,9 @@ impl Op {
             Op::SetSecretRollout(_) | Op::EndTrials(_) | Op::RecordImageChecks(_) => {
                 (SAFE_SECRETS_LEVEL, "a safe rollout")
             }
-            Op::ChangeVersions(op) if op.changes.iter().any(|it| it.keep_newer) => {
-                (VARIABLES_LEVEL, "keeping the newer data in tasks")
-            }
-            Op::ChangeVersions(op) if op.changes.iter().any(|it| it.safe) => {
-                (SAFE_SECRETS_LEVEL, "a safe rollout")
-            }
+            Op::ChangeVersions(op) => op.required_level(),
             Op::SetUnsavedValues(_) => (SAFE_SECRETS_LEVEL, "checking a node's unsaved values"),
-            Op::ChangeVersions(_) | Op::OrderVersions(_) => {
-                (VERSIONS_LEVEL, "changing the data of a secret or config")
-            }
+            Op::OrderVersions(_) => (VERSIONS_LEVEL, "changing the data of a secret or config"),
             Op::NoteUnlockShares(_) => (UNLOCK_LEVEL, "splitting the unlock key"),
             Op::SetPeerUnlock(_) | Op::EnrolMachine(_) | Op::UnlockMachine(_) => {
                 (UNLOCK_LEVEL, "peer unlock")

@@ -176,11 +176,10 @@ impl VersionHistory {
         rest.filter(|number| !in_use.contains(number)).collect()
     }
 
-    /// Returns true if a stack deploy created a version between `one` and `other`, in either order.
-    pub(crate) fn has_deploy_between(&self, one: u64, other: u64) -> bool {
-        let (low, high) = (one.min(other), one.max(other));
-        let mut versions = self.versions.iter();
-        versions.any(|kept| kept.deployed && low < kept.number && kept.number <= high)
+    /// Returns the versions that a task gains or loses if it switches from `held` to the current one.
+    pub(crate) fn changes_since(&self, held: u64) -> impl Iterator<Item = &VersionRecord> {
+        let (low, high) = (held.min(self.present), held.max(self.present));
+        (self.versions.iter()).filter(move |it| low < it.number && it.number <= high)
     }
 
     /// Lists the current version, then successive rollback targets, then the rejected versions.

@@ -113,7 +113,7 @@ impl State {
         if task.contents.is_some() || check != 0 {
             let order = task.contents.get_or_insert_default();
             (order.changed, order.check) = (changed, check);
-            (order.received, order.image_check) = (Vec::new(), None);
+            (order.received, order.image_check, order.failures) = (Vec::new(), None, None);
             order.wants_health_check = is_safe;
         }
     }

@@ -29,6 +29,7 @@ mod gap;
 mod node;
 mod orders;
 mod position;
+mod received;
 mod rejection;
 mod supplied;
 #[cfg(test)]
@@ -47,6 +48,7 @@ pub use orders::{
     wanted_version,
 };
 pub(crate) use orders::{order_number, version_in};
+pub(crate) use received::{held_versions, last_received_change};
 pub(crate) use rejection::ROLLED_BACK;
 pub(crate) use supplied::Supplied;
 pub use supplied::{STACK_LABEL, stack_of};

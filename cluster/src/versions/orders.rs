@@ -278,6 +278,8 @@ impl State {
             .map_or(0, |it| it.predecessor_exit);
         let order = TaskVersions {
             predecessor_exit: exit,
+            failures: (task.contents.as_ref())
+                .and_then(|it| it.failures.filter(|_| self.records_evidence())),
             received: planned
                 .flat_map(|planned| planned.received.clone())
                 .collect(),
@@ -370,7 +372,12 @@ impl State {
 
     /// Strips anything from a node's report that doesn't apply to the task or the feature level.
     pub(crate) fn sanitize_report(&self, task: &Task, status: &mut TaskStatus) {
-        if !self.has_safe_secrets() || status.state() != TaskState::Complete {
+        let has_cause = match status.state() {
+            TaskState::Complete => self.has_safe_secrets(),
+            TaskState::Failed => self.records_evidence(),
+            _ => false,
+        };
+        if !has_cause {
             status.exit_health = 0;
         }
         let Some(report) = &mut status.contents else {

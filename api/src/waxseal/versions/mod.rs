@@ -10,18 +10,18 @@ use waxseal_api_types::versions::{
     VersionsRequest,
 };
 use waxseal_cluster::{
-    SAFE_SECRETS_LEVEL, State as ClusterState, VARIABLES_LEVEL,
+    SAFE_SECRETS_LEVEL, State as ClusterState,
     access::{Owned, Scope},
     objects::{
         ChangeVersions, Config, Meta, Secret, SetSecretRollout, Task, VersionChange, command::Op,
         version_change::Change,
     },
-    plan::{monitored_failure, pending_rejection, restarting_tasks},
+    plan::{pending_rejection, rollout_status},
     shell_word,
 };
 use waxseal_secrets::Kind;
 
-use self::tasks::{name_of, restored_tasks, rollouts, task_version};
+use self::tasks::{describe_skipped, name_of, restored_tasks, rollouts, task_version};
 use crate::{
     http::{
         error::{ApiError, Problem},
@@ -120,18 +120,12 @@ async fn set_default_rollout(
     let safe = safe.ok_or_else(|| {
         ApiError::bad_request("the safe field is required; specify true or false")
     })?;
-    require_safe_rollouts(&api).await?;
+    // An older leader wouldn't know this command.
+    let checked = api.read(|state| state.require_level(SAFE_SECRETS_LEVEL, "a safe rollout"));
+    checked.await?.map_err(ApiError::from)?;
     api.propose(actor, Op::SetSecretRollout(SetSecretRollout { safe }))
         .await?;
     Ok(respond::empty(StatusCode::OK))
-}
-
-/// This manager checks the feature level itself, because an older leader would ignore the `safe`
-/// field.
-async fn require_safe_rollouts(api: &ApiState) -> Result<(), ApiError> {
-    Ok(api
-        .read(|state| state.require_level(SAFE_SECRETS_LEVEL, "a safe rollout"))
-        .await??)
 }
 
 /// Lists objects unused for at least `seconds`, measured from creation if they were never used.
@@ -189,23 +183,15 @@ async fn update(
     if bodies.is_empty() {
         return Err(ApiError::bad_request(format!("no {kind} was specified")).into());
     }
-    if request.safe {
-        if bodies
-            .iter()
-            .any(|it| it.rollback.is_some() || it.keep.is_some())
-        {
-            return Err(ApiError::bad_request(
-                "the safe field applies only to new data; omit it when you set rollback or keep",
-            )
-            .into());
-        }
-        require_safe_rollouts(&api).await?;
-    }
-    // An older leader would ignore this field.
-    if bodies.iter().any(|it| it.keep_newer) {
-        let checked = api
-            .read(|state| state.require_level(VARIABLES_LEVEL, "keeping the newer data in tasks"));
-        checked.await?.map_err(ApiError::from)?;
+    let has_other = bodies
+        .iter()
+        .any(|it| it.rollback.is_some() || it.keep.is_some());
+    if has_other && (request.safe || request.replace) {
+        let field = if request.safe { "safe" } else { "replace" };
+        return Err(ApiError::bad_request(format!(
+            "the {field} field applies only to new data; omit it when you set rollback or keep"
+        ))
+        .into());
     }
     let mut changes = Vec::with_capacity(bodies.len());
     for body in bodies {
@@ -235,6 +221,7 @@ async fn update(
             is_config: kind == Kind::Config,
             change: Some(change),
             safe: request.safe,
+            replace: request.replace,
             keep_newer: body.keep_newer,
             ..VersionChange::default()
         });
@@ -244,6 +231,9 @@ async fn update(
         digest_key: random_bytes::<32>()?.into(),
     };
     let checked = api.read(move |state| {
+        // An older leader would ignore the fields that it doesn't know.
+        let (level, feature) = op.required_level();
+        state.require_level(level, feature)?;
         state.check_new_versions(&op)?;
         let ids = op.changes.iter().map(|change| &change.object_id);
         let named = ids.map(|id| (id.clone(), name_of(state, kind, id)));
@@ -363,16 +353,14 @@ fn versions(
             },
             created_by: kept.created_by,
         });
+    let status = rollout_status(state, (kind, &id), now, |it| scope.sees::<Task>(state, it));
     Some(Versions {
         name: name_of(state, kind, &id),
         version: history.present,
         versions: versions.collect(),
-        restarting: restarting_tasks(state, (kind, &id))
-            .into_iter()
-            .filter(|task| scope.sees::<Task>(state, task))
-            .count(),
-        failure: monitored_failure(state, (kind, &id), |task| scope.sees::<Task>(state, task))
-            .unwrap_or_default(),
+        restarting: status.restarting,
+        skipped: describe_skipped(&status),
+        failure: status.failure.unwrap_or_default(),
         tasks,
         id,
     })

@@ -7,7 +7,10 @@ use waxseal_cluster::{
     access::Scope,
     awaits_approval, held_version, node_name,
     objects::{Secret, Task},
-    plan::{DeliveryState, delivery_state, image_check_problem, monitoring_left},
+    plan::{
+        DeliveryState, Exclusion, RolloutStatus, delivery_state, exclusion, image_check_problem,
+        monitoring_left,
+    },
     service_name, shell_word, task_name,
     versions::{OverwriteBlocker, is_confirmed, objects_of, order_problem, report_of},
 };
@@ -40,6 +43,7 @@ pub(super) fn task_version(
         version: held_version(task, id),
         since: timestamp_text(since.as_ref()),
         pending: delivery.is_pending(),
+        skipped: exclusion(state, task, (kind, id), now).is_some(),
         monitoring_secs: monitoring_left(state, task, (kind, id), now).map(|left| {
             left.whole_seconds().unsigned_abs() + u64::from(left.subsec_nanoseconds() > 0)
         }),
@@ -107,8 +111,31 @@ fn explain(state: &State, task: &Task, id: &str, delivery: DeliveryState) -> Str
         (DeliveryState::UpdatePaused, _) => {
             "the task must be replaced, but its service's update is paused"
         }
+        (DeliveryState::NodePaused, _) => "the task must be replaced, but its node is paused",
     };
     text.to_owned()
+}
+
+/// Describes what a rollout doesn't wait for or doesn't replace.
+pub(super) fn describe_skipped(status: &RolloutStatus<'_>) -> Vec<String> {
+    let tasks = status.excluded.iter().map(|&(task, exclusion)| {
+        let (name, error) = (
+            task_name(task),
+            task.status.as_ref().map_or("", |it| &it.err),
+        );
+        match exclusion {
+            Exclusion::Stopping => format!("task {name} hasn't stopped yet, and keeps its version"),
+            Exclusion::Unplaceable => format!("task {name} can't start: {error}"),
+            Exclusion::Failing => {
+                format!("task {name} proves nothing, because its replica keeps failing: {error}")
+            }
+        }
+    });
+    let services = status.not_replaced.iter().map(|it| {
+        let name = service_name(it);
+        format!("service {name} keeps its tasks, because it is a job or uses inplace or pin")
+    });
+    tasks.chain(services).collect()
 }
 
 /// Describes the failed version that paused a task's update. It can belong to any of the task's

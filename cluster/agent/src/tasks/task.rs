@@ -10,7 +10,7 @@ use tokio::{sync::watch, time};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use waxseal_cluster::{
-    objects::{ContainerStatus, Task, TaskState, TaskStatus},
+    objects::{ContainerStatus, ExitHealth, Task, TaskState, TaskStatus},
     timestamp,
 };
 use waxseal_engine::{StatusReceiver, add_socket_variable};
@@ -258,8 +258,9 @@ impl TaskDriver {
             pid,
             exit_code: 0,
         };
-        let since = running_since.unwrap_or_else(|| timestamp(self.context.now()));
-        self.report_since(since, TaskState::Running, "started", "", Some(container));
+        let mut status = self.status(TaskState::Running, "started", "", Some(container));
+        status.timestamp = running_since.or(status.timestamp);
+        self.send(status);
         let ended_by_itself = tokio::select! {
             exit = execution.wait() => Some(exit),
             wanted = wait_for_stop_request(&mut self.wanted) => match wanted {
@@ -307,7 +308,13 @@ impl TaskDriver {
         } else {
             (TaskState::Failed, "started", exit_error(exit))
         };
-        self.report(state, message, &error, Some(container));
+        let mut status = self.status(state, message, &error, Some(container));
+        match state {
+            TaskState::Complete => status.set_exit_health(ExitHealth::Unchecked),
+            TaskState::Failed if exit.is_lost() => status.set_exit_health(ExitHealth::Stopped),
+            _ => {}
+        }
+        self.send(status);
     }
 
     fn report(
@@ -317,36 +324,34 @@ impl TaskDriver {
         error: &str,
         container: Option<ContainerStatus>,
     ) {
-        let now = timestamp(self.context.now());
-        self.report_since(now, state, message, error, container);
+        self.send(self.status(state, message, error, container));
     }
 
-    /// Reports a status, unless the task is no longer assigned to this node.
-    fn report_since(
+    fn status(
         &self,
-        since: Timestamp,
         state: TaskState,
         message: &str,
         error: &str,
         container: Option<ContainerStatus>,
-    ) {
-        if matches!(*self.wanted.borrow(), TaskIntent::Removed) {
-            return;
-        }
-        let mut status = TaskStatus {
-            timestamp: Some(since),
+    ) -> TaskStatus {
+        let now = Some(timestamp(self.context.now()));
+        TaskStatus {
+            timestamp: now,
             state: state.into(),
             message: message.to_owned(),
             err: error.to_owned(),
             container,
             applied_by: self.context.node_id.clone(),
-            applied_at: Some(timestamp(self.context.now())),
+            applied_at: now,
             ..TaskStatus::default()
-        };
-        if state == TaskState::Complete {
-            status.set_exit_health(waxseal_cluster::objects::ExitHealth::Unchecked);
         }
-        self.context.reports.report(&self.task.id, status);
+    }
+
+    /// Reports a status, unless the task is no longer assigned to this node.
+    fn send(&self, status: TaskStatus) {
+        if !matches!(*self.wanted.borrow(), TaskIntent::Removed) {
+            self.context.reports.report(&self.task.id, status);
+        }
     }
 }
 

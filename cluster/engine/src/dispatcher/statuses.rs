@@ -107,8 +107,8 @@ impl Statuses {
         self.0.lock().stopped.insert(task_id.to_owned());
     }
 
-    /// Returns the container's ID if a task with secrets or configs has just exited with 0. The
-    /// managers need the container's health to decide whether those files caused a failure.
+    /// Returns the container's ID if a task with secrets or configs has just exited. The
+    /// managers need to know why it stopped to decide whether those files caused a failure.
     pub(crate) fn container_to_inspect<'a>(
         &self,
         task_id: &str,
@@ -116,7 +116,7 @@ impl Statuses {
     ) -> Option<&'a str> {
         let assigned = self.0.lock().assigned.clone()?;
         let task = assigned.tasks.get(task_id)?;
-        let is_relevant = status.state() == TaskState::Complete
+        let is_relevant = matches!(status.state(), TaskState::Complete | TaskState::Failed)
             && objects_of(task).next().is_some()
             && self.latest(task).state < status.state;
         Some(

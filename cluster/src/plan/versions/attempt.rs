@@ -1,13 +1,13 @@
 //! Pairs a task with a version that it holds.
 
+use time::OffsetDateTime;
 use waxseal_secrets::OnFailure;
 
 use super::{Object, ServiceView};
 use crate::{
-    State, held_version,
+    date_time, held_version,
     objects::{ReceivedChange, Task, VersionHistory, VersionRecord},
-    state::history::FIRST_VERSION,
-    versions::{is_confirmed, objects_of, report_of},
+    versions::{last_received_change, objects_of},
 };
 
 /// One task's run with one version of a secret or config.
@@ -18,32 +18,6 @@ pub(super) struct Attempt<'a> {
     pub(super) object: Object<'a>,
     pub(super) history: &'a VersionHistory,
     pub(super) version: &'a VersionRecord,
-}
-
-/// Returns the versions in a task's files, for the objects that have a history.
-pub(super) fn held_versions<'a>(
-    state: &'a State,
-    task: &'a Task,
-) -> impl Iterator<Item = (&'a VersionHistory, &'a VersionRecord)> {
-    objects_of(task).filter_map(|(kind, id)| {
-        let history = state.history(kind, id)?;
-        Some((history, history.version(held_version(task, id))?))
-    })
-}
-
-/// Returns the latest version change that a task received for a secret or config.
-pub(super) fn last_received_change(state: &State, task: &Task, id: &str) -> Option<ReceivedChange> {
-    let order = task.contents.as_ref()?;
-    if state.records_version_history() {
-        return order.received.iter().find(|it| it.object_id == id).cloned();
-    }
-    // During an upgrade, only the latest in-place change is known.
-    let before = order.before.iter().find(|before| before.object_id == id);
-    (order.changed != 0 && is_confirmed(task)).then(|| ReceivedChange {
-        previous: before.map_or(FIRST_VERSION, |before| before.version),
-        at: report_of(task).and_then(|report| report.at),
-        ..ReceivedChange::default()
-    })
 }
 
 impl<'a> ServiceView<'a> {
@@ -83,6 +57,11 @@ impl Attempt<'_> {
         last_received_change(self.view.state, self.task, self.object.1)
     }
 
+    /// Returns when the version arrived, or `None` if the task started with it.
+    pub(super) fn changed_at(&self) -> Option<OffsetDateTime> {
+        date_time(&self.change()?.at?)
+    }
+
     /// Returns the version that the task, or the task that it replaced, held before.
     pub(super) fn previous(&self) -> u64 {
         self.change().map_or(self.version.number, |it| it.previous)
@@ -96,7 +75,8 @@ impl Attempt<'_> {
         self.view.is_on_trial(self.object, self.version)
     }
 
-    pub(super) fn on_failure(&self) -> OnFailure {
-        self.view.on_failure(self.object, self.version)
+    /// Returns true unless the service ignores failures with this version.
+    pub(super) fn is_monitored(&self) -> bool {
+        self.view.on_failure(self.object, self.version) != OnFailure::Continue
     }
 }

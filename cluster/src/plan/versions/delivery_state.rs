@@ -7,8 +7,8 @@ use super::{ServiceView, resumes_update};
 use crate::{
     State, held_version,
     objects::{
-        NodeState, Service, Task, TaskState,
-        nodes::node_state,
+        Availability, NodeState, Service, Task, TaskState, VersionRecord,
+        nodes::{has_availability, node_state},
         tasks::{is_job, is_wanted},
         update_status,
     },
@@ -50,6 +50,8 @@ pub enum DeliveryState {
     Paused,
     /// The task must be replaced, but the service's update is paused.
     UpdatePaused,
+    /// The task of a global service must be replaced, but its node is paused.
+    NodePaused,
 }
 
 impl DeliveryState {
@@ -90,6 +92,7 @@ pub fn delivery_state(state: &State, task: &Task, kind: Kind, id: &str) -> Deliv
     let view = ServiceView::new(state, service);
     match view.method(task) {
         DeliveryState::Replaced if is_update_paused(state, service) => DeliveryState::UpdatePaused,
+        DeliveryState::Replaced if is_node_paused(state, task) => DeliveryState::NodePaused,
         DeliveryState::InPlace if !task.node_id.is_empty() && !is_reachable(state, task) => {
             DeliveryState::Offline
         }
@@ -109,6 +112,12 @@ pub fn is_replaced(state: &State, service: &Service, task: &Task) -> bool {
 pub(super) fn is_reachable(state: &State, task: &Task) -> bool {
     let node = state.node(&task.node_id);
     node.is_some_and(|node| node_state(node) == NodeState::Ready)
+}
+
+/// An update skips a global service's tasks on paused nodes.
+pub(super) fn is_node_paused(state: &State, task: &Task) -> bool {
+    let node = state.node(&task.node_id).filter(|_| task.slot == 0);
+    node.is_some_and(|it| has_availability(it, Availability::Pause))
 }
 
 /// Returns true if the service's update is paused, and a newer version doesn't resume it.
@@ -196,18 +205,25 @@ impl ServiceView<'_> {
     /// Returns the mode for a task. Deploys default to replacing tasks, because most programs read
     /// their files only once.
     fn mode(&self, task: &Task) -> Mode {
-        let has_no_rules = self.rules.mode == Mode::Automatic && self.rules.signal.is_none();
-        if has_no_rules && !is_job(self.service) && self.lacks_deployed_version(task) {
+        let replaces = !self.forbids_replacement()
+            && (self.lacks_version(task, |it| it.replaces_tasks)
+                || self.rules.signal.is_none() && self.lacks_version(task, |it| it.deployed));
+        if replaces {
             Mode::Rolling
         } else {
             self.rules.mode
         }
     }
 
-    pub(super) fn lacks_deployed_version(&self, task: &Task) -> bool {
+    pub(super) fn forbids_replacement(&self) -> bool {
+        is_job(self.service) || matches!(self.rules.mode, Mode::InPlace | Mode::Pin)
+    }
+
+    /// Returns true if such a version separates one of a task's files from the current version.
+    pub(super) fn lacks_version(&self, task: &Task, such: fn(&VersionRecord) -> bool) -> bool {
         objects_of(task).any(|(kind, id)| {
             let history = self.state.history(kind, id);
-            history.is_some_and(|of| of.has_deploy_between(held_version(task, id), of.present))
+            history.is_some_and(|it| it.changes_since(held_version(task, id)).any(such))
         })
     }
 

@@ -14,7 +14,7 @@ use super::{
     monitoring_left, objects_of_service,
 };
 use crate::{
-    State, is_final,
+    State,
     objects::{
         Service, Task, TaskState, UpdateStatus, VersionHistory, tasks::is_job,
         update_status::State as UpdateState,
@@ -53,14 +53,12 @@ pub(crate) fn deploy_settles_at(
         let history = state.history(kind, id)?;
         let created_at = history
             .current()
-            .filter(|it| it.deployed)
-            .and_then(|it| it.created_at);
+            .and_then(|it| it.created_at.filter(|_| it.deployed));
         // Ignore times far in the future, which come from an incorrect clock.
         let deployed_at = opt_date_time(history.reverted_at.or(created_at).as_ref())
             .filter(|at| *at < after(now, DEPLOY_QUIET_TIME))?;
-        let wait = if updated_at < Some(deployed_at)
-            && ServiceView::new(state, service).is_in_stack((kind, id))
-        {
+        let is_in_stack = || ServiceView::new(state, service).is_in_stack((kind, id));
+        let wait = if updated_at < Some(deployed_at) && is_in_stack() {
             SERVICE_UPDATE_TIMEOUT
         } else {
             DEPLOY_QUIET_TIME
@@ -88,11 +86,13 @@ pub fn reported_update_status(
         ..UpdateStatus::default()
     };
     // List every rejected file, because any of them may be at fault.
-    let failures = view
-        .deployed_files()
-        .filter_map(|it| view.deploy_failure(it));
+    let files = || view.deployed_files();
+    let failures = files().filter_map(|it| view.deploy_failure(it));
     let failures = failures.reduce(|all, next| format!("{all}\n{next}"));
-    if let Some(message) = failures.or_else(|| view.obstacle(now)) {
+    // Unless a failure is reported, a failed file is about to be retried.
+    let has_retry = files().any(|(_, it)| has_failed(it));
+    let obstacle = || files().find_map(|it| view.obstacle(it, now).filter(|_| !has_retry));
+    if let Some(message) = failures.or_else(obstacle) {
         return Some(status(UpdateState::Paused, message));
     }
     let looks_finished = stored.is_none_or(|it| {
@@ -102,7 +102,7 @@ pub fn reported_update_status(
         )
     });
     let is_under_way = || {
-        view.deployed_files().any(|it| view.is_undecided(it, now))
+        files().any(|it| view.is_undecided(it, now))
             || !unverified_tasks(state, service, now).is_empty()
     };
     (looks_finished && is_under_way())
@@ -117,13 +117,10 @@ pub fn unverified_tasks<'a>(
     now: OffsetDateTime,
 ) -> BTreeSet<&'a str> {
     let view = ServiceView::new(state, service);
-    let files = view
-        .deployed_files()
-        .filter(|it| view.deploy_failure(*it).is_none());
-    files
-        .flat_map(|it| view.unverified_tasks(it, now))
-        .map(|it| it.id.as_str())
-        .collect()
+    let open = |file: &File<'_>| view.deploy_failure(*file).is_none();
+    let files = view.deployed_files().filter(open);
+    let tasks = files.flat_map(|it| view.unverified_tasks(it, now));
+    tasks.map(|it| it.id.as_str()).collect()
 }
 
 pub(super) fn has_failed(history: &VersionHistory) -> bool {
@@ -222,28 +219,24 @@ impl<'a> ServiceView<'a> {
     }
 
     /// Explains why tasks can't get a deployed file until an operator acts.
-    fn obstacle(&self, now: OffsetDateTime) -> Option<String> {
-        // A retry is about to remove the obstacle.
-        if self.deployed_files().any(|(.., it)| has_failed(it)) {
-            return None;
-        }
-        let ((kind, id), _) = self
-            .deployed_files()
-            .find(|&file @ ((kind, id), history)| {
-                (self.was_deployed_with(history) || self.is_undecided(file, now))
-                    && self.tasks().any(|task| {
-                        !is_final(task)
-                            && objects_of(task).any(|it| it == (kind, id))
-                            && match delivery_state(self.state, task, kind, id) {
-                                DeliveryState::Paused | DeliveryState::Newer => true,
-                                DeliveryState::Unable => {
-                                    !is_job(self.service) && self.has_current_spec(task)
-                                }
-                                _ => false,
-                            }
-                    })
-            })?;
+    fn obstacle(&self, file: File<'_>, now: OffsetDateTime) -> Option<String> {
+        let (object @ (kind, id), history) = file;
         let name = &self.state.payload_annotations(kind, id)?.name;
+        let casualty = self.casualty(object, now);
+        if let Some(casualty) = casualty.filter(|it| it.is_on_trial() && it.worked_before()) {
+            let reason = casualty.describe_casualty();
+            return Some(format!("{kind} {name} has changed, but {reason}"));
+        }
+        let is_blocked = |task: &Task| match delivery_state(self.state, task, kind, id) {
+            DeliveryState::Paused | DeliveryState::Newer => true,
+            DeliveryState::Unable => !is_job(self.service) && self.has_current_spec(task),
+            _ => false,
+        };
+        let mut tasks = self.live_tasks();
+        let is_relevant = self.was_deployed_with(history) || self.is_undecided(file, now);
+        tasks.find(|task| {
+            is_relevant && objects_of(task).any(|it| it == object) && is_blocked(task)
+        })?;
         Some(format!(
             "some tasks can't get the new version of {kind} {name}; run `waxseal {kind} ps {name}` \
              to see why"
@@ -293,10 +286,8 @@ impl<'a> ServiceView<'a> {
                 .is_some_and(|it| it.previous != history.present);
         }
         match delivery_state(self.state, task, kind, id) {
-            DeliveryState::Replaced => {
-                self.can_replace(task) || !delivery_state::is_reachable(self.state, task)
-            }
-            DeliveryState::InPlace | DeliveryState::Offline | DeliveryState::Waiting => true,
+            DeliveryState::InPlace | DeliveryState::Replaced => true,
+            DeliveryState::Offline | DeliveryState::Waiting => true,
             _ => monitoring_left(self.state, task, (kind, id), now)
                 .is_some_and(Duration::is_positive),
         }

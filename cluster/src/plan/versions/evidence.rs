@@ -2,7 +2,6 @@
 //! trials, rejections, and status output only read its result.
 
 use time::{Duration, OffsetDateTime};
-use waxseal_secrets::OnFailure;
 
 use super::{
     Attempt, MAX_RESTART_WAIT, ServiceView, held_versions,
@@ -26,6 +25,9 @@ use crate::{
 /// A task that has existed for longer than this is no longer part of a restart loop.
 const RESTART_LOOP_TIME: Duration = Duration::minutes(5);
 
+/// The exit codes that Docker Engine records for a container that it couldn't start.
+const START_FAILURES: [i32; 3] = [126, 127, 128];
+
 /// What has happened to a task, according to its status alone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
@@ -33,10 +35,19 @@ pub(super) enum Outcome {
     Live,
     /// The managers stopped the task, or gave up on its node.
     Stopped,
+    /// The engine, the node, or the image failed, or someone killed the task.
+    Lost,
+    /// The program exited with an error, or was killed because it was unhealthy.
     Crashed,
     /// The engine stopped an unhealthy container, whose program then exited with 0.
     Unhealthy,
     Completed,
+}
+
+impl Outcome {
+    pub(super) fn is_failure(self) -> bool {
+        matches!(self, Outcome::Lost | Outcome::Crashed | Outcome::Unhealthy)
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,10 +59,15 @@ pub(super) enum Evidence {
 }
 
 pub(super) fn outcome(task: &Task) -> Outcome {
+    let container = task.status.as_ref().and_then(|it| it.container.as_ref());
+    let code = container.map_or(0, |it| it.exit_code);
+    let has_started = task.running_since.is_some() || !START_FAILURES.contains(&code);
     match observed_state(task) {
         TaskState::Complete if exit_health(task) == ExitHealth::Unhealthy => Outcome::Unhealthy,
         TaskState::Complete => Outcome::Completed,
-        TaskState::Failed | TaskState::Rejected => Outcome::Crashed,
+        TaskState::Failed if exit_health(task) == ExitHealth::Stopped => Outcome::Lost,
+        TaskState::Failed if code > 0 && has_started => Outcome::Crashed,
+        TaskState::Failed | TaskState::Rejected => Outcome::Lost,
         state if state <= TaskState::Running => Outcome::Live,
         _ => Outcome::Stopped,
     }
@@ -73,44 +89,57 @@ impl Attempt<'_> {
     pub(super) fn evidence(&self) -> Evidence {
         match outcome(self.task) {
             Outcome::Live => self.monitored_until().map_or(Evidence::None, Evidence::For),
-            Outcome::Stopped => Evidence::None,
-            _ if !self.was_watched() || self.is_left_to_successor() => Evidence::None,
-            Outcome::Crashed => Evidence::Against,
-            Outcome::Unhealthy if self.version.is_safe() => Evidence::Against,
-            _ if self.has_quit() => Evidence::Against,
-            Outcome::Unhealthy | Outcome::Completed => Evidence::None,
+            Outcome::Stopped | Outcome::Lost => Evidence::None,
+            _ if !self.was_watched() || !self.worked_before() => Evidence::None,
+            Outcome::Crashed if self.is_left_to_successor() => Evidence::None,
+            Outcome::Crashed | Outcome::Unhealthy => Evidence::Against,
+            Outcome::Completed if self.has_quit() => Evidence::Against,
+            Outcome::Completed => Evidence::None,
         }
     }
 
     /// Returns true if the task ended while it was being watched, and that end is still relevant.
-    fn was_watched(&self) -> bool {
+    pub(super) fn was_watched(&self) -> bool {
         let (task, service) = (self.task, self.view.service);
-        // An operator may have deliberately selected this version again after the failure.
-        let is_overruled = status_time(task) < opt_date_time(self.version.accepted_at.as_ref());
         // A service's new labels don't apply to failures handled before they were set.
         let is_handled = task.desired_state() == TaskState::Remove
             || !is_wanted(task) && version_of(task.meta.as_ref()) < service.spec_changed;
         (self.is_on_trial() || self.is_change() && self.ended_early())
-            && self.on_failure() != OnFailure::Continue
-            && !is_overruled
+            && self.is_monitored()
+            && !self.is_overruled()
             && !is_handled
     }
 
-    /// Returns true if a crashed task was in a trial, or had just been restarted, when its files
-    /// changed. Its earlier data may have caused the crash, so its successor's result counts.
+    /// Returns true if the version was selected again after the task had ended.
+    pub(super) fn is_overruled(&self) -> bool {
+        status_time(self.task) < opt_date_time(self.version.accepted_at.as_ref())
+    }
+
+    /// Returns false if the task's replica was already failing when the version arrived.
+    pub(super) fn worked_before(&self) -> bool {
+        let streak = self.view.streak(self.task, self.changed_at());
+        streak.is_none_or(|it| !it.predates(self.version))
+    }
+
+    /// Returns true if a crash may have another cause, so that the next task's result counts. That
+    /// is so if the task was on trial when its files changed, or had been restarted after a failure
+    /// and didn't crash right at its start.
     pub(super) fn is_left_to_successor(&self) -> bool {
-        let change = self.change().unwrap_or_default();
         let restart = self.task.spec.as_ref().and_then(|it| it.restart.as_ref());
         let restarts_soon = restart.is_none_or(|it| {
             it.condition() != Condition::None
                 && it.max_attempts == 0
                 && (it.delay).is_none_or(|delay| clamped_duration(&delay) <= MAX_RESTART_WAIT)
         });
-        let follows_failure =
-            recent_exit(self.task, opt_date_time(change.at.as_ref())) == Some(TaskState::Failed);
+        let at = (self.changed_at()).or(status_time(self.task).filter(|_| !self.ended_early()));
+        let follows_failure = recent_exit(self.task, at) == Some(TaskState::Failed);
         outcome(self.task) == Outcome::Crashed
             && restarts_soon
-            && (change.interrupts_trial || follows_failure)
+            && (self.change().is_some_and(|it| it.interrupts_trial) || follows_failure)
+    }
+
+    pub(super) fn has_completed(&self) -> bool {
+        outcome(self.task) == Outcome::Completed && status_time(self.task) >= self.version.began()
     }
 
     /// Returns true if a task that exited with 0 was expected to keep running.

@@ -13,11 +13,11 @@ use crate::{
     State,
     objects::{
         ChangeVersions, Rejection, Task, VersionChange, VersionHistory, command::Op,
-        version_change::Change, version_record::Rollout,
+        update_config::FailureAction, version_change::Change, version_record::Rollout,
     },
     plan::{
         task::{exited_on_its_own, status_time},
-        times::{after, opt_date_time},
+        times::after,
     },
     state::history::ROLLBACK_WINDOW_SECS,
     task_name,
@@ -50,24 +50,7 @@ pub fn pending_rejection(state: &State, object: Object<'_>) -> Option<(String, R
     })
 }
 
-/// Describes how a task failed soon after it got an object's current version, if it did. Unlike a
-/// rejection, this includes failures after a rollback, and in stacks that don't own the object.
-pub fn monitored_failure(
-    state: &State,
-    object: Object<'_>,
-    is_visible: impl Fn(&Task) -> bool,
-) -> Option<String> {
-    ServiceView::users(state, object).find_map(|view| {
-        let failed = view.current_attempts(object).find(|it| {
-            status_time(it.task) >= opt_date_time(it.history.chosen_at().as_ref())
-                && it.evidence() == Evidence::Against
-                && is_visible(it.task)
-        });
-        failed.map(|it| describe_failure(it.task))
-    })
-}
-
-fn describe_failure(task: &Task) -> String {
+pub(super) fn describe_failure(task: &Task) -> String {
     let error = match outcome(task) {
         Outcome::Unhealthy => "its container became unhealthy",
         Outcome::Completed => {
@@ -168,20 +151,34 @@ impl<'a> Attempt<'a> {
         let Attempt { view, version, .. } = self;
         // A failure after a rollback must not trigger further rollbacks to even older data.
         let is_untested = version.number > self.previous() || self.is_on_trial();
-        let counts = outcome(self.task) == Outcome::Crashed || version.is_safe();
+        let counts = outcome(self.task).is_failure() || version.is_safe();
         let window = Duration::seconds(ROLLBACK_WINDOW_SECS).saturating_add(self.period());
         let is_late = status_time(self.task) > version.began().map(|it| after(it, window));
         let action = match view.rules.mode {
-            _ if !is_late => self.on_failure(),
+            _ if !is_late => view.on_failure(self.object, version),
             Mode::Pin => OnFailure::Continue,
             _ => view.rules.on_failure,
         };
         let is_blamed = is_untested && counts && self.evidence() == Evidence::Against;
-        (is_blamed && action != OnFailure::Continue && view.history_to_judge(self.object).is_some())
-            .then_some(action)
+        view.history_to_judge(self.object).filter(|_| is_blamed)?;
+        match action {
+            OnFailure::Continue => None,
+            OnFailure::Pause if self.follows_service_rollback() => Some(OnFailure::Rollback),
+            action => Some(action),
+        }
     }
 
-    fn can_be_rejected(&self) -> bool {
+    /// Returns true if the service's `failure_action: rollback` applies to a file of its stack.
+    fn follows_service_rollback(&self) -> bool {
+        let view = self.view;
+        (view.update_config()).is_some_and(|it| it.failure_action() == FailureAction::Rollback)
+            && self.version.deployed
+            && !self.version.is_rejected()
+            && !view.has_label("failure-action")
+            && ServiceView::users(view.state, self.object).all(|it| it.is_in_stack(self.object))
+    }
+
+    pub(super) fn can_be_rejected(&self) -> bool {
         !self.version.is_rejected()
             && (self.is_current() || self.view.state.records_version_history())
     }

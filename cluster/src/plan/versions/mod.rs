@@ -14,6 +14,7 @@ mod image_check;
 mod model;
 mod monitor;
 mod retry;
+mod status;
 mod succession;
 #[cfg(test)]
 mod tests;
@@ -24,14 +25,15 @@ use std::collections::BTreeSet;
 use time::{Duration, OffsetDateTime};
 use waxseal_secrets::{Following, FollowingError, Kind};
 
-use self::attempt::{Attempt, held_versions, last_received_change};
+use self::attempt::Attempt;
 pub use self::{
     delivery_state::{DeliveryState, delivery_state, is_replaced},
     deploy::{reported_update_status, unverified_tasks},
-    failure::{monitored_failure, pending_rejection},
+    failure::pending_rejection,
     image_check::{ImageLookup, ServiceImage, image_check_problem},
     monitor::monitoring_left,
-    trial::{Contact, Contacts, restarting_tasks},
+    status::{Exclusion, RolloutStatus, exclusion, rollout_status},
+    trial::{Contact, Contacts},
 };
 pub(super) use self::{
     deploy::deploy_settles_at,
@@ -53,7 +55,7 @@ use crate::{
         tasks::is_wanted,
     },
     observed_state, version_of,
-    versions::{is_confirmed, order_problem, report_of},
+    versions::{held_versions, is_confirmed, last_received_change, order_problem, report_of},
 };
 
 /// A secret or config, by kind and ID.

@@ -12,7 +12,8 @@ use super::{
 use crate::{
     State,
     objects::{
-        HealthConfig, Task, TaskState, VersionRecord, tasks::is_wanted, version_record::Rollout,
+        HealthConfig, Task, TaskState, UpdateConfig, VersionRecord, tasks::is_wanted,
+        version_record::Rollout,
     },
     observed_state,
     plan::{
@@ -21,39 +22,6 @@ use crate::{
     },
     versions::{can_change, report_of},
 };
-
-/// Docker's default for both the interval and the timeout of a health check.
-const DEFAULT_PROBE_TIME: Duration = Duration::seconds(30);
-const DEFAULT_RETRIES: i32 = 3;
-
-impl HealthConfig {
-    /// Returns the longest time that this check can take to mark a broken container as unhealthy.
-    pub fn time_to_fail(&self) -> Duration {
-        if self.test.first().is_some_and(|it| it == "NONE") || *self == HealthConfig::default() {
-            return Duration::ZERO;
-        }
-        let [interval, timeout] = [self.interval, self.timeout].map(|it| {
-            let set = it.as_ref().map(clamped_duration).filter(|it| !it.is_zero());
-            set.unwrap_or(DEFAULT_PROBE_TIME)
-        });
-        let probe = interval.saturating_add(timeout);
-        // A probe can take a second to start, and its timeout doesn't include that time. The base
-        // monitoring period of 5 seconds already covers this delay for the first three probes.
-        let starting = Duration::SECOND * (self.failures_needed() - DEFAULT_RETRIES).max(0);
-        probe
-            .saturating_mul(self.failures_needed())
-            .saturating_add(starting)
-    }
-
-    /// Returns how many probes in a row must fail before a container is unhealthy.
-    pub fn failures_needed(&self) -> i32 {
-        if self.retries > 0 {
-            self.retries
-        } else {
-            DEFAULT_RETRIES
-        }
-    }
-}
 
 /// Returns how long a task's health check can take to fail, or zero if no check is known. If the
 /// task runs on a stock engine and the leader can't read its image, the result can be an estimate
@@ -109,7 +77,7 @@ pub fn monitoring_left(
 }
 
 impl ServiceView<'_> {
-    fn has_label(&self, rule: &str) -> bool {
+    pub(super) fn has_label(&self, rule: &str) -> bool {
         let annotations = self.service.spec.iter().flat_map(|it| &it.annotations);
         let mut labels = annotations.flat_map(|it| it.labels.keys());
         labels.any(|it| it.strip_prefix("waxseal.secrets.") == Some(rule))
@@ -137,26 +105,37 @@ impl ServiceView<'_> {
             OnFailure::Rollback
         }
     }
+
+    /// Returns how long to watch a task. `is_new` is true if the task starts with the version.
+    pub(super) fn period(&self, task: &Task, has_health: bool, is_new: bool) -> Duration {
+        let mut period = to_signed_duration(self.rules.monitor);
+        let health = health_check_time(task);
+        if has_health && !health.is_zero() {
+            // An engine reports an unhealthy container only after it has stopped the container.
+            period = (period.saturating_add(health)).saturating_add(stop_grace_period(task));
+        }
+        let update = self.update_config().and_then(|it| it.monitor.as_ref());
+        let update = update.filter(|_| is_new && !self.has_label("monitor"));
+        period.max(update.map_or(Duration::ZERO, clamped_duration))
+    }
+
+    pub(super) fn update_config(&self) -> Option<&UpdateConfig> {
+        self.service.spec.as_ref()?.update.as_ref()
+    }
 }
 
 impl Attempt<'_> {
     /// Returns the length of the monitoring period.
     pub(super) fn period(&self) -> Duration {
-        let own = to_signed_duration(self.view.rules.monitor);
-        let health = health_check_time(self.task);
-        if health.is_zero() || self.view.overrides("monitor", self.version) {
-            return own;
-        }
-        // An engine reports an unhealthy container only after it has stopped the container.
-        (own.saturating_add(health)).saturating_add(stop_grace_period(self.task))
+        let (view, has_health) = (self.view, !self.view.overrides("monitor", self.version));
+        view.period(self.task, has_health, self.changed_at().is_none())
     }
 
     /// Returns the end of the monitoring period, or `None` if the task hasn't been running yet or
     /// its image hasn't been looked up.
     pub(super) fn monitored_until(&self) -> Option<OffsetDateTime> {
         let task = self.task;
-        let changed = self.change().and_then(|it| opt_date_time(it.at.as_ref()));
-        let began = running_since(task).max(changed)?;
+        let began = running_since(task).max(self.changed_at())?;
         let has_run = task.running_since.is_some() || observed_state(task) == TaskState::Running;
         (has_run && !self.view.awaits_image_check(task)).then(|| after(began, self.period()))
     }

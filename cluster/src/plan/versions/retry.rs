@@ -16,12 +16,15 @@ use crate::{
     version_of,
 };
 
-/// Returns true if one of the service's files is about to be retried. An update that started first
-/// would stop more replicas than the trial allows.
+/// Returns true if the leader is about to reject or retry one of the service's files. An update
+/// that went first would stop more replicas than a trial allows, or hide the failure by rolling
+/// back the service.
 pub(crate) fn awaits_retry(state: &State, service: &Service) -> bool {
     let view = ServiceView::new(state, service);
-    let mut files = view.files();
-    files.any(|file| view.is_retry_due(file))
+    view.files().any(|file| view.is_retry_due(file))
+        || !view
+            .blamed(|it| it.is_current() && it.can_be_rejected())
+            .is_empty()
 }
 
 /// Returns the failure that rejected a deployed version, if no operator has acted since.

@@ -3,8 +3,10 @@
 
 use std::collections::BTreeMap;
 
+use time::{Duration, OffsetDateTime};
+
 use super::{
-    DeliveryState, ServiceView,
+    Attempt, DeliveryState, ServiceView,
     evidence::{Outcome, exit_health, outcome, recent_exit},
     held_versions, last_received_change,
     monitor::has_health_check,
@@ -12,13 +14,16 @@ use super::{
 use crate::{
     State, held_version, is_final,
     objects::{
-        ExitHealth, ReceivedChange, Service, Task, TaskState, TaskVersions,
+        ExitHealth, FailureStreak, ReceivedChange, Service, Task, TaskState, TaskVersions,
         tasks::{is_job, is_wanted},
     },
     observed_state,
     plan::task::{exited_on_its_own, running_since, status_time},
     versions::objects_of,
 };
+
+/// Added to twice the longest failed run, because even very short runs vary in length.
+const RECOVERY_MARGIN: Duration = Duration::seconds(5);
 
 /// Returns the secret and config versions that a new task's predecessor had. `slot` holds the
 /// earlier tasks, oldest first.
@@ -35,16 +40,21 @@ pub(crate) fn inherited_versions(
     let old = *slot.iter().find(runs).or(slot.last())?;
     // Unless this is a restart, a terminated task may have stopped long ago for other reasons.
     let is_restart = exited_on_its_own(old) && old.spec_version == new.spec_version;
-    if is_job(service) || is_final(old) && !is_restart {
-        return None;
-    }
     let view = ServiceView::new(state, service);
+    let has_files = objects_of(new).next().is_some() && !is_job(service);
+    let mut inherited = TaskVersions {
+        failures: has_files.then(|| view.streak_after(old, status_time(new)))?,
+        ..TaskVersions::default()
+    };
+    if is_final(old) && !is_restart {
+        return Some(Box::new(inherited));
+    }
     let shared = objects_of(new).filter(|object| objects_of(old).any(|other| other == *object));
     // Unchanged objects are included, because they can change before the task is assigned.
     let previous = shared.map(|object @ (_, id)| {
         let is_unproven = observed_state(old) < TaskState::Starting
             || (view.attempt(old, object))
-                .is_some_and(|it| it.version.is_rejected() || it.is_left_to_successor());
+                .is_some_and(|it| it.version.is_rejected() || it.needs_another_try());
         let earlier = last_received_change(state, old, id).filter(|_| is_unproven);
         (id, earlier.map_or(held_version(old, id), |it| it.previous))
     });
@@ -59,12 +69,11 @@ pub(crate) fn inherited_versions(
         Some(TaskState::Complete) => TaskState::Complete,
         _ => TaskState::New,
     };
-    let inherited = TaskVersions {
-        predecessor_exit: exit.into(),
-        received: received.collect(),
-        ..TaskVersions::default()
-    };
-    (!inherited.received.is_empty()).then(|| Box::new(inherited))
+    inherited.received = received.collect();
+    if !inherited.received.is_empty() {
+        inherited.set_predecessor_exit(exit);
+    }
+    Some(Box::new(inherited))
 }
 
 /// Returns true if a terminated task is replaced by one with the current versions, even though its
@@ -76,7 +85,7 @@ pub(crate) fn is_retried(state: &State, service: &Service, last: &Task) -> bool 
     let may_be_fixed = match outcome(last) {
         Outcome::Live | Outcome::Stopped => false,
         Outcome::Unhealthy => true,
-        Outcome::Crashed => {
+        Outcome::Crashed | Outcome::Lost => {
             failed_trial
                 || held().any(|it| it.is_safe() && it.failed_task().is_some())
                 || !state.holds_current_versions(last)
@@ -95,7 +104,8 @@ pub(crate) fn is_retried(state: &State, service: &Service, last: &Task) -> bool 
                 && view.attempts(last).any(|it| it.has_quit())
         }
     };
-    may_be_fixed && (held_withdrawn_version(state, last) || view.lacks_deployed_version(last))
+    may_be_fixed
+        && (held_withdrawn_version(state, last) || view.lacks_version(last, |it| it.deployed))
 }
 
 /// Returns true if a task has a version that was rejected and is no longer current.
@@ -114,13 +124,85 @@ pub(crate) fn caused_update(state: &State, service: &Service, failed: &Task) -> 
     })
 }
 
-/// Returns true if a failure must not pause an update, because the update delivers a value whose
-/// predecessor no longer works.
+/// Returns true if a failure must not pause an update. Either the update delivers a value whose
+/// predecessor no longer works, or the failure proves nothing and the replica's trial continues.
 pub(crate) fn is_excused(state: &State, service: &Service, failed: &Task) -> bool {
     let view = ServiceView::new(state, service);
-    let changes = || view.attempts(failed).filter(|it| it.is_change());
+    let changes = || view.attempts(failed).filter(Attempt::is_change);
+    let is_urgent = changes().all(|it| it.version.number <= it.history.valid_from);
+    let has_recovered = || {
+        let mut slot = view.live_tasks().filter(|it| is_same_replica(it, failed));
+        slot.any(|it| running_since(it) >= status_time(failed))
+    };
+    let is_inconclusive = |it: Attempt<'_>| {
+        (outcome(failed) == Outcome::Lost || !it.worked_before())
+            && it.version.is_safe()
+            && (it.is_on_trial() || has_recovered())
+    };
     caused_update(state, service, failed)
-        && (changes().next().is_some()
-            && changes().all(|it| it.version.number <= it.history.valid_from)
-            || view.has_urgent_replacement())
+        && (changes().next().is_some() && is_urgent
+            || view.has_urgent_replacement()
+            || view.attempts(failed).any(is_inconclusive))
+}
+
+pub(super) fn is_same_replica(one: &Task, other: &Task) -> bool {
+    one.slot == other.slot && (one.slot != 0 || one.node_id == other.node_id)
+}
+
+fn run_time(task: &Task, at: Option<OffsetDateTime>) -> Duration {
+    (at.zip(running_since(task))).map_or(Duration::ZERO, |(at, since)| at - since)
+}
+
+impl ServiceView<'_> {
+    /// Returns the failures that preceded a task, unless it had recovered by this time: it had run
+    /// for a monitoring period, or for clearly longer than the failed tasks.
+    pub(super) fn streak(&self, task: &Task, at: Option<OffsetDateTime>) -> Option<FailureStreak> {
+        let streak = task.contents.as_ref()?.failures?;
+        let longer = streak.longest_run().saturating_mul(2) + RECOVERY_MARGIN;
+        (run_time(task, at) < longer.min(self.period(task, true, true))).then_some(streak)
+    }
+
+    /// Returns the failures that a task's successor inherits. They include the task's own failure if
+    /// it came within a monitoring period of the start, and no version explains it. One failure of a
+    /// task that had been running doesn't begin a streak.
+    pub(super) fn streak_after(
+        &self,
+        task: &Task,
+        now: Option<OffsetDateTime>,
+    ) -> Option<FailureStreak> {
+        let ended = if is_final(task) {
+            status_time(task)
+        } else {
+            now
+        };
+        let (outcome, run) = (outcome(task), run_time(task, ended));
+        let earlier = task.contents.as_ref().and_then(|it| it.failures);
+        let is_repeated = earlier.is_some()
+            || matches!(
+                recent_exit(task, ended),
+                Some(TaskState::Failed | TaskState::Rejected)
+            );
+        let explains = |it: Attempt<'_>| {
+            let is_suspect = outcome != Outcome::Lost && it.was_watched() && it.worked_before();
+            is_suspect || it.version.is_rejected() || it.is_overruled()
+        };
+        let counts = outcome.is_failure()
+            && (is_repeated || task.running_since.is_none())
+            && run < self.period(task, true, true)
+            && !self.attempts(task).any(explains);
+        if counts {
+            Some(earlier.unwrap_or_default().extended(ended, run))
+        } else {
+            self.streak(task, ended)
+        }
+    }
+}
+
+impl Attempt<'_> {
+    /// Returns true if the task failed without a result, so its successor is watched instead.
+    pub(super) fn needs_another_try(&self) -> bool {
+        (outcome(self.task) == Outcome::Lost || self.is_left_to_successor())
+            && self.was_watched()
+            && self.worked_before()
+    }
 }

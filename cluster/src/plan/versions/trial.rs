@@ -10,18 +10,17 @@ use time::{Duration, OffsetDateTime};
 use waxseal_secrets::{Kind, OnFailure};
 
 use super::{
-    DeliveryState, Object, ServiceView, VersionPlan,
-    delivery_state::{is_reachable, is_update_paused},
-    evidence::Evidence,
+    Attempt, DeliveryState, Object, ServiceView, VersionPlan,
+    delivery_state::{is_node_paused, is_reachable, is_update_paused},
+    evidence::{Evidence, Outcome, outcome},
     held_versions,
 };
 use crate::{
     State, is_final,
     objects::{
-        Availability, EndTrials, Service, Task, TaskState, VersionHistory, VersionRecord,
+        EndTrials, NodeState, Service, Task, TaskState, VersionHistory, VersionRecord,
         command::Op,
-        nodes::has_availability,
-        service_spec::Mode,
+        nodes::node_state,
         tasks::{is_job, is_wanted},
     },
     observed_state,
@@ -64,6 +63,9 @@ struct Trial<'a> {
     /// Tasks that have the version or are about to receive it, including tasks that are restarting
     /// or have exited.
     trying: Vec<&'a Task>,
+    /// Like `trying`, but for replicas that keep failing or have no node. The trial passes if one
+    /// of them survives, but it doesn't wait for that.
+    stalled: Vec<&'a Task>,
     /// The tasks that get the version now, in order to try it.
     chosen: Vec<&'a Task>,
     /// The tasks that get the version after the trial.
@@ -98,16 +100,6 @@ pub(crate) fn tasks_awaiting_trial<'a>(
     waiting.map(|task| task.id.as_str()).collect()
 }
 
-/// Returns the failed tasks whose replacements will be the first in their slots to get an object's
-/// current version. Also returns tasks that exited while using that version and are still waiting
-/// for an image lookup.
-pub fn restarting_tasks<'a>(state: &'a State, object: Object<'a>) -> Vec<&'a Task> {
-    let users = ServiceView::users(state, object);
-    users
-        .flat_map(|it| [it.restarting(object), it.unjudged_exits(object)].concat())
-        .collect()
-}
-
 /// Ends the trials of an object's current version that have passed.
 pub(super) fn end_trials(
     state: &State,
@@ -122,13 +114,11 @@ pub(super) fn end_trials(
     };
     let (mut passed, mut is_under_way) = (Vec::new(), false);
     for service_id in &current.trials {
-        let judge =
-            |service| ServiceView::new(state, service).judge_trial(object, contacts, now, plan);
-        match state
+        let view = state
             .service(service_id)
-            .map(|it| &**it)
-            .map_or(Verdict::Passed, judge)
-        {
+            .map(|it| ServiceView::new(state, it));
+        let verdict = view.map(|it| it.judge_trial(object, contacts, now, plan));
+        match verdict.unwrap_or(Verdict::Passed) {
             Verdict::Passed => passed.push(service_id.clone()),
             Verdict::UnderWay => is_under_way = true,
             Verdict::Stalled => {}
@@ -166,57 +156,52 @@ impl<'a> ServiceView<'a> {
 
     fn trial(&self, object @ (_, id): Object<'_>) -> Option<Trial<'a>> {
         let version = self.version_on_trial(object)?;
-        let mut trying = self.restarting(object);
-        let (mut chosen, mut waiting) = (Vec::new(), Vec::new());
-        let began = version.began();
-        let is_paused = is_update_paused(self.state, self.service);
-        for task in self
-            .tasks()
-            .filter(|task| objects_of(task).any(|it| it == object))
-        {
+        let is_new = |task: &Task| Some(created_at(task)) >= version.began();
+        let is_ended = |task: &Task| is_final(task) || !is_wanted(task);
+        // If the trial's replica couldn't run, another one's replacement may not be able to either.
+        let has_lost_replica = self.current_attempts(object).any(|it| {
+            outcome(it.task) == Outcome::Lost && it.was_watched() && it.worked_before()
+                || is_new(it.task) && self.is_unplaceable(it.task)
+        });
+        let may_replace = !has_lost_replica && !is_update_paused(self.state, self.service);
+        let (mut trying, mut chosen, mut waiting) = (self.restarting(object), vec![], vec![]);
+        let uses = |task: &&Task| objects_of(task).any(|it| it == object);
+        for task in self.tasks().filter(uses) {
             let is_ordered = wanted_version(task, id) == version.number;
-            let has_version = held_version(task, id) == version.number;
-            if is_final(task) || !is_wanted(task) {
-                // An exit with 0 doesn't prove that the version works, so no other replica may take
-                // over the trial.
-                let has_exited = observed_state(task) == TaskState::Complete
-                    && status_time(task) >= began
-                    && !is_job(self.service)
-                    || self
-                        .attempt(task, object)
-                        .is_some_and(|it| it.evidence() == Evidence::Against);
-                trying.extend((has_version && has_exited).then_some(task));
-            } else if observed_state(task) < TaskState::Assigned {
-                // A task that had no node before the rollout may never start. A newer one may only
-                // be waiting for the nodes to reconnect to a new leader.
-                let is_placeable = task.status.as_ref().is_none_or(|it| it.err.is_empty());
-                trying.extend((is_placeable || Some(created_at(task)) >= began).then_some(task));
-            } else {
-                match self.method(task) {
-                    _ if is_ordered && has_version => trying.push(task),
-                    DeliveryState::Pinned | DeliveryState::Unable => {}
-                    DeliveryState::InPlace if is_ordered => trying.push(task),
-                    DeliveryState::InPlace if is_reachable(self.state, task) => chosen.push(task),
-                    DeliveryState::Replaced if !is_paused && self.can_replace(task) => {
-                        chosen.push(task)
-                    }
-                    _ => waiting.push(task),
+            let attempt = self.attempt(task, object).filter(Attempt::is_current);
+            // An exit with 0 doesn't prove that the version works, so no other replica may take
+            // over the trial.
+            let keeps_trial = |it: Attempt<'_>| {
+                it.has_completed() && !is_job(self.service) || it.evidence() == Evidence::Against
+            };
+            let is_open = || is_reachable(self.state, task) && !is_node_paused(self.state, task);
+            match self.method(task) {
+                _ if is_ended(task) => {
+                    trying.extend(attempt.is_some_and(keeps_trial).then_some(task))
                 }
+                _ if observed_state(task) < TaskState::Assigned => trying.push(task),
+                _ if is_ordered && attempt.is_some() => trying.push(task),
+                DeliveryState::Pinned | DeliveryState::Unable => {}
+                DeliveryState::InPlace if is_ordered => trying.push(task),
+                DeliveryState::InPlace if is_reachable(self.state, task) => chosen.push(task),
+                DeliveryState::Replaced if may_replace && (task.slot != 0 || is_open()) => {
+                    chosen.push(task);
+                }
+                _ => waiting.push(task),
             }
         }
+        let (stalled, trying): (Vec<_>, Vec<_>) = trying.into_iter().partition(|task| {
+            (is_final(task) || is_new(task)) && self.streak_after(task, None).is_some()
+                || self.is_unplaceable(task)
+        });
         // The order doesn't depend on the object, so that concurrent trials choose the same task.
         chosen.sort_by_cached_key(|task| {
             let is_down = observed_state(task) != TaskState::Running;
-            let latest = objects_of(task)
-                .filter_map(|it| self.version_on_trial(it)?.began())
-                .max();
+            let trials = objects_of(task).filter_map(|it| self.version_on_trial(it));
+            let latest = trials.filter_map(VersionRecord::began).max();
             let is_restarting = is_down && Some(after(created_at(task), MAX_RESTART_WAIT)) > latest;
-            (
-                !self.is_already_at_risk(task),
-                !is_restarting,
-                is_down,
-                task.slot,
-            )
+            let is_safe = !self.is_already_at_risk(task);
+            (is_safe, !is_restarting, is_down, task.slot)
         });
         let size = if self.overrides("parallelism", version) {
             self.rules.parallelism.unwrap_or(usize::MAX)
@@ -227,6 +212,7 @@ impl<'a> ServiceView<'a> {
         Some(Trial {
             version,
             trying,
+            stalled,
             chosen,
             waiting,
         })
@@ -234,19 +220,14 @@ impl<'a> ServiceView<'a> {
 
     /// Returns the failed tasks whose replacements will soon start with another version of an
     /// object, or will retry the same version.
-    fn restarting(&self, object: Object<'_>) -> Vec<&'a Task> {
+    pub(super) fn restarting(&self, object @ (kind, id): Object<'_>) -> Vec<&'a Task> {
         let mut tasks = tasks_awaiting_restart(self.state, self.service, MAX_RESTART_WAIT);
-        let current = self
-            .state
-            .history(object.0, object.1)
-            .and_then(VersionHistory::current);
+        let current = self.state.history(kind, id).and_then(|it| it.current());
         let retried_at = opt_date_time(current.and_then(|it| it.accepted_at.as_ref()));
         tasks.retain(|task| {
-            let is_untried = held_version(task, object.1)
-                != self.state.current_version(object.0, object.1)
-                || self
-                    .attempt(task, object)
-                    .is_some_and(|it| it.is_left_to_successor());
+            let attempt = self.attempt(task, object);
+            let is_untried = held_version(task, id) != self.state.current_version(kind, id)
+                || attempt.is_some_and(|it| it.needs_another_try());
             let has_failed = observed_state(task) != TaskState::Complete
                 || held_versions(self.state, task).any(|(_, it)| it.is_rejected());
             self.uses(object) && (status_time(task) < retried_at || is_untried && has_failed)
@@ -254,15 +235,12 @@ impl<'a> ServiceView<'a> {
         tasks
     }
 
-    /// An update skips a global service's tasks on paused nodes.
-    pub(super) fn can_replace(&self, task: &Task) -> bool {
-        let mode = self.service.spec.as_ref().and_then(|it| it.mode.as_ref());
-        !matches!(mode, Some(Mode::Global(_)))
-            || self
-                .state
-                .node(&task.node_id)
-                .is_some_and(|it| has_availability(it, Availability::Active))
-                && is_reachable(self.state, task)
+    /// Returns true if no node can run a task. After an election, that isn't known until the nodes
+    /// have reconnected.
+    pub(super) fn is_unplaceable(&self, task: &Task) -> bool {
+        observed_state(task) < TaskState::Assigned
+            && task.status.as_ref().is_some_and(|it| !it.err.is_empty())
+            && (self.state.nodes()).all(|it| node_state(it) != NodeState::Unknown)
     }
 
     /// Returns true if a task was given any version that hasn't passed its trial.
@@ -285,13 +263,10 @@ impl<'a> ServiceView<'a> {
             return Verdict::Passed;
         };
         let (version, trying, chosen) = (trial.version, &trial.trying, &trial.chosen);
-        let attempts = trying.iter().filter_map(|it| self.attempt(it, object));
-        let attempts = attempts.filter(|it| it.is_current());
+        let tasks = trying.iter().chain(&trial.stalled);
+        let attempts = tasks.filter_map(|it| self.attempt(it, object).filter(Attempt::is_current));
         // Tasks that run to completion may all exit before the monitoring period ends.
-        let has_completed = attempts.clone().any(|it| {
-            observed_state(it.task) == TaskState::Complete
-                && status_time(it.task) >= version.began()
-        });
+        let has_completed = attempts.clone().any(|it| it.has_completed());
         // If tasks normally complete, don't wait for the next one unless it replaces a running one.
         let is_running = trying.iter().any(|it| {
             let repeats = (it.contents.as_ref())
@@ -309,12 +284,13 @@ impl<'a> ServiceView<'a> {
         let mut is_monitoring = false;
         for attempt in attempts.filter(|it| is_active(it.task) && !self.state.is_unchecked(it.task))
         {
+            let is_awaited = trying.iter().any(|it| it.id == attempt.task.id);
             let Evidence::For(until) = attempt.evidence() else {
                 // The task is starting, or its image hasn't been looked up.
-                is_monitoring |= observed_state(attempt.task) == TaskState::Running;
+                is_monitoring |= is_awaited && observed_state(attempt.task) == TaskState::Running;
                 continue;
             };
-            is_monitoring = true;
+            is_monitoring |= is_awaited;
             if contacts(&attempt.task.node_id)
                 .is_some_and(|it| it.length >= MIN_CONTACT && after(until, it.silence) <= now)
             {
@@ -322,12 +298,12 @@ impl<'a> ServiceView<'a> {
             }
             plan.wake(Some(until.max(after(now, HEARTBEAT_POLL_INTERVAL))));
         }
+        let held_back = || tasks_awaiting_trial(self.state, self.service);
         let is_starting = trying.iter().any(|it| is_active(it))
-            || !self.restarting(object).is_empty()
-            || !chosen.is_empty() && {
-                let held_back = tasks_awaiting_trial(self.state, self.service);
-                chosen.iter().any(|it| !held_back.contains(it.id.as_str()))
-            };
+            || self.restarting(object).iter().any(|it| trying.contains(it))
+            || chosen
+                .first()
+                .is_some_and(|it| !held_back().contains(it.id.as_str()));
         let gives_up_at = version.began().map(|it| after(it, MAX_START_WAIT));
         let gives_up_at = gives_up_at.filter(|it| is_starting && *it > now);
         plan.wake(gives_up_at);

@@ -130,7 +130,12 @@ async fn refresh(
     }
     let mut result = args
         .wait
-        .wait_if_requested(client, SECRET, &current, false)
+        .wait_if_requested(
+            client,
+            SECRET,
+            &current,
+            super::versions::RolloutArgs::default(),
+        )
         .await;
     if failed > 0 {
         let failure = Failure::refused(format!("failed to refresh {}", counted(failed, "secret")))

@@ -36,14 +36,24 @@ pub(crate) struct UpdateArgs {
     /// A name and a file with the new data (default: - for standard input), or NAME=FILE pairs
     #[arg(required = true, value_name = "NAME [FILE] | NAME=FILE")]
     items: Vec<String>,
-    /// Try one task of each service first, and roll back if a task fails; implies --wait, unless
-    /// you specify --detach
-    #[arg(long)]
-    safe: bool,
+    #[command(flatten)]
+    rollout: RolloutArgs,
     #[arg(long, help = KEEP_NEWER_HELP)]
     keep_newer: bool,
     #[command(flatten)]
     wait: WaitArgs,
+}
+
+#[derive(Clone, Copy, Debug, Default, clap::Args)]
+pub(super) struct RolloutArgs {
+    /// Try one task of each service first, and roll back if a task fails; implies --wait, unless
+    /// you specify --detach
+    #[arg(long)]
+    safe: bool,
+    /// Replace tasks instead of updating their files, for programs that read them only at startup;
+    /// skips jobs and services with the inplace or pin policy
+    #[arg(long)]
+    replace: bool,
 }
 
 #[derive(Debug, clap::Args)]
@@ -70,10 +80,8 @@ pub(crate) struct RegenerateArgs {
     /// Names or IDs of generated secrets
     #[arg(required = true, value_name = "NAME")]
     names: Vec<String>,
-    /// Try one task of each service first, and roll back if a task fails; implies --wait, unless
-    /// you specify --detach
-    #[arg(long)]
-    safe: bool,
+    #[command(flatten)]
+    rollout: RolloutArgs,
     #[command(flatten)]
     wait: WaitArgs,
 }
@@ -124,9 +132,9 @@ pub(crate) async fn update(client: &Client, kind: Kind, args: UpdateArgs) -> Res
             ..VersionUpdate::default()
         });
     }
-    let current = send(client, kind, updates, args.safe).await?;
+    let current = send(client, kind, updates, args.rollout).await?;
     args.wait
-        .print_and_wait(client, kind, current, args.safe)
+        .print_and_wait(client, kind, current, args.rollout)
         .await
 }
 
@@ -169,8 +177,10 @@ pub(crate) async fn rollback(
         keep_newer: args.keep_newer,
         ..VersionUpdate::default()
     });
-    let current = send(client, kind, updates.collect(), false).await?;
-    args.wait.print_and_wait(client, kind, current, false).await
+    let current = send(client, kind, updates.collect(), RolloutArgs::default()).await?;
+    args.wait
+        .print_and_wait(client, kind, current, RolloutArgs::default())
+        .await
 }
 
 pub(crate) async fn regenerate(client: &Client, args: RegenerateArgs) -> Result<(), Failure> {
@@ -179,9 +189,9 @@ pub(crate) async fn regenerate(client: &Client, args: RegenerateArgs) -> Result<
         generate: true,
         ..VersionUpdate::default()
     });
-    let current = send(client, SECRET, updates.collect(), args.safe).await?;
+    let current = send(client, SECRET, updates.collect(), args.rollout).await?;
     args.wait
-        .print_and_wait(client, SECRET, current, args.safe)
+        .print_and_wait(client, SECRET, current, args.rollout)
         .await
 }
 
@@ -199,7 +209,7 @@ pub(crate) async fn prune(client: &Client, kind: Kind, args: PruneArgs) -> Resul
         keep: Some(args.keep),
         ..VersionUpdate::default()
     });
-    send(client, kind, updates.collect(), false).await?;
+    send(client, kind, updates.collect(), RolloutArgs::default()).await?;
     let mut results = Vec::new();
     for Versions {
         id, name, versions, ..
@@ -274,11 +284,18 @@ async fn send(
     client: &Client,
     kind: Kind,
     changes: Vec<VersionUpdate>,
-    safe: bool,
+    RolloutArgs { safe, replace }: RolloutArgs,
 ) -> Result<Vec<CurrentVersion>, Failure> {
     let path = format!("/waxseal/v1{}/versions", kind.route);
     Ok(client
-        .post(&path, &VersionsRequest { changes, safe })
+        .post(
+            &path,
+            &VersionsRequest {
+                changes,
+                safe,
+                replace,
+            },
+        )
         .await?)
 }
 
@@ -372,7 +389,7 @@ impl WaitArgs {
         client: &Client,
         kind: Kind,
         current: Vec<CurrentVersion>,
-        safe: bool,
+        rollout: RolloutArgs,
     ) -> Result<(), Failure> {
         self.format.print(&current, || {
             let line = |it: &CurrentVersion| format!("{}: version {}", shown(&it.name), it.version);
@@ -380,7 +397,7 @@ impl WaitArgs {
         })?;
         let format = self.format;
         format
-            .aside(self.wait_if_requested(client, kind, &current, safe))
+            .aside(self.wait_if_requested(client, kind, &current, rollout))
             .await
     }
 
@@ -389,10 +406,17 @@ impl WaitArgs {
         client: &Client,
         kind: Kind,
         current: &[CurrentVersion],
-        safe: bool,
+        RolloutArgs { safe, replace }: RolloutArgs,
     ) -> Result<(), Failure> {
         if self.flags.is_requested() || safe && !self.flags.detach {
-            wait::for_tasks(client, kind, current, self.flags.timeout, safe).await?;
+            return wait::for_tasks(client, kind, current, self.flags.timeout, safe).await;
+        }
+        for object in current.iter().filter(|_| replace) {
+            // The update has already succeeded, so if this read fails, only warnings are missing.
+            let found = read(client, kind, &object.id)
+                .await
+                .and_then(decode_response::<Versions>);
+            wait::report_skipped(found.iter().flat_map(|it| &it.skipped));
         }
         Ok(())
     }

@@ -8,7 +8,8 @@ use time::{Duration, OffsetDateTime};
 use crate::{
     State,
     objects::{
-        ExitHealth, Task, TaskReport, TaskState, TaskStatus, VersionReport, tasks::is_wanted,
+        ContainerStatus, ExitHealth, Task, TaskReport, TaskState, TaskStatus, VersionReport,
+        tasks::is_wanted,
     },
     observed_state, timestamp,
     versions::{FileWork, UNKNOWN_VERSION, objects_of, report_of},
@@ -35,6 +36,8 @@ pub(super) struct Process {
     pub(super) files: Files,
     pub(super) report: VersionReport,
     pub(super) exit_health: ExitHealth,
+    /// Reported if the task fails. It is 0 if the engine or the node is the cause.
+    pub(super) exit_code: i32,
     /// A slow task ignores its stop signal until this time.
     pub(super) stops_at: Option<OffsetDateTime>,
 }
@@ -81,6 +84,7 @@ impl Host {
                         TaskState::Starting | TaskState::Running => TaskState::Failed,
                         state => state,
                     },
+                    exit_code: (observed_state(&task) < TaskState::Starting).into(),
                     report: report_of(&task).cloned().unwrap_or_default(),
                     task: Task::default(),
                     ordered: Files::new(),
@@ -113,6 +117,10 @@ impl Host {
             status: Some(TaskStatus {
                 state: process.state.into(),
                 exit_health: process.exit_health.into(),
+                container: (process.state == TaskState::Failed).then(|| ContainerStatus {
+                    exit_code: process.exit_code,
+                    ..ContainerStatus::default()
+                }),
                 contents: (process.report != VersionReport::default())
                     .then(|| Box::new(process.report.clone())),
                 ..TaskStatus::default()

@@ -15,7 +15,7 @@ use crate::{
     },
     observed_state,
     plan::{
-        image_check_problem, monitoring_left, pending_rejection, plan_versions, restarting_tasks,
+        image_check_problem, monitoring_left, pending_rejection, plan_versions, rollout_status,
         testing::container,
     },
     wanted_version,
@@ -223,7 +223,8 @@ fn a_failure_before_the_lookup_ends_keeps_the_rollout_open() {
     let mut seconds = 0;
     while simulation.current(OBJECTS[0]) != "first" {
         let state = &simulation.world.state;
-        let is_open = !restarting_tasks(state, OBJECTS[0]).is_empty();
+        let status = rollout_status(state, OBJECTS[0], simulation.world.now, |_| true);
+        let is_open = status.restarting > 0;
         assert!(is_open || pending_rejection(state, (Kind::Secret, "pw")).is_some());
         assert!(seconds < 40);
         simulation.run(&Event::Wait(1), false);

@@ -22,6 +22,7 @@
 
 mod cluster;
 mod deploys;
+mod evidence;
 mod exits;
 mod hosts;
 mod images;

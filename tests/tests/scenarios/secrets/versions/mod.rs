@@ -2,6 +2,7 @@
 //! restart.
 
 mod deploy;
+mod evidence;
 mod late_start;
 mod nginx;
 mod restore;

@@ -68,7 +68,7 @@ pub(super) async fn for_tasks(
     let mut seen = vec![(BTreeMap::new(), Countdowns::default()); wanted.len()];
     let (mut progressed, mut announced_until) = (Instant::now(), Instant::now());
     let mut is_safe = must_finish;
-    let mut estimated = BTreeSet::new();
+    let (mut estimated, mut skipped) = (BTreeSet::new(), BTreeSet::new());
     let default = if is_safe {
         STALL_TIMEOUT
     } else {
@@ -81,8 +81,11 @@ pub(super) async fn for_tasks(
     let ended = wait.until(async |wait| {
         // A failure can roll back any of the objects, so all of them are checked until the end.
         let (mut is_done, mut monitoring) = (true, None);
+        skipped.clear();
         for (object, (printed, countdowns)) in wanted.iter().zip(&mut seen) {
-            let versions: Versions = decode_response(read(client, kind, &object.id).await?)?;
+            let mut versions: Versions = decode_response(read(client, kind, &object.id).await?)?;
+            versions.tasks.retain(|it| !it.skipped);
+            skipped.extend(std::mem::take(&mut versions.skipped));
             let mut stored = versions.versions.iter();
             let turns_safe = !is_safe && stored.any(|it| it.version == object.version && it.safe);
             is_safe |= turns_safe;
@@ -119,13 +122,21 @@ pub(super) async fn for_tasks(
         }
         Ok(is_done.then_some(Ok(())))
     });
-    let Err((object, message)) = ended.await? else {
+    let ended = ended.await;
+    report_skipped(&skipped);
+    let Err((object, message)) = ended? else {
         return Ok(());
     };
     let message = after_rollback(client, kind, object)
         .await
         .unwrap_or(message);
     Err(Failure::refused(message).hint(hint(&object.name)))
+}
+
+pub(super) fn report_skipped<'a>(reasons: impl IntoIterator<Item = &'a String>) {
+    for reason in reasons {
+        output::note(format!("warning: {}", shown(reason)));
+    }
 }
 
 /// A failure is visible just before the leader acts on it. Gives the leader a moment to roll back a
@@ -139,7 +150,9 @@ async fn after_rollback(client: &Client, kind: Kind, wanted: &CurrentVersion) ->
             stored.any(|it| it.version == found.version && it.safe && !it.problem.is_empty());
         Ok((!is_due || wait.is_late()).then_some(found))
     });
-    verdict(wanted, &settled.await.ok()?, false, false)?.err()
+    let mut found = settled.await.ok()?;
+    found.tasks.retain(|it| !it.skipped);
+    verdict(wanted, &found, false, false)?.err()
 }
 
 fn monitoring_secs(found: &Versions) -> Option<u64> {

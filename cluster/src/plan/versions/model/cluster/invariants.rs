@@ -289,6 +289,8 @@ impl Truth {
             // The same goes for a task whose previous version was on trial.
             let is_traceable = is_traceable
                 && (before.is_empty() || old.is_none_or(|old| !record.safe.contains(&old)));
+            // A replica that was already failing proves nothing.
+            let is_traceable = is_traceable && !self.failing.contains(&task.id);
             if is_connected && is_watched && is_traceable && old.is_some() && old < new {
                 record.failed.extend(new);
             }

@@ -84,6 +84,8 @@ struct Truth {
     slots: BTreeMap<(Slot, String), BTreeSet<String>>,
     /// Slots of one-off services whose task the managers have recorded as complete.
     completed: BTreeSet<Slot>,
+    /// The tasks that were created in a slot whose earlier tasks had failed soon after starting.
+    failing: BTreeSet<String>,
 }
 
 fn slot_of(task: &Task) -> Slot {
@@ -491,6 +493,13 @@ impl Simulation {
                 "5: {} runs again",
                 task.id
             );
+            if task
+                .contents
+                .as_ref()
+                .is_some_and(|it| it.failures.is_some())
+            {
+                self.truth.failing.insert(task.id.clone());
+            }
             let replaced = running.get(&slot_of(task)).cloned();
             self.truth
                 .replaced

@@ -1,0 +1,77 @@
+//! Tests that a safe rollout acts only on evidence, and that `--replace` produces some.
+
+use anyhow::{Result, ensure};
+use waxseal_tests::{Cli, eventually, scenario};
+
+use super::{SOON, create, running};
+
+/// Reads the secret only at startup, and takes a while to give up.
+const READS_ONCE: &str = "grep -q good /run/secrets/key && exec sleep 1000; sleep 8; exit 7";
+
+fn started(docker: &Cli, service: &str, count: usize) -> Result<Vec<String>> {
+    eventually("the tasks run", SOON, || {
+        let states = docker.ok(&["service", "ps", "--format={{.CurrentState}}", service])?;
+        ensure!(states.matches("Running").count() == count, "{states}");
+        running(docker, service)
+    })
+}
+
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
+fn replace_catches_a_typo_within_the_services_update_monitor() -> Result<()> {
+    scenario("versions-replace", |scene| {
+        let node = scene.waxseal("node")?;
+        node.init(&[])?;
+        let (cli, docker) = (&node.cli, &node.docker);
+        docker.ok_with_input(&["secret", "create", "key", "-"], b"good")?;
+        let flags = ["--replicas=3", "--restart-delay=1h", "--update-monitor=30s"];
+        create(docker, "web", &flags, READS_ONCE)?;
+        let fixed = ["--label=waxseal.secrets=inplace"];
+        create(docker, "fixed", &fixed, "exec sleep 1000")?;
+        let (before, kept) = (started(docker, "web", 3)?, started(docker, "fixed", 1)?);
+        // The typo passes as long as nothing reads it.
+        cli.ok_with_input(&["secret", "update", "--safe", "key", "-"], b"typo")?;
+        let replace = ["secret", "update", "--safe", "--replace", "key", "-"];
+        let said = cli.fails_with_input(&replace, b"typo")?;
+        for expected in [
+            "exit (7)",
+            "rolled back to version 1",
+            "service fixed keeps",
+        ] {
+            ensure!(said.contains(expected), "{said}");
+        }
+        // The failed replica doesn't wait out its restart delay.
+        let after = started(docker, "web", 3)?;
+        ensure!(after.iter().filter(|it| before.contains(it)).count() == 2);
+        ensure!(running(docker, "fixed")? == kept);
+        docker.ok_line("swarm leave --force").map(drop)
+    })
+}
+
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
+fn a_crashing_or_unschedulable_service_doesnt_stop_a_good_value() -> Result<()> {
+    scenario("versions-neighbor", |scene| {
+        let node = scene.waxseal("node")?;
+        node.init(&[])?;
+        let (cli, docker) = (&node.cli, &node.docker);
+        docker.ok_with_input(&["secret", "create", "key", "-"], b"good")?;
+        create(docker, "web", &["--replicas=2"], "exec sleep 1000")?;
+        create(docker, "broken", &["--restart-delay=1s"], "sleep 1; exit 3")?;
+        let nowhere = ["--constraint=node.role==worker"];
+        create(docker, "nowhere", &nowhere, "exec sleep 1000")?;
+        eventually("a service keeps crashing", SOON, || {
+            let tasks = docker.ok_line("service ps --format {{.CurrentState}} broken")?;
+            ensure!(tasks.matches("Failed").count() >= 3, "{tasks}");
+            Ok(())
+        })?;
+        let said = cli.run_with_input(&["secret", "update", "--safe", "key", "-"], b"new")?;
+        ensure!(said.code == 0, "{}", said.err());
+        for expected in ["task broken.1.", "task nowhere.1."] {
+            ensure!(said.err().contains(expected), "{}", said.err());
+        }
+        let history = cli.ok_line("secret history key")?;
+        ensure!(!history.contains("failed"), "{history}");
+        docker.ok_line("swarm leave --force").map(drop)
+    })
+}
