@@ -14,8 +14,8 @@ use waxseal_cluster::{
     },
     observed_state,
     plan::{
-        Shortfall, ShortfallCause, is_current, is_job, is_wanted, shortfall, stalled_update,
-        unplaceable,
+        Shortfall, ShortfallCause, has_only_finished, is_current, is_job, is_wanted, shortfall,
+        stalled_update, unplaceable,
     },
     service_name, shell_word, variables,
 };
@@ -41,7 +41,7 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
         };
         let found = missing
             .into_iter()
-            .chain(paused_update(service))
+            .chain(paused_update(state, service))
             .chain(missing_variables(state, service))
             .chain(port_conflict(service, &reserved));
         findings.extend(found.map(|it| it.about(subject("service", &service.id, name))));
@@ -175,11 +175,12 @@ fn without_nodes(inputs: &Inputs, state: &State, service: &Service) -> Option<Fi
     Some(found.fix(fix))
 }
 
-fn paused_update(service: &Service) -> Option<Finding> {
+fn paused_update(state: &State, service: &Service) -> Option<Finding> {
     use update_status::State::{Paused, RollbackPaused};
     let status = service.update_status.as_ref()?;
     let name = service_name(service);
-    matches!(status.state(), Paused | RollbackPaused).then(|| {
+    let is_paused = matches!(status.state(), Paused | RollbackPaused);
+    (is_paused && !has_only_finished(state, service)).then(|| {
         let text = format!("the update of service {name} is paused: {}", status.message);
         let word = shell_word(name);
         let next = if status.versions_only {

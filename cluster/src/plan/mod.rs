@@ -59,7 +59,7 @@ pub use scheduler::{
     constraint::{Constraint, ConstraintError, Operator, parse_constraints, satisfies_all},
     schedule, unplaceable,
 };
-pub use shortfall::{Shortfall, ShortfallCause, shortfall, stalled_update};
+pub use shortfall::{Shortfall, ShortfallCause, has_only_finished, shortfall, stalled_update};
 pub use task::{Place, attachments, build_task, is_current};
 pub use versions::{
     Contact, Contacts, DeliveryState, Exclusion, ImageLookup, RolloutStatus, ServiceImage,

@@ -7,13 +7,16 @@ use time::OffsetDateTime;
 use super::{
     changes::Changes,
     shortfall::crash_evidence,
-    task::{created_at, status_time},
+    task::{created_at, exited_on_its_own, status_time},
     versions::awaits_verdict,
 };
 use crate::{
     State, is_final,
-    objects::{NodeState, Task, TaskState, TaskStatus, nodes::node_state, tasks::is_wanted},
-    observed_state, timestamp,
+    objects::{
+        NodeState, Service, Task, TaskState, TaskStatus, nodes::node_state, service_spec::Mode,
+        tasks::is_wanted,
+    },
+    observed_state, timestamp, version_of,
 };
 
 /// Default number of tasks kept for each slot, including the running one (swarmkit's default).
@@ -46,6 +49,35 @@ pub(super) fn reap_task(state: &State, task: &Task, now: OffsetDateTime, changes
     }
 }
 
+/// Returns true if a task that is marked for removal stays in the history, because it exited before
+/// a scale-down removed its slot. Its status and logs may be why the service was scaled down.
+pub(super) fn is_retired(state: &State, task: &Task) -> bool {
+    let service = state.service(&task.service_id);
+    let mode = service.and_then(|it| it.spec.as_ref()?.mode.as_ref());
+    matches!(mode, Some(Mode::Replicated(_)))
+        && exited_on_its_own(task)
+        && !state.is_in_removed_network(task)
+}
+
+/// Deletes the retired tasks among a slot's `leaving` tasks when newer `tasks` need their place in
+/// the history. If the slot isn't in use, they last until the service changes again.
+pub(super) fn trim_retired(
+    state: &State,
+    service: &Service,
+    tasks: &[&Task],
+    leaving: &[&Task],
+    changes: &mut Changes,
+) {
+    let mut retired: Vec<_> = leaving.iter().filter(|it| is_retired(state, it)).collect();
+    retired.sort_by_key(|task| Reverse(created_at(task)));
+    for (newer, task) in (tasks.len() as u64..).zip(retired) {
+        let is_obsolete = tasks.is_empty() && version_of(task.meta.as_ref()) < service.spec_changed;
+        if (is_obsolete || newer >= retention(state)) && changes.has_capacity() {
+            changes.remove(task);
+        }
+    }
+}
+
 /// Returns the status for a task that no node will ever report on again.
 pub(super) fn orphaned(task: &Task, now: OffsetDateTime) -> TaskStatus {
     TaskStatus {
@@ -59,24 +91,18 @@ pub(super) fn orphaned(task: &Task, now: OffsetDateTime) -> TaskStatus {
 
 /// Deletes a slot's oldest terminated tasks that exceed the limit. Always keeps the newest task
 /// and, if nothing is running, the task that terminated last. The next plan needs these to
-/// determine the slot's state. Also keeps the failures that reveal a crash loop, and any task whose
-/// exit may still cause the leader to reject a version. Returns when to trim the slot again.
-pub(super) fn trim_history(
+/// determine the slot's state. Also keeps the `needed` tasks, the failures that reveal a crash loop,
+/// and any task whose exit may still cause the leader to reject a version. Returns when to trim the
+/// slot again.
+pub(super) fn trim_history<'a>(
     state: &State,
-    tasks: &[&Task],
+    tasks: &[&'a Task],
+    mut needed: Vec<&'a Task>,
     retention: u64,
     now: OffsetDateTime,
     changes: &mut Changes,
 ) -> Option<OffsetDateTime> {
-    let kept = tasks.iter().map(|task| attempts_kept(task)).max();
-    // With `start-first`, keep one extra task so that the old task doesn't push a restart attempt
-    // out of the history.
-    let newest = tasks.iter().map(|task| created_at(task)).max();
-    let has_old = (tasks.iter()).any(|it| is_wanted(it) && Some(created_at(it)) < newest);
-    let kept = (kept.unwrap_or(0) + u64::from(has_old))
-        .max(retention)
-        .max(1);
-    let kept = usize::try_from(kept).unwrap_or(usize::MAX);
+    let kept = usize::try_from(retention.max(1)).unwrap_or(usize::MAX);
     if tasks.len() <= kept {
         return None;
     }
@@ -86,24 +112,15 @@ pub(super) fn trim_history(
         let never_began = !is_wanted(task) && observed_state(task) < TaskState::Assigned;
         is_final(task) || never_began
     };
-    let last_to_end = if tasks.iter().all(|task| is_over(task)) {
-        tasks.iter().max_by_key(|task| status_time(task))
-    } else {
-        None
-    };
+    if tasks.iter().all(|task| is_over(task)) {
+        needed.extend(tasks.iter().max_by_key(|task| status_time(task)));
+    }
     let oldest_first: Vec<_> = newest_first.iter().rev().copied().collect();
     let (failures, needed_until) = crash_evidence(&oldest_first, now);
-    let is_last = |task: &Task| {
-        last_to_end
-            .into_iter()
-            .chain(&failures)
-            .any(|it| it.id == task.id)
-    };
-    let surplus = newest_first
-        .iter()
-        .skip(1)
-        .rev()
-        .filter(|task| is_over(task) && !is_last(task))
+    needed.extend(failures);
+    let attempts = tasks.iter().map(|task| attempts_kept(task)).max();
+    let surplus = (newest_first.iter().skip(attempts.unwrap_or(1)).rev())
+        .filter(|task| is_over(task) && !needed.iter().any(|it| it.id == task.id))
         .take(tasks.len() - kept);
     for task in surplus.filter(|task| !awaits_verdict(state, task)) {
         if !changes.has_capacity() {
@@ -114,11 +131,9 @@ pub(super) fn trim_history(
     needed_until
 }
 
-/// Returns how many tasks must be kept to enforce the limit on restart attempts.
-fn attempts_kept(task: &Task) -> u64 {
+/// Returns how many of the newest tasks must be kept to enforce the limit on restart attempts.
+fn attempts_kept(task: &Task) -> usize {
     let restart = task.spec.as_ref().and_then(|spec| spec.restart.as_ref());
-    match restart.map_or(0, |policy| policy.max_attempts) {
-        0 => 0,
-        attempts => attempts.saturating_add(1).min(MAX_HISTORY),
-    }
+    let attempts = restart.map_or(0, |policy| policy.max_attempts);
+    usize::try_from(attempts.min(MAX_HISTORY - 1) + 1).unwrap_or(usize::MAX)
 }

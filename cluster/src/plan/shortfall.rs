@@ -9,7 +9,7 @@ use super::{
     orchestrator::{has_ended, is_eligible},
     task::{created_at, exited_on_its_own, status_time, stop_grace_period},
     times::{clamped_duration, opt_date_time},
-    versions::held_withdrawn_version,
+    versions::{held_withdrawn_version, is_replaced},
 };
 use crate::{
     State, is_final,
@@ -160,6 +160,22 @@ pub fn stalled_update<'a>(
     })
 }
 
+/// Returns true if nothing went wrong in a service's latest update, although it may have paused:
+/// every slot has a task with the current spec, and the only tasks that exited were meant to.
+pub fn has_only_finished(state: &State, service: &Service) -> bool {
+    let status = service.update_status.as_ref();
+    let started_at = status.and_then(|it| opt_date_time(it.started_at.as_ref()));
+    let slots = slots(state, service);
+    let mut new = (slots.values().flatten()).filter(|it| Some(created_at(it)) >= started_at);
+    let newest = || slots.values().filter_map(|tasks| tasks.last());
+    !new.any(|it| has_failed(it))
+        && newest().any(|it| observed_state(it) == TaskState::Complete)
+        && newest().all(|it| {
+            is_current(service, it, state.node(&it.node_id).map(AsRef::as_ref))
+                && !is_replaced(state, service, it)
+        })
+}
+
 /// Returns why a slot has no task that is running steadily. `tasks` are ordered by age.
 fn slot_cause<'a>(
     state: &State,
@@ -286,7 +302,7 @@ fn restart_delay(task: &Task) -> Option<Duration> {
 
 /// An exit with 0 is a failure too if the program was meant to keep running. Many servers exit with
 /// 0 when their engine stops them.
-fn has_failed(task: &Task) -> bool {
+pub(super) fn has_failed(task: &Task) -> bool {
     let health = task.status.as_ref().map(|it| it.exit_health());
     match (observed_state(task), restart_delay(task)) {
         (TaskState::Failed | TaskState::Rejected, _) => true,

@@ -201,9 +201,10 @@ pub(super) fn is_in_current_iteration(service: &Service, task: &Task) -> bool {
 }
 
 /// Returns true if a task matches the service's current spec or, for a job, its current iteration.
-/// A task with another spec version also matches if no task setting has changed, or if only the
-/// placement has changed and the task's node satisfies the new constraints. Clients that wait for
-/// an update use this too, so that they don't wait for tasks that the orchestrator keeps.
+/// A task with another spec version also matches if no task setting has changed, except for a
+/// placement that the task's node satisfies, or registry credentials that it no longer needs.
+/// Clients that wait for an update use this too, so that they don't wait for tasks that the
+/// orchestrator keeps.
 pub fn is_current(service: &Service, task: &Task, node: Option<&Node>) -> bool {
     if is_job(service) {
         return is_in_current_iteration(service, task);
@@ -242,8 +243,17 @@ pub fn is_current(service: &Service, task: &Task, node: Option<&Node>) -> bool {
     if let (Some(own), Some(wanted)) = (&mut placed_so.container, &wanted.container) {
         adopt_order(&mut own.secrets, &wanted.secrets);
         adopt_order(&mut own.configs, &wanted.configs);
+        if has_image(task) {
+            own.pull_options.clone_from(&wanted.pull_options);
+        }
     }
     satisfies_all(constraints, node) && **wanted == placed_so
+}
+
+/// Returns true if the task got far enough that its node must have pulled the image.
+fn has_image(task: &Task) -> bool {
+    task.running_since.is_some()
+        || (TaskState::Ready..=TaskState::Complete).contains(&observed_state(task))
 }
 
 /// Reorders `own` to match `wanted` if both have the same entries.

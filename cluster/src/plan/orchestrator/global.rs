@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    Draft, Settled, View, add_task, clear, maintain,
-    slot::{Slot, can_keep_tasks, settle, slots_of},
+    Draft, Settled, View, clear, fill_vacancy, maintain,
+    slot::{Slot, SlotState, can_keep_tasks, settle, slots_of},
 };
 use crate::{
     objects::{
-        Node, Service, TaskState,
-        nodes::{is_member, takes_new_tasks},
+        Availability, Node, Service, TaskState,
+        nodes::{has_availability, is_member, takes_new_tasks},
         tasks::is_wanted,
     },
     plan::{
@@ -35,7 +35,13 @@ pub(super) fn plan(view: &View<'_>, service: &Service, draft: &mut Draft<'_>) {
         };
         match view.node(node_id) {
             None => clear(&slot, draft),
-            Some(node) if !is_eligible(service, node) => stop_all(&slot, draft),
+            Some(node) if !is_eligible(service, node) && !is_frozen(service, node, &slot) => {
+                stop_all(&slot, draft);
+                // An update still counts the node's failures, and waits for its delay.
+                let (current, stale) = (None, None);
+                let standing = SlotState::Held { current, stale };
+                settled.push(Settled { slot, standing });
+            }
             Some(_) => match settle(view, service, &slot, &mut draft.changes) {
                 Some(standing) => {
                     filled.insert(node_id.clone());
@@ -58,7 +64,7 @@ pub(super) fn plan(view: &View<'_>, service: &Service, draft: &mut Draft<'_>) {
     let takes_new = |place: &Place| match place {
         Place::Node(id) => view
             .node(id)
-            .is_some_and(|it| takes_new_tasks(it) && !is_skipped(it)),
+            .is_some_and(|it| takes_new_tasks(it) && is_eligible(service, it) && !is_skipped(it)),
         Place::Slot(_) => false,
     };
     for node in view.state.nodes() {
@@ -70,7 +76,7 @@ pub(super) fn plan(view: &View<'_>, service: &Service, draft: &mut Draft<'_>) {
         }
         let place = Place::Node(node.id.clone());
         let slot = empty.remove(&node.id).unwrap_or_else(|| Slot::new(place));
-        add_task(view, service, &slot, false, draft);
+        fill_vacancy(view, service, &slot, draft);
     }
     maintain(view, service, &settled, &takes_new, draft);
 }
@@ -88,6 +94,16 @@ pub(in crate::plan) fn is_eligible(service: &Service, node: &Node) -> bool {
         && node.description.is_some()
         && satisfies_all(constraints, node)
         && filter::is_capable(spec, node)
+}
+
+/// Returns true if the node is paused, and the service's placement is still the one that the slot's
+/// task was created with. Changes to such a node don't affect its task until it's active again.
+fn is_frozen(service: &Service, node: &Node, slot: &Slot<'_>) -> bool {
+    let wanted = service.spec.as_ref().and_then(|it| it.task.as_ref());
+    let own = slot.tasks.last().and_then(|it| it.spec.as_ref());
+    has_availability(node, Availability::Pause)
+        && can_keep_tasks(node)
+        && own.map(|it| &it.placement) == wanted.map(|it| &it.placement)
 }
 
 /// Stops the tasks on a node that is currently ineligible.

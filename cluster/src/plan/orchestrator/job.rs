@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use time::OffsetDateTime;
 
 use super::{
-    Draft, MAX_REPLICAS, View, add_task, clear,
+    Draft, MAX_REPLICAS, View, clear, fill_vacancy,
     global::{is_eligible, stop_all},
     restart::{self, RestartDecision},
     slot::{Blocked, Slot, is_displaced, keep_best, slots_of},
@@ -64,7 +64,7 @@ pub(super) fn plan_replicated(
         }
         active += match standings.get(&place) {
             None => {
-                add_task(view, service, &Slot::new(place), true, draft);
+                fill_vacancy(view, service, &Slot::new(place), draft);
                 1
             }
             Some((slot, JobSlotState::Due(due))) => {
@@ -93,7 +93,7 @@ pub(super) fn plan_global(view: &View<'_>, service: &Service, draft: &mut Draft<
         }
         let is_open = takes_new_tasks(node) && was_member(service, node);
         match slot {
-            None if is_open => add_task(view, service, &Slot::new(place), true, draft),
+            None if is_open => fill_vacancy(view, service, &Slot::new(place), draft),
             None => {}
             Some(slot) => match settle(view, &slot, &mut draft.changes) {
                 JobSlotState::Due(due) if is_open => {
@@ -153,6 +153,7 @@ fn current_iteration_slots<'a>(
         reaper::trim_history(
             view.state,
             &slot.tasks,
+            Vec::new(),
             retention,
             view.now,
             &mut draft.changes,
@@ -211,7 +212,7 @@ fn start_when_due(
     }
     match slot.blocked_until(view, None) {
         Blocked::No => {
-            add_task(view, service, slot, true, draft);
+            fill_vacancy(view, service, slot, draft);
             true
         }
         Blocked::Until(deadline) => {

@@ -9,6 +9,7 @@ mod global;
 mod job;
 mod replicated;
 mod restart;
+mod rollout;
 mod slot;
 mod update;
 
@@ -19,14 +20,17 @@ mod tests;
 
 use time::OffsetDateTime;
 
-use self::slot::{Blocked, Slot, SlotState};
+use self::{
+    rollout::Rollout,
+    slot::{Blocked, Slot, SlotState},
+};
 use super::{
     Place, build_task, changes::Changes, reaper, task::is_current, times::earlier, versions,
 };
 use crate::{
-    State, is_final,
+    REVOCATION_LEVEL, State, is_final,
     objects::{
-        Availability, Node, Service, Task, TaskChange, TaskState,
+        Availability, Node, Service, Task, TaskChange, TaskOrigin, TaskState,
         command::Op,
         nodes::has_availability,
         service_spec::Mode,
@@ -61,17 +65,31 @@ impl<'a> View<'a> {
         self.state.node(id).map(|node| &**node)
     }
 
+    fn matches_spec(&self, service: &Service, task: &Task) -> bool {
+        is_current(service, task, self.node(&task.node_id))
+    }
+
     /// Like [`is_current`], but false if the task must be replaced to get new secrets or configs.
     fn is_current(&self, service: &Service, task: &Task) -> bool {
-        is_current(service, task, self.node(&task.node_id))
-            && !versions::is_replaced(self.state, service, task)
+        self.matches_spec(service, task) && !versions::is_replaced(self.state, service, task)
     }
 
     /// Returns true if an update should start a new task in a slot whose last task has terminated,
     /// even though the restart policy wouldn't.
     fn runs_again(&self, service: &Service, last: &Task) -> bool {
-        !is_current(service, last, self.node(&last.node_id))
-            || versions::is_retried(self.state, service, last)
+        !self.matches_spec(service, last) || versions::is_retried(self.state, service, last)
+    }
+
+    /// Returns the task that an update would replace in a slot. The restart delay doesn't apply to
+    /// an update, so that includes a task that is waiting for its restart.
+    fn outdated<'t>(&self, service: &Service, slot: &SlotState<'t>) -> Option<&'t Task> {
+        match *slot {
+            SlotState::Held { current, stale } => stale.filter(|_| current.is_none()),
+            SlotState::Due { at, last } => {
+                (at > self.now && !self.matches_spec(service, last)).then_some(last)
+            }
+            SlotState::Ended(last) => self.runs_again(service, last).then_some(last),
+        }
     }
 }
 
@@ -171,14 +189,15 @@ pub(super) fn tasks_awaiting_restart<'a>(
             state,
             now: status_time(last)?,
         };
-        let SlotState::Due(due) = slot::settle(&view, service, slot, &mut Changes::default())?
+        let SlotState::Due { at, .. } =
+            slot::settle(&view, service, slot, &mut Changes::default())?
         else {
             return None;
         };
         let has_node = !is_global
             || !slot::is_displaced(&view, last)
                 && has_availability(view.node(&last.node_id)?, Availability::Active);
-        (has_node && due - view.now <= max_delay).then_some(last)
+        (has_node && at - view.now <= max_delay).then_some(last)
     });
     awaiting.collect()
 }
@@ -191,7 +210,9 @@ fn reap_removed_tasks(view: &View<'_>, draft: &mut Draft<'_>) {
             return;
         }
         if task.desired_state >= TaskState::Remove as i32 {
-            reaper::reap_task(view.state, task, view.now, &mut draft.changes);
+            if !reaper::is_retired(view.state, task) {
+                reaper::reap_task(view.state, task, view.now, &mut draft.changes);
+            }
         } else if is_final(task) && view.state.is_in_removed_network(task) {
             // Delete the record, because the engine keeps the network for as long as it has the
             // task.
@@ -218,6 +239,7 @@ fn add_task(
     view: &View<'_>,
     service: &Service,
     slot: &Slot<'_>,
+    origin: TaskOrigin,
     at_once: bool,
     draft: &mut Draft<'_>,
 ) {
@@ -230,10 +252,18 @@ fn add_task(
     if !at_once && slot.blocked_until(view, None) != Blocked::No {
         task.desired_state = TaskState::Ready as i32;
     }
+    if view.state.feature_level() >= REVOCATION_LEVEL {
+        task.set_origin(origin);
+    }
     task.contents = versions::inherited_versions(view.state, service, &slot.tasks, &task);
     // The spec comes from the state, where it is sealed, but a command needs plaintext.
     view.state.open_in(task.spec.as_mut());
     draft.changes.create(task);
+}
+
+/// Adds a task that doesn't count toward an update's parallelism and delay.
+fn fill_vacancy(view: &View<'_>, service: &Service, slot: &Slot<'_>, draft: &mut Draft<'_>) {
+    add_task(view, service, slot, TaskOrigin::Vacancy, false, draft);
 }
 
 /// Starts a slot's prepared task once its predecessor has stopped.
@@ -258,6 +288,7 @@ fn maintain(
     draft: &mut Draft<'_>,
 ) {
     let retention = reaper::retention(view.state);
+    let rollout = Rollout::in_progress(view, service);
     for Settled { slot, standing } in settled {
         if !draft.changes.has_capacity() {
             return;
@@ -268,19 +299,25 @@ fn maintain(
                     start_prepared_task(view, slot, task, draft);
                 }
             }
-            SlotState::Due(due) if takes_new(&slot.place) => {
-                if *due <= view.now {
-                    add_task(view, service, slot, false, draft);
+            SlotState::Due { at, .. } if takes_new(&slot.place) => {
+                if *at <= view.now {
+                    fill_vacancy(view, service, slot, draft);
                 } else {
-                    draft.wake(*due);
+                    draft.wake(*at);
                 }
             }
-            SlotState::Due(_) | SlotState::Ended(_) => {}
+            SlotState::Due { .. } | SlotState::Ended(_) => {}
         }
-        let changes = &mut draft.changes;
-        if let Some(at) =
-            reaper::trim_history(view.state, &slot.tasks, retention, view.now, changes)
-        {
+        let needed = rollout.iter().flat_map(|it| it.evidence(slot));
+        let (needed, changes) = (needed.collect(), &mut draft.changes);
+        if let Some(at) = reaper::trim_history(
+            view.state,
+            &slot.tasks,
+            needed,
+            retention,
+            view.now,
+            changes,
+        ) {
             draft.wake(at);
         }
     }

@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    Draft, MAX_REPLICAS, Settled, View, add_task, clear, maintain,
+    Draft, MAX_REPLICAS, Settled, View, clear, fill_vacancy, maintain,
     slot::{Slot, SlotState, settle, slots_of},
 };
 use crate::{
     objects::{Service, TaskState},
     observed_state,
-    plan::Place,
+    plan::{Place, reaper},
 };
 
 pub(super) fn plan(view: &View<'_>, service: &Service, replicas: u64, draft: &mut Draft<'_>) {
@@ -40,6 +40,15 @@ pub(super) fn plan(view: &View<'_>, service: &Service, replicas: u64, draft: &mu
         fill(view, service, &settled, &mut empty, replicas, draft);
     }
     maintain(view, service, &settled, &|_| true, draft);
+    for slot in settled.iter().map(|it| &it.slot).chain(empty.values()) {
+        reaper::trim_retired(
+            view.state,
+            service,
+            &slot.tasks,
+            &slot.leaving,
+            &mut draft.changes,
+        );
+    }
 }
 
 /// Removes and returns the slots in excess of `replicas`. It picks slots without a running task
@@ -63,7 +72,7 @@ fn split_surplus<'a>(settled: &mut Vec<Settled<'a>>, replicas: usize) -> Vec<Set
                     None => (1, 0),
                 }
             }
-            SlotState::Due(_) => (2, 0),
+            SlotState::Due { .. } => (2, 0),
             SlotState::Ended(_) => (3, 0),
         };
         ranked.push((rank, index));
@@ -98,6 +107,6 @@ fn fill<'a>(
             return;
         }
         let slot = empty.remove(&place).unwrap_or_else(|| Slot::new(place));
-        add_task(view, service, &slot, false, draft);
+        fill_vacancy(view, service, &slot, draft);
     }
 }

@@ -10,11 +10,11 @@ use super::{
 };
 use crate::{
     is_final,
-    objects::{RestartPolicy, Task, TaskState, restart_policy::Condition},
+    objects::{RestartPolicy, Task, TaskState, restart_policy::Condition, tasks::is_wanted},
     observed_state,
     plan::{
         reaper::MAX_HISTORY,
-        task::{exited_on_its_own, status_time},
+        task::{exited_on_its_own, status_time, updated_at},
         times::{after, clamped_duration},
     },
 };
@@ -33,8 +33,8 @@ pub(super) enum RestartDecision {
 
 /// Decides whether and when to restart a slot whose last task has stopped or must stop.
 ///
-/// A terminated task is replaced after the policy's delay. A task whose node was removed, is down,
-/// or is drained is replaced immediately. With condition `none`, a task is never replaced, even if
+/// A terminated task is replaced after the policy's delay. A task that was ordered to stop, or
+/// whose node was removed, is down, or is drained, is replaced immediately. With condition `none`, a task is never replaced, even if
 /// it lost its node, because it may have completed unnoticed.
 pub(super) fn decide_restart(view: &View<'_>, slot: &Slot<'_>, last: &Task) -> RestartDecision {
     let policy = last.spec.as_ref().and_then(|spec| spec.restart.as_ref());
@@ -49,9 +49,11 @@ pub(super) fn decide_restart(view: &View<'_>, slot: &Slot<'_>, last: &Task) -> R
         return RestartDecision::Never;
     }
     let ended = status_time(last);
+    // A node can't bypass the delay by reporting a shutdown. If the order to stop came after the
+    // report, it's the task's latest change.
+    let was_stopped = state == TaskState::Shutdown && !is_wanted(last) && ended == updated_at(last);
     let due = match ended {
-        // Tasks that the node reports as shut down also wait, so a node can't bypass the delay.
-        Some(ended) if is_final(last) && !is_displaced(view, last) => {
+        Some(ended) if is_final(last) && !was_stopped && !is_displaced(view, last) => {
             let delay = policy.and_then(|policy| policy.delay.as_ref());
             after(ended, delay.map_or(DEFAULT_DELAY, clamped_duration))
         }

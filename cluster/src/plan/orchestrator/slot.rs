@@ -44,13 +44,14 @@ pub(super) struct Slot<'a> {
 #[derive(Debug)]
 pub(super) enum SlotState<'a> {
     /// A task is running or is about to run. It can have the current spec or an outdated one. While
-    /// an update replaces the task, the slot has one of each.
+    /// an update replaces the task, the slot has one of each. It has neither if the slot is a
+    /// node that can't run the service now.
     Held {
         current: Option<&'a Task>,
         stale: Option<&'a Task>,
     },
-    /// Nothing is running, and a new task is due at this time.
-    Due(OffsetDateTime),
+    /// Nothing is running, and the restart policy replaces the `last` task at this time.
+    Due { at: OffsetDateTime, last: &'a Task },
     /// Nothing is running, and the restart policy doesn't allow a new task. Holds the last task.
     Ended(&'a Task),
 }
@@ -168,7 +169,7 @@ pub(super) fn settle<'a>(
     let last = last_to_end(view, service, slot, newest);
     Some(match restart::decide_restart(view, slot, last) {
         RestartDecision::Never => SlotState::Ended(last),
-        RestartDecision::At(due) => SlotState::Due(due),
+        RestartDecision::At(at) => SlotState::Due { at, last },
     })
 }
 

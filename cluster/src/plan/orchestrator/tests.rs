@@ -4,4 +4,5 @@ mod generative;
 mod jobs;
 mod replicas;
 mod restarts;
+mod stock;
 mod updates;

@@ -1,20 +1,18 @@
 //! Rolling updates. Tasks with an outdated spec are replaced a limited number at a time, and the
 //! service's status shows the progress.
-//!
-//! Progress is derived from the tasks with the current spec that were created since the update
-//! started. Failures are derived from each slot's history.
 
-use time::{Duration, OffsetDateTime};
+use time::OffsetDateTime;
 
 use super::{
-    Draft, Settled, View, add_task,
+    Draft, Settled, View, add_task, fill_vacancy,
     restart::{self, RestartDecision},
+    rollout::Rollout,
     slot::{Slot, SlotState},
 };
 use crate::{
     Refusal, is_final,
     objects::{
-        Service, Task, TaskState, UpdateConfig, UpdateService, UpdateStatus,
+        Service, Task, TaskOrigin, TaskState, UpdateService, UpdateStatus,
         command::Op,
         update_config::{FailureAction, Order},
         update_status::State,
@@ -22,80 +20,28 @@ use crate::{
     observed_state,
     plan::{
         Place,
-        task::{created_at, exited_on_its_own, is_current, running_since, status_time},
-        times::{after, clamped_duration, opt_date_time},
+        shortfall::has_failed,
+        task::{created_at, exited_on_its_own, status_time},
+        times::after,
         versions,
     },
     timestamp, version_of,
 };
 
-/// How long a new task is monitored by default (Docker Engine's default).
-const DEFAULT_MONITOR: Duration = Duration::seconds(5);
-/// Assumed maximum time to prepare a task (pull its image). It is used to estimate a task's start
-/// time if the node never reported one or the manager predates feature level 4. The estimate
-/// determines whether the task failed within the monitoring period.
-const MAX_PREPARATION: Duration = Duration::minutes(10);
-
-/// The update configuration with defaults filled in.
-struct Rules {
-    /// Maximum number of slots to update concurrently, or `None` for no limit.
-    parallelism: Option<usize>,
-    delay: Duration,
-    monitor: Duration,
-    failure_action: FailureAction,
-    max_failure_ratio: f32,
-    order: Order,
-}
-
-impl Rules {
-    fn from_config(config: Option<&UpdateConfig>) -> Rules {
-        let default = UpdateConfig {
-            parallelism: 1,
-            ..UpdateConfig::default()
-        };
-        let config = config.unwrap_or(&default);
-        Rules {
-            parallelism: match config.parallelism {
-                0 => None,
-                some => Some(usize::try_from(some).unwrap_or(usize::MAX)),
-            },
-            delay: config
-                .delay
-                .as_ref()
-                .map_or(Duration::ZERO, clamped_duration),
-            monitor: config
-                .monitor
-                .as_ref()
-                .map_or(DEFAULT_MONITOR, clamped_duration),
-            failure_action: config.failure_action(),
-            max_failure_ratio: config.max_failure_ratio,
-            order: config.order(),
-        }
-    }
-}
-
 /// The state of a slot during an update.
 enum Progress<'a> {
-    /// The slot's running or last task has an outdated spec and still needs to be replaced.
-    Stale(Option<&'a Task>),
-    /// The new task is not running yet.
+    /// This outdated task still needs to be replaced.
+    Stale(&'a Task),
+    /// The replica is down until its new task runs, so it counts toward the parallelism.
     UnderWay,
-    /// A task with the current spec has been running since this time.
-    Running { since: OffsetDateTime, new: bool },
-    /// The update is done with this slot, although the restart policy may still act on it.
-    Done,
+    /// The replica was down before the update, and its new task has no node either.
+    Unplaced,
+    /// The update can't complete before this time.
+    Waits(OffsetDateTime),
     /// The old task is still running, and the restart policy doesn't allow another replacement.
     Exhausted(&'a Task),
-    /// Nothing can be done before this time.
-    Waits(OffsetDateTime),
-    /// Nothing can be done until the state changes.
-    Stuck,
-}
-
-struct Update {
-    rules: Rules,
-    started_at: OffsetDateTime,
-    is_rollback: bool,
+    /// The update is done with this slot, although the restart policy may still act on it.
+    Done,
 }
 
 /// Starts, continues, pauses, rolls back, or completes a service update.
@@ -112,151 +58,113 @@ pub(super) fn plan(
     if versions::awaits_retry(view.state, service) {
         return;
     }
-    let status = service.update_status.as_ref();
-    let spec = service.spec.as_ref();
-    let is_rollback = match status.map_or(State::Unknown, UpdateStatus::state) {
-        // Stay paused until either the service or the faulty secret or config changes.
-        State::Paused | State::RollbackPaused if !has_new_versions(view, service, settled) => {
-            return revive(view, service, settled, takes_new, draft);
-        }
-        State::Paused | State::RollbackPaused => return start(view, service, settled, draft),
-        State::Updating => false,
-        State::RollbackStarted => true,
-        State::Unknown | State::Completed | State::RollbackCompleted => {
-            if settled
-                .iter()
-                .any(|one| is_stale(view, service, one, takes_new))
+    if let Some(rollout) = Rollout::in_progress(view, service) {
+        let action = rollout.config.failure_action();
+        return match decisive_failure(&rollout, settled) {
+            Some(failed)
+                if action != FailureAction::Continue
+                    && !versions::is_excused(view.state, service, failed) =>
             {
-                start(view, service, settled, draft);
+                act_on_failure(&rollout, failed, action, draft);
             }
-            return;
-        }
-    };
-    let config = spec.and_then(|spec| {
-        let config = if is_rollback {
-            &spec.rollback
-        } else {
-            &spec.update
+            _ => advance(&rollout, settled, takes_new, draft),
         };
-        config.as_ref()
-    });
-    let started_at = status.and_then(|status| opt_date_time(status.started_at.as_ref()));
-    let update = Update {
-        rules: Rules::from_config(config),
-        started_at: started_at.unwrap_or(OffsetDateTime::UNIX_EPOCH),
-        is_rollback,
-    };
-    if let Some(failed) = decisive_failure(view, service, settled, &update)
-        && !versions::is_excused(view.state, service, failed)
-        && update.rules.failure_action != FailureAction::Continue
-    {
-        return act_on_failure(
-            view,
-            service,
-            &update,
-            failed,
-            update.rules.failure_action,
-            draft,
-        );
     }
-    advance(view, service, settled, &update, takes_new, draft);
+    // A paused node keeps its tasks and is skipped.
+    let mut open = settled.iter().filter(|it| takes_new(&it.slot.place));
+    match service.update_status.as_ref().map(UpdateStatus::state) {
+        // Stay paused until either the service or the faulty secret or config changes.
+        Some(State::Paused | State::RollbackPaused) => {
+            if has_new_versions(view, service, settled) {
+                start(view, service, settled, draft);
+            } else {
+                open.for_each(|one| revive(view, service, one, draft));
+            }
+        }
+        _ if open.any(|it| view.outdated(service, &it.standing).is_some()) => {
+            start(view, service, settled, draft);
+        }
+        _ => {}
+    }
 }
 
-/// Restarts replicas that stopped because of a rejected version. Doesn't resume the update.
-fn revive(
-    view: &View<'_>,
-    service: &Service,
-    settled: &[Settled<'_>],
-    takes_new: &dyn Fn(&Place) -> bool,
-    draft: &mut Draft<'_>,
-) {
-    for one in settled.iter().filter(|it| takes_new(&it.slot.place)) {
-        if let SlotState::Ended(last) = &one.standing
-            && versions::held_withdrawn_version(view.state, last)
-            && versions::is_retried(view.state, service, last)
-            && draft.changes.has_capacity()
-        {
-            add_task(view, service, &one.slot, false, draft);
-        }
+/// Restarts a replica that stopped because of a rejected version. Doesn't resume the update.
+fn revive(view: &View<'_>, service: &Service, one: &Settled<'_>, draft: &mut Draft<'_>) {
+    if let SlotState::Ended(last) = &one.standing
+        && versions::held_withdrawn_version(view.state, last)
+        && versions::is_retried(view.state, service, last)
+        && draft.changes.has_capacity()
+    {
+        fill_vacancy(view, service, &one.slot, draft);
     }
 }
 
 /// Returns true if a paused update should restart: a secret or config changed after the service did
 /// and requires replacing a task, and no task with an outdated spec is still running.
 fn has_new_versions(view: &View<'_>, service: &Service, settled: &[Settled<'_>]) -> bool {
-    let matches_spec = |task: &Task| is_current(service, task, view.node(&task.node_id));
-    outdated(view, service, settled).any(matches_spec)
-        && outdated(view, service, settled).all(|task| is_final(task) || matches_spec(task))
+    let outdated = || (settled.iter()).filter_map(|it| view.outdated(service, &it.standing));
+    outdated().any(|task| view.matches_spec(service, task))
+        && outdated().all(|task| is_final(task) || view.matches_spec(service, task))
         && versions::resumes_update(view.state, service)
 }
 
-/// Returns the tasks that an update would replace.
-fn outdated<'a>(
-    view: &View<'_>,
-    service: &Service,
-    settled: &[Settled<'a>],
-) -> impl Iterator<Item = &'a Task> {
-    settled.iter().filter_map(|one| match &one.standing {
-        SlotState::Held {
-            current: None,
-            stale,
-        } => *stale,
-        SlotState::Held { .. } | SlotState::Due(_) => None,
-        SlotState::Ended(last) => view.runs_again(service, last).then_some(*last),
-    })
-}
-
-fn is_stale(
-    view: &View<'_>,
-    service: &Service,
-    settled: &Settled<'_>,
-    takes_new: &dyn Fn(&Place) -> bool,
-) -> bool {
-    // A paused node keeps its tasks and is skipped.
-    takes_new(&settled.slot.place)
-        && match &settled.standing {
-            SlotState::Held { current, stale } => current.is_none() && stale.is_some(),
-            SlotState::Due(_) => false,
-            SlotState::Ended(last) => view.runs_again(service, last),
+/// Returns true if a rollback restarts a slot's task without waiting for a turn or for the restart
+/// delay. It does so once for each replica that is down, unless the replica has completed its work.
+fn is_restored(rollout: &Rollout<'_>, slot: &SlotState<'_>) -> bool {
+    let Rollout { view, service, .. } = *rollout;
+    let (last, is_outdated) = match *slot {
+        SlotState::Ended(last) => (last, view.runs_again(service, last)),
+        SlotState::Due { at, last } if at > view.now && view.matches_spec(service, last) => {
+            (last, false)
         }
+        SlotState::Due { .. } | SlotState::Held { .. } => return false,
+    };
+    rollout.is_rollback
+        && created_at(last) < rollout.started_at
+        && (is_outdated || has_failed(last) || observed_state(last) != TaskState::Complete)
 }
 
 /// Updates as many slots as the parallelism allows, or completes the update.
 fn advance(
-    view: &View<'_>,
-    service: &Service,
+    rollout: &Rollout<'_>,
     settled: &[Settled<'_>],
-    update: &Update,
     takes_new: &dyn Fn(&Place) -> bool,
     draft: &mut Draft<'_>,
 ) {
+    let Rollout { view, service, .. } = *rollout;
     let mut busy = 0;
     let mut unfinished = false;
     let mut exhausted = None;
     let mut turns = Vec::new();
     for one in settled {
-        match progress(view, service, one, update, takes_new) {
+        let is_open = takes_new(&one.slot.place);
+        let progress = if is_open && is_restored(rollout, &one.standing) {
+            if draft.changes.has_capacity() {
+                fill_vacancy(view, service, &one.slot, draft);
+            }
+            Progress::UnderWay
+        } else {
+            progress(rollout, one, is_open)
+        };
+        // While `start-first` keeps the old task running, there is nothing to recover from.
+        let has_old = matches!(one.standing, SlotState::Held { stale: Some(_), .. });
+        let delay_end = rollout.delay_end(&one.slot);
+        let delay_end = delay_end.filter(|end| *end > view.now && !has_old);
+        match progress {
             Progress::Stale(task) => turns.push((one, task)),
-            Progress::UnderWay => busy += 1,
-            Progress::Running { since, new } if new => {
-                let rested = after(since, update.rules.delay);
-                if rested > view.now {
-                    busy += 1;
-                    draft.wake(rested);
-                }
-                let watched = after(since, update.rules.monitor);
-                if watched > view.now {
-                    unfinished = true;
-                    draft.wake(watched);
-                }
-            }
-            Progress::Running { .. } | Progress::Done => {}
-            Progress::Waits(until) => {
-                unfinished = true;
-                draft.wake(until);
-            }
             Progress::Exhausted(task) => exhausted = Some(task),
-            Progress::Stuck => unfinished = true,
+            Progress::Unplaced => unfinished = true,
+            Progress::UnderWay => busy += 1,
+            Progress::Waits(_) | Progress::Done => {
+                if let Progress::Waits(until) = progress {
+                    unfinished = true;
+                    draft.wake(until);
+                }
+                if let Some(end) = delay_end {
+                    busy += 1;
+                    draft.wake(end);
+                }
+            }
         }
     }
     if turns.is_empty() {
@@ -265,173 +173,104 @@ fn advance(
             // A paused update would resume immediately, so wait for another version instead.
             Some(task) if versions::is_excused(view.state, service, task) => {}
             // If the update completed, the old task would immediately trigger another update.
-            Some(task) => act_on_failure(view, service, update, task, FailureAction::Pause, draft),
-            None => complete(view, service, update, draft),
+            Some(task) => act_on_failure(rollout, task, FailureAction::Pause, draft),
+            None => complete(rollout, draft),
         }
         return;
     }
     let waiting = versions::tasks_awaiting_trial(view.state, service);
-    turns.retain(|(_, task)| task.is_none_or(|it| !waiting.contains(it.id.as_str())));
+    turns.retain(|(_, task)| !waiting.contains(task.id.as_str()));
     // Update slots without a running task first, because that doesn't reduce availability.
     // Within each group, untried slots come first, followed by the least recently tried ones. This
     // prevents one failing node from blocking the other slots.
     turns.sort_by_cached_key(|(one, task)| {
-        let is_running = task.is_some_and(|task| observed_state(task) == TaskState::Running);
+        let last_attempt = rollout.attempts(&one.slot).last();
         (
-            is_running,
-            last_attempt(view, service, &one.slot, update).map(created_at),
+            observed_state(task) == TaskState::Running,
+            last_attempt.map(created_at),
         )
     });
-    let free = update
-        .rules
-        .parallelism
-        .map_or(usize::MAX, |most| most.saturating_sub(busy));
-    for (one, task) in turns.into_iter().take(free) {
+    let free = match rollout.config.parallelism {
+        0 => u64::MAX,
+        most => most.saturating_sub(busy),
+    };
+    for (_, (one, task)) in (0..free).zip(turns) {
         if !draft.changes.has_capacity() {
             return;
         }
-        replace_slot_task(view, service, &one.slot, task, update, draft);
+        replace_slot_task(rollout, &one.slot, task, draft);
     }
 }
 
-fn progress<'a>(
-    view: &View<'_>,
-    service: &Service,
-    one: &Settled<'a>,
-    update: &Update,
-    takes_new: &dyn Fn(&Place) -> bool,
-) -> Progress<'a> {
-    let failed = || first_failure(view, service, &one.slot, update).is_some();
-    match &one.standing {
+/// `is_open` is true if the slot can get a new task now.
+fn progress<'a>(rollout: &Rollout<'_>, one: &Settled<'a>, is_open: bool) -> Progress<'a> {
+    let Rollout { view, service, .. } = *rollout;
+    // From then on, the slot is left to its restart policy.
+    let has_exited = || {
+        let is_withdrawn = |task| versions::held_withdrawn_version(view.state, task);
+        rollout.first_failure(&one.slot).is_some()
+            || (rollout.attempts(&one.slot)).any(|it| exited_on_its_own(it) && !is_withdrawn(it))
+    };
+    match one.standing {
         SlotState::Held {
             current: Some(task),
             stale,
-        } => {
-            if observed_state(task) == TaskState::Running {
-                let since = running_since(task).or_else(|| status_time(task));
-                let since = since.unwrap_or(view.now);
-                let new = created_at(task) >= update.started_at;
-                Progress::Running { since, new }
-            } else if failed() && stale.is_none() {
-                Progress::Done
-            } else {
-                Progress::UnderWay
-            }
-        }
-        // A paused node keeps its tasks and is skipped.
-        _ if !takes_new(&one.slot.place) => Progress::Done,
+        } => match (observed_state(task), task.origin()) {
+            (TaskState::Running, _) => (rollout.monitoring_end(task))
+                .filter(|end| *end > view.now && rollout.monitors(task))
+                .filter(|_| task.origin() != TaskOrigin::Vacancy || !has_exited())
+                .map_or(Progress::Done, Progress::Waits),
+            _ if stale.is_none() && has_exited() => Progress::Done,
+            (TaskState::Pending, TaskOrigin::Vacancy) => Progress::Done,
+            (TaskState::Pending, TaskOrigin::UpdateOfPending) => Progress::Unplaced,
+            _ => Progress::UnderWay,
+        },
+        _ if !is_open => Progress::Done,
         SlotState::Held {
-            current: None,
-            stale,
-        } => {
-            match last_attempt(view, service, &one.slot, update) {
-                // With start-first, the old task is still running and the new one has failed.
-                Some(attempt) => match restart::decide_restart(view, &one.slot, attempt) {
-                    RestartDecision::Never => Progress::Exhausted(attempt),
-                    RestartDecision::At(due) if due > view.now => Progress::Waits(due),
-                    RestartDecision::At(_) => Progress::Stale(*stale),
-                },
-                None => Progress::Stale(*stale),
-            }
+            stale: Some(old), ..
+        } => match rollout.attempts(&one.slot).last() {
+            // With start-first, the old task is still running and the new one has failed.
+            Some(attempt) => match restart::decide_restart(view, &one.slot, attempt) {
+                RestartDecision::Never => Progress::Exhausted(attempt),
+                RestartDecision::At(due) if due > view.now => Progress::Waits(due),
+                RestartDecision::At(_) => Progress::Stale(old),
+            },
+            None => Progress::Stale(old),
+        },
+        SlotState::Due { last, .. } | SlotState::Ended(last)
+            if view.outdated(service, &one.standing).is_some() =>
+        {
+            Progress::Stale(last)
         }
-        SlotState::Due(_) if failed() => Progress::Done,
-        // A bad secret has just cost this replica, so don't stop another one until it is back.
-        SlotState::Due(due)
-            if *due <= after(view.now, versions::MAX_RESTART_WAIT)
-                && (one.slot.tasks.last())
-                    .is_some_and(|it| versions::held_withdrawn_version(view.state, it)) =>
+        SlotState::Due { .. } if has_exited() => Progress::Done,
+        // The slot gets its task in this plan, or a bad secret has just cost this replica.
+        SlotState::Due { at, last }
+            if at <= view.now
+                || at <= after(view.now, versions::MAX_RESTART_WAIT)
+                    && versions::held_withdrawn_version(view.state, last) =>
         {
             Progress::UnderWay
         }
-        // A crash after the monitoring period doesn't shorten the delay before the next slot.
-        SlotState::Due(_) => last_attempt(view, service, &one.slot, update)
-            .and_then(running_since)
-            .filter(|since| after(*since, update.rules.delay) > view.now)
-            .map_or(Progress::Stuck, |since| Progress::Running {
-                since,
-                new: true,
-            }),
-        SlotState::Ended(last) if !view.runs_again(service, last) => Progress::Done,
-        SlotState::Ended(_) => Progress::Stale(None),
+        _ => Progress::Done,
     }
 }
 
-/// Returns the latest task with the current spec that the update created in the slot.
-fn last_attempt<'a>(
-    view: &View<'_>,
-    service: &Service,
-    slot: &Slot<'a>,
-    update: &Update,
-) -> Option<&'a Task> {
-    attempts(view, service, slot, update).last()
-}
-
-/// Returns the tasks with the current spec created since the update started, oldest first.
-fn attempts<'a>(
-    view: &View<'_>,
-    service: &Service,
-    slot: &Slot<'a>,
-    update: &Update,
-) -> impl DoubleEndedIterator<Item = &'a Task> {
-    slot.tasks
-        .iter()
-        .copied()
-        .filter(move |task| created_at(task) >= update.started_at && view.is_current(service, task))
-}
-
-/// Returns the first of the slot's new tasks that terminated early.
-fn first_failure<'a>(
-    view: &View<'_>,
-    service: &Service,
-    slot: &Slot<'a>,
-    update: &Update,
-) -> Option<&'a Task> {
-    // Rolling back a secret resolves a failure, unless the new spec may have caused the failure.
-    let is_new_spec = service
-        .update_status
-        .as_ref()
-        .is_some_and(|it| !it.versions_only)
-        && view.state.records_version_history();
-    let new = slot
-        .tasks
-        .iter()
-        .copied()
-        .filter(|task| created_at(task) >= update.started_at);
-    let mut new = new.filter(|task| {
-        if is_new_spec {
-            is_current(service, task, view.node(&task.node_id))
-        } else {
-            view.is_current(service, task) && !versions::held_withdrawn_version(view.state, task)
-        }
-    });
-    new.find(|task| {
-        let began = running_since(task);
-        let began = began.unwrap_or_else(|| after(created_at(task), MAX_PREPARATION));
-        let in_time = after(began, update.rules.monitor);
-        exited_on_its_own(task) && status_time(task).is_none_or(|ended| ended <= in_time)
-    })
-}
-
 /// Returns the latest failure if the failure ratio is exceeded. Each slot counts at most once.
-fn decisive_failure<'a>(
-    view: &View<'_>,
-    service: &Service,
-    settled: &[Settled<'a>],
-    update: &Update,
-) -> Option<&'a Task> {
+fn decisive_failure<'a>(rollout: &Rollout<'_>, settled: &[Settled<'a>]) -> Option<&'a Task> {
+    let Rollout { view, service, .. } = *rollout;
     let failures: Vec<&Task> = settled
         .iter()
-        .filter_map(|one| first_failure(view, service, &one.slot, update))
+        .filter_map(|one| rollout.first_failure(&one.slot))
         .collect();
     // As in swarmkit, slots that the update doesn't change aren't counted.
     let changed = settled.iter().filter(|one| {
-        (one.slot.tasks.iter()).any(|task| created_at(task) >= update.started_at)
-            || is_stale(view, service, one, &|_| true)
+        one.slot.tasks.iter().any(|task| rollout.monitors(task))
+            || view.outdated(service, &one.standing).is_some()
     });
     #[expect(clippy::cast_precision_loss, reason = "slot counts are far below 2^24")]
     let ratio = failures.len() as f32 / changed.count() as f32;
     let latest = failures.into_iter().max_by_key(|task| status_time(task));
-    latest.filter(|_| ratio > update.rules.max_failure_ratio)
+    latest.filter(|_| ratio > rollout.config.max_failure_ratio)
 }
 
 /// Returns the reason if the service can't roll back to its previous spec, because its stack's
@@ -447,20 +286,19 @@ fn rollback_blocker(view: &View<'_>, service: &Service) -> Option<Refusal> {
 
 /// Pauses or rolls back the update.
 fn act_on_failure(
-    view: &View<'_>,
-    service: &Service,
-    update: &Update,
+    rollout: &Rollout<'_>,
     failed: &Task,
     action: FailureAction,
     draft: &mut Draft<'_>,
 ) {
+    let Rollout { view, service, .. } = *rollout;
     let what = |verb: &str| {
         format!(
             "{verb} due to failure or early termination of task {}",
             failed.id
         )
     };
-    let paused = if update.is_rollback {
+    let paused = if rollout.is_rollback {
         State::RollbackPaused
     } else {
         State::Paused
@@ -468,7 +306,7 @@ fn act_on_failure(
     let (state, message) = match action {
         FailureAction::Continue | FailureAction::Pause => (paused, what("update paused")),
         // A rollback is never rolled back.
-        FailureAction::Rollback if update.is_rollback => (paused, what("rollback paused")),
+        FailureAction::Rollback if rollout.is_rollback => (paused, what("rollback paused")),
         // The service's own spec is not at fault if only secrets or configs have changed.
         FailureAction::Rollback
             if service.previous_spec.is_none()
@@ -489,13 +327,13 @@ fn act_on_failure(
     };
     let rolls_back = state == State::RollbackStarted;
     let started_at = if rolls_back {
-        Some(timestamp(view.now))
+        view.now
     } else {
-        started_at(service)
+        rollout.started_at
     };
     let status = UpdateStatus {
         state: state as i32,
-        started_at,
+        started_at: Some(timestamp(started_at)),
         completed_at: None,
         message,
         versions_only: false,
@@ -509,24 +347,26 @@ fn start(view: &View<'_>, service: &Service, settled: &[Settled<'_>], draft: &mu
         started_at: Some(timestamp(view.now)),
         completed_at: None,
         message: "update in progress".to_owned(),
-        versions_only: outdated(view, service, settled)
-            .all(|task| is_current(service, task, view.node(&task.node_id))),
+        versions_only: (settled.iter())
+            .filter_map(|it| view.outdated(service, &it.standing))
+            .all(|task| view.matches_spec(service, task)),
     };
     record_update_status(service, status, false, draft);
 }
 
-fn complete(view: &View<'_>, service: &Service, update: &Update, draft: &mut Draft<'_>) {
+fn complete(rollout: &Rollout<'_>, draft: &mut Draft<'_>) {
+    let Rollout { view, service, .. } = *rollout;
     let mut tasks = view.state.tasks_of_service(&service.id);
     let was_undone = service
         .update_status
         .as_ref()
         .is_some_and(|it| it.versions_only)
         && tasks.any(|it| {
-            created_at(it) >= update.started_at
+            created_at(it) >= rollout.started_at
                 && exited_on_its_own(it)
                 && versions::held_withdrawn_version(view.state, it)
         });
-    let (state, message) = if update.is_rollback {
+    let (state, message) = if rollout.is_rollback {
         (State::RollbackCompleted, "rollback completed")
     } else if was_undone {
         (
@@ -538,19 +378,12 @@ fn complete(view: &View<'_>, service: &Service, update: &Update, draft: &mut Dra
     };
     let status = UpdateStatus {
         state: state as i32,
-        started_at: started_at(service),
+        started_at: Some(timestamp(rollout.started_at)),
         completed_at: Some(timestamp(view.now)),
         message: message.to_owned(),
         versions_only: false,
     };
     record_update_status(service, status, false, draft);
-}
-
-fn started_at(service: &Service) -> Option<prost_types::Timestamp> {
-    service
-        .update_status
-        .as_ref()
-        .and_then(|status| status.started_at)
 }
 
 fn record_update_status(
@@ -570,20 +403,18 @@ fn record_update_status(
 
 /// Creates a new task in a slot. The old task is stopped now or, with start-first, once the new one
 /// is running.
-fn replace_slot_task(
-    view: &View<'_>,
-    service: &Service,
-    slot: &Slot<'_>,
-    old: Option<&Task>,
-    update: &Update,
-    draft: &mut Draft<'_>,
-) {
-    let start_first = update.rules.order == Order::StartFirst;
-    if let Some(old) = old
-        && !start_first
-        && !is_final(old)
-    {
+fn replace_slot_task(rollout: &Rollout<'_>, slot: &Slot<'_>, old: &Task, draft: &mut Draft<'_>) {
+    let origin = match observed_state(old) {
+        TaskState::Pending => TaskOrigin::UpdateOfPending,
+        _ if is_final(old) => TaskOrigin::UpdateOfEnded,
+        _ => TaskOrigin::Update,
+    };
+    // A task without a node could only take the place that its replacement needs.
+    let start_first =
+        rollout.config.order() == Order::StartFirst && origin != TaskOrigin::UpdateOfPending;
+    if !start_first {
         draft.changes.want(old, TaskState::Shutdown);
     }
-    add_task(view, service, slot, start_first, draft);
+    let Rollout { view, service, .. } = *rollout;
+    add_task(view, service, slot, origin, start_first, draft);
 }

@@ -12,7 +12,7 @@ use crate::{
         generic_resources::GenericResourcePool, port_config::PublishMode, tasks::is_wanted,
     },
     observed_state,
-    plan::task::status_time,
+    plan::task::{is_current, status_time},
 };
 
 /// How long a task failure affects scheduling (swarmkit's value).
@@ -158,7 +158,11 @@ impl<'a> Fleet<'a> {
                 continue;
             };
             if is_final(task) {
-                load.add_ended(task, now);
+                // The failures of an earlier spec say nothing about the node.
+                let service = state.service(&task.service_id);
+                if service.is_some_and(|it| is_current(it, task, Some(load.node))) {
+                    load.add_ended(task, now);
+                }
             } else if observed_state(task) >= TaskState::Assigned {
                 load.add(task, &task.assigned_generic_resources);
             }

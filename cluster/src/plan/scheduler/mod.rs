@@ -32,7 +32,8 @@ use super::{
 use crate::{
     State,
     objects::{
-        Service, Task, TaskChange, TaskState, TaskStatus, service_spec::Mode, tasks::is_wanted,
+        Service, Task, TaskChange, TaskOrigin, TaskState, TaskStatus, service_spec::Mode,
+        tasks::is_wanted,
     },
     observed_state, timestamp,
 };
@@ -130,9 +131,10 @@ fn waiting_task_groups<'a>(
     }
     let mut groups: Vec<Vec<&Task>> = groups.into_values().collect();
     for tasks in &mut groups {
-        tasks.sort_by_key(|task| (created_at(task), task.slot));
+        // If an update frees a node by stopping a task, that task's replacement gets the node.
+        tasks.sort_by_key(|it| (it.origin() != TaskOrigin::Update, created_at(it), it.slot));
     }
-    groups.sort_by_key(|tasks| tasks.first().map(|task| created_at(task)));
+    groups.sort_by_cached_key(|tasks| tasks.iter().map(|task| created_at(task)).min());
     groups
 }
 

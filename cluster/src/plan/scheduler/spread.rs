@@ -9,8 +9,9 @@ use std::{
 use super::{constraint::label_value, load::Load};
 use crate::objects::{Node, Placement};
 
-/// Number of recent task failures after which a node is avoided (swarmkit's value).
-const FAILURE_LIMIT: u32 = 5;
+/// Number of recent task failures after which a node is avoided. Failures are counted in the task
+/// history, and this is how many of them it keeps with any history limit.
+const FAILURE_LIMIT: u32 = 2;
 /// Maximum number of placement preferences. Each adds a level to the tree of nodes.
 const MAX_PREFERENCES: usize = 16;
 
@@ -18,7 +19,7 @@ const MAX_PREFERENCES: usize = 16;
 /// then by this service's task count, then by total tasks, and finally by index in `Fleet::loads`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
-    many_failures: u32,
+    is_avoided: bool,
     tasks_of_service: u32,
     tasks: u32,
     failures: u32,
@@ -29,11 +30,7 @@ impl Rank {
     fn from_load(load: &Load<'_>, position: usize, service_id: &str) -> Rank {
         let failures = load.failures_of(service_id);
         Rank {
-            many_failures: if failures >= FAILURE_LIMIT {
-                failures
-            } else {
-                0
-            },
+            is_avoided: failures >= FAILURE_LIMIT,
             tasks_of_service: load.tasks_of(service_id),
             tasks: load.tasks,
             failures,

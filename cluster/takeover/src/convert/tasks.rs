@@ -119,6 +119,7 @@ fn clear_own_fields(task: &mut Task) {
     task.contents = None;
     task.identity = None;
     task.variables.clear();
+    task.origin = 0;
     if let Some(status) = &mut task.status {
         status.contents = None;
         status.exit_health = 0;

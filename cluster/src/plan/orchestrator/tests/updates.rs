@@ -18,14 +18,14 @@ use crate::{
     },
 };
 
-fn seconds(count: i64) -> Option<prost_types::Duration> {
+pub(super) fn seconds(count: i64) -> Option<prost_types::Duration> {
     Some(prost_types::Duration {
         seconds: count,
         nanos: 0,
     })
 }
 
-fn config(change: impl FnOnce(&mut UpdateConfig)) -> Option<UpdateConfig> {
+pub(super) fn config(change: impl FnOnce(&mut UpdateConfig)) -> Option<UpdateConfig> {
     let mut config = UpdateConfig {
         parallelism: 1,
         ..UpdateConfig::default()
@@ -35,7 +35,7 @@ fn config(change: impl FnOnce(&mut UpdateConfig)) -> Option<UpdateConfig> {
 }
 
 /// Creates three running replicas with this update configuration.
-fn world(update: Option<UpdateConfig>) -> World {
+pub(super) fn world(update: Option<UpdateConfig>) -> World {
     let mut world = World::with_nodes(3);
     let spec = ServiceSpec {
         update,
@@ -47,22 +47,22 @@ fn world(update: Option<UpdateConfig>) -> World {
     world
 }
 
-fn update(world: &mut World, env: &str) {
+pub(super) fn update(world: &mut World, env: &str) {
     world.change_service("web", |spec| container(spec).env = vec![env.to_owned()]);
 }
 
-fn env(task: &Task) -> &str {
+pub(super) fn env(task: &Task) -> &str {
     let container = task.spec.as_ref().unwrap().container.as_ref().unwrap();
     container.env.first().map_or("", String::as_str)
 }
 
 /// Counts the desired tasks of this version.
-fn count(world: &World, wanted: &str) -> usize {
+pub(super) fn count(world: &World, wanted: &str) -> usize {
     let tasks = world.wanted("web").into_iter();
     tasks.filter(|task| env(task) == wanted).count()
 }
 
-fn state(world: &World) -> (State, String) {
+pub(super) fn state(world: &World) -> (State, String) {
     let status = world.update_status("web").unwrap();
     assert!(status.started_at.is_some());
     let completed = matches!(status.state(), State::Completed | State::RollbackCompleted);
@@ -71,7 +71,7 @@ fn state(world: &World) -> (State, String) {
 }
 
 /// Returns the only task of this version that isn't running yet.
-fn newcomer(world: &World, wanted: &str) -> Task {
+pub(super) fn newcomer(world: &World, wanted: &str) -> Task {
     let tasks = world.wanted("web").into_iter();
     let mut tasks =
         tasks.filter(|task| env(task) == wanted && observed_state(task) < TaskState::Running);
@@ -203,7 +203,7 @@ fn forcing_rolls_all() {
     assert_eq!(state(&world).0, State::Completed);
 }
 
-fn fail_newcomer(world: &mut World, wanted: &str) -> String {
+pub(super) fn fail_newcomer(world: &mut World, wanted: &str) -> String {
     let failed = newcomer(world, wanted);
     assert!(world.report(&failed.id, TaskState::Rejected));
     world.settle();
