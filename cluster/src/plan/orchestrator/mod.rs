@@ -86,7 +86,7 @@ impl<'a> View<'a> {
         match *slot {
             SlotState::Held { current, stale } => stale.filter(|_| current.is_none()),
             SlotState::Due { at, last } => {
-                (at > self.now && !self.matches_spec(service, last)).then_some(last)
+                (at > self.now && self.runs_again(service, last)).then_some(last)
             }
             SlotState::Ended(last) => self.runs_again(service, last).then_some(last),
         }

@@ -16,6 +16,7 @@ use crate::{
         reaper::MAX_HISTORY,
         task::{exited_on_its_own, status_time, updated_at},
         times::{after, clamped_duration},
+        versions::held_withdrawn_version,
     },
 };
 
@@ -52,7 +53,10 @@ pub(super) fn decide_restart(view: &View<'_>, slot: &Slot<'_>, last: &Task) -> R
     // A node can't bypass the delay by reporting a shutdown. If the order to stop came after the
     // report, it's the task's latest change.
     let was_stopped = state == TaskState::Shutdown && !is_wanted(last) && ended == updated_at(last);
+    // The version that the task failed with has been rolled back, so waiting won't help.
+    let is_fixed = state == TaskState::Failed && held_withdrawn_version(view.state, last);
     let due = match ended {
+        _ if is_fixed => view.now,
         Some(ended) if is_final(last) && !was_stopped && !is_displaced(view, last) => {
             let delay = policy.and_then(|policy| policy.delay.as_ref());
             after(ended, delay.map_or(DEFAULT_DELAY, clamped_duration))

@@ -319,6 +319,28 @@ fn a_deployed_file_follows_the_services_rollback_unless_another_stack_uses_it() 
 }
 
 #[test]
+fn a_rollback_or_a_deployed_fix_doesnt_wait_for_the_restart_delay() {
+    let mut simulation = started(["", "pin"], |spec| {
+        let restart = task_spec(spec).restart.get_or_insert_default();
+        restart.delay = Some(prost_types::Duration {
+            seconds: 3600,
+            nanos: 0,
+        });
+    });
+    for event in [update(Some(1)), Event::Wait(30)] {
+        simulation.run(&event, true);
+    }
+    assert!(is_rejected(&simulation));
+    assert_eq!(simulation.world.running("a"), 3);
+    deploy_file(&mut simulation.world, OBJECTS[1], "first");
+    run_with(&mut simulation, 10, |it, _| it.state = TaskState::Failed);
+    assert_eq!(simulation.world.running("a"), 0);
+    deploy_file(&mut simulation.world, OBJECTS[1], "fixed");
+    simulation.run(&Event::Wait(30), false);
+    assert_eq!(simulation.world.running("a"), 3);
+}
+
+#[test]
 fn replace_restarts_the_tasks_whose_policy_allows_it() {
     for (mode, kept) in [("", 0), ("inplace", 3), ("pin", 3)] {
         let mut simulation = started([mode, ""], |spec| {
