@@ -96,8 +96,8 @@ pub(in crate::plan) fn is_eligible(service: &Service, node: &Node) -> bool {
         && filter::is_capable(spec, node)
 }
 
-/// Returns true if the node is paused, and the service's placement is still the one that the slot's
-/// task was created with. Changes to such a node don't affect its task until it's active again.
+/// Returns true if the node is paused, and the slot's task has the service's current placement.
+/// Changes to such a node don't affect its task until it's active again.
 fn is_frozen(service: &Service, node: &Node, slot: &Slot<'_>) -> bool {
     let wanted = service.spec.as_ref().and_then(|it| it.task.as_ref());
     let own = slot.tasks.last().and_then(|it| it.spec.as_ref());

@@ -36,6 +36,7 @@ use crate::{
         service_spec::Mode,
         tasks::{is_attachment, is_job},
     },
+    observed_state,
     plan::task::{exited_on_its_own, status_time},
 };
 
@@ -84,7 +85,9 @@ impl<'a> View<'a> {
     /// an update, so that includes a task that is waiting for its restart.
     fn outdated<'t>(&self, service: &Service, slot: &SlotState<'t>) -> Option<&'t Task> {
         match *slot {
-            SlotState::Held { current, stale } => stale.filter(|_| current.is_none()),
+            SlotState::Held { current, stale } => {
+                stale.filter(|_| current.is_none_or(|it| observed_state(it) == TaskState::Pending))
+            }
             SlotState::Due { at, last } => {
                 (at > self.now && self.runs_again(service, last)).then_some(last)
             }

@@ -14,6 +14,7 @@ use crate::{
     objects::{
         Service, Task, TaskOrigin, TaskState, UpdateService, UpdateStatus,
         command::Op,
+        tasks::is_wanted,
         update_config::{FailureAction, Order},
         update_status::State,
     },
@@ -23,7 +24,7 @@ use crate::{
         shortfall::has_failed,
         task::{created_at, exited_on_its_own, status_time},
         times::after,
-        versions,
+        unplaceable, versions,
     },
     timestamp, version_of,
 };
@@ -221,6 +222,17 @@ fn progress<'a>(rollout: &Rollout<'_>, one: &Settled<'a>, is_open: bool) -> Prog
                 .filter(|_| task.origin() != TaskOrigin::Vacancy || !has_exited())
                 .map_or(Progress::Done, Progress::Waits),
             _ if stale.is_none() && has_exited() => Progress::Done,
+            // With start-first, old tasks can occupy the only place where the new one fits. As in
+            // swarmkit, another change to the service resolves that by stopping the old task first.
+            (TaskState::Pending, _)
+                if stale.is_some()
+                    && created_at(task) < rollout.started_at
+                    && unplaceable(view.state, service, view.now).is_none() =>
+            {
+                stale
+                    .filter(|_| is_open)
+                    .map_or(Progress::Done, Progress::Stale)
+            }
             (TaskState::Pending, TaskOrigin::Vacancy) => Progress::Done,
             (TaskState::Pending, TaskOrigin::UpdateOfPending) => Progress::Unplaced,
             _ => Progress::UnderWay,
@@ -409,11 +421,12 @@ fn replace_slot_task(rollout: &Rollout<'_>, slot: &Slot<'_>, old: &Task, draft: 
         _ if is_final(old) => TaskOrigin::UpdateOfEnded,
         _ => TaskOrigin::Update,
     };
-    // A task without a node could only take the place that its replacement needs.
-    let start_first =
-        rollout.config.order() == Order::StartFirst && origin != TaskOrigin::UpdateOfPending;
+    let wanted = || slot.tasks.iter().filter(|it| is_wanted(it));
+    // If one of the slot's tasks has no node already, there is no place for an additional task.
+    let start_first = rollout.config.order() == Order::StartFirst
+        && wanted().all(|it| observed_state(it) != TaskState::Pending);
     if !start_first {
-        draft.changes.want(old, TaskState::Shutdown);
+        wanted().for_each(|it| draft.changes.want(it, TaskState::Shutdown));
     }
     let Rollout { view, service, .. } = *rollout;
     add_task(view, service, slot, origin, start_first, draft);

@@ -192,6 +192,34 @@ fn a_replica_that_has_no_node_does_not_block_an_update() {
 }
 
 #[test]
+fn another_change_unblocks_start_first_only_if_the_old_task_is_in_the_way() {
+    for (constraint, updated) in [("node.id==n1", true), ("node.id==n9", false)] {
+        let mut spec = replicated("web", 1);
+        spec.update = config(|it| it.set_order(Order::StartFirst));
+        let mut world = started(1, spec);
+        let old = world.only("web").id;
+        world.change_service("web", |spec| {
+            container(spec).env = vec!["v2".to_owned()];
+            let placement = task_spec(spec).placement.get_or_insert_default();
+            placement.max_replicas = 1;
+            placement.constraints = vec![constraint.to_owned()];
+        });
+        world.run_for(Duration::minutes(1));
+        assert!(world.wanted("web").iter().any(|it| it.id == old));
+        world.scale("web", 1);
+        world.run_for(Duration::minutes(1));
+        assert_eq!(world.running("web"), 1);
+        assert_eq!(count(&world, ""), usize::from(!updated));
+        let expected = if updated {
+            State::Completed
+        } else {
+            State::Updating
+        };
+        assert_eq!(state(&world).0, expected);
+    }
+}
+
+#[test]
 fn an_update_does_not_wait_for_the_restart_delay() {
     for spec in [replicated("web", 3), global("web")] {
         let mut spec = with_restart(spec, Condition::Any, HOUR);
