@@ -300,6 +300,20 @@ impl DockerSocket {
         })
     }
 
+    /// Returns a path to the directory where the engine puts a container's secrets and configs.
+    pub(crate) async fn files_directory(&self, data_root: &Path, name: &str) -> Option<PathBuf> {
+        // Unlike a list, an inspection would block until the container has started.
+        let filters = serde_json::json!({"name": [name], "is-task": ["true"]});
+        let filters = serde_urlencoded::to_string([("filters", filters.to_string())]).ok()?;
+        let path = format!("/containers/json?all=1&{filters}");
+        let [listed]: [serde_json::Value; 1] = self.get(&path).await.ok()?;
+        let (id, data_root) = (listed["Id"].as_str()?, data_root.to_str()?);
+        // The engine can have its own mount namespace.
+        let engine = UnixStream::connect(&self.0).await.ok()?;
+        let pid = engine.peer_cred().ok()?.pid()?;
+        Some(format!("/proc/{pid}/root{data_root}/containers/{id}/mounts/secrets").into())
+    }
+
     /// Returns the names of a running container's processes. The engine runs `ps` to find them.
     pub(crate) async fn process_names(&self, id: &str) -> Result<Vec<String>, DockerError> {
         #[derive(Deserialize)]

@@ -341,6 +341,14 @@ impl Gate {
         Box::pin(async move { self.context.docker.container_state(id).await })
     }
 
+    /// Returns a path to the directory where the engine puts a task's secrets and configs when it
+    /// starts the task's container.
+    pub async fn files_directory(&self, task: &Task) -> Option<std::path::PathBuf> {
+        let data_root = self.context.status.borrow().data_root.clone()?;
+        let name = waxseal_cluster::task_name(task);
+        self.context.docker.files_directory(&data_root, &name).await
+    }
+
     /// Sets the receiver for container statuses.
     pub fn set_status_receiver(&self, receiver: Option<Arc<dyn StatusReceiver>>) {
         self.context.statuses.receive(receiver);

@@ -13,7 +13,7 @@ use tokio::process::{Child, Command};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 use waxseal_cluster::objects::Task;
-use waxseal_mount::{RunningProcess, TaskFile};
+use waxseal_mount::{Access, FileOrigin, RunningProcess, watch_files};
 
 use crate::cgroup::{self, Delegation};
 use crate::check::users::Database;
@@ -168,7 +168,7 @@ impl NativeExecutor {
             _ => LaunchError::io("create the task's directories", error),
         })?;
         let started = match self.complete_launch(&mut launch, &dirs) {
-            Ok(()) => self.start(launch, limits, &task.files, &dirs).await,
+            Ok(()) => self.start(launch, limits, &task, &dirs).await,
             Err(error) => Err(LaunchError::io("resolve the task's directories", error)),
         };
         if started.is_err() {
@@ -241,7 +241,7 @@ impl NativeExecutor {
         &self,
         mut launch: Launch,
         limits: cgroup::Limits,
-        files: &[TaskFile],
+        task: &TaskLaunch,
         dirs: &TaskDirs,
     ) -> Result<RunningTask, LaunchError> {
         let data_root = std::path::absolute(&self.config.data_root)
@@ -265,7 +265,7 @@ impl NativeExecutor {
             let _ = shim.kill().await;
             return Err(LaunchError::io("create the task's cgroup", error));
         }
-        let answer = match timeout(START_TIMEOUT, send_launch(&mut shim, &launch, files)).await {
+        let answer = match timeout(START_TIMEOUT, send_launch(&mut shim, &launch, task)).await {
             Ok(answer) => answer,
             Err(timed_out) => Err(timed_out.into()),
         };
@@ -282,6 +282,9 @@ impl NativeExecutor {
             }
             Ok(LaunchResponse::Rejected { reason }) => LaunchError::Rejected { reason },
             Ok(LaunchResponse::Failed { what }) => LaunchError::Failed { what },
+            Ok(LaunchResponse::Armed { .. }) => {
+                LaunchError::io("read the shim's response", ErrorKind::InvalidData.into())
+            }
             Err(error) => LaunchError::io("read the shim's response", error),
         };
         let _ = shim.kill().await;
@@ -509,7 +512,7 @@ impl NativeExecutor {
 async fn send_launch(
     shim: &mut Child,
     launch: &Launch,
-    files: &[TaskFile],
+    task: &TaskLaunch,
 ) -> io::Result<LaunchResponse> {
     let (Some(mut input), Some(output)) = (shim.stdin.take(), shim.stdout.take()) else {
         return Err(ErrorKind::BrokenPipe.into());
@@ -517,18 +520,23 @@ async fn send_launch(
     let head = launch_frame::head(launch)?;
     let sent = async {
         input.write_all(&head).await?;
-        for file in files {
+        for file in &task.files {
             input.write_all(&file.data).await?;
         }
         input.flush().await
     };
     let sent = sent.await;
-    drop(input);
-    let mut line = Vec::new();
-    let mut output = BufReader::new(output.take(MAX_ANSWER_BYTES));
-    output.read_until(b'\n', &mut line).await?;
-    match serde_json::from_slice(&line) {
-        Ok(answer) => Ok(answer),
-        Err(error) => sent.and(Err(error.into())),
+    let mut lines = BufReader::new(output.take(MAX_ANSWER_BYTES)).lines();
+    let mut line = lines.next_line().await?.unwrap_or_default();
+    if let Ok(LaunchResponse::Armed { pid }) = serde_json::from_str(&line) {
+        if let (Some(reads), Ok(process)) = (task.reads.clone(), RunningProcess::open(pid)) {
+            let watch =
+                move || watch_files(&process, FileOrigin::NativeTask, &reads, Access::Never);
+            // If this fails, the task's reads are unknown.
+            let _ = tokio::task::spawn_blocking(watch).await;
+        }
+        drop(input);
+        line = lines.next_line().await?.unwrap_or_default();
     }
+    serde_json::from_str(&line).or_else(|error| sent.and(Err(error.into())))
 }

@@ -82,6 +82,9 @@ pub(crate) struct FileHeader {
 /// The shim's response, written to its standard output as one line of JSON.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum LaunchResponse {
+    /// The task has files, and this process is about to execute its program. The shim continues
+    /// when its standard input is closed, and then sends another response.
+    Armed { pid: u32 },
     /// The task's program is running.
     Started,
     /// This node doesn't support the spec.

@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::PathBuf;
 use std::str::FromStr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use waxseal_cluster::objects;
-use waxseal_mount::TaskFile;
+use waxseal_mount::{ReadTracker, TaskFile};
 
 /// Directories and policies of the executor.
 #[derive(Debug, Clone)]
@@ -165,6 +166,8 @@ pub struct TaskLaunch {
     pub files: Vec<TaskFile>,
     /// Environment variables whose values come from `files`: each file's index, by variable name.
     pub variables: BTreeMap<String, usize>,
+    /// Starts watching `files` before the program runs.
+    pub reads: Option<Arc<ReadTracker>>,
     /// The task's network.
     pub network: Network,
     /// Absolute path of the directory to mount read-only at `/run/secrets/identity`. It may be

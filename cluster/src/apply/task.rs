@@ -246,6 +246,11 @@ impl State {
             return None;
         }
         let mut new = Task::clone(&old);
+        if self.differs_only_in_reads(&known, &status) {
+            // The planner uses the times of the task's last change, so a read must not move them.
+            new.status.get_or_insert_default().contents = status.contents;
+            return Some((old, new));
+        }
         if state == TaskState::Running && old.running_since.is_none() && level >= SERVICES_LEVEL {
             new.running_since = Some(stamp.time);
         }
@@ -273,6 +278,10 @@ pub fn bound_task_status(status: &mut TaskStatus) {
     if let Some(contents) = &mut status.contents {
         truncate_text(&mut contents.signal, MAX_STATUS_TEXT_BYTES);
         truncate_text(&mut contents.problem, MAX_STATUS_TEXT_BYTES);
+        contents.reads.truncate(MAX_HELD_VERSIONS);
+        for read in &mut contents.reads {
+            truncate_text(&mut read.object_id, MAX_CONTAINER_ID_BYTES);
+        }
         for held in [&mut contents.held, &mut contents.arriving]
             .into_iter()
             .flatten()

@@ -31,6 +31,7 @@ mod orders;
 mod position;
 mod received;
 mod rejection;
+mod reads;
 mod supplied;
 #[cfg(test)]
 mod tests;

@@ -2,7 +2,7 @@
 
 use prost_types::Timestamp;
 
-use super::{order_number, orders::list_versions, wanted_version};
+use super::{order_number, orders::list_versions, version_in, wanted_version};
 use crate::objects::{HeldVersions, Task, VersionReport, tasks::is_wanted};
 
 /// The work that a node must do on a task's files.
@@ -25,6 +25,19 @@ impl VersionReport {
         }
         let has_given_up = self.impossible && self.attempt == order.changed;
         (order.changed > self.changed && !has_given_up).then_some(FileWork::Write)
+    }
+
+    /// Returns true unless the task's files are about to change, or may have partly changed.
+    pub fn is_settled(&self, task: &Task) -> bool {
+        self.due(task).is_none() && order_number(task) <= self.changed
+    }
+
+    /// Returns the version in one of the task's files, provided that they are settled.
+    pub fn version_in_files(&self, task: &Task, object_id: &str) -> u64 {
+        match &self.held {
+            Some(held) => version_in(&held.versions, object_id),
+            None => wanted_version(task, object_id),
+        }
     }
 
     /// Records that the task's process may see the requested versions from now on.

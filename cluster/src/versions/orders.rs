@@ -390,6 +390,7 @@ impl State {
         if !self.has_safe_secrets() {
             (report.health_check_millis, report.is_unverified) = (0, false);
         }
+        self.sanitize_reads(task, report);
         for listed in [&mut report.held, &mut report.arriving]
             .into_iter()
             .flatten()

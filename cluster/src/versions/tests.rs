@@ -5,14 +5,19 @@ use waxseal_secrets::Kind;
 
 use super::*;
 use crate::{
-    Refusal, State,
+    REVOCATION_LEVEL, Refusal, State,
     objects::{
-        ChangeVersions, Cluster, CreateNode, NodeRole, OrderVersions, ReportTasks, SecretSpec,
-        TaskReport, TaskState, TaskStatus, UpdateCluster, UpdateSecret, VersionChange,
-        VersionReport, command::Op, version_change::Change,
+        ChangeVersions, Cluster, CreateNode, Node, NodeRole, NodeState, OrderVersions,
+        PluginDescription, ReadState, ReportTasks, SecretSpec, Task, TaskReport, TaskState,
+        TaskStatus, UpdateCluster, UpdateSecret, ValueRead, VersionChange, VersionReport,
+        command::Op,
+        nodes::{PLUGIN_HOST, PLUGIN_TYPE},
+        version_change::Change,
     },
     state::{
-        feature_level::{SAFE_SECRETS_LEVEL, VERSION_HISTORY_LEVEL, VERSIONS_LEVEL},
+        feature_level::{
+            SAFE_SECRETS_LEVEL, VERSION_HISTORY_LEVEL, VERSIONS_LEVEL, feature_level_plugin,
+        },
         versions::DIGEST_SLOT,
     },
     testing::{annotations, at, command, node, report, run, status, with_running_service},
@@ -92,7 +97,7 @@ fn send(state: &mut State, report: &VersionReport) {
         task_id: "t1".into(),
         status: Some(status),
     }];
-    run(
+    run_next(
         state,
         Op::ReportTasks(ReportTasks {
             node_id: "w1".into(),
@@ -293,5 +298,72 @@ fn a_task_with_unverified_files_is_never_current_during_an_upgrade() {
         let task = state.task("t1").unwrap();
         let delivery = crate::plan::delivery_state(&state, task, Kind::Secret, "s1");
         assert!(delivery != crate::plan::DeliveryState::Current, "{level}");
+    }
+}
+
+fn with_read(mut report: VersionReport, version: u64, state: ReadState) -> VersionReport {
+    let read = |id: &str| ValueRead {
+        object_id: id.into(),
+        version,
+        state: state.into(),
+    };
+    report.reads = vec![read("s1"), read("another task's"), read("s1")];
+    report
+}
+
+/// Sets the state and the feature level of the node `w1`.
+fn set_worker(state: &mut State, node_state: NodeState, level: u32) {
+    let mut node = Node::clone(state.node("w1").unwrap());
+    node.status.get_or_insert_default().set_state(node_state);
+    let description = node.description.get_or_insert_default();
+    let plugins = [PLUGIN_HOST.into(), feature_level_plugin(level)].map(|name| PluginDescription {
+        r#type: PLUGIN_TYPE.into(),
+        name,
+    });
+    description.engine.get_or_insert_default().plugins = plugins.into();
+    state.set_node("w1", Some(node));
+}
+
+#[test]
+fn a_value_is_unread_only_while_its_node_would_report_a_read() {
+    let mut state = with_running_service();
+    set_level(&mut state, REVOCATION_LEVEL);
+    change(&mut state, Change::Data("new".into())).unwrap();
+    let report = deliver(&mut state);
+    let (ready, level) = (NodeState::Ready, REVOCATION_LEVEL);
+    for (version, reported, node, level, expected) in [
+        (2, ReadState::Unread, ready, level, ReadState::Unread),
+        (2, ReadState::Unread, ready, level - 1, ReadState::Unknown),
+        (
+            2,
+            ReadState::Unread,
+            NodeState::Down,
+            level,
+            ReadState::Unknown,
+        ),
+        (2, ReadState::Read, NodeState::Down, level, ReadState::Read),
+        (1, ReadState::Read, ready, level, ReadState::Unknown),
+    ] {
+        send(&mut state, &with_read(report.clone(), version, reported));
+        set_worker(&mut state, node, level);
+        let task = state.task("t1").unwrap();
+        assert_eq!(state.read_state(task, "s1"), expected);
+        assert_eq!(state.read_state(task, "c1"), ReadState::Unknown);
+    }
+}
+
+#[test]
+fn a_read_changes_nothing_else_and_needs_level_17() {
+    for (level, stored) in [(REVOCATION_LEVEL - 1, 0), (REVOCATION_LEVEL, 1)] {
+        let mut state = with_running_service();
+        set_level(&mut state, level);
+        change(&mut state, Change::Data("new".into())).unwrap();
+        let report = deliver(&mut state);
+        let before = Task::clone(state.task("t1").unwrap());
+        send(&mut state, &with_read(report, 2, ReadState::Read));
+        let mut after = Task::clone(state.task("t1").unwrap());
+        let report = after.status.as_mut().unwrap().contents.as_mut().unwrap();
+        assert_eq!(std::mem::take(&mut report.reads).len(), stored);
+        assert_eq!(after, before);
     }
 }

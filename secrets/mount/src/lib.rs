@@ -17,7 +17,10 @@ mod process;
 mod syscalls;
 mod view;
 
-pub use change::{ChangeError, FileOrigin, NewContent, change_files, differing_files, read_file};
+pub use change::{
+    Access, ChangeError, FileOrigin, NewContent, ReadTracker, change_files, differing_files,
+    read_file, watch_files,
+};
 pub use error::MountError;
 pub use files::files_tmpfs::{FilesTmpfs, MAX_FILES};
 pub use files::locked_pages::{LockedPages, lock_memory};
@@ -27,8 +30,8 @@ pub use process::capabilities::{CapError, CapSet};
 pub use process::namespaces::{UserNamespace, isolate, set_hostname};
 pub use process::running_process::RunningProcess;
 pub use process::{
-    Forked, child_status, children, children_of, fork, is_alive, parent_of, processes, start_time,
-    time_since_boot,
+    Forked, child_status, children, children_of, fork, is_alive, is_started_after, parent_of,
+    processes, start_time, time_since_boot,
 };
 pub use process::{harden, signals};
 pub use view::mirror::{MAX_MIRROR_ENTRIES, MIRROR_BYTES};

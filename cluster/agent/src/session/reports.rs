@@ -15,18 +15,21 @@ use waxseal_wire::{
     swarmkit::{TaskStatusUpdate, UpdateTaskStatusRequest},
 };
 
-use crate::node_certificate::certificate::call_with_timeout;
+use crate::{node_certificate::certificate::call_with_timeout, tasks::reads::SharedTracker};
 
 /// Maximum statuses per call. Even with error messages, this is far below the message size limit.
 const BATCH_SIZE: usize = 256;
 /// Delay before each call so that statuses in quick succession are sent together.
 const COALESCE_DELAY: Duration = Duration::from_millis(20);
+/// How long a report on reads waits for another status, so that both need only one Raft write.
+const READS_DELAY: Duration = Duration::from_millis(500);
 
 /// The latest status of each running or finished task on this node, and which are still unsent.
 #[derive(Default)]
 pub(crate) struct Reports {
     kept: Mutex<ReportState>,
     changed: Notify,
+    reads_changed: Notify,
 }
 
 #[derive(Default)]
@@ -35,6 +38,7 @@ struct ReportState {
     unsent: BTreeSet<String>,
     /// The latest report on updates to each task's secret and config files.
     versions: BTreeMap<String, VersionReport>,
+    trackers: BTreeMap<String, SharedTracker>,
 }
 
 impl StatusReceiver for Reports {
@@ -50,6 +54,9 @@ impl StatusReceiver for Reports {
         }
         kept.last.insert(task_id.to_owned(), status);
         kept.unsent.insert(task_id.to_owned());
+        if let Some(tracker) = kept.trackers.get(task_id) {
+            tracker.changes.send_replace(());
+        }
         drop(kept);
         self.changed.notify_one();
     }
@@ -60,22 +67,40 @@ impl StatusReceiver for Reports {
         kept.last.remove(task_id);
         kept.unsent.remove(task_id);
         kept.versions.remove(task_id);
+        kept.trackers.remove(task_id);
     }
 }
 
 impl Reports {
     /// Records a report on a task's secret and config versions, to send with its next status.
-    pub(crate) fn set_versions(&self, task_id: &str, report: Option<VersionReport>) {
-        let versions = &mut self.kept.lock().versions;
-        match report {
-            Some(report) => versions.insert(task_id.to_owned(), report),
-            None => versions.remove(task_id),
-        };
+    pub(crate) fn set_versions(&self, task_id: &str, report: VersionReport) {
+        self.kept.lock().versions.insert(task_id.to_owned(), report);
+    }
+
+    /// Forgets what is known about a task's secret and config files.
+    pub(crate) fn forget_files(&self, task_id: &str) {
+        let mut kept = self.kept.lock();
+        kept.versions.remove(task_id);
+        kept.trackers.remove(task_id);
+    }
+
+    /// Returns the tracker for reads of a task's files, and creates it if necessary.
+    pub(crate) fn tracker(&self, task: &Task) -> SharedTracker {
+        let mut kept = self.kept.lock();
+        let entry = kept.trackers.entry(task.id.clone());
+        entry.or_insert_with(|| SharedTracker::new(task)).clone()
+    }
+
+    /// Like [`report_versions`](Self::report_versions), for a report that isn't urgent.
+    pub(crate) fn report_reads(&self, task_id: &str, report: VersionReport) {
+        self.set_versions(task_id, report);
+        self.kept.lock().unsent.insert(task_id.to_owned());
+        self.reads_changed.notify_one();
     }
 
     /// Records a report on a task's secret and config versions and resends its latest status.
     pub(crate) fn report_versions(&self, task_id: &str, report: VersionReport) {
-        self.set_versions(task_id, Some(report));
+        self.set_versions(task_id, report);
         self.kept.lock().unsent.insert(task_id.to_owned());
         self.changed.notify_one();
     }
@@ -109,7 +134,15 @@ impl Reports {
         loop {
             let batch = self.take();
             if batch.is_empty() {
-                self.changed.notified().await;
+                let reads_are_due = async {
+                    self.reads_changed.notified().await;
+                    time::sleep(READS_DELAY).await;
+                };
+                tokio::select! {
+                    biased;
+                    () = self.changed.notified() => {}
+                    () = reads_are_due => {}
+                }
                 time::sleep(COALESCE_DELAY).await;
                 continue;
             }

@@ -5,7 +5,7 @@ use std::io;
 use futures::future::BoxFuture;
 use tokio::sync::mpsc;
 use waxseal_cluster::objects::Task;
-use waxseal_mount::{ChangeError, FileOrigin, NewContent, RunningProcess};
+use waxseal_mount::{Access, ChangeError, FileOrigin, NewContent, ReadTracker, RunningProcess};
 use waxseal_native::{
     Adopted, Exit, LaunchError, LogOptions, LogRecord, NativeExecutor, RunningTask, TaskLaunch,
     is_native_image,
@@ -107,7 +107,12 @@ pub trait TaskProcess: Send + Sync {
     ///
     /// # Errors
     /// The same as for [`waxseal_mount::change_files`].
-    fn change_files(&self, origin: FileOrigin, files: &[NewContent]) -> Result<(), ChangeError>;
+    fn change_files(
+        &self,
+        origin: FileOrigin,
+        files: &[NewContent],
+        reads: &ReadTracker,
+    ) -> Result<(), ChangeError>;
 
     /// Returns whether each of the task's files differs from the given content.
     ///
@@ -117,7 +122,16 @@ pub trait TaskProcess: Send + Sync {
         &self,
         origin: FileOrigin,
         files: &[NewContent],
+        reads: &ReadTracker,
     ) -> Result<Vec<bool>, ChangeError>;
+
+    /// Starts watching the task's files, which it may already have read.
+    ///
+    /// # Errors
+    /// The same as for [`waxseal_mount::watch_files`].
+    fn watch_files(&self, _origin: FileOrigin, _reads: &ReadTracker) -> Result<(), ChangeError> {
+        Ok(())
+    }
 
     /// Sends a signal and returns true, unless the program has no handler for that signal.
     ///
@@ -131,16 +145,26 @@ impl TaskProcess for RunningProcess {
         RunningProcess::pid(self)
     }
 
-    fn change_files(&self, origin: FileOrigin, files: &[NewContent]) -> Result<(), ChangeError> {
-        waxseal_mount::change_files(self, origin, files).map(drop)
+    fn change_files(
+        &self,
+        origin: FileOrigin,
+        files: &[NewContent],
+        reads: &ReadTracker,
+    ) -> Result<(), ChangeError> {
+        waxseal_mount::change_files(self, origin, files, reads).map(drop)
     }
 
     fn differing_files(
         &self,
         origin: FileOrigin,
         files: &[NewContent],
+        reads: &ReadTracker,
     ) -> Result<Vec<bool>, ChangeError> {
-        waxseal_mount::differing_files(self, origin, files)
+        waxseal_mount::differing_files(self, origin, files, reads)
+    }
+
+    fn watch_files(&self, origin: FileOrigin, reads: &ReadTracker) -> Result<(), ChangeError> {
+        waxseal_mount::watch_files(self, origin, reads, Access::Possible)
     }
 
     fn signal_if_handled(&self, signal: i32) -> io::Result<bool> {

@@ -106,6 +106,7 @@ pub(crate) fn build_task_launch(
         resources: task.spec.as_ref().and_then(|spec| spec.resources.clone()),
         files,
         variables,
+        reads: None,
         network,
         identity_dir: None,
     })

@@ -4,6 +4,7 @@ pub(crate) mod containers;
 pub(crate) mod executor;
 pub(crate) mod generic_resources;
 pub(crate) mod launch;
+pub(crate) mod reads;
 mod task;
 mod templates;
 pub(crate) mod variables;

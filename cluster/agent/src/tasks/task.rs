@@ -192,7 +192,10 @@ impl TaskDriver {
             return Ok(None);
         }
         // 4. Collect secrets as late as possible so that copies exist no longer than necessary.
-        let launch = self.launch_parameters("starting")?;
+        let mut launch = self.launch_parameters("starting")?;
+        if self.context.facts.is_root && !launch.files.is_empty() {
+            launch.reads = Some(self.context.reports.tracker(&self.task).tracker);
+        }
         self.report(TaskState::Starting, "starting", "", None);
         match self.context.executor.launch(launch).await {
             Ok(execution) => {

@@ -4,9 +4,15 @@
 //! expanded environment. The only node detail that payloads can access is the node ID, so that a
 //! task behaves the same on every kind of node.
 
-use std::collections::BTreeMap;
+use std::{
+    cell::RefCell,
+    collections::{BTreeMap, BTreeSet},
+};
 
-use waxseal_cluster::objects::{Annotations, ContainerSpec, Task, config_reference};
+use waxseal_cluster::{
+    objects::{Annotations, ContainerSpec, Task, config_reference},
+    versions::objects_of,
+};
 use waxseal_secrets::{
     Kind, MAX_FIELD_BYTES, NoFiles, Place, TEMPLATE_DRIVER, TaskFiles, TaskNames, Template,
     TemplateError, has_actions,
@@ -111,13 +117,43 @@ impl<'a> Expander<'a> {
                 )));
             }
         }
-        let files = Files {
+        self.expanded_payload(&payload.data, &self.files(container), kind.max_bytes())
+            .map_err(|error| failed(&error))
+    }
+
+    /// Returns the ID of each template, paired with the ID of each object that it includes.
+    pub(crate) fn included_objects(&self) -> Vec<(String, String)> {
+        let includes = |(kind, id): (Kind, &str)| {
+            let payload = self.set.payload(kind, id, &self.task.id)?;
+            payload.template_driver.as_ref()?;
+            let container = self
+                .container(self.task.spec.as_ref()?.container.as_ref()?)
+                .ok()?;
+            let files = self.files(&container);
+            self.expanded_payload(&payload.data, &files, kind.max_bytes())
+                .ok()?;
+            let template = id.to_owned();
+            Some(
+                files
+                    .included
+                    .take()
+                    .into_iter()
+                    .map(move |it| (template.clone(), it)),
+            )
+        };
+        objects_of(self.task)
+            .filter_map(includes)
+            .flatten()
+            .collect()
+    }
+
+    fn files<'b>(&'b self, container: &'b ContainerSpec) -> Files<'b> {
+        Files {
             task_id: &self.task.id,
             container,
             set: self.set,
-        };
-        self.expanded_payload(&payload.data, &files, kind.max_bytes())
-            .map_err(|error| failed(&error))
+            included: RefCell::default(),
+        }
     }
 
     fn expanded_payload(
@@ -154,6 +190,15 @@ struct Files<'a> {
     task_id: &'a str,
     container: &'a ContainerSpec,
     set: &'a AssignedSet,
+    /// IDs of the objects that the template has asked for.
+    included: RefCell<BTreeSet<String>>,
+}
+
+impl Files<'_> {
+    fn include(&self, kind: Kind, id: &str) -> Option<&[u8]> {
+        self.included.borrow_mut().insert(id.to_owned());
+        Some(&self.set.payload(kind, id, self.task_id)?.data)
+    }
 }
 
 impl TaskFiles for Files<'_> {
@@ -162,10 +207,7 @@ impl TaskFiles for Files<'_> {
             let file = reference.file.as_ref();
             file.is_some_and(|file| file.name.as_bytes() == target)
         })?;
-        let payload = self
-            .set
-            .payload(Kind::Secret, &reference.secret_id, self.task_id)?;
-        Some(&payload.data)
+        self.include(Kind::Secret, &reference.secret_id)
     }
 
     fn config(&self, target: &[u8]) -> Option<&[u8]> {
@@ -175,10 +217,7 @@ impl TaskFiles for Files<'_> {
                 Some(config_reference::Target::File(file)) if file.name.as_bytes() == target
             )
         })?;
-        let payload = self
-            .set
-            .payload(Kind::Config, &reference.config_id, self.task_id)?;
-        Some(&payload.data)
+        self.include(Kind::Config, &reference.config_id)
     }
 
     fn env(&self, name: &[u8]) -> Option<&[u8]> {

@@ -1,6 +1,8 @@
 //! Updates secrets and configs in running tasks. A manager's instruction (an order) either writes
 //! new versions and sends the reload signal, or checks the files after a restore.
 //!
+//! This also reports which values each task has read.
+//!
 //! Each task is handled independently, so a task that hangs doesn't delay the others.
 
 use std::{collections::HashMap, convert::Infallible, sync::Arc, thread, time::Duration};
@@ -18,7 +20,7 @@ use waxseal_cluster::{
     wanted_version,
 };
 use waxseal_engine::ContainerState;
-use waxseal_mount::{ChangeError, FileOrigin, NewContent, RunningProcess};
+use waxseal_mount::{ChangeError, FileOrigin, NewContent, ReadTracker, RunningProcess};
 use waxseal_native::signal_number;
 use waxseal_wire::assignments::AssignedSet;
 
@@ -27,6 +29,7 @@ use crate::{
     tasks::{
         executor::TaskProcess,
         launch::{SpecError, updated_files},
+        reads::TaskReads,
     },
 };
 
@@ -85,23 +88,23 @@ pub(crate) async fn deliver_versions(
         let tasks = tasks.unwrap_or_default();
         updaters.retain(|id, _| tasks.contains_key(id));
         for (id, task) in tasks {
-            // After a restart, resume from the report that the managers recorded.
-            let report = report_of(&task).cloned().unwrap_or_default();
-            if updaters.contains_key(&id)
-                || report.due(&task).is_none() && !wants_health_check(&task)
-            {
+            if updaters.contains_key(&id) || objects_of(&task).next().is_none() {
                 continue;
             }
+            // After a restart, resume from the report that the managers recorded.
+            let report = report_of(&task).cloned().unwrap_or_default();
+            let shared = context.reports.tracker(&task);
             let updater = TaskUpdater {
                 context: Arc::clone(&context),
                 permits: Arc::clone(&permits),
                 task_id: id.clone(),
+                reads: TaskReads::new(shared.tracker, &report),
                 sent: report.clone(),
                 report,
                 files_lock: Arc::default(),
                 failing_since: None,
             };
-            let running = tokio::spawn(updater.run(assigned.clone()));
+            let running = tokio::spawn(updater.run(assigned.clone(), shared.changes.subscribe()));
             updaters.insert(id, AbortOnDropHandle::new(running));
         }
         if assigned.changed().await.is_err() {
@@ -124,6 +127,7 @@ struct TaskUpdater {
     report: VersionReport,
     /// The last report sent to the managers, so that a persistent problem is reported only once.
     sent: VersionReport,
+    reads: TaskReads,
     /// Held by the thread that works on the files, even after it has timed out.
     files_lock: Arc<Mutex<()>>,
     failing_since: Option<Instant>,
@@ -131,13 +135,14 @@ struct TaskUpdater {
 
 impl Drop for TaskUpdater {
     fn drop(&mut self) {
-        self.context.reports.set_versions(&self.task_id, None);
+        self.context.reports.forget_files(&self.task_id);
     }
 }
 
 impl TaskUpdater {
-    async fn run(mut self, mut assigned: Assignments) {
-        let mut has_inspected = false;
+    async fn run(mut self, mut assigned: Assignments, mut changes: watch::Receiver<()>) {
+        let (mut has_inspected, mut has_watched) = (false, false);
+        let mut last_seen = None;
         loop {
             let task = assigned
                 .borrow_and_update()
@@ -145,6 +150,14 @@ impl TaskUpdater {
                 .and_then(|set| set.tasks.get(&self.task_id).cloned());
             let mut retry = None;
             if let Some(task) = task {
+                self.reads.watch_container(&self.context, &task).await;
+                // Most changes to the assignments concern other tasks.
+                if !last_seen
+                    .replace(Arc::clone(&task))
+                    .is_some_and(|it| Arc::ptr_eq(&it, &task))
+                {
+                    self.report_reads(&task);
+                }
                 if let Some(work) = self.report.due(&task) {
                     let outcome = self.attempt(&task, work, &assigned).await;
                     retry = self.record(&task, work, outcome);
@@ -152,14 +165,48 @@ impl TaskUpdater {
                     has_inspected = self.report_health_check(&task).await;
                     retry = (!has_inspected).then_some(INSPECT_INTERVAL);
                 }
+                if !has_watched && self.reads.lacks_watches(&self.context, &task) {
+                    has_watched = self.watch_running(&task).await;
+                    retry = retry.or((!has_watched).then_some(RETRY_INTERVAL));
+                }
             }
             tokio::select! {
+                biased;
                 changed = assigned.changed() => if changed.is_err() {
                     return;
                 },
+                Ok(()) = changes.changed() => last_seen = None,
                 () = sleep(retry.unwrap_or_default()), if retry.is_some() => {}
             }
         }
+    }
+
+    fn report_reads(&mut self, task: &Task) {
+        self.reads.update(&self.context, task, &mut self.report);
+        if self.report.reads != self.sent.reads {
+            self.sent.reads.clone_from(&self.report.reads);
+            self.context
+                .reports
+                .report_reads(&task.id, self.report.clone());
+        }
+    }
+
+    /// Watches the files of a running task. Returns false if it must be tried again.
+    async fn watch_running(&self, task: &Task) -> bool {
+        let status = self
+            .context
+            .reports
+            .last(&task.id)
+            .or_else(|| task.status.clone());
+        let found = task_main_process(&self.context, task, status.unwrap_or_default()).await;
+        let Ok((process, files_of, _)) = found else {
+            return false;
+        };
+        // If this fails, the task's reads stay unknown.
+        let _ = self
+            .on_thread(move |reads| process.watch_files(files_of, reads))
+            .await;
+        true
     }
 
     /// Tells the managers about a health check that the task's image may define. Returns false if
@@ -214,9 +261,10 @@ impl TaskUpdater {
         } else if !problem.is_empty() {
             self.report.fail(task, problem.clone(), impossible);
         }
+        self.reads.update(&self.context, task, &mut self.report);
         let (reports, report) = (&self.context.reports, self.report.clone());
         if report == self.sent {
-            reports.set_versions(&task.id, Some(report));
+            reports.set_versions(&task.id, report);
         } else {
             if !problem.is_empty() {
                 warn!(task = %task.id, problem, "could not update the task's secrets and configs yet");
@@ -259,10 +307,10 @@ impl TaskUpdater {
             if let Ok(files) = render_task_files(&self.context, task, &data, files_of) {
                 candidates.insert(0, (files, versions_in(task, &data)));
             }
-            let found = self.on_thread(move || {
+            let found = self.on_thread(move |reads| {
                 let mut found = HashMap::new();
                 for (files, versions) in candidates {
-                    let differs = process.differing_files(files_of, &files)?;
+                    let differs = process.differing_files(files_of, &files, reads)?;
                     let same = files.iter().zip(differs).filter(|(_, differs)| !differs);
                     found.extend(same.filter_map(|(file, _)| {
                         Some((file.name.clone(), *versions.get(&file.name)?))
@@ -277,8 +325,8 @@ impl TaskUpdater {
         }
         self.begin(task);
         let signal = task.contents.as_ref().map(|order| order.signal.clone());
-        let writing = self.on_thread(move || {
-            process.change_files(files_of, &files)?;
+        let writing = self.on_thread(move |reads| {
+            process.change_files(files_of, &files, reads)?;
             let sent = send_signal(&*process, &signal.unwrap_or_default());
             Ok(sent.unwrap_or_else(|problem| problem))
         });
@@ -294,13 +342,13 @@ impl TaskUpdater {
         self.report.begin(task);
         self.context
             .reports
-            .set_versions(&task.id, Some(self.report.clone()));
+            .set_versions(&task.id, self.report.clone());
     }
 
     /// Runs blocking work on its own thread, because a hung mount would exhaust a shared pool.
     async fn on_thread<T: Send + 'static>(
         &self,
-        work: impl FnOnce() -> Result<T, ChangeError> + Send + 'static,
+        work: impl FnOnce(&ReadTracker) -> Result<T, ChangeError> + Send + 'static,
     ) -> Result<T, Obstacle> {
         let hung = || Obstacle::Impossible("the task's file system is not responding".to_owned());
         let lock = Arc::clone(&self.files_lock)
@@ -309,8 +357,9 @@ impl TaskUpdater {
         let permit = self.permits.acquire().await;
         let deadline = Instant::now() + GIVE_UP_TIMEOUT;
         let (sender, mut done) = oneshot::channel();
+        let reads = Arc::clone(&self.reads.tracker);
         let spawned = thread::Builder::new().spawn(move || {
-            let outcome = work();
+            let outcome = work(&reads);
             drop(lock);
             drop(sender.send(outcome));
         });

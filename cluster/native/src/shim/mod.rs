@@ -16,7 +16,7 @@ mod start;
 mod startup_channel;
 
 use std::fs::File;
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixListener;
 use std::process::ExitCode;
@@ -79,7 +79,7 @@ pub fn shim_main() -> ExitCode {
         };
     }
     let begun = match (namespace, hardened) {
-        (Ok(one_uid), Ok(())) => begin(input, one_uid),
+        (Ok(one_uid), Ok(())) => begin(&input, &output, one_uid),
         (Err(reason), _) => Err(Fault::Rejected(reason)),
         (_, Err(error)) => Err(Fault::failed("harden the shim", &error)),
     };
@@ -92,7 +92,7 @@ pub fn shim_main() -> ExitCode {
     };
     // If the daemon has exited, the task keeps running and the next daemon finds it.
     let _ = control::line(&answer).and_then(|line| output.write_all(&line));
-    drop(output);
+    drop((input, output));
     match begun {
         Ok(server) => server.serve(),
         Err(_) => ExitCode::FAILURE,
@@ -132,7 +132,7 @@ fn enter_user_namespace() -> Result<bool, String> {
     })
 }
 
-fn begin(input: File, one_uid: bool) -> Result<serve::Server, Fault> {
+fn begin(mut input: &File, mut output: &File, one_uid: bool) -> Result<serve::Server, Fault> {
     let listener = UnixListener::bind(control::SOCKET)
         .map_err(|error| Fault::failed("create the control socket", &error))?;
     let (mut launch, files) = launch_frame::read(input)
@@ -141,7 +141,16 @@ fn begin(input: File, one_uid: bool) -> Result<serve::Server, Fault> {
         cgroup::enter(group, std::process::id())
             .map_err(|error| Fault::failed("enter the shims' cgroup", &error))?;
     }
-    let started = start::start(&launch, files, one_uid)?;
+    // Lets the daemon watch the files before the program can read them. If the daemon has exited,
+    // both calls return immediately.
+    let mut before_exec = |pid| {
+        if !launch.files.is_empty() {
+            let line = control::line(&LaunchResponse::Armed { pid });
+            let _ =
+                line.and_then(|line| output.write_all(&line).and_then(|()| input.read(&mut [0])));
+        }
+    };
+    let started = start::start(&launch, files, one_uid, &mut before_exec)?;
     // The environment and arguments may contain secrets, and the task has its own copy.
     launch.env.clear();
     launch.argv.clear();

@@ -49,13 +49,14 @@ pub(super) fn start(
     launch: &Launch,
     mut files: Vec<TaskFile>,
     one_uid: bool,
+    before_exec: &mut dyn FnMut(u32),
 ) -> Result<Started, Fault> {
-    if let Attempt::Runs(started) = attempt(launch, &mut files, one_uid, true)? {
+    if let Attempt::Runs(started) = attempt(launch, &mut files, one_uid, true, before_exec)? {
         return Ok(started);
     }
     rustix::process::set_child_subreaper(Some(rustix::process::getpid()))
         .map_err(|error| Fault::failed("become the task's subreaper", &error.into()))?;
-    match attempt(launch, &mut files, one_uid, false)? {
+    match attempt(launch, &mut files, one_uid, false, before_exec)? {
         Attempt::Runs(mut started) => {
             started.notes.push(NO_PID_NAMESPACE.to_owned());
             // With a single UID, each task has its own user namespace, which blocks other tasks.
@@ -75,6 +76,7 @@ fn attempt(
     files: &mut Vec<TaskFile>,
     one_uid: bool,
     pid_namespace: bool,
+    before_exec: &mut dyn FnMut(u32),
 ) -> Result<Attempt, Fault> {
     let failed = |error: io::Error| Fault::failed("create pipes for the task", &error);
     let (stdout, task_stdout) = pipe_with(PipeFlags::CLOEXEC).map_err(|e| failed(e.into()))?;
@@ -99,7 +101,7 @@ fn attempt(
         Err(error) => return Err(Fault::failed("create a process for the task", &error)),
     };
     drop((task_stdout, task_stderr, task_outcome, theirs));
-    let followed = follow(launch, &ours, child);
+    let followed = follow(launch, &ours, child, before_exec);
     if !matches!(followed, Ok(StartupOutcome::Runs { .. })) {
         kill_child(child);
     }
@@ -128,7 +130,12 @@ enum StartupOutcome {
 }
 
 /// Responds to the child until executing the program closes the child's end of the channel.
-fn follow(launch: &Launch, ours: &ShimEnd, child: u32) -> Result<StartupOutcome, Fault> {
+fn follow(
+    launch: &Launch,
+    ours: &ShimEnd,
+    child: u32,
+    before_exec: &mut dyn FnMut(u32),
+) -> Result<StartupOutcome, Fault> {
     let lost = |error: io::Error| Fault::failed("monitor the task's startup", &error);
     let (mut pages, mut all_notes, mut main) = (LockedPages::default(), Vec::new(), None);
     while let Some(received) = ours.receive().map_err(lost)? {
@@ -154,6 +161,7 @@ fn follow(launch: &Launch, ours: &ShimEnd, child: u32) -> Result<StartupOutcome,
                         .and_then(|()| cgroup::enter(group, pid))
                         .map_err(|error| Fault::failed("move the task into its cgroup", &error))?;
                 }
+                before_exec(pid);
                 main = Some(pid);
             }
         }

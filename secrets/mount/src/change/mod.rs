@@ -21,6 +21,7 @@ mod namespace;
 mod native;
 mod own_file;
 mod read;
+mod reads;
 mod survive;
 
 use std::path::PathBuf;
@@ -40,6 +41,7 @@ use namespace::{HomeNamespace, Namespace};
 use native::NativeTmpfs;
 use own_file::VerifiedFile;
 pub use read::read_file;
+pub use reads::{Access, ReadTracker};
 
 /// How long to wait for leases. A reader in a tight loop delays them by a few milliseconds.
 const LEASE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -48,6 +50,7 @@ const LEASE_TIMEOUT: Duration = Duration::from_secs(2);
 const SMALLEST_PAGE_BYTES: u64 = 4096;
 
 /// New content for one of a task's files.
+#[derive(Default)]
 pub struct NewContent {
     /// The file's absolute path in the task, for error messages.
     pub path: PathBuf,
@@ -80,11 +83,13 @@ pub fn change_files(
     process: &RunningProcess,
     files_of: FileOrigin,
     files: &[NewContent],
+    reads: &ReadTracker,
 ) -> Result<bool, ChangeError> {
     if files.is_empty() {
         return Ok(false);
     }
-    on_own_thread(process, || change(process, files_of, files))
+    reads.inotify();
+    on_own_thread(process, || change(process, files_of, files, reads))
 }
 
 /// Returns whether each of a task's files differs from the given content, without changing it.
@@ -95,22 +100,53 @@ pub fn differing_files(
     process: &RunningProcess,
     files_of: FileOrigin,
     contents: &[NewContent],
+    reads: &ReadTracker,
 ) -> Result<Vec<bool>, ChangeError> {
-    let compare = |files: &[VerifiedFile]| {
-        let same = files
-            .iter()
-            .zip(contents)
-            .map(|(file, new)| file.has(&new.data));
-        same.map(|same| Ok(!same.map_err(step("read a file"))?))
-            .collect()
+    let files = open_files(process, files_of, contents)?;
+    let differs = |(file, new): Outdated<'_>| {
+        let is_same = reads.compare(file, &new.name, &new.data);
+        Ok(!is_same.map_err(step("read a file"))?)
     };
+    files.iter().zip(contents).map(differs).collect()
+}
+
+/// Starts watching the files that `reads` doesn't watch yet. `so_far` is [`Access::Never`] only if
+/// the task's program hasn't started.
+///
+/// # Errors
+/// Returns a [`ChangeError`] if the files can't be found.
+pub fn watch_files(
+    process: &RunningProcess,
+    files_of: FileOrigin,
+    reads: &ReadTracker,
+    so_far: Access,
+) -> Result<(), ChangeError> {
+    let empty = |name: &String| NewContent {
+        name: name.clone(),
+        ..NewContent::default()
+    };
+    let contents: Vec<_> = reads.names.iter().map(empty).collect();
+    for (file, new) in open_files(process, files_of, &contents)?
+        .iter()
+        .zip(&contents)
+    {
+        reads.watch(file, &new.name, so_far);
+    }
+    Ok(())
+}
+
+fn open_files(
+    process: &RunningProcess,
+    files_of: FileOrigin,
+    contents: &[NewContent],
+) -> Result<Vec<VerifiedFile>, ChangeError> {
     on_own_thread(process, || {
         let home = HomeNamespace::new()?;
         let task = home.task(process)?;
         let mounts = task.mounts()?;
         match files_of {
-            FileOrigin::NativeTask => compare(&native::open(&task, &mounts, contents)?.1),
-            FileOrigin::Container => compare(&container::open(&task, &mounts, contents)?.1),
+            FileOrigin::NativeTask => Ok(native::open(&task, &mounts, contents)?.1),
+            FileOrigin::Container => Ok(container::open(&task, &mounts, contents)?.1),
         }
     })
 }
@@ -140,6 +176,7 @@ fn change(
     process: &RunningProcess,
     files_of: FileOrigin,
     contents: &[NewContent],
+    reads: &ReadTracker,
 ) -> Result<bool, ChangeError> {
     // The kernel sends this signal when another process opens a leased file.
     signals::ignore(libc::SIGIO).map_err(step("ignore a signal"))?;
@@ -149,20 +186,20 @@ fn change(
     match files_of {
         FileOrigin::NativeTask => {
             let (tmpfs, files) = native::open(&task, &mounts, contents)?;
-            let outdated = outdated(&files, contents)?;
+            let outdated = outdated(&files, contents, reads)?;
             if !outdated.is_empty() {
-                write_native(&task, &tmpfs, &outdated)?;
+                write_native(&task, &tmpfs, &outdated, reads)?;
             }
             Ok(!outdated.is_empty())
         }
         FileOrigin::Container => {
             let (tmpfs, files) = container::open(&task, &mounts, contents)?;
-            let outdated = outdated(&files, contents)?;
+            let outdated = outdated(&files, contents, reads)?;
             let written = if outdated.is_empty() {
                 Ok(false)
             } else {
                 tmpfs.make_writable()?;
-                write(&task, &outdated, LEASE_TIMEOUT).map(|()| true)
+                write(&task, &outdated, LEASE_TIMEOUT, reads).map(|()| true)
             };
             // Always do this, because an interrupted change may have left the tmpfs writable.
             let restored = tmpfs.make_read_only();
@@ -175,10 +212,12 @@ fn change(
 fn outdated<'a>(
     files: &'a [VerifiedFile],
     contents: &'a [NewContent],
+    reads: &ReadTracker,
 ) -> Result<Vec<Outdated<'a>>, ChangeError> {
     let mut outdated = Vec::new();
     for (file, new) in files.iter().zip(contents) {
-        if file.has(&new.data).map_err(step("read a file"))? {
+        let is_same = reads.compare(file, &new.name, &new.data);
+        if is_same.map_err(step("read a file"))? {
             continue;
         }
         if file.paths.is_empty() {
@@ -195,6 +234,7 @@ fn write_native(
     task: &Namespace<'_>,
     tmpfs: &NativeTmpfs,
     files: &[Outdated<'_>],
+    reads: &ReadTracker,
 ) -> Result<(), ChangeError> {
     let mut timeout = LEASE_TIMEOUT;
     if !tmpfs.noswap {
@@ -213,13 +253,14 @@ fn write_native(
     tmpfs
         .grow_to_fit(files.iter().map(|(_, new)| new.data.len() as u64))
         .map_err(step("enlarge a file system"))?;
-    write(task, files, timeout)
+    write(task, files, timeout, reads)
 }
 
 fn write(
     task: &Namespace<'_>,
     files: &[Outdated<'_>],
     timeout: Duration,
+    reads: &ReadTracker,
 ) -> Result<(), ChangeError> {
     let mut rewrites = Vec::with_capacity(files.len());
     for (file, new) in files {
@@ -230,8 +271,16 @@ fn write(
             data: &new.data,
         });
     }
+    let write_all = |so_far| {
+        let written = lease::write_all(&rewrites);
+        for (file, new) in files {
+            reads.restart(file, &new.name, so_far);
+        }
+        written
+    };
     if let Some(_leases) = Leases::take(&rewrites, timeout)? {
-        return lease::write_all(&rewrites);
+        // No process has the files open, so the new watches see exactly the reads of the new data.
+        return write_all(Access::Never);
     }
     // A file is in use, so mount the new content over each file while it is rewritten. Only a
     // process that already has a file open can see a partial write.
@@ -244,7 +293,7 @@ fn write(
     if covered.is_ok() {
         // If the write fails, the temporary mounts stay until the next change.
         let _leases = Leases::take(&rewrites, timeout)?;
-        lease::write_all(&rewrites)?;
+        write_all(Access::Possible)?;
     }
     let removed = covers.into_iter().try_for_each(|cover| cover.remove(task));
     covered.and(removed)

@@ -52,9 +52,13 @@ impl VerifiedFile {
         Ok(content.ct_eq(data).into())
     }
 
-    /// Reopens the file without resolving any of the task's paths.
+    /// Returns a path to the file that doesn't involve any of the task's paths.
+    pub(super) fn own_path(&self) -> String {
+        format!("/proc/self/fd/{}", self.descriptor.as_raw_fd())
+    }
+
     pub(super) fn open(&self, access: OFlags) -> io::Result<File> {
-        let itself = format!("/proc/self/fd/{}", self.descriptor.as_raw_fd());
+        let itself = self.own_path();
         // A blocking call would wait 45 seconds for a task that holds a lease on its file.
         let flags = access | OFlags::NONBLOCK | OFlags::CLOEXEC;
         let deadline = Instant::now() + LEASE_TIMEOUT;

@@ -141,6 +141,13 @@ pub fn start_time(pid: u32) -> Option<u64> {
     stat_field(pid, 22)?.parse().ok()
 }
 
+/// Returns true if a process was certainly created after this [`time_since_boot`].
+pub fn is_started_after(pid: u32, time: Duration) -> bool {
+    /// Linux reports start times in hundredths of a second, rounded down.
+    const TICK_MILLIS: u64 = 10;
+    start_time(pid).is_some_and(|it| Duration::from_millis(it.saturating_mul(TICK_MILLIS)) > time)
+}
+
 /// Returns true if the process with this PID and start time exists and is not a zombie.
 pub fn is_alive(pid: u32, started: u64) -> bool {
     let state = stat_field(pid, 3);

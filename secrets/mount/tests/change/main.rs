@@ -56,7 +56,12 @@ impl Task {
             name: (*name).to_owned(),
             data: data.as_bytes().to_vec().into(),
         });
-        change_files(&self.process, files_of, &files.collect::<Vec<_>>())
+        change_files(
+            &self.process,
+            files_of,
+            &files.collect::<Vec<_>>(),
+            &waxseal_mount::ReadTracker::default(),
+        )
     }
 }
 

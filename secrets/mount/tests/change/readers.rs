@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use std::thread::sleep;
 use std::time::Duration;
 
-use waxseal_mount::{FileOrigin, NewContent, RunningProcess, change_files};
+use waxseal_mount::{FileOrigin, NewContent, ReadTracker, RunningProcess, change_files};
 
 use crate::{Case, Task, become_native_task, ready, until};
 
@@ -35,7 +35,13 @@ fn change(process: &RunningProcess, letters: [u8; 2]) -> bool {
         name: String::new(),
         data: content(letters[index]).into(),
     });
-    change_files(process, FileOrigin::NativeTask, &files).unwrap()
+    change_files(
+        process,
+        FileOrigin::NativeTask,
+        &files,
+        &ReadTracker::default(),
+    )
+    .unwrap()
 }
 
 fn read_in_a_loop(dir: &Path) {

@@ -10,7 +10,7 @@ use tokio::{
     time::sleep,
 };
 use waxseal_agent::{Execution, Executor, Found, TaskProcess};
-use waxseal_mount::{ChangeError, FileOrigin, NewContent};
+use waxseal_mount::{ChangeError, FileOrigin, NewContent, ReadTracker};
 use waxseal_native::{Exit, LaunchError, LogOptions, LogRecord, TaskLaunch, is_native_image};
 
 /// The time that a slow task takes to start or to stop. It's within the default grace period.
@@ -195,14 +195,24 @@ impl TaskProcess for Task {
         1
     }
 
-    fn change_files(&self, _: FileOrigin, new: &[NewContent]) -> Result<(), ChangeError> {
+    fn change_files(
+        &self,
+        _: FileOrigin,
+        new: &[NewContent],
+        _: &ReadTracker,
+    ) -> Result<(), ChangeError> {
         let mut files = self.files()?;
         files.extend(new.iter().map(|it| (it.path.clone(), it.data.to_vec())));
         self.state.send_modify(|state| *state = state_with(files));
         Ok(())
     }
 
-    fn differing_files(&self, _: FileOrigin, new: &[NewContent]) -> Result<Vec<bool>, ChangeError> {
+    fn differing_files(
+        &self,
+        _: FileOrigin,
+        new: &[NewContent],
+        _: &ReadTracker,
+    ) -> Result<Vec<bool>, ChangeError> {
         let files = self.files()?;
         Ok(new
             .iter()

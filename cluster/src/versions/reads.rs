@@ -1,0 +1,49 @@
+//! Whether a task has read the values that it holds. Rollouts never depend on this.
+
+use super::{held_version, objects_of, report_of};
+use crate::{
+    REVOCATION_LEVEL, State,
+    objects::{NodeState, ReadState, Task, TaskStatus, VersionReport, nodes::node_state},
+    state::feature_level::reported_feature_level,
+};
+
+impl State {
+    /// Returns whether a task has read the version of a secret or config that it holds.
+    pub fn read_state(&self, task: &Task, object_id: &str) -> ReadState {
+        let version = held_version(task, object_id);
+        let mut reads = report_of(task).into_iter().flat_map(|it| &it.reads);
+        let read = reads.find(|it| it.object_id == object_id && it.version == version);
+        // A node that is offline or was downgraded wouldn't report a read.
+        let is_watched = self.node(&task.node_id).is_some_and(|node| {
+            node_state(node) == NodeState::Ready
+                && reported_feature_level(node) >= Some(REVOCATION_LEVEL)
+        });
+        match read.map(|it| it.state()) {
+            Some(ReadState::Read) => ReadState::Read,
+            Some(ReadState::Unread) if is_watched => ReadState::Unread,
+            _ => ReadState::Unknown,
+        }
+    }
+
+    /// Keeps at most one read for each of the task's objects.
+    pub(super) fn sanitize_reads(&self, task: &Task, report: &mut VersionReport) {
+        let is_known = |id: &str| objects_of(task).any(|it| it.1 == id);
+        let is_stored = self.feature_level() >= REVOCATION_LEVEL;
+        let reads = &mut report.reads;
+        reads.retain(|it| is_stored && is_known(&it.object_id));
+        reads.sort_by(|one, other| one.object_id.cmp(&other.object_id));
+        reads.dedup_by(|one, other| one.object_id == other.object_id);
+    }
+
+    /// Returns true if two statuses are the same except for their reads.
+    pub(crate) fn differs_only_in_reads(&self, old: &TaskStatus, new: &TaskStatus) -> bool {
+        let without_reads = |status: &TaskStatus| {
+            let mut status = status.clone();
+            status.contents.get_or_insert_default().reads.clear();
+            status
+        };
+        self.feature_level() >= REVOCATION_LEVEL
+            && old.state == new.state
+            && without_reads(old) == without_reads(new)
+    }
+}
