@@ -120,6 +120,8 @@ fn entry(code: Code) -> (Severity, Audience, &'static str, &'static str, &'stati
             "Tasks are stuck on an old version", ""),
         Code::VersionRollingOut => (Notice, Public, "secret ls",
             "A new version is rolling out", ""),
+        Code::VersionUnread => (Notice, Public, "secret ls",
+            "Tasks haven't read a changed value", ""),
         Code::BackupOverdue => (Warning, Admin, "backup create .",
             "There is no recent backup", "run waxseal backup create FILE"),
         Code::BackupOutdated => (Warning, Admin, "backup create .",

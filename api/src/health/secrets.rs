@@ -1,14 +1,15 @@
 //! Rules for secrets and configs: their versions, their sources, and values that could be lost.
 
-use std::collections::BTreeSet;
+use std::{borrow::Borrow, collections::BTreeSet};
 
+use ::time::Duration;
 use waxseal_api_types::{
     WarningCode as Code,
     findings::{Finding, Severity, Subject},
 };
 use waxseal_cluster::{
     State, counted, date_time, held_version, is_final, node_name,
-    objects::{Config, RefreshReport, Secret, Task, VersionHistory},
+    objects::{Config, ReadState, RefreshReport, Secret, Task, VersionHistory},
     plan::{DeliveryState, delivery_state},
     secret_name, shell_word,
     sources::Reports,
@@ -19,6 +20,9 @@ use waxseal_secrets::Kind;
 
 use super::{Inputs, Refine, cluster::with_backup_command, finding, subject, time};
 use crate::waxseal::sources::mismatch;
+
+/// How long a program may take to notice that a file has changed.
+const READ_TIMEOUT: Duration = Duration::minutes(10);
 
 /// A secret or config that has had more than one version.
 struct Versioned<'a> {
@@ -38,6 +42,7 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
                 object.rolled_back(state),
                 object.invalid_value(state),
                 object.rollout(state),
+                object.unread(inputs, state),
             ];
             let found = found.into_iter().flatten();
             findings.extend(found.map(|it| it.about(subject(kind.as_str(), id, object.name))));
@@ -120,6 +125,31 @@ impl<'a> Versioned<'a> {
         Some(self.command(finding(Code::TaskHasInvalidValue, text), "ps"))
     }
 
+    /// Ignores tasks that started with the version, because they can't be using an older value.
+    fn unread(&self, inputs: &Inputs, state: &State) -> Option<Finding> {
+        const MAX_NAMED: usize = 3;
+        let is_overdue = |task: &&&Task| {
+            let mut changes = task.contents.iter().flat_map(|it| &it.received);
+            let change = changes.find(|it| it.object_id == self.id);
+            let changed_at = change.and_then(|it| date_time(it.at.as_ref()?));
+            changed_at.is_some_and(|at| inputs.now - at >= READ_TIMEOUT)
+                && held_version(task, self.id) == self.history.present
+                && state.read_state(task, self.id) == ReadState::Unread
+        };
+        let tasks = self.tasks.iter().filter(is_overdue);
+        let names: BTreeSet<_> = tasks.map(|it| task_name(it)).collect();
+        let (kind, name, version) = (self.kind, self.name, self.history.present);
+        (!names.is_empty()).then(|| {
+            let names = abridged(&Vec::from_iter(names), MAX_NAMED);
+            let text = format!("version {version} of {kind} {name} is still unread by {names}");
+            let mut found = self.command(finding(Code::VersionUnread, text), "ps");
+            found.fix += "; to replace those tasks, run waxseal service update --force SERVICE; \
+                          for future changes, add the service label waxseal.secrets.signal=HUP or \
+                          waxseal.secrets=rolling, or update with --replace";
+            found
+        })
+    }
+
     /// Tasks that a service pins to their versions are meant to keep them.
     fn rollout(&self, state: &State) -> Option<Finding> {
         use DeliveryState::{
@@ -178,17 +208,20 @@ fn newer_data(state: &State, findings: &mut Vec<Finding>) {
 
 fn generated_without_backup(state: &State) -> Option<Finding> {
     const MAX_NAMED: usize = 5;
-    let mut names = state.generated_without_backup();
-    let more = match names.len().saturating_sub(MAX_NAMED) {
-        0 => String::new(),
-        more => format!(", and {more} more"),
-    };
-    names.truncate(MAX_NAMED);
+    let names = state.generated_without_backup();
     (!names.is_empty()).then(|| {
-        let names = names.join(", ");
-        let text = format!("no backup contains the generated value of {names}{more}");
+        let names = abridged(&names, MAX_NAMED);
+        let text = format!("no backup contains the generated value of {names}");
         with_backup_command(state, finding(Code::GeneratedValueWithoutBackup, text))
     })
+}
+
+/// Lists up to `limit` names, and counts the rest.
+fn abridged(names: &[impl Borrow<str>], limit: usize) -> String {
+    match names.split_at_checked(limit) {
+        Some((first, rest @ [_, ..])) => format!("{}, and {} more", first.join(", "), rest.len()),
+        _ => names.join(", "),
+    }
 }
 
 fn secret_subject(secret: &Secret) -> Subject {

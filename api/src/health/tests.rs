@@ -298,3 +298,78 @@ async fn tasks_that_predate_their_variables_are_found_until_an_update_replaces_t
         .edit(|snapshot| snapshot.services[0].spec_version = None);
     assert_eq!(world.find(Code::VariablesMissing), None);
 }
+
+#[tokio::test]
+async fn a_changed_value_that_stays_unread_is_a_notice() {
+    use waxseal_cluster::objects::{
+        NodeState, ObjectVersion, ReadState, ReceivedChange, TaskState, ValueRead,
+    };
+
+    let world = World::new().await;
+    let client = Client::of(&world.cluster);
+    let secret = json!({"Name": "pw", "Data": "b25l"});
+    let secret: serde_json::Value =
+        serde_json::from_str(&client.post("/secrets/create", &secret).await.text).unwrap();
+    let id = secret["ID"].as_str().unwrap();
+    let file = json!({"Name": "pw", "UID": "0", "GID": "0", "Mode": 0o444});
+    let secrets = json!([{"SecretID": id, "SecretName": "pw", "File": file}]);
+    let container = json!({"Image": "web", "Secrets": secrets});
+    let service = json!({"Name": "web", "TaskTemplate": {"ContainerSpec": container}});
+    let update = json!({"changes": [{"name": "pw", "data": "dHdv"}]});
+    for (path, body) in [
+        ("/services/create", service),
+        ("/waxseal/v1/secrets/versions", update),
+    ] {
+        let answer = client.post(path, &body).await;
+        assert!(answer.status.is_success(), "{}", answer.text);
+    }
+    let now = world.cluster.now();
+    let find = |minutes: Option<i64>, read: ReadState| {
+        world.cluster.edit(|snapshot| {
+            let task = build_task(
+                &snapshot.services[0],
+                None,
+                &Place::Slot(1),
+                "t".into(),
+                now,
+            );
+            let mut task = task.unwrap();
+            task.node_id.clone_from(&world.worker);
+            let order = task.contents.get_or_insert_default();
+            order.versions = vec![ObjectVersion {
+                object_id: id.into(),
+                version: 2,
+            }];
+            order.received = vec![ReceivedChange {
+                object_id: id.into(),
+                at: minutes.map(|it| timestamp(now - Duration::minutes(it))),
+                ..ReceivedChange::default()
+            }];
+            let status = task.status.get_or_insert_default();
+            status.set_state(TaskState::Running);
+            status.contents.get_or_insert_default().reads = vec![ValueRead {
+                object_id: id.into(),
+                version: 2,
+                state: read.into(),
+            }];
+            snapshot.tasks = vec![task];
+            for node in &mut snapshot.nodes {
+                node.status
+                    .get_or_insert_default()
+                    .set_state(NodeState::Ready);
+            }
+        });
+        world.find(Code::VersionUnread)
+    };
+    let found = find(Some(10), ReadState::Unread).unwrap();
+    assert_eq!(found.severity, Severity::Notice);
+    assert!(found.explanation.contains("web.1.t") && found.fix.contains("--replace"));
+    assert_eq!(find(Some(9), ReadState::Unread), None);
+    assert_eq!(find(Some(10), ReadState::Unknown), None);
+    assert_eq!(find(Some(10), ReadState::Read), None);
+    assert_eq!(
+        find(None, ReadState::Unread),
+        None,
+        "it started with the value"
+    );
+}

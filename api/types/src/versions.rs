@@ -123,6 +123,8 @@ pub struct TaskVersion {
     pub skipped: bool,
     /// Whether the reload signal was sent.
     pub signal: String,
+    /// Whether the task has read the version in its files.
+    pub read: ReadStatus,
     /// The reason that the task lacks the current version.
     pub problem: String,
     /// True if the task has newer data than the managers, which it keeps until an operator acts.
@@ -135,6 +137,31 @@ pub struct TaskVersion {
     /// how long the task's health check takes to fail.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub image_problem: Option<String>,
+}
+
+/// Whether a task has read a version of a secret or config.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum ReadStatus {
+    /// The task has read the version, or received it in an environment variable.
+    Read,
+    /// The task hasn't opened the file since it received the version.
+    Unread,
+    /// The task's node can't tell.
+    #[default]
+    #[serde(other)]
+    Unknown,
+}
+
+impl ReadStatus {
+    /// Returns the answer to whether the task has read the version.
+    pub fn answer(self) -> &'static str {
+        match self {
+            ReadStatus::Read => "yes",
+            ReadStatus::Unread => "no",
+            ReadStatus::Unknown => "unknown",
+        }
+    }
 }
 
 /// How many of a secret's unfinished tasks have its current version.

@@ -198,6 +198,8 @@ pub enum WarningCode {
     VersionBlocked,
     /// Tasks are receiving a new version of a secret or config.
     VersionRollingOut,
+    /// Tasks haven't read a secret or config that changed more than 10 minutes ago.
+    VersionUnread,
     /// No backup was created in the last 26 hours.
     BackupOverdue,
     /// A node's certificate has expired or will expire, because it isn't being renewed.
@@ -382,6 +384,7 @@ mod tests {
         (WarningCode::VersionRejected, "version_rejected"),
         (WarningCode::VersionBlocked, "version_blocked"),
         (WarningCode::VersionRollingOut, "version_rolling_out"),
+        (WarningCode::VersionUnread, "version_unread"),
         (WarningCode::BackupOverdue, "backup_overdue"),
         (
             WarningCode::NodeCertificateExpiring,

@@ -1,12 +1,12 @@
 //! Reports which secret and config versions tasks have, and why some lack the current version.
 
 use time::OffsetDateTime;
-use waxseal_api_types::versions::{RestoredTask, Rollout, TaskVersion};
+use waxseal_api_types::versions::{ReadStatus, RestoredTask, Rollout, TaskVersion};
 use waxseal_cluster::{
     State,
     access::Scope,
     awaits_approval, held_version, node_name,
-    objects::{Secret, Task},
+    objects::{ReadState, Secret, Task},
     plan::{
         DeliveryState, Exclusion, RolloutStatus, delivery_state, exclusion, image_check_problem,
         monitoring_left,
@@ -49,6 +49,11 @@ pub(super) fn task_version(
         }),
         image_problem: image_check_problem(state, task, (kind, id)).map(str::to_owned),
         signal: report.map_or("", |report| &report.signal).to_owned(),
+        read: match state.read_state(task, id) {
+            ReadState::Read => ReadStatus::Read,
+            ReadState::Unread => ReadStatus::Unread,
+            ReadState::Unknown => ReadStatus::Unknown,
+        },
         problem: explain(state, task, id, delivery),
         newer: blockers.contains(&(kind, id, OverwriteBlocker::Newer)),
     }

@@ -2,6 +2,7 @@
 //! data creates a version, which running tasks receive without a restart.
 
 pub(crate) mod restored;
+mod untested;
 mod wait;
 
 use serde_json::{Value, json};
@@ -349,7 +350,7 @@ pub(crate) async fn tasks(client: &Client, kind: Kind, args: ShowArgs) -> Result
     let Some(tasks) = tasks? else {
         return Ok(());
     };
-    let mut table = Table::new(&["TASK", "NODE", "VERSION", "SINCE", "NOTE"]);
+    let mut table = Table::new(&["TASK", "NODE", "VERSION", "SINCE", "READ", "NOTE"]);
     let has_newer_data = tasks.iter().any(|task| task.newer);
     for task in tasks {
         let note = match task_note(&task) {
@@ -358,7 +359,8 @@ pub(crate) async fn tasks(client: &Client, kind: Kind, args: ShowArgs) -> Result
         };
         let since = ago(&task.since);
         let version = shown_version(&task);
-        table.row([task.name, task.node, version, since, note]);
+        let read = task.read.answer().to_owned();
+        table.row([task.name, task.node, version, since, read, note]);
     }
     table.print()?;
     if has_newer_data {

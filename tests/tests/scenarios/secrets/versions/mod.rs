@@ -5,6 +5,7 @@ mod deploy;
 mod evidence;
 mod late_start;
 mod nginx;
+mod reads;
 mod restore;
 mod safe;
 

@@ -11,7 +11,7 @@ use waxseal_api_types::versions::{CurrentVersion, TaskVersion, Versions};
 use waxseal_client::Client;
 use waxseal_cluster::{exact_duration, shell_word};
 
-use super::{read, shown_version, task_note};
+use super::{read, shown_version, task_note, untested};
 use crate::{
     commands::secret::Kind,
     failure::{Exit, Failure},
@@ -82,6 +82,7 @@ pub(super) async fn for_tasks(
         // A failure can roll back any of the objects, so all of them are checked until the end.
         let (mut is_done, mut monitoring) = (true, None);
         skipped.clear();
+        let mut doubts = Vec::new();
         for (object, (printed, countdowns)) in wanted.iter().zip(&mut seen) {
             let mut versions: Versions = decode_response(read(client, kind, &object.id).await?)?;
             versions.tasks.retain(|it| !it.skipped);
@@ -109,6 +110,7 @@ pub(super) async fn for_tasks(
                      hasn't ended",
                     shown(&object.name)
                 )),
+                Some(Ok(())) if is_safe => doubts.extend(untested::messages(kind, &versions)),
                 Some(Ok(())) => {}
             }
         }
@@ -119,6 +121,9 @@ pub(super) async fn for_tasks(
             let text = exact_duration(left);
             output::note(format!("monitoring tasks for failures ({text} remaining)"));
             announced_until = progressed + left;
+        }
+        if is_done {
+            doubts.into_iter().for_each(output::note);
         }
         Ok(is_done.then_some(Ok(())))
     });
