@@ -21,6 +21,7 @@ mod changes;
 mod fencing;
 #[cfg(test)]
 mod identity_tests;
+mod images;
 mod networks;
 mod nodes;
 mod orchestrator;
@@ -40,6 +41,7 @@ mod versions;
 
 pub use changes::{MAX_CHANGES, MAX_TASK_BYTES};
 pub use fencing::{FENCE_INTERVAL, Fence, FenceOrders};
+pub use images::{ImageLookup, ServiceImage};
 pub use networks::{
     is_key_rotation_due, key_rotation, new_ingress, nodes_without_ingress,
     nodes_without_newest_keys, offline_nodes_with_old_keys,
@@ -62,10 +64,9 @@ pub use scheduler::{
 pub use shortfall::{Shortfall, ShortfallCause, has_only_finished, shortfall, stalled_update};
 pub use task::{Place, attachments, build_task, is_current};
 pub use versions::{
-    Contact, Contacts, DeliveryState, Exclusion, ImageLookup, RolloutStatus, ServiceImage,
-    VersionPlan, check_version_labels, delivery_state, exclusion, image_check_problem, is_replaced,
-    monitoring_left, pending_rejection, plan_versions, reported_update_status, rollout_status,
-    unverified_tasks,
+    Contact, Contacts, DeliveryState, Exclusion, RolloutStatus, VersionPlan, check_version_labels,
+    delivery_state, exclusion, image_check_problem, is_replaced, monitoring_left,
+    pending_rejection, plan_versions, reported_update_status, rollout_status, unverified_tasks,
 };
 
 pub use crate::{

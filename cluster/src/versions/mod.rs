@@ -29,9 +29,9 @@ mod gap;
 mod node;
 mod orders;
 mod position;
+mod reads;
 mod received;
 mod rejection;
-mod reads;
 mod supplied;
 #[cfg(test)]
 mod tests;

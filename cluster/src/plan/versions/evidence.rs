@@ -4,8 +4,7 @@
 use time::{Duration, OffsetDateTime};
 
 use super::{
-    Attempt, MAX_RESTART_WAIT, ServiceView, held_versions,
-    image_check::image_check_millis,
+    Attempt, MAX_RESTART_WAIT, ServiceView, held_versions, image_check_millis,
     monitor::{has_health_check, health_check_time},
 };
 use crate::{

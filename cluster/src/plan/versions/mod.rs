@@ -30,7 +30,7 @@ pub use self::{
     delivery_state::{DeliveryState, delivery_state, is_replaced},
     deploy::{reported_update_status, unverified_tasks},
     failure::pending_rejection,
-    image_check::{ImageLookup, ServiceImage, image_check_problem},
+    image_check::image_check_problem,
     monitor::monitoring_left,
     status::{Exclusion, RolloutStatus, exclusion, rollout_status},
     trial::{Contact, Contacts},
@@ -46,6 +46,7 @@ pub(super) use self::{
 };
 use super::{
     MAX_CHANGES,
+    images::{ImageLookup, image_check_millis, is_pinned, plan_image_lookups},
     times::{after, earlier, opt_date_time},
 };
 use crate::{
@@ -106,7 +107,13 @@ pub fn plan_versions(state: &State, contacts: Contacts<'_>, now: OffsetDateTime)
         service.order_changes(now, &mut plan);
     }
     for service in state.services().filter(|_| state.has_safe_secrets()) {
-        ServiceView::new(state, service).plan_image_lookups(now, &mut plan);
+        let view = ServiceView::new(state, service);
+        plan_image_lookups(
+            state,
+            service,
+            |it| view.is_lookup_urgent(it, now),
+            &mut plan,
+        );
     }
     for object in state.versioned() {
         trial::end_trials(state, object, contacts, now, &mut plan);

@@ -4,9 +4,7 @@ use time::{Duration, OffsetDateTime};
 use waxseal_secrets::{Mode, OnFailure};
 
 use super::{
-    Attempt, Object, ServiceView,
-    delivery_state::is_reachable,
-    image_check::{image_check_millis, is_pinned},
+    Attempt, Object, ServiceView, delivery_state::is_reachable, image_check_millis, is_pinned,
     to_signed_duration,
 };
 use crate::{
