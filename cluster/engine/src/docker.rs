@@ -208,6 +208,8 @@ struct InspectedState {
     pid: u32,
     started_at: String,
     finished_at: String,
+    /// Why the engine couldn't start the container; empty if it could.
+    error: String,
     health: Option<InspectedHealth>,
 }
 
@@ -330,6 +332,9 @@ impl DockerSocket {
     /// Returns the health of a container that has exited, or whether someone stopped it.
     pub(crate) async fn exit_health(&self, id: &str) -> Result<ExitHealth, DockerError> {
         let Inspected { state, config } = self.get(&format!("/containers/{id}/json")).await?;
+        if !state.error.is_empty() {
+            return Ok(ExitHealth::Stopped);
+        }
         let check = HealthConfig {
             retries: config.healthcheck.map_or(0, |it| it.retries),
             ..HealthConfig::default()

@@ -321,8 +321,9 @@ impl State {
         check_payload(kind, data.len())?;
         let number = self.next_version(kind, &step.object_id, step.history.last);
         step.history.last = number;
-        let is_safe_deploy = deployed && step.rollout != Rollout::Immediate;
-        step.history.deployed_in = if is_safe_deploy { stamp.version } else { 0 };
+        let is_tracked =
+            deployed && (step.rollout != Rollout::Immediate || self.records_evidence());
+        step.history.deployed_in = if is_tracked { stamp.version } else { 0 };
         step.history.reverted_at = None;
         let secret = self
             .secret(&step.object_id)

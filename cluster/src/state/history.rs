@@ -176,10 +176,17 @@ impl VersionHistory {
         rest.filter(|number| !in_use.contains(number)).collect()
     }
 
-    /// Returns the versions that a task gains or loses if it switches from `held` to the current one.
-    pub(crate) fn changes_since(&self, held: u64) -> impl Iterator<Item = &VersionRecord> {
+    /// Returns true if a deploy created a version between `held` and the current one, in either order.
+    pub(crate) fn has_deploy_since(&self, held: u64) -> bool {
         let (low, high) = (held.min(self.present), held.max(self.present));
-        (self.versions.iter()).filter(move |it| low < it.number && it.number <= high)
+        (self.versions.iter()).any(|it| it.deployed && low < it.number && it.number <= high)
+    }
+
+    /// Returns true if a task that has `held` must be replaced, because the author of the current
+    /// version, or of the version being rolled back, requested that.
+    pub(crate) fn replaces(&self, held: u64) -> bool {
+        let newer = self.version(held.max(self.present));
+        held != self.present && newer.is_some_and(|it| it.replaces_tasks)
     }
 
     /// Lists the current version, then successive rollback targets, then the rejected versions.

@@ -38,16 +38,28 @@ pub(crate) fn last_received_change(state: &State, task: &Task, id: &str) -> Opti
 
 impl FailureStreak {
     /// Adds a task that failed at this time, after it had run for this long.
-    pub(crate) fn extended(self, at: Option<OffsetDateTime>, run: Duration) -> FailureStreak {
+    pub(crate) fn extended(
+        self,
+        task: &Task,
+        at: Option<OffsetDateTime>,
+        run: Duration,
+    ) -> FailureStreak {
         let millis = u32::try_from(run.whole_milliseconds().max(0)).unwrap_or(u32::MAX);
         FailureStreak {
             since: self.since.or(at.map(timestamp)),
+            last_try: task.meta.and_then(|it| it.created_at),
             longest_run_millis: self.longest_run_millis.max(millis),
         }
     }
 
     pub(crate) fn longest_run(&self) -> Duration {
         Duration::milliseconds(self.longest_run_millis.into())
+    }
+
+    /// Returns true if a task has failed that was created after both this time and the first failure.
+    pub(crate) fn was_tried_since(&self, at: Option<OffsetDateTime>) -> bool {
+        let [since, last_try] = [self.since, self.last_try].map(|it| date_time(&it?));
+        last_try >= since.max(at)
     }
 
     /// Returns true if the failures began before a version's rollout did.

@@ -313,9 +313,9 @@ impl TaskDriver {
         };
         let mut status = self.status(state, message, &error, Some(container));
         match state {
-            TaskState::Complete => status.set_exit_health(ExitHealth::Unchecked),
-            TaskState::Failed if exit.is_lost() => status.set_exit_health(ExitHealth::Stopped),
-            _ => {}
+            TaskState::Shutdown => {}
+            _ if exit.is_lost() => status.set_exit_health(ExitHealth::Stopped),
+            _ => status.set_exit_health(ExitHealth::Unchecked),
         }
         self.send(status);
     }

@@ -7,7 +7,7 @@ use super::{ServiceView, resumes_update};
 use crate::{
     State, held_version,
     objects::{
-        Availability, NodeState, Service, Task, TaskState, VersionRecord,
+        Availability, NodeState, Service, Task, TaskState, VersionHistory,
         nodes::{has_availability, node_state},
         tasks::{is_job, is_wanted},
         update_status,
@@ -206,8 +206,9 @@ impl ServiceView<'_> {
     /// their files only once.
     fn mode(&self, task: &Task) -> Mode {
         let replaces = !self.forbids_replacement()
-            && (self.lacks_version(task, |it| it.replaces_tasks)
-                || self.rules.signal.is_none() && self.lacks_version(task, |it| it.deployed));
+            && (self.any_file(task, VersionHistory::replaces)
+                || self.rules.signal.is_none()
+                    && self.any_file(task, VersionHistory::has_deploy_since));
         if replaces {
             Mode::Rolling
         } else {
@@ -219,11 +220,10 @@ impl ServiceView<'_> {
         is_job(self.service) || matches!(self.rules.mode, Mode::InPlace | Mode::Pin)
     }
 
-    /// Returns true if such a version separates one of a task's files from the current version.
-    pub(super) fn lacks_version(&self, task: &Task, such: fn(&VersionRecord) -> bool) -> bool {
+    /// Calls `test` with the history of each of a task's files, and the version that the task has.
+    pub(super) fn any_file(&self, task: &Task, test: fn(&VersionHistory, u64) -> bool) -> bool {
         objects_of(task).any(|(kind, id)| {
-            let history = self.state.history(kind, id);
-            history.is_some_and(|it| it.changes_since(held_version(task, id)).any(such))
+            (self.state.history(kind, id)).is_some_and(|it| test(it, held_version(task, id)))
         })
     }
 

@@ -178,7 +178,8 @@ impl<'a> ServiceView<'a> {
             } else {
                 !is_job(self.service)
             };
-            history.deployed_in != 0 && is_relevant && self.is_in_stack(object)
+            let is_safe = history.version(history.last).is_none_or(|it| it.is_safe());
+            history.deployed_in != 0 && is_safe && is_relevant && self.is_in_stack(object)
         })
     }
 
@@ -229,7 +230,9 @@ impl<'a> ServiceView<'a> {
         }
         let is_blocked = |task: &Task| match delivery_state(self.state, task, kind, id) {
             DeliveryState::Paused | DeliveryState::Newer => true,
-            DeliveryState::Unable => !is_job(self.service) && self.has_current_spec(task),
+            DeliveryState::Unable | DeliveryState::NodePaused => {
+                !is_job(self.service) && self.has_current_spec(task)
+            }
             _ => false,
         };
         let mut tasks = self.live_tasks();

@@ -24,7 +24,8 @@ use crate::{
 /// A task that has existed for longer than this is no longer part of a restart loop.
 const RESTART_LOOP_TIME: Duration = Duration::minutes(5);
 
-/// The exit codes that Docker Engine records for a container that it couldn't start.
+/// The exit codes that Docker Engine records for a container that it couldn't start. A stock
+/// engine reports nothing else that distinguishes this from a crash.
 const START_FAILURES: [i32; 3] = [126, 127, 128];
 
 /// What has happened to a task, according to its status alone.
@@ -43,24 +44,21 @@ pub(super) enum Outcome {
     Completed,
 }
 
-impl Outcome {
-    pub(super) fn is_failure(self) -> bool {
-        matches!(self, Outcome::Lost | Outcome::Crashed | Outcome::Unhealthy)
-    }
-}
-
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Evidence {
     /// The version works if the task is still running at this time.
     For(OffsetDateTime),
     Against,
+    /// There is no evidence yet, so the replica's next task is watched instead.
+    Deferred,
     None,
 }
 
 pub(super) fn outcome(task: &Task) -> Outcome {
     let container = task.status.as_ref().and_then(|it| it.container.as_ref());
     let code = container.map_or(0, |it| it.exit_code);
-    let has_started = task.running_since.is_some() || !START_FAILURES.contains(&code);
+    let is_known = task.running_since.is_some() || exit_health(task) != ExitHealth::Unknown;
+    let has_started = is_known || !START_FAILURES.contains(&code);
     match observed_state(task) {
         TaskState::Complete if exit_health(task) == ExitHealth::Unhealthy => Outcome::Unhealthy,
         TaskState::Complete => Outcome::Completed,
@@ -83,14 +81,23 @@ pub(super) fn recent_exit(task: &Task, at: Option<OffsetDateTime>) -> Option<Tas
     (at? - created_at(task) < RESTART_LOOP_TIME).then_some(exit)
 }
 
+fn always_restarts(task: &Task) -> bool {
+    let restart = task.spec.as_ref().and_then(|it| it.restart.as_ref());
+    restart.is_none_or(|it| it.condition() == Condition::Any)
+}
+
 impl Attempt<'_> {
     /// The first row that matches applies.
     pub(super) fn evidence(&self) -> Evidence {
         match outcome(self.task) {
             Outcome::Live => self.monitored_until().map_or(Evidence::None, Evidence::For),
-            Outcome::Stopped | Outcome::Lost => Evidence::None,
-            _ if !self.was_watched() || !self.worked_before() => Evidence::None,
-            Outcome::Crashed if self.is_left_to_successor() => Evidence::None,
+            Outcome::Stopped => Evidence::None,
+            _ if !self.was_watched() => Evidence::None,
+            // A task that was about to fail may not have read the data that would have saved it.
+            _ if !self.worked_before() && self.changed_at().is_some() => Evidence::Deferred,
+            _ if !self.worked_before() => Evidence::None,
+            Outcome::Lost => Evidence::Deferred,
+            Outcome::Crashed if self.has_other_cause() => Evidence::Deferred,
             Outcome::Crashed | Outcome::Unhealthy => Evidence::Against,
             Outcome::Completed if self.has_quit() => Evidence::Against,
             Outcome::Completed => Evidence::None,
@@ -120,10 +127,9 @@ impl Attempt<'_> {
         streak.is_none_or(|it| !it.predates(self.version))
     }
 
-    /// Returns true if a crash may have another cause, so that the next task's result counts. That
-    /// is so if the task was on trial when its files changed, or had been restarted after a failure
-    /// and didn't crash right at its start.
-    pub(super) fn is_left_to_successor(&self) -> bool {
+    /// Returns true if a crash may have another cause, and a restart will soon show that. The task was
+    /// on trial when its files changed, or it followed a failure and didn't crash right at its start.
+    fn has_other_cause(&self) -> bool {
         let restart = self.task.spec.as_ref().and_then(|it| it.restart.as_ref());
         let restarts_soon = restart.is_none_or(|it| {
             it.condition() != Condition::None
@@ -132,9 +138,7 @@ impl Attempt<'_> {
         });
         let at = (self.changed_at()).or(status_time(self.task).filter(|_| !self.ended_early()));
         let follows_failure = recent_exit(self.task, at) == Some(TaskState::Failed);
-        outcome(self.task) == Outcome::Crashed
-            && restarts_soon
-            && (self.change().is_some_and(|it| it.interrupts_trial) || follows_failure)
+        restarts_soon && (self.change().is_some_and(|it| it.interrupts_trial) || follows_failure)
     }
 
     pub(super) fn has_completed(&self) -> bool {
@@ -147,13 +151,9 @@ impl Attempt<'_> {
         if observed_state(task) != TaskState::Complete || is_job(view.service) {
             return false;
         }
-        let restart = task.spec.as_ref().and_then(|it| it.restart.as_ref());
-        if restart.is_none_or(|it| it.condition() == Condition::Any) {
-            // Some programs run in a loop by exiting, but they rarely have a health check.
-            let has_check =
-                has_health_check(view.state, task) || image_check_millis(task) > Some(0);
-            return recent_exit(task, status_time(task)) != Some(TaskState::Complete)
-                || is_safe && has_check;
+        if always_restarts(task) {
+            let is_loop = recent_exit(task, status_time(task)) == Some(TaskState::Complete);
+            return !is_loop || is_safe && view.is_failure(task);
         }
         // A task may be meant to complete. Its exit is suspicious if other replicas have outlasted
         // it, or if the version reached a running replica. In the second case, the exit is normal
@@ -172,6 +172,17 @@ impl Attempt<'_> {
 }
 
 impl ServiceView<'_> {
+    /// Returns true if a task has clearly failed. Some programs run in a loop by exiting with 0, but
+    /// they rarely have a health check.
+    pub(super) fn is_failure(&self, task: &Task) -> bool {
+        let has_check = || has_health_check(self.state, task) || image_check_millis(task) > Some(0);
+        match outcome(task) {
+            Outcome::Live | Outcome::Stopped => false,
+            Outcome::Completed => always_restarts(task) && has_check(),
+            Outcome::Lost | Outcome::Crashed | Outcome::Unhealthy => true,
+        }
+    }
+
     /// Returns true if the service's tasks normally exit with 0, based on the tasks that ran before
     /// this version.
     pub(super) fn tasks_complete(&self, version: &VersionRecord) -> bool {

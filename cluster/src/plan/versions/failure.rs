@@ -84,12 +84,12 @@ pub(super) fn version_change(
     }
 }
 
-/// Reverts the selected objects together. Returns `None` if none of them is configured to roll
-/// back, or if any of them has no version to roll back to.
+/// Reverts the selected objects together, if they are configured to roll back. Returns `None` if any
+/// of them has no version to roll back to.
 fn rollback(blamed: &Blamed<'_>, select: fn(&Attempt<'_>) -> bool) -> Option<Vec<VersionChange>> {
-    let selected = || blamed.values().filter(|(it, _)| select(it));
-    selected().find(|(_, action)| *action == OnFailure::Rollback)?;
-    let changes = selected().map(|(it, _)| {
+    let selected =
+        (blamed.values()).filter(|(it, action)| *action == OnFailure::Rollback && select(it));
+    let changes = selected.map(|(it, _)| {
         // An unknown previous version was lost in a restore, so it can't be rolled back to.
         let is_known = it.previous() != UNKNOWN_VERSION;
         let target = it.history.rollback_target().filter(|_| is_known)?;
@@ -151,7 +151,9 @@ impl<'a> Attempt<'a> {
         let Attempt { view, version, .. } = self;
         // A failure after a rollback must not trigger further rollbacks to even older data.
         let is_untested = version.number > self.previous() || self.is_on_trial();
-        let counts = outcome(self.task).is_failure() || version.is_safe();
+        let counts = outcome(self.task) != Outcome::Completed
+            || version.is_safe()
+            || self.follows_service_rollback();
         let window = Duration::seconds(ROLLBACK_WINDOW_SECS).saturating_add(self.period());
         let is_late = status_time(self.task) > version.began().map(|it| after(it, window));
         let action = match view.rules.mode {

@@ -78,7 +78,11 @@ impl ServiceView<'_> {
         let is_redeployed = history.deployed_in == version_of(self.state.payload_meta(kind, id));
         let is_updated = self.was_deployed_with(history) && self.is_newer_than(object)
             || !self.is_in_stack(object);
-        is_fixed || is_redeployed && is_updated && self.is_failed_service_changed(object, &failure)
+        // Only a safe deploy reports a rolled-back file, so any other deploy must try it again.
+        let requested = history.version(history.requested());
+        let is_silent = requested.is_some_and(|it| !it.is_safe() && it.number != history.present);
+        let has_changed = || is_silent || self.is_failed_service_changed(object, &failure);
+        is_fixed || is_redeployed && is_updated && has_changed()
     }
 
     /// Returns true if the service that failed with a version no longer uses the file, or has a new

@@ -1,23 +1,26 @@
 //! Tells a client that waits for a version what to wait for, and whether the rollout has failed.
 
-use time::OffsetDateTime;
+use time::{Duration, OffsetDateTime};
 
 use super::{
-    Attempt, DeliveryState, Object, ServiceView, delivery_state,
-    evidence::{Evidence, outcome},
+    Attempt, DeliveryState, Object, ServiceView,
+    delivery_state::{delivery_state, is_reachable, is_replaced},
+    evidence::Evidence,
     failure::describe_failure,
-    succession::is_same_replica,
     tasks_awaiting_trial,
 };
 use crate::{
-    State,
-    objects::{Service, Task, tasks::is_wanted, update_status::State::Updating},
+    State, is_final,
+    objects::{Service, Task, TaskOrigin, tasks::is_wanted},
     plan::{
         task::{created_at, status_time},
         times::opt_date_time,
     },
-    service_name,
+    service_name, task_name,
 };
+
+/// How long the scheduler gets to use the place of a task that has ended.
+const SCHEDULING_TIME: Duration = Duration::seconds(2);
 
 /// Why a rollout doesn't wait for a task. No such task is going to keep an old value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,13 +57,20 @@ pub fn exclusion(
     let Some(view) = ServiceView::from_task(state, task).filter(|_| is_wanted(task)) else {
         return Some(Exclusion::Stopping);
     };
-    // An update in progress waits for the tasks that it has created.
-    let update = (view.service.update_status.as_ref()).filter(|it| it.state() == Updating);
-    let started_at = update.and_then(|it| opt_date_time(it.started_at.as_ref()));
-    if view.is_unplaceable(task) && started_at.is_none_or(|it| created_at(task) < it) {
+    // A replacement may need the port or the resources of a task that hasn't released them yet.
+    let is_leaving = |it: &Task| match is_final(it) {
+        true => status_time(it) > Some(now - SCHEDULING_TIME),
+        false => !is_wanted(it) && is_reachable(state, it),
+    };
+    if view.is_unplaceable(task) && !(is_replacement(task) && view.tasks().any(is_leaving)) {
         return Some(Exclusion::Unplaceable);
     }
-    (view.attempt(task, object)?.keeps_failing(now)).then_some(Exclusion::Failing)
+    view.keeps_failing(task, object, now)
+        .then_some(Exclusion::Failing)
+}
+
+fn is_replacement(task: &Task) -> bool {
+    task.origin() == TaskOrigin::Update
 }
 
 /// Summarizes the rollout in the services whose tasks `is_visible` selects.
@@ -73,45 +83,62 @@ pub fn rollout_status<'a>(
     let (mut status, mut has_survivor, mut untested) = (RolloutStatus::default(), false, None);
     let current = state.history(kind, id).and_then(|it| it.current());
     for view in ServiceView::users(state, object).filter(|it| it.tasks().any(&is_visible)) {
-        let attempts = || view.current_attempts(object);
-        let against = attempts().find(|it| it.is_recent() && it.evidence() == Evidence::Against);
+        let against = (view.recent_attempts(object)).find(|it| it.evidence() == Evidence::Against);
         let mut failure = against.map(|it| describe_failure(it.task));
         match view.casualty(object, now) {
             Some(it) if it.worked_before() => failure = failure.or(Some(it.describe_casualty())),
             Some(it) => untested = Some(it.describe_casualty()),
             None => has_survivor |= view.live_tasks().next().is_some(),
         }
-        status.failure = status.failure.or(failure);
         status.restarting += view.awaited_restarts(object, now) + view.unjudged_exits(object).len();
-        let is_failing = |it: &&Task| {
-            outcome(it).is_failure()
-                && view
-                    .attempt(it, object)
-                    .is_some_and(|it| it.keeps_failing(now))
-        };
-        status
-            .excluded
-            .extend(view.tasks().find(is_failing).zip(Some(Exclusion::Failing)));
+        let is_failing = |it: &&Task| view.is_failure(it) && view.keeps_failing(it, object, now);
+        let failing = view.tasks().find(is_failing).zip(Some(Exclusion::Failing));
         let is_skipped = current.is_some_and(|it| it.replaces_tasks) && view.forbids_replacement();
-        status
-            .not_replaced
-            .extend(is_skipped.then_some(view.service));
-    }
-    for task in state.tasks_with(kind, id).filter(|it| is_visible(it)) {
-        let found = exclusion(state, task, object, now).filter(|it| *it != Exclusion::Failing);
-        status.excluded.extend(Some(&**task).zip(found));
+        (status.not_replaced).extend(is_skipped.then_some(view.service));
+        let live = view.tasks().filter(|it| !is_final(it));
+        let others = live.filter_map(|it| Some((it, exclusion(state, it, object, now)?)));
+        let others: Vec<_> = others.filter(|it| it.1 != Exclusion::Failing).collect();
+        let stuck =
+            (others.iter()).find(|it| it.1 == Exclusion::Unplaceable && is_replacement(it.0));
+        let stuck = stuck.filter(|_| {
+            view.live_tasks()
+                .any(|it| is_replaced(state, view.service, it))
+        });
+        let stuck = stuck.map(|it| {
+            format!(
+                "the update is waiting for task {}, which no node can run",
+                task_name(it.0)
+            )
+        });
+        status.failure = status.failure.or(failure).or(stuck);
+        status.excluded.extend(others.into_iter().chain(failing));
     }
     status.failure = status.failure.or(untested.filter(|_| !has_survivor));
     status
 }
 
 impl<'a> ServiceView<'a> {
+    /// Returns the attempts with the current version that ended after an operator last chose it.
+    fn recent_attempts(&'a self, object: Object<'_>) -> impl Iterator<Item = Attempt<'a>> {
+        (self.current_attempts(object)).filter(|it| status_time(it.task) >= chosen_at(it))
+    }
+
+    /// Returns true if a task's replica is failing and has used up its tries with the current
+    /// version.
+    fn keeps_failing(&self, task: &Task, object: Object<'_>, now: OffsetDateTime) -> bool {
+        let attempt = self.attempt(task, object).filter(Attempt::is_current);
+        let since = attempt.map(|it| it.version.began().max(chosen_at(&it)));
+        let streak = self.streak_after(task, Some(now));
+        streak
+            .zip(since)
+            .is_some_and(|(it, since)| it.was_tried_since(since))
+            && self.has_current_spec(task)
+    }
+
     fn awaited_restarts(&self, object: Object<'_>, now: OffsetDateTime) -> usize {
-        let is_hopeless =
-            |task| (self.attempt(task, object)).is_some_and(|it| it.keeps_failing(now));
-        self.restarting(object)
-            .into_iter()
-            .filter(|it| !is_hopeless(it))
+        let tasks = self.restarting(object).into_iter();
+        tasks
+            .filter(|it| !self.keeps_failing(it, object, now))
             .count()
     }
 
@@ -122,12 +149,14 @@ impl<'a> ServiceView<'a> {
         object: Object<'_>,
         now: OffsetDateTime,
     ) -> Option<Attempt<'a>> {
-        let recent = || self.current_attempts(object).filter(Attempt::is_recent);
-        let casualty = recent().find(|it| {
-            outcome(it.task).is_failure() && (it.was_watched() || it.keeps_failing(now))
-                || self.is_unplaceable(it.task) && Some(created_at(it.task)) >= it.version.began()
-        });
-        let casualty = casualty.filter(|it| it.is_monitored() && self.has_current_spec(it.task))?;
+        let casualty = self.recent_attempts(object).find(|it| {
+            let has_failed = self.is_failure(it.task)
+                && (it.was_watched() || self.keeps_failing(it.task, object, now));
+            let is_new = Some(created_at(it.task)) >= it.version.began();
+            (has_failed || is_new && self.is_unplaceable(it.task))
+                && it.is_monitored()
+                && self.has_current_spec(it.task)
+        })?;
         let held_back = tasks_awaiting_trial(self.state, self.service);
         let may_survive = |task: &Task| {
             exclusion(self.state, task, object, now).is_none()
@@ -138,32 +167,17 @@ impl<'a> ServiceView<'a> {
         };
         let has_hope = self.live_tasks().any(may_survive)
             || self.awaited_restarts(object, now) > 0
-            || recent().any(|it| it.has_completed());
+            || (self.recent_attempts(object))
+                .any(|it| it.has_completed() && !self.is_failure(it.task));
         (!has_hope).then_some(casualty)
     }
 }
 
+fn chosen_at(attempt: &Attempt<'_>) -> Option<OffsetDateTime> {
+    opt_date_time(attempt.history.chosen_at().as_ref())
+}
+
 impl Attempt<'_> {
-    /// Returns true if the task's status is newer than an operator's choice of the version.
-    fn is_recent(&self) -> bool {
-        status_time(self.task) >= opt_date_time(self.history.chosen_at().as_ref())
-    }
-
-    /// Returns true if the task's replica is failing and has used up its tries with the current
-    /// version. A replica that worked before gets a second try.
-    fn keeps_failing(&self, now: OffsetDateTime) -> bool {
-        let Some(streak) = self.view.streak_after(self.task, Some(now)) else {
-            return false;
-        };
-        let failures = self.view.current_attempts(self.object).filter(|it| {
-            is_same_replica(it.task, self.task)
-                && outcome(it.task).is_failure()
-                && it.is_recent()
-                && self.view.has_current_spec(it.task)
-        });
-        self.is_current() && failures.count() > usize::from(!streak.predates(self.version))
-    }
-
     pub(super) fn describe_casualty(&self) -> String {
         let error = self.task.status.as_ref().map_or("", |it| &it.err);
         let service = service_name(self.view.service);

@@ -7,7 +7,7 @@ use time::{Duration, OffsetDateTime};
 
 use super::{
     Attempt, DeliveryState, ServiceView,
-    evidence::{Outcome, exit_health, outcome, recent_exit},
+    evidence::{Evidence, Outcome, exit_health, outcome, recent_exit},
     held_versions, last_received_change,
     monitor::has_health_check,
 };
@@ -15,6 +15,7 @@ use crate::{
     State, held_version, is_final,
     objects::{
         ExitHealth, FailureStreak, ReceivedChange, Service, Task, TaskState, TaskVersions,
+        VersionHistory,
         tasks::{is_job, is_wanted},
     },
     observed_state,
@@ -46,6 +47,13 @@ pub(crate) fn inherited_versions(
         failures: has_files.then(|| view.streak_after(old, status_time(new)))?,
         ..TaskVersions::default()
     };
+    if let Some(streak) = inherited
+        .failures
+        .as_mut()
+        .filter(|_| !view.has_current_spec(old))
+    {
+        streak.last_try = None;
+    }
     if is_final(old) && !is_restart {
         return Some(Box::new(inherited));
     }
@@ -54,7 +62,7 @@ pub(crate) fn inherited_versions(
     let previous = shared.map(|object @ (_, id)| {
         let is_unproven = observed_state(old) < TaskState::Starting
             || (view.attempt(old, object))
-                .is_some_and(|it| it.version.is_rejected() || it.needs_another_try());
+                .is_some_and(|it| it.version.is_rejected() || it.evidence() == Evidence::Deferred);
         let earlier = last_received_change(state, old, id).filter(|_| is_unproven);
         (id, earlier.map_or(held_version(old, id), |it| it.previous))
     });
@@ -105,7 +113,8 @@ pub(crate) fn is_retried(state: &State, service: &Service, last: &Task) -> bool 
         }
     };
     may_be_fixed
-        && (held_withdrawn_version(state, last) || view.lacks_version(last, |it| it.deployed))
+        && (held_withdrawn_version(state, last)
+            || view.any_file(last, VersionHistory::has_deploy_since))
 }
 
 /// Returns true if a task has a version that was rejected and is no longer current.
@@ -131,22 +140,18 @@ pub(crate) fn is_excused(state: &State, service: &Service, failed: &Task) -> boo
     let changes = || view.attempts(failed).filter(Attempt::is_change);
     let is_urgent = changes().all(|it| it.version.number <= it.history.valid_from);
     let has_recovered = || {
-        let mut slot = view.live_tasks().filter(|it| is_same_replica(it, failed));
-        slot.any(|it| running_since(it) >= status_time(failed))
+        let replica = |it: &Task| (it.slot, (it.slot == 0).then(|| it.node_id.clone()));
+        (view.live_tasks())
+            .any(|it| replica(it) == replica(failed) && running_since(it) >= status_time(failed))
     };
     let is_inconclusive = |it: Attempt<'_>| {
-        (outcome(failed) == Outcome::Lost || !it.worked_before())
-            && it.version.is_safe()
-            && (it.is_on_trial() || has_recovered())
+        let is_lost = outcome(failed) == Outcome::Lost && (it.is_on_trial() || has_recovered());
+        it.version.is_safe() && (is_lost || !it.worked_before())
     };
     caused_update(state, service, failed)
         && (changes().next().is_some() && is_urgent
             || view.has_urgent_replacement()
             || view.attempts(failed).any(is_inconclusive))
-}
-
-pub(super) fn is_same_replica(one: &Task, other: &Task) -> bool {
-    one.slot == other.slot && (one.slot != 0 || one.node_id == other.node_id)
 }
 
 fn run_time(task: &Task, at: Option<OffsetDateTime>) -> Duration {
@@ -177,32 +182,19 @@ impl ServiceView<'_> {
         };
         let (outcome, run) = (outcome(task), run_time(task, ended));
         let earlier = task.contents.as_ref().and_then(|it| it.failures);
-        let is_repeated = earlier.is_some()
-            || matches!(
-                recent_exit(task, ended),
-                Some(TaskState::Failed | TaskState::Rejected)
-            );
+        let is_repeated = earlier.is_some() || recent_exit(task, ended) > Some(TaskState::New);
         let explains = |it: Attempt<'_>| {
             let is_suspect = outcome != Outcome::Lost && it.was_watched() && it.worked_before();
             is_suspect || it.version.is_rejected() || it.is_overruled()
         };
-        let counts = outcome.is_failure()
+        let counts = self.is_failure(task)
             && (is_repeated || task.running_since.is_none())
             && run < self.period(task, true, true)
             && !self.attempts(task).any(explains);
         if counts {
-            Some(earlier.unwrap_or_default().extended(ended, run))
+            Some(earlier.unwrap_or_default().extended(task, ended, run))
         } else {
-            self.streak(task, ended)
+            (self.streak(task, ended)).filter(|_| outcome != Outcome::Completed)
         }
-    }
-}
-
-impl Attempt<'_> {
-    /// Returns true if the task failed without a result, so its successor is watched instead.
-    pub(super) fn needs_another_try(&self) -> bool {
-        (outcome(self.task) == Outcome::Lost || self.is_left_to_successor())
-            && self.was_watched()
-            && self.worked_before()
     }
 }

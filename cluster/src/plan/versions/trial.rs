@@ -160,7 +160,7 @@ impl<'a> ServiceView<'a> {
         let is_ended = |task: &Task| is_final(task) || !is_wanted(task);
         // If the trial's replica couldn't run, another one's replacement may not be able to either.
         let has_lost_replica = self.current_attempts(object).any(|it| {
-            outcome(it.task) == Outcome::Lost && it.was_watched() && it.worked_before()
+            outcome(it.task) == Outcome::Lost && it.evidence() == Evidence::Deferred
                 || is_new(it.task) && self.is_unplaceable(it.task)
         });
         let may_replace = !has_lost_replica && !is_update_paused(self.state, self.service);
@@ -227,7 +227,7 @@ impl<'a> ServiceView<'a> {
         tasks.retain(|task| {
             let attempt = self.attempt(task, object);
             let is_untried = held_version(task, id) != self.state.current_version(kind, id)
-                || attempt.is_some_and(|it| it.needs_another_try());
+                || attempt.is_some_and(|it| it.evidence() == Evidence::Deferred);
             let has_failed = observed_state(task) != TaskState::Complete
                 || held_versions(self.state, task).any(|(_, it)| it.is_rejected());
             self.uses(object) && (status_time(task) < retried_at || is_untried && has_failed)

@@ -117,10 +117,12 @@ proptest! {
         lifetime in 0..45_i64,
         phase in 0..30_i64,
         safe in any::<bool>(),
+        exit in prop::sample::select(&[TaskState::Failed, TaskState::Complete][..]),
     ) {
         let crash = |process: &mut Process, age| {
-            if age >= lifetime {
-                process.state = TaskState::Failed;
+            // Exits with 0 count as a crash loop only if they come within a monitoring period.
+            if age >= if exit == TaskState::Failed { lifetime } else { lifetime / 2 } {
+                process.state = exit;
             }
         };
         let mut simulation = started([mode, ""], |_| ());
@@ -145,6 +147,27 @@ fn a_crashing_service_fails_the_command_only_if_no_other_service_runs() {
         let status = rollout_status(&world.state, OBJECTS[0], world.now, |_| true);
         assert!(status.excluded.iter().any(|it| it.1 == Exclusion::Failing));
         assert!(!is_rejected(&simulation));
+    }
+}
+
+#[test]
+fn the_value_that_ends_a_crash_loop_succeeds() {
+    for phase in 0..10 {
+        let mut simulation = started(["", "pin"], in_place);
+        simulation.world.scale("a", 1);
+        simulation.world.scale("b", 0);
+        // The program reads its file only at startup.
+        let crash = |process: &mut Process, age| {
+            let order = process.task.contents.as_ref();
+            let is_stale = order.is_some_and(|it| it.changed != 0 && !it.precedes_start);
+            if age >= 3 && (process.files["pw"] == "first" || is_stale) {
+                process.state = TaskState::Failed;
+            }
+        };
+        run_with(&mut simulation, 40 + phase, crash);
+        simulation.run(&GOOD, true);
+        assert_eq!(wait(&mut simulation, crash), Ok(()), "{phase}");
+        assert_eq!(simulation.world.running("a"), 1, "{phase}");
     }
 }
 
@@ -232,6 +255,7 @@ fn tasks_that_cant_get_the_value_dont_keep_a_client_waiting() {
         simulation.run(&event, true);
     }
     assert_eq!(wait(&mut simulation, |_, _| ()), Ok(()));
+    assert_eq!(holders(&simulation, "a", 1), 0);
     let (state, now) = (&simulation.world.state, simulation.world.now);
     let tasks = state.tasks_with(OBJECTS[0].0, "pw");
     let found: Vec<_> = (tasks.filter_map(|it| exclusion(state, it, OBJECTS[0], now))).collect();
@@ -315,6 +339,10 @@ fn a_deployed_file_follows_the_services_rollback_unless_another_stack_uses_it() 
         deploy(&mut simulation, "broken");
         assert_eq!(simulation.current(OBJECTS[1]) == "first", is_rolled_back);
         assert!(!is_rolled_back || simulation.world.running("a") == 3);
+        // The file wasn't at fault after all, and the next deploy delivers it.
+        simulation.bad.clear();
+        deploy(&mut simulation, "broken");
+        assert_eq!(simulation.current(OBJECTS[1]), "broken");
     }
 }
 
@@ -378,6 +406,12 @@ fn replace_tests_a_value_that_the_tasks_have_but_never_read() {
         let history = simulation.world.state.history(OBJECTS[0].0, "pw").unwrap();
         assert_eq!((history.present, history.last), (expected, 3));
         assert_eq!(holders(&simulation, "a", expected), 3);
+        // The next version is delivered in place again.
+        let newest = |it: &Simulation| it.world.wanted("a").iter().map(|it| it.id.clone()).max();
+        let before = newest(&simulation);
+        simulation.run(&GOOD, false);
+        simulation.run(&Event::Wait(30), false);
+        assert_eq!(newest(&simulation), before);
     }
 }
 
