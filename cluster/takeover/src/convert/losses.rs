@@ -152,7 +152,7 @@ fn effect(kind: Option<Kind>, field: u32) -> Option<Effect> {
         (Some(Secret | Config), 190) | (Some(Secret), 300) => Effect::Checked,
         (Some(Service), 200 | 320 | 321 | 332 | 333) | (Some(Network), 100 | 101) => Effect::None,
         // Docker allocates the networks of a task that has no node yet.
-        (Some(Task), 11 | 160 | 170 | 190) => Effect::None,
+        (Some(Task), 11 | 160 | 170 | 190 | 360) => Effect::None,
         (Some(Task), 290 | 300) => Effect::Checked,
         _ => return None,
     })
