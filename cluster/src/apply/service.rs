@@ -11,7 +11,7 @@ use crate::{
     },
     state::{
         State,
-        feature_level::{GENERIC_LEVEL, NETWORKS_LEVEL, SERVICES_LEVEL},
+        feature_level::{GENERIC_LEVEL, NETWORKS_LEVEL, REVOCATION_LEVEL, SERVICES_LEVEL},
         meta::{Stamp, check_version_if_given},
     },
 };
@@ -122,6 +122,13 @@ impl State {
         if is_replaced {
             let task = new.spec.as_mut().and_then(|spec| spec.task.as_mut());
             self.seal_credentials(task, Some(&old));
+            // Sending the same spec again must not start the update over, which skips its delay.
+            if new.spec == old.spec && self.feature_level() >= REVOCATION_LEVEL {
+                use update_status::State::{RollbackStarted, Updating};
+                let status = old.update_status.clone();
+                let status = status.filter(|it| matches!(it.state(), Updating | RollbackStarted));
+                new.update_status = new.update_status.or(status);
+            }
         }
         new.meta = stamp.updated(old.meta.as_ref());
         Ok(self.set_service(&op.service_id, Some(new)).into())

@@ -130,11 +130,12 @@ fn waiting_task_groups<'a>(
         groups.entry(key).or_default().push(task);
     }
     let mut groups: Vec<Vec<&Task>> = groups.into_values().collect();
+    // If an update frees a node by stopping a task, that task's replacement gets the node.
+    let priority = |task: &Task| (task.origin() != TaskOrigin::Update, created_at(task));
     for tasks in &mut groups {
-        // If an update frees a node by stopping a task, that task's replacement gets the node.
-        tasks.sort_by_key(|it| (it.origin() != TaskOrigin::Update, created_at(it), it.slot));
+        tasks.sort_by_key(|task| (priority(task), task.slot));
     }
-    groups.sort_by_cached_key(|tasks| tasks.iter().map(|task| created_at(task)).min());
+    groups.sort_by_key(|tasks| tasks.first().map(|task| priority(task)));
     groups
 }
 

@@ -54,10 +54,12 @@ impl Update<'_> {
     }
 
     fn is_in_progress(self, service: &ServiceSummary) -> bool {
-        match self.state(service) {
-            Some(UpdateState::RollbackStarted) => self.is_rollback,
-            state => state == Some(&UpdateState::Updating),
-        }
+        // If the spec hasn't changed, an earlier update or rollback continues.
+        let state = service.update_status.as_ref().map(|it| &it.state);
+        matches!(
+            state,
+            Some(UpdateState::Updating | UpdateState::RollbackStarted)
+        ) && !self.was_undone(service)
     }
 
     fn was_undone(self, service: &ServiceSummary) -> bool {

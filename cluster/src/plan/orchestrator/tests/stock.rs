@@ -100,6 +100,29 @@ fn a_crashing_version_takes_one_replica_per_delay() {
 }
 
 #[test]
+fn sending_the_same_spec_again_does_not_shorten_the_delay() {
+    let mut spec = replicated("web", 3);
+    spec.update = config(|it| it.delay = seconds(600));
+    spec.rollback = spec.update;
+    for is_rollback in [false, true] {
+        let mut world = started(1, spec.clone());
+        update(&mut world, "v2");
+        if is_rollback {
+            world.run_for(Duration::hours(1));
+            roll_back(&mut world);
+        }
+        let old = if is_rollback { "v2" } else { "" };
+        for _ in 0..3 {
+            world.run_for(Duration::minutes(1));
+            assert_eq!(count(&world, old), 2);
+            world.change_service("web", |_| {});
+        }
+        world.run_for(Duration::hours(1));
+        assert_eq!(count(&world, old), 0);
+    }
+}
+
+#[test]
 fn a_node_that_goes_down_does_not_shorten_the_delay() {
     let mut spec = global("web");
     spec.update = config(|it| it.delay = seconds(600));
@@ -206,7 +229,7 @@ fn another_change_unblocks_start_first_only_if_the_old_task_is_in_the_way() {
         });
         world.run_for(Duration::minutes(1));
         assert!(world.wanted("web").iter().any(|it| it.id == old));
-        world.scale("web", 1);
+        world.change_service("web", |spec| spec.rollback = config(|_| {}));
         world.run_for(Duration::minutes(1));
         assert_eq!(world.running("web"), 1);
         assert_eq!(count(&world, ""), usize::from(!updated));
