@@ -20,6 +20,9 @@ use waxseal_wire::http1::{self, Incoming};
 /// background, and a leave waits for containers to stop.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const UNHEALTHY_EVENT: &str = "health_status: unhealthy";
+
+/// `HUP`, `USR1`, and `USR2`, which ask a program to reload. Their events are named `kill` too.
+const RELOAD_SIGNALS: [&str; 3] = ["1", "10", "12"];
 /// Maximum response size. The largest is the list of nodes, at about 3 KiB per node.
 const MAX_BYTES: usize = 32 << 20;
 
@@ -208,6 +211,7 @@ struct InspectedState {
     pid: u32,
     started_at: String,
     finished_at: String,
+    exit_code: i32,
     /// Why the engine couldn't start the container; empty if it could.
     error: String,
     health: Option<InspectedHealth>,
@@ -346,7 +350,8 @@ impl DockerSocket {
         // The engine records a kill after it sends the signal, which can be after the exit.
         let until = finished_at.max(SystemClock.now());
         let (seconds, nanos) = (until.unix_timestamp(), until.nanosecond());
-        let filters = serde_json::json!({"container": [id], "event": [UNHEALTHY_EVENT, "kill"]});
+        let filters =
+            serde_json::json!({"container": [id], "event": [UNHEALTHY_EVENT, "kill", "die"]});
         let filters = serde_urlencoded::to_string([("filters", filters.to_string())]);
         let filters = filters.map_err(|error| self.unreachable(&error))?;
         let events = format!("/events?since=1&until={seconds}.{nanos:09}&{filters}");
@@ -359,9 +364,17 @@ impl DockerSocket {
                 let at = it["timeNano"].as_i64().map(i128::from);
                 it["Action"] == UNHEALTHY_EVENT && at <= Some(finished_at.unix_timestamp_nanos())
             });
+        let is_killed = events.iter().any(|it| {
+            let signal = it["Actor"]["Attributes"]["signal"].as_str();
+            it["Action"] == "kill" && !RELOAD_SIGNALS.contains(&signal.unwrap_or_default())
+        });
+        // An engine forgets its events when it restarts. It records an exit just after it happens.
+        let has_restarted = state.exit_code != 0
+            && events.iter().all(|it| it["Action"] != "die")
+            && until - finished_at > time::Duration::SECOND;
         Ok(if is_unhealthy {
             ExitHealth::Unhealthy
-        } else if events.iter().any(|it| it["Action"] == "kill") {
+        } else if is_killed || has_restarted {
             ExitHealth::Stopped
         } else if health.log.iter().flatten().any(|it| it.exit_code == 0) {
             ExitHealth::Healthy
@@ -555,7 +568,12 @@ mod tests {
     }
 
     /// Starts a fake engine with one recorded event and a container that exited at second 100.
-    fn with_event(action: &'static str, second: i64) -> (tempfile::TempDir, DockerSocket) {
+    fn with_event(
+        action: &'static str,
+        second: i64,
+        signal: u8,
+        code: u8,
+    ) -> (tempfile::TempDir, DockerSocket) {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("s");
         let listener = UnixListener::bind(&path).unwrap();
@@ -569,9 +587,16 @@ mod tests {
                     seconds.parse::<i64>().unwrap()
                 });
                 let body = match until {
-                    None => r#"{"State":{"FinishedAt":"1970-01-01T00:01:40Z"},"Config":{}}"#.into(),
+                    None => format!(
+                        r#"{{"State":{{"FinishedAt":"1970-01-01T00:01:40Z","ExitCode":{code}}},"Config":{{}}}}"#
+                    ),
                     Some(until) if until < second => String::new(),
-                    Some(_) => format!(r#"{{"Action":"{action}","timeNano":{second}000000000}}"#),
+                    Some(_) => serde_json::json!({
+                        "Action": action,
+                        "timeNano": second * 1_000_000_000,
+                        "Actor": {"Attributes": {"signal": signal.to_string()}},
+                    })
+                    .to_string(),
                 };
                 let length = body.len();
                 let answer = format!("HTTP/1.1 200 OK\r\nContent-Length: {length}\r\n\r\n{body}");
@@ -582,6 +607,18 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_crash_is_told_apart_from_a_reload_and_an_engine_restart() {
+        for (action, second, code, expected) in [
+            ("kill", 99, 0, ExitHealth::Unchecked),
+            ("die", 100, 255, ExitHealth::Unchecked),
+            ("die", i64::MAX, 255, ExitHealth::Stopped),
+        ] {
+            let (_dir, docker) = with_event(action, second, 1, code);
+            assert_eq!(docker.exit_health("c").await.unwrap(), expected, "{second}");
+        }
+    }
+
+    #[tokio::test]
     async fn a_kill_is_detected_even_if_it_is_recorded_after_the_exit() {
         for (action, second, expected) in [
             ("kill", 99, ExitHealth::Stopped),
@@ -589,7 +626,7 @@ mod tests {
             (UNHEALTHY_EVENT, 99, ExitHealth::Unhealthy),
             (UNHEALTHY_EVENT, 101, ExitHealth::Unchecked),
         ] {
-            let (_dir, docker) = with_event(action, second);
+            let (_dir, docker) = with_event(action, second, 15, 0);
             assert_eq!(docker.exit_health("c").await.unwrap(), expected, "{second}");
         }
     }

@@ -115,14 +115,13 @@ fn is_restored(rollout: &Rollout<'_>, slot: &SlotState<'_>) -> bool {
     let Rollout { view, service, .. } = *rollout;
     let (last, is_outdated) = match *slot {
         SlotState::Ended(last) => (last, view.runs_again(service, last)),
-        SlotState::Due { at, last } if at > view.now && view.matches_spec(service, last) => {
-            (last, false)
-        }
+        SlotState::Due { at, last } if at > view.now => (last, view.runs_again(service, last)),
         SlotState::Due { .. } | SlotState::Held { .. } => return false,
     };
-    rollout.is_rollback
-        && created_at(last) < rollout.started_at
-        && (is_outdated || has_failed(last) || observed_state(last) != TaskState::Complete)
+    // Without a recorded origin, the new task's failure would pause the rollback.
+    let is_down = view.state.records_evidence()
+        && (has_failed(last) || observed_state(last) != TaskState::Complete);
+    rollout.is_rollback && created_at(last) < rollout.started_at && (is_outdated || is_down)
 }
 
 /// Updates as many slots as the parallelism allows, or completes the update.
@@ -206,6 +205,7 @@ fn advance(
 /// `is_open` is true if the slot can get a new task now.
 fn progress<'a>(rollout: &Rollout<'_>, one: &Settled<'a>, is_open: bool) -> Progress<'a> {
     let Rollout { view, service, .. } = *rollout;
+    let is_placeable = || unplaceable(view.state, service, view.now).is_none();
     // From then on, the slot is left to its restart policy.
     let has_exited = || {
         let is_withdrawn = |task| versions::held_withdrawn_version(view.state, task);
@@ -225,16 +225,16 @@ fn progress<'a>(rollout: &Rollout<'_>, one: &Settled<'a>, is_open: bool) -> Prog
             // With start-first, old tasks can occupy the only place where the new one fits. As in
             // swarmkit, another change to the service resolves that by stopping the old task first.
             (TaskState::Pending, _)
-                if stale.is_some()
-                    && created_at(task) < rollout.started_at
-                    && unplaceable(view.state, service, view.now).is_none() =>
+                if stale.is_some() && created_at(task) < rollout.started_at && is_placeable() =>
             {
                 stale
                     .filter(|_| is_open)
                     .map_or(Progress::Done, Progress::Stale)
             }
             (TaskState::Pending, TaskOrigin::Vacancy) => Progress::Done,
-            (TaskState::Pending, TaskOrigin::UpdateOfPending) => Progress::Unplaced,
+            (TaskState::Pending, TaskOrigin::UpdateOfPending) if is_placeable() => {
+                Progress::Unplaced
+            }
             _ => Progress::UnderWay,
         },
         _ if !is_open => Progress::Done,

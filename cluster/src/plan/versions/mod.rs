@@ -153,7 +153,7 @@ struct ServiceView<'a> {
 impl<'a> ServiceView<'a> {
     fn new(state: &'a State, service: &'a Service) -> ServiceView<'a> {
         // Invalid labels are rejected when they are set, but older services may have them.
-        let rules = service.spec.as_ref().and_then(|it| parse_labels(it).ok());
+        let rules = service.spec.iter().find_map(|it| parse_labels(it).ok());
         ServiceView {
             state,
             service,
@@ -183,9 +183,7 @@ impl<'a> ServiceView<'a> {
     }
 
     fn tasks(&self) -> impl Iterator<Item = &'a Task> + use<'a> {
-        self.state
-            .tasks_of_service(&self.service.id)
-            .map(|it| &**it)
+        (self.state.tasks_of_service(&self.service.id)).map(|it| &**it)
     }
 
     /// Returns the tasks that are meant to run and haven't terminated.

@@ -58,9 +58,9 @@ pub fn exclusion(
         return Some(Exclusion::Stopping);
     };
     // A replacement may need the port or the resources of a task that hasn't released them yet.
-    let is_leaving = |it: &Task| match is_final(it) {
-        true => status_time(it) > Some(now - SCHEDULING_TIME),
-        false => !is_wanted(it) && is_reachable(state, it),
+    let is_leaving = |it: &Task| {
+        let is_gone = is_final(it) && status_time(it) < Some(now - SCHEDULING_TIME);
+        (is_final(it) || !is_wanted(it) && is_reachable(state, it)) && !is_gone
     };
     if view.is_unplaceable(task) && !(is_replacement(task) && view.tasks().any(is_leaving)) {
         return Some(Exclusion::Unplaceable);

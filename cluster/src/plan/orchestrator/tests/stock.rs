@@ -186,6 +186,20 @@ fn new_replicas_do_not_use_up_the_parallelism() {
 }
 
 #[test]
+fn repeating_an_impossible_constraint_does_not_stop_another_replica() {
+    let mut world = started(1, replicated("web", 2));
+    for version in ["v2", "v3", "v4"] {
+        world.change_service("web", |spec| {
+            let task = task_spec(spec);
+            task.placement.get_or_insert_default().constraints = vec!["node.id==typo".into()];
+            task.container.as_mut().unwrap().args = vec![version.into()];
+        });
+        world.run_for(Duration::minutes(1));
+        assert_eq!(world.running("web"), 1, "{version}");
+    }
+}
+
+#[test]
 fn a_replica_that_has_no_node_does_not_block_an_update() {
     let mut by_limit = replicated("web", 2);
     let placement = task_spec(&mut by_limit).placement.get_or_insert_default();
