@@ -224,7 +224,7 @@ impl State {
             .cloned()
         {
             // The tasks have this data, but may never have read it. If it is recent and fails, the
-            // rollback must skip it, which it does for a version that was never current.
+            // rollback must skip it. Rollbacks skip versions that were never current.
             self.add_version(step, data, false, author, stamp)?;
             let began = same.began_at().map_or(0, |it| it.seconds);
             let mut versions = step.history.versions.iter_mut();

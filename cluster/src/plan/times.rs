@@ -11,6 +11,10 @@ pub(super) fn opt_date_time(at: Option<&Timestamp>) -> Option<OffsetDateTime> {
     at.and_then(date_time)
 }
 
+pub(super) fn to_signed_duration(duration: std::time::Duration) -> Duration {
+    Duration::try_from(duration).unwrap_or(Duration::MAX)
+}
+
 /// Returns `at + length`, saturating at the maximum time.
 pub(super) fn after(at: OffsetDateTime, length: Duration) -> OffsetDateTime {
     at.saturating_add(length)

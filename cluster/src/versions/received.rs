@@ -56,7 +56,7 @@ impl FailureStreak {
         Duration::milliseconds(self.longest_run_millis.into())
     }
 
-    /// Returns true if a task has failed that was created after both this time and the first failure.
+    /// Returns true if a failed task was created after both this time and the first failure.
     pub(crate) fn was_tried_since(&self, at: Option<OffsetDateTime>) -> bool {
         let [since, last_try] = [self.since, self.last_try].map(|it| date_time(&it?));
         last_try >= since.max(at)

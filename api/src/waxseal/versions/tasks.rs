@@ -129,16 +129,22 @@ pub(super) fn describe_skipped(status: &RolloutStatus<'_>) -> Vec<String> {
             task.status.as_ref().map_or("", |it| &it.err),
         );
         match exclusion {
-            Exclusion::Stopping => format!("task {name} hasn't stopped yet, and keeps its version"),
+            Exclusion::Stopping => {
+                format!("task {name} is still stopping and keeps its version until it exits")
+            }
             Exclusion::Unplaceable => format!("task {name} can't start: {error}"),
             Exclusion::Failing => {
-                format!("task {name} proves nothing, because its replica keeps failing: {error}")
+                format!(
+                    "task {name} can't test this version because its replica keeps failing: {error}"
+                )
             }
         }
     });
     let services = status.not_replaced.iter().map(|it| {
         let name = service_name(it);
-        format!("service {name} keeps its tasks, because it is a job or uses inplace or pin")
+        format!(
+            "service {name} isn't restarted because it is a job or has the inplace or pin policy"
+        )
     });
     tasks.chain(services).collect()
 }

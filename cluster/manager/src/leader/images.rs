@@ -58,7 +58,7 @@ pub enum ImageError {
     RetryAfter(String, Duration),
 }
 
-/// Who asks which registry. Results, failures, and pauses never pass from one client to another.
+/// A registry and its requester. Results, failures, and pauses never pass from one client to another.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Client {
     registry: String,

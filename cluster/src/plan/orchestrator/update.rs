@@ -115,7 +115,9 @@ fn is_restored(rollout: &Rollout<'_>, slot: &SlotState<'_>) -> bool {
     let Rollout { view, service, .. } = *rollout;
     let (last, is_outdated) = match *slot {
         SlotState::Ended(last) => (last, view.runs_again(service, last)),
-        SlotState::Due { at, last } if at > view.now => (last, view.runs_again(service, last)),
+        SlotState::Due { at, last } if at > view.now && view.matches_spec(service, last) => {
+            (last, false)
+        }
         SlotState::Due { .. } | SlotState::Held { .. } => return false,
     };
     // Without a recorded origin, the new task's failure would pause the rollback.
@@ -255,7 +257,8 @@ fn progress<'a>(rollout: &Rollout<'_>, one: &Settled<'a>, is_open: bool) -> Prog
             Progress::Stale(last)
         }
         SlotState::Due { .. } if has_exited() => Progress::Done,
-        // The slot gets its task in this plan, or a bad secret has just cost this replica.
+        // Either this plan creates the slot's task, or the replica just failed with a version that
+        // has been rolled back.
         SlotState::Due { at, last }
             if at <= view.now
                 || at <= after(view.now, versions::MAX_RESTART_WAIT)

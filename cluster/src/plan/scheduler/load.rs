@@ -158,9 +158,11 @@ impl<'a> Fleet<'a> {
                 continue;
             };
             if is_final(task) {
-                // The failures of an earlier spec say nothing about the node.
+                // Failures with an earlier spec or a rolled-back file say nothing about the node.
                 let service = state.service(&task.service_id);
-                if service.is_some_and(|it| is_current(it, task, Some(load.node))) {
+                if service.is_some_and(|it| is_current(it, task, Some(load.node)))
+                    && !crate::plan::versions::held_withdrawn_version(state, task)
+                {
                     load.add_ended(task, now);
                 }
             } else if observed_state(task) >= TaskState::Assigned {

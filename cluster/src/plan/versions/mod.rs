@@ -22,7 +22,7 @@ mod trial;
 
 use std::collections::BTreeSet;
 
-use time::{Duration, OffsetDateTime};
+use time::OffsetDateTime;
 use waxseal_secrets::{Following, FollowingError, Kind};
 
 use self::attempt::Attempt;
@@ -47,7 +47,7 @@ pub(super) use self::{
 use super::{
     MAX_CHANGES,
     images::{ImageLookup, image_check_millis, is_pinned, plan_image_lookups},
-    times::{after, earlier, opt_date_time},
+    times::{after, earlier, opt_date_time, to_signed_duration},
 };
 use crate::{
     Refusal, State, is_final,
@@ -137,10 +137,6 @@ fn objects_of_service(service: &Service) -> impl Iterator<Item = Object<'_>> {
 fn parse_labels(spec: &ServiceSpec) -> Result<Following, FollowingError> {
     let labels = spec.annotations.iter().flat_map(|of| &of.labels);
     Following::of_labels(labels.map(|(key, value)| (key.as_str(), value.as_str())))
-}
-
-fn to_signed_duration(duration: std::time::Duration) -> Duration {
-    Duration::try_from(duration).unwrap_or(Duration::MAX)
 }
 
 /// A service together with the rules parsed from its labels.

@@ -120,14 +120,14 @@ pub fn rollout_status<'a>(
 impl<'a> ServiceView<'a> {
     /// Returns the attempts with the current version that ended after an operator last chose it.
     fn recent_attempts(&'a self, object: Object<'_>) -> impl Iterator<Item = Attempt<'a>> {
-        (self.current_attempts(object)).filter(|it| status_time(it.task) >= chosen_at(it))
+        (self.current_attempts(object)).filter(|it| status_time(it.task) >= it.chosen_at())
     }
 
     /// Returns true if a task's replica is failing and has used up its tries with the current
     /// version.
     fn keeps_failing(&self, task: &Task, object: Object<'_>, now: OffsetDateTime) -> bool {
         let attempt = self.attempt(task, object).filter(Attempt::is_current);
-        let since = attempt.map(|it| it.version.began().max(chosen_at(&it)));
+        let since = attempt.map(|it| it.version.began().max(it.chosen_at()));
         let streak = self.streak_after(task, Some(now));
         streak
             .zip(since)
@@ -173,11 +173,11 @@ impl<'a> ServiceView<'a> {
     }
 }
 
-fn chosen_at(attempt: &Attempt<'_>) -> Option<OffsetDateTime> {
-    opt_date_time(attempt.history.chosen_at().as_ref())
-}
-
 impl Attempt<'_> {
+    fn chosen_at(&self) -> Option<OffsetDateTime> {
+        opt_date_time(self.history.chosen_at().as_ref())
+    }
+
     pub(super) fn describe_casualty(&self) -> String {
         let error = self.task.status.as_ref().map_or("", |it| &it.err);
         let service = service_name(self.view.service);

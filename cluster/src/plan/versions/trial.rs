@@ -18,9 +18,10 @@ use super::{
 use crate::{
     State, is_final,
     objects::{
+        Availability::Active,
         EndTrials, NodeState, Service, Task, TaskState, VersionHistory, VersionRecord,
         command::Op,
-        nodes::node_state,
+        nodes::{has_availability, node_state},
         tasks::{is_job, is_wanted},
     },
     observed_state,
@@ -238,9 +239,10 @@ impl<'a> ServiceView<'a> {
     /// Returns true if no node can run a task. After an election, that isn't known until the nodes
     /// have reconnected.
     pub(super) fn is_unplaceable(&self, task: &Task) -> bool {
+        let mut nodes = (self.state.nodes()).filter(|it| has_availability(it, Active));
         observed_state(task) < TaskState::Assigned
             && task.status.as_ref().is_some_and(|it| !it.err.is_empty())
-            && (self.state.nodes()).all(|it| node_state(it) != NodeState::Unknown)
+            && nodes.all(|it| node_state(it) != NodeState::Unknown)
     }
 
     /// Returns true if a task was given any version that hasn't passed its trial.

@@ -641,7 +641,11 @@ proptest! {
         assert!(simulation.slots.values().all(|it| it.len() == 1), "1: {:?}", simulation.slots);
         for object in OBJECTS {
             simulation.check_delivered(object);
-            assert!(!simulation.bad.contains_key(&simulation.current(object)), "2");
+            // After two failures, the scheduler moves an `inplace` replica to another node, where it
+            // can't try new versions.
+            let mut tasks = simulation.world.state.tasks_with(object.0, object.1);
+            let can_try = tasks.any(|it| is_wanted(it) && simulation.may_follow(it));
+            assert!(!can_try || !simulation.bad.contains_key(&simulation.current(object)), "2");
         }
         assert_eq!(SERVICES.map(|it| simulation.world.running(it)), [3, 3], "2");
     }

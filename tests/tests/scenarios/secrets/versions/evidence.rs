@@ -36,7 +36,7 @@ fn replace_catches_a_typo_within_the_services_update_monitor() -> Result<()> {
         for expected in [
             "exit (7)",
             "rolled back to version 1",
-            "service fixed keeps",
+            "service fixed isn't",
         ] {
             ensure!(said.contains(expected), "{said}");
         }

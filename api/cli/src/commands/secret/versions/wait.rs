@@ -81,12 +81,11 @@ pub(super) async fn for_tasks(
     let ended = wait.until(async |wait| {
         // A failure can roll back any of the objects, so all of them are checked until the end.
         let (mut is_done, mut monitoring) = (true, None);
-        skipped.clear();
-        let mut doubts = Vec::new();
+        let (mut doubts, mut reasons) = (Vec::new(), BTreeSet::new());
         for (object, (printed, countdowns)) in wanted.iter().zip(&mut seen) {
             let mut versions: Versions = decode_response(read(client, kind, &object.id).await?)?;
             versions.tasks.retain(|it| !it.skipped);
-            skipped.extend(std::mem::take(&mut versions.skipped));
+            reasons.extend(std::mem::take(&mut versions.skipped));
             let mut stored = versions.versions.iter();
             let turns_safe = !is_safe && stored.any(|it| it.version == object.version && it.safe);
             is_safe |= turns_safe;
@@ -104,7 +103,14 @@ pub(super) async fn for_tasks(
                     is_done = false;
                     monitoring = monitoring.max(monitoring_secs(&versions));
                 }
-                Some(Err(message)) => return Ok(Some(Err((object, message)))),
+                Some(Err(message)) => {
+                    skipped.extend(
+                        reasons
+                            .into_iter()
+                            .filter(|_| versions.version == object.version),
+                    );
+                    return Ok(Some(Err((object, message))));
+                }
                 Some(Ok(())) if monitoring_secs(&versions).is_some() => output::note(format!(
                     "warning: every task has the new version of {}, but the monitoring period \
                      hasn't ended",
@@ -114,6 +120,7 @@ pub(super) async fn for_tasks(
                 Some(Ok(())) => {}
             }
         }
+        skipped = reasons;
         if let Some(secs @ 1..) = monitoring
             && progressed >= announced_until
         {
