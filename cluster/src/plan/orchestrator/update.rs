@@ -379,7 +379,9 @@ fn complete(rollout: &Rollout<'_>, draft: &mut Draft<'_>) {
         && tasks.any(|it| {
             created_at(it) >= rollout.started_at
                 && exited_on_its_own(it)
-                && versions::held_withdrawn_version(view.state, it)
+                && crate::versions::held_versions(view.state, it).any(|(history, held)| {
+                    held.number == history.requested() && held.number != history.present
+                })
         });
     let (state, message) = if rollout.is_rollback {
         (State::RollbackCompleted, "rollback completed")

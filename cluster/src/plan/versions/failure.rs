@@ -175,6 +175,8 @@ impl<'a> Attempt<'a> {
         let view = self.view;
         (view.update_config()).is_some_and(|it| it.failure_action() == FailureAction::Rollback)
             && self.version.deployed
+            // Otherwise, the next deploy couldn't retry the file.
+            && self.history.deployed_in != 0
             && !self.version.is_rejected()
             && !view.has_label("failure-action")
             && ServiceView::users(view.state, self.object).all(|it| it.is_in_stack(self.object))

@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use time::OffsetDateTime;
 
 use super::{
-    Object, ServiceView, VersionPlan,
+    ServiceView, VersionPlan,
     deploy::{File, deploy_settles_at, has_failed},
     failure::{command, version_change},
 };
 use crate::{
     State,
-    objects::{Rejection, Service, VersionHistory, command::Op, version_change::Change},
+    objects::{Rejection, Service, Task, VersionHistory, command::Op, version_change::Change},
     plan::times::opt_date_time,
     version_of,
 };
@@ -81,18 +81,14 @@ impl ServiceView<'_> {
         // Only a safe deploy reports a rolled-back file, so any other deploy must try it again.
         let requested = history.version(history.requested());
         let is_silent = requested.is_some_and(|it| !it.is_safe() && it.number != history.present);
-        let has_changed = || is_silent || self.is_failed_service_changed(object, &failure);
-        is_fixed || is_redeployed && is_updated && has_changed()
-    }
-
-    /// Returns true if the service that failed with a version no longer uses the file, or has a new
-    /// spec. In the file's own stack, the latest deploy must have updated that service first.
-    fn is_failed_service_changed(&self, object: Object<'_>, failure: &Rejection) -> bool {
+        // In the file's own stack, the latest deploy must have updated the failed service first.
         let service = self.state.service_names.get(&failure.service_name);
-        let view = service.map(|it| ServiceView::new(self.state, it));
-        view.filter(|it| it.uses(object)).is_none_or(|view| {
+        let failed = service.map(|it| ServiceView::new(self.state, it));
+        let is_ready = failed.filter(|it| it.uses(object)).is_none_or(|view| {
+            let has_same_spec = |it: &Task| it.id == failure.task_id && view.has_current_spec(it);
             (view.is_newer_than(object) || !view.is_in_stack(object))
-                && !(view.tasks()).any(|it| it.id == failure.task_id && view.has_current_spec(it))
-        })
+                && (is_silent || !view.tasks().any(has_same_spec))
+        });
+        is_fixed || is_redeployed && is_updated && is_ready
     }
 }

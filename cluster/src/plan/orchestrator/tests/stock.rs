@@ -100,6 +100,17 @@ fn a_crashing_version_takes_one_replica_per_delay() {
 }
 
 #[test]
+fn sending_the_same_spec_again_keeps_the_rollback_target() {
+    let mut world = world(config(|it| it.delay = seconds(600)));
+    update(&mut world, "v2");
+    world.run_for(Duration::minutes(1));
+    world.change_service("web", |_| {});
+    roll_back(&mut world);
+    world.run_for(Duration::hours(1));
+    assert_eq!((count(&world, ""), count(&world, "v2")), (3, 0));
+}
+
+#[test]
 fn sending_the_same_spec_again_does_not_shorten_the_delay() {
     let mut spec = replicated("web", 3);
     spec.update = config(|it| it.delay = seconds(600));
