@@ -241,6 +241,7 @@ impl<'a> ServiceView<'a> {
     pub(super) fn is_unplaceable(&self, task: &Task) -> bool {
         let mut nodes = (self.state.nodes()).filter(|it| has_availability(it, Active));
         observed_state(task) < TaskState::Assigned
+            && is_wanted(task)
             && task.status.as_ref().is_some_and(|it| !it.err.is_empty())
             && nodes.all(|it| node_state(it) != NodeState::Unknown)
     }
