@@ -17,6 +17,9 @@ use crate::{
 
 /// How long a task failure affects scheduling (swarmkit's value).
 const FAILURE_WINDOW: Duration = Duration::minutes(5);
+/// How many failures a task that never ran counts as. Failures are counted in the task history,
+/// which may keep only two of them, and those must be enough to avoid a broken node.
+const START_FAILURE_WEIGHT: u32 = 3;
 
 pub(super) struct Load<'a> {
     pub(super) node: &'a Node,
@@ -107,10 +110,11 @@ impl<'a> Load<'a> {
         );
         let recent = status_time(task).is_some_and(|ended| now - ended <= FAILURE_WINDOW);
         if failed && recent {
+            let has_run = task.running_since.is_some();
             *self
                 .failures_by_service
                 .entry(&task.service_id)
-                .or_default() += 1;
+                .or_default() += if has_run { 1 } else { START_FAILURE_WEIGHT };
         }
     }
 }

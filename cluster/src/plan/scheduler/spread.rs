@@ -9,9 +9,8 @@ use std::{
 use super::{constraint::label_value, load::Load};
 use crate::objects::{Node, Placement};
 
-/// Number of recent task failures after which a node is avoided. Failures are counted in the task
-/// history, and this is how many of them it keeps with any history limit.
-const FAILURE_LIMIT: u32 = 2;
+/// Number of recent task failures after which a node is avoided (swarmkit's value).
+const FAILURE_LIMIT: u32 = 5;
 /// Maximum number of placement preferences. Each adds a level to the tree of nodes.
 const MAX_PREFERENCES: usize = 16;
 

@@ -641,8 +641,8 @@ proptest! {
         assert!(simulation.slots.values().all(|it| it.len() == 1), "1: {:?}", simulation.slots);
         for object in OBJECTS {
             simulation.check_delivered(object);
-            // After two failures, the scheduler moves an `inplace` replica to another node, where it
-            // can't try new versions.
+            // After repeated failures, the scheduler moves an `inplace` replica to another node,
+            // where it can't try new versions.
             let mut tasks = simulation.world.state.tasks_with(object.0, object.1);
             let can_try = tasks.any(|it| is_wanted(it) && simulation.may_follow(it));
             assert!(!can_try || !simulation.bad.contains_key(&simulation.current(object)), "2");
