@@ -127,12 +127,7 @@ impl State {
                 use update_status::State::{RollbackStarted, Updating};
                 let status = old.update_status.clone();
                 let status = status.filter(|it| matches!(it.state(), Updating | RollbackStarted));
-                if new.update_status.is_none() && status.is_some() {
-                    // The update may still fail, and it can't roll back to its own spec.
-                    new.previous_spec.clone_from(&old.previous_spec);
-                    new.previous_spec_version = old.previous_spec_version;
-                    new.update_status = status;
-                }
+                new.update_status = new.update_status.or(status);
             }
         }
         new.meta = stamp.updated(old.meta.as_ref());

@@ -59,7 +59,7 @@ impl<'a> Rollout<'a> {
 
     /// Returns the task with which the rollout replaced the slot's old task. With `start-first`,
     /// that can take several attempts.
-    fn turn<'t>(&self, slot: &Slot<'t>) -> Option<&'t Task> {
+    pub(super) fn turn<'t>(&self, slot: &Slot<'t>) -> Option<&'t Task> {
         let own = (self.attempts(slot)).filter(|it| it.origin() != TaskOrigin::Vacancy);
         own.min_by_key(|it| it.running_since.is_none())
     }
@@ -86,24 +86,39 @@ impl<'a> Rollout<'a> {
             && !(self.is_rollback && task.origin() == TaskOrigin::Vacancy)
     }
 
-    /// Returns the first of the slot's new tasks that terminated early. A one-time or periodic task
-    /// may exit with 0, unless it replaced a task that kept running.
+    /// Returns the first of the slot's new tasks that terminated early.
     pub(super) fn first_failure<'t>(&self, slot: &Slot<'t>) -> Option<&'t Task> {
+        slot.tasks.iter().copied().find(|task| {
+            self.is_failure(task)
+                && (self.monitoring_end(task)).is_none_or(|end| status_time(task) <= Some(end))
+        })
+    }
+
+    /// Returns the slot's new task if it terminated between this time and the end of its delay. As
+    /// in swarmkit, the last batch is monitored that long.
+    pub(super) fn failure_in_delay<'t>(
+        &self,
+        slot: &Slot<'t>,
+        since: OffsetDateTime,
+    ) -> Option<&'t Task> {
+        let turn = self.turn(slot).filter(|it| self.is_failure(it))?;
+        ((since..=self.delay_end(slot)?).contains(&status_time(turn)?)).then_some(turn)
+    }
+
+    /// A one-time or periodic task may exit with 0, unless it replaced a task that kept running.
+    fn is_failure(&self, task: &Task) -> bool {
         let (view, service) = (self.view, self.service);
         // Rolling back a secret resolves a failure, unless the new spec may have caused the failure.
         let is_new_spec = (service.update_status.as_ref()).is_some_and(|it| !it.versions_only)
             && view.state.records_version_history();
-        slot.tasks.iter().copied().find(|task| {
-            self.monitors(task)
-                && exited_on_its_own(task)
-                && (has_failed(task) || task.origin() == TaskOrigin::Update)
-                && (self.monitoring_end(task)).is_none_or(|end| status_time(task) <= Some(end))
-                && if is_new_spec {
-                    view.matches_spec(service, task)
-                } else {
-                    view.is_current(service, task)
-                        && !versions::held_withdrawn_version(view.state, task)
-                }
-        })
+        self.monitors(task)
+            && exited_on_its_own(task)
+            && (has_failed(task) || task.origin() == TaskOrigin::Update)
+            && if is_new_spec {
+                view.matches_spec(service, task)
+            } else {
+                view.is_current(service, task)
+                    && !versions::held_withdrawn_version(view.state, task)
+            }
     }
 }

@@ -184,12 +184,14 @@ fn advance(
     turns.retain(|(_, task)| !waiting.contains(task.id.as_str()));
     // Update slots without a running task first, because that doesn't reduce availability.
     // Within each group, untried slots come first, followed by the least recently tried ones. This
-    // prevents one failing node from blocking the other slots.
+    // prevents one failing node from blocking the other slots. Older tasks come first, so that every
+    // slot gets its turn even if a secret changes again before each update completes.
     turns.sort_by_cached_key(|(one, task)| {
         let last_attempt = rollout.attempts(&one.slot).last();
         (
             observed_state(task) == TaskState::Running,
             last_attempt.map(created_at),
+            created_at(task),
         )
     });
     let free = match rollout.config.parallelism {
@@ -273,10 +275,13 @@ fn progress<'a>(rollout: &Rollout<'_>, one: &Settled<'a>, is_open: bool) -> Prog
 /// Returns the latest failure if the failure ratio is exceeded. Each slot counts at most once.
 fn decisive_failure<'a>(rollout: &Rollout<'_>, settled: &[Settled<'a>]) -> Option<&'a Task> {
     let Rollout { view, service, .. } = *rollout;
-    let failures: Vec<&Task> = settled
-        .iter()
-        .filter_map(|one| rollout.first_failure(&one.slot))
-        .collect();
+    let is_last_batch = (settled.iter()).all(|it| view.outdated(service, &it.standing).is_none());
+    let turns = settled.iter().filter_map(|one| rollout.turn(&one.slot));
+    let last_batch_at = turns.map(created_at).max().filter(|_| is_last_batch);
+    let failure = |slot| {
+        (rollout.first_failure(slot)).or_else(|| rollout.failure_in_delay(slot, last_batch_at?))
+    };
+    let failures: Vec<&Task> = (settled.iter().filter_map(|one| failure(&one.slot))).collect();
     // As in swarmkit, slots that the update doesn't change aren't counted.
     let changed = settled.iter().filter(|one| {
         one.slot.tasks.iter().any(|task| rollout.monitors(task))
@@ -322,9 +327,11 @@ fn act_on_failure(
         FailureAction::Continue | FailureAction::Pause => (paused, what("update paused")),
         // A rollback is never rolled back.
         FailureAction::Rollback if rollout.is_rollback => (paused, what("rollback paused")),
-        // The service's own spec is not at fault if only secrets or configs have changed.
+        // Rolling back to the same spec would only break more replicas, and the service's own spec
+        // is not at fault if only secrets or configs have changed.
         FailureAction::Rollback
             if service.previous_spec.is_none()
+                || service.previous_spec == service.spec
                 || versions::caused_update(view.state, service, failed) =>
         {
             (paused, what("update paused"))

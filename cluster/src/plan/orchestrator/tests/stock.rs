@@ -100,14 +100,44 @@ fn a_crashing_version_takes_one_replica_per_delay() {
 }
 
 #[test]
-fn sending_the_same_spec_again_keeps_the_rollback_target() {
-    let mut world = world(config(|it| it.delay = seconds(600)));
+fn an_update_pauses_instead_of_rolling_back_to_the_same_spec() {
+    let mut world = world(config(|it| {
+        (it.delay, it.monitor) = (seconds(600), seconds(300));
+        it.set_failure_action(FailureAction::Rollback);
+    }));
     update(&mut world, "v2");
     world.run_for(Duration::minutes(1));
     world.change_service("web", |_| {});
-    roll_back(&mut world);
+    assert_eq!(end_all(&mut world, "v2", TaskState::Failed), 1);
     world.run_for(Duration::hours(1));
-    assert_eq!((count(&world, ""), count(&world, "v2")), (3, 0));
+    assert_eq!((state(&world).0, count(&world, "")), (State::Paused, 2));
+}
+
+#[test]
+fn the_last_batch_is_monitored_until_its_delay_ends() {
+    for (wait, expected) in [
+        (30, State::Completed),
+        (90, State::Completed),
+        (150, State::Paused),
+        (190, State::Completed),
+    ] {
+        let mut world = world(config(|it| it.delay = seconds(60)));
+        update(&mut world, "v2");
+        world.run_for(Duration::seconds(wait));
+        assert!(end_all(&mut world, "v2", TaskState::Failed) > 0);
+        world.run_for(Duration::hours(1));
+        assert_eq!(state(&world).0, expected, "{wait}");
+    }
+}
+
+#[test]
+fn frequent_changes_reach_every_replica() {
+    let mut world = world(config(|it| it.delay = seconds(600)));
+    for version in ["v2", "v3", "v4"] {
+        update(&mut world, version);
+        world.run_for(Duration::minutes(1));
+    }
+    assert_eq!(count(&world, ""), 0);
 }
 
 #[test]
