@@ -276,6 +276,12 @@ impl Gate {
         }
     }
 
+    /// Blames a task's secrets and configs if the task doesn't start. Call this before
+    /// [`Gate::assign`].
+    pub fn suspect_data(&self, task: &Task) {
+        self.context.statuses.suspect_data(&task.id);
+    }
+
     /// Rejects a task, unless the engine may have it already. Call this before [`Gate::assign`].
     pub fn reject(&self, task: &Task, reason: String) {
         let statuses = &self.context.statuses;

@@ -374,7 +374,7 @@ impl State {
     pub(crate) fn sanitize_report(&self, task: &Task, status: &mut TaskStatus) {
         let has_cause = match status.state() {
             TaskState::Complete => self.has_safe_secrets(),
-            TaskState::Failed => self.records_evidence(),
+            TaskState::Failed | TaskState::Rejected => self.records_evidence(),
             _ => false,
         };
         if !has_cause {

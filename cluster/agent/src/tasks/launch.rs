@@ -32,6 +32,12 @@ pub(crate) enum SpecError {
     /// A secret or config is missing, so the task is FAILED.
     #[error("{0}")]
     Failed(String),
+    /// A secret isn't a valid value for its variable, so the task is REJECTED.
+    #[error("{0}")]
+    BadVariable(String),
+    /// A secret or config is a template that can't be expanded, so the task is FAILED.
+    #[error("{0}")]
+    BadTemplate(String),
 }
 
 pub(crate) struct NodeNames<'a> {
@@ -95,7 +101,7 @@ pub(crate) fn build_task_launch(
     let expander = Expander::new(task, set, node);
     let mut spec = expander.container(spec)?;
     let files = build_task_files(task, &spec, set, &expander)?;
-    let variables = file_variables(task, &files).map_err(SpecError::Rejected)?;
+    let variables = file_variables(task, &files)?;
     // As in Docker Engine, add the resource variables last so that templates can't read them.
     spec.env.extend(generic_resources::environment(task));
     Ok(TaskLaunch {
@@ -113,15 +119,15 @@ pub(crate) fn build_task_launch(
 }
 
 /// Returns the index of each variable's file, by the variable's name.
-fn file_variables(task: &Task, files: &[TaskFile]) -> Result<BTreeMap<String, usize>, String> {
+fn file_variables(task: &Task, files: &[TaskFile]) -> Result<BTreeMap<String, usize>, SpecError> {
     let mut indexes = BTreeMap::new();
-    for variable in variables::of_task(task)? {
+    for variable in variables::of_task(task).map_err(SpecError::Rejected)? {
         let index = files
             .iter()
             .position(|it| it.path == Path::new(&variable.path));
-        let index =
-            index.ok_or_else(|| format!("can't set {}: its file is missing", variable.name))?;
-        variable.check(&files[index].data)?;
+        let missing = || format!("can't set {}: its file is missing", variable.name);
+        let index = index.ok_or_else(|| SpecError::Rejected(missing()))?;
+        (variable.check(&files[index].data)).map_err(SpecError::BadVariable)?;
         indexes.insert(variable.name.to_owned(), index);
     }
     Ok(indexes)
@@ -338,7 +344,7 @@ mod tests {
     fn rejected(task: &Task) -> String {
         match refusal(task) {
             SpecError::Rejected(text) => text,
-            SpecError::Failed(text) => panic!("failed instead: {text}"),
+            other => panic!("failed instead: {other}"),
         }
     }
 

@@ -78,6 +78,7 @@ struct NotStarted {
     /// The step that failed, using Docker Engine's wording.
     message: &'static str,
     error: String,
+    cause: ExitHealth,
 }
 
 impl TaskDriver {
@@ -137,9 +138,12 @@ impl TaskDriver {
                     state,
                     message,
                     error,
+                    cause,
                 }) => {
                     info!(task = %self.task.id, ?state, error, "task did not start");
-                    return self.report(state, message, &error, None);
+                    let mut status = self.status(state, message, &error, None);
+                    status.set_exit_health(cause);
+                    return self.send(status);
                 }
             },
         };
@@ -172,6 +176,7 @@ impl TaskDriver {
                 message: "started",
                 error: "the task's process no longer exists, possibly because the host restarted"
                     .to_owned(),
+                cause: ExitHealth::Unknown,
             });
         }
         self.report(TaskState::Accepted, "accepted", "", None);
@@ -234,13 +239,19 @@ impl TaskDriver {
         let node = self.context.node_names();
         let executor = &self.context.executor;
         let launch = build_task_launch(&self.task, set, &node, |image| executor.runs_image(image));
-        let mut launch = launch.map_err(|error| NotStarted {
-            state: match error {
-                SpecError::Rejected(_) => TaskState::Rejected,
-                SpecError::Failed(_) => TaskState::Failed,
-            },
-            message,
-            error: error.to_string(),
+        let mut launch = launch.map_err(|error| {
+            let (state, cause) = match error {
+                SpecError::Rejected(_) => (TaskState::Rejected, ExitHealth::Unknown),
+                SpecError::Failed(_) => (TaskState::Failed, ExitHealth::Unknown),
+                SpecError::BadVariable(_) => (TaskState::Rejected, ExitHealth::BadData),
+                SpecError::BadTemplate(_) => (TaskState::Failed, ExitHealth::BadData),
+            };
+            NotStarted {
+                state,
+                message,
+                error: error.to_string(),
+                cause,
+            }
         })?;
         if self.task.identity.is_some() {
             launch.identity_dir = Some(self.context.identities.directory(&self.task.id));
@@ -392,6 +403,7 @@ fn not_launched(message: &'static str, error: &LaunchError) -> NotStarted {
         state,
         message,
         error: text,
+        cause: ExitHealth::Unknown,
     }
 }
 

@@ -95,8 +95,8 @@ impl<'a> Expander<'a> {
     /// Returns a payload as the task sees it. `container` must already be expanded.
     ///
     /// # Errors
-    /// Returns [`SpecError::Failed`] with the object's name but not its data, as Docker Engine
-    /// does.
+    /// Returns [`SpecError::BadTemplate`] with the object's name but not its data, as Docker
+    /// Engine does.
     pub(crate) fn payload(
         &self,
         kind: Kind,
@@ -105,7 +105,7 @@ impl<'a> Expander<'a> {
         container: &ContainerSpec,
     ) -> Result<Zeroizing<Vec<u8>>, SpecError> {
         let failed = |error: &dyn std::fmt::Display| {
-            SpecError::Failed(format!("failed to expand templated {kind} {name}: {error}"))
+            SpecError::BadTemplate(format!("failed to expand templated {kind} {name}: {error}"))
         };
         match payload.template_driver.as_deref() {
             None => return Ok(payload.data.clone()),
@@ -320,7 +320,7 @@ mod tests {
             ),
         ] {
             let error = expand(data.as_bytes(), driver).unwrap_err();
-            assert!(matches!(error, SpecError::Failed(_)));
+            assert!(matches!(error, SpecError::BadTemplate(_)));
             let error = error.to_string();
             assert!(
                 error.starts_with("failed to expand templated config app: "),

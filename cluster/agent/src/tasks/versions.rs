@@ -408,8 +408,8 @@ fn render_task_files(
     files_of: FileOrigin,
 ) -> Result<Vec<NewContent>, Obstacle> {
     updated_files(task, set, &context.node_names(), files_of).map_err(|error| match error {
-        SpecError::Rejected(problem) => Obstacle::Impossible(problem),
-        SpecError::Failed(problem) => Obstacle::Failed(problem),
+        SpecError::Rejected(text) | SpecError::BadVariable(text) => Obstacle::Impossible(text),
+        SpecError::Failed(text) | SpecError::BadTemplate(text) => Obstacle::Failed(text),
     })
 }
 

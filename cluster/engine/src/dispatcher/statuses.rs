@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use prost_types::Timestamp;
 use tokio::sync::Notify;
 use waxseal_cluster::{
-    objects::{Task, TaskState, TaskStatus},
+    objects::{ExitHealth, Task, TaskState, TaskStatus},
     observed_state,
     plan::is_attachment,
     versions::objects_of,
@@ -42,6 +42,8 @@ struct StatusTable {
     receiver: Option<Arc<dyn StatusReceiver>>,
     /// The tasks whose containers the daemon stopped without the engine's swarm agent.
     stopped: BTreeSet<String>,
+    /// The tasks whose secrets or configs are expected to keep them from starting.
+    suspects: BTreeSet<String>,
     /// The tasks whose launchers have started their programs.
     launched: BTreeSet<String>,
     /// Notified when a status is held back for a launcher.
@@ -94,12 +96,22 @@ impl Statuses {
             Some(last) if last.state == status.state => status.exit_health = last.exit_health,
             _ => {}
         }
+        if status.state() >= TaskState::Running
+            && known.suspects.remove(task_id)
+            && matches!(status.state(), TaskState::Failed | TaskState::Rejected)
+        {
+            status.set_exit_health(ExitHealth::BadData);
+        }
         let task = known.assigned.as_ref().and_then(|it| it.tasks.get(task_id));
         if let Some(task) = task.filter(|it| !it.variables.is_empty()) {
             explain_exit(task, &mut status);
         }
         known.last.insert(task_id.to_owned(), status);
         known.forward(task_id);
+    }
+
+    pub(crate) fn suspect_data(&self, task_id: &str) {
+        self.0.lock().suspects.insert(task_id.to_owned());
     }
 
     /// Makes a task's exit count as a shutdown, whatever its exit code.
@@ -169,6 +181,7 @@ impl Statuses {
             .unwrap_or_default();
         let is_ours = |id: &String| assigned.tasks.contains_key(id);
         known.stopped.retain(is_ours);
+        known.suspects.retain(is_ours);
         known.launched.retain(is_ours);
         known.last.retain(|id, _| keeps_others || is_ours(id));
         for id in assigned
@@ -316,6 +329,22 @@ mod tests {
         // After the daemon restarts, only the manager has the final state.
         let recorded = task("old", TaskState::Failed);
         assert_eq!(statuses.latest(&recorded).state(), TaskState::Failed);
+    }
+
+    #[test]
+    fn suspect_data_is_blamed_only_if_the_task_never_runs() {
+        let statuses = Statuses::default();
+        for (id, first, expected) in [
+            ("a", TaskState::Starting, ExitHealth::BadData),
+            ("b", TaskState::Running, ExitHealth::Unknown),
+        ] {
+            statuses.suspect_data(id);
+            for state in [first, TaskState::Failed, TaskState::Failed] {
+                statuses.record(id, status(state));
+            }
+            let latest = statuses.latest(&task(id, TaskState::Assigned));
+            assert_eq!(latest.exit_health(), expected);
+        }
     }
 
     #[test]

@@ -37,7 +37,8 @@ pub(super) enum Outcome {
     Stopped,
     /// The engine, the node, or the image failed, or someone killed the task.
     Lost,
-    /// The program exited with an error, or was killed because it was unhealthy.
+    /// The program exited with an error, was killed because it was unhealthy, or couldn't start
+    /// because of its data.
     Crashed,
     /// The engine stopped an unhealthy container, whose program then exited with 0.
     Unhealthy,
@@ -63,6 +64,7 @@ pub(super) fn outcome(task: &Task) -> Outcome {
         TaskState::Complete if exit_health(task) == ExitHealth::Unhealthy => Outcome::Unhealthy,
         TaskState::Complete => Outcome::Completed,
         TaskState::Failed if exit_health(task) == ExitHealth::Stopped => Outcome::Lost,
+        _ if exit_health(task) == ExitHealth::BadData => Outcome::Crashed,
         TaskState::Failed if code > 0 && has_started => Outcome::Crashed,
         TaskState::Failed | TaskState::Rejected => Outcome::Lost,
         state if state <= TaskState::Running => Outcome::Live,

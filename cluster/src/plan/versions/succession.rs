@@ -160,11 +160,16 @@ fn run_time(task: &Task, at: Option<OffsetDateTime>) -> Duration {
 
 impl ServiceView<'_> {
     /// Returns the failures that preceded a task, unless it had recovered by this time: it had run
-    /// for a monitoring period, or for clearly longer than the failed tasks.
+    /// for a monitoring period or for clearly longer than the failed tasks, or it was the first to
+    /// pass its health check.
     pub(super) fn streak(&self, task: &Task, at: Option<OffsetDateTime>) -> Option<FailureStreak> {
         let streak = task.contents.as_ref()?.failures?;
         let longer = streak.longest_run().saturating_mul(2) + RECOVERY_MARGIN;
-        (run_time(task, at) < longer.min(self.period(task, true, true))).then_some(streak)
+        let run = run_time(task, at);
+        let is_first_to_pass = streak.longest_run().is_zero()
+            && run.is_positive()
+            && has_health_check(self.state, task);
+        (!is_first_to_pass && run < longer.min(self.period(task, true, true))).then_some(streak)
     }
 
     /// Returns the failures that a task's successor inherits. They include the task's own failure if

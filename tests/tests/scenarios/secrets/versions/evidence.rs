@@ -75,3 +75,22 @@ fn a_crashing_or_unschedulable_service_doesnt_stop_a_good_value() -> Result<()> 
         docker.ok_line("swarm leave --force").map(drop)
     })
 }
+
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
+fn a_template_that_keeps_its_task_from_starting_is_rolled_back() -> Result<()> {
+    scenario("versions-template", |scene| {
+        let node = scene.waxseal("node")?;
+        node.init(&[])?;
+        let (cli, docker) = (&node.cli, &node.docker);
+        let template = ["secret", "create", "--template-driver=golang", "key", "-"];
+        docker.ok_with_input(&template, b"{{ .Service.Name }}")?;
+        create(docker, "web", &["--replicas=2"], "exec sleep 1000")?;
+        started(docker, "web", 2)?;
+        let replace = ["secret", "update", "--safe", "--replace", "key", "-"];
+        let said = cli.fails_with_input(&replace, br#"{{ secret "typo" }}"#)?;
+        ensure!(said.contains("rolled back to version 1"), "{said}");
+        started(docker, "web", 2)?;
+        docker.ok_line("swarm leave --force").map(drop)
+    })
+}

@@ -23,6 +23,7 @@ const NOT_SIMULATED: &[Code] = &[
     // These describe the real kernel and file system.
     Code::LowDiskSpace,
     Code::MemoryUnprotected,
+    Code::VersionUnread,
     // These need a task with a service identity, which is delivered through a real mount.
     Code::IdentityRenewalOverdue,
     Code::IdentityRotationWaiting,
