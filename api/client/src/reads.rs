@@ -89,6 +89,8 @@ reads! {
     whoami() -> users::ClientRole = "/waxseal/v1/whoami";
     managers() -> managers::Managers = "/waxseal/v1/managers";
     returns() -> nodes::Returns = "/waxseal/v1/returns";
+    restored_tasks() -> Vec<versions::RestoredTask> = "/waxseal/v1/restore/tasks";
+    task_files() -> nodes::TaskFiles = "/waxseal/v1/task-files";
     peer_unlock() -> unlock::PeerUnlock = "/waxseal/v1/unlock-key/peers";
     root_status() -> ca::RootStatus = "/waxseal/v1/ca";
     certificates() -> certificates::Certificates = "/waxseal/v1/certificates";

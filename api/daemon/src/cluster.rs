@@ -15,7 +15,7 @@ use waxseal_api::{
     LogLine, LogRequest, ManagerGroup, Membership, NodeControl, Registry, RegistryCredentials,
     RegistryError, RestoreRequest, Restored, ShareProgress, StateReader, Store, Unlocked, Warning,
 };
-use waxseal_api_types::nodes::RejoinProgress;
+use waxseal_api_types::nodes::{RejoinProgress, TaskFile, TaskFiles};
 use waxseal_async_impl::async_impl;
 use waxseal_ca::{JoinToken, rotation::UnsignedRoot};
 use waxseal_cluster::{
@@ -177,6 +177,35 @@ impl NodeControl for DaemonCluster {
             waits_for: waits_for.map(str::to_owned),
             error,
         }
+    }
+
+    async fn task_files(&self) -> Result<TaskFiles, ClusterError> {
+        let listing = match &*self.0.control.lock().await {
+            Control::Member(member) => member.agent.running_files(),
+            _ => {
+                let text = "this node is locked or isn't in a cluster, so it can't list its tasks; \
+                            use `waxseal node copy-file` instead";
+                return Err(ClusterError::Unavailable(text.to_owned()));
+            }
+        };
+        let (files, is_partial) = listing.await.map_err(ClusterError::Unavailable)?;
+        let files = files.into_iter().map(|file| TaskFile {
+            name: file.value.name,
+            object_id: file.value.object_id,
+            is_config: file.value.is_config,
+            version: file.value.version,
+            is_template: file.value.is_template,
+            task: file.value.task_name,
+            path: file.value.path,
+            pid: file.value.pid,
+            started: file.started,
+            check: file.check,
+        });
+        Ok(TaskFiles {
+            node_id: self.0.local_node().node_id,
+            files: files.collect(),
+            is_partial,
+        })
     }
 
     async fn probe_signer(

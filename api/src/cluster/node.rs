@@ -7,8 +7,12 @@ use bytes::Bytes;
 use futures::stream::BoxStream;
 use time::OffsetDateTime;
 use tokio_util::sync::CancellationToken;
+use waxseal_api_types::{
+    Concealed,
+    backup::RootOutcome,
+    nodes::{RejoinProgress, TaskFiles},
+};
 pub use waxseal_api_types::{Warning, WarningCode, status::HostEngine, unlock::ShareProgress};
-use waxseal_api_types::{backup::RootOutcome, nodes::RejoinProgress};
 pub use waxseal_autolock::LocalNodeState;
 use waxseal_autolock::backup::FileKey;
 use waxseal_ca::{JoinToken, rotation::UnsignedRoot};
@@ -66,6 +70,10 @@ pub trait NodeControl: Send + Sync {
     async fn rejoin(&self, addr: String, token: JoinToken) -> Result<(), ClusterError>;
     /// Returns the progress of [`NodeControl::rejoin`].
     fn rejoin_progress(&self) -> RejoinProgress;
+    /// Lists the secret and config files of the tasks that are running on this node.
+    async fn task_files(&self) -> Result<TaskFiles, ClusterError> {
+        Ok(TaskFiles::default())
+    }
     /// Checks whether an external CA at one of these URLs responds with a server certificate that
     /// chains to `root` (PEM).
     async fn probe_signer(
@@ -320,8 +328,10 @@ pub struct Restored {
     pub waiting: usize,
     /// The root CA's status: `kept`, `rotating`, or `replaced` (by a root that no node trusts yet).
     pub root: RootOutcome,
-    /// True if there is a new unlock key.
-    pub autolock: bool,
+    /// The new unlock key, if there is one.
+    pub unlock_key: Option<Concealed>,
+    /// The new manager's address, unless a previous manager had the same one.
+    pub new_address: Option<String>,
     /// Messages that describe any other differences between the cluster and the backup.
     pub changes: Vec<String>,
 }

@@ -343,7 +343,9 @@ pub(super) async fn start_cluster(
         workers: restored.workers,
         waiting: restored.waiting,
         root: restored.root,
-        autolock: restored.autolock,
+        autolock: restored.unlock_key.is_some(),
+        unlock_key: restored.unlock_key,
+        new_address: restored.new_address,
         changes: restored.changes,
     };
     Ok(respond::json(StatusCode::OK, &answer)?)

@@ -9,7 +9,7 @@ use axum::{extract::State, response::Response};
 use http::StatusCode;
 use waxseal_api_types::nodes::{
     Approval, Approvals, ApproveRequest, PossibleClone, RejoinProgress, RejoinRequest,
-    ReturnWindowRequest, ReturningNode, Returns, UnsavedValue, Waiting,
+    ReturnWindowRequest, ReturningNode, Returns, TaskFiles, UnsavedValue, Waiting,
 };
 use waxseal_ca::JoinToken;
 use waxseal_cluster::{
@@ -54,6 +54,13 @@ pub(crate) fn routes() -> Routes {
             Permission::Admin,
             doc("Show the progress of this worker's rejoin").returns::<RejoinProgress>(),
             progress,
+        )
+        .get(
+            "/waxseal/v1/task-files",
+            Permission::Admin,
+            doc("List the secret and config files of this node's tasks (main socket only)")
+                .returns::<TaskFiles>(),
+            task_files,
         )
         .get(
             "/waxseal/v1/returns",
@@ -103,6 +110,19 @@ async fn start_rejoin(
 
 async fn progress(State(api): State<ApiState>) -> Result<Response, Problem> {
     Ok(respond::ok(&api.node.rejoin_progress())?)
+}
+
+async fn task_files(
+    State(api): State<ApiState>,
+    Caller(actor): Caller,
+) -> Result<Response, Problem> {
+    if actor.client.is_some_and(|it| it.credential.is_some()) {
+        let text = "listing the tasks' files requires the daemon's main socket; run this command \
+                    as root on the node's host";
+        return Err(ApiError::denied(text).into());
+    }
+    let files = api.node.task_files().await.map_err(ApiError::from)?;
+    Ok(respond::ok(&files)?)
 }
 
 async fn list(State(api): State<ApiState>) -> Result<Response, Problem> {
@@ -364,10 +384,15 @@ mod tests {
     use http::Request;
     use http_body_util::{BodyExt, Full};
     use serde_json::{Value, json};
-    use waxseal_cluster::objects::{Actor, NoteReturn, PendingReturn};
+    use waxseal_cluster::objects::{Actor, NoteReturn, PendingReturn, Role, SocketCredential};
 
     use super::*;
-    use crate::{Server, cluster::Store, testing::FakeCluster};
+    use crate::{
+        Server,
+        access::peer::Peer,
+        cluster::Store,
+        testing::{Client, FakeCluster},
+    };
 
     async fn call(cluster: &Arc<FakeCluster>, path: &str, body: Option<&Value>) -> (u16, Value) {
         let request = Request::builder().uri(format!("/waxseal/v1/{path}"));
@@ -484,6 +509,23 @@ mod tests {
             serde_json::from_slice(&answer.collect().await.unwrap().to_bytes()).unwrap();
         let message = node["Status"]["Message"].as_str().unwrap();
         assert!(message.contains("waxseal node approve"), "{message}");
+    }
+
+    #[tokio::test]
+    async fn only_the_main_socket_lists_the_files_of_tasks() {
+        let server = Server::new(FakeCluster::manager().await.into());
+        let socket = SocketCredential {
+            role: Role::Admin.into(),
+            ..SocketCredential::default()
+        };
+        for (peer, status) in [
+            (Peer::unix(Some(0), None), 200),
+            (Peer::unix(Some(0), Some(socket)), 403),
+            (Peer::admin_certificate([0; 8], None), 403),
+        ] {
+            let client = Client::over(server.service_for(peer));
+            assert_eq!(client.get("/waxseal/v1/task-files").await.status, status);
+        }
     }
 
     #[tokio::test]

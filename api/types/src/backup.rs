@@ -57,6 +57,12 @@ pub struct Restored {
     pub root: RootOutcome,
     /// True if the restore generated a new unlock key.
     pub autolock: bool,
+    /// The new unlock key.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unlock_key: Option<Concealed>,
+    /// The new manager's address, unless a previous manager had the same one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub new_address: Option<String>,
     /// Descriptions of any other changes that the restore made to the backed-up state.
     pub changes: Vec<String>,
 }

@@ -89,6 +89,40 @@ pub struct UnsavedValue {
     pub pid: u32,
 }
 
+/// The secret and config files of the tasks that are running on this node.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct TaskFiles {
+    pub node_id: String,
+    pub files: Vec<TaskFile>,
+    /// True if `files` may be incomplete.
+    pub is_partial: bool,
+}
+
+/// The location of a secret or config in a running task. It never includes the data.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct TaskFile {
+    /// The name of the secret or config.
+    pub name: String,
+    pub object_id: String,
+    pub is_config: bool,
+    /// The version that was last assigned to the task.
+    pub version: u64,
+    /// True if the file has a template's output.
+    pub is_template: bool,
+    /// The task's name.
+    pub task: String,
+    /// The file's path inside the task.
+    pub path: String,
+    /// The ID of the task's main process, or 0 if its container is paused.
+    pub pid: u32,
+    /// The process's start time, in clock ticks since boot.
+    pub started: u64,
+    /// The ID of the file check that the managers ordered after a recovery, or 0.
+    pub check: u64,
+}
+
 /// A node's request to rejoin.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]

@@ -198,6 +198,8 @@ pub struct RestoredTask {
     pub version: u64,
     /// True if the node has compared the file and found different data.
     pub checked: bool,
+    /// The ID of that comparison, which is different after each recovery, or 0.
+    pub check: u64,
     /// False while the node is waiting for `waxseal node approve`.
     pub approved: bool,
 }

@@ -11,7 +11,11 @@ use waxseal_cluster::objects::{NodeReport, TaskStatus};
 use crate::{
     context::{AgentConfig, AgentContext},
     node_certificate::{history::keep_records, rejoin::check_manager, token_rejoin::Rejoins},
-    session::{hold_sessions, managers::ManagerAddress},
+    session::{
+        held_values::{RunningFile, running_files},
+        hold_sessions,
+        managers::ManagerAddress,
+    },
     status::AgentStatus,
     task_identity::{release_containers, tend_identities},
     tasks::{
@@ -100,6 +104,13 @@ impl Agent {
     /// Returns the latest status of each running or finished task on this node, keyed by task ID.
     pub fn tasks(&self) -> BTreeMap<String, TaskStatus> {
         self.context.reports.all()
+    }
+
+    /// Lists the secret and config files of the running tasks, and whether the list may be
+    /// incomplete. The future fails if the Docker Engine doesn't respond.
+    pub fn running_files(&self) -> BoxFuture<'static, Result<(Vec<RunningFile>, bool), String>> {
+        let context = Arc::clone(&self.context);
+        Box::pin(async move { running_files(&context).await.map_err(|it| it.to_string()) })
     }
 
     /// Returns a handle for requesting certificate renewals.

@@ -81,6 +81,8 @@ pub(crate) const COMMANDS: &[(&str, &[Kind])] = &[
     ("node approve", &[Reports, Waits("x2", "/approve"), Destroys("--discard-unsaved x2")]),
     ("node copy-file", &[NoResult]),
     ("node demote", &[NoResult, REMOVES]),
+    ("node export-values", &[NoResult]),
+    ("node import-values", &[NoResult, Previews]),
     ("node inspect", &[Reports]),
     ("node ls", &[Lists("")]),
     ("node promote", &[NoResult]),

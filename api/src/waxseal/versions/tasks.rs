@@ -220,6 +220,7 @@ pub(super) fn restored_tasks(state: &State) -> Vec<RestoredTask> {
                 object: name_of(state, kind, id),
                 version: state.current_version(kind, id),
                 checked: blocker == OverwriteBlocker::Newer,
+                check: state.order_for_node(task).1,
                 approved: state
                     .node(&task.node_id)
                     .is_some_and(|node| !awaits_approval(node)),

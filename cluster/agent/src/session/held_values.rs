@@ -3,7 +3,14 @@
 //!
 //! Tasks outlive the daemon, so the list is also kept in the exec root. That file has no digests.
 
-use std::{cmp::Reverse, collections::BTreeSet, fs, io, path::Path, time::Duration};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    fs, io,
+    path::Path,
+    sync::atomic::Ordering,
+    time::Duration,
+};
 
 use prost::Message;
 use tokio::time::timeout;
@@ -11,7 +18,8 @@ use waxseal_cluster::{
     objects::{FileTarget, HeldValue, HeldValues, Task, TaskState, config_reference::Target},
     task_name,
 };
-use waxseal_engine::DockerSocket;
+use waxseal_engine::{ContainerState, DockerSocket, EngineCallError};
+use waxseal_mount::start_time;
 use waxseal_secrets::{Kind, target_path};
 use waxseal_wire::{assignments::AssignedSet, limits::SERVER_MESSAGE_LIMIT};
 
@@ -29,16 +37,8 @@ const ENGINE_TIMEOUT: Duration = Duration::from_secs(5);
 /// doesn't delay ordinary sessions.
 pub(super) async fn report(context: &AgentContext, is_held: bool) -> HeldValues {
     let set = context.assigned.borrow().clone();
-    let mut report = match &set {
-        Some(set) => list(context, set),
-        None => load(&context.identities.exec_root_file(FILE)),
-    };
+    let mut report = current(context, set.as_ref());
     let values = &mut report.values;
-    let state = |held: &HeldValue| {
-        let reported = context.reports.last(&held.task_id).map(|it| it.state());
-        reported.or_else(|| context.containers.gate.as_ref()?.task_state(&held.task_id))
-    };
-    values.retain(|it| state(it) <= Some(TaskState::Running));
     // A restarted engine doesn't report that its containers are gone.
     if let Some(gate) = context.containers.gate.as_ref().filter(|_| is_held) {
         let engine = DockerSocket::new(gate.socket());
@@ -46,7 +46,7 @@ pub(super) async fn report(context: &AgentContext, is_held: bool) -> HeldValues 
             values.retain(|it| !it.is_container || running.contains_key(&it.task_id));
         }
     }
-    values.sort_by_cached_key(|it| Reverse(state(it)));
+    values.sort_by_cached_key(|it| Reverse(task_state(context, it)));
     let mut seen = BTreeSet::new();
     values.retain(|it| seen.insert((it.object_id.clone(), it.version)));
     for it in values {
@@ -59,6 +59,70 @@ pub(super) async fn report(context: &AgentContext, is_held: bool) -> HeldValues 
     }
     report.truncate(SERVER_MESSAGE_LIMIT / 2);
     report
+}
+
+/// A secret or config file in a running task.
+pub struct RunningFile {
+    /// The value that the task was given. Its `pid` is 0 if the task's container is paused.
+    pub value: HeldValue,
+    /// The process's start time, in clock ticks since boot.
+    pub started: u64,
+    /// The ID of the file check that the managers ordered after a recovery, or 0.
+    pub check: u64,
+}
+
+/// Lists the files of all running tasks, and whether the list may be incomplete.
+pub(crate) async fn running_files(
+    context: &AgentContext,
+) -> Result<(Vec<RunningFile>, bool), EngineCallError> {
+    let set = context.assigned.borrow().clone();
+    let HeldValues {
+        values, is_partial, ..
+    } = current(context, set.as_ref());
+    let mut containers = BTreeMap::new();
+    if let Some(gate) = &context.containers.gate
+        && values.iter().any(|it| it.is_container)
+    {
+        containers = DockerSocket::new(gate.socket()).running_tasks().await?;
+    }
+    let mut files = Vec::new();
+    for mut value in values {
+        let pid = if let Some(container) = containers.get(&value.task_id) {
+            match context.containers.state(&container.id).await? {
+                ContainerState::Running { pid, .. } => Some(pid),
+                ContainerState::Paused => Some(0),
+                ContainerState::Stopped => None,
+            }
+        } else {
+            context.executor.process(&value.task_id).map(|it| it.pid())
+        };
+        let Some(pid) = pid else { continue };
+        value.pid = pid;
+        let task = set.as_ref().and_then(|it| it.tasks.get(&value.task_id));
+        let order = task.and_then(|it| it.contents.as_ref());
+        files.push(RunningFile {
+            value,
+            started: start_time(pid).unwrap_or(0),
+            check: order.map_or(0, |it| it.check),
+        });
+    }
+    let has_adopted = context.has_adopted.load(Ordering::Acquire);
+    Ok((files, is_partial || !has_adopted))
+}
+
+/// Lists the values of the tasks that haven't finished. Without assignments, uses the saved list.
+fn current(context: &AgentContext, set: Option<&AssignedSet>) -> HeldValues {
+    let mut held = match set {
+        Some(set) => list(context, set),
+        None => load(&context.identities.exec_root_file(FILE)),
+    };
+    (held.values).retain(|it| task_state(context, it) <= Some(TaskState::Running));
+    held
+}
+
+fn task_state(context: &AgentContext, held: &HeldValue) -> Option<TaskState> {
+    let reported = context.reports.last(&held.task_id).map(|it| it.state());
+    reported.or_else(|| context.containers.gate.as_ref()?.task_state(&held.task_id))
 }
 
 /// Reads the saved list. It is partial if it's unreadable, or if its last update failed.

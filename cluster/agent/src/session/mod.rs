@@ -7,7 +7,7 @@
 
 mod adopt;
 mod end;
-mod held_values;
+pub(crate) mod held_values;
 mod logs;
 pub(crate) mod managers;
 mod messages;

@@ -4,6 +4,7 @@ mod create;
 mod file;
 mod folder;
 mod new_file;
+mod next_steps;
 mod openers;
 mod restore;
 mod verify;

@@ -15,13 +15,13 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use waxseal_api_types::{
     Concealed,
-    backup::{RestoreOptions, Restored, RootOutcome},
+    backup::{RestoreOptions, Restored},
     docker::LocalNodeState,
 };
 use waxseal_client::{Client, StreamingBody};
 use zeroize::Zeroizing;
 
-use super::{file, openers::OpenFlags};
+use super::{file, next_steps, openers::OpenFlags};
 use crate::{
     commands::{
         node::{returns, unsaved},
@@ -95,50 +95,54 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     let mut content = opened.content;
     let body = streamed_body(&options, move |out| io::copy(&mut content, out).map(drop));
     let answer: Restored = client.post_stream("/waxseal/v1/restore", body).await?;
-    let summary = print_restore_summary(client, &answer, approves_later);
-    // The result may have the new unlock key, so print it before anything else can fail.
-    args.format.report(summary).await?;
-    let steps = readmit_nodes(client, answer.waiting, approves_later, args.wait);
-    let outcome = args.format.aside(steps).await;
-    crate::commands::swarm::warn_about_keys(client).await;
-    outcome
+    // Deliver the new unlock key before anything else can fail.
+    (args.format.report(print_result(client, &answer))).await?;
+    if answer.unlock_key.is_some() {
+        // This records that a client has the key. If it fails, `waxseal doctor` reports that.
+        let _ = client.unlock_key().await;
+    }
+    let steps = async {
+        next_steps::print(client, &answer, approves_later).await?;
+        if answer.waiting == 0 || approves_later {
+            readmit_nodes(client, answer.waiting > 0, args.wait).await?;
+        }
+        Ok(())
+    };
+    args.format.aside(steps).await
 }
 
-/// Approves the `waiting` workers if that was postponed, and checks what their tasks hold.
-async fn readmit_nodes(
-    client: &Client,
-    waiting: usize,
-    approves_later: bool,
-    wait: WaitFlags,
-) -> Result<(), Failure> {
-    output::line(
-        "\nTasks on the previous managers stop when you run `swarm leave` there. Tasks that were \
-         started after\nthe backup stop when their node reconnects. If a task has the only copy \
-         of a newer secret or config,\ncopy the file first, and save it with `waxseal secret \
-         update` or `waxseal config update`.\n\nWorkers with this version of Waxseal wait until \
-         you've saved those values. Stock Docker Engines\nand older workers can't \
-         report them, so copy the files from their tasks first.",
-    )?;
-    if approves_later && waiting > 0 {
+async fn print_result(client: &Client, restored: &Restored) -> Result<Value, Failure> {
+    let mut result = json!(restored);
+    if restored.autolock {
+        output::line("The cluster has a new unlock key. Store it away from this host's disk:\n")?;
+        match &restored.unlock_key {
+            Some(key) => output::secret_line(format!("    {}", *key.0))?,
+            // An older daemon doesn't include the key in its response.
+            None => keys::show_unlock_key(client, &mut result).await?,
+        }
+        output::line("")?;
+    }
+    let from = restored.backup_at.as_deref().unwrap_or("an unknown time");
+    output::line(format!(
+        "Restored the cluster to its state at {}.\nThis node ({}) is its only manager.",
+        shown(from),
+        shown(&restored.node_id)
+    ))?;
+    Ok(result)
+}
+
+/// Approves the workers if that was postponed, and checks which values their tasks have.
+async fn readmit_nodes(client: &Client, approves: bool, wait: WaitFlags) -> Result<(), Failure> {
+    if approves {
         unsaved::confirm_approval(client, None, false).await?;
         returns::approve_restored(client).await?;
-    } else if let Ok(returns) = client.returns().await {
-        unsaved::warn_unreported(&returns);
     }
+    let mut timeout = Some(Duration::ZERO);
     if !wait.detach {
-        unsaved::check(unsaved::wait(client, None, wait.timeout).await.as_ref())?;
+        timeout = wait.timeout;
+        unsaved::check(unsaved::wait(client, None, timeout).await.as_ref())?;
     }
-    let waits = !wait.detach && (approves_later || waiting == 0);
-    restored::report(
-        client,
-        if waits {
-            wait.timeout
-        } else {
-            Some(Duration::ZERO)
-        },
-    )
-    .await
-    .map(drop)
+    restored::report(client, timeout).await.map(drop)
 }
 
 /// Builds a request body from one line of options and the encrypted content, which `write` produces
@@ -174,87 +178,4 @@ impl Write for BodyWriter {
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }
-}
-
-async fn print_restore_summary(
-    client: &Client,
-    restored: &Restored,
-    approves_later: bool,
-) -> Result<Value, Failure> {
-    let mut result = json!(restored);
-    let from = restored.backup_at.as_deref().unwrap_or("an unknown time");
-    output::line(format!(
-        "this node ({}) is now the only manager of the cluster, restored to its state at {}",
-        shown(&restored.node_id),
-        shown(from)
-    ))?;
-    output::line(
-        "\nchanges made after the backup are lost, and objects removed since then are back: \
-         review `waxseal secret ls` and `waxseal service ls`, and remove anything that shouldn't \
-         be there\n\nif the previous managers' keys or the backup may have leaked, run `waxseal \
-         swarm rotate-keys --compromised`, because the backup's keys are in use again",
-    )?;
-    if !restored.former_managers.is_empty() {
-        let names: Vec<_> = restored
-            .former_managers
-            .iter()
-            .map(|name| shown(name))
-            .collect();
-        output::line(format!(
-            "\nthe previous managers were removed: {}. On each host that still exists, run \
-             `waxseal swarm leave --force`, then join the cluster again",
-            names.join(", ")
-        ))?;
-    }
-    if restored.workers > 0 {
-        output::line(
-            "\nif the manager addresses have changed, run this on each worker: waxseal manager \
-             peer ADDRESS\nif a worker rejects this manager or joined after the backup, run \
-             `waxseal node rejoin` on it\nrejoin such a worker before you approve it; otherwise, its \
-             tasks will be replaced\nworkers with a stock Docker Engine can't use these commands, so \
-             they must leave the cluster and join again",
-        )?;
-    }
-    match (restored.workers, restored.waiting) {
-        _ if approves_later => {}
-        (0, _) => {}
-        (1, 0) => output::line("\n1 worker can reconnect automatically")?,
-        (workers, 0) => output::line(format!("\n{workers} workers can reconnect automatically"))?,
-        (_, waiting) => output::line(format!(
-            "\n{waiting} {} for your approval, and tasks keep running. Remove any worker that \
-             shouldn't rejoin with `waxseal node rm --force`, then approve the others:\n\n    \
-             waxseal node approve --restored",
-            if waiting == 1 {
-                "worker is waiting"
-            } else {
-                "workers are waiting"
-            }
-        ))?,
-    }
-    match restored.root {
-        RootOutcome::Replaced => output::line(
-            "\nthe backup's CA has expired or its key is external, so a new root was generated. \
-             To go back to your own CA, run `waxseal ca rotate --cert CHAIN --key KEY` before you \
-             add any stock Docker Engines. If the CA or the managers changed after the backup, \
-             workers can't verify the new root, so run `waxseal node rejoin` on each of them. \
-             Stock Docker Engines and workers that this restore removed must leave the cluster and \
-             join again",
-        )?,
-        RootOutcome::Rotating => output::line(
-            "\nthe root certificate is being rotated. The rotation finishes when all nodes have \
-             reconnected or been removed; run `waxseal ca status` to check. If the cluster used \
-             your own root, switch back to it with `waxseal ca rotate --cert CERT --key KEY`",
-        )?,
-        _ => {}
-    }
-    for change in &restored.changes {
-        output::line(format!("\n{}", shown(change)))?;
-    }
-    if restored.autolock {
-        output::line(
-            "\nthe cluster has a new unlock key; store it somewhere other than this host's disk:\n",
-        )?;
-        keys::show_unlock_key(client, &mut result).await?;
-    }
-    Ok(result)
 }

@@ -1,6 +1,9 @@
 //! `waxseal node copy-file`.
 
-use std::{io::Write, path::PathBuf};
+use std::{
+    io::Write,
+    path::{Path, PathBuf},
+};
 
 use waxseal_mount::{ChangeError, RunningProcess, read_file};
 
@@ -12,9 +15,9 @@ use crate::{
 
 /// Copy a secret or config out of a task that is running on this host
 ///
-/// Use this after a recovery if a task has the only copy of a value. It copies only the task's own
-/// secrets and configs, even if the path contains links. It requires root, but not a running
-/// daemon.
+/// Use this on a host where `waxseal node export-values` can't help, such as a locked manager. It
+/// copies only the task's own secrets and configs, even if the path contains links. It requires
+/// root, but not a running daemon.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Example: waxseal node copy-file 4242 /run/secrets/db_password db_password.txt"
@@ -35,10 +38,7 @@ pub(super) fn run(Args { pid, path, file }: &Args) -> Result<(), Failure> {
                 .hint("specify the name of a new file"),
         );
     }
-    if !rustix::process::geteuid().is_root() {
-        return Err(Failure::refused("only root can read a task's files")
-            .hint("run this command with sudo"));
-    }
+    require_root()?;
     let process = RunningProcess::open(*pid).map_err(|_| ChangeError::Ended);
     let data = process.and_then(|it| read_file(&it, path));
     let data = data.map_err(|error| match error {
@@ -50,13 +50,25 @@ pub(super) fn run(Args { pid, path, file }: &Args) -> Result<(), Failure> {
             "`findmnt --task {pid} --types tmpfs` shows where the task's files are"
         )),
     })?;
+    create(file, &data)
+}
+
+pub(super) fn require_root() -> Result<(), Failure> {
+    if rustix::process::geteuid().is_root() {
+        return Ok(());
+    }
+    Err(Failure::refused("only root can read a task's files").hint("run this command with sudo"))
+}
+
+/// Creates a file that only its owner can read. Fails if the name is taken.
+pub(super) fn create(file: &Path, data: &[u8]) -> Result<(), Failure> {
     let name = shown(&file.to_string_lossy());
     let failure = |error| Failure::refused(format!("can't write {name}: {error}"));
     let mut new = NewFile::begin(file).map_err(failure)?.ok_or_else(|| {
         Failure::refused(format!("{name} already exists"))
             .hint("if that isn't your earlier copy, choose another file name")
     })?;
-    let written = new.file.write_all(&data).and_then(|()| new.finish());
+    let written = new.file.write_all(data).and_then(|()| new.finish());
     written.map_err(failure)?;
     output::line(format!("created {name}"))
 }

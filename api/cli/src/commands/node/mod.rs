@@ -1,6 +1,8 @@
 //! `waxseal node`.
 
 mod copy_file;
+mod export_values;
+mod import_values;
 mod rejoin;
 mod renew;
 pub(crate) mod returns;
@@ -57,6 +59,8 @@ pub(crate) enum Command {
     /// Approve a node that is waiting to rejoin (see `waxseal node returns`)
     Approve(returns::ApproveArgs),
     Rejoin(rejoin::Args),
+    ExportValues(export_values::Args),
+    ImportValues(import_values::Args),
     CopyFile(copy_file::Args),
     /// Show or set how long after certificate expiration a node can rejoin without approval
     ReturnWindow(returns::WindowArgs),
@@ -186,6 +190,8 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure
         Command::Ps(args) => ps(client, args).await,
         Command::Renew(args) => renew::run(client, args).await,
         Command::Rejoin(args) => rejoin::run(client, args).await,
+        Command::ExportValues(args) => export_values::run(client, &args).await,
+        Command::ImportValues(args) => import_values::run(client, &args).await,
         Command::CopyFile(args) => copy_file::run(&args),
         Command::Returns(args) => returns::list(client, args).await,
         Command::Approve(args) => returns::approve(client, args).await,

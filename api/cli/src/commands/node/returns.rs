@@ -102,7 +102,7 @@ pub(super) async fn list(client: &Client, args: ListArgs) -> Result<(), Failure>
     let Some(returns) = returns? else {
         return Ok(());
     };
-    let mut table = Table::new(&["ID", "HOSTNAME", "FROM", "LAST ASKED", "WHAT"]);
+    let mut table = Table::new(&["ID", "HOSTNAME", "FROM", "LAST REQUEST", "STATUS"]);
     for node in &returns.nodes {
         if let Some(waiting) = &node.waiting {
             table.row([
@@ -149,6 +149,7 @@ pub(super) async fn list(client: &Client, args: ListArgs) -> Result<(), Failure>
     table.print()?;
     output::line(window_text(returns.window_secs))?;
     unsaved::warn_unreported(&returns);
+    unsaved::warn_not_current(&returns);
     unsaved::explain(&returns)
 }
 
@@ -274,8 +275,16 @@ async fn approve_nodes(client: &Client, args: &ApproveArgs) -> Result<serde_json
         key: args.key.clone().unwrap_or_default(),
         discard_unsaved: args.discard_unsaved,
     };
+    approve_node(client, node, &body).await
+}
+
+pub(super) async fn approve_node(
+    client: &Client,
+    node: &str,
+    body: &ApproveRequest,
+) -> Result<serde_json::Value, Failure> {
     let path = format!("/waxseal/v1/nodes/{}/approve", segment(node));
-    let Approval { node_id, key, addr } = client.post(&path, &body).await?;
+    let Approval { node_id, key, addr } = client.post(&path, body).await?;
     if key.is_empty() {
         return output::line(format!(
             "approved {}; reconnecting takes a few seconds",

@@ -6,9 +6,9 @@ use std::{
     time::Duration,
 };
 
-use waxseal_api_types::nodes::{Returns, UnsavedValue};
+use waxseal_api_types::nodes::{ReturningNode, Returns, UnsavedValue};
 use waxseal_client::Client;
-use waxseal_cluster::shell_word;
+use waxseal_cluster::{shell_word, versions::STACK_LABEL};
 
 use crate::{
     failure::Failure,
@@ -150,6 +150,7 @@ pub(crate) fn check(waited: Option<&Returns>) -> Result<(), Failure> {
     match waited {
         Some(returns) if returns.nodes.is_empty() => {}
         Some(returns) => {
+            warn_not_current(returns);
             explain(returns)?;
             return Err(Failure::refused(
                 "some nodes are still waiting, because their tasks have values from before the \
@@ -165,70 +166,78 @@ pub(crate) fn check(waited: Option<&Returns>) -> Result<(), Failure> {
     Ok(())
 }
 
-pub(super) fn explain(returns: &Returns) -> Result<(), Failure> {
-    let nodes = returns.nodes.iter().filter(|it| it.is_held());
-    // Saving a value makes it current, so list the newest version last. The same version number can
-    // have different data on two nodes if a secret was removed and created again.
+/// Lists each value that the managers lack once. Saving a value makes it current, so the versions
+/// of a secret or config are in ascending order.
+pub(super) fn missing(returns: &Returns) -> Vec<(&ReturningNode, &UnsavedValue)> {
     let mut values = BTreeMap::new();
-    for node in nodes.clone() {
+    for node in &returns.nodes {
         for it in node.unsaved_values.iter().filter(|it| !it.is_saved) {
+            // A version number can have different data if a secret was removed and created again.
             let key = (kind(it), &it.name, it.version, &it.object_id);
-            let listed = values.entry(key).or_insert((&node.hostname, it));
+            let listed = values.entry(key).or_insert((node, it));
             if listed.1.is_gone {
-                *listed = (&node.hostname, it);
+                *listed = (node, it);
             }
         }
     }
-    warn_not_current(returns);
-    let mut created = BTreeSet::new();
-    for (host, value) in values.values() {
-        let must_create = !value.exists && created.insert((kind(value), &value.name));
-        output::line(steps(&shown(host), value, must_create))?;
-    }
+    values.into_values().collect()
+}
+
+/// Returns the commands that save the values of the tasks on these hosts.
+pub(crate) fn transfer_steps(hosts: &BTreeSet<&str>) -> String {
+    let file = |host: &&str| format!("{}.values", word(host));
+    let exports = hosts.iter().map(|host| {
+        let (host, file) = (shown(host), file(host));
+        format!("\nOn {host}, run this as root:\n\n    waxseal node export-values {file}\n")
+    });
+    format!(
+        "{}\nMove the {} to this manager, and run:\n\n    waxseal node import-values {}",
+        exports.collect::<String>(),
+        if hosts.len() == 1 { "file" } else { "files" },
+        hosts.iter().map(file).collect::<Vec<_>>().join(" ")
+    )
+}
+
+pub(super) fn explain(returns: &Returns) -> Result<(), Failure> {
+    let values = missing(returns);
     if !values.is_empty() {
         output::line(
-            "\nCopy all of the files first, because a task's files disappear when it exits. If you \
-             still have a\nvalue's original file, you can use that file instead. Each value that \
-             you save becomes the current\nversion. A value stays in this list until the \
-             saved data matches it byte for byte. `--keep-newer`\nprotects newer data in other \
-             tasks. Run `waxseal doctor` afterward to find those tasks.",
+            "\nThe managers lack these values. Don't restart the tasks, because they may have the \
+             only copies.\n",
         )?;
     }
-    for node in nodes {
-        let host = shown(&node.hostname);
-        let id = shell_word(&node.node_id);
-        let approve = format!("\n\n    waxseal node approve {id}");
+    for (node, value) in &values {
+        output::line(describe(&shown(&node.hostname), value))?;
+    }
+    let running = values
+        .iter()
+        .filter(|(_, it)| !it.is_gone && !it.is_template);
+    let hosts: BTreeSet<_> = running.map(|(node, _)| &*node.hostname).collect();
+    if !hosts.is_empty() {
+        output::line(transfer_steps(&hosts))?;
+    }
+    for node in returns.nodes.iter().filter(|it| it.is_held()) {
+        let (host, id) = (shown(&node.hostname), shell_word(&node.node_id));
         let discard = format!("\n\n    waxseal node approve --discard-unsaved {id}");
-        let mut unsaved = node.unsaved_values.iter().filter(|it| !it.is_saved);
-        let next = if node.has_unlisted_values {
+        output::line(if node.has_unlisted_values {
             format!(
                 "\nwarning: this node's list is incomplete. Either the node has too many values, \
                  or the file that\nlists them is damaged. To copy the rest, run this as root on \
                  {host}:\n{COPY_ALL}\nWhen all values are saved, run:{discard}"
             )
         } else if node.is_saved() {
-            format!("The managers have all of this node's values. To let it rejoin, run:{approve}")
-        } else if unsaved.clone().all(|it| it.is_gone) {
             format!(
-                "Only the exited tasks' values are unsaved. If you have copies, save them \
-                 first.\nOtherwise, accept the loss:{discard}"
+                "\nThe managers have all of the values on {host}. To let it rejoin, run:\n\n    \
+                 waxseal node approve {id}"
             )
-        } else if unsaved.all(|it| it.is_verifiable) {
-            format!(
-                "After you save this node's values, run this command, which checks \
-                 them:{approve}\n\nIf you don't need the values, run this instead:{discard}"
-            )
+        } else if node.unsaved_values.iter().all(|it| it.is_verifiable) {
+            format!("\nTo let {host} rejoin and lose its unsaved values, run:{discard}")
         } else {
             format!(
-                "Waxseal restarted on this node, so it can't verify what you save. Check each file \
-                 before you save\nit. When all values are saved, run:{discard}"
+                "\nWaxseal restarted on {host}, so it can't verify values that you save manually. \
+                 After you save\nthem that way, or to lose them, run:{discard}"
             )
-        };
-        output::line(format!(
-            "\nThe tasks on {host} keep running for now, but they aren't restarted if they fail. \
-             When the node\nrejoins, it stops any tasks that the managers don't know about. \
-             Redeploy any missing services.\n{next}"
-        ))?;
+        })?;
     }
     Ok(())
 }
@@ -242,87 +251,30 @@ fn word(text: &str) -> String {
     shell_word(text.trim_start_matches(['-', '.']).replace('/', "_"))
 }
 
-fn steps(host: &str, value: &UnsavedValue, must_create: bool) -> String {
+/// Names a value, and explains how to save it if an export won't have it.
+fn describe(host: &str, value: &UnsavedValue) -> String {
     let (kind, name, task) = (kind(value), word(&value.name), word(&value.task));
-    let pid = match value.pid {
-        0 => format!("\"$(docker inspect -f '{{{{.State.Pid}}}}' {task})\""),
-        pid => pid.to_string(),
+    let save = if value.exists {
+        format!("waxseal {kind} update {name} FILE --keep-newer")
+    } else {
+        let mut flags = String::new();
+        if value.is_template {
+            flags += " --template-driver golang";
+        }
+        if !value.stack.is_empty() {
+            flags += &format!(" --label {STACK_LABEL}={}", shell_word(&value.stack));
+        }
+        format!("waxseal {kind} create{flags} {name} FILE")
     };
-    let path = shell_word(format!("/{}", value.path.trim_start_matches('/')));
-    let label = match value.stack.as_str() {
-        "" => String::new(),
-        stack => format!(" --label com.docker.stack.namespace={}", shell_word(stack)),
+    let note = if value.is_template {
+        format!("\n  The task has only the template's output. Save the original with `{save}`.")
+    } else if value.is_gone {
+        format!("\n  The task has exited. Import an earlier export, or save a copy with `{save}`.")
+    } else if value.is_from_source {
+        format!("\n  If its source is available, run `waxseal secret refresh {name}` instead.")
+    } else {
+        String::new()
     };
     let version = value.version;
-    let id: String = value
-        .object_id
-        .chars()
-        .filter(char::is_ascii_alphanumeric)
-        .take(6)
-        .collect();
-    let file = format!("{name}.{id}.{version}.value");
-    let (driver, edit) = if value.is_template {
-        (
-            " --template-driver golang",
-            "The file contains the rendered template. Replace it with the original template. If \
-             you have to\nrewrite the template, it won't match the original. Save it, and then \
-             approve the node with\n--discard-unsaved.\n",
-        )
-    } else {
-        ("", "")
-    };
-    let mut save = format!("    waxseal {kind} update {name} {file} --keep-newer");
-    if must_create && value.is_generated {
-        save = format!("    waxseal secret create {name} --driver generate{label}\n{save}");
-        // Pruning erases the new secret's initial value. Skip it if that is a retained value, which
-        // is still needed.
-        if !value.has_retained_values {
-            save += &format!("\n    waxseal secret prune --keep 1 {name}");
-        }
-    } else if must_create {
-        save = format!("    waxseal {kind} create{driver}{label} {name} {file}");
-    }
-    if value.is_from_source {
-        save += &format!(
-            "\n\nThis value came from a source. If the source is available, run `waxseal secret \
-             refresh {name}` instead.\nIf the value is still listed, the source no longer has \
-             this value, and you can discard it."
-        );
-    }
-    if value.is_gone {
-        return format!(
-            "\nTask {task} had version {version} of {kind} {name}, but it has exited.\nThe value \
-             is lost unless you have a copy. To save your copy, run:\n\n{save}"
-        );
-    }
-    format!(
-        "\nTask {task} has version {version} of {kind} {name}, which the managers lack.\nOn \
-         {host}, run this as root:\n\n    waxseal node copy-file {pid} {path} \
-         {file}\n\n{edit}Move the file to \
-         this manager, and keep it until your next backup. Then run:\n\n{save}"
-    )
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_steps_need_nothing_from_the_image_and_keep_retained_values() {
-        for has_retained_values in [false, true] {
-            let value = UnsavedValue {
-                name: "pw".into(),
-                is_generated: true,
-                task: "db.1.x".into(),
-                path: "/run/secrets/pw".into(),
-                has_retained_values,
-                ..UnsavedValue::default()
-            };
-            let steps = steps("w1", &value, true);
-            let read =
-                r#"copy-file "$(docker inspect -f '{{.State.Pid}}' db.1.x)" /run/secrets/pw "#;
-            assert!(steps.contains(read), "{steps}");
-            assert_eq!(steps.contains("prune"), !has_retained_values);
-        }
-    }
+    format!("- {kind} {name}, version {version}, in task {task} on {host}{note}")
 }

@@ -322,8 +322,8 @@ pub(crate) async fn history(client: &Client, kind: Kind, args: ShowArgs) -> Resu
     let mut table = Table::new(&["VERSION", "CREATED", "BYTES", "TASKS", "CREATED BY", "NOTE"]);
     for version in versions {
         let note = match (current == version.version, version.problem) {
-            (true, problem) if problem.is_empty() => "present".to_owned(),
-            (true, problem) => format!("present; {problem}"),
+            (true, problem) if problem.is_empty() => "current".to_owned(),
+            (true, problem) => format!("current; {problem}"),
             (false, problem) if problem.is_empty() && version.invalidated => {
                 "invalidated by its store".to_owned()
             }
@@ -351,7 +351,8 @@ pub(crate) async fn tasks(client: &Client, kind: Kind, args: ShowArgs) -> Result
         return Ok(());
     };
     let mut table = Table::new(&["TASK", "NODE", "VERSION", "SINCE", "READ", "NOTE"]);
-    let has_newer_data = tasks.iter().any(|task| task.newer);
+    let newer = tasks.iter().filter(|task| task.newer);
+    let hosts: Vec<_> = newer.map(|task| task.node.clone()).collect();
     for task in tasks {
         let note = match task_note(&task) {
             note if note.is_empty() && task.monitoring_secs.is_some() => "monitoring".to_owned(),
@@ -363,9 +364,11 @@ pub(crate) async fn tasks(client: &Client, kind: Kind, args: ShowArgs) -> Result
         table.row([task.name, task.node, version, since, read, note]);
     }
     table.print()?;
-    if has_newer_data {
-        restored::explain(kind.noun, &args.name, raw["version"].as_u64().unwrap_or(0));
-    }
+    let object = (kind.noun, &*args.name, raw["version"].as_u64().unwrap_or(0));
+    restored::explain(
+        &hosts.iter().map(String::as_str).collect(),
+        &[object].into(),
+    );
     Ok(())
 }
 

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use time::OffsetDateTime;
 use waxseal_api::{ClusterError, RestoreRequest, RestoreSource, Restored};
-use waxseal_api_types::backup::RootOutcome;
+use waxseal_api_types::{Concealed, backup::RootOutcome};
 use waxseal_cluster::{
     FirstManager, RestoredRoot, awaits_approval,
     backup::restore_changes,
@@ -80,6 +80,10 @@ async fn restore_backup(
         .nodes()
         .filter(|node| node.role() == NodeRole::Manager);
     let former_managers = former.map(|node| hostname(node).to_owned()).collect();
+    let address = advertise.to_string();
+    let is_new_address = (state.nodes())
+        .filter_map(|node| node.manager_status.as_ref())
+        .all(|manager| manager.addr != address);
     let root_outcome = match trust.root {
         RestoredRoot::Kept => RootOutcome::Kept,
         RestoredRoot::Rotated(_) => RootOutcome::Rotating,
@@ -108,7 +112,8 @@ async fn restore_backup(
         workers: state.nodes().count().saturating_sub(1),
         waiting,
         root: root_outcome,
-        autolock: trust.unlock_key.is_some(),
+        unlock_key: (trust.unlock_key.as_ref()).map(|key| Concealed(key.to_text())),
+        new_address: is_new_address.then_some(address),
         changes,
     };
     // 3. Start the manager.

@@ -77,7 +77,8 @@ pub(super) async fn import(
         former_managers,
         waiting: 0,
         root: RootOutcome::Kept,
-        autolock: false,
+        unlock_key: None,
+        new_address: None,
         changes: Vec::new(),
     };
     // 3. Start the manager.

@@ -86,12 +86,12 @@ fn rejoins_with(manager: &Node, host: &Node, value: &str) -> Result<()> {
 }
 
 fn waits_for_the_right_value(manager: &Node, host: &Node) -> Result<()> {
-    is_held(manager, host, "waxseal secret update pw ")?;
+    is_held(manager, host, "- secret pw, ")?;
     write(manager, "secret update -d --keep-newer pw", "wrong")?;
     for flag in ["--dry-run", "--detach"] {
         manager.cli.fails(&["node", "approve", flag, &host.name])?;
     }
-    is_held(manager, host, "waxseal secret update pw ")?;
+    is_held(manager, host, "- secret pw, ")?;
     write(manager, "secret update -d --keep-newer pw", "new")?;
     // The node doesn't learn that its digest matches.
     is_held(manager, host, "its values are saved")?;
@@ -145,7 +145,7 @@ fn a_restore_waits_for_a_rotated_value() -> Result<()> {
 fn a_value_is_still_verified_after_both_daemons_restart() -> Result<()> {
     simulate(|| {
         let (mut manager, mut worker) = restore(rotate)?;
-        is_held(&manager, &worker, "which checks them")?;
+        is_held(&manager, &worker, "lose its unsaved values")?;
         for node in [&mut worker, &mut manager] {
             node.kill();
             node.up()?;
@@ -158,7 +158,7 @@ fn a_value_is_still_verified_after_both_daemons_restart() -> Result<()> {
 fn a_value_that_an_earlier_version_has_is_named() -> Result<()> {
     simulate(|| {
         let (manager, worker) = restore(rotate)?;
-        is_held(&manager, &worker, "waxseal secret update pw ")?;
+        is_held(&manager, &worker, "- secret pw, ")?;
         write(&manager, "secret update -d --keep-newer pw", "new")?;
         write(&manager, "secret update -d --keep-newer pw", "other")?;
         let steps = manager.cli.run(&["node", "approve", "worker"])?.err();
@@ -184,10 +184,8 @@ fn a_node_with_too_many_values_to_list_waits_for_an_explicit_discard() -> Result
         })?;
         is_held(&manager, &worker, "list is incomplete")?;
         let steps = manager.cli.ok_line("node returns")?;
-        let saves = steps
-            .lines()
-            .filter_map(|it| it.strip_prefix("    waxseal secret create "));
-        let names: Vec<_> = saves.filter_map(|it| it.split(' ').next()).collect();
+        let saves = steps.lines().filter_map(|it| it.strip_prefix("- secret "));
+        let names: Vec<_> = saves.filter_map(|it| it.split(',').next()).collect();
         ensure!((1..70).contains(&names.len()), "{names:?}");
         for name in names {
             write(&manager, &format!("secret create {name}"), "new")?;
@@ -205,7 +203,7 @@ fn a_node_with_too_many_values_to_list_waits_for_an_explicit_discard() -> Result
 fn an_update_without_the_flag_reaches_other_tasks_while_a_node_is_held() -> Result<()> {
     simulate(|| {
         let (manager, worker, other) = restore_with_two_lost_versions()?;
-        is_held(&manager, &worker, ".value --keep-newer")?;
+        is_held(&manager, &worker, "import-values worker.values")?;
         write(&manager, "secret update pw", "emergency")?;
         sleep(SOON);
         ensure!(values(&other) == [b"emergency"] && values(&worker) == [b"new"]);
@@ -326,9 +324,9 @@ fn a_restore_waits_for_new_secrets_and_configs() -> Result<()> {
                 .ok_line("service update --secret-add token --config-add token db")
                 .map(drop)
         })?;
-        is_held(&manager, &worker, "waxseal secret create token token.")?;
+        is_held(&manager, &worker, "- secret token, ")?;
         write(&manager, "secret create token", "new")?;
-        is_held(&manager, &worker, "waxseal config create token token.")?;
+        is_held(&manager, &worker, "- config token, ")?;
         write(&manager, "config create token", "settings")?;
         manager.cli.ok_line("node approve --restored")?;
         rejoins_with(&manager, &worker, "old")

@@ -108,7 +108,7 @@ const OTHERS: &[(&str, &str)] = &[
     ("network", "rotate-keys"),
     (
         "node",
-        "approve copy-file demote promote rejoin renew rm update",
+        "approve copy-file demote export-values import-values promote rejoin renew rm update",
     ),
     (
         "secret",

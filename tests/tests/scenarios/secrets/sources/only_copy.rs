@@ -1,6 +1,6 @@
 //! Tests that generated values survive the removal of their stack and the loss of all managers.
 
-use std::path::Path;
+use std::{fs, os::unix::fs::MetadataExt, path::Path};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
@@ -90,19 +90,26 @@ fn rescue(name: &str, restarts: bool) -> Result<()> {
             "{approval:?}"
         );
         ensure!(steps.contains("can't verify") == restarts, "{steps}");
-        let file = scene.dir().join("saved").display().to_string();
-        let name = steps
-            .split_whitespace()
-            .find(|it| it.ends_with(".1.value"))
-            .context(steps.clone())?;
-        for command in steps
-            .lines()
-            .filter_map(|it| it.strip_prefix("    waxseal "))
-        {
-            if restarts || !command.contains("--discard-unsaved") {
-                ok(&new.cli, &command.replace(name, &file))?;
-            }
+        for command in ["node export-values ", "node import-values "] {
+            ensure!(steps.contains(command), "{steps}");
         }
+        let file = scene.dir().join("saved").display().to_string();
+        let export = format!("node export-values {file}");
+        ok(&worker.cli, &export)?;
+        ensure!(fs::metadata(&file)?.mode() & 0o777 == 0o600);
+        rejects(&worker.cli, &export, "already exists")?;
+        rejects(
+            &new.cli,
+            &format!("node import-values {pass}"),
+            "isn't a complete export",
+        )?;
+        let preview = ok(&new.cli, &format!("node import-values --dry-run {file}"))?;
+        ensure!(preview.contains("would save secret shop_pw"), "{preview}");
+        let imported = ok(&new.cli, &format!("node import-values {file}"))?;
+        ensure!(
+            imported.contains("approved") && !imported.contains(&value),
+            "{imported}"
+        );
         ok(&new.docker, &deploy)?;
         has_value(&new, "shop_pw", &value)?;
         warns(&new, WARNING, true)?;
@@ -164,7 +171,12 @@ fn a_restore_names_stock_workers_and_explains_how_to_save_their_secrets() -> Res
         let restore =
             format!("backup restore --advertise-addr {addr} --listen-addr {addr} {backup}");
         let mut steps = String::new();
-        for line in [&restore, "node returns", "node approve --restored"] {
+        let restored = ok(&new.cli, &restore)?;
+        ensure!(
+            restored.contains(&format!("2. Copy the secrets from the tasks on {host},")),
+            "{restored}"
+        );
+        for line in ["node returns", "node approve --restored"] {
             let output = new.cli.run(&words(line))?;
             steps = output.err();
             ensure!(

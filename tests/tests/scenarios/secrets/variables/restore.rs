@@ -1,8 +1,8 @@
 //! Tests a restore after a variable was rotated, which replaced the task that the backup lists.
 
-use std::{fs, path::Path};
+use std::fs;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use waxseal_tests::{EngineSwarm, GatedLayout, scenario};
 
 use super::{create, prints};
@@ -61,35 +61,30 @@ fn restore(name: &str, restarts: bool) -> Result<()> {
         );
         ensure!(worker.docker.ok_line("ps --quiet")? == container);
 
-        let step = |start: &str| {
-            steps
-                .lines()
-                .map(str::trim)
-                .find(|it| it.starts_with(start))
-        };
-        let (copy, save) = step("waxseal node copy-file")
-            .zip(step("waxseal secret "))
-            .context(steps.clone())?;
-        let shell = swarm.engines[0].docker.by(Path::new("/bin/sh"));
-        let copy = copy.replacen("waxseal", &scene.machine().waxseal.to_string_lossy(), 1);
-        let copy = ["-c", &format!("cd {directory} && {copy}")];
-        shell.ok(&copy)?;
-        ensure!(shell.run(&copy)?.err().contains("already exists"));
+        ensure!(steps.contains("waxseal node export-values "), "{steps}");
+        let format = "{{.State.Pid}}";
+        let pid = worker
+            .docker
+            .ok_line(&format!("inspect -f {format} {container}"))?;
+        worker
+            .cli
+            .ok_line(&format!("node copy-file {pid} /linked/pw {directory}/copy"))?;
+        ensure!(fs::read(scene.dir().join("copy"))? == b"rotated-marker\n");
+        worker
+            .cli
+            .ok_line(&format!("node export-values {directory}/values"))?;
         if restarts {
             swarm.managers.nodes[1].restart()?;
             swarm.engines[0].stop()?;
             swarm.engines[0].up()?;
             prints(swarm.docker(), "service logs db", "PW=one;")?;
-            // Repeating the command must not erase the copy.
-            ensure!(shell.run(&copy)?.code != 0);
         }
         let [manager, worker] = [0, 1].map(|it| &swarm.managers.nodes[it]);
-        let save = save["waxseal ".len()..].replace(" pw.", &format!(" {directory}/pw."));
-        manager.cli.ok_line(&save)?;
-        if !restarts {
-            let approve = step("waxseal node approve").context(steps.clone())?;
-            manager.cli.ok_line(&approve["waxseal ".len()..])?;
-        }
+        // Once the node has rejoined, the managers no longer know that they lack the value.
+        let flag = if restarts { " --unlisted pw" } else { "" };
+        manager
+            .cli
+            .ok_line(&format!("node import-values {directory}/values{flag}"))?;
         prints(&manager.docker, "service logs db", "PW=rotated-marker;")?;
         prints(&manager.docker, "service ls", "1/1")?;
         worker.docker.ok_line("swarm leave --force").map(drop)

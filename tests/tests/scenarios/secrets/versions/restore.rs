@@ -3,6 +3,7 @@
 use std::fs;
 
 use anyhow::{Result, ensure};
+use serde_json::json;
 use waxseal_tests::scenario;
 
 use super::{READ, create, has_said, update};
@@ -10,7 +11,17 @@ use super::{READ, create, has_said, update};
 #[test]
 #[ignore = "needs root and Docker Engine; run tests/run"]
 fn a_task_keeps_data_that_is_newer_than_the_backup() -> Result<()> {
-    scenario("versions-restore", |scene| {
+    restore("versions-restore", false)
+}
+
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
+fn newer_data_is_saved_through_a_pipe() -> Result<()> {
+    restore("versions-restore-import", true)
+}
+
+fn restore(name: &str, imports: bool) -> Result<()> {
+    scenario(name, |scene| {
         let (mut manager, mut worker) = (scene.waxseal("manager")?, scene.waxseal("worker")?);
         manager.init(&[])?;
         worker.join(&manager.worker_token()?, &manager.remote())?;
@@ -53,10 +64,7 @@ fn a_task_keeps_data_that_is_newer_than_the_backup() -> Result<()> {
             &backup,
         ];
         let said = new.cli.ok(&restore)?;
-        ensure!(
-            said.contains("may hold newer data") && said.contains("db.1."),
-            "{said}"
-        );
+        ensure!(said.contains(&format!("manager peer {addr}")), "{said}");
         worker.cli.ok(&["manager", "peer", &addr])?;
         let said = new.cli.ok(&["node", "approve", "--restored"])?;
         ensure!(
@@ -69,6 +77,20 @@ fn a_task_keeps_data_that_is_newer_than_the_backup() -> Result<()> {
             shown.out().contains("unknown") && shown.err().contains("rollback key --to 2"),
             "{shown:?}"
         );
+        if imports {
+            let values = worker.cli.ok_line("node export-values -")?;
+            let import = ["node", "import-values", "-"];
+            let said = new.cli.ok_with_input(&import, values.as_bytes())?;
+            ensure!(
+                said.contains("saved secret key") && !said.contains("other"),
+                "{said}"
+            );
+            ensure!(new.engine.get("/waxseal/v1/restore/tasks")? == json!([]));
+            // A new task gets the saved data.
+            create(&new.docker, "web", &flags, READ)?;
+            has_said(&new.docker, "web", &["three"])?;
+            return worker.docker.ok_line("swarm leave --force").map(drop);
+        }
         // 2. Changing another secret doesn't overwrite that data.
         let said = new
             .cli

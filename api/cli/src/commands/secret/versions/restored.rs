@@ -7,6 +7,7 @@ use waxseal_client::Client;
 use waxseal_cluster::shell_word;
 
 use crate::{
+    commands::node::unsaved::transfer_steps,
     failure::Failure,
     output::{self, shown},
     wait::Wait,
@@ -29,7 +30,7 @@ pub(crate) async fn report(
     let wait = Wait::new("the nodes", timeout.or(Some(CHECK_TIMEOUT)))
         .hint("run `waxseal secret ps NAME` to see whether tasks have newer data than the backup");
     let checked = wait.until(async |wait| {
-        let tasks: Vec<RestoredTask> = client.get("/waxseal/v1/restore/tasks").await?;
+        let tasks = client.restored_tasks().await?;
         if wait.is_late() || tasks.iter().all(|task| !task.approved || task.checked) {
             return Ok(Some(tasks));
         }
@@ -56,16 +57,11 @@ pub(crate) async fn report(
          version:",
         &newer,
     )?;
-    let objects = newer
-        .iter()
-        .map(|task| (&task.kind, &task.object, task.version));
-    for (kind, name, version) in objects
-        .collect::<BTreeSet<_>>()
-        .into_iter()
-        .take(MAX_LISTED)
-    {
-        explain(kind, name, version);
-    }
+    let objects = newer.iter().map(|it| (&*it.kind, &*it.object, it.version));
+    explain(
+        &newer.iter().map(|it| &*it.node).collect(),
+        &objects.collect(),
+    );
     Ok(Some(tasks))
 }
 
@@ -90,15 +86,19 @@ fn list(heading: &str, tasks: &[&RestoredTask]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Explains how to keep or overwrite a task's newer data. `version` is the managers' version.
-pub(super) fn explain(kind: &str, name: &str, version: u64) {
-    let (kind, name) = (shown(kind), shell_word(name));
+/// Explains how to keep or overwrite the newer data on these hosts. Each object has its kind, its
+/// name, and the managers' version.
+pub(super) fn explain(hosts: &BTreeSet<&str>, objects: &BTreeSet<(&str, &str, u64)>) {
+    if hosts.is_empty() {
+        return;
+    }
     output::note(format!(
-        "\nA task may have the only copy of the newest data for {kind} {name}. To keep that data, \
-         copy the file\non the task's node with `sudo waxseal node copy-file PID PATH FILE`. \
-         `docker inspect TASK` on a\nmanager shows the PID. Then run:\n\n    \
-         waxseal {kind} update {name} FILE\n\nTo overwrite it with the managers' data, run:\n\n    \
-         waxseal {kind} rollback {name} --to {version}\n\n\
-         Both commands overwrite the file in all of the listed tasks. Copy each task's file first."
+        "\nThese tasks may have the only copy of the newest data. Follow these steps to keep \
+         it.\n{}\n\nTo overwrite it with the managers' data instead, run:\n",
+        transfer_steps(hosts)
     ));
+    for (kind, name, version) in objects.iter().take(MAX_LISTED) {
+        let (kind, name) = (shown(kind), shell_word(name));
+        output::note(format!("    waxseal {kind} rollback {name} --to {version}"));
+    }
 }

@@ -267,7 +267,7 @@ fn a_worker_that_is_newer_than_the_backup_keeps_its_id_and_its_unsaved_value() -
         new.cli.ok_line(&format!("{approval} --detach"))?;
         eventually("the worker waits with its value", SOON, || {
             let returns = new.cli.ok_line("node returns")?;
-            ensure!(returns.contains("secret create"), "{returns}");
+            ensure!(returns.contains("- secret pw, "), "{returns}");
             Ok(())
         })?;
         ensure!(worker.tasks.running() == tasks);
