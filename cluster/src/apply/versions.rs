@@ -217,22 +217,23 @@ impl State {
     ) -> Result<(), Refusal> {
         check_payload(step.kind, data.len())?;
         let (kind, id) = (step.kind, &step.object_id.clone());
-        if !self.is_current_data(kind, id, &data) {
+        let is_same = self.is_current_data(kind, id, &data);
+        let earlier = step.history.current();
+        let in_place = earlier.filter(|it| step.replaces_tasks && !it.replaces_tasks);
+        if !is_same || in_place.is_some() {
+            // If the new tasks fail, the rollback must skip recent data that is the same, or that
+            // the working tasks never read. Rollbacks skip versions that were never current.
+            let skipped = in_place.filter(|it| {
+                let age = stamp.time.seconds - it.began_at().map_or(0, |it| it.seconds);
+                age <= ROLLBACK_WINDOW_SECS
+                    && it.number > step.history.valid_from.max(FIRST_VERSION)
+                    && (is_same || self.is_unread(kind, id, it.number))
+            });
+            let skipped = skipped.map(|it| it.number);
             self.add_version(step, data, false, author, stamp)?;
-        } else if let Some(same) = (step.history.current())
-            .filter(|it| step.replaces_tasks && !it.replaces_tasks)
-            .cloned()
-        {
-            // The tasks have this data, but may never have read it. If it is recent and fails, the
-            // rollback must skip it. Rollbacks skip versions that were never current.
-            self.add_version(step, data, false, author, stamp)?;
-            let began = same.began_at().map_or(0, |it| it.seconds);
             let mut versions = step.history.versions.iter_mut();
-            if let Some(same) = versions.find(|it| it.number == same.number)
-                && stamp.time.seconds - began <= ROLLBACK_WINDOW_SECS
-                && same.number != FIRST_VERSION
-            {
-                same.last_current = 0;
+            if let Some(version) = versions.find(|it| Some(it.number) == skipped) {
+                version.last_current = 0;
             }
         } else if !self.awaits_decision(kind, id) {
             return Ok(());

@@ -1,4 +1,6 @@
-//! Whether a task has read the values that it holds. Rollouts never depend on this.
+//! Whether a task has read the values that it holds.
+
+use waxseal_secrets::Kind;
 
 use super::{held_version, objects_of, report_of};
 use crate::{
@@ -23,6 +25,15 @@ impl State {
             Some(ReadState::Unread) if is_watched => ReadState::Unread,
             _ => ReadState::Unknown,
         }
+    }
+
+    /// Returns true if tasks hold a version, and it's known that none of them has read it.
+    pub(crate) fn is_unread(&self, kind: Kind, id: &str, version: u64) -> bool {
+        let tasks = self.tasks_with(kind, id);
+        let mut holders = tasks
+            .filter(|it| held_version(it, id) == version)
+            .peekable();
+        holders.peek().is_some() && holders.all(|it| self.read_state(it, id) == ReadState::Unread)
     }
 
     /// Keeps at most one read for each of the task's objects.

@@ -35,7 +35,7 @@ pub(super) enum Outcome {
     Live,
     /// The managers stopped the task, or gave up on its node.
     Stopped,
-    /// The engine, the node, or the image failed, or someone killed the task.
+    /// The engine, the node, or the image failed, or someone stopped the container.
     Lost,
     /// The program exited with an error, was killed because it was unhealthy, or couldn't start
     /// because of its data.
@@ -62,8 +62,8 @@ pub(super) fn outcome(task: &Task) -> Outcome {
     let has_started = is_known || !START_FAILURES.contains(&code);
     match observed_state(task) {
         TaskState::Complete if exit_health(task) == ExitHealth::Unhealthy => Outcome::Unhealthy,
+        _ if exit_health(task) == ExitHealth::Stopped => Outcome::Lost,
         TaskState::Complete => Outcome::Completed,
-        TaskState::Failed if exit_health(task) == ExitHealth::Stopped => Outcome::Lost,
         _ if exit_health(task) == ExitHealth::BadData => Outcome::Crashed,
         TaskState::Failed if code > 0 && has_started => Outcome::Crashed,
         TaskState::Failed | TaskState::Rejected => Outcome::Lost,
@@ -191,7 +191,6 @@ impl ServiceView<'_> {
         is_job(self.service)
             || self.tasks().any(|it| {
                 outcome(it) == Outcome::Completed
-                    && exit_health(it) != ExitHealth::Stopped
                     && status_time(it) < version.began()
                     && !held_versions(self.state, it).any(|(_, held)| held.is_rejected())
             })

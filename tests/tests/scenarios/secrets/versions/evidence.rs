@@ -1,7 +1,7 @@
 //! Tests that a safe rollout acts only on evidence, and that `--replace` produces some.
 
 use anyhow::{Result, ensure};
-use waxseal_tests::{Cli, eventually, scenario};
+use waxseal_tests::{Cli, EngineSwarm, eventually, scenario};
 
 use super::{SOON, create, running};
 
@@ -91,6 +91,61 @@ fn a_template_that_keeps_its_task_from_starting_is_rolled_back() -> Result<()> {
         let said = cli.fails_with_input(&replace, br#"{{ secret "typo" }}"#)?;
         ensure!(said.contains("rolled back to version 1"), "{said}");
         started(docker, "web", 2)?;
+        docker.ok_line("swarm leave --force").map(drop)
+    })
+}
+
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
+fn a_failed_replace_doesnt_roll_back_to_a_value_that_nothing_has_read() -> Result<()> {
+    scenario("versions-unread", |scene| {
+        let node = scene.waxseal("node")?;
+        node.init(&[])?;
+        let (cli, docker) = (&node.cli, &node.docker);
+        docker.ok_with_input(&["secret", "create", "key", "-"], b"good")?;
+        let script = "grep -q good /run/secrets/key && exec sleep 1000";
+        create(docker, "web", &["--replicas=2"], script)?;
+        started(docker, "web", 2)?;
+        cli.ok_with_input(&["secret", "update", "--safe", "key", "-"], b"typo")?;
+        let replace = ["secret", "update", "--safe", "--replace", "key", "-"];
+        let said = cli.fails_with_input(&replace, b"another typo")?;
+        ensure!(said.contains("rolled back to version 1"), "{said}");
+        started(docker, "web", 2)?;
+        docker.ok_line("swarm leave --force").map(drop)
+    })
+}
+
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
+fn an_engine_that_crashes_during_a_trial_doesnt_reject_the_value() -> Result<()> {
+    scenario("gate-trial-crash", |scene| {
+        let mut swarm = EngineSwarm::gated(scene, 1, 0, &[], &[])?;
+        let docker = swarm.docker().clone();
+        docker.ok_with_input(&["secret", "create", "key", "-"], b"one")?;
+        // When the engine starts again, it stops the containers that it finds.
+        for code in [0, 1] {
+            let script = format!("trap 'exit {code}' TERM; while :; do sleep 0.1; done");
+            let line = format!(
+                "service create --quiet --name exit{code} --network host --secret key \
+                 --restart-delay 1s --label waxseal.secrets.monitor=20s bb:1 sh -c"
+            );
+            let words: Vec<_> = line.split_whitespace().chain([&*script]).collect();
+            docker.ok(&words)?;
+        }
+        let cli = swarm.managers.nodes[0].cli.clone();
+        let safe = ["secret", "update", "--safe", "key", "-"];
+        let mut update = cli.start(&safe, b"two", &scene.dir().join("update.log"))?;
+        eventually("both trials have started", SOON, || {
+            let tasks = cli.ok_line("secret ps --format json key")?;
+            let tasks: Vec<serde_json::Value> = serde_json::from_str(&tasks)?;
+            ensure!(tasks.iter().all(|it| it["version"] == 2), "{tasks:?}");
+            Ok(())
+        })?;
+        swarm.engines[0].kill()?;
+        swarm.engines[0].up()?;
+        ensure!(update.wait(SOON * 3)?.success(), "{}", update.tail());
+        let history = cli.ok_line("secret history key")?;
+        ensure!(!history.contains("failed"), "{history}");
         docker.ok_line("swarm leave --force").map(drop)
     })
 }

@@ -28,10 +28,11 @@ pub(super) fn messages(kind: Kind, found: &Versions) -> Vec<String> {
     };
     let is_unread = services.values().any(|it| *it == ReadStatus::Unread);
     let fixes = format!(
-        "hint: if the program reloads on a signal, add a service label such as \
-         waxseal.secrets.signal=HUP; if it reads the file only at startup, use `waxseal {} update \
-         --safe --replace`, or add the label waxseal.secrets=rolling",
-        kind.noun
+        "hint: to test the value now, send it again with `waxseal {} update --safe --replace {} \
+         FILE`; for future updates, add the service label waxseal.secrets=rolling, or \
+         waxseal.secrets.signal=HUP if the program reloads on that signal",
+        kind.noun,
+        shown(&found.name)
     );
     let messages = services.into_iter().filter_map(message);
     messages.chain(is_unread.then_some(fixes)).collect()
@@ -61,7 +62,7 @@ mod tests {
             panic!("{messages:?}");
         };
         assert!(b.starts_with("warning: service b hasn't read version 2 of pw"));
-        assert!(fixes.contains("waxseal secret update --safe --replace"));
+        assert!(fixes.contains("waxseal secret update --safe --replace pw FILE"));
         assert!(c.starts_with("note: Waxseal can't tell whether service c"));
     }
 }
