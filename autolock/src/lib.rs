@@ -1,5 +1,31 @@
 //! Autolock: the unlock key, the key file, node states, and the sealed storage formats.
 //!
+//! This example seals a node's private key with an unlock key, and opens it again:
+//!
+//! ```
+//! use ring::rand::{SecureRandom, SystemRandom, generate};
+//! use waxseal_autolock::key_file::{KeyFile, KeyFileHeader, OpenError};
+//! use waxseal_autolock::unlock::unlock_key::UnlockKey;
+//! # let node_key_pem = "-----BEGIN PRIVATE KEY-----\nAAAA\n-----END PRIVATE KEY-----\n";
+//!
+//! let random = SystemRandom::new();
+//! let unlock_key = UnlockKey::generate(|bytes| random.fill(bytes)).expect("no random source");
+//! // Use a new salt every time you seal a file.
+//! let salt = generate(&random).expect("no random source").expose();
+//!
+//! let header = KeyFileHeader {
+//!     cluster_id: "cluster1".into(),
+//!     node_id: "node1".into(),
+//!     kek_epoch: 1,
+//! };
+//! let sealed = KeyFile::new(header, node_key_pem, None)?.encode_sealed(&unlock_key, &salt);
+//!
+//! assert!(matches!(KeyFile::open(&sealed, None), Err(OpenError::Locked(_))));
+//! let opened = KeyFile::open(&sealed, Some(&unlock_key))?;
+//! assert_eq!(*opened.node_key_pkcs8_pem(), node_key_pem);
+//! # Ok::<(), OpenError>(())
+//! ```
+//!
 //! This crate is pure. It doesn't access files, clocks, or random sources, and it takes salts and
 //! IDs as arguments. File I/O, threads, and openraft's traits are in `waxseal-raft-store`.
 //!
@@ -7,47 +33,52 @@
 //! salt. The KEK seals the node's TLS key and the manager's [`Dek`]. A separate key for each
 //! segment, snapshot, and vote is then derived from the DEK.
 
-mod aead;
+pub mod aead;
 pub mod backup;
 mod codec;
 mod compat;
-mod key_file;
-mod keys;
+pub mod key_file;
+pub mod keys;
 mod local_node_state;
-mod machine_file;
+pub mod machine_file;
 mod owner;
-mod raft;
-mod scrub;
+pub mod raft;
+pub mod scrub;
 pub mod sealed_file;
-mod unlock;
+pub mod unlock;
 
-pub use aead::{NONCE_LEN, Sealer, TAG_LEN, Tag, Unauthentic};
 pub use codec::FormatError;
 #[doc(hidden)]
 pub use compat::*;
-pub use key_file::{
-    KEY_FILE_FORMAT, KeyFile, KeyFileHeader, MAX_KEY_FILE_BYTES, MAX_RETIRED_DEKS, OpenError,
-    RaftKeys, Sealing, TooManyRetiredDeks,
-};
-pub use keys::{Dek, DekId, DekRing, Kek, KeyCheck, SALT_LEN};
 pub use local_node_state::{ImpossibleEvent, LocalNodeEvent, LocalNodeState};
-pub use machine_file::{MACHINE_FILE_FORMAT, MAX_MACHINE_FILE_BYTES, MachineFile, MachineOwner};
 pub use owner::Owner;
-pub use raft::segment::{
-    ChainLink, RECORD_ALIGN, RECORD_HEADER_LEN, RecordHeader, RecordKind, SEGMENT_FORMAT,
-    SEGMENT_HEADER_LEN, SegmentCipher, SegmentHeader, SegmentId, record_disk_len,
+
+// The same items at the top level, where earlier releases had them.
+#[doc(hidden)]
+pub use {
+    aead::{NONCE_LEN, Sealer, TAG_LEN, Tag, Unauthentic},
+    key_file::{
+        KEY_FILE_FORMAT, KeyFile, KeyFileHeader, MAX_KEY_FILE_BYTES, MAX_RETIRED_DEKS, OpenError,
+        RaftKeys, Sealing, TooManyRetiredDeks,
+    },
+    keys::{Dek, DekId, DekRing, Kek, KeyCheck, SALT_LEN},
+    machine_file::{MACHINE_FILE_FORMAT, MAX_MACHINE_FILE_BYTES, MachineFile, MachineOwner},
+    raft::segment::{
+        ChainLink, RECORD_ALIGN, RECORD_HEADER_LEN, RecordHeader, RecordKind, SEGMENT_FORMAT,
+        SEGMENT_HEADER_LEN, SegmentCipher, SegmentHeader, SegmentId, record_disk_len,
+    },
+    raft::snapshot::{
+        CHUNK_HEADER_LEN, ChunkHeader, ChunkKind, MAX_CHUNK_BYTES, SNAPSHOT_FORMAT,
+        SNAPSHOT_HEADER_LEN, SnapshotCipher, SnapshotHeader, SnapshotId,
+    },
+    raft::vote::{SLOT_FORMAT, SLOT_OVERHEAD, open_slot, seal_slot, slot_dek_id},
+    scrub::{scrub_registers, scrub_stack},
+    unlock::key_change::{KeyChange, KeyConflict, UnlockState, plan_key_change},
+    unlock::saved_keys::{MAX_SAVED_KEYS_BYTES, SavedKeys, SavedKeysError, saved_text},
+    unlock::saved_text::{Entry, EntryKind, SavedText, SavedTextError},
+    unlock::shares::{
+        CollectedShares, MAX_SHARES, ParseShareError, SHARE_PREFIX, Share, ShareMismatch,
+        ShareOwner, ShareProgress, SplitError, split,
+    },
+    unlock::unlock_key::{ParseUnlockKeyError, UNLOCK_KEY_LEN, UNLOCK_KEY_PREFIX, UnlockKey},
 };
-pub use raft::snapshot::{
-    CHUNK_HEADER_LEN, ChunkHeader, ChunkKind, MAX_CHUNK_BYTES, SNAPSHOT_FORMAT,
-    SNAPSHOT_HEADER_LEN, SnapshotCipher, SnapshotHeader, SnapshotId,
-};
-pub use raft::vote::{SLOT_FORMAT, SLOT_OVERHEAD, open_slot, seal_slot, slot_dek_id};
-pub use scrub::{scrub_registers, scrub_stack};
-pub use unlock::key_change::{KeyChange, KeyConflict, UnlockState, plan_key_change};
-pub use unlock::saved_keys::{MAX_SAVED_KEYS_BYTES, SavedKeys, SavedKeysError, saved_text};
-pub use unlock::saved_text::{Entry, EntryKind, SavedText, SavedTextError};
-pub use unlock::shares::{
-    CollectedShares, MAX_SHARES, ParseShareError, SHARE_PREFIX, Share, ShareMismatch, ShareOwner,
-    ShareProgress, SplitError, split,
-};
-pub use unlock::unlock_key::{ParseUnlockKeyError, UNLOCK_KEY_LEN, UNLOCK_KEY_PREFIX, UnlockKey};

@@ -1,33 +1,52 @@
 //! The cluster's PKI: roots, node certificates, join tokens, renewal, and TLS configuration.
 //!
+//! This example creates a root CA, issues a worker's certificate, and verifies it:
+//!
+//! ```
+//! use waxseal_ca::{
+//!     CertificateExpiry, Clock, Csr, NodeKey, NodeProfile, Purpose, Role, RootAuthority, Serial,
+//!     SystemClock, verify_chain,
+//! };
+//!
+//! let now = SystemClock.now();
+//! let root = RootAuthority::generate(now)?;
+//!
+//! // The worker keeps its key, and sends only a request.
+//! let key = NodeKey::generate()?;
+//! let request = Csr::parse(key.csr_pem()?.as_bytes())?;
+//!
+//! // The CA chooses the names in the certificate.
+//! let profile = NodeProfile {
+//!     cluster_id: "cluster1".into(),
+//!     node_id: "node1".into(),
+//!     role: Role::Worker,
+//!     expiry: CertificateExpiry::default(),
+//! };
+//! let random = ring::rand::generate(&ring::rand::SystemRandom::new());
+//! let serial = Serial::from_random(random.expect("the system has a random source").expose())?;
+//! let chain = [root.issue(&profile, &request, serial, now)?.der];
+//!
+//! let peer = verify_chain(&chain, root.trust(), now, Purpose::Client)?;
+//! assert_eq!(peer.identity.role, Role::Worker);
+//!
+//! let other = RootAuthority::generate(now)?;
+//! assert!(verify_chain(&chain, other.trust(), now, Purpose::Client).is_err());
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+//!
 //! This crate performs no disk or network I/O, and it takes the time from an argument or from the
 //! caller's [`Clock`]. The one exception to this purity is key generation, which uses the operating
 //! system's random source because `ring` doesn't accept any other.
 //!
 //! | Module | Purpose |
 //! |---|---|
-//! | [`clock`], [`skew`] | wall-clock time and clock skew messages |
-//! | [`role`], [`identity`], [`serial`] | a certificate's cluster ID, role, node ID, and serial |
-//! | [`root`], [`digest`] | trust bundles and their digests |
-//! | [`authority`] | the signing CA, which issues node certificates |
-//! | [`authority::verdict`] | whether Waxseal, Docker Engine, and OpenSSL would accept a CA |
-//! | [`authority::access`] | the CA for users and for the managers' API certificates |
+//! | [`authority`] | The signing CAs for nodes and users, external CAs, and root rotation |
+//! | [`node`] | A node's key and certificate, join tokens, renewal, and rejoining |
 //! | [`service`] | SPIFFE IDs, the root for services, and tasks' certificates and tokens |
-//! | [`profile`] | the required contents of a node certificate |
-//! | [`csr`], [`key`] | certificate requests and node keys |
-//! | [`authority::cfssl`] | requests and response validation for external CAs |
-//! | [`chain`] | chain verification outside of TLS, and node credentials |
-//! | [`token`], [`limited`] | join tokens and the stored digests of limited tokens |
-//! | [`node::issuance`] | deciding whether a caller gets a certificate, and with which role |
-//! | [`renewal`] | scheduling certificate renewal |
-//! | [`x509::validity`] | when the CA certificates in a chain expire |
-//! | [`import`] | importing operator-provided keys and certificates |
-//! | [`x509::foreign_certificate`] | certificates from CAs other than the cluster's |
-//! | [`cross`], [`authority::rotation`] | cross-signing and root rotation |
-//! | [`root_path`], [`node::reclaim`] | rejoining with an outdated root or certificate |
-//! | [`node::history`] | signatures in the trust history |
-//! | [`machine`] | proving a locked manager's machine identity to other managers |
 //! | [`tls`] | rustls configurations with replaceable certificates and trust roots |
+//! | [`x509`] | Certificate requests, serial numbers, trust bundles, and digests |
+//! | [`import`] | Keys and certificates that an operator provides |
+//! | [`clock`], [`skew`] | Wall-clock time, and messages about clock skew |
 
 pub mod authority;
 pub mod clock;
