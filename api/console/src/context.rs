@@ -58,9 +58,15 @@ impl<'a> Context<'a> {
         all.filter(move |it| it.subject.id == id)
     }
 
-    /// Returns the worst finding about an object, unless it has only notices.
+    /// Returns the findings that aren't notices, worst first.
+    pub(crate) fn problems(&self) -> impl Iterator<Item = &Finding> {
+        let all = self.diagnosis.findings.iter();
+        all.filter(|finding| finding.severity != Severity::Notice)
+    }
+
+    /// Returns the worst problem of the object with this ID.
     pub(crate) fn problem(&self, id: &str) -> Option<&Finding> {
-        self.findings(id).find(|it| it.severity != Severity::Notice)
+        self.problems().find(|finding| finding.subject.id == id)
     }
 
     /// Returns a query parameter, or an empty string.

@@ -4,7 +4,10 @@ use maud::{DOCTYPE, Markup, html};
 use waxseal_api_types::users::Role;
 
 use super::{clip, icon};
-use crate::{context::Context, pages::SECTIONS};
+use crate::{
+    context::Context,
+    pages::{SECTIONS, attention},
+};
 
 /// Each icon's name and path, on a grid of 20 by 20.
 const ICONS: [(&str, &str); 15] = [
@@ -116,6 +119,8 @@ pub(crate) fn document(cx: &Context, path: &str, page: &Page) -> String {
                 (sidebar(cx, path))
                 main #main tabindex="-1" data-refresh=(page.refresh.seconds())
                     data-events[has_events] {
+                    // It stays when it's empty, so that an update doesn't move the focus.
+                    div #alarm role="status" { (attention::alarm(cx, path)) }
                     div.heading {
                         @if let Some(parent) = parent {
                             a.back href=(parent.path) { (parent.title) }
@@ -145,6 +150,8 @@ fn sidebar(cx: &Context, path: &str) -> Markup {
                         (section.title)
                         @if !client.role.as_str().is_empty() && !cx.has_role(section.roles) {
                             span.restricted role="img" aria-label="restricted" { (icon("lock")) }
+                        } @else {
+                            (attention::tally(cx, section))
                         }
                     }
                 }

@@ -16,6 +16,12 @@ const MAX_NAME_CHARS: usize = 100;
 /// Maximum number of characters shown of a message, label, or log line.
 const MAX_TEXT_CHARS: usize = 600;
 const MAX_LABELS: usize = 30;
+/// The programs whose commands appear in the daemon's messages.
+const PROGRAMS: [&str; 3] = ["waxseal", "docker", "systemctl"];
+/// The words that resume a sentence after a command.
+const AFTER_COMMAND: &str = "after again and as before command for from here if in instead is on \
+                             once or prints shows so then there to until when with";
+const PUNCTUATION: [char; 5] = [',', ';', ':', '.', ')'];
 
 /// How good or bad a state is. Each tone has its own icon, so color is never the only signal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -44,7 +50,7 @@ impl Tone {
     }
 
     /// Returns a heading with an explanation, which usually ends with a command.
-    pub(crate) fn notice(self, title: &str, body: impl Render) -> Markup {
+    pub(crate) fn notice(self, title: impl Render, body: impl Render) -> Markup {
         html! {
             div.notice.(self.name()) {
                 (icon(self.name()))
@@ -61,6 +67,11 @@ pub(crate) fn icon(name: &str) -> Markup {
 
 pub(crate) fn card(title: &str, body: impl Render) -> Markup {
     html! { section.card { h2 { (title) } (body) } }
+}
+
+/// Returns the red banner that shows that something is broken.
+pub(crate) fn banner(title: &str, body: impl Render) -> Markup {
+    html! { div.banner { (icon("bad")) div { p.banner-title { (title) } p { (body) } } } }
 }
 
 /// Explains why there is nothing to show.
@@ -164,7 +175,32 @@ pub(crate) fn sentence(message: &str) -> Markup {
             .trim_start_matches("WARNING: ")
             .trim_end_matches('.'),
     );
-    html! { @if !message.is_empty() { p { (with_code(&message)) "." } } }
+    html! { @if !message.is_empty() { p { (with_code(&mark_commands(&message))) "." } } }
+}
+
+/// Puts backticks around the commands in a message that has none. This affects only the font.
+fn mark_commands(message: &str) -> String {
+    if message.contains('`') {
+        return message.to_owned();
+    }
+    let is_argument = |word: &&str| {
+        let word = word.trim_end_matches(PUNCTUATION);
+        !word.starts_with('(') && !AFTER_COMMAND.split(' ').any(|prose| prose == word)
+    };
+    let (mut words, mut parts) = (message.split(' ').peekable(), Vec::new());
+    while let Some(first) = words.next() {
+        let mut part = first.to_owned();
+        while PROGRAMS.contains(&first)
+            && !part.ends_with(PUNCTUATION)
+            && let Some(argument) = words.next_if(is_argument)
+        {
+            part = format!("{part} {argument}");
+        }
+        let (line, end) = part.split_at(part.trim_end_matches(PUNCTUATION).len());
+        let mark = if line.contains(' ') { "`" } else { "" };
+        parts.push(format!("{mark}{line}{mark}{end}"));
+    }
+    parts.join(" ")
 }
 
 /// Shows the text between backticks as code.
@@ -203,5 +239,18 @@ mod tests {
         assert_eq!(sentence("é `<i>`").0, "<p>é <code>&lt;i&gt;</code>.</p>");
         assert_eq!(clip("ééé", 2), "éé…");
         assert_eq!(clip("éé", 2), "éé");
+    }
+
+    #[test]
+    fn commands_in_a_message_are_set_as_code() {
+        for marked in [
+            "run `waxseal node demote m2` and `docker node rm --force m2` on another manager",
+            "run `waxseal swarm rotate-keys`; then run `waxseal manager peer 10.0.0.1:2377`",
+            "check it (with `waxseal node ls`), or run `systemctl restart waxseal` there",
+            "/var/lib/waxseal is full, so waxseal is read-only",
+        ] {
+            assert_eq!(mark_commands(&marked.replace('`', "")), marked);
+            assert_eq!(mark_commands(marked), marked);
+        }
     }
 }

@@ -1,4 +1,5 @@
-//! Shows the daemon's findings as notices. The console doesn't decide what is a problem.
+//! Shows the daemon's findings as a banner, counts, and notices. The console doesn't decide what is
+//! a problem.
 //!
 //! A command is never copied out of a finding's text, which can contain text that nodes chose, and
 //! commands for other hosts.
@@ -6,37 +7,64 @@
 use maud::{Markup, html};
 use waxseal_api_types::findings::{Finding, Severity};
 
+use super::{SECTIONS, Section};
 use crate::{
     context::Context,
-    html::{Tone, command, link, number, sentence},
+    html::{Tone, banner, command, counted, link, number, sentence, text},
 };
 
-/// Maximum number of findings in one notice.
+/// Maximum number of findings shown with the same code.
 const MAX_ALIKE: usize = 5;
-/// The kinds of subjects that have a page.
-const LINKED: [&str; 3] = ["node", "service", "secret"];
 
-/// Returns one notice for each kind of finding. `links` adds a link to each subject's page.
+/// Returns a banner if there are critical findings. `path` is the current page.
+pub(crate) fn alarm(cx: &Context, path: &str) -> Markup {
+    let mut critical = cx.problems().filter(|it| it.severity == Severity::Critical);
+    let Some(first) = critical.next() else {
+        return html! {};
+    };
+    let more = critical.count();
+    let body = html! {
+        (text(&first.title))
+        @if !first.subject.name.is_empty() { " (" (text(&first.subject.name)) ")" }
+        @if more > 0 { ", and " (number(more)) " more" }
+        ". "
+        @if !path.is_empty() { a href="./" { "Show the fixes" } }
+    };
+    banner(&counted(more + 1, "critical problem"), body)
+}
+
+/// Returns the number of problems in a section, in the tone of the worst. The overview has all.
+pub(crate) fn tally(cx: &Context, section: &Section) -> Markup {
+    let mut problems = cx
+        .problems()
+        .filter(|finding| section.path.is_empty() || section.contains(&finding.subject.kind));
+    let Some(worst) = problems.next() else {
+        return html! {};
+    };
+    let count = problems.count() + 1;
+    html! {
+        span.tally.(tone(worst).name()) role="img" aria-label=(counted(count, "problem")) {
+            (number(count))
+        }
+    }
+}
+
+/// Returns a notice for each finding. `names` adds each subject's name, with a link to its page.
 pub(super) fn notices<'a>(
     cx: &Context,
     findings: impl IntoIterator<Item = &'a Finding>,
-    links: bool,
+    names: bool,
 ) -> Markup {
     let findings: Vec<_> = findings.into_iter().collect();
-    let groups = findings.chunk_by(|a, b| (a.code, a.severity) == (b.code, b.severity));
     html! {
-        @for alike in groups {
-            (tone(alike[0]).notice(&alike[0].title, html! {
-                @let shown = &alike[..alike.len().min(MAX_ALIKE)];
-                @for same_fix in shown.chunk_by(|a, b| a.fix == b.fix) {
-                    @for finding in same_fix { (explanation(finding, links)) }
-                    (fix(cx, same_fix[0]))
-                }
-                @if alike.len() > MAX_ALIKE {
-                    p { "There are " (number(alike.len())) " of these. To list more, run:" }
-                    (command(cx, &["doctor"]))
-                }
-            }))
+        @for alike in findings.chunk_by(|a, b| (a.code, a.severity) == (b.code, b.severity)) {
+            @for finding in alike.iter().take(MAX_ALIKE) {
+                (tone(finding).notice(title(finding, names), body(cx, finding)))
+            }
+            @if alike.len() > MAX_ALIKE {
+                @let title = format!("{} more like this", number(alike.len() - MAX_ALIKE));
+                (tone(alike[0]).notice(title, command(cx, &["doctor"])))
+            }
         }
     }
 }
@@ -50,27 +78,33 @@ pub(super) fn tone(finding: &Finding) -> Tone {
     }
 }
 
-fn explanation(finding: &Finding, links: bool) -> Markup {
+fn title(finding: &Finding, names: bool) -> Markup {
     let subject = &finding.subject;
+    let has_page = |section: &Section| section.children.contains(&subject.kind.as_str());
     html! {
-        (sentence(&finding.explanation))
-        @if links && LINKED.contains(&&*subject.kind) && !subject.id.is_empty() {
-            p { "Show " (subject.kind) " " (link(&subject.kind, &subject.id, &subject.name)) }
+        (finding.title)
+        @if names && !subject.id.is_empty() && SECTIONS.iter().any(has_page) {
+            ": " (link(&subject.kind, &subject.id, &subject.name))
+        } @else if names && !subject.name.is_empty() {
+            ": " (text(&subject.name))
         }
     }
 }
 
-fn fix(cx: &Context, finding: &Finding) -> Markup {
+fn body(cx: &Context, finding: &Finding) -> Markup {
     let words: Vec<&str> = finding.command.iter().map(String::as_str).collect();
     let is_only_command = finding.fix == format!("run waxseal {}", words.join(" "));
     html! {
-        @if !is_only_command { (sentence(&finding.fix)) }
+        (sentence(&finding.explanation))
+        @if !is_only_command { div.fix { (sentence(&finding.fix)) } }
         @if !words.is_empty() { (command(cx, &words)) }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
     use crate::context::test_options;
 
@@ -88,5 +122,37 @@ mod tests {
         let commands = page.split("<code>waxseal -c prod ").skip(1);
         let commands: Vec<_> = commands.filter_map(|it| it.split('<').next()).collect();
         assert_eq!(commands, ["config ps 'a;b'"]);
+        assert_eq!(page.matches("data-copy").count(), 1);
+    }
+
+    #[test]
+    fn each_finding_is_counted_and_shown_separately() {
+        let finding = |severity, kind: &str, name: &str| {
+            let subject = json!({"kind": kind, "id": name, "name": name});
+            let finding = json!({"severity": severity, "title": "Title", "subject": subject});
+            serde_json::from_value::<Finding>(finding).unwrap()
+        };
+        let options = test_options();
+        let mut cx = Context::new(&options, "");
+        cx.diagnosis.findings = vec![
+            finding("critical", "service", "web"),
+            finding("critical", "service", "db"),
+            finding("warning", "node", "m1"),
+            finding("notice", "secret", "key"),
+        ];
+        let page = notices(&cx, &cx.diagnosis.findings, true).0;
+        assert_eq!(page.matches("notice-title").count(), 4);
+        let [overview, nodes, _, secrets, services, _] = SECTIONS.map(|it| tally(&cx, &it).0);
+        for (shown, tone, label) in [
+            (overview, "bad", "3 problems"),
+            (nodes, "warn", "1 problem"),
+            (services, "bad", "2 problems"),
+        ] {
+            assert!(shown.contains(tone) && shown.contains(label), "{shown}");
+        }
+        assert_eq!(secrets, "");
+        assert!(alarm(&cx, "nodes").0.contains("2 critical problems"));
+        cx.diagnosis.findings.drain(..2);
+        assert_eq!(alarm(&cx, "nodes").0, "");
     }
 }

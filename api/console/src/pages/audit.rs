@@ -32,14 +32,13 @@ const PERIODS: [(&str, &str); 4] = [
     ("168", "Last week"),
 ];
 /// The fields that can identify an actor, each with the text that precedes its value.
-const ACTORS: [(&str, &str); 7] = [
+const ACTORS: [(&str, &str); 6] = [
     ("user", ""),
     ("user_id", "user "),
     ("socket", "socket "),
     ("admin_certificate", "certificate "),
     ("uid", "uid "),
     ("node_id", "node "),
-    ("component", "manager: "),
 ];
 
 pub(super) async fn page(cx: &Context<'_>) -> Result<Page, Error> {
@@ -151,9 +150,10 @@ fn row(cx: &Context, record: AuditRecord) -> [Markup; 4] {
         .find_map(|kind| Some((*kind, plain(&details.remove(*kind)?))));
     let details = details
         .iter()
-        .map(|(key, value)| format!("{key}={}", plain(value)));
+        .map(|(key, value)| format!("{}: {}", key.replace('_', " "), plain(value)));
     let details: Vec<_> = denied.iter().map(plain).chain(details).collect();
     let actor = |(key, prefix)| Some(format!("{prefix}{}", plain(record.actor.get(key)?)));
+    let actor = ACTORS.into_iter().find_map(actor);
     [
         html! {
             code { (record.action) }
@@ -169,7 +169,12 @@ fn row(cx: &Context, record: AuditRecord) -> [Markup; 4] {
             }
             (note(&details.join(" · ")))
         },
-        text(&ACTORS.into_iter().find_map(actor).unwrap_or_default()),
+        match record.actor.get("component").filter(|_| actor.is_none()) {
+            Some(component) => {
+                html! { "Waxseal" (note(&format!("Component: {}", plain(component)))) }
+            }
+            None => text(&actor.unwrap_or_default()),
+        },
         html! { (dates::relative(cx, &record.time)) (note(&format!("#{}", record.seq))) },
     ]
 }

@@ -187,10 +187,11 @@ fn rotation(cx: &Context, root: &RootStatus) -> Markup {
     let is_held_up = waiting.iter().any(|node| tone(node) != Tone::Busy);
     let (shown, pager) = paged_by(cx, "waiting", ROWS, &waiting);
     let rows = shown.iter().map(|node| {
-        let state = if node.progress == RotationState::Away {
-            "offline"
-        } else {
-            node.progress.as_str()
+        let state = match &node.progress {
+            RotationState::Asked => "requested",
+            RotationState::Silent => "not responding",
+            RotationState::Away => "offline",
+            other => other.as_str(),
         };
         [
             link("node", &node.id, &node.hostname),
@@ -213,10 +214,11 @@ fn rotation(cx: &Context, root: &RootStatus) -> Markup {
         (facts(&[
             ("Started", when(&root.started_at)),
             ("Waiting for", text(waits_for.split(';').next().unwrap_or(waits_for))),
-            ("Estimated end", when(&root.estimated_end)),
+            ("Estimated completion", when(&root.estimated_end)),
             ("Deadline", html! {
                 @if root.deadline.is_some() {
-                    (when(&root.deadline)) ", then " (root.laggards)
+                    (when(&root.deadline))
+                    (note(&format!("Policy for late nodes: {}", root.laggards)))
                 } @else {
                     "None"
                 }
@@ -324,7 +326,7 @@ fn user_chain(users: &[User]) -> Markup {
         div {
             h3 { "Users" }
             ol.chain {
-                (level("Access CA", text("Signs certificates for the user API")))
+                (level("CA for users", text("Signs certificates for the user API")))
                 (level(&counted(holders, "user"), html! {
                     "Issued with " code { "waxseal user context" }
                 }))
@@ -354,16 +356,17 @@ fn join_tokens(cx: &Context, mut tokens: Vec<JoinToken>) -> Markup {
     });
     let (shown, pager) = paged_by(cx, "tokens", ROWS, &tokens);
     let rows = shown.iter().map(|token| {
-        let tone = match token.standing {
-            TokenStatus::Open => Tone::Good,
-            TokenStatus::Reserved => Tone::Busy,
-            _ => Tone::Quiet,
+        let status = match &token.standing {
+            TokenStatus::Open => Tone::Good.badge("valid"),
+            TokenStatus::Reserved => Tone::Busy.badge("in use"),
+            TokenStatus::Spent => Tone::Quiet.badge("used up"),
+            other => Tone::Quiet.badge(other.as_str()),
         };
         let networks = token.cidrs.join(", ");
         [
             html! { code { (token.id) } (note(&format!("Created by {}", token.created_by))) },
             text(&capitalized(token.role.as_str())),
-            tone.badge(token.standing.as_str()),
+            status,
             html! { (token.spent) " of " (token.uses) },
             text(if networks.is_empty() {
                 "Any"

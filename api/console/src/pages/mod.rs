@@ -1,6 +1,6 @@
 //! Routes a request to its page, after checking that the daemon can answer.
 
-mod attention;
+pub(crate) mod attention;
 mod audit;
 mod certificates;
 pub(crate) mod logs;
@@ -34,7 +34,7 @@ const STACK_READERS: &[Role] = &[Role::Deployer, Role::Viewer];
 pub(crate) struct Section {
     pub(crate) title: &'static str,
     pub(crate) path: &'static str,
-    /// The paths of the pages below it.
+    /// The paths of the pages below it. An object's page is named after its kind.
     pub(crate) children: &'static [&'static str],
     /// The roles other than `admin` that can open it.
     pub(crate) roles: &'static [Role],
@@ -114,9 +114,7 @@ async fn load(cx: &mut Context<'_>, path: &str) -> Result<(StatusCode, Page), Er
     if section.children.contains(&path) && !is_name(cx.param("id")) {
         return Ok(states::not_found("the address doesn't name an object"));
     }
-    if !["audit", "logs"].contains(&path) {
-        cx.diagnosis = cx.read_for(STACK_READERS, cx.api.findings()).await?;
-    }
+    cx.diagnosis = cx.read_for(STACK_READERS, cx.api.findings()).await?;
     let page = match path {
         "nodes" => nodes::list(cx).await,
         "node" => nodes::detail(cx).await,

@@ -4,7 +4,6 @@ use maud::{Markup, Render, html};
 use waxseal_api_types::{
     WarningCode,
     ca::RootStatus,
-    certificates::NodeCertificate,
     docker::Reachability,
     findings::{Coverage, Severity},
     identity::{IdentityStatus, KeyState},
@@ -30,8 +29,8 @@ use crate::{
     },
 };
 
-/// Maximum number of objects named in a notice or a short list.
-const MAX_NAMED: usize = 5;
+/// Maximum number of expirations shown.
+const MAX_EXPIRATIONS: usize = 5;
 
 /// Everything that the overview shows. The parts that the role can't read are empty.
 struct Cluster {
@@ -39,19 +38,17 @@ struct Cluster {
     services: usize,
     status: NodeStatus,
     root: RootStatus,
-    certificates: Vec<NodeCertificate>,
     identity: IdentityStatus,
     users: Vec<User>,
 }
 
 impl Cluster {
     async fn read(cx: &Context<'_>) -> Result<Cluster, Error> {
-        let (nodes, services, status, root, certificates, identity, users) = tokio::try_join!(
+        let (nodes, services, status, root, identity, users) = tokio::try_join!(
             cx.api.nodes(),
             cx.api.services(),
             cx.read_as_admin(cx.api.status()),
             cx.read_as_admin(cx.api.root_status()),
-            cx.read_as_admin(cx.api.node_certificates()),
             cx.read_as_admin(cx.api.identity_status()),
             cx.read_as_admin(cx.api.users()),
         )?;
@@ -60,7 +57,6 @@ impl Cluster {
             services: services.len(),
             status,
             root,
-            certificates,
             identity,
             users,
         })
@@ -94,7 +90,7 @@ pub(super) async fn page(cx: &Context<'_>) -> Result<Page, Error> {
                         (Tone::Quiet.notice("The cluster's health is unknown", html! {
                             p { "Your role can't check it, or the daemon needs an upgrade." }
                         }))
-                    } @else if findings.iter().all(|it| it.severity == Severity::Notice) {
+                    } @else if cx.problems().next().is_none() {
                         (Tone::Good.notice("Nothing needs your attention", html! {
                             p { "Problems appear here with the commands that fix them." }
                         }))
@@ -130,10 +126,10 @@ pub(super) async fn page(cx: &Context<'_>) -> Result<Page, Error> {
 
 fn tile(title: &str, value: impl Render, tone: Tone, detail: &str) -> Markup {
     html! {
-        section.tile {
+        section.tile.(tone.name()) {
             h2 { (title) }
             p.value { (value) }
-            p.detail.(tone.name()) { (icon(tone.name())) span { (detail) } }
+            p.detail { (icon(tone.name())) span { (detail) } }
         }
     }
 }
@@ -154,7 +150,7 @@ fn verdict(cx: &Context) -> Markup {
             "Health",
             "Broken",
             Tone::Bad,
-            &counted(critical, "critical finding"),
+            &counted(critical, "critical problem"),
         ),
     }
 }
@@ -279,9 +275,9 @@ fn reboot(cx: &Context, cluster: &Cluster) -> Markup {
             div.entry {
                 div { (capitalized(&method.from)) }
                 @if method.works {
-                    (Tone::Good.badge("works"))
+                    (Tone::Good.badge("ready"))
                 } @else {
-                    (Tone::Bad.badge("failing"))
+                    (Tone::Bad.badge("not ready"))
                 }
             }
             div.note { (sentence(&method.protection)) }
@@ -289,48 +285,34 @@ fn reboot(cx: &Context, cluster: &Cluster) -> Markup {
     }
 }
 
+/// Lists the certificates that someone must replace.
 fn expirations(cx: &Context, cluster: &Cluster) -> Markup {
-    let nodes = cluster.certificates.iter();
-    let mut all: Vec<(&str, Markup, &str)> = nodes
-        .map(|it| {
-            (
-                &*it.not_after,
-                link("node", &it.node_id, &it.hostname),
-                "Node",
-            )
-        })
-        .collect();
-    all.extend(cluster.users.iter().filter_map(|user| {
-        Some((
-            &*newest_certificate(user)?.expires_at,
-            text(&user.name),
-            "User",
-        ))
-    }));
-    let identity = &cluster.identity;
-    let first_task = identity.earliest_expiration.as_deref();
-    all.extend(first_task.map(|end| (end, text("Service identities"), "Earliest task")));
-    let roots = identity
-        .roots
+    let users = cluster
+        .users
         .iter()
-        .filter(|root| root.state == KeyState::Signing);
-    all.extend(roots.map(|root| (&*root.not_after, text("Root for services"), "CA")));
+        .filter_map(|user| Some((&*newest_certificate(user)?.expires_at, &*user.name, "User")));
+    let mut all: Vec<(&str, &str, &str)> = users.collect();
+    let roots = cluster.identity.roots.iter();
+    let roots = roots.filter(|root| root.state == KeyState::Signing);
+    all.extend(roots.map(|root| (&*root.not_after, "Root for services", "CA")));
     let root = cluster.root.root_expires_at.as_deref();
-    all.extend(root.map(|end| (end, text("Root for nodes"), "CA")));
+    all.extend(root.map(|end| (end, "Root for nodes", "CA")));
     all.extend(cluster.root.certificates.iter().filter_map(|ca| {
         let name = match (&*ca.signs_for, &*ca.kind) {
             ("nodes", "intermediate") => "Intermediate for nodes",
             ("users", _) => "CA for users",
             _ => return None,
         };
-        Some((&*ca.expires_at, text(name), "CA"))
+        Some((&*ca.expires_at, name, "CA"))
     }));
     all.retain(|(end, ..)| dates::parse(end).is_some());
     all.sort_by_cached_key(|(end, ..)| dates::parse(end));
     html! {
-        @for (end, name, kind) in all.iter().take(MAX_NAMED) {
-            div.entry { div { (name) (note(kind)) } div { (dates::expiration(cx, end)) } }
+        @for (end, name, kind) in all.iter().take(MAX_EXPIRATIONS) {
+            div.entry { div { (text(name)) (note(kind)) } div { (dates::expiration(cx, end)) } }
         }
-        p.more { a href="certificates" { "Show the timeline" } }
+        p.more.muted {
+            a href="certificates" { "Node and service certificates" } " renew automatically."
+        }
     }
 }

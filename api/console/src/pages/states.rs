@@ -14,7 +14,7 @@ use waxseal_client::Error;
 use crate::{
     context::Context,
     html::{
-        Tone, command, counted, icon,
+        Tone, banner, command, counted, icon,
         layout::{Page, Refresh},
         list::table,
         sentence, shell, text,
@@ -39,8 +39,15 @@ fn state(status: StatusCode, icon_name: &str, title: &str, body: Markup) -> Resp
 }
 
 fn outage(icon_name: &str, title: &str, body: Markup) -> Response {
-    let body = html! { (body) p.note { "This page updates when the problem is fixed." } };
-    state(StatusCode::SERVICE_UNAVAILABLE, icon_name, title, body)
+    let (status, mut page) = state(StatusCode::SERVICE_UNAVAILABLE, icon_name, title, body);
+    let detail = "This page updates when the problem is fixed.";
+    page.body = html! { (banner("You can't manage the cluster from here", detail)) (page.body) };
+    (status, page)
+}
+
+/// Explains that this node works, but doesn't have a cluster's state.
+fn not_a_manager(title: &str, body: Markup) -> Response {
+    state(StatusCode::SERVICE_UNAVAILABLE, "nodes", title, body)
 }
 
 pub(super) fn not_found(message: &str) -> Response {
@@ -136,7 +143,7 @@ pub(super) async fn unavailable(cx: &Context<'_>, group: &Managers) -> Result<Re
                 p { "To join a cluster instead, run this on one of its managers:" }
                 (shell("waxseal swarm join-token worker"))
             };
-            outage("nodes", "This node isn't in a cluster", body)
+            not_a_manager("This node isn't in a cluster", body)
         }
         _ if status
             .concerns
@@ -152,7 +159,7 @@ pub(super) async fn unavailable(cx: &Context<'_>, group: &Managers) -> Result<Re
                 (shell("waxseal console"))
                 p { "Managers: " (text(&managers.collect::<Vec<_>>().join(", "))) }
             };
-            outage("nodes", "This node is a worker", body)
+            not_a_manager("This node is a worker", body)
         }
         _ if status.group.as_ref().is_some_and(|it| it.leader.is_none()) => {
             let rows = group.managers.iter().map(|manager| {

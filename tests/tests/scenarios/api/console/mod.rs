@@ -39,6 +39,12 @@ fn the_console_shows_a_cluster_in_a_browser() -> Result<()> {
         browser.updates_to(&["Needs attention", "There is no recent backup"])?;
         run_suggested_command(scene, &manager, &browser, "")?;
         browser.updates_to(&["Within a day", "Nothing needs your attention"])?;
+        ensure!(
+            browser
+                .run("return document.querySelector('.banner, .tally')")?
+                .is_null(),
+            "a healthy cluster looks broken"
+        );
         guards(&console, &manager)?;
         let hidden = deploy(&console, &manager, &browser)?;
         worker.join(&manager.worker_token()?, &manager.remote())?;
@@ -233,6 +239,9 @@ fn deploy(console: &Console, manager: &Waxseal, browser: &Browser) -> Result<Vec
         "exit 3",
     )?;
     browser.updates_to(&["Stack shop", "2 of 2", "Not running", "non-zero exit (3)"])?;
+    browser.updates_to(&["1 critical problem", "Show the fixes"])?;
+    let tally = "return document.querySelector('[href=\"./services\"] .tally.bad').textContent";
+    ensure!(browser.run(tally)? == "1");
     let limited = manager.cli.ok(&["join-token", "create", "--quiet"])?;
     let tokens = [limited, manager.worker_token()?, manager.unlock_key()?];
     let mut hidden = vec![MARKER.to_owned()];
@@ -262,7 +271,8 @@ fn pages(console: &Console, manager: &Waxseal, browser: &Browser, hidden: &[Stri
                 "1 of 1 manager",
                 "2 of 2 ready",
                 "A manager would stay locked",
-                "bank_job",
+                "A service is missing tasks: bank_job",
+                "Root for nodes",
             ],
         ),
         ("nodes", &["1 manager and 1 worker", "Leader", "in 90 days"]),
@@ -436,5 +446,6 @@ fn outages(
     browser.updates_to(&["2 of 2 managers", "The cluster has two managers"])?;
     worker.kill()?;
     browser.updates_to(&["The cluster has no quorum", "It needs 2 of its 2 managers"])?;
+    browser.shows(&["You can't manage the cluster from here"])?;
     browser.check_page()
 }
