@@ -5,7 +5,7 @@ use std::{fmt::Debug, path::PathBuf, sync::Arc, time::Duration};
 use tokio::sync::{Notify, watch};
 use waxseal_agent::{Executor, HostFacts};
 use waxseal_api::{RegistryCredentials, RegistryError};
-use waxseal_cluster::objects::GenericResource;
+use waxseal_cluster::objects::{GenericResource, NativePolicy};
 use waxseal_manager::{ImageError, ImageReader};
 use waxseal_raft_store::Disk;
 use waxseal_registry::Registries;
@@ -44,8 +44,6 @@ pub struct DaemonConfig {
     pub report: Arc<Notify>,
     /// Address or interface to advertise if `swarm init` doesn't specify one.
     pub default_advertise_addr: Option<String>,
-    /// Policy for the native tasks that this node runs.
-    pub native_tasks: waxseal_native::UserPolicy,
     /// Policy for tasks whose daemon stays offline or whose node is removed.
     pub orphan_tasks: waxseal_native::OrphanPolicy,
     /// Whether to accept TLS 1.2 from older engines and from older API clients over TCP.
@@ -76,6 +74,8 @@ pub struct LiveConfig {
     pub labels: Vec<String>,
     /// Generic resources that this node offers.
     pub generic_resources: Vec<GenericResource>,
+    /// The users that native tasks may run as, unless the cluster's limit is stricter.
+    pub native_tasks: NativePolicy,
     /// True if debug logging is on.
     pub debug: bool,
     /// Maximum time that a shutdown may take.

@@ -161,8 +161,8 @@ async fn serve(
     Ok(())
 }
 
-/// Starts the executors. The node's labels and resources track configuration changes until the
-/// second return value is dropped.
+/// Starts the executors. The node's settings track configuration changes until the second return
+/// value is dropped.
 fn start_executors(
     config: DaemonConfig,
     root: DataRoot,
@@ -185,12 +185,7 @@ fn start_executors(
     });
     let gate = gate.transpose()?.map(Arc::new);
     let (declared, following) = watch_node_settings(config.live.clone());
-    let mut facts = HostFacts::read(
-        env!("CARGO_PKG_VERSION"),
-        declared,
-        config.native_tasks,
-        enforces_limits,
-    );
+    let mut facts = HostFacts::read(env!("CARGO_PKG_VERSION"), declared, enforces_limits);
     facts.identities = identities.can_deliver();
     if let Some(level) = config.danger_feature_level {
         facts.feature_level = level;
@@ -223,7 +218,6 @@ fn native_executor(
         exec_root: config.exec_root.clone(),
         data_root: config.data_root.clone(),
         shim_exe: PathBuf::from("/proc/self/exe"),
-        users: config.native_tasks,
         orphans: config.orphan_tasks,
         orphan_after: NativeConfig::ORPHAN_AFTER,
         cgroup: None,
@@ -286,6 +280,7 @@ fn watch_node_settings(
         labels: labels(&live.labels),
         generic_resources: live.generic_resources.clone(),
         source_programs: live.programs.names().collect(),
+        native_tasks: live.native_tasks,
     };
     let (sender, declared) = watch::channel(declare(&live.borrow_and_update()));
     let following = tokio::spawn(async move {

@@ -144,7 +144,7 @@ impl NativeExecutor {
         let hostname = uname.nodename().to_string_lossy();
         let host = Host {
             root: self.root,
-            users: self.config.users,
+            users: task.policy,
             limits: self.delegation.as_ref().map(|_| ()).map_err(String::as_str),
             database: &Database::read(),
             hostname: &hostname,

@@ -38,8 +38,6 @@ pub use image::is_native_image;
 pub use logs::{LogOptions, LogRecord, LogStream, Streams};
 pub use running_task::{Adopted, RunningTask};
 pub use shim::shim_main;
-pub use types::{
-    Exit, HostReport, NativeConfig, Network, OrphanPolicy, TaskLaunch, UnknownPolicy, UserPolicy,
-};
+pub use types::{Exit, HostReport, NativeConfig, Network, OrphanPolicy, TaskLaunch, UnknownPolicy};
 pub use ulimit::raise_open_files;
 pub use waxseal_mount::TaskFile;

@@ -20,8 +20,6 @@ pub struct NativeConfig {
     pub data_root: PathBuf,
     /// The program to start as the shim, with `shim` as its first argument (`/proc/self/exe`).
     pub shim_exe: PathBuf,
-    /// `--native-tasks`: the users that tasks may run as on this node.
-    pub users: UserPolicy,
     /// `--orphan-tasks`: what the shim does after `orphan_after` without a daemon.
     pub orphans: OrphanPolicy,
     /// How long a shim runs without a daemon before it applies `orphans`.
@@ -39,8 +37,8 @@ impl NativeConfig {
     /// the cluster also considers the tasks of a silent node lost.
     pub const ORPHAN_AFTER: Duration = Duration::from_secs(24 * 60 * 60);
 
-    /// Creates the default settings: this program is the shim, any user is allowed, orphans are
-    /// kept, the cgroup is detected, and both directories are hidden from tasks.
+    /// Creates the default settings: this program is the shim, orphans are kept, the cgroup is
+    /// detected, and both directories are hidden from tasks.
     pub fn new(exec_root: impl Into<PathBuf>, data_root: impl Into<PathBuf>) -> Self {
         let (exec_root, data_root) = (exec_root.into(), data_root.into());
         Self {
@@ -48,25 +46,11 @@ impl NativeConfig {
             exec_root,
             data_root,
             shim_exe: PathBuf::from("/proc/self/exe"),
-            users: UserPolicy::default(),
             orphans: OrphanPolicy::default(),
             orphan_after: Self::ORPHAN_AFTER,
             cgroup: None,
         }
     }
-}
-
-/// The users that native tasks may run as on this node (`--native-tasks`).
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum UserPolicy {
-    /// Native tasks are disabled.
-    Off,
-    /// Any user and group except root, which owns the host's files. If the daemon isn't root, tasks
-    /// run with the daemon's identity, so `root` inside their user namespace is allowed.
-    NonRoot,
-    /// Any user. The default is root, as in a container.
-    #[default]
-    Any,
 }
 
 /// What the shim does when no daemon has connected for 24 hours (`--orphan-tasks`).
@@ -87,32 +71,6 @@ pub struct UnknownPolicy {
     pub given: String,
     /// The valid values.
     pub expected: &'static str,
-}
-
-impl FromStr for UserPolicy {
-    type Err = UnknownPolicy;
-
-    fn from_str(text: &str) -> Result<Self, UnknownPolicy> {
-        match text {
-            "off" => Ok(Self::Off),
-            "nonroot" => Ok(Self::NonRoot),
-            "any" => Ok(Self::Any),
-            _ => Err(UnknownPolicy {
-                given: text.to_owned(),
-                expected: "off, nonroot, any",
-            }),
-        }
-    }
-}
-
-impl fmt::Display for UserPolicy {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Off => "off",
-            Self::NonRoot => "nonroot",
-            Self::Any => "any",
-        })
-    }
 }
 
 impl FromStr for OrphanPolicy {
@@ -168,6 +126,8 @@ pub struct TaskLaunch {
     pub variables: BTreeMap<String, usize>,
     /// Starts watching `files` before the program runs.
     pub reads: Option<Arc<ReadTracker>>,
+    /// The users that the task may run as, given this node's setting and the cluster's limit.
+    pub policy: objects::NativePolicy,
     /// The task's network.
     pub network: Network,
     /// Absolute path of the directory to mount read-only at `/run/secrets/identity`. It may be

@@ -3,7 +3,7 @@
 use super::effect::Effect;
 use crate::{
     MAX_PAST_ROOTS, REVOCATION_LEVEL, Refusal,
-    objects::{Bootstrap, Cluster, NodeRole, UpdateCluster},
+    objects::{Bootstrap, Cluster, NodeRole, SetNativeLimit, UpdateCluster},
     state::{
         State,
         feature_level::{ENGINES_LEVEL, SAFE_SECRETS_LEVEL, SOURCES_LEVEL, SPEC_CHANGES_LEVEL},
@@ -24,6 +24,7 @@ impl State {
         let node = self.prepare_node(node, stamp)?;
         cluster.meta = stamp.created();
         cluster.spec_changed = 0;
+        cluster.key_change_unacknowledged = unlock_key::is_unacknowledged(None, &cluster);
         cluster.specs_recorded = if cluster.feature_level >= SPEC_CHANGES_LEVEL {
             stamp.version
         } else {
@@ -57,6 +58,8 @@ impl State {
         new.last_backup_at = old.last_backup_at;
         new.backup_version = old.backup_version;
         new.safe_rollouts = old.safe_rollouts;
+        new.native_limit = old.native_limit;
+        new.key_change_unacknowledged = unlock_key::is_unacknowledged(Some(old), &new);
         new.history_gap = old.history_gap;
         new.leaderships.clone_from(&old.leaderships);
         new.key_ledger.clone_from(&old.key_ledger);
@@ -112,6 +115,13 @@ impl State {
         }
         Ok(changes.into())
     }
+
+    pub(super) fn set_native_limit(&mut self, op: SetNativeLimit) -> Result<Effect, Refusal> {
+        self.require_level(REVOCATION_LEVEL, "a cluster-wide limit on native tasks")?;
+        let mut new = Cluster::clone(self.cluster().ok_or(Refusal::Stale)?);
+        new.set_native_limit(op.limit());
+        Ok(self.set_cluster(new).into())
+    }
 }
 
 /// Checks that the cluster has the parts that readers of the state rely on.
@@ -160,9 +170,11 @@ fn check_counters(old: &Cluster, new: &Cluster) -> Result<(), Refusal> {
 mod tests {
     use super::*;
     use crate::{
-        objects::{UnlockKeyRecord, command::Op},
+        objects::{
+            AcknowledgeKeyChange, NativePolicy, NoteUnlockShares, UnlockKeyRecord, command::Op,
+        },
         state::meta::version_of,
-        testing::{bootstrapped, run},
+        testing::{bootstrapped, run, with_running_service},
     };
 
     fn update(state: &mut State, cluster: Cluster, version: u64) -> Result<u64, Refusal> {
@@ -228,6 +240,86 @@ mod tests {
         assert!(update(&mut state, none, 0).is_err());
         let off = with_key(&state, b"", 3);
         assert_eq!(update(&mut state, off, 0), Ok(4));
+    }
+
+    fn change_key(state: &mut State, key: &[u8]) {
+        let mut cluster = current(state);
+        let (key, epoch) = (key.into(), unlock_key::epoch(&cluster) + 1);
+        cluster.unlock_key = Some(UnlockKeyRecord { key, epoch });
+        update(state, cluster, 0).unwrap();
+    }
+
+    fn acknowledge(state: &mut State, epoch: u64) -> Result<(), Refusal> {
+        let op = Op::AcknowledgeKeyChange(AcknowledgeKeyChange { epoch });
+        run(state, op).map(drop)
+    }
+
+    fn undelivered_and_lost(state: &State) -> (bool, bool) {
+        (state.is_unlock_key_undelivered(), state.has_lost_autolock())
+    }
+
+    #[test]
+    fn each_change_of_the_unlock_key_must_be_acknowledged() {
+        let mut state = bootstrapped();
+        assert_eq!(undelivered_and_lost(&state), (false, false));
+        change_key(&mut state, b"first");
+        let unacknowledged = current(&state);
+        acknowledge(&mut state, 1).unwrap();
+        // The object keeps its version, and an outdated copy doesn't undo the acknowledgment.
+        update(&mut state, unacknowledged, 2).unwrap();
+        assert_eq!(undelivered_and_lost(&state), (false, false));
+
+        change_key(&mut state, b"second");
+        assert_eq!(acknowledge(&mut state, 1), Err(Refusal::Stale));
+        assert_eq!(undelivered_and_lost(&state), (true, false));
+        let shares = NoteUnlockShares {
+            epoch: 2,
+            shares: 3,
+            threshold: 2,
+        };
+        run(&mut state, Op::NoteUnlockShares(shares)).unwrap();
+        assert_eq!(undelivered_and_lost(&state), (false, false));
+
+        change_key(&mut state, b"");
+        let same = current(&state);
+        update(&mut state, same, 0).unwrap();
+        assert_eq!(undelivered_and_lost(&state), (false, true));
+        acknowledge(&mut state, 3).unwrap();
+        assert_eq!(undelivered_and_lost(&state), (false, false));
+    }
+
+    #[test]
+    fn an_upgrade_reports_lost_autolock_but_trusts_an_earlier_key() {
+        for (key, is_lost) in [(&b"key"[..], false), (b"", true)] {
+            let mut state = bootstrapped();
+            let mut cluster = current(&state);
+            cluster.feature_level = REVOCATION_LEVEL - 1;
+            state.set_cluster(cluster);
+            change_key(&mut state, b"first");
+            change_key(&mut state, key);
+            assert_eq!(undelivered_and_lost(&state), (false, false));
+            assert!(acknowledge(&mut state, 2).is_err());
+            assert!(run(&mut state, Op::SetNativeLimit(SetNativeLimit::default())).is_err());
+            let mut raised = current(&state);
+            raised.feature_level = REVOCATION_LEVEL;
+            update(&mut state, raised, 0).unwrap();
+            assert_eq!(undelivered_and_lost(&state), (false, is_lost));
+        }
+    }
+
+    #[test]
+    fn the_native_limit_survives_an_update_and_is_sent_with_native_tasks() {
+        let mut state = with_running_service();
+        let before = current(&state);
+        let limit = NativePolicy::NonRoot.into();
+        run(&mut state, Op::SetNativeLimit(SetNativeLimit { limit })).unwrap();
+        update(&mut state, before, 0).unwrap();
+        let mut task = state.tasks().next().unwrap().as_ref().clone();
+        for (image, sent) in [("host", NativePolicy::NonRoot), ("bb", NativePolicy::Any)] {
+            let container = task.spec.as_mut().unwrap().container.as_mut().unwrap();
+            container.image = image.to_owned();
+            assert_eq!(state.task_for_node(&task).native_limit(), sent);
+        }
     }
 
     #[test]

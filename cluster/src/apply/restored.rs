@@ -24,6 +24,7 @@ use crate::{
     trust::{
         history,
         root::{RotationOptions, pin_join_tokens, replace_unusable_root, start_rotation},
+        unlock_key,
     },
 };
 
@@ -131,6 +132,7 @@ impl State {
             ledger.set_rotation(KeyRotation::None);
         }
         cluster.unlock_key = first.unlock_key;
+        cluster.key_change_unacknowledged = unlock_key::is_unacknowledged(Some(&old), &cluster);
         cluster.unlock_shares = None;
         restore_root(&mut cluster, first.root, stamp.time);
         if cluster.spec != old.spec {

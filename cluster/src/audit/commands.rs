@@ -21,6 +21,7 @@ use crate::{
     },
     present_version,
     state::feature_level::AUDIT_DETAILS_LEVEL,
+    trust::unlock_key,
 };
 
 /// The records of one command, before they get their sequence numbers.
@@ -198,6 +199,10 @@ impl Entries {
             Op::RevokeJoinToken(op) => _ = self.add("join_token.revoke").text("token_id", &op.token_id),
             Op::SetReturnWindow(_) => self.add_setting("ReturnWindow"),
             Op::SetSecretRollout(_) => self.add_setting("SecretRollout"),
+            Op::SetNativeLimit(_) => self.add_setting("NativeTasks"),
+            // The request that delivers an unlock key has its own record.
+            Op::AcknowledgeKeyChange(_) if state.cluster().is_some_and(|it| unlock_key::is_on(it)) => {}
+            Op::AcknowledgeKeyChange(_) => _ = self.add("autolock.dismiss"),
             Op::SetUnsavedValues(op) if is_from_api => self.nodes(state, "node.approve", &op.node_ids),
             Op::SetUnsavedValues(_) | Op::EndTrials(_) | Op::RecordImageChecks(_) => {}
             Op::SetNetworkMtu(_) => self.add_setting("NetworkMTU"),

@@ -133,6 +133,10 @@ pub(super) fn of_command(state: &State, op: &Op) -> Fields {
         },
         Op::SetReturnWindow(op) => _ = new.span("return-window", op.window),
         Op::SetSecretRollout(op) => _ = new.each("safe", [op.safe]),
+        Op::SetNativeLimit(op) => {
+            old.set("native-tasks", state.native_limit());
+            new.set("native-tasks", op.limit());
+        }
         Op::SetNetworkMtu(op) => _ = new.each("mtu", [op.mtu]),
         Op::SetPeerUnlock(op) => peer_unlock(&mut new, op.policy.as_ref()),
         Op::RetireNetworkKeys(_) => _ = new.set("all-keys", true),

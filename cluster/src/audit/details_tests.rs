@@ -110,6 +110,7 @@ fn changes(state: &State) -> Vec<Op> {
         op!(SetUsePolicy, object_id: "s1", policy: UsePolicy::default()),
         op!(SetRecovery),
         op!(DismissExposure),
+        op!(AcknowledgeKeyChange),
     ];
     ops.extend([Cause::ForceNewCluster, Cause::Copy].map(|it| op!(SetRecovery, cause: it as i32)));
     ops.extend([Step::Confirm, Step::Freeze, Step::Cancel, Step::ForceCancel].map(|it| op!(GiveBack, step: it)));
@@ -204,6 +205,7 @@ fn changes(state: &State) -> Vec<Op> {
             op!(AttachContainer, node_id: "w1", container_id: name),
             op!(SetReturnWindow, window: seconds(number.into())),
             op!(SetSecretRollout, safe: is_on),
+            op!(SetNativeLimit, limit: number),
             op!(SetNetworkMtu, mtu: number),
             op!(NoteUnlockShares, shares: 3u32, threshold: number),
             op!(CreateUser, user: with(|it: &mut User| it.stacks = names())),

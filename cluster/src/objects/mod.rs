@@ -8,6 +8,7 @@ mod health_check;
 pub(crate) mod ids;
 pub(crate) mod image;
 pub(crate) mod names;
+mod native_policy;
 pub(crate) mod networks;
 pub(crate) mod nodes;
 pub(crate) mod port_status;

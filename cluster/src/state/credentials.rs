@@ -105,6 +105,10 @@ impl State {
         }
         self.insert_networks(&mut task);
         self.insert_order(&mut task);
+        let container = task.spec.as_ref().and_then(|it| it.container.as_ref());
+        if container.is_some_and(|it| is_host_image(&it.image)) {
+            task.set_native_limit(self.native_limit());
+        }
         // A node that was downgraded after the assignment would ignore the variables.
         let sets_variables = |node: &Arc<Node>| has_plugin(node, PLUGIN_TYPE, PLUGIN_VARIABLES);
         if !task.variables.is_empty()

@@ -247,6 +247,8 @@ impl Op {
             Op::RetireKeys(_) | Op::DismissExposure(_) | Op::RotateAuditKeys(_) => {
                 (REVOCATION_LEVEL, "replacing all keys")
             }
+            Op::AcknowledgeKeyChange(_) => (REVOCATION_LEVEL, "acknowledging an unlock key change"),
+            Op::SetNativeLimit(_) => (REVOCATION_LEVEL, "a cluster-wide limit on native tasks"),
             Op::PurgeSecret(_) => (SOURCES_LEVEL, "purging a secret"),
             Op::ImportSecrets(_) => (SOURCES_LEVEL, "importing secrets"),
             // Only a cluster that was restored from a backup proposes this.

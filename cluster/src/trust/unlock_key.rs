@@ -5,7 +5,10 @@ use std::sync::Arc;
 pub use crate::objects::nodes::is_reachable;
 use crate::{
     objects::{Cluster, Node, NodeRole, UnlockShares, names::node_name},
-    state::{State, feature_level::UNLOCK_ROTATION_LEVEL},
+    state::{
+        State,
+        feature_level::{REVOCATION_LEVEL, UNLOCK_ROTATION_LEVEL},
+    },
     trust::peer_unlock,
 };
 
@@ -37,6 +40,32 @@ pub fn is_tracked(cluster: &Cluster) -> bool {
 pub fn is_on(cluster: &Cluster) -> bool {
     let key = cluster.unlock_key.as_ref();
     key.is_some_and(|record| !record.key.is_empty())
+}
+
+/// Returns `Cluster.key_change_unacknowledged` for a cluster object that replaces `old`.
+pub(crate) fn is_unacknowledged(old: Option<&Cluster>, new: &Cluster) -> bool {
+    match old {
+        _ if new.feature_level < REVOCATION_LEVEL => false,
+        None => is_on(new),
+        Some(old) if epoch(old) != epoch(new) => true,
+        // The lower levels don't record deliveries, but they show that autolock was on.
+        Some(old) if old.feature_level < REVOCATION_LEVEL => !is_on(new) && epoch(new) > 0,
+        Some(old) => old.key_change_unacknowledged,
+    }
+}
+
+impl State {
+    /// Returns true if no client has received the current unlock key or its shares. Always false
+    /// for a key that was generated below feature level 17.
+    pub fn is_unlock_key_undelivered(&self) -> bool {
+        (self.cluster()).is_some_and(|it| it.key_change_unacknowledged && is_on(it))
+    }
+
+    /// Returns true if autolock was turned off, and no operator has acknowledged that since. Always
+    /// false below feature level 17.
+    pub fn has_lost_autolock(&self) -> bool {
+        (self.cluster()).is_some_and(|it| it.key_change_unacknowledged && !is_on(it))
+    }
 }
 
 /// Returns the managers in the Raft group.

@@ -2,7 +2,8 @@
 
 use clap::ValueEnum;
 use serde::Deserialize;
-use waxseal_native::{OrphanPolicy, UserPolicy};
+use waxseal_cluster::objects::NativePolicy;
+use waxseal_native::OrphanPolicy;
 
 use super::{
     access::SocketSetting,
@@ -225,12 +226,12 @@ pub(crate) enum OrphanTasks {
     Stop,
 }
 
-impl From<NativeTasks> for UserPolicy {
-    fn from(policy: NativeTasks) -> UserPolicy {
+impl From<NativeTasks> for NativePolicy {
+    fn from(policy: NativeTasks) -> NativePolicy {
         match policy {
-            NativeTasks::Off => UserPolicy::Off,
-            NativeTasks::Nonroot => UserPolicy::NonRoot,
-            NativeTasks::Any => UserPolicy::Any,
+            NativeTasks::Off => NativePolicy::Off,
+            NativeTasks::Nonroot => NativePolicy::NonRoot,
+            NativeTasks::Any => NativePolicy::Any,
         }
     }
 }

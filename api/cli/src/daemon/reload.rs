@@ -20,11 +20,12 @@ use super::{
 use crate::{Underlay, failure::Failure};
 
 /// Configuration keys that take effect without a restart.
-const RELOADABLE_KEYS: [&str; 12] = [
+const RELOADABLE_KEYS: [&str; 13] = [
     "debug",
     "log-level",
     "labels",
     "node-generic-resources",
+    "native-tasks",
     "shutdown-timeout",
     "insecure-registries",
     "registry-mirrors",

@@ -66,7 +66,6 @@ impl Settings {
                 text(flag, file).unwrap_or_else(|| default.to_owned()),
             ))
         };
-        let native = args.native_tasks.or(from_file.native_tasks);
         let orphans = args.orphan_tasks.or(from_file.orphan_tasks);
         let Sockets {
             hosts,
@@ -104,7 +103,6 @@ impl Settings {
                 &args.swarm_default_advertise_addr,
                 &from_file.swarm_default_advertise_addr,
             ),
-            native_tasks: native.unwrap_or(NativeTasks::Any).into(),
             orphan_tasks: orphans.unwrap_or(OrphanTasks::Keep).into(),
             allow_tls12: args.tls12.or(from_file.tls12).unwrap_or(false),
             danger_certificate_expiry: None,
@@ -162,7 +160,9 @@ fn live(args: &Args, file: &FileSettings, level: Level) -> Result<LiveConfig, Fa
             .hint("use a single KIND=NUMBER, or one KIND=NAME for each name")
     })?;
     let timeout = args.shutdown_timeout.or(file.shutdown_timeout);
+    let native = args.native_tasks.or(file.native_tasks);
     Ok(LiveConfig {
+        native_tasks: native.unwrap_or(NativeTasks::Any).into(),
         labels: labels.to_vec(),
         generic_resources,
         debug: matches!(level, Level::Debug | Level::Trace),
@@ -338,7 +338,7 @@ fn absolute(path: PathBuf) -> Result<PathBuf, Failure> {
 
 #[cfg(test)]
 mod tests {
-    use waxseal_native::UserPolicy;
+    use waxseal_cluster::objects::NativePolicy;
 
     use super::*;
 
@@ -409,7 +409,7 @@ mod tests {
             ..Args::default()
         };
         let settings = from_flags(args, vec!["unix:///a".into(), "unix:///a".into()]).unwrap();
-        assert_eq!(settings.daemon.native_tasks, UserPolicy::NonRoot);
+        assert_eq!(settings.live.borrow().native_tasks, NativePolicy::NonRoot);
         let live = settings.live.borrow();
         assert_eq!(live.shutdown_timeout, Duration::from_secs(3));
         assert_eq!(settings.daemon.hosts, [PathBuf::from("/a")]);

@@ -10,7 +10,7 @@ use waxseal_ca::LiveTls;
 use waxseal_cluster::{
     FEATURE_LEVEL, VARIABLES_LEVEL, feature_level_plugin,
     objects::{
-        EngineDescription, GenericResource, NodeDescription, NodeTlsInfo, Platform,
+        EngineDescription, GenericResource, NativePolicy, NodeDescription, NodeTlsInfo, Platform,
         PluginDescription, Resources, generic_resources,
     },
     plan::{
@@ -21,7 +21,6 @@ use waxseal_cluster::{
     sources::PLUGIN_SOURCE_PREFIX,
 };
 use waxseal_engine::HAS_LAUNCHER;
-use waxseal_native::UserPolicy;
 
 /// Plugins that a scheduler requires before placing a task: the predefined networks, and the log
 /// drivers that a native task's built-in log replaces.
@@ -42,6 +41,8 @@ pub struct NodeSettings {
     pub generic_resources: Vec<GenericResource>,
     /// Names of the secret sources that the daemon's `secret-commands` has a program for.
     pub source_programs: Vec<String>,
+    /// The daemon's `--native-tasks` value.
+    pub native_tasks: NativePolicy,
 }
 
 /// Information about this host and daemon.
@@ -53,8 +54,6 @@ pub struct HostFacts {
     pub engine_version: String,
     /// The operator's settings. Changes are sent to the managers.
     pub declared: watch::Receiver<NodeSettings>,
-    /// The users that native tasks may run as on this node.
-    pub native_tasks: UserPolicy,
     /// Whether CPU, memory, and PID limits are enforced for native tasks.
     pub limits: bool,
     /// Whether the daemon runs as root, which is required to update files in running tasks.
@@ -76,7 +75,6 @@ impl HostFacts {
     pub fn read(
         engine_version: impl Into<String>,
         declared: watch::Receiver<NodeSettings>,
-        native_tasks: UserPolicy,
         limits: bool,
     ) -> HostFacts {
         let system = rustix::system::uname();
@@ -85,7 +83,6 @@ impl HostFacts {
             hostname: system.nodename().to_string_lossy().into_owned(),
             engine_version: engine_version.into(),
             declared,
-            native_tasks,
             limits,
             is_root: rustix::process::geteuid().is_root(),
             identities: false,
@@ -116,7 +113,10 @@ impl HostFacts {
         let resources = engine.and_then(|description| description.resources.as_ref());
         let of_engine = resources.map_or(&[][..], |resources| &resources.generic);
         labels.extend(declared.labels);
-        labels.insert(LABEL_NATIVE_TASKS.to_owned(), self.native_tasks.to_string());
+        labels.insert(
+            LABEL_NATIVE_TASKS.to_owned(),
+            declared.native_tasks.to_string(),
+        );
         labels.insert(LABEL_VERSION.to_owned(), self.engine_version.clone());
         NodeDescription {
             hostname: self.hostname.clone(),
@@ -231,7 +231,7 @@ mod tests {
     #[test]
     fn plugins_include_those_that_a_stock_scheduler_requires() {
         let (_, declared) = watch::channel(NodeSettings::default());
-        let mut facts = HostFacts::read("0", declared, UserPolicy::Any, true);
+        let mut facts = HostFacts::read("0", declared, true);
         facts.is_root = true;
         let names = |facts: &HostFacts| {
             facts
@@ -260,7 +260,7 @@ mod tests {
     #[test]
     fn a_node_reports_the_tasks_that_it_cannot_run() {
         let (_, declared) = watch::channel(NodeSettings::default());
-        let mut facts = HostFacts::read("0", declared, UserPolicy::Any, true);
+        let mut facts = HostFacts::read("0", declared, true);
         facts.is_root = false;
         let has = |engine, has_gate, name: &str| {
             let plugins = facts.plugins(engine, bool::then_some(has_gate, false), &[]);
@@ -288,8 +288,9 @@ mod tests {
             labels: [("rack".to_owned(), "7".to_owned())].into(),
             generic_resources: vec![discrete("gpu", 1)],
             source_programs: vec!["aws".to_owned()],
+            native_tasks: NativePolicy::Any,
         });
-        let facts = HostFacts::read("0", declared, UserPolicy::Any, true);
+        let facts = HostFacts::read("0", declared, true);
         let dockerd = NodeDescription {
             hostname: "other".to_owned(),
             resources: Some(Resources {

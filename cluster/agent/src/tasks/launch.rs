@@ -113,6 +113,7 @@ pub(crate) fn build_task_launch(
         files,
         variables,
         reads: None,
+        policy: task.native_limit(),
         network,
         identity_dir: None,
     })

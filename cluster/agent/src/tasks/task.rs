@@ -253,6 +253,8 @@ impl TaskDriver {
                 cause,
             }
         })?;
+        let own_policy = self.context.facts.declared.borrow().native_tasks;
+        launch.policy = own_policy.limited_to(launch.policy);
         if self.task.identity.is_some() {
             launch.identity_dir = Some(self.context.identities.directory(&self.task.id));
             add_socket_variable(&mut launch.spec.env);

@@ -11,7 +11,7 @@ use waxseal_agent::{
 };
 use waxseal_ca::{IssuerRules, LiveTls, NodeCredentials, Role, TrustBundle};
 use waxseal_engine::Gate;
-use waxseal_native::{Exit, LaunchError, LogOptions, LogRecord, LogStream, TaskLaunch, UserPolicy};
+use waxseal_native::{Exit, LaunchError, LogOptions, LogRecord, LogStream, TaskLaunch};
 
 use crate::manager::{Manager, credentials};
 
@@ -88,7 +88,7 @@ impl Host {
         let tls = LiveTls::new(trust, Some(credentials), manager.clock.clone());
         manager.clock.advance(age);
         let (_, declared) = watch::channel(NodeSettings::default());
-        let facts = HostFacts::read("0.1.0", declared, UserPolicy::Any, false);
+        let facts = HostFacts::read("0.1.0", declared, false);
         Agent::start(AgentConfig {
             gate: self.with(|kept| kept.gate.clone()),
             identities: waxseal_agent::TaskIdentities::open(

@@ -10,7 +10,7 @@ pub(crate) mod users;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use waxseal_cluster::objects::{self, ContainerSpec, mount};
+use waxseal_cluster::objects::{self, ContainerSpec, NativePolicy, mount};
 use waxseal_mount::{BindMount, CapSet, TmpfsMount};
 use waxseal_secrets::check_task_files;
 
@@ -18,7 +18,7 @@ use crate::cgroup::Limits;
 use crate::error::LaunchError;
 use crate::image::is_native_image;
 use crate::launch_frame::{FileHeader, Launch};
-use crate::types::{Network, TaskLaunch, UserPolicy};
+use crate::types::{Network, TaskLaunch};
 use crate::ulimit::Ulimit;
 use users::{Database, Identity};
 
@@ -38,7 +38,7 @@ const INVALID_STOP_SIGNALS: [i32; 2] = [libc::SIGSTOP, libc::SIGCHLD];
 pub(crate) struct Host<'a> {
     /// True if the daemon is root. Otherwise, tasks run in a user namespace with a single UID.
     pub(crate) root: bool,
-    pub(crate) users: UserPolicy,
+    pub(crate) users: NativePolicy,
     /// Whether limits can be enforced here, and if not, why.
     pub(crate) limits: Result<(), &'a str>,
     pub(crate) database: &'a Database,
@@ -129,10 +129,10 @@ pub(crate) fn millis(duration: Duration) -> u64 {
 }
 
 fn check_policy(spec: &ContainerSpec, host: &Host<'_>) -> Result<(), LaunchError> {
-    if host.users == UserPolicy::Off {
+    if host.users == NativePolicy::Off {
         return Err(LaunchError::rejected(
-            "native tasks are disabled on this node; start its daemon with --native-tasks any, or \
-             constrain the service to other nodes",
+            "native tasks are disabled on this node; allow them with --native-tasks in its daemon \
+             and in `waxseal swarm update`, or constrain the service to other nodes",
         ));
     }
     if !is_native_image(&spec.image) {
@@ -247,7 +247,7 @@ fn identity(spec: &ContainerSpec, host: &Host<'_>) -> Result<Identity, LaunchErr
             ))
         })?;
     if host.root {
-        if host.users == UserPolicy::NonRoot {
+        if host.users == NativePolicy::NonRoot {
             check_not_root(&spec.user, &identity, host.database)?;
         }
         return Ok(identity);

@@ -26,7 +26,7 @@ const NO_LIMITS: Result<(), &str> = Err("there is no cgroup");
 fn planned(
     task: &TaskLaunch,
     root: bool,
-    users: UserPolicy,
+    users: NativePolicy,
     limits: Result<(), &str>,
 ) -> Result<(Launch, Limits), LaunchError> {
     let database = Database {
@@ -46,7 +46,7 @@ fn planned(
 }
 
 fn as_root(task: &TaskLaunch) -> Launch {
-    planned(task, true, UserPolicy::Any, Ok(())).unwrap().0
+    planned(task, true, NativePolicy::Any, Ok(())).unwrap().0
 }
 
 #[track_caller]
@@ -58,7 +58,7 @@ fn refusal(result: Result<(Launch, Limits), LaunchError>) -> String {
 
 #[track_caller]
 fn assert_refused(change: impl FnOnce(&mut ContainerSpec), word: &str) {
-    let text = refusal(planned(&with_spec(change), true, UserPolicy::Any, Ok(())));
+    let text = refusal(planned(&with_spec(change), true, NativePolicy::Any, Ok(())));
     assert!(text.contains(word), "{text}");
 }
 
@@ -130,7 +130,7 @@ fn specs_that_every_node_rejects_are_refused_without_a_node() {
     let refusal = |change: Change<'_>| {
         let task = with_spec(|spec| change(spec));
         // A node rejects the spec too.
-        let by_node = refusal(planned(&task, true, UserPolicy::Any, Ok(())));
+        let by_node = refusal(planned(&task, true, NativePolicy::Any, Ok(())));
         let error = check_spec(&task.spec).unwrap_err().to_string();
         assert_eq!(error, by_node);
         error
@@ -208,16 +208,16 @@ fn mounts_that_native_tasks_lack_are_refused() {
 
 #[test]
 fn the_nodes_policy_is_enforced() {
-    let off = refusal(planned(&task(|_| {}), true, UserPolicy::Off, Ok(())));
+    let off = refusal(planned(&task(|_| {}), true, NativePolicy::Off, Ok(())));
     assert!(off.contains("--native-tasks"), "{off}");
-    let root = refusal(planned(&task(|_| {}), true, UserPolicy::NonRoot, Ok(())));
+    let root = refusal(planned(&task(|_| {}), true, NativePolicy::NonRoot, Ok(())));
     assert!(root.contains("--user"), "{root}");
     let nonroot = |user: &str, groups: &[&str]| {
         let task = with_spec(|spec| {
             spec.user = user.into();
             spec.groups = groups.iter().map(|group| (*group).to_owned()).collect();
         });
-        planned(&task, true, UserPolicy::NonRoot, Ok(()))
+        planned(&task, true, NativePolicy::NonRoot, Ok(()))
     };
     for (user, groups) in [("1000:0", &[][..]), ("web:root", &[]), ("web", &["0"])] {
         let text = refusal(nonroot(user, groups));
@@ -229,7 +229,7 @@ fn the_nodes_policy_is_enforced() {
     let any = as_root(&with_spec(|spec| spec.user = "777".into()));
     assert_eq!((any.identity.uid, any.identity.gid), (777, 777));
     let web = with_spec(|spec| spec.user = "web".into());
-    let (launch, _) = planned(&web, true, UserPolicy::NonRoot, Ok(()))
+    let (launch, _) = planned(&web, true, NativePolicy::NonRoot, Ok(()))
         .ok()
         .unwrap();
     assert_eq!((launch.identity.uid, launch.identity.gid), (1001, 1002));
@@ -237,7 +237,7 @@ fn the_nodes_policy_is_enforced() {
 
 #[test]
 fn without_root_tasks_have_a_single_uid() {
-    let without = |task: &TaskLaunch| planned(task, false, UserPolicy::NonRoot, NO_LIMITS);
+    let without = |task: &TaskLaunch| planned(task, false, NativePolicy::NonRoot, NO_LIMITS);
     let (launch, _) = without(&task(|_| {})).ok().unwrap();
     assert_eq!((launch.identity.uid, launch.identity.groups.len()), (0, 0));
     for user in ["web", "0:4", "1001"] {
@@ -267,7 +267,7 @@ fn unmounting_capabilities_need_a_root_daemon() {
     };
     for add in ["ALL", "cap_sys_admin", "SYS_PTRACE"] {
         let task = adding(add, &[]);
-        let text = refusal(planned(&task, false, UserPolicy::Any, NO_LIMITS));
+        let text = refusal(planned(&task, false, NativePolicy::Any, NO_LIMITS));
         assert!(text.contains("the capability SYS_"), "{add}: {text}");
         assert_ne!(as_root(&task).capabilities, 0);
     }
@@ -275,14 +275,14 @@ fn unmounting_capabilities_need_a_root_daemon() {
         adding("MKNOD", &[]),
         adding("ALL", &["SYS_ADMIN", "SYS_PTRACE"]),
     ] {
-        assert!(planned(&task, false, UserPolicy::Any, NO_LIMITS).is_ok());
+        assert!(planned(&task, false, NativePolicy::Any, NO_LIMITS).is_ok());
     }
 }
 
 #[test]
 fn limits_need_a_cgroup() {
     let pids = with_spec(|spec| spec.pids_limit = 5);
-    let text = refusal(planned(&pids, true, UserPolicy::Any, NO_LIMITS));
+    let text = refusal(planned(&pids, true, NativePolicy::Any, NO_LIMITS));
     assert!(text.contains("there is no cgroup"), "{text}");
     let resources = objects::ResourceRequirements {
         limits: Some(objects::Resources {
@@ -293,8 +293,8 @@ fn limits_need_a_cgroup() {
         ..Default::default()
     };
     let limited = task(|task| task.resources = Some(resources));
-    assert!(planned(&limited, true, UserPolicy::Any, NO_LIMITS).is_err());
-    let (_, limits) = planned(&limited, true, UserPolicy::Any, Ok(()))
+    assert!(planned(&limited, true, NativePolicy::Any, NO_LIMITS).is_err());
+    let (_, limits) = planned(&limited, true, NativePolicy::Any, Ok(()))
         .ok()
         .unwrap();
     assert_eq!(limits.nano_cpus, Some(2_000_000_000));

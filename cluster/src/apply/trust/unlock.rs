@@ -8,13 +8,14 @@ use crate::{
     Refusal,
     apply::effect::Effect,
     objects::{
-        Cluster, ConfirmMachine, ConfirmUnlockKey, EnrolMachine, MachineUnlock, Node, NodeRole,
-        NoteUnlockShares, PeerUnlockPolicy, SetPeerUnlock, UnlockMachine, UnlockShares, cidr::Cidr,
+        AcknowledgeKeyChange, Cluster, ConfirmMachine, ConfirmUnlockKey, EnrolMachine,
+        MachineUnlock, Node, NodeRole, NoteUnlockShares, PeerUnlockPolicy, SetPeerUnlock,
+        UnlockMachine, UnlockShares, cidr::Cidr,
     },
     state::{
         State,
         change::Change,
-        feature_level::{TRUST_LEVEL, UNLOCK_LEVEL, UNLOCK_ROTATION_LEVEL},
+        feature_level::{REVOCATION_LEVEL, TRUST_LEVEL, UNLOCK_LEVEL, UNLOCK_ROTATION_LEVEL},
         meta::Stamp,
     },
     trust::{
@@ -52,7 +53,25 @@ impl State {
             threshold: op.threshold,
             made_at: Some(stamp.time),
         });
+        new.key_change_unacknowledged = false;
         new.meta = stamp.updated(old.meta.as_ref());
+        Ok(self.set_cluster(new).into())
+    }
+
+    /// Records that a client has the current unlock key, or knows that autolock is off.
+    ///
+    /// # Errors
+    /// Returns [`Refusal::Stale`] if the key changed in the meantime.
+    pub(crate) fn acknowledge_key_change(
+        &mut self,
+        op: AcknowledgeKeyChange,
+    ) -> Result<Effect, Refusal> {
+        self.require_level(REVOCATION_LEVEL, "acknowledging an unlock key change")?;
+        let old = self
+            .cluster()
+            .filter(|it| unlock_key::epoch(it) == op.epoch);
+        let mut new = Cluster::clone(old.ok_or(Refusal::Stale)?);
+        new.key_change_unacknowledged = false;
         Ok(self.set_cluster(new).into())
     }
 

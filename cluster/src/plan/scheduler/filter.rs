@@ -9,12 +9,12 @@ use super::{
 use crate::{
     counted,
     objects::{
-        ContainerSpec, Mount, Network, Node, NodeDescription, NodeRole, Platform, Resources, Task,
-        TaskSpec, config_reference, mount,
+        ContainerSpec, Mount, NativePolicy, Network, Node, NodeDescription, NodeRole, Platform,
+        Resources, Task, TaskSpec, config_reference, mount,
         nodes::{
-            LABEL_NATIVE_TASKS, PLUGIN_ENGINE, PLUGIN_ENGINE_OFFLINE, PLUGIN_HOST, PLUGIN_IDENTITY,
-            PLUGIN_ISOLATED, PLUGIN_LIMITS, PLUGIN_NO_OVERLAY, PLUGIN_ROOTLESS, PLUGIN_TYPE,
-            PLUGIN_VARIABLES, awaits_own_engine, has_plugin, is_member, plugins, takes_new_tasks,
+            PLUGIN_ENGINE, PLUGIN_ENGINE_OFFLINE, PLUGIN_HOST, PLUGIN_IDENTITY, PLUGIN_ISOLATED,
+            PLUGIN_LIMITS, PLUGIN_NO_OVERLAY, PLUGIN_ROOTLESS, PLUGIN_TYPE, PLUGIN_VARIABLES,
+            awaits_own_engine, has_plugin, is_member, plugins, takes_new_tasks,
         },
         tasks::is_host_image,
         templates::fields,
@@ -39,6 +39,8 @@ pub(super) enum Unfit {
     NoNativeTasks,
     /// The node runs native tasks, but not as this user.
     NativeUser,
+    /// The node would run the native task, but the cluster's limit doesn't allow it.
+    NativeLimit,
     /// The native task needs another user or file owner, but the node's daemon isn't root.
     Rootless,
     /// The node runs only native tasks.
@@ -77,6 +79,7 @@ impl Unfit {
             Unfit::Rootless => "daemon must run as root for this user or file owner",
             Unfit::NoNativeTasks => "native tasks (image host) not supported",
             Unfit::NativeUser => "native tasks not allowed for this user",
+            Unfit::NativeLimit => "native task not allowed by the cluster's --native-tasks limit",
             Unfit::NativeOnly => "only native tasks (image host) supported",
             Unfit::NoLimits => "resource limits for native tasks not supported",
             Unfit::NoTemplates => "templates not supported (upgrade waxseal)",
@@ -107,6 +110,7 @@ pub(super) struct TaskRequirements<'a> {
     /// True if the task needs a manager that runs containers, but the cluster has none.
     lacks_manager: bool,
     engine: EngineRequirements,
+    native_limit: NativePolicy,
 }
 
 impl<'a> TaskRequirements<'a> {
@@ -124,6 +128,7 @@ impl<'a> TaskRequirements<'a> {
         let networks: Vec<_> = asked.filter_map(|of| state.network(&of.target)).collect();
         Some(TaskRequirements {
             engine: EngineRequirements::from_spec(spec, state),
+            native_limit: state.native_limit(),
             nodes_in_former_networks: state.nodes_with_predecessors(&networks),
             networks,
             task,
@@ -162,7 +167,7 @@ impl<'a> TaskRequirements<'a> {
         if let Some(unfit) = self
             .engine
             .unfit(node)
-            .or_else(|| unfit_for_image(self.spec, node))
+            .or_else(|| unfit_for_image(self.spec, node, self.native_limit))
         {
             return Some(unfit);
         }
@@ -288,11 +293,11 @@ pub(super) fn reservations(spec: &TaskSpec) -> Option<&Resources> {
 
 /// Returns true if a node's kind, policy, and platform allow it to run tasks with this spec.
 pub(crate) fn is_capable(spec: &TaskSpec, node: &Node) -> bool {
-    unfit_for_image(spec, node).is_none() && is_on_platform(spec, node)
+    unfit_for_image(spec, node, NativePolicy::Any).is_none() && is_on_platform(spec, node)
 }
 
 /// Native tasks need a Waxseal node whose policy allows them. Other tasks need an engine.
-fn unfit_for_image(spec: &TaskSpec, node: &Node) -> Option<Unfit> {
+fn unfit_for_image(spec: &TaskSpec, node: &Node, limit: NativePolicy) -> Option<Unfit> {
     let container = spec.container.as_ref();
     let image = container.map_or("", |container| container.image.as_str());
     let is_native = has_plugin(node, PLUGIN_TYPE, PLUGIN_HOST);
@@ -304,11 +309,13 @@ fn unfit_for_image(spec: &TaskSpec, node: &Node) -> Option<Unfit> {
         return Some(Unfit::NoNativeTasks);
     }
     let user = container.map_or("", |container| container.user.as_str());
-    match native_policy(node) {
-        "" | "any" => {}
-        "nonroot" if !is_root(user) => {}
-        "off" => return Some(Unfit::NoNativeTasks),
-        _ => return Some(Unfit::NativeUser),
+    let rejection = |policy| match policy {
+        NativePolicy::Any => None,
+        NativePolicy::NonRoot => is_root(user).then_some(Unfit::NativeUser),
+        NativePolicy::Off => Some(Unfit::NoNativeTasks),
+    };
+    if rejection(NativePolicy::for_node(node, limit)).is_some() {
+        return rejection(NativePolicy::reported_by(node)).or(Some(Unfit::NativeLimit));
     }
     if container.is_some_and(needs_root) && has_plugin(node, PLUGIN_TYPE, PLUGIN_ROOTLESS) {
         return Some(Unfit::Rootless);
@@ -317,12 +324,6 @@ fn unfit_for_image(spec: &TaskSpec, node: &Node) -> Option<Unfit> {
         return Some(Unfit::NoLimits);
     }
     None
-}
-
-fn native_policy(node: &Node) -> &str {
-    let engine = description(node).and_then(|description| description.engine.as_ref());
-    let label = engine.and_then(|engine| engine.labels.get(LABEL_NATIVE_TASKS));
-    label.map_or("", String::as_str)
 }
 
 /// Returns true if `user[:group]` is root. Other names can still map to UID 0 on the node, so the

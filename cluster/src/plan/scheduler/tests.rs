@@ -2,6 +2,7 @@
 
 mod generic;
 mod limitations;
+mod native_limit;
 
 use std::collections::BTreeMap;
 
@@ -211,7 +212,7 @@ fn no_node_fits() {
         (
             one(policy("unheard-of")),
             web(|spec| container(spec).user = "1000".to_owned()),
-            also_manager("native tasks not allowed for this user on 1 node"),
+            also_manager("native tasks (image host) not supported on 1 node"),
         ),
         (
             one(native_node("n1")),

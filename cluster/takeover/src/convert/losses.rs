@@ -138,7 +138,9 @@ fn effect(kind: Option<Kind>, field: u32) -> Option<Effect> {
         (Some(Node), 6 | 100..=102 | 110..=112 | 130 | 140 | 143 | 144 | 150 | 170 | 171) => {
             Effect::None
         }
-        (Some(Node), 190 | 200 | 230 | 231 | 350 | 351) | (Some(Cluster), 350) => Effect::None,
+        (Some(Node), 190 | 200 | 230 | 231 | 350 | 351) | (Some(Cluster), 350 | 370 | 371) => {
+            Effect::None
+        }
         (Some(Node), 113 | 142 | 180 | 181 | 195 | 320) => Effect::Checked,
         (Some(Node), 141) => Effect::Lost(
             "clone-warning",
@@ -152,7 +154,7 @@ fn effect(kind: Option<Kind>, field: u32) -> Option<Effect> {
         (Some(Secret | Config), 190) | (Some(Secret), 300) => Effect::Checked,
         (Some(Service), 200 | 320 | 321 | 332 | 333) | (Some(Network), 100 | 101) => Effect::None,
         // Docker allocates the networks of a task that has no node yet.
-        (Some(Task), 11 | 160 | 170 | 190 | 360) => Effect::None,
+        (Some(Task), 11 | 160 | 170 | 190 | 360 | 370) => Effect::None,
         (Some(Task), 290 | 300) => Effect::Checked,
         _ => return None,
     })
