@@ -24,8 +24,8 @@ use waxseal_cluster::{
     audit::Stored,
     chain_text, date_time,
     objects::{
-        Actor, Cluster as ClusterObject, ContainerSpec, HeldIdentity, NodeReport, RefreshReport,
-        UpdateCluster, VaultSource, command::Op,
+        AcknowledgeKeyChange, Actor, Cluster as ClusterObject, ContainerSpec, HeldIdentity,
+        NodeReport, RefreshReport, UpdateCluster, VaultSource, command::Op,
     },
     sources::{Fetch, RefreshOptions},
     timestamp,
@@ -248,14 +248,25 @@ impl NodeControl for DaemonCluster {
     }
 
     async fn restore(&self, request: RestoreRequest) -> Result<Restored, ClusterError> {
-        detached(&self.0, async move |daemon| {
+        let restoring = detached(&self.0, async move |daemon| {
             let restored = daemon.restore(request).await?;
             daemon.wait_for_engine_join().await;
             // Ignore a timeout, as in `init`, so that the client prints the unlock key.
             let _ = daemon.wait_until_self_unlockable().await;
             Ok(restored)
-        })
-        .await
+        });
+        let restored = restoring.await?;
+        // The client is still waiting, and the response has the new unlock key.
+        if let Ok(manager) = self.0.manager()
+            && manager.read(State::is_unlock_key_undelivered)
+            && let Some(cluster) = self.local_cluster_object()
+        {
+            let epoch = unlock_key::epoch(&cluster);
+            let op = Op::AcknowledgeKeyChange(AcknowledgeKeyChange { epoch });
+            // Ignore a failure, so that the client gets the key.
+            let _ = manager.propose(Actor::default(), op).await;
+        }
+        Ok(restored)
     }
 
     async fn join(&self, request: JoinRequest) -> Result<(), ClusterError> {

@@ -10,6 +10,7 @@ pub(crate) mod identity;
 pub(crate) mod join_tokens;
 pub(crate) mod keys;
 pub(crate) mod managers;
+pub(crate) mod native_tasks;
 pub(crate) mod networks;
 pub(crate) mod rejoin;
 pub(crate) mod renew;

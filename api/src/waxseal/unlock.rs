@@ -18,10 +18,14 @@ use waxseal_cluster::{
         command::Op,
     },
     timestamp,
-    trust::peer_unlock::{self, recent_unlocks},
+    trust::{
+        peer_unlock::{self, recent_unlocks},
+        unlock_key::epoch,
+    },
 };
 
 use crate::{
+    docker::swarm::unlock_key::{acknowledge, key_of},
     http::{
         error::{ApiError, Problem},
         extract::{Caller, Json},
@@ -75,6 +79,12 @@ pub(crate) fn routes() -> Routes {
             doc("Set the policy that lets managers unlock each other").empty(),
             set_peers,
         )
+        .post(
+            "/waxseal/v1/autolock/dismiss",
+            Permission::Admin,
+            doc("End the warning that autolock was turned off").no_content(),
+            dismiss,
+        )
 }
 
 async fn unlocks(State(api): State<ApiState>) -> Result<Response, Problem> {
@@ -122,17 +132,26 @@ async fn split_key(
 }
 
 fn unlock_key(cluster: &ClusterObject) -> Result<(UnlockKey, u64), ApiError> {
-    let record = cluster.unlock_key.as_ref();
-    let record = record.filter(|record| !record.key.is_empty());
-    let record = record.ok_or_else(|| {
+    let key = key_of(cluster)?.ok_or_else(|| {
         ApiError::bad_request(
             "autolock is disabled, so there is no unlock key; enable it with `waxseal swarm \
              update --autolock true`",
         )
     })?;
-    let key = UnlockKey::from_slice(&record.key);
-    let key = key.map_err(|error| ApiError::internal(error.to_string()))?;
-    Ok((key, record.epoch))
+    Ok((key, epoch(cluster)))
+}
+
+async fn dismiss(State(api): State<ApiState>, Caller(actor): Caller) -> Result<Response, Problem> {
+    let lost = api.read(|state| {
+        state
+            .cluster()
+            .filter(|_| state.has_lost_autolock())
+            .cloned()
+    });
+    if let Some(cluster) = lost.await? {
+        acknowledge(&api, actor, &cluster).await?;
+    }
+    Ok(respond::empty(StatusCode::NO_CONTENT))
 }
 
 async fn warnings(State(api): State<ApiState>) -> Result<Response, Problem> {

@@ -1,9 +1,17 @@
-//! The managers and their Raft group.
+//! The managers, their Raft group, and the limit that they put on native tasks.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::{Warning, docker::Reachability};
+
+/// The cluster-wide limit on native tasks. A node's own setting applies if it is stricter.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct NativeTasks {
+    /// `off`, `nonroot`, or `any`.
+    pub limit: String,
+}
 
 /// The Raft group as one manager sees it.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]

@@ -24,6 +24,8 @@ pub(crate) enum Fault {
     Status(u16),
     NoLeader,
     Disconnect,
+    /// The request that contains the trigger fails, although its change took effect.
+    AfterCommit,
 }
 
 #[derive(Default)]
@@ -113,7 +115,10 @@ fn serve(mut stream: &UnixStream, command: &str, trigger: &str, log: &Mutex<Log>
     let is_triggered = log.requests.iter().any(|it| it.contains(trigger));
     // After a failed request, a takeover asks whether the daemon is locked.
     let can_fail = is_triggered && request.starts_with("GET") && !request.ends_with("/status");
-    let fault = can_fail.then(|| log.faults.pop_front()).flatten();
+    let is_commit = request.contains(trigger) && log.faults.front() == Some(&Fault::AfterCommit);
+    let fault = (can_fail || is_commit)
+        .then(|| log.faults.pop_front())
+        .flatten();
     let has_changed = log.requests.iter().any(|it| !it.starts_with("GET"));
     let (status, header, body) = match fault {
         Some(Fault::Disconnect) => return,
@@ -122,6 +127,7 @@ fn serve(mut stream: &UnixStream, command: &str, trigger: &str, log: &Mutex<Log>
             "waxseal-reason: no_leader\r\n",
             json!({"message": "no"}),
         ),
+        Some(Fault::AfterCommit) => (500, "", json!({"message": "injected"})),
         Some(Fault::Status(status)) => (status, "", json!({"message": "injected"})),
         None => (200, "", response(&request, command, has_changed)),
     };
@@ -171,6 +177,7 @@ fn response(request: &str, command: &str, has_changed: bool) -> Value {
         ("POST", "/networks/keys/rotate") => json!({"all": true}),
         (_, "/info") => json!({"Swarm": {"LocalNodeState": "inactive", "NodeID": "id-a"}}),
         (_, "/status") => json!({"state": "active", "role": "manager"}),
+        (_, "/swarm") if command.starts_with("swarm update --autolock=true") => json!({"Spec": {}}),
         (_, "/swarm") => json!({"Spec": {"EncryptionConfig": {"AutoLockManagers": true}}}),
         (_, "/swarm/unlockkey") => json!({"UnlockKey": UNLOCK_KEY}),
         (_, "/swarm/init") => json!("id-a"),

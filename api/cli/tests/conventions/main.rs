@@ -229,6 +229,36 @@ fn json_output_keeps_keys_out_of_standard_error() {
 }
 
 #[test]
+fn a_new_unlock_key_is_printed_whatever_fails_afterward() {
+    let (init, update) = ("/swarm/init", "/swarm/update");
+    let (election, error) = ([Fault::NoLeader, Fault::Disconnect], [Fault::Status(403)]);
+    let (committed, errors) = ([Fault::AfterCommit], [Fault::Status(403); 2]);
+    for (line, trigger, faults, code) in [
+        ("swarm init --autolock", init, &error[..], 1),
+        (
+            "swarm init --autolock --force-new-cluster",
+            init,
+            &committed,
+            1,
+        ),
+        ("swarm update --autolock=true", update, &election, 0),
+        ("swarm update --autolock=true", update, &committed, 1),
+        ("unlock-key --rotate", update, &election, 0),
+        ("unlock-key --rotate", update, &committed, 1),
+        ("swarm rotate-keys", "/swarm/unlockkey", &errors, 1),
+        ("takeover finish --yes --rotate", update, &committed, 1),
+    ] {
+        for format in ["table", "json"] {
+            let line = format!("{line} --format {format}");
+            let output = Daemon::new(&line, trigger, faults).run();
+            assert_eq!(output.code, Some(code), "{line}: {}", output.err);
+            assert!(output.out.contains(UNLOCK_KEY), "{line}: {}", output.err);
+            assert!(!output.err.contains(UNLOCK_KEY), "{line}");
+        }
+    }
+}
+
+#[test]
 fn lists_are_sorted_by_name() {
     for (name, kind) in kinds() {
         let Kind::Lists(args) = kind else { continue };

@@ -6,15 +6,13 @@ mod forced;
 mod join;
 mod overlay;
 pub(crate) mod signer;
+pub(crate) mod unlock_key;
 mod update;
 
 pub(crate) use address::normalize_remote_addr;
 
 use axum::{extract::State, response::Response};
 use http::StatusCode;
-use schemars::JsonSchema;
-use serde::Serialize;
-use waxseal_autolock::UnlockKey;
 
 use crate::{
     cluster::ClusterError,
@@ -70,8 +68,8 @@ pub(crate) fn routes() -> Routes {
         .get(
             "/swarm/unlockkey",
             Permission::Audited("unlock_key.read"),
-            doc("Get the unlock key").returns::<Shown>(),
-            unlock_key,
+            doc("Get the unlock key").returns::<unlock_key::Shown>(),
+            unlock_key::read,
         )
         .post(
             "/swarm/unlock",
@@ -95,29 +93,6 @@ async fn leave(State(api): State<ApiState>, params: Params) -> Result<Response, 
         Err(ClusterError::NotInSwarm) => Err(ApiError::unavailable(NOT_PART)),
         Err(error) => Err(error.into()),
     }
-}
-
-/// The cluster's unlock key. It is empty while autolock is off.
-#[derive(Serialize, JsonSchema)]
-#[schemars(rename = "UnlockKey")]
-struct Shown<'a> {
-    #[serde(rename = "UnlockKey")]
-    unlock_key: &'a str,
-}
-
-async fn unlock_key(State(api): State<ApiState>) -> Result<Response, ApiError> {
-    let cluster = api.cluster_object().await?;
-    let text = match cluster.unlock_key.as_ref() {
-        Some(record) if !record.key.is_empty() => {
-            let key = UnlockKey::from_slice(&record.key)
-                .map_err(|error| ApiError::internal(error.to_string()))?;
-            Some(key.to_text())
-        }
-        _ => None,
-    };
-    respond::ok(&Shown {
-        unlock_key: text.as_ref().map_or("", |text| text),
-    })
 }
 
 async fn unlock(

@@ -247,6 +247,7 @@ pub(crate) fn routes() -> Routes {
         .merge(certificates::routes())
         .merge(join_tokens::routes())
         .merge(crate::waxseal::users::routes())
+        .merge(crate::waxseal::native_tasks::routes())
         .merge(crate::waxseal::networks::routes())
         .merge(crate::waxseal::versions::routes())
         .merge(crate::waxseal::sources::routes())

@@ -106,4 +106,7 @@ summaries! {
 pub struct UnlockKeyResponse {
     /// Empty if autolock is off.
     pub unlock_key: Concealed,
+    /// True if the manager has no quorum, so that the others may have changed the key.
+    #[serde(default)]
+    pub may_be_outdated: bool,
 }

@@ -90,6 +90,59 @@ fn a_manager_survives_signals_and_reads_its_configuration_again() -> Result<()> 
     })
 }
 
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
+fn native_tasks_follow_the_clusters_limit_and_a_reload() -> Result<()> {
+    scenario("native-limit", |scene| {
+        let file = scene.dir().join("daemon.json");
+        fs::write(&file, "{}")?;
+        let options = DaemonOptions {
+            arguments: vec!["--config-file".into(), file.display().to_string()],
+            ..DaemonOptions::default()
+        };
+        let node = Waxseal::start(scene, "node", &options)?;
+        node.init(&[])?;
+        let shows = |service: &str, text: &str| {
+            eventually(format!("{service} shows {text:?}"), SOON, || {
+                let tasks = node.docker.ok(&["service", "ps", "--no-trunc", service])?;
+                ensure!(tasks.contains(text), "{tasks}");
+                Ok(())
+            })
+        };
+        let create = |name: &str, user: &str| {
+            node.cli.ok_line(&format!(
+                "service create --detach --name {name} --user {user} --stop-signal KILL -- sleep 1000"
+            ))
+        };
+        // 1. The limit survives Docker's update. Only the node itself checks the group.
+        node.cli.ok_line("swarm update --native-tasks nonroot")?;
+        node.docker
+            .ok(&["swarm", "update", "--task-history-limit", "4"])?;
+        create("root", "0")?;
+        create("group", "1234:0")?;
+        shows("root", "the cluster's --native-tasks limit")?;
+        shows("group", "with the root group")?;
+        // 2. The node's stricter setting applies after a reload.
+        fs::write(&file, r#"{"native-tasks": "off"}"#)?;
+        logs_after(&node, Signal::HUP, "changed: native-tasks")?;
+        shows("root", "native tasks (image host) not supported")?;
+        node.cli.ok_line("swarm update --native-tasks any")?;
+        create("user", "1234:5")?;
+        shows("user", "native tasks (image host) not supported")?;
+        // 3. Without either limit, the task runs.
+        fs::write(&file, "{}")?;
+        logs_after(&node, Signal::HUP, "changed: native-tasks")?;
+        eventually("the task runs", SOON, || {
+            let words = ["service", "ps", "--format", "{{.CurrentState}}", "root"];
+            let state = node.docker.ok(&words)?;
+            ensure!(state.starts_with("Running"), "{state}");
+            Ok(())
+        })?;
+        node.docker.ok(&["swarm", "leave", "--force"])?;
+        Ok(())
+    })
+}
+
 /// Starts a daemon in its own network namespace.
 fn inside(scene: &Scene, network: &NetworkNamespace, name: &str) -> Result<Waxseal> {
     let options = DaemonOptions {

@@ -6,7 +6,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use waxseal_client::Client;
 
-use super::{AddressFlags, is_auto_locked, settings::SettingFlags};
+use super::{AddressFlags, delivery, is_auto_locked, settings::SettingFlags};
 use crate::{
     commands::ca::warn_about_ca,
     commands::status::warn_about_recovery,
@@ -71,7 +71,9 @@ pub(crate) async fn create(client: &Client, init: &Init) -> Result<String, Failu
 
 pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     if !args.dry_run {
-        return args.format.report(initialize(client, args)).await;
+        let format = args.format;
+        let steps = async |result: &mut Value| initialize(client, args, result).await;
+        return delivery::report(client, format, steps).await;
     }
     // This route works without a quorum.
     let group = client.managers().await?;
@@ -81,7 +83,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     dry_run::would(args.format, others.chain([own.to_owned()]))
 }
 
-async fn initialize(client: &Client, args: Args) -> Result<Value, Failure> {
+async fn initialize(client: &Client, args: Args, result: &mut Value) -> Result<(), Failure> {
     let mut spec = json!({});
     args.settings.write(&mut spec);
     if let (Some(cert), Some(key)) = (&args.ca_cert, &args.ca_key) {
@@ -102,7 +104,12 @@ async fn initialize(client: &Client, args: Args) -> Result<Value, Failure> {
         auto_lock_managers: args.autolock == Some(true),
         availability: args.availability.unwrap_or_default(),
     };
-    let node_id = create(client, &init).await.map_err(|failure| {
+    let mut created = create(client, &init).await;
+    // After a failure, the key would belong to an existing cluster that only a recovery changes.
+    if init.auto_lock_managers && (created.is_ok() || init.force_new_cluster) {
+        created = delivery::after_change(result, created);
+    }
+    let node_id = created.map_err(|failure| {
         let addresses = [
             "could not choose an IP address",
             "could not find the system's IP address",
@@ -134,14 +141,16 @@ async fn initialize(client: &Client, args: Args) -> Result<Value, Failure> {
     output::line("\nto add a worker, run this command on it:\n")?;
     let token = swarm.join_tokens.worker.0.as_str();
     output::secret_line(keys::join_commands(token, &address))?;
-    let mut result = json!({"node_id": node_id, "address": address, "worker_token": token});
+    result["node_id"] = json!(node_id);
+    result["address"] = json!(address);
+    result["worker_token"] = json!(token);
     result["autolock"] = json!(is_auto_locked(&swarm));
     if init.auto_lock_managers {
         output::line(
             "\nstore this unlock key somewhere other than this host's disk; you need it for \
              `waxseal unlock` after each restart:\n",
         )?;
-        keys::show_unlock_key(client, &mut result).await?;
+        keys::show_unlock_key(client, result).await?;
     } else if is_auto_locked(&swarm) {
         output::line(
             "\nautolock stays on, because --force-new-cluster never turns it off; to turn it off, \
@@ -163,7 +172,7 @@ async fn initialize(client: &Client, args: Args) -> Result<Value, Failure> {
         )?;
         output::line("    waxseal node update --availability drain self")?;
     }
-    Ok(result)
+    Ok(())
 }
 
 /// Returns a manager's advertised address.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde_json::Value;
-use waxseal_api_types::{docker::SwarmSummary, versions::SecretRollout};
+use waxseal_api_types::{docker::SwarmSummary, managers::NativeTasks, versions::SecretRollout};
 use waxseal_client::Client;
 use waxseal_cluster::exact_duration;
 
@@ -22,7 +22,7 @@ pub(crate) struct Args {
 
 pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     let mut raw = client.swarm().raw().await?;
-    // Docker and older daemons don't have this setting.
+    // Docker and older daemons don't have these settings.
     let rollout = client
         .get::<SecretRollout>(super::update::ROLLOUT_ROUTE)
         .await;
@@ -30,7 +30,12 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         Some(true) => "safe",
         _ => "immediate",
     });
+    let native = client.get::<NativeTasks>(super::update::NATIVE_TASKS_ROUTE);
+    let native = native.await.ok().map(|it| it.limit);
     if args.format == Format::Json {
+        if let Some(limit) = &native {
+            raw["NativeTasks"] = limit.as_str().into();
+        }
         if let Some(rollout) = rollout {
             raw["SecretRollout"] = rollout.into();
         }
@@ -64,6 +69,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
             history.map(|limit| limit.to_string()),
         )
         .add_all("Secret rollout", rollout)
+        .add_all("Native tasks", native)
         .add_all(
             "Root rotation",
             swarm.root_rotation_in_progress.then_some("in progress"),

@@ -5,9 +5,14 @@ use serde_json::{Value, json};
 use waxseal_api_types::WarningCode;
 use waxseal_client::Client;
 use waxseal_cluster::shell_word;
-use zeroize::Zeroizing;
 
-use super::{Rotate, init::manager_address, is_auto_locked, replace};
+pub(crate) use super::delivery::read_unlock_key;
+use super::{
+    Rotate,
+    delivery::{self, after_change, read_new_key},
+    init::manager_address,
+    is_auto_locked, replace,
+};
 use crate::{
     dry_run,
     failure::Failure,
@@ -124,7 +129,24 @@ pub(crate) async fn unlock_key(client: &Client, args: UnlockKeyArgs) -> Result<(
                           offline and existing backups would still need the current key";
             return dry_run::would(args.format, [action]);
         }
-        replace(client, &swarm, Rotate::UnlockKey).await?;
+        let format = if args.quiet {
+            Format::Table
+        } else {
+            args.format
+        };
+        let rotating = delivery::report(client, format, async |result: &mut Value| {
+            after_change(result, replace(client, &swarm, Rotate::UnlockKey).await)?;
+            let key = read_new_key(client, result).await?;
+            match (args.quiet, format) {
+                (false, Format::Table) => return print_unlock_key(&key, true),
+                (true, _) => output::line(&*key)?,
+                (false, Format::Json) => {}
+            }
+            output::note("the unlock key was rotated");
+            Ok(())
+        });
+        rotating.await?;
+        return finish_rotation(client).await;
     }
     let key = read_unlock_key(client).await?;
     if key.is_empty() {
@@ -134,33 +156,23 @@ pub(crate) async fn unlock_key(client: &Client, args: UnlockKeyArgs) -> Result<(
         );
     }
     if args.quiet {
-        output::line(&*key)?;
-    } else {
-        let text = || print_unlock_key(&key, args.rotate);
-        args.format.print(&json!({"unlock_key": *key}), text)?;
+        return output::line(&*key);
     }
-    if !args.rotate {
-        return Ok(());
-    }
-    if args.quiet || args.format == Format::Json {
-        output::note("the unlock key was rotated");
-    }
-    finish_rotation(client).await
+    let text = || print_unlock_key(&key, false);
+    args.format.print(&json!({"unlock_key": *key}), text)
 }
 
 /// Rotates the unlock key as one step of another command, and adds the new key to its result.
 pub(crate) async fn rotate_unlock_key(client: &Client, result: &mut Value) -> Result<(), Failure> {
-    replace(client, &client.swarm().await?, Rotate::UnlockKey).await?;
-    let key = read_unlock_key(client).await?;
-    result["unlock_key"] = key.as_str().into();
-    print_unlock_key(&key, true)?;
+    let swarm = client.swarm().await?;
+    after_change(result, replace(client, &swarm, Rotate::UnlockKey).await)?;
+    print_unlock_key(&read_new_key(client, result).await?, true)?;
     finish_rotation(client).await
 }
 
-/// Prints the unlock key, and adds it to a command's result.
+/// Prints a new unlock key, and adds it to a command's result.
 pub(crate) async fn show_unlock_key(client: &Client, result: &mut Value) -> Result<(), Failure> {
-    let key = read_unlock_key(client).await?;
-    result["unlock_key"] = key.as_str().into();
+    let key = read_new_key(client, result).await?;
     output::secret_line(format!("    {}", *key))
 }
 
@@ -218,9 +230,4 @@ fn print_unlock_key(key: &str, is_new: bool) -> Result<(), Failure> {
          managers' disks:\n",
     )?;
     output::secret_line(format!("    {key}"))
-}
-
-/// Returns the cluster's unlock key, which is empty while autolock is off.
-pub(crate) async fn read_unlock_key(client: &Client) -> Result<Zeroizing<String>, Failure> {
-    Ok(client.unlock_key().await?.unlock_key.0)
 }

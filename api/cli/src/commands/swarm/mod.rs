@@ -1,5 +1,6 @@
 //! `waxseal swarm`: commands for the cluster as a whole.
 
+pub(crate) mod delivery;
 mod init;
 mod inspect;
 mod join;

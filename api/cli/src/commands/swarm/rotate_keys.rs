@@ -20,7 +20,7 @@ use waxseal_api_types::{
 use waxseal_client::Client;
 use waxseal_cluster::trust::keys::{CREDENTIALS, Credential, Method};
 
-use super::{Rotate, keys, replace};
+use super::{Rotate, delivery, keys, replace};
 use crate::{
     commands::{ca, identity, join_token, network, source::KEYS_ROUTE},
     dry_run,
@@ -83,25 +83,25 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         ClusterKeysRequest { compromised },
     );
     client.post_ignoring_response(path, &body).await?;
-    let mut result = json!({"finished": false});
-    // New certificates can trigger an election, so retry requests that fail temporarily.
-    let mut wait = Wait::new("the managers", None);
-    wait.check_timeout = Duration::MAX;
-    let mut finished_steps = 0;
-    let rotating = wait.until(async |_| {
-        let before = finished_steps;
-        match rotate(client, compromised, &mut result, &mut finished_steps).await {
-            // After any progress, a failure starts a new outage with its own timeout.
-            Err(failure) if failure.is_transient && finished_steps > before => Ok(None),
-            outcome => outcome.map(Some),
-        }
+    let outcome = delivery::report(client, args.format, async |result: &mut Value| {
+        result["finished"] = json!(false);
+        // New certificates can trigger an election, so retry requests that fail temporarily.
+        let mut wait = Wait::new("the managers", None);
+        wait.check_timeout = Duration::MAX;
+        let mut finished_steps = 0;
+        let rotating = wait.until(async |_| {
+            let before = finished_steps;
+            match rotate(client, compromised, result, &mut finished_steps).await {
+                // After any progress, a failure starts a new outage with its own timeout.
+                Err(failure) if failure.is_transient && finished_steps > before => Ok(None),
+                outcome => outcome.map(Some),
+            }
+        });
+        rotating.await
     });
-    let outcome = args.format.aside(rotating).await;
-    // The result may have the new unlock key, so print it after a failure too.
-    let printed = args.format.print(&result, || Ok(()));
     let flag = if compromised { " --compromised" } else { "" };
     let resume = format!("run `waxseal swarm rotate-keys{flag}` again to continue");
-    outcome.and(printed).map_err(|failure| match &failure.hint {
+    outcome.await.map_err(|failure| match &failure.hint {
         Some(hint) => Failure {
             hint: Some(format!("{hint}; then {resume}")),
             ..failure

@@ -1,11 +1,11 @@
 //! `waxseal swarm update`.
 
 use serde_json::{Value, json};
-use waxseal_api_types::{docker::SwarmSummary, versions::SecretRollout};
-use waxseal_client::Client;
+use waxseal_api_types::{docker::SwarmSummary, managers::NativeTasks, versions::SecretRollout};
+use waxseal_client::{Client, Error};
 
 use super::{
-    Rotate, is_auto_locked, keys, replace,
+    Rotate, delivery, is_auto_locked, keys, replace,
     settings::{SettingFlags, part},
 };
 use crate::{
@@ -18,9 +18,14 @@ use crate::{
 #[derive(Debug, clap::Args)]
 #[command(arg_required_else_help = true)]
 pub(crate) struct Args {
-    /// Encrypt manager data with an unlock key
+    /// Encrypt manager data with an unlock key; if autolock is already off, false ends the warning
+    /// that it was turned off
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = false, default_missing_value = "true")]
     autolock: Option<bool>,
+    /// Users that native tasks (services with --image host) may run as on every node; a node's own
+    /// setting applies if it is stricter [default: any in a new cluster]
+    #[arg(long, value_name = "POLICY", value_parser = ["off", "nonroot", "any"])]
+    native_tasks: Option<String>,
     /// How new versions of secrets and configs reach tasks, unless service labels override it
     #[arg(long, value_enum, value_name = "MODE")]
     secret_rollout: Option<Rollout>,
@@ -41,11 +46,13 @@ enum Rollout {
 }
 
 pub(super) const ROLLOUT_ROUTE: &str = "/waxseal/v1/secret-rollout";
+pub(super) const NATIVE_TASKS_ROUTE: &str = "/waxseal/v1/native-tasks";
 
 pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     let swarm = client.swarm().await?;
     if !args.dry_run {
-        return args.format.report(update(client, swarm, &args)).await;
+        let steps = async |result: &mut Value| update(client, swarm, &args, result).await;
+        return delivery::report(client, args.format, steps).await;
     }
     let action = match (is_auto_locked(&swarm), args.autolock) {
         (true, Some(false)) => {
@@ -57,7 +64,18 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     dry_run::would(args.format, [action, dry_run::OTHER_SETTINGS])
 }
 
-async fn update(client: &Client, mut swarm: SwarmSummary, args: &Args) -> Result<Value, Failure> {
+async fn update(
+    client: &Client,
+    mut swarm: SwarmSummary,
+    args: &Args,
+    result: &mut Value,
+) -> Result<(), Failure> {
+    if let Some(limit) = args.native_tasks.clone() {
+        let body = NativeTasks { limit };
+        client
+            .post_ignoring_response(NATIVE_TASKS_ROUTE, &body)
+            .await?;
+    }
     if let Some(rollout) = args.secret_rollout {
         let body = SecretRollout {
             safe: Some(rollout == Rollout::Safe),
@@ -69,21 +87,41 @@ async fn update(client: &Client, mut swarm: SwarmSummary, args: &Args) -> Result
         part(&mut swarm.spec, &["EncryptionConfig"])["AutoLockManagers"] = json!(autolock);
     }
     args.settings.write(&mut swarm.spec);
-    replace(client, &swarm, Rotate::Nothing).await?;
-    output::line("the cluster was updated")?;
-    let mut result = json!({"autolock": is_auto_locked(&swarm)});
-    if was_locked && !is_auto_locked(&swarm) {
-        output::note("autolock is now off, and the unlock key was discarded");
+    let generates_key = is_auto_locked(&swarm) && !was_locked;
+    let mut replaced = replace(client, &swarm, Rotate::Nothing).await;
+    if generates_key {
+        replaced = delivery::after_change(result, replaced);
     }
-    if is_auto_locked(&swarm) && !was_locked {
+    replaced?;
+    if args.autolock == Some(false) && !was_locked {
+        dismiss_lost_autolock(client).await?;
+    }
+    output::line("the cluster was updated")?;
+    result["autolock"] = json!(is_auto_locked(&swarm));
+    if was_locked && !is_auto_locked(&swarm) {
+        output::note(
+            "autolock is now off, and the unlock key was discarded; to end the warning about that, \
+             run `waxseal swarm update --autolock=false` again",
+        );
+    }
+    if generates_key {
         output::line(
             "\nautolock is now on; store this unlock key somewhere other than the managers' \
              disks:\n",
         )?;
-        keys::show_unlock_key(client, &mut result).await?;
+        keys::show_unlock_key(client, result).await?;
     }
     if is_auto_locked(&swarm) != was_locked {
         keys::warn_about_unlock(client).await;
     }
-    Ok(result)
+    Ok(())
+}
+
+async fn dismiss_lost_autolock(client: &Client) -> Result<(), Error> {
+    match client.post_empty("/waxseal/v1/autolock/dismiss").await {
+        // Docker and older daemons don't have this warning.
+        Err(Error::PlainEngine(_)) => Ok(()),
+        Err(Error::Rejected { status, .. }) if status.as_u16() == 404 => Ok(()),
+        outcome => outcome,
+    }
 }

@@ -13,7 +13,7 @@ use crate::{
     commands::{
         ca,
         network::keys as network_keys,
-        swarm::{is_auto_locked, keys, warn_about_keys},
+        swarm::{delivery, is_auto_locked, keys, warn_about_keys},
     },
     dry_run,
     failure::Failure,
@@ -71,14 +71,9 @@ pub(super) async fn run(client: &Client, args: &Args) -> Result<(), Failure> {
         .hint("to finish the takeover or replace the keys, run this command on a manager"));
     }
     if !args.dry_run {
-        let mut result = Value::Null;
-        let finishing = finish(client, args, &status, is_manager, &mut result);
-        let outcome = args.format.aside(finishing).await;
-        // The result may have the new unlock key, so print it before anything else can fail.
-        if !result.is_null() {
-            args.format.print(&result, || Ok(()))?;
-        }
-        outcome?;
+        let steps =
+            async |result: &mut Value| finish(client, args, &status, is_manager, result).await;
+        delivery::report(client, args.format, steps).await?;
         if is_manager {
             args.format.aside(conclude(client, args)).await?;
         }

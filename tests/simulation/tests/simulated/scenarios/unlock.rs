@@ -85,6 +85,27 @@ fn a_restart_of_any_minority_needs_nobody() -> Result<()> {
     })
 }
 
+#[test]
+fn an_unlocked_manager_prints_the_key_without_a_quorum() -> Result<()> {
+    simulate(|| {
+        let mut group = helpful()?;
+        let key = group.nodes[0].cli.ok_line("unlock-key --rotate -q")?;
+        group.nodes.iter_mut().for_each(Node::kill);
+        group.nodes.iter_mut().try_for_each(Node::up)?;
+        for node in &group.nodes {
+            node.reaches("locked")?;
+        }
+        group.nodes[0].unlock(&key)?;
+        let printed = group.nodes[0].cli.run(&["swarm", "unlock-key", "-q"])?;
+        ensure!(printed.out().trim() == key, "{}", printed.err());
+        ensure!(printed.err().contains("outdated"), "{}", printed.err());
+        group.nodes[1].unlock(printed.out().trim())?;
+        unlocks_itself(&group.nodes[2])?;
+        group.settled()?;
+        Ok(())
+    })
+}
+
 /// Waits for a warning in `docker info`, which `waxseal status` shows too.
 fn warns(node: &Node, part: &str) -> Result<()> {
     eventually(format!("a warning about {part}"), SOON, || {
