@@ -21,6 +21,7 @@ pub mod networks;
 #[allow(clippy::all, reason = "generated code")]
 pub mod objects;
 pub mod plan;
+mod problem;
 mod refusal;
 pub mod sources;
 mod state;
@@ -48,6 +49,7 @@ pub use objects::{
     text::{counted, escape_for_display, is_safe_to_display, shell_word},
     timestamps::{date_time, timestamp},
 };
+pub use problem::{AffectedManager, ManagerProblem};
 pub use refusal::Refusal;
 pub use state::{
     State,

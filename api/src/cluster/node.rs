@@ -153,8 +153,8 @@ pub struct LocalNode {
     pub unlock_ways: Vec<UnlockMethodInfo>,
     /// Warnings for the operator, such as TLS 1.2 being enabled or memory being swappable.
     pub warnings: Vec<Warning>,
-    /// Suggested next steps, for cases where the state alone doesn't determine them.
-    pub next: Vec<String>,
+    /// Details that the next steps depend on, if the state alone doesn't determine those steps.
+    pub situation: Option<crate::health::Situation>,
 }
 
 impl LocalNode {

@@ -200,15 +200,7 @@ pub(crate) async fn info(
     let now = api.node.now();
     let swarm = swarm_info(&local, view.as_ref(), now);
     let mut warnings = vec![SOCKET_WARNING.to_owned()];
-    warnings.extend(
-        local
-            .warnings
-            .iter()
-            .map(|warning| match warning.message.as_str() {
-                text if text.starts_with("WARNING: ") => text.to_owned(),
-                text => format!("WARNING: {text}"),
-            }),
-    );
+    warnings.extend((local.warnings.iter()).map(|it| format!("WARNING: {}", it.text())));
     warnings.extend(local.unlock_ways.iter().map(|way| {
         let (from, protection) = (&way.from, way.protection);
         format!("WARNING: this manager can also be unlocked with {from}: {protection}")

@@ -57,14 +57,33 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
         findings.push(finding(Code::KeyRotationUnfinished, text));
     }
     if !unlock_key::is_on(cluster) {
-        let text = "autolock is off, so a copy of a manager's disk exposes every key and secret";
-        findings.push(for_production(inputs, finding(Code::AutolockOff, text)));
+        findings.push(for_production(inputs, autolock_off(state)));
+    }
+    if state.is_unlock_key_undelivered() {
+        let text = "no client has received the current unlock key, so you may be unable to unlock \
+                    a manager after a restart";
+        findings.push(finding(Code::UnlockKeyUndelivered, text));
     }
     if let Some(reports) = &inputs.reports {
         let report = Report::new(state, &reports.identities, inputs.now);
         findings.extend(report.findings(!inputs.local.unlock_ways.is_empty()));
         findings.extend(report.rotation_finding());
     }
+}
+
+/// A client can turn off autolock by accident, by leaving the setting out of an update.
+fn autolock_off(state: &State) -> Finding {
+    const EFFECT: &str = "so a copy of a manager's disk exposes every key and secret";
+    if !state.has_lost_autolock() {
+        return finding(Code::AutolockOff, format!("autolock is off, {EFFECT}"));
+    }
+    let mut found = finding(
+        Code::AutolockOff,
+        format!("autolock was turned off, {EFFECT}"),
+    );
+    found.fix += "; if you meant to turn it off, confirm that with waxseal swarm update \
+                  --autolock=false";
+    found.severity(Severity::Warning)
 }
 
 /// Reports a CA that nodes reject. It is only a notice if the cluster has no such node.
@@ -155,9 +174,12 @@ fn approvals(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>) {
         if holds.contains(&Hold::UnsavedValues) {
             let text = format!(
                 "node {name} is waiting because its tasks have secret or config values that the \
-                 managers lost in a recovery; save the values, and then approve the node"
+                 managers lost in a recovery"
             );
-            findings.push(finding(Code::TaskHasNewerData, text).about(node_subject(node)));
+            let found = finding(Code::TaskHasNewerData, text).about(node_subject(node));
+            findings.push(found.fix(
+                "save the values, and then approve the node; waxseal node returns shows the commands",
+            ));
         }
         if holds.contains(&Hold::KeyApproval) {
             let text = format!("node {name} is waiting for approval to rejoin");
@@ -264,10 +286,10 @@ fn recovery(state: &State, cluster: &Cluster) -> Option<Finding> {
     ];
     let steps = steps.iter().filter(|(applies, _)| *applies);
     let steps: Vec<_> = steps.map(|(_, step)| *step).collect();
-    let text = format!(
-        "the cluster {cause}, and access that you revoked may work again: {}; then run `waxseal \
-         swarm dismiss-recovery`",
+    let text = format!("the cluster {cause}, and access that you revoked may work again");
+    let fix = format!(
+        "review the credentials; {}; then run `waxseal swarm dismiss-recovery`",
         steps.join("; ")
     );
-    Some(finding(Code::CredentialsMayBeStale, text))
+    Some(finding(Code::CredentialsMayBeStale, text).fix(fix))
 }

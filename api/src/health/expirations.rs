@@ -44,9 +44,7 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
             end,
             SHORT_NOTICE,
         )?;
-        let fix = "if a volume still needs the value, create the secret again with the generate \
-                   driver";
-        let found = found.about(subject("secret", "", name)).fix(fix);
+        let found = found.about(subject("secret", "", name));
         Some(found.severity(Severity::Notice))
     }));
 }

@@ -17,13 +17,7 @@ use waxseal_cluster::{
 use super::{Inputs, Refine, absent::node_state, finding, node_subject};
 
 pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>) {
-    let managers = state.nodes().filter(|it| it.manager_status.is_some());
-    let managers: Vec<&Node> = managers.map(|it| &**it).collect();
-    let (total, up) = (
-        managers.len(),
-        managers.iter().filter(|it| is_reachable(it)).count(),
-    );
-    let has_spare = up > total / 2 + 1;
+    let (total, up) = count(state);
     if total == 2 {
         let text = "the cluster has only two managers, so losing either one blocks all changes";
         findings.push(finding(Code::TwoManagers, text));
@@ -31,7 +25,7 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
     if !inputs.has_leader() {
         return;
     }
-    if up < total && !has_spare {
+    if up < total && up <= total / 2 + 1 {
         let text = format!(
             "only {up} of {} are reachable, so losing another one blocks all changes",
             counted(total, "manager")
@@ -40,16 +34,22 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
     }
     findings.extend(state.nodes().filter_map(|it| promotion(it)));
     if state.cluster().is_some_and(|it| unlock_key::is_on(it)) {
-        let reports = managers.iter().filter_map(|it| inputs.report(&it.id));
-        let mut problems = reports.flat_map(|it| &it.problems);
-        let has_spare =
-            has_spare && !problems.any(|it| Code::from_name(&it.code) == Code::ManagerLinkDown);
         // This manager is running, even if the leader hasn't recorded that yet.
-        let running = managers
-            .iter()
-            .filter(|it| is_reachable(it) || it.id == inputs.local.node_id);
-        findings.extend(running.filter_map(|it| restart(inputs, state, it, has_spare)));
+        let running =
+            managers(state).filter(|it| is_reachable(it) || it.id == inputs.local.node_id);
+        findings.extend(running.filter_map(|it| restart(inputs, state, it)));
     }
+}
+
+fn managers(state: &State) -> impl Iterator<Item = &Node> {
+    let nodes = state.nodes().map(|it| &**it);
+    nodes.filter(|it| it.manager_status.is_some())
+}
+
+/// Returns the number of managers, and how many of them are reachable.
+fn count(state: &State) -> (usize, usize) {
+    let up = managers(state).filter(|it| is_reachable(it));
+    (managers(state).count(), up.count())
 }
 
 fn promotion(node: &Node) -> Option<Finding> {
@@ -60,38 +60,36 @@ fn promotion(node: &Node) -> Option<Finding> {
         let name = name_or_id(node);
         let text =
             format!("node {name} has the manager role, but hasn't joined the other managers yet");
-        let fix = format!("wait a moment, and then see waxseal status on {name}");
-        let found = finding(Code::PromotionWaiting, text);
-        found.about(node_subject(node)).fix(fix)
+        finding(Code::PromotionWaiting, text).about(node_subject(node))
     })
 }
 
-/// Reports a manager that would need an operator if it restarted at this moment. `has_spare` means
-/// that the others would keep the quorum.
-fn restart(inputs: &Inputs, state: &State, node: &Node, has_spare: bool) -> Option<Finding> {
+/// Reports a manager that would need an operator if it restarted at this moment. This is the result
+/// of `waxseal unlock --check`.
+fn restart(inputs: &Inputs, state: &State, node: &Node) -> Option<Finding> {
     let report = inputs.report(&node.id)?;
     if report.unlock_method_works {
         return None;
     }
     let name = name_or_id(node);
     let (reason, fix) = if peer_unlock::policy(state).is_some() {
-        match peer_refusal(inputs, state, node) {
-            Some(refusal) => (refusal, "check the policy with waxseal unlock-key peers"),
-            None if has_spare => return None,
-            None => (
-                "the other managers would have no quorum to unlock it".to_owned(),
-                "start or add managers, and check that they can reach each other, before you \
-                 restart this one",
-            ),
-        }
+        peer_obstacle(inputs, state, node)?
     } else if report.has_unlock_method {
         let reason = "its unlock method doesn't provide the current key".to_owned();
-        (reason, "see waxseal status on that manager")
+        (
+            reason,
+            "repair its key file or key command before you restart it",
+        )
     } else {
         let text =
             format!("manager {name} has no unlock method, so a restart needs the unlock key");
-        let fix = "set unlock-key-file or unlock-key-command on that manager, or with three or more \
-                   managers, run waxseal unlock-key peers --enable";
+        let fix = if count(state).0 < 3 {
+            "set unlock-key-file or unlock-key-command on that manager, or add managers until \
+             there are three and run waxseal unlock-key peers --enable"
+        } else {
+            "run waxseal unlock-key peers --enable, or set unlock-key-file or unlock-key-command \
+             on that manager"
+        };
         let severity = if inputs.request.production {
             Severity::Warning
         } else {
@@ -103,6 +101,32 @@ fn restart(inputs: &Inputs, state: &State, node: &Node, has_spare: bool) -> Opti
     let text = format!("manager {name} would stay locked after a restart: {reason}");
     let found = finding(Code::ManagerWouldStayLocked, text);
     Some(found.about(node_subject(node)).fix(fix))
+}
+
+/// Returns true if the other managers would unlock this one if it restarted at this moment.
+pub(super) fn peers_would_unlock(inputs: &Inputs, state: &State) -> bool {
+    let node = state.node(&inputs.local.node_id);
+    peer_unlock::policy(state).is_some()
+        && node.is_some_and(|it| peer_obstacle(inputs, state, it).is_none())
+}
+
+/// Returns the reason why the other managers wouldn't unlock a manager, and the fix.
+fn peer_obstacle(inputs: &Inputs, state: &State, node: &Node) -> Option<(String, &'static str)> {
+    if let Some(refusal) = peer_refusal(inputs, state, node) {
+        let fix = "keep that manager running until it has enrolled; if the policy excludes it, \
+                   change the policy with waxseal unlock-key peers --enable";
+        return Some((refusal, fix));
+    }
+    let reports = managers(state).filter_map(|it| inputs.report(&it.id));
+    let mut problems = reports.flat_map(|it| &it.problems);
+    let has_broken_link = problems.any(|it| Code::from_name(&it.code) == Code::ManagerLinkDown);
+    let (total, up) = count(state);
+    (has_broken_link || up <= total / 2 + 1).then(|| {
+        let reason = "the other managers would have no quorum to unlock it";
+        let fix = "start or add managers, and check that they can reach each other, before you \
+                   restart this one";
+        (reason.to_owned(), fix)
+    })
 }
 
 /// Runs the check that the leader would run for this manager's unlock request.

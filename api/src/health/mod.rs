@@ -23,7 +23,7 @@ use std::collections::BTreeMap;
 
 use time::OffsetDateTime;
 use waxseal_api_types::{
-    Warning, WarningCode,
+    WarningCode,
     findings::{Coverage, Finding, Severity, Subject},
 };
 use waxseal_cluster::{
@@ -35,9 +35,9 @@ use waxseal_cluster::{
     trust::unlock_key::name_or_id,
 };
 
-pub(crate) use self::{catalog::finding, cluster::describe_exposure, local::next_steps};
+pub(crate) use self::{catalog::next_steps, cluster::describe_exposure};
 pub use self::{
-    catalog::is_about_reporter,
+    catalog::{Situation, finding, is_about_reporter, manager_warning},
     gather::{Reach, Request, check},
 };
 use crate::{
@@ -82,6 +82,8 @@ pub(crate) struct Reports {
 pub struct Findings {
     /// What the findings are based on.
     pub coverage: Coverage,
+    /// True if the other managers would unlock this one if it restarted now.
+    pub(crate) peers_would_unlock: bool,
     /// Findings that this node's state and warnings already describe.
     own: Vec<Finding>,
     /// Findings about the rest of the cluster.
@@ -119,7 +121,7 @@ pub(crate) fn diagnose(inputs: &Inputs, state: Option<&State>) -> Findings {
     ));
     for findings in [&mut own, &mut all] {
         findings.retain(|it| inputs.is_admin() || catalog::is_public(it.code));
-        findings.sort_by_key(|it| it.severity);
+        findings.sort_by_key(order);
     }
     let coverage = match (state, &inputs.reports) {
         (None, _) => Coverage::Node,
@@ -128,9 +130,16 @@ pub(crate) fn diagnose(inputs: &Inputs, state: Option<&State>) -> Findings {
     };
     Findings {
         coverage,
+        peers_would_unlock: coverage == Coverage::Cluster
+            && state.is_some_and(|it| managers::peers_would_unlock(inputs, it)),
         own,
         cluster: all,
     }
+}
+
+/// Puts the worst findings first, and then causes before their effects.
+fn order(finding: &Finding) -> (Severity, u8) {
+    (finding.severity, catalog::causal_order(finding.code))
 }
 
 impl Findings {
@@ -151,7 +160,7 @@ impl Findings {
             }
         }
         all.splice(..0, own);
-        all.sort_by_cached_key(|it| (it.severity, it.code, it.subject.name.clone()));
+        all.sort_by_cached_key(|it| (order(it), it.code, it.subject.name.clone()));
         all
     }
 
@@ -186,11 +195,6 @@ impl Findings {
             finding(it.code, format!("this summary omits {count}")).run(&["doctor"])
         });
         shown.into_iter().cloned().chain(rest).collect()
-    }
-
-    /// Returns [`Findings::summary`] as sentences that start with the fix.
-    pub(crate) fn concerns(&self) -> Vec<Warning> {
-        self.summary().iter().map(Finding::to_warning).collect()
     }
 }
 
@@ -256,6 +260,8 @@ pub(crate) trait Refine: Sized {
     fn severity(self, severity: Severity) -> Self;
     /// Makes a command the fix.
     fn run(self, arguments: &[&str]) -> Self;
+    /// Sets a command that shows details, and mentions it after the fix.
+    fn inspect(self, arguments: &[&str]) -> Self;
     /// Replaces the fix's text, and keeps its command.
     fn fix(self, text: impl Into<String>) -> Self;
     /// Marks the finding as a notice that should clear without help.
@@ -278,6 +284,12 @@ impl Refine for Finding {
             command: arguments.iter().map(|&it| it.to_owned()).collect(),
             ..self
         }
+    }
+
+    fn inspect(self, arguments: &[&str]) -> Finding {
+        let (action, found) = (self.fix.clone(), self.run(arguments));
+        let fix = format!("{action}; for details, {}", found.fix);
+        found.fix(fix)
     }
 
     fn fix(self, text: impl Into<String>) -> Finding {

@@ -3,10 +3,10 @@
 
 use waxseal_api_types::{WarningCode as Code, findings::Finding};
 use waxseal_cluster::{
-    State, counted, escape_for_display, is_final, is_waxseal_node, network_name,
-    objects::{Network, Node, Service, Task},
-    plan::{LABEL_NATIVE_TASKS, PLUGIN_ROOTLESS, has_limitation, is_attachment, is_wanted},
-    service_name, task_name,
+    REVOCATION_LEVEL, State, counted, escape_for_display, is_final, is_waxseal_node, network_name,
+    objects::{NativePolicy, Network, Node, Service, Task},
+    plan::{PLUGIN_ROOTLESS, has_limitation, is_attachment, is_wanted, unplaceable},
+    service_name, shell_word, task_name,
     trust::unlock_key::name_or_id,
 };
 use waxseal_secrets::variables::plaintext_password;
@@ -14,6 +14,7 @@ use waxseal_secrets::variables::plaintext_password;
 use super::{Inputs, Refine, finding, node_subject, subject};
 
 const MIN_MANAGERS: usize = 3;
+const ON_WORKERS: &str = "node.role==worker";
 
 pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>) {
     let managers = state.nodes().filter(|it| it.manager_status.is_some());
@@ -26,13 +27,17 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
         let name = name_or_id(node);
         let lacks_metrics = inputs.report(&node.id).is_some_and(|it| !it.serves_metrics);
         let found = [
-            allows_root(node).then(|| {
+            allows_root(state, node).then(|| {
                 let text = format!("any service can run a program as root on the host of {name}");
-                finding(Code::RootNativeTasks, text)
+                let mut found = finding(Code::RootNativeTasks, text);
+                if state.require_level(REVOCATION_LEVEL, "").is_err() {
+                    found.fix.insert_str(0, "upgrade all managers, and then ");
+                }
+                found
             }),
             lacks_metrics
                 .then(|| finding(Code::MetricsOff, format!("node {name} serves no metrics"))),
-            application_task(state, node),
+            application_task(inputs, state, node),
         ];
         let found = found.into_iter().flatten();
         findings.extend(found.map(|it| it.about(node_subject(node))));
@@ -53,16 +58,14 @@ pub(super) fn unchecked(inputs: &Inputs) -> Option<Finding> {
     })
 }
 
-fn allows_root(node: &Node) -> bool {
-    let engine = node.description.as_ref().and_then(|it| it.engine.as_ref());
-    let policy = engine.and_then(|it| it.labels.get(LABEL_NATIVE_TASKS));
+fn allows_root(state: &State, node: &Node) -> bool {
     is_waxseal_node(node)
         && !has_limitation(node, PLUGIN_ROOTLESS)
-        && policy.is_none_or(|it| it == "any")
+        && state.native_policy(node) == NativePolicy::Any
 }
 
 /// Global services, and services that choose their nodes by role, are meant to run on managers.
-fn application_task(state: &State, node: &Node) -> Option<Finding> {
+fn application_task(inputs: &Inputs, state: &State, node: &Node) -> Option<Finding> {
     node.manager_status.as_ref()?;
     let chooses_role = |task: &Task| {
         let placement = task.spec.as_ref().and_then(|it| it.placement.as_ref());
@@ -74,8 +77,20 @@ fn application_task(state: &State, node: &Node) -> Option<Finding> {
         is_wanted(it) && !is_final(it) && !is_attachment(it) && it.slot != 0 && !chooses_role(it)
     })?;
     let text = format!("manager {} runs task {}", name_or_id(node), task_name(task));
-    let found = finding(Code::TasksOnManager, text);
-    Some(found.fix("add the constraint node.role==worker to the service, or drain the manager"))
+    // Ask the scheduler, because the constraint must not leave the service without a node.
+    let mut moved = Service::clone(state.service(&task.service_id)?);
+    let template = moved.spec.as_mut()?.task.as_mut()?;
+    let placement = template.placement.get_or_insert_default();
+    placement.constraints.push(ON_WORKERS.to_owned());
+    let name = shell_word(service_name(&moved));
+    let mut fix = format!("run waxseal service update --constraint-add {ON_WORKERS} {name}");
+    if unplaceable(state, &moved, inputs.now).is_some() {
+        fix = format!(
+            "add a worker that can run this service first (waxseal swarm join-token worker); only \
+             then, {fix}"
+        );
+    }
+    Some(finding(Code::TasksOnManager, text).fix(fix))
 }
 
 fn plaintext_passwords(service: &Service) -> Option<Finding> {

@@ -72,8 +72,8 @@ impl<'a> Versioned<'a> {
         })
     }
 
-    fn command(&self, finding: Finding, verb: &str) -> Finding {
-        finding.run(&[self.kind.as_str(), verb, self.name])
+    fn inspect(&self, finding: Finding, command: &str) -> Finding {
+        finding.inspect(&[self.kind.as_str(), command, self.name])
     }
 
     /// The finding omits the reason, because that names a task that may belong to another stack.
@@ -81,13 +81,7 @@ impl<'a> Versioned<'a> {
         let current = self.history.current().filter(|it| it.is_rejected())?;
         let (kind, name, version) = (self.kind, self.name, current.number);
         let text = format!("a task failed with version {version} of {kind} {name}");
-        let word = shell_word(name);
-        let fix = format!(
-            "run waxseal {kind} history {word} to see the cause; then update the {kind}, or run \
-             waxseal {kind} rollback {word}"
-        );
-        let found = self.command(finding(Code::VersionRejected, text), "history");
-        Some(found.fix(fix))
+        Some(roll_back(finding(Code::VersionRejected, text), kind, name))
     }
 
     /// Neither a scheduled refresh nor a detached deploy reports that its data was rolled back.
@@ -104,7 +98,7 @@ impl<'a> Versioned<'a> {
             let (kind, name) = (self.kind, self.name);
             let text =
                 format!("the latest version of {kind} {name} was rolled back after a task failed");
-            let found = self.command(finding(Code::SecretRolledBack, text), "history");
+            let found = self.inspect(finding(Code::SecretRolledBack, text), "history");
             if last.deployed || has_origin {
                 found
             } else {
@@ -122,7 +116,7 @@ impl<'a> Versioned<'a> {
             "task {} keeps a value that its store has invalidated",
             task_name(task)
         );
-        Some(self.command(finding(Code::TaskHasInvalidValue, text), "ps"))
+        Some(self.inspect(finding(Code::TaskHasInvalidValue, text), "ps"))
     }
 
     /// Ignores tasks that started with the version, because they can't be using an older value.
@@ -142,11 +136,7 @@ impl<'a> Versioned<'a> {
         (!names.is_empty()).then(|| {
             let names = abridged(&Vec::from_iter(names), MAX_NAMED);
             let text = format!("version {version} of {kind} {name} is still unread by {names}");
-            let mut found = self.command(finding(Code::VersionUnread, text), "ps");
-            found.fix += "; to replace those tasks, run waxseal service update --force SERVICE; \
-                          for future changes, add the service label waxseal.secrets.signal=HUP or \
-                          waxseal.secrets=rolling, or update with --replace";
-            found
+            self.inspect(finding(Code::VersionUnread, text), "ps")
         })
     }
 
@@ -177,19 +167,31 @@ impl<'a> Versioned<'a> {
             (0, 0) if pinned == 0 => return None,
             (0, 0) => {
                 let found = finding(Code::VersionBlocked, of(pinned) + " with pinned versions");
-                let mut found = self.command(found, "ps").severity(Severity::Notice);
-                found.fix += "; to replace those tasks, run waxseal service update --force SERVICE";
-                return Some(found);
+                found.severity(Severity::Notice)
             }
             (0, _) => finding(Code::VersionRollingOut, of(pending) + " yet").in_progress(),
             _ if self.rejected().is_some() => return None,
             _ => finding(
                 Code::VersionBlocked,
                 of(blocked) + ", and the rollout is stuck",
+            )
+            .fix(
+                "resume the paused update or node, or replace the tasks with waxseal service \
+                 update --force SERVICE",
             ),
         };
-        Some(self.command(found, "ps"))
+        Some(self.inspect(found, "ps"))
     }
+}
+
+/// Makes the rollback of a rejected secret or config the fix.
+pub(super) fn roll_back(finding: Finding, kind: Kind, name: &str) -> Finding {
+    let mut found = finding.run(&[kind.as_str(), "rollback", name]);
+    found.fix += &format!(
+        "; or update the {kind} with a working value; for details, run waxseal {kind} history {}",
+        shell_word(name)
+    );
+    found
 }
 
 /// Reports each object whose latest data may exist only in a task.
@@ -201,7 +203,7 @@ fn newer_data(state: &State, findings: &mut Vec<Finding>) {
     findings.extend(objects.into_iter().filter_map(|(kind, id)| {
         let name = &state.payload_annotations(kind, id)?.name;
         let text = "a task holds newer data than the managers and will lose it when it restarts";
-        let found = finding(Code::TaskHasNewerData, text).run(&[kind.as_str(), "ps", name]);
+        let found = finding(Code::TaskHasNewerData, text).inspect(&[kind.as_str(), "ps", name]);
         Some(found.about(subject(kind.as_str(), id, name)))
     }));
 }

@@ -18,9 +18,11 @@ use waxseal_cluster::{
         stalled_update, unplaceable,
     },
     service_name, shell_word, variables,
+    versions::{held_version, objects_of},
 };
+use waxseal_secrets::Kind;
 
-use super::{Inputs, Refine, finding, subject};
+use super::{Inputs, Refine, finding, secrets::roll_back, subject};
 
 /// The port on which engines exchange network information.
 const GOSSIP_PORT: u32 = 7946;
@@ -34,7 +36,7 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
     for service in services.filter(|it| inputs.scope().sees::<Service>(state, it)) {
         let name = service_name(service);
         let missing = match shortfall(state, service, inputs.now) {
-            Some(shortfall) => Some(missing_tasks(service, shortfall)),
+            Some(shortfall) => Some(missing_tasks(state, service, shortfall)),
             None => {
                 without_nodes(inputs, state, service).or_else(|| stalled(inputs, state, service))
             }
@@ -95,13 +97,18 @@ fn describe(cause: ShortfallCause) -> String {
 }
 
 fn stalled(inputs: &Inputs, state: &State, service: &Service) -> Option<Finding> {
-    let cause = describe(stalled_update(state, service, inputs.now)?);
-    let name = service_name(service);
-    let text = format!("the update of service {name} is stalled because {cause}");
-    Some(finding(Code::ServiceUpdateStalled, text).run(&["service", "ps", name]))
+    let cause = stalled_update(state, service, inputs.now)?;
+    let (name, reason) = (service_name(service), describe(cause));
+    let text = format!("the update of service {name} is stalled because {reason}");
+    Some(with_fix(
+        finding(Code::ServiceUpdateStalled, text),
+        state,
+        service,
+        cause,
+    ))
 }
 
-fn missing_tasks(service: &Service, shortfall: Shortfall) -> Finding {
+fn missing_tasks(state: &State, service: &Service, shortfall: Shortfall) -> Finding {
     let cause = describe(shortfall.cause);
     let (code, noun) = if is_job(service) {
         (Code::JobFailing, "job")
@@ -111,41 +118,62 @@ fn missing_tasks(service: &Service, shortfall: Shortfall) -> Finding {
     let (name, available) = (service_name(service), shortfall.available);
     let desired = counted(shortfall.desired, "task");
     let text = format!("{noun} {name} has {available} of {desired}, and {cause}");
-    let found = |code| finding(code, text).run(&["service", "ps", name]);
-    match shortfall.cause {
-        ShortfallCause::Starting => found(Code::ServiceStarting).in_progress(),
-        ShortfallCause::Finished => found(code).severity(Severity::Notice),
-        ShortfallCause::Ended => found(code).fix(format!(
-            "run waxseal service ps {0}; to restart all of its tasks, run waxseal service update \
-             --force {0}",
-            shell_word(name)
-        )),
+    let found = match shortfall.cause {
+        ShortfallCause::Starting => finding(Code::ServiceStarting, text).in_progress(),
+        ShortfallCause::Finished => finding(code, text).severity(Severity::Notice),
         ShortfallCause::Unstable(_) => {
             finding(Code::ServiceUnstable, format!("in {noun} {name}, {cause}"))
-                .run(&["service", "ps", name])
         }
-        ShortfallCause::Failing(task) | ShortfallCause::Restarting(task)
-            if observed_state(task) == TaskState::Complete =>
-        {
-            found(code).fix(format!(
-                "run waxseal service ps {0}, and read waxseal service logs {0}; if the program is \
-                 meant to exit, create a job with --mode replicated-job instead",
-                shell_word(name)
-            ))
-        }
-        ShortfallCause::Failing(task) | ShortfallCause::Restarting(task)
-            if task.running_since.is_some() =>
-        {
-            let found = found(code);
-            let fix = format!(
-                "{}, and read waxseal service logs {}",
-                found.fix,
-                shell_word(name)
-            );
-            found.fix(fix)
-        }
-        _ => found(code),
+        _ => finding(code, text),
+    };
+    with_fix(found, state, service, shortfall.cause)
+}
+
+fn with_fix(found: Finding, state: &State, service: &Service, cause: ShortfallCause) -> Finding {
+    use ShortfallCause::{
+        Ended, Failing, Finished, Restarting, Stalled, Starting, Unscheduled, Unstable,
+    };
+    if let Failing(task) | Restarting(task) | Unstable(task) = cause
+        && let Some((kind, name)) = rejected_value(state, task)
+    {
+        return roll_back(found, kind, name);
     }
+    let name = shell_word(service_name(service));
+    let action = match cause {
+        Starting => "wait for the task to start".to_owned(),
+        Stalled => "make sure that the task's node can pull the image, and that the health check \
+                    can pass"
+            .to_owned(),
+        Unscheduled(_) => "add a node that can run the task, or change the service's constraints \
+                           or reservations"
+            .to_owned(),
+        Ended | Finished => {
+            format!("to restart all of its tasks, run waxseal service update --force {name}")
+        }
+        Failing(task) | Restarting(task) if observed_state(task) == TaskState::Complete => format!(
+            "correct the service so that its program keeps running (see waxseal service logs \
+             {name}); if the program is meant to exit, create a job with --mode replicated-job \
+             instead"
+        ),
+        Failing(task) | Restarting(task) | Unstable(task) if task.running_since.is_some() => {
+            format!("correct the error in waxseal service logs {name}, and update the service")
+        }
+        Failing(_) | Restarting(_) | Unstable(_) => {
+            "correct the cause of that error, and update the service".to_owned()
+        }
+    };
+    found
+        .fix(action)
+        .inspect(&["service", "ps", service_name(service)])
+}
+
+/// Returns the secret or config whose current version the task has, if that version was rejected.
+fn rejected_value<'a>(state: &'a State, task: &'a Task) -> Option<(Kind, &'a str)> {
+    objects_of(task).find_map(|(kind, id)| {
+        let current = state.history(kind, id)?.current()?;
+        let name = state.payload_annotations(kind, id)?.name.as_str();
+        (current.is_rejected() && held_version(task, id) == current.number).then_some((kind, name))
+    })
 }
 
 fn error(task: &Task) -> &str {
@@ -163,16 +191,8 @@ fn without_nodes(inputs: &Inputs, state: &State, service: &Service) -> Option<Fi
     }
     let reason = unplaceable(state, service, inputs.now)?;
     let text = format!("service {} has no tasks: {reason}", service_name(service));
-    let found = finding(Code::ServiceWithoutNodes, text).run(&[
-        "service",
-        "inspect",
-        service_name(service),
-    ]);
-    let fix = format!(
-        "{}, and compare its constraints with the nodes in waxseal node ls",
-        found.fix
-    );
-    Some(found.fix(fix))
+    let found = finding(Code::ServiceWithoutNodes, text);
+    Some(found.inspect(&["service", "inspect", service_name(service)]))
 }
 
 fn paused_update(state: &State, service: &Service) -> Option<Finding> {
@@ -189,14 +209,17 @@ fn paused_update(state: &State, service: &Service) -> Option<Finding> {
                  update {word}"
             )
         } else if status.state() == Paused && service.previous_spec.is_some() {
-            format!("update the service again, or roll it back with docker service rollback {word}")
+            format!("correct the service and update it again, or roll it back with docker service rollback {word}")
         } else {
             // Undoing a rollback would restore the settings that failed in the first place.
-            "update the service again".to_owned()
+            "correct the service and update it again".to_owned()
         };
-        let fix = format!("run waxseal service ps {word} to see the cause; then {next}");
         let found = finding(Code::ServiceUpdatePaused, text);
-        found.run(&["service", "ps", name]).fix(fix)
+        let mut tasks = state.tasks_of_service(&service.id);
+        match tasks.find_map(|it| rejected_value(state, it)) {
+            Some((kind, name)) if status.versions_only => roll_back(found, kind, name),
+            _ => found.fix(next).inspect(&["service", "ps", name]),
+        }
     })
 }
 

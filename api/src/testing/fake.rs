@@ -84,7 +84,7 @@ impl FakeCluster {
                     unlock_ways: Vec::new(),
                     remote_managers: Vec::new(),
                     warnings: Vec::new(),
-                    next: Vec::new(),
+                    situation: None,
                 },
                 state: State::new(Arc::new(PlainCipher)),
                 ticks: 0,

@@ -96,7 +96,7 @@ pub(super) fn local(swarm: &Value) -> LocalNode {
             .map(|manager| (text(&manager["NodeID"]), text(&manager["Addr"])))
             .collect(),
         warnings: Vec::new(),
-        next: Vec::new(),
+        situation: None,
     }
 }
 

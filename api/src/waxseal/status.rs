@@ -6,12 +6,12 @@ use axum::{extract::State, response::Response};
 use http::StatusCode;
 use waxseal_api_types::{
     Warning, WarningCode,
-    findings::Coverage,
+    findings::{Coverage, Finding},
     status::{CollectedShares, GroupStatus, LocalRole, ManagerAddress, NodeStatus, UnlockMethod},
 };
 
 use waxseal_cluster::{
-    State as ClusterState,
+    State as ClusterState, node_name,
     objects::{SetRecovery, command::Op},
     trust::unlock_key,
 };
@@ -19,7 +19,7 @@ use waxseal_cluster::{
 use crate::{
     cluster::{LocalNode, LocalNodeState},
     docker::system::VERSION,
-    health::{Reach, Request, check, next_steps},
+    health::{Reach, Request, check, finding, next_steps},
     http::{
         error::{LOCKED, Problem},
         extract::Caller,
@@ -33,6 +33,18 @@ use crate::{
     },
     waxseal::managers::quorum,
 };
+
+/// The `way` of peer unlock.
+const PEERS: &str = "managers";
+/// The fixes for these warnings come before any other step.
+const URGENT: [WarningCode; 6] = [
+    WarningCode::RaftLogDamaged,
+    WarningCode::SplitCluster,
+    WarningCode::LowDiskSpace,
+    WarningCode::RaftDiskFull,
+    WarningCode::NodeCaExpiring,
+    WarningCode::UserCaExpiring,
+];
 
 pub(crate) fn routes() -> Routes {
     Routes::new()
@@ -59,7 +71,7 @@ async fn status(State(api): State<ApiState>) -> Result<Response, Problem> {
     let findings = check(&*api.node, &*api.store, &Request::new(Reach::Leader)).await;
     // Without a leader, the state may be stale.
     let is_current = findings.coverage == Coverage::Cluster;
-    let steps = next_steps(&local, group.as_ref()).into_iter();
+    let steps = next_steps(&local, group.as_ref());
     let group = group.map(|group| {
         let mut status = GroupStatus {
             quorum: quorum(&group),
@@ -73,8 +85,8 @@ async fn status(State(api): State<ApiState>) -> Result<Response, Problem> {
         }
         status
     });
-    let steps = steps_for_warnings(&local).into_iter().chain(steps);
-    let mut next: Vec<String> = steps.map(str::to_owned).collect();
+    let urgent = URGENT.into_iter().filter(|it| local.has_warning(*it));
+    let mut next: Vec<_> = urgent.map(|it| finding(it, "").fix).chain(steps).collect();
     let shares = api.node.collected_shares();
     if shares.is_some() {
         next.insert(
@@ -82,11 +94,12 @@ async fn status(State(api): State<ApiState>) -> Result<Response, Problem> {
             "run waxseal unlock --share to enter another share".to_owned(),
         );
     }
-    let concerns = if findings.coverage != Coverage::LocalState {
-        findings.concerns()
+    let summary = if findings.coverage != Coverage::LocalState {
+        findings.summary()
     } else {
         Vec::new()
     };
+    let concerns: Vec<_> = summary.iter().map(Finding::to_warning).collect();
     // The steps for a rejected node are already in the list.
     let others = concerns
         .iter()
@@ -95,11 +108,19 @@ async fn status(State(api): State<ApiState>) -> Result<Response, Problem> {
     let some = |text: String| (!text.is_empty()).then_some(text);
     let role = role(&local);
     let managers = local.remote_managers.into_iter();
+    let mut managers = Vec::from_iter(managers.map(|(node_id, addr)| ManagerAddress {
+        node_id,
+        addr,
+        hostname: String::new(),
+    }));
+    if group.is_some() {
+        (api.store).with_applied_state(0, &mut |state| add_hostnames(&mut managers, state));
+    }
     let unlock_ways = local.unlock_ways.into_iter().map(|way| UnlockMethod {
         way: way.way.to_owned(),
         from: way.from,
         protection: way.protection.to_owned(),
-        works: way.problem.is_none(),
+        works: way.problem.is_none() && (way.way != PEERS || findings.peers_would_unlock),
     });
     Ok(respond::ok(&NodeStatus {
         version: VERSION.to_owned(),
@@ -111,9 +132,7 @@ async fn status(State(api): State<ApiState>) -> Result<Response, Problem> {
         role,
         certificate_expires_at: api.node.certificate_expiry().map(time_text),
         certificate_renews_at: api.node.certificate_renewal().map(time_text),
-        managers: managers
-            .map(|(node_id, addr)| ManagerAddress { node_id, addr })
-            .collect(),
+        managers,
         group,
         engine: local.engine,
         unlock_ways: unlock_ways.collect(),
@@ -125,7 +144,15 @@ async fn status(State(api): State<ApiState>) -> Result<Response, Problem> {
         warning_details: local.warnings,
         next,
         concerns,
+        findings: summary,
     })?)
+}
+
+fn add_hostnames(managers: &mut [ManagerAddress], state: &ClusterState) {
+    for manager in managers {
+        let name = state.node(&manager.node_id).map_or("", |it| node_name(it));
+        name.clone_into(&mut manager.hostname);
+    }
 }
 
 fn add_settings(status: &mut GroupStatus, state: &ClusterState) {
@@ -159,35 +186,6 @@ fn role(local: &LocalNode) -> Option<LocalRole> {
         LocalNodeState::Active => Some(LocalRole::Worker),
         LocalNodeState::Inactive | LocalNodeState::Pending | LocalNodeState::Error => None,
     }
-}
-
-/// Returns advice for urgent warnings, which is shown before any other advice.
-fn steps_for_warnings(local: &LocalNode) -> Vec<&'static str> {
-    let mut steps = Vec::new();
-    if local.has_warning(WarningCode::RaftLogDamaged) {
-        steps.push(
-            "keep this manager running until it has rewritten its files, and create a backup",
-        );
-    }
-    if local.has_warning(WarningCode::SplitCluster) {
-        steps.push(
-            "decide which of the two swarms to keep; the warning above explains how, and what you \
-             will lose",
-        );
-    }
-    if local.has_warning(WarningCode::LowDiskSpace) || local.has_warning(WarningCode::RaftDiskFull)
-    {
-        steps.push(
-            "free up space on the disk named in the warning above; you don't need to restart the \
-             daemon",
-        );
-    }
-    if local.has_warning(WarningCode::NodeCaExpiring)
-        || local.has_warning(WarningCode::UserCaExpiring)
-    {
-        steps.push("replace the CA certificate named in the warning above");
-    }
-    steps
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ pub struct Diagnosis {
     pub coverage: Coverage,
     /// The time for which expirations were checked.
     pub at: DateTime,
-    /// The findings that the client's role may see, worst first.
+    /// The findings that the client's role may see, worst first, with causes before their effects.
     pub findings: Vec<Finding>,
 }
 

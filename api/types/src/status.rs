@@ -44,6 +44,8 @@ pub struct NodeStatus {
     /// The steps in `next` that address a problem in the cluster, each with a stable code. Only a
     /// manager that has a leader reports them.
     pub concerns: Vec<Warning>,
+    /// The same problems as `concerns`, with the explanation and the fix in separate fields.
+    pub findings: Vec<Finding>,
 }
 
 string_enums! {
@@ -116,6 +118,7 @@ pub struct UnlockMethod {
     pub from: String,
     /// A description of what this method does and doesn't protect against.
     pub protection: String,
+    /// False if the method would fail after a restart right now, or if that is unknown.
     pub works: bool,
 }
 
@@ -125,6 +128,9 @@ pub struct UnlockMethod {
 pub struct ManagerAddress {
     pub node_id: String,
     pub addr: String,
+    /// Only set on a running manager.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub hostname: String,
 }
 
 /// The result of a health check. An error response has the same fields.

@@ -10,13 +10,23 @@ pub struct Warning {
     pub code: WarningCode,
     /// A human-readable explanation. The wording can change, so programs should use the code.
     pub message: String,
+    /// What to do, if the message doesn't include that.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub fix: String,
 }
 
 impl Warning {
-    /// Returns only the messages, for the fields that list warnings as plain strings.
+    /// Returns the message, followed by the fix.
+    pub fn text(&self) -> String {
+        match self.fix.as_str() {
+            "" => self.message.clone(),
+            fix => format!("{}; {fix}", self.message),
+        }
+    }
+
+    /// Returns each warning's text, for the fields that list warnings as plain strings.
     pub fn messages(warnings: &[Warning]) -> Vec<String> {
-        let messages = warnings.iter().map(|warning| warning.message.clone());
-        messages.collect()
+        warnings.iter().map(Warning::text).collect()
     }
 }
 
@@ -29,7 +39,7 @@ impl Warning {
 pub enum WarningCode {
     /// The daemon accepts TLS 1.2.
     Tls12Allowed,
-    /// The disk that holds the data directory or the exec root is nearly full, or is read-only.
+    /// A disk that the daemon or its engine writes to is full, read-only, or not responding.
     LowDiskSpace,
     /// The kernel can't fully protect the key that encrypts secrets in memory.
     MemoryUnprotected,
@@ -212,7 +222,8 @@ pub enum WarningCode {
     JoinTokenExpiring,
     /// The generated value of a removed secret will be erased soon.
     RetainedValueExpiring,
-    /// A copy of a manager's disk exposes every key and secret.
+    /// A copy of a manager's disk exposes every key and secret. This is a warning if autolock was
+    /// on before.
     AutolockOff,
     /// The cluster has fewer than three managers.
     TooFewManagers,
@@ -234,6 +245,10 @@ pub enum WarningCode {
     BackupOutdated,
     /// `waxseal swarm rotate-keys` has started, but some keys are still due.
     KeyRotationUnfinished,
+    /// A disk that the daemon or its engine writes to is running out of space or inodes.
+    DiskFilling,
+    /// No client has received the current unlock key, so nobody may have a copy.
+    UnlockKeyUndelivered,
     /// A newer daemon sent a code that this client doesn't know.
     #[default]
     #[serde(other)]
@@ -257,6 +272,7 @@ impl WarningCode {
         Warning {
             code: self,
             message: message.into(),
+            fix: String::new(),
         }
     }
 }
@@ -417,6 +433,8 @@ mod tests {
             WarningCode::KeyRotationUnfinished,
             "key_rotation_unfinished",
         ),
+        (WarningCode::DiskFilling, "disk_filling"),
+        (WarningCode::UnlockKeyUndelivered, "unlock_key_undelivered"),
         (WarningCode::Unknown, "unknown"),
     ];
 

@@ -1,4 +1,4 @@
-//! Monitors a manager's log and disk and produces warnings for the operator.
+//! Monitors a manager's log and disk and reports their problems.
 
 pub(crate) mod conditions;
 pub(crate) mod latent;
@@ -16,7 +16,7 @@ use futures::future::join_all;
 use tokio::time::{self, Instant};
 use tokio_util::sync::CancellationToken;
 use waxseal_cluster::{
-    MAX_COMMAND_BYTES, PARTED_LEVEL, hostname,
+    AffectedManager, MAX_COMMAND_BYTES, ManagerProblem, PARTED_LEVEL, hostname,
     objects::{NodeObservation, ObserveNodes, command::Op},
 };
 use waxseal_raft_store::LogFull;
@@ -28,7 +28,6 @@ use crate::{
     engines::ports,
     health::conditions::Condition,
     ticks::next_tick,
-    warning::WarningKind,
 };
 
 /// Interval at which the log flushes entries that are waiting to be batched.
@@ -62,7 +61,7 @@ impl RaftNode {
             self.check_files().await;
             self.check_disk_space();
             self.record_parted(&core).await;
-            let now: BTreeSet<String> = self.warnings(&core).into_keys().collect();
+            let now = self.problems(&core);
             for warning in now.difference(&reported) {
                 tracing::warn!("{warning}");
             }
@@ -198,21 +197,21 @@ impl RaftNode {
         !unverified.is_empty() && !self.with_quorum(|quorum| quorum.is_reached(may_vote))
     }
 
-    /// Returns warnings about the managers' logs and disks, and about nodes that networks can't
+    /// Returns the problems with the managers' logs and disks, and the nodes that networks can't
     /// reach.
-    pub(crate) fn warnings(&self, core: &Core) -> BTreeMap<String, WarningKind> {
-        let mut warnings = self.warnings_of_managers(core);
-        warnings.extend(ports::warnings(core));
-        warnings.extend(latent::warnings(core));
-        warnings.extend(self.audit.warnings());
-        warnings.extend(self.demotion_warnings(core));
-        warnings
+    pub(crate) fn problems(&self, core: &Core) -> BTreeSet<ManagerProblem> {
+        let mut problems = self.problems_of_managers(core);
+        problems.extend(ports::problems(core));
+        problems.extend(latent::problems(core));
+        problems.extend(self.audit.problems());
+        problems.extend(self.demotion_problems(core));
+        problems
     }
 
-    fn warnings_of_managers(&self, core: &Core) -> BTreeMap<String, WarningKind> {
+    fn problems_of_managers(&self, core: &Core) -> BTreeSet<ManagerProblem> {
         let (all, former_leader) = (self.conditions.all(), self.conditions.former_leader());
         if all.is_empty() && former_leader.is_none() {
-            return BTreeMap::new();
+            return BTreeSet::new();
         }
         let members = self.members();
         let name = |raft_id: RaftId| {
@@ -243,155 +242,45 @@ impl RaftNode {
             && self.with_quorum(|quorum| quorum.is_reached(is_writable));
         let former_leader = former_leader.map(|node_id| {
             let name = core.read(|state| Some(hostname(state.node(&node_id)?).to_owned()));
-            let name = name.filter(|name| !name.is_empty()).unwrap_or(node_id);
-            (two_swarms_warning(&name), WarningKind::SplitCluster)
+            let former_leader = name.filter(|name| !name.is_empty()).unwrap_or(node_id);
+            ManagerProblem::RecreatedHere { former_leader }
         });
-        all.into_iter()
-            .filter_map(|(raft_id, condition)| {
-                let text = match condition {
-                    // The warning that another host holds this membership already includes the fix.
-                    Condition::Unverified
-                        if raft_id == self.me.raft_id && self.held_elsewhere().is_some() =>
-                    {
-                        None
-                    }
-                    // A manager that was left behind gets its instructions elsewhere.
-                    Condition::Recreated(_) if self.is_left_behind() => None,
-                    Condition::Recreated(by) => {
-                        Some(describe_peer_condition(condition, &name(by)?))
-                    }
-                    _ if raft_id == self.me.raft_id => Some(describe_own_condition(
-                        condition,
-                        is_stored,
-                        others_can_write,
-                        &others,
-                    )),
-                    _ => Some(describe_peer_condition(condition, &name(raft_id)?)),
-                };
-                let kind = match condition {
-                    Condition::DiskFull => WarningKind::DiskFull,
-                    Condition::Recreated(_) => WarningKind::SplitCluster,
-                    _ => WarningKind::RaftLog,
-                };
-                Some((text?, kind))
+        let problem = |(raft_id, condition): (RaftId, Condition)| {
+            let is_own = raft_id == self.me.raft_id;
+            let manager = if is_own {
+                AffectedManager::This
+            } else {
+                AffectedManager::Other(name(raft_id)?)
+            };
+            Some(match condition {
+                // The warning that another host holds this membership replaces this one.
+                Condition::Unverified if is_own && self.held_elsewhere().is_some() => return None,
+                // A manager that was left behind gets its instructions elsewhere.
+                Condition::Recreated(_) if self.is_left_behind() => return None,
+                Condition::Recreated(by) => ManagerProblem::RecreatedElsewhere { name: name(by)? },
+                Condition::RolledBack(index) => ManagerProblem::RolledBack { manager, index },
+                Condition::Diverged(index) => ManagerProblem::Diverged { manager, index },
+                Condition::Unverified => ManagerProblem::Unverified {
+                    manager,
+                    unreachable: others.clone(),
+                },
+                Condition::DiskFull => ManagerProblem::DiskFull {
+                    manager,
+                    others_can_write,
+                },
+                Condition::DiskFails => ManagerProblem::DiskFails {
+                    manager,
+                    others_can_write,
+                },
+                Condition::LogRemoved if is_own && !is_stored => ManagerProblem::OnlyLogRemoved,
+                Condition::LogRemoved => ManagerProblem::LogRemoved { manager },
             })
-            .chain(former_leader)
-            .collect()
+        };
+        let problems = all.iter().copied().filter_map(problem);
+        problems.chain(former_leader).collect()
     }
-}
-
-/// Returns the warning for the manager that re-created the swarm.
-fn two_swarms_warning(name: &str) -> String {
-    format!(
-        "there are two swarms: `docker swarm init --force-new-cluster` was run here, but the \
-         previous swarm is still running with {name} as its leader; changes to one swarm do not \
-         reach the other. To keep this swarm, run `docker swarm leave --force` on the previous \
-         managers, then join them to this swarm; later changes to the previous swarm will be \
-         lost. To keep the previous swarm, run `docker swarm leave --force` here, then join this \
-         node to it, and run `waxseal node rejoin` on the workers that connected to this swarm"
-    )
 }
 
 pub(crate) fn is_disk_condition(condition: &Condition) -> bool {
     matches!(condition, Condition::DiskFull | Condition::DiskFails)
-}
-
-/// Describes one of this manager's problems and how to fix it. `is_stored` means that a voter
-/// still has the cluster's data on disk.
-fn describe_own_condition(
-    condition: Condition,
-    is_stored: bool,
-    others_can_write: bool,
-    others: &[String],
-) -> String {
-    let effect = if others_can_write {
-        "this manager cannot store changes, so use another manager"
-    } else {
-        "you cannot make changes"
-    };
-    match condition {
-        Condition::RolledBack(upto) => format!(
-            "this manager's disk was restored from an older copy, so its Raft log is missing \
-             acknowledged entries up to {upto}; it will not vote until it has received them from \
-             the leader"
-        ),
-        Condition::Unverified => format!(
-            "this manager's data directory is a copy and may be missing acknowledged Raft log \
-             entries; it will not vote until the other managers have responded{}; if one of them \
-             is permanently lost, run `docker swarm init --force-new-cluster` on the manager with \
-             the newest data and join the others to it again",
-            match others {
-                [] => String::new(),
-                missing => format!(", so start {}", missing.join(", ")),
-            }
-        ),
-        Condition::Diverged(upto) => format!(
-            "the other managers continued from an older copy of a disk and lost acknowledged Raft \
-             log entries up to {upto}; this manager still has those entries and is not following \
-             any leader. To keep its data, run `docker swarm init --force-new-cluster` here and \
-             join the others again; to discard its data, run `docker swarm leave --force` here \
-             and join it again"
-        ),
-        Condition::DiskFull => format!(
-            "the disk of this manager's Raft log is full: {effect} until you free up space under \
-             the data root"
-        ),
-        Condition::DiskFails => format!(
-            "cannot create files on the disk that holds this manager's Raft log: {effect} until \
-             you repair the disk"
-        ),
-        Condition::LogRemoved if !is_stored => format!(
-            "this manager's Raft log files were removed or replaced while it was running, so it \
-             cannot acknowledge changes. {DO_NOT_RESTART}"
-        ),
-        Condition::Recreated(_) => describe_peer_condition(condition, "another manager"),
-        Condition::LogRemoved => {
-            "this manager's Raft log files were removed or replaced while it was running; the \
-             other managers have all the data, so demote this manager and promote it again to \
-             give it a new log"
-                .to_owned()
-        }
-    }
-}
-
-/// Warning suffix for when the data exists only in memory.
-const DO_NOT_RESTART: &str = "Do not restart this manager, because the only copy of the data is in its memory. First join \
-     another manager with the command that `docker swarm join-token manager` prints, then demote \
-     this one";
-
-fn describe_peer_condition(condition: Condition, name: &str) -> String {
-    match condition {
-        Condition::RolledBack(upto) => format!(
-            "the disk of manager {name} was restored from an older copy: its Raft log is missing \
-             acknowledged entries up to {upto}, and it will not vote until it has them again"
-        ),
-        Condition::Unverified => format!(
-            "manager {name} is running on a copy of its data directory, which may be missing \
-             acknowledged Raft log entries; it will not vote until the leader or all other \
-             managers have responded; start any managers that are down"
-        ),
-        Condition::Diverged(upto) => format!(
-            "acknowledged changes were lost here: the managers continued from an older copy of a \
-             disk, and only manager {name} has the Raft log entries up to {upto}. Run `waxseal \
-             status` on {name} to see how to keep or discard its data"
-        ),
-        Condition::DiskFull => {
-            format!("the disk of manager {name} is full: free up space on that host")
-        }
-        Condition::DiskFails => {
-            format!("cannot create files on the disk of manager {name}: repair the disk")
-        }
-        Condition::Recreated(_) => format!(
-            "there are two swarms: `docker swarm init --force-new-cluster` was run on manager \
-             {name}, but this swarm is still running; changes to one swarm do not reach the \
-             other. To keep this swarm, run `docker swarm leave --force` on {name}, run `docker \
-             node demote` and `docker node rm` for it here, and join it again. To keep the swarm \
-             on {name}, run `docker swarm leave --force` on the managers here, then join them to \
-             it; later changes made here will be lost"
-        ),
-        Condition::LogRemoved => format!(
-            "Raft log files on manager {name} were removed or replaced while it was running; run \
-             `waxseal status` on that manager before you restart it"
-        ),
-    }
 }

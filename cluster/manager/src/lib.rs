@@ -34,7 +34,6 @@ mod testing;
 mod ticks;
 mod trust;
 mod unknown_nodes;
-mod warning;
 
 #[doc(hidden)]
 pub use ca::fuzz;
@@ -59,6 +58,5 @@ pub use manager::Manager;
 pub use page_cipher::{PageCipher, PageCipherError};
 pub use sources::check_vault_source;
 pub use ticks::until_tick;
-pub use warning::WarningKind;
 pub use waxseal_cluster::plan::MemberView;
 pub use waxseal_wire::FEATURE_LEVEL;

@@ -2,7 +2,13 @@
 
 mod start;
 
-use std::{collections::BTreeMap, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    pin::pin,
+    sync::Arc,
+    time::Duration,
+};
 
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -13,7 +19,7 @@ use tokio_util::{
 };
 use waxseal_ca::LiveTls;
 use waxseal_cluster::{
-    Applied, State,
+    Applied, ManagerProblem, State,
     objects::{Actor, HeldIdentity, NodeReport, RefreshReport, command::Op},
     sources::{Fetch, RefreshOptions, StoredValue},
     trust::floor::has_former_manager,
@@ -36,7 +42,6 @@ use crate::{
     health::{metrics::Measured, unlock_test::test_managers},
     leader::LeaderSlot,
     log_broker::LogLines,
-    warning::WarningKind,
 };
 
 /// How long shutdown waits for open calls to finish and for peers to be notified. Cutting off a
@@ -258,9 +263,9 @@ impl Manager {
         }
     }
 
-    /// Returns warnings about the managers' logs and disks, each with a suggested fix.
-    pub fn warnings(&self) -> BTreeMap<String, WarningKind> {
-        self.raft.warnings(&self.core)
+    /// Returns the problems with the managers' logs, disks, and connections.
+    pub fn problems(&self) -> BTreeSet<ManagerProblem> {
+        self.raft.problems(&self.core)
     }
 
     /// Explains what a node's demotion is waiting for, and what the operator can do.

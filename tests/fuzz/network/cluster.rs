@@ -151,7 +151,7 @@ impl NodeControl for InMemory {
             error: String::new(),
             remote_managers: vec![(MANAGER.to_owned(), "10.77.0.1:2377".to_owned())],
             warnings: Vec::new(),
-            next: Vec::new(),
+            situation: None,
         }
     }
 

@@ -3,7 +3,7 @@
 use waxseal_api_types::{
     WarningCode,
     docker::LocalNodeState,
-    status::{GroupStatus, LocalRole, NodeStatus},
+    status::{GroupStatus, LocalRole, ManagerAddress, NodeStatus, UnlockMethod},
 };
 use waxseal_client::Client;
 use waxseal_cluster::counted;
@@ -16,6 +16,9 @@ use crate::{
     failure::{Exit, Failure},
     output::{self, Format, Pairs, ago, decode_response, shown, until},
 };
+
+/// Maximum number of problems in the rest of the cluster to list.
+const MAX_FINDINGS: usize = 4;
 
 /// Show the local node's state and what to do next
 ///
@@ -57,13 +60,6 @@ pub(crate) async fn state(client: &Client) -> Result<LocalNodeState, Failure> {
 
 fn print(status: &NodeStatus) -> Result<(), Failure> {
     let mut pairs = Pairs::default();
-    let managers = status
-        .managers
-        .iter()
-        .map(|manager| match manager.node_id.as_str() {
-            "" => manager.addr.clone(),
-            id => format!("{} ({id})", manager.addr),
-        });
     let group = status.group.as_ref();
     let behind = group.and_then(|group| group.lag).filter(|lag| *lag > 0);
     pairs
@@ -76,15 +72,8 @@ fn print(status: &NodeStatus) -> Result<(), Failure> {
             "Certificate",
             status.certificate_expires_at.as_deref().map(until),
         )
-        .add_all(
-            "Renewal",
-            status.certificate_renews_at.as_deref().map(until),
-        )
-        .add_all("Managers", managers)
-        .add_all(
-            "Leader",
-            group.map(|group| leader_text(group.leader.as_deref())),
-        )
+        .add_all("Managers", status.managers.iter().map(manager))
+        .add_all("Leader", group.map(|group| leader(status, group)))
         .add_all("Quorum", group.map(quorum))
         .add_all("Autolock", group.map(autolock))
         .add_all("Last backup", group.and_then(last_backup))
@@ -94,17 +83,7 @@ fn print(status: &NodeStatus) -> Result<(), Failure> {
                 .and_then(|group| group.backup_at.as_deref())
                 .map(|at| format!("from a backup created {}", ago(at))),
         )
-        .add_all(
-            "Opens with",
-            status.unlock_ways.iter().map(|way| {
-                let works = if way.works {
-                    ""
-                } else {
-                    "currently not working, see below; "
-                };
-                format!("{}: {works}{}", way.from, way.protection)
-            }),
-        )
+        .add_all("Unlock", status.unlock_ways.iter().map(unlock_method))
         .add_all(
             "Shares",
             status.unlock_shares.as_ref().map(|shares| {
@@ -123,10 +102,37 @@ fn print(status: &NodeStatus) -> Result<(), Failure> {
         let text = warning.strip_prefix("WARNING: ").unwrap_or(warning);
         output::line(format!("Warning: {}", shown(text)))?;
     }
+    for finding in status.findings.iter().take(MAX_FINDINGS) {
+        output::line(format!("Problem: {}", shown(&finding.explanation)))?;
+    }
     output::line("What to do next:")?;
     suggested_steps(status)
         .iter()
         .try_for_each(|step| output::line(format!("  {}", shown(step))))
+}
+
+/// Only a running manager knows the hostnames.
+fn manager(manager: &ManagerAddress) -> String {
+    match manager.hostname.as_str() {
+        "" => manager.addr.clone(),
+        name => format!("{name} ({})", manager.addr),
+    }
+}
+
+fn leader(status: &NodeStatus, group: &GroupStatus) -> String {
+    let id = group.leader.as_deref();
+    let mut named = status.managers.iter().filter(|it| !it.hostname.is_empty());
+    let leader = named.find(|it| Some(it.node_id.as_str()) == id);
+    leader_text(leader.map(|it| it.hostname.as_str()).or(id))
+}
+
+fn unlock_method(method: &UnlockMethod) -> String {
+    let state = if method.works { "ready" } else { "not ready" };
+    match method.way.as_str() {
+        "managers" => format!("peers ({state})"),
+        "shares" => format!("{} (manual)", method.from),
+        _ => format!("{} ({state})", method.from),
+    }
 }
 
 fn feature_level(group: &GroupStatus) -> Option<String> {
@@ -152,10 +158,7 @@ fn autolock(group: &GroupStatus) -> &'static str {
     match group.autolock {
         None => "",
         Some(true) => "on",
-        Some(false) => {
-            "off: a copy of a manager's disk exposes every key and secret; encrypt it with \
-             `waxseal swarm update --autolock true`"
-        }
+        Some(false) => "off, so a copy of a manager's disk exposes every key and secret",
     }
 }
 
@@ -168,21 +171,21 @@ fn last_backup(group: &GroupStatus) -> Option<String> {
 
 /// Returns the daemon's suggested next steps, or the default ones for a healthy node.
 fn suggested_steps(status: &NodeStatus) -> Vec<String> {
-    if !status.next.is_empty() {
-        return status.next.clone();
+    // The findings replace the long steps for the rest of the cluster. Older daemons send none.
+    let is_listed = |step: &&String| {
+        !status.findings.is_empty() && status.concerns.iter().any(|it| it.message == **step)
+    };
+    let mut steps: Vec<_> = status
+        .next
+        .iter()
+        .filter(|it| !is_listed(it))
+        .cloned()
+        .collect();
+    if !status.findings.is_empty() || (steps.is_empty() && !status.warnings.is_empty()) {
+        steps.push(DOCTOR.to_owned());
     }
-    // Older daemons send no warning codes, so also match the text of the "no session" warning.
-    let mut codes = status.warning_details.iter().map(|warning| warning.code);
-    let is_cut_off = |warning: &String| warning.contains("no session with a manager");
-    if codes.any(|code| code == WarningCode::NoSession) || status.warnings.iter().any(is_cut_off) {
-        return vec![
-            "fix the problem in the warning above; run `waxseal node ls` on a manager to check \
-             that this node is still in the cluster"
-                .to_owned(),
-            "if the managers' addresses have changed, run `waxseal manager peer HOST:PORT` with a \
-             new address"
-                .to_owned(),
-        ];
+    if !steps.is_empty() {
+        return steps;
     }
     let is_only = |group: &GroupStatus| group.quorum.voters == 1;
     let usual: &[&str] = match status.role {
@@ -202,6 +205,7 @@ fn suggested_steps(status: &NodeStatus) -> Vec<String> {
         .collect()
 }
 
+const DOCTOR: &str = "run waxseal doctor to see every problem with its fix";
 const ATTACH: &str = "to run containers on this node: waxseal engine attach";
 const CREATE: &str = "to use a secret: waxseal secret create NAME -, then waxseal service create --secret NAME -- \
      COMMAND";
@@ -220,8 +224,20 @@ mod tests {
         assert_eq!(suggested_steps(&status)[1], ATTACH);
         let warning = "no session with a manager: the managers refuse this node";
         status.warnings = vec![warning.to_owned()];
-        assert!(suggested_steps(&status)[0].contains("warning above"));
+        assert_eq!(suggested_steps(&status), [DOCTOR]);
         status.next = vec!["waxseal unlock".to_owned()];
         assert_eq!(suggested_steps(&status), ["waxseal unlock"]);
+    }
+
+    #[test]
+    fn problems_in_the_cluster_are_left_to_doctor() {
+        let mut status = NodeStatus {
+            next: vec!["own step".to_owned(), "start w1".to_owned()],
+            concerns: vec![WarningCode::NodeDown.warning("start w1")],
+            ..NodeStatus::default()
+        };
+        assert_eq!(suggested_steps(&status), status.next, "an older daemon");
+        status.findings.push(Default::default());
+        assert_eq!(suggested_steps(&status), ["own step", DOCTOR]);
     }
 }

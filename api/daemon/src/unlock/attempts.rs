@@ -7,13 +7,16 @@ use waxseal_cluster::{Backoff, chain_text};
 
 use crate::{
     daemon::{Control, Daemon},
-    unlock::{UnlockMethod, UnlockSettings},
+    unlock::{UnlockMethod, UnlockSettings, peers::PeersError},
 };
 
 /// Delay after the first failed round. It doubles after each further failure.
 const FIRST_PAUSE: Duration = Duration::from_secs(2);
 /// Maximum delay between attempts, which limits how long unlocking takes after a KMS outage.
 const MAX_PAUSE: Duration = Duration::from_secs(60);
+
+const NO_PEERS: &str =
+    "no other manager is reachable for peer unlock; they may be locked too, or offline";
 
 impl Daemon {
     /// Starts trying to fetch the unlock key in the background, once a manager is found locked.
@@ -78,10 +81,15 @@ impl Daemon {
         way: UnlockMethod,
     ) -> Result<(), String> {
         let keys = match way {
-            UnlockMethod::Peers => {
-                let asked = self.context.ask_managers().await;
-                asked.map_err(|error| chain_text(&error))?
-            }
+            UnlockMethod::Peers => match self.context.ask_managers().await {
+                Ok(keys) => keys,
+                // A locked manager doesn't listen, so the error's advice would mislead.
+                Err(PeersError::Unreachable(error)) => {
+                    tracing::info!(%error, "failed to ask the other managers for the unlock key");
+                    return Err(NO_PEERS.to_owned());
+                }
+                Err(error) => return Err(chain_text(&error)),
+            },
             way => settings.fetch(way).await?,
         };
         let from = settings.describe(way).map(|(from, _)| from);

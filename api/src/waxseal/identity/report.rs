@@ -192,7 +192,7 @@ impl<'a> Report<'a> {
             counted(overdue.len(), "service certificate"),
             time_text(*not_after).0
         );
-        Some(finding(WarningCode::IdentitiesExpiring, text).run(&["identity", "ps", service]))
+        Some(finding(WarningCode::IdentitiesExpiring, text).inspect(&["identity", "ps", service]))
     }
 
     fn root_finding(&self) -> Option<Finding> {

@@ -10,7 +10,7 @@ use std::{ops::Range, sync::Arc, time::Duration};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use waxseal_cluster::{
-    State,
+    ManagerProblem, State,
     audit::{Stored, Tree, start_command},
     chain_text,
     objects::command::Op,
@@ -25,7 +25,6 @@ use crate::{
     error::Failure,
     leader::runner::StepError,
     ticks::{next_tick, until_tick},
-    warning::WarningKind,
 };
 
 /// The subdirectory of the Raft directory that holds the segments. It is removed along with the
@@ -79,11 +78,11 @@ impl AuditStore {
         Ok(())
     }
 
-    pub(crate) fn warnings(&self) -> Vec<(String, WarningKind)> {
+    pub(crate) fn problems(&self) -> Vec<ManagerProblem> {
         self.warnings.lock().values().cloned().collect()
     }
 
-    fn set_warning(&self, topic: &'static str, warning: Option<(String, WarningKind)>) {
+    fn set_warning(&self, topic: &'static str, warning: Option<ManagerProblem>) {
         let mut warnings = self.warnings.lock();
         match warning {
             Some(warning) => warnings.insert(topic, warning),
@@ -147,11 +146,8 @@ impl RaftNode {
     ) -> Option<T> {
         let store = Arc::clone(&self.audit);
         let done = self.monitor.blocking(move || work(&store)).await;
-        let warning = done.as_ref().is_err_and(StoreError::is_full).then(|| {
-            let text = "there is no disk space for this manager's audit log, so its Raft log can't \
-                        be compacted; free up space in the data directory";
-            (text.to_owned(), WarningKind::DiskFull)
-        });
+        let is_full = done.as_ref().is_err_and(StoreError::is_full);
+        let warning = is_full.then_some(ManagerProblem::AuditDiskFull);
         self.audit.set_warning("disk", warning);
         match done {
             Ok(value) => return Some(value),
@@ -198,13 +194,8 @@ impl RaftNode {
                 None => return RETRY_INTERVAL,
             }
         }
-        let text = format!(
-            "this manager lacks audit records {} to {}, and no reachable manager could supply \
-             them; make sure that the other managers are online",
-            gap.start,
-            gap.end - 1
-        );
-        let warning = (text, WarningKind::AuditLog);
+        let (first, last) = (gap.start, gap.end - 1);
+        let warning = ManagerProblem::AuditGap { first, last };
         self.audit.set_warning("gap", Some(warning));
         RETRY_INTERVAL
     }

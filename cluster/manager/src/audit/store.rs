@@ -13,13 +13,13 @@ use std::{collections::BTreeMap, ops::Range, path::PathBuf, sync::Arc};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
-use waxseal_cluster::audit::{
-    Excerpt, Log, Run, SEGMENT_BYTES, SealingKey, SegmentStart, Stored, Tree,
+use waxseal_cluster::{
+    ManagerProblem,
+    audit::{Excerpt, Log, Run, SEGMENT_BYTES, SealingKey, SegmentStart, Stored, Tree},
 };
 use waxseal_raft_store::{Disk, StoreError};
 
 use super::files::{Files, Name};
-use crate::warning::WarningKind;
 
 /// The audit records on one manager.
 pub(crate) struct AuditStore {
@@ -35,7 +35,7 @@ pub(crate) struct AuditStore {
     /// that.
     pub(super) broken: CancellationToken,
     /// Current problems, by topic.
-    pub(super) warnings: Mutex<BTreeMap<&'static str, (String, WarningKind)>>,
+    pub(super) warnings: Mutex<BTreeMap<&'static str, ManagerProblem>>,
 }
 
 #[derive(Default)]

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use futures::future::join_all;
 use tokio::time::{sleep, timeout};
 use waxseal_cluster::{
-    State,
+    ManagerProblem, State,
     objects::NodeRole,
     plan::{MemberView, is_being_demoted, request_role},
     trust::unlock_key::{is_reachable, name_or_id},
@@ -18,7 +18,6 @@ use crate::{
     election::Leader,
     error::{ProposeError, StartError},
     health::conditions::Condition,
-    warning::WarningKind,
 };
 
 /// Timeout for a voter to store the committed entries and respond.
@@ -94,7 +93,7 @@ impl RaftNode {
                 .contains(&Ok(Some(Reason::RoleChanged)))
     }
 
-    pub(crate) fn demotion_warnings(&self, core: &Core) -> Vec<(String, WarningKind)> {
+    pub(crate) fn demotion_problems(&self, core: &Core) -> Vec<ManagerProblem> {
         // Without a leader, the state may be stale.
         if *self.leader.borrow() == Leader::None {
             return Vec::new();
@@ -108,12 +107,7 @@ impl RaftNode {
         };
         let waiting = self.members().into_iter().filter(is_waiting);
         waiting
-            .map(|it| {
-                (
-                    self.describe_demotion(core, &it.node_id),
-                    WarningKind::DemotionWaiting,
-                )
-            })
+            .map(|it| ManagerProblem::DemotionWaiting(self.describe_demotion(core, &it.node_id)))
             .collect()
     }
 

@@ -10,43 +10,29 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 use waxseal_cluster::{
-    State, node_name,
+    ManagerProblem, State, node_name,
     objects::{Node, NodeState},
     plan::nodes_without_ingress,
     runs_containers,
 };
 use waxseal_wire::GOSSIP_PORT;
 
-use crate::{context::Core, engines::gossip, warning::WarningKind};
+use crate::{context::Core, engines::gossip};
 
 /// Interval between checks. An engine is reported only after it fails two checks in a row.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Returns warnings about nodes that overlay networks can't reach.
-pub(crate) fn warnings(core: &Core) -> Vec<(String, WarningKind)> {
+/// Reports the nodes that overlay networks can't reach.
+pub(crate) fn problems(core: &Core) -> Vec<ManagerProblem> {
     let closed: Vec<String> = core.closed_ports.lock().iter().cloned().collect();
     let without_mesh = core.read(|state| {
         let nodes = nodes_without_ingress(state).into_iter();
         nodes.map(str::to_owned).collect::<Vec<_>>()
     });
-    let closed = (!closed.is_empty()).then(|| {
-        format!(
-            "this manager cannot reach the Docker Engine on {} at TCP port 7946, so containers \
-             there may be cut off from other nodes: open TCP port 7946 and UDP ports 7946 and \
-             4789 between all nodes",
-            closed.join(", ")
-        )
-    });
-    let without_mesh = (!without_mesh.is_empty()).then(|| {
-        format!(
-            "the ingress network is full, so published ports do not work on {}: remove the \
-             network and create it again with a larger subnet (docker network create --ingress)",
-            without_mesh.join(", ")
-        )
-    });
-    let closed = closed.map(|text| (text, WarningKind::PortsClosed));
-    let without_mesh = without_mesh.map(|text| (text, WarningKind::IngressFull));
+    let closed = (!closed.is_empty()).then_some(ManagerProblem::PortsClosed(closed));
+    let without_mesh =
+        (!without_mesh.is_empty()).then_some(ManagerProblem::IngressFull(without_mesh));
     closed.into_iter().chain(without_mesh).collect()
 }
 

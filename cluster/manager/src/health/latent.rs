@@ -10,9 +10,12 @@ use std::{
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
-use waxseal_cluster::trust::unlock_key::{is_reachable, name_or_id};
+use waxseal_cluster::{
+    ManagerProblem,
+    trust::unlock_key::{is_reachable, name_or_id},
+};
 
-use crate::{consensus::node::RaftNode, context::Core, election::Leader, warning::WarningKind};
+use crate::{consensus::node::RaftNode, context::Core, election::Leader};
 
 /// Interval between checks while nothing is wrong.
 const INTERVAL: Duration = Duration::from_secs(60);
@@ -99,19 +102,13 @@ fn reachable_name(core: &Core, node_id: &str) -> Option<String> {
     })
 }
 
-pub(crate) fn warnings(core: &Core) -> Vec<(String, WarningKind)> {
-    let damage = core.latent.log_damage.lock().clone().map(|error| {
-        let text =
-            format!("this manager's Raft files are damaged, so it would fail to restart: {error}");
-        (text, WarningKind::LogDamaged)
-    });
+pub(crate) fn problems(core: &Core) -> Vec<ManagerProblem> {
+    let damage = core.latent.log_damage.lock().clone();
+    let damage = damage.map(ManagerProblem::LogDamaged);
     let links = core.latent.links.lock().clone();
     let links = links.into_iter().filter_map(|(id, (count, error))| {
         let name = reachable_name(core, &id).filter(|_| count >= MIN_FAILURES)?;
-        let text = format!(
-            "this manager can't connect to manager {name}, so the next election may fail: {error}"
-        );
-        Some((text, WarningKind::LinkDown))
+        Some(ManagerProblem::LinkDown { name, error })
     });
     damage.into_iter().chain(links).collect()
 }

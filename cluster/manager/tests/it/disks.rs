@@ -19,9 +19,9 @@ const NOTED: Duration = Duration::from_millis(800);
 async fn warns(group: &Group, site: usize, of: Option<&str>) {
     let begun = Instant::now();
     loop {
-        let warnings = group.sites[site].manager().warnings();
+        let warnings = group.sites[site].manager().problems();
         let is_so = match of {
-            Some(words) => warnings.keys().any(|warning| warning.contains(words)),
+            Some(words) => warnings.iter().any(|it| it.to_string().contains(words)),
             None => warnings.is_empty(),
         };
         if is_so {
@@ -80,8 +80,8 @@ async fn a_copy_does_not_vote_before_all_others_have_answered() {
     group.sites[set_back].disk = std::sync::Arc::new(copy);
     group.start(set_back, Start::Resume).await.unwrap();
     group.start(lagging, Start::Resume).await.unwrap();
-    warns(&group, set_back, Some("is a copy")).await;
-    warns(&group, lagging, Some("a copy of its data directory")).await;
+    warns(&group, set_back, Some("of this manager is a copy")).await;
+    warns(&group, lagging, Some("the data directory of manager")).await;
     sleep(Duration::from_secs(2)).await;
     for site in [set_back, lagging] {
         let manager = group.sites[site].manager();
@@ -126,9 +126,9 @@ async fn acknowledged_entries_are_kept_if_the_others_continued_without_them() {
     group.start(lagging, Start::Resume).await.unwrap();
     group.write("later").await;
     group.start(leader, Start::Resume).await.unwrap();
-    warns(&group, leader, Some("this manager still has those entries")).await;
+    warns(&group, leader, Some("only this manager still has")).await;
     for site in [set_back, lagging] {
-        warns(&group, site, Some("acknowledged changes were lost here")).await;
+        warns(&group, site, Some("only manager")).await;
     }
     // The others continue, and the manager with the extra entries doesn't follow any leader.
     group.write("more").await;
@@ -140,7 +140,7 @@ async fn acknowledged_entries_are_kept_if_the_others_continued_without_them() {
     // from it.
     group.kill(leader);
     group.start(leader, Start::Resume).await.unwrap();
-    warns(&group, leader, Some("this manager still has those entries")).await;
+    warns(&group, leader, Some("only this manager still has")).await;
     group.kill(leader);
     group.start(leader, Start::ForceNew).await.unwrap();
     let manager = group.sites[leader].manager();
@@ -171,7 +171,7 @@ async fn acknowledged_entries_are_not_replaced_by_a_snapshot_without_them() {
         manager.raft.rotate_dek(dek(2)).await.unwrap();
     }
     group.start(leader, Start::Resume).await.unwrap();
-    warns(&group, leader, Some("this manager still has those entries")).await;
+    warns(&group, leader, Some("only this manager still has")).await;
     let manager = group.sites[leader].manager();
     assert!(manager.read(|state| state.secret("precious").is_some()));
     group.end().await;
@@ -197,7 +197,7 @@ async fn a_manager_whose_log_was_removed_hands_its_state_to_another() {
         panic!("{refused:?}");
     };
     assert!(reason.contains("before you restart it"), "{reason}");
-    warns(&group, 0, Some("First join another manager")).await;
+    warns(&group, 0, Some("Do not restart this manager")).await;
     // The new manager joins, becomes the leader, and acknowledges writes again.
     group.sites.push(Site::new(2));
     let remotes = vec![group.sites[0].addr()];

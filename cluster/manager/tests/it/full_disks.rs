@@ -39,8 +39,8 @@ async fn a_follower_with_a_full_disk_waits_for_space() {
             .iter()
             .any(|it| it.raft_id == full.raft_id && !it.writable)
     );
-    let warnings = format!("{:?}", full.manager().warnings());
-    assert!(warnings.contains("use another manager"), "{warnings}");
+    let warnings = format!("{:?}", full.manager().problems());
+    assert!(warnings.contains("others_can_write: true"), "{warnings}");
     full.disk.set_capacity(None);
     group.all_have(&ids).await;
     wait_until(|| keeps_quorum(&members(), healthy)).await;

@@ -276,7 +276,7 @@ impl Group {
                 *manager.raft.leader().borrow(),
                 manager.raft.lag(),
                 futures::FutureExt::now_or_never(manager.failure()),
-                manager.warnings(),
+                manager.problems(),
                 manager.raft.members(),
             )
         };

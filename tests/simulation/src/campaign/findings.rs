@@ -166,6 +166,8 @@ impl Cluster {
             Code::UserCertificateExpiring => self.skipped_days >= USER_WARNING_DAYS,
             // The operator never runs `swarm dismiss-recovery`.
             Code::CredentialsMayBeStale => self.has_recovered,
+            // A fault can interrupt a rotation before the operator has read the new key.
+            Code::UnlockKeyUndelivered => self.keyring.is_used(),
             _ => self.expectation(code) != Expected::Never,
         }
     }

@@ -149,7 +149,7 @@ fn a_restored_disk_does_not_vote_before_it_has_caught_up() -> Result<()> {
         fault.delay("raft/log-", Op::Write, HELD)?;
         eventually("the manager detects its missing entries", SOON, || {
             let log = fs::read_to_string(group.nodes[restored].log())?;
-            ensure!(log.contains("this manager's disk was restored from an older copy"));
+            ensure!(log.contains("the disk of this manager was restored from an older copy"));
             Ok(())
         })?;
         // 4. It forms a majority with the manager that never had them, but they don't elect a

@@ -14,7 +14,7 @@ impl Daemon {
         let (state, node, address) = (local.state, &local.node_id, &local.node_addr);
         tracing::info!(target: TARGET, ?state, %node, %address, error = %local.error, "node status");
         for warning in &local.warnings {
-            tracing::info!(target: TARGET, "{}", warning.message);
+            tracing::info!(target: TARGET, "{}", warning.text());
         }
         if let Some(group) = self.manager_group() {
             let leader = group.leader.as_deref().unwrap_or("none");

@@ -12,18 +12,19 @@ use std::sync::atomic::Ordering;
 use waxseal_agent::{AgentStatus, SessionStatus};
 use waxseal_api::{
     HostEngine, LocalNode, ManagerGroup, UnlockMethodInfo, Warning, WarningCode,
-    authorization_warning, health::is_about_reporter,
+    authorization_warning,
+    health::{Situation, is_about_reporter, manager_warning},
 };
 use waxseal_autolock::LocalNodeState;
 use waxseal_cluster::{
     State, hostname,
     objects::{Node, NodeProblem, NodeReport},
     plan::PLUGIN_ENGINE_OFFLINE,
-    rounded_duration, shell_word, timestamp,
+    rounded_duration, timestamp,
     trust::{rejoin, unlock_key},
 };
 use waxseal_engine::Gate;
-use waxseal_manager::{Leader, Manager, WarningKind};
+use waxseal_manager::{Leader, Manager};
 
 use self::{
     disk_space::{LOW_EXEC_SPACE_BYTES, LOW_SPACE_BYTES},
@@ -31,9 +32,6 @@ use self::{
     view::{LEFT_BEHIND, LEFT_IN_TAKEOVER, View},
 };
 use crate::{address::host_of, daemon::Daemon, unlock::UnlockMethod};
-
-const SET_CLOCK: &str =
-    "check this host's clock and correct it if it is wrong; the node then resumes automatically";
 
 const SLOW_KEY_COMMAND: &str = "the unlock key file or command is slow, so its test hasn't \
     finished; run `waxseal status` in 30 seconds to see whether it failed";
@@ -106,7 +104,7 @@ impl Daemon {
             warnings.extend(self.data_root_warnings(problems.came_late));
         }
         LocalNode {
-            next: next_steps(&view, &problems),
+            situation: self.situation(&view, &problems),
             state: view.state,
             node_id: view.node_id.clone(),
             // A manager's address changes when its host's address does.
@@ -129,6 +127,42 @@ impl Daemon {
         }
     }
 
+    fn situation(&self, view: &View, problems: &Problems) -> Option<Situation> {
+        let manager = view.manager();
+        Some(match view.state {
+            LocalNodeState::Error if view.clock_is_off => Situation::WrongClock,
+            LocalNodeState::Error if view.state_copy != StateCopy::None => {
+                view.state_copy.situation()?
+            }
+            _ if problems.clock_trouble.is_some() => Situation::WrongClock,
+            _ if view.is_moving => Situation::Takeover,
+            LocalNodeState::Locked => {
+                let file = self.context.node_file().ok()?;
+                let others = file.managers.iter().filter(|it| it.node_id != file.node_id);
+                let managers = others.count() + 1;
+                (managers > 1).then_some(Situation::LockedManager { managers })?
+            }
+            // A joining node would have manager addresses.
+            LocalNodeState::Pending if view.remotes.is_empty() => Situation::Loading,
+            LocalNodeState::Inactive if problems.came_late => Situation::StateAppearedLate,
+            LocalNodeState::Inactive if problems.is_in_docker_swarm => Situation::InDockerSwarm,
+            _ if problems.held_elsewhere.is_some() => Situation::IdentityInUse,
+            _ if view.is_left_in_takeover() => Situation::Takeover,
+            _ if view.is_left_behind() => Situation::LeftBehind,
+            _ if problems.refusal.is_some() => Situation::Rejected,
+            _ if manager.iter().any(|it| it.raft.missed_its_demotion()) => {
+                Situation::MissedDemotion
+            }
+            LocalNodeState::Pending | LocalNodeState::Active if problems.is_joining_voter => {
+                Situation::JoiningVoter
+            }
+            _ => {
+                let overdue = Vec::from_iter(manager?.raft.overdue_managers());
+                (!overdue.is_empty()).then_some(Situation::OverdueManagers(overdue))?
+            }
+        })
+    }
+
     /// Returns what this node tells the leader about its health.
     pub(crate) fn health_report(&self, local: &LocalNode) -> NodeReport {
         let config = &self.context.config;
@@ -139,7 +173,6 @@ impl Daemon {
                 code: it.code.name(),
                 message: it.message.clone(),
             });
-        let methods = &self.context.unlock_ways;
         let configured: Vec<_> = config.live.borrow().unlock.ways().collect();
         let expiration = config
             .tcp
@@ -149,9 +182,9 @@ impl Daemon {
             ahead_millis: (self.view().agent.as_ref()).map_or(0, |it| it.borrow().ahead_millis),
             problems: problems.collect(),
             has_unlock_method: !configured.is_empty(),
-            // While a test hangs, the earlier results prove nothing.
-            unlock_method_works: !methods.is_test_overdue.load(Ordering::Relaxed)
-                && configured.iter().any(|it| methods.problem(*it).is_none()),
+            unlock_method_works: configured
+                .iter()
+                .any(|it| self.unlock_problem(*it).is_none()),
             api_certificate_expiration: expiration.map(timestamp),
             containers: (self.context.gate.iter())
                 .flat_map(|gate| gate.container_problems().borrow().clone())
@@ -170,31 +203,16 @@ impl Daemon {
         if self.context.config.allow_tls12 {
             warnings.push(WarningCode::Tls12Allowed.warning("TLS 1.2 is accepted (--tls12)"));
         }
-        let low_space = disk_space::warning(&self.context.config.data_root, LOW_SPACE_BYTES)
-            .or_else(|| disk_space::warning(&self.context.config.exec_root, LOW_EXEC_SPACE_BYTES))
-            .or_else(|| {
-                let root = self
-                    .context
-                    .gate
-                    .as_ref()?
-                    .status()
-                    .borrow()
-                    .data_root
-                    .clone()?;
-                self.engine_disk.warning(root)
-            });
-        warnings.extend(coded(WarningCode::LowDiskSpace, low_space));
+        let config = &self.context.config;
+        let mut gates = self.context.gate.iter();
+        let engine_root = gates.find_map(|it| it.status().borrow().data_root.clone());
+        warnings.extend(disk_space::worst([
+            disk_space::warning(&config.data_root, LOW_SPACE_BYTES),
+            disk_space::warning(&config.exec_root, LOW_EXEC_SPACE_BYTES),
+            engine_root.and_then(|it| self.engine_disk.warning(it)),
+        ]));
         let failing = ways.iter().flat_map(|way| &way.problem);
         warnings.extend(coded(WarningCode::UnlockMethodFailing, failing));
-        let is_slow = self
-            .context
-            .unlock_ways
-            .is_test_overdue
-            .load(Ordering::Relaxed);
-        warnings.extend(coded(
-            WarningCode::UnlockMethodFailing,
-            is_slow.then_some(SLOW_KEY_COMMAND),
-        ));
         warnings.extend(self.unlock_warnings());
         let overdue = self.context.identities.summary().warning;
         warnings.extend(coded(WarningCode::IdentityRenewalOverdue, overdue));
@@ -280,6 +298,16 @@ impl Daemon {
         warnings.collect()
     }
 
+    /// Returns the reason why an unlock method doesn't work, if there is one.
+    fn unlock_problem(&self, method: UnlockMethod) -> Option<String> {
+        let states = &self.context.unlock_ways;
+        // While a test hangs, the earlier results prove nothing.
+        let is_slow =
+            method != UnlockMethod::Peers && states.is_test_overdue.load(Ordering::Relaxed);
+        let slow = is_slow.then(|| SLOW_KEY_COMMAND.to_owned());
+        states.problem(method).or(slow)
+    }
+
     /// Returns the enabled unlock methods, or an empty list if there is nothing to unlock.
     fn unlock_ways(&self, state: LocalNodeState) -> Vec<UnlockMethodInfo> {
         let states = &self.context.unlock_ways;
@@ -303,7 +331,7 @@ impl Daemon {
                 way: way.name(),
                 from,
                 protection,
-                problem: states.problem(way),
+                problem: self.unlock_problem(way),
             })
         });
         let shares = self.manager().ok().and_then(|manager| {
@@ -371,21 +399,7 @@ fn coded(
 }
 
 fn raft_warnings(manager: &Manager) -> Vec<Warning> {
-    let warnings = manager.warnings().into_iter().map(|(message, kind)| {
-        let code = match kind {
-            WarningKind::DiskFull => WarningCode::RaftDiskFull,
-            WarningKind::RaftLog => WarningCode::RaftLogProblem,
-            WarningKind::LogDamaged => WarningCode::RaftLogDamaged,
-            WarningKind::LinkDown => WarningCode::ManagerLinkDown,
-            WarningKind::SplitCluster => WarningCode::SplitCluster,
-            WarningKind::PortsClosed => WarningCode::OverlayPortsClosed,
-            WarningKind::IngressFull => WarningCode::IngressNetworkFull,
-            WarningKind::DemotionWaiting => WarningCode::DemotionWaiting,
-            WarningKind::AuditLog => WarningCode::AuditLogIncomplete,
-        };
-        code.warning(message)
-    });
-    warnings.collect()
+    manager.problems().iter().map(manager_warning).collect()
 }
 
 fn agent_warnings(agent: &AgentStatus, problems: &Problems) -> Vec<Warning> {
@@ -414,83 +428,6 @@ fn agent_warnings(agent: &AgentStatus, problems: &Problems) -> Vec<Warning> {
         agent.ignored.iter().copied(),
     ));
     warnings
-}
-
-fn next_steps(view: &View, problems: &Problems) -> Vec<String> {
-    match view.state {
-        LocalNodeState::Error if view.clock_is_off => vec![SET_CLOCK.to_owned()],
-        LocalNodeState::Error if view.state_copy != StateCopy::None => view.state_copy.next_steps(),
-        _ if problems.clock_trouble.is_some() => vec![SET_CLOCK.to_owned()],
-        _ if view.is_moving => vec!["waxseal takeover status".to_owned()],
-        // A joining node would have manager addresses, so this node must be starting from its disk.
-        LocalNodeState::Pending if view.remotes.is_empty() => {
-            vec!["wait while the node starts from the state on its disk".to_owned()]
-        }
-        LocalNodeState::Inactive if problems.came_late => {
-            vec!["restart the daemon to load the swarm state in its data directory".to_owned()]
-        }
-        LocalNodeState::Inactive if problems.is_in_docker_swarm => vec![
-            "this host's engine is in a swarm that Docker manages; to move that swarm to Waxseal, \
-             first run waxseal takeover check on a manager's host"
-                .to_owned(),
-            "to keep using Docker Swarm instead, stop the Waxseal daemon".to_owned(),
-        ],
-        _ if problems.held_elsewhere.is_some() => vec![
-            "to keep the other host, run waxseal swarm leave --force on this one; the other host \
-             is not affected"
-                .to_owned(),
-            "to keep this host, run waxseal swarm leave --force on the other one; this host takes \
-             over shortly afterward"
-                .to_owned(),
-        ],
-        _ if view.is_left_in_takeover() => {
-            vec!["waxseal takeover status".to_owned()]
-        }
-        _ if view.is_left_behind() => vec![
-            "run waxseal swarm leave --force on this node, then waxseal swarm join; this manager \
-             is no longer part of the swarm"
-                .to_owned(),
-        ],
-        _ if problems.refusal.is_some() => vec![
-            "run waxseal swarm leave --force on this node, then the waxseal swarm join command \
-             that waxseal swarm join-token ROLE prints on a manager; the managers reject this \
-             node"
-                .to_owned(),
-        ],
-        _ if view
-            .manager()
-            .is_some_and(|it| it.raft.missed_its_demotion()) =>
-        {
-            vec![
-            "run waxseal status on a remaining manager, because this node was demoted and its data \
-             is outdated"
-                .to_owned(),
-            "only if all remaining managers are permanently lost, run waxseal swarm init \
-             --force-new-cluster on this node"
-                .to_owned(),
-        ]
-        }
-        LocalNodeState::Pending | LocalNodeState::Active if problems.is_joining_voter => vec![
-            "keep this node running, because it may already count toward the quorum; the join \
-             finishes once this node and the other managers can reach each other"
-                .to_owned(),
-            "to make this node a worker instead, run waxseal node demote NODE on another manager"
-                .to_owned(),
-        ],
-        _ => view
-            .manager()
-            .iter()
-            .flat_map(|it| it.raft.overdue_managers())
-            .map(|(id, addr)| {
-                format!(
-                    "a manager came back after the return window, and there is no leader to \
-                     approve it; start the other managers, or if you trust node {id}, run waxseal \
-                     manager peer {}",
-                    shell_word(addr)
-                )
-            })
-            .collect(),
-    }
 }
 
 /// Returns the reason if the managers permanently reject this node's agent or manager.

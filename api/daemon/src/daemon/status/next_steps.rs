@@ -3,6 +3,8 @@
 //! Leaving a swarm deletes the node's files. That is safe if other managers have the same cluster
 //! state, but it destroys the swarm if they don't, so the advice depends on which case applies.
 
+use waxseal_api::health::Situation;
+
 use crate::{
     context::DaemonContext,
     files::node_file::{NodeFile, Phase},
@@ -73,25 +75,12 @@ impl StateCopy {
         }
     }
 
-    /// Returns the next steps for `waxseal status`, or an empty list if the defaults apply.
-    pub(crate) fn next_steps(&self) -> Vec<String> {
-        let first = "fix the problem above and restart the daemon".to_owned();
-        match self {
-            StateCopy::None => Vec::new(),
-            StateCopy::OneOfSeveral { node_id } => vec![
-                first,
-                format!(
-                    "or replace this manager: run waxseal node demote {node_id} and waxseal node \
-                     rm --force {node_id} on another manager, then run waxseal swarm leave \
-                     --force on this node and join again"
-                ),
-            ],
-            StateCopy::Only => vec![
-                first,
-                "copy the data directory before you try anything else, because it contains the \
-                 only known copy of the swarm state"
-                    .to_owned(),
-            ],
+    /// Returns `None` if the default advice applies.
+    pub(crate) fn situation(&self) -> Option<Situation> {
+        match self.clone() {
+            StateCopy::None => None,
+            StateCopy::OneOfSeveral { node_id } => Some(Situation::FailedManager { node_id }),
+            StateCopy::Only => Some(Situation::FailedOnlyManager),
         }
     }
 }
@@ -122,19 +111,22 @@ mod tests {
                 assert_eq!(only, StateCopy::Only, "{alone:?} {phase:?}");
             }
         }
-        let said = [
-            StateCopy::Only.next_steps(),
-            vec![StateCopy::Only.recovery_hint()],
-        ]
-        .concat();
-        assert!(!said.iter().any(|text| text.contains("leave")), "{said:?}");
+        assert!(!StateCopy::Only.recovery_hint().contains("leave"));
+        assert_eq!(
+            StateCopy::Only.situation(),
+            Some(Situation::FailedOnlyManager)
+        );
     }
 
     #[test]
     fn one_of_several_is_replaced_and_a_worker_joins_again() {
         let several = StateCopy::from_node_file(&file(true, Phase::Member, &["own", "other"]));
         assert!(several.recovery_hint().contains("docker node demote own"));
-        assert!(several.next_steps()[1].contains("waxseal node demote own"));
+        let node_id = "own".to_owned();
+        assert_eq!(
+            several.situation(),
+            Some(Situation::FailedManager { node_id })
+        );
         let worker = StateCopy::from_node_file(&file(false, Phase::Member, &["other"]));
         assert_eq!(worker, StateCopy::None);
         assert!(

@@ -22,7 +22,7 @@ fn a_manager_unlocks_itself_with_a_file() -> Result<()> {
         node.reaches("locked")?;
         warns(&node, "unlock key does not exist")?;
         let said = node.cli.run(&["status"])?.out();
-        ensure!(said.contains("Opens with"), "{said}");
+        ensure!(said.contains("(not ready)"), "{said}");
         node.unlock(&first)?;
         // 2. The daemon fills an empty file, which then unlocks the manager.
         write(&file, "", 0o600)?;

@@ -22,6 +22,7 @@ const NOT_SIMULATED: &[Code] = &[
     Code::NodeCaRejected,
     // These describe the real kernel and file system.
     Code::LowDiskSpace,
+    Code::DiskFilling,
     Code::MemoryUnprotected,
     Code::VersionUnread,
     // These need a task with a service identity, which is delivered through a real mount.

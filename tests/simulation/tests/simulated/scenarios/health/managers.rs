@@ -48,6 +48,15 @@ fn a_third_manager_is_added_and_goes_down() -> Result<()> {
             let removes = text.contains("node rm") || text.contains("node demote");
             ensure!(text.contains("worker has been down") && !removes, "{text}");
         }
+        let status = first.cli.ok_line("status")?;
+        let names_leader = |line: &str| {
+            line.starts_with("Leader:") && (line.ends_with(" m0") || line.ends_with(" m1"))
+        };
+        ensure!(status.lines().any(names_leader), "{status}");
+        ensure!(
+            status.lines().count() <= 24 && status.contains("waxseal doctor"),
+            "{status}"
+        );
         let id = node_id(&group.nodes[1].engine)?;
         for words in [
             &["node", "demote", "--dry-run", &id][..],
@@ -111,7 +120,7 @@ fn a_forced_cluster_takes_back_the_manager_that_it_left_behind() -> Result<()> {
         let step = "swarm leave --force on m1, then join it";
         let parted = doctor.finds(Code::NodeInOtherCluster, Warning, "node m1", step)?;
         left.up()?;
-        let step = "waxseal status";
+        let step = "swarm leave --force on this node";
         let behind = Doctor::on(left).finds(Code::ManagerLeftBehind, Critical, "node m1", step)?;
         let status = left.cli.ok_line("status")?;
         ensure!(status.contains("swarm leave --force"), "{status}");
@@ -128,9 +137,10 @@ fn a_forced_cluster_takes_back_the_manager_that_it_left_behind() -> Result<()> {
         }
         found.clears()?;
 
-        let found = doctor.finds(Code::CredentialsMayBeStale, Warning, "cluster", "review")?;
+        let step = "`waxseal swarm dismiss-recovery`";
+        let found = doctor.finds(Code::CredentialsMayBeStale, Warning, "cluster", step)?;
         kept.cli.ok_line("swarm dismiss-recovery")?;
-        found.says("`waxseal swarm dismiss-recovery`")?.clears()?;
+        found.says("--force-new-cluster")?.clears()?;
         // The manager's old record was removed by force.
         kept.cli.ok_line("swarm dismiss-exposure")?;
         doctor.is_green()

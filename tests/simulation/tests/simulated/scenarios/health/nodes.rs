@@ -42,7 +42,7 @@ fn a_node_reports_its_own_state() -> Result<()> {
             "node manager",
             "waxseal unlock",
         )?;
-        let alone = local.finds(Code::NoSession, Critical, WORKER, "waxseal status")?;
+        let alone = local.finds(Code::NoSession, Critical, WORKER, "running and unlocked")?;
         manager.unlock(&key)?;
         locked.clears()?;
         alone.clears()?;
@@ -179,7 +179,7 @@ fn a_follower_shows_the_problems_on_a_workers_host() -> Result<()> {
 
         worker.host.set_space(Space::Exhausted);
         follower.cli.ok_line("node renew --detach worker")?;
-        let found = doctor.finds(Code::RenewalFailed, Critical, WORKER, "ca status")?;
+        let found = doctor.finds(Code::RenewalFailed, Critical, WORKER, "disk has space")?;
         worker.host.set_space(Space::Free);
         found.says("No space left")?.clears()
     })

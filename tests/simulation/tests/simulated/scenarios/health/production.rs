@@ -9,7 +9,6 @@ use super::{Code, Critical, Doctor, Notice, Warning, add_worker};
 const MANAGER: &str = "node manager";
 
 fn harden(node: &mut Node) {
-    node.settings["native-tasks"] = "nonroot".into();
     node.settings["metrics-addr"] = format!("{}:9323", node.host.address()).into();
 }
 
@@ -32,12 +31,25 @@ fn following_every_fix_completes_the_production_checklist() -> Result<()> {
         // None of this is a problem unless you ask for the checklist.
         Doctor::on(&manager).is_green()?;
 
-        let root = doctor.finds(Code::RootNativeTasks, Critical, MANAGER, "off or nonroot")?;
+        let root = doctor.finds(
+            Code::RootNativeTasks,
+            Critical,
+            MANAGER,
+            "--native-tasks off",
+        )?;
+        cli.ok_line("swarm update --native-tasks nonroot")?;
+        root.clears()?;
+        // The constraint would stop the service while there are no workers.
+        let found = doctor.finds(Code::TasksOnManager, Warning, MANAGER, "node.role==worker")?;
+        ensure!(
+            found.finding.fix.starts_with("add a worker"),
+            "{:?}",
+            found.finding
+        );
         let metrics = doctor.finds(Code::MetricsOff, Warning, MANAGER, "set metrics-addr")?;
         harden(&mut manager);
         manager.restart()?;
         manager.reaches("active")?;
-        root.clears()?;
         metrics.clears()?;
 
         let mut worker = add_worker(&manager)?;
@@ -49,7 +61,13 @@ fn following_every_fix_completes_the_production_checklist() -> Result<()> {
         metrics.clears()?;
 
         let found = doctor.finds(Code::TasksOnManager, Warning, MANAGER, "node.role==worker")?;
-        cli.ok_line("service update --constraint-add node.role==worker web")?;
+        let update = "service update --constraint-add node.role==worker web";
+        ensure!(
+            found.finding.fix == format!("run waxseal {update}"),
+            "{:?}",
+            found.finding
+        );
+        cli.ok_line(update)?;
         found.clears()?;
 
         let step = "create it again with --opt encrypted";

@@ -6,9 +6,10 @@ use anyhow::{Result, ensure};
 use rustix::process::{getegid, geteuid};
 use serde_json::json;
 use waxseal_simulation::{Node, ROOT, Tasks, simulate, skip};
+use waxseal_tests::eventually;
 
 use super::{Code, Critical, Doctor, Notice, Warning, pair};
-use crate::scenarios::support::{RECIPIENT, back_up};
+use crate::scenarios::support::{RECIPIENT, SOON, back_up};
 
 const SECRET: &str = "secret password";
 
@@ -48,9 +49,24 @@ fn versions_are_reported_until_the_tasks_have_a_working_one() -> Result<()> {
 
         write(&manager, "update -d", Tasks::POISON)?;
         let rollback = "secret rollback password";
-        let found = doctor.finds(Code::VersionRejected, Critical, SECRET, rollback)?;
-        run(rollback)?;
-        found.clears()?;
+        // The broken service comes after its cause, and has the same fix.
+        eventually("the service is sent to the rollback", SOON, || {
+            let mut findings = doctor.run()?.findings;
+            findings.retain(|it| it.severity == Critical);
+            let codes = Vec::from_iter(findings.iter().map(|it| it.code));
+            ensure!(
+                codes == [Code::VersionRejected, Code::ServiceBelowReplicas],
+                "{findings:#?}"
+            );
+            ensure!(
+                findings.iter().all(|it| it.command.join(" ") == rollback),
+                "{findings:#?}"
+            );
+            Ok(())
+        })?;
+        doctor
+            .finds(Code::VersionRejected, Critical, SECRET, rollback)?
+            .clears()?;
         doctor.is_green()?;
         doctor.lacks(Code::SecretRolledBack)?;
 

@@ -7,8 +7,87 @@ use serde_json::json;
 use waxseal_cluster::UNLOCK_LEVEL;
 use waxseal_simulation::{Node, simulate};
 
-use super::{Code, Doctor, Notice, Warning};
+use super::{Code, Critical, Doctor, Notice, Warning};
 use crate::scenarios::support::Managers;
+
+fn shows_peer_unlock_as_working(node: &Node) -> Result<bool> {
+    let status = node.engine.get("/waxseal/v1/status")?;
+    let method = &status["unlock_ways"][0];
+    ensure!(method["way"] == "managers", "{status}");
+    Ok(method["works"] == true)
+}
+
+/// Changes the cluster through Docker's API, as a client that doesn't fetch the unlock key.
+fn update_swarm(node: &Node, query: &str, autolock: bool) -> Result<()> {
+    let mut swarm = node.engine.get("/swarm")?;
+    let path = format!("/swarm/update?version={}{query}", swarm["Version"]["Index"]);
+    swarm["Spec"]["EncryptionConfig"] = json!({"AutoLockManagers": autolock});
+    let response = node.engine.call("POST", &path, Some(&swarm["Spec"]))?;
+    response.expect(200).map(drop)
+}
+
+#[test]
+fn losing_autolock_or_its_key_is_a_warning() -> Result<()> {
+    simulate(|| {
+        let node = Node::start("node")?;
+        node.init(&["--autolock"])?;
+        let doctor = Doctor::on(&node);
+        doctor.is_green()?;
+        update_swarm(&node, "&rotateManagerUnlockKey=true", true)?;
+        doctor
+            .finds(
+                Code::UnlockKeyUndelivered,
+                Warning,
+                "cluster",
+                "store the key",
+            )?
+            .clears()?;
+
+        update_swarm(&node, "", false)?;
+        doctor
+            .finds(Code::AutolockOff, Warning, "cluster", "--autolock true")?
+            .clears()?;
+        update_swarm(&node, "", false)?;
+        node.cli.ok_line("swarm update --autolock=false")?;
+        doctor
+            .finds(Code::AutolockOff, Notice, "cluster", "--autolock true")?
+            .clears()
+    })
+}
+
+#[test]
+fn after_a_power_cut_the_advice_is_to_unlock_a_majority() -> Result<()> {
+    simulate(|| {
+        let mut group = Managers::start(3, &["--autolock"])?;
+        group.nodes[0].cli.ok_line("unlock-key peers --enable")?;
+        let key = group.nodes[0].unlock_key()?;
+        group.nodes.iter_mut().for_each(Node::power_off);
+        for node in &mut group.nodes {
+            node.up()?;
+            node.reaches("locked")?;
+        }
+        let (first, doctor) = (&group.nodes[0], Doctor::on(&group.nodes[0]));
+        let step = "unlock a majority: 2 of the 3 managers";
+        let locked = doctor.finds(Code::ManagerLocked, Critical, "node m0", step)?;
+        let peers = doctor.finds(
+            Code::UnlockMethodFailing,
+            Warning,
+            "node m0",
+            "waxseal unlock",
+        )?;
+        let status = first.cli.run(&["status"])?.out();
+        ensure!(
+            status.contains(step) && !status.contains("join-token"),
+            "{status}"
+        );
+        group.nodes[..2]
+            .iter()
+            .try_for_each(|it| it.unlock(&key).map(drop))?;
+        locked.clears()?;
+        peers.says("locked too")?.clears()?;
+        doctor.is_green()
+    })
+}
 
 #[test]
 fn peer_unlock_is_judged_by_what_would_happen_now() -> Result<()> {
@@ -22,7 +101,7 @@ fn peer_unlock_is_judged_by_what_would_happen_now() -> Result<()> {
         let enable = "unlock-key peers --enable";
         let manual = doctor.finds(Code::ManagerWouldStayLocked, Notice, "node m1", enable)?;
         first.cli.ok_line(enable)?;
-        let step = "unlock-key peers";
+        let step = "add managers until there are three";
         let few = doctor.finds(Code::PeerUnlockUnavailable, Warning, "cluster", step)?;
         let mut third = Node::start("m2")?;
         third.join(&first.manager_token()?, &first.remote())?;
@@ -30,6 +109,7 @@ fn peer_unlock_is_judged_by_what_would_happen_now() -> Result<()> {
         manual.clears()?;
         doctor.is_green()?;
         first.cli.ok_line("unlock --check")?;
+        ensure!(shows_peer_unlock_as_working(first)?);
 
         // While one manager is down, the others can't unlock each other.
         let (split, previous) = (
@@ -41,6 +121,8 @@ fn peer_unlock_is_judged_by_what_would_happen_now() -> Result<()> {
         let step = "start or add managers";
         let stuck = doctor.finds(Code::ManagerWouldStayLocked, Warning, "node m1", step)?;
         first.cli.fails(&["unlock", "--check"])?;
+        ensure!(!shows_peer_unlock_as_working(first)?);
+        ensure!(first.cli.ok_line("status")?.contains("peers (not ready)"));
         first.cli.ok_line("unlock-key --rotate")?;
         let found = doctor.finds(Code::UnlockSharesInvalid, Warning, "cluster", "split")?;
         first.cli.ok_line(split)?;
@@ -80,7 +162,7 @@ fn another_manager_shows_a_key_file_that_stopped_working() -> Result<()> {
         }
         let step = "repair the method";
         let failing = doctor.finds(Code::UnlockMethodFailing, Warning, "node m1", step)?;
-        let step = "waxseal status";
+        let step = "repair its key file";
         let stuck = doctor.finds(Code::ManagerWouldStayLocked, Warning, "node m1", step)?;
         set_mode(0o600)?;
         failing.clears()?;

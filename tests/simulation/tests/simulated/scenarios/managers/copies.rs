@@ -59,7 +59,7 @@ fn a_copied_manager_takes_the_first_ones_place_only_when_that_has_left() -> Resu
             Ok(())
         })?;
         // 2. The copy leaves, and nothing changes for the original.
-        let (doctor, step) = (Doctor::on(&copy), "waxseal status");
+        let (doctor, step) = (Doctor::on(&copy), "to keep the other host");
         let found = doctor.finds(Code::ManagerIdentityInUse, Critical, "node copy", step)?;
         copy.cli.ok(&["swarm", "leave", "--force"])?;
         found.clears()?;

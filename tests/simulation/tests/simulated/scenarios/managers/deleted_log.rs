@@ -165,7 +165,12 @@ fn the_manager_with_the_only_intact_log_is_not_demoted() -> Result<()> {
             Ok(())
         })?;
         let doctor = Doctor::on(intact);
-        let found = doctor.finds(Code::RaftLogProblem, Critical, "cluster", "manager ls")?;
+        let found = doctor.finds(
+            Code::RaftLogProblem,
+            Critical,
+            "cluster",
+            "promote it again",
+        )?;
         // The advice from `status` still works.
         intact.cli.ok(&["node", "promote", &id])?;
         intact

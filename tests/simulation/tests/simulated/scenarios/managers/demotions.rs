@@ -182,7 +182,12 @@ fn canceling_a_demotion_allows_new_keys() -> Result<()> {
         let mut group = Managers::start(3, &[])?;
         hold_demotion(&mut group, 1)?;
         let doctor = Doctor::on(&group.nodes[0]);
-        let found = doctor.finds(Code::DemotionWaiting, Warning, "cluster", "manager ls")?;
+        let found = doctor.finds(
+            Code::DemotionWaiting,
+            Warning,
+            "cluster",
+            "cancel the demotion",
+        )?;
         group.nodes[0].cli.ok_line("node promote m1")?;
         found.says("`waxseal node promote")?.clears()?;
         group.nodes[0].cli.ok_line("ca rotate -d").map(drop)

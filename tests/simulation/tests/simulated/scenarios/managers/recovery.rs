@@ -143,7 +143,7 @@ fn a_manager_that_has_its_certificate_finishes_joining_after_an_outage() -> Resu
             ensure!(expected.iter().all(|it| status.contains(it)), "{status}");
             Ok(())
         })?;
-        let (doctor, step) = (Doctor::on(&node), "waxseal status");
+        let (doctor, step) = (Doctor::on(&node), "fix the cause");
         let found = doctor.finds(Code::ManagerNotRunning, Critical, "node node", step)?;
         // 3. The join completes automatically.
         first.up()?;

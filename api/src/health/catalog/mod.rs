@@ -1,0 +1,384 @@
+//! The severity, audience, title, and fix for each code. The rules add details that apply to one
+//! cluster, and `docs/reference/findings.md` is generated from the entries.
+
+mod problems;
+mod steps;
+
+use waxseal_api_types::{
+    WarningCode as Code,
+    findings::{Finding, Severity},
+};
+
+pub(crate) use self::steps::next_steps;
+pub use self::{problems::manager_warning, steps::Situation};
+use super::subject;
+
+/// Where a finding comes from, and which roles see it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Audience {
+    /// A node finds it on its own host, and reports it to the leader. Only administrators see it.
+    Host,
+    /// Only administrators see it.
+    Admin,
+    /// Deployers and viewers see it too, so its text must not reveal objects outside their scope.
+    Public,
+}
+
+/// The defaults for one code.
+pub(super) struct Entry {
+    severity: Severity,
+    audience: Audience,
+    /// The first command to run, which may only show details.
+    command: &'static str,
+    title: &'static str,
+    /// The action that ends the problem.
+    pub(super) fix: &'static str,
+}
+
+/// Returns a finding about the cluster, with the defaults for its code.
+pub fn finding(code: Code, explanation: impl Into<String>) -> Finding {
+    let entry = entry(code);
+    Finding {
+        code,
+        severity: entry.severity,
+        title: entry.title.to_owned(),
+        subject: subject("cluster", "", ""),
+        explanation: explanation.into(),
+        fix: entry.fix.to_owned(),
+        command: entry
+            .command
+            .split_whitespace()
+            .map(str::to_owned)
+            .collect(),
+        in_progress: false,
+    }
+}
+
+/// Returns true if a node's warning with this code describes that node. Other warnings describe the
+/// cluster, so every manager has them already.
+pub fn is_about_reporter(code: Code) -> bool {
+    entry(code).audience == Audience::Host
+}
+
+/// Returns true if roles other than `admin` may see a finding. They never get a node's own text.
+pub(super) fn is_public(code: Code) -> bool {
+    entry(code).audience == Audience::Public || code == Code::EngineUnavailable
+}
+
+/// Returns the position of a code among findings of the same severity, so that a cause is listed
+/// before its effects.
+#[rustfmt::skip]
+pub(super) fn causal_order(code: Code) -> u8 {
+    use Code::*;
+    match code {
+        // These start on one host.
+        ManagerLocked | NodeFailed | NodeRejected | ManagerLeftBehind | SplitCluster | ClockSkew
+        | LowDiskSpace | DiskFilling | SlowDisk | UnlockMethodFailing | ManagerLinkDown => 0,
+        // These take nodes out of the cluster, or break tasks.
+        RaftDiskFull | RaftLogProblem | ExternalCaFailing | NodeCaExpiring | NodesAwaitApproval
+        | NodeRevoked | NodeInOtherCluster | EngineUnavailable | VersionRejected => 1,
+        NodeDown | UnlockKeyOutdated | PeerUnlockUnavailable | SecretRefreshFailing => 2,
+        NoQuorum | QuorumAtRisk | TwoManagers => 3,
+        // Almost anything else can cause these.
+        NoSession | CheckIncomplete | ServiceBelowReplicas | ServiceUpdateStalled | JobFailing
+        | ServiceUpdatePaused | ServiceUnstable | VersionBlocked | ManagerWouldStayLocked => 5,
+        _ => 4,
+    }
+}
+
+#[rustfmt::skip]
+pub(super) fn entry(code: Code) -> Entry {
+    use Audience::{Admin, Host, Public};
+    use Severity::{Critical, Notice, Warning};
+    let (severity, audience, command, title, fix) = match code {
+        Code::NotInCluster => (Critical, Public, "", "This node isn't in a cluster",
+            "create a cluster with waxseal swarm init --autolock, or join one"),
+        Code::NodeStarting => (Critical, Public, "status", "This node isn't ready",
+            "wait for the node, and make sure that it can reach a running manager"),
+        Code::NodeFailed => (Critical, Public, "status", "This node isn't running",
+            "fix the cause, and restart the daemon"),
+        Code::NodeRejected => (Critical, Public, "status", "The managers reject this node",
+            "run waxseal swarm leave --force on that node, and join it again"),
+        Code::ManagerLocked => (Critical, Public, "", "This manager is locked",
+            "run waxseal unlock on that manager; after a power cut, unlock a majority of the \
+             managers"),
+        Code::NoQuorum => (Critical, Public, "manager ls", "The cluster has no leader",
+            "start and unlock a majority of the managers"),
+        Code::CheckIncomplete => (Critical, Public, "manager ls", "Some checks couldn't run",
+            "check again; if the leader still doesn't respond, repair the network between the \
+             managers"),
+        Code::QuorumAtRisk => (Warning, Public, "manager ls",
+            "The cluster can't lose another manager",
+            "bring back or replace the missing managers before you stop another one"),
+        Code::NodeReconnecting => (Notice, Public, "node ls", "A node isn't connected",
+            "wait for the node, or check its daemon"),
+        Code::PromotionWaiting => (Warning, Admin, "manager ls", "A promotion hasn't finished",
+            "wait a moment; if the node doesn't join, make sure that it and the other managers \
+             can connect to each other"),
+        Code::LeaderLoopFailing => (Critical, Host, "",
+            "The leader can't do its work",
+            "read the leader's log; to elect another leader, restart its daemon"),
+        Code::SlowDisk => (Warning, Host, "",
+            "A manager's disk is slow",
+            "reduce the load on that disk, or use a faster one; this is measured over the last 15 \
+             changes"),
+        Code::ManagerWouldStayLocked => (Warning, Admin, "",
+            "A manager would stay locked after a restart",
+            "set up or repair an unlock method; peer unlock needs a majority of the managers to \
+             keep running"),
+        Code::MixedVersions => (Warning, Admin, "node ls",
+            "Nodes run different versions",
+            "finish the upgrade; waxseal node ls shows each node's version"),
+        Code::TakeoverUnfinished => (Critical, Admin, "takeover status",
+            "A takeover isn't finished",
+            "finish moving the hosts with waxseal takeover run, or with waxseal takeover back if \
+             you are returning to Docker"),
+        Code::NetworkKeysWaiting => (Warning, Admin, "node ls", "A network key rotation is waiting",
+            "start the daemon and Docker Engine on each node that lacks the keys"),
+        Code::IdentityRotationWaiting => (Warning, Admin, "identity status",
+            "A rotation of the root for services is waiting",
+            "bring back or replace the tasks that waxseal identity status lists"),
+        Code::ServiceBelowReplicas => (Critical, Public, "service ls", "A service is missing tasks",
+            "correct the service, roll back a rejected secret, or add a node that can run its \
+             tasks"),
+        Code::ServiceStarting => (Notice, Public, "service ls", "A service is starting tasks",
+            "wait for the tasks to start"),
+        Code::ServiceWithoutNodes => (Notice, Public, "service ls", "A global service has no tasks",
+            "change the service's constraints, or add a node that satisfies them"),
+        Code::ServiceUpdatePaused => (Warning, Public, "service ls", "A service's update is paused",
+            "correct the service and update it again, or roll it back"),
+        Code::ServiceUpdateStalled => (Critical, Public, "service ls",
+            "A service's update can't finish",
+            "correct the service and update it again, or roll it back"),
+        Code::JobFailing => (Warning, Public, "service ls", "A job isn't completing",
+            "correct the job, or add a node that can run its tasks"),
+        Code::ContainerNotRunning => (Critical, Public, "",
+            "A task's container isn't running",
+            "replace the task with waxseal service update --force SERVICE; if that doesn't help, \
+             restart that node's Docker Engine"),
+        Code::ContainerUnmanaged => (Critical, Public, "",
+            "Docker Engine has lost track of a container", "stop the container"),
+        Code::RaftLogDamaged => (Critical, Host, "",
+            "A manager's Raft files are damaged",
+            "keep that manager running while it rewrites the files from memory, which takes about \
+             two minutes; meanwhile, run waxseal backup create FILE, and check the disk"),
+        Code::ManagerLinkDown => (Warning, Host, "",
+            "Two managers can't reach each other",
+            "before you restart a manager, check that the routes and firewalls let every manager \
+             connect to every other manager"),
+        Code::ServiceUnstable => (Warning, Public, "service ls", "A service keeps restarting",
+            "correct the error that makes the service's program exit"),
+        Code::ClusterPortPublished => (Critical, Public, "",
+            "A service publishes a port that the cluster needs",
+            "publish a different port, or remove the service, before you restart any node"),
+        Code::VersionRejected => (Critical, Public, "secret ls", "A secret or config was rejected",
+            "roll back the secret or config, or update it with a working value"),
+        Code::VersionBlocked => (Warning, Public, "secret ls", "Tasks are stuck on an old version",
+            "replace the tasks with waxseal service update --force SERVICE"),
+        Code::VersionRollingOut => (Notice, Public, "secret ls", "A new version is rolling out",
+            "wait for the rollout to finish"),
+        Code::VersionUnread => (Notice, Public, "secret ls", "Tasks haven't read a changed value",
+            "replace the tasks with waxseal service update --force SERVICE; for future changes, \
+             add the service label waxseal.secrets.signal=HUP or waxseal.secrets=rolling, or \
+             update with --replace"),
+        Code::BackupOverdue => (Warning, Admin, "backup create .",
+            "There is no recent backup", "run waxseal backup create FILE"),
+        Code::BackupOutdated => (Warning, Admin, "backup create .",
+            "The last backup is out of date", "run waxseal backup create FILE"),
+        Code::KeysExposed => (Warning, Admin, "swarm rotate-keys --compromised",
+            "A former manager has the cluster's keys",
+            "run waxseal swarm rotate-keys --compromised; if you still trust that host or have \
+             erased it, run waxseal swarm dismiss-exposure instead"),
+        Code::KeyRotationUnfinished => (Warning, Admin, "swarm rotate-keys",
+            "A rotation of the cluster's keys is unfinished",
+            "run waxseal swarm rotate-keys to continue it, unless that command is still running"),
+        Code::NodeCertificateExpiring => (Warning, Admin, "cert ls",
+            "A node's certificate isn't being renewed",
+            "start the node, and run waxseal node renew NODE"),
+        Code::UserCertificateExpiring => (Warning, Admin, "user ls",
+            "A user's certificate must be replaced",
+            "issue a new certificate with waxseal user context NAME, or remove the user"),
+        Code::ApiCertificateExpiring => (Warning, Admin, "",
+            "A certificate for the API must be replaced",
+            "replace the files in --tlscert and --tlscacert on that node, and reload its daemon"),
+        Code::JoinTokenExpiring => (Notice, Admin, "join-token ls", "A join token will expire",
+            "to add nodes after it expires, run waxseal join-token create"),
+        Code::RetainedValueExpiring => (Notice, Admin, "secret ls",
+            "A removed secret's value will be erased",
+            "if a volume still needs the value, create the secret again with the generate driver"),
+        Code::AutolockOff => (Notice, Admin, "swarm update --autolock true", "Autolock is off",
+            "run waxseal swarm update --autolock true, and store the unlock key"),
+        Code::TooFewManagers => (Critical, Admin, "swarm join-token manager",
+            "The cluster can't survive the loss of a manager",
+            "run waxseal swarm join-token manager, and add managers until there are three"),
+        Code::RootNativeTasks => (Critical, Admin, "", "A node allows native tasks as root",
+            "run waxseal swarm update --native-tasks off; if you use native tasks, give each of those \
+             services a --user other than root, and use nonroot instead of off"),
+        Code::TasksOnManager => (Warning, Admin, "", "A manager runs application tasks",
+            "add a worker if the cluster has none, and then add the constraint node.role==worker \
+             to the service"),
+        Code::MetricsOff => (Warning, Admin, "", "A node doesn't serve metrics",
+            "set metrics-addr in that node's daemon.json, and restart its daemon; restart managers \
+             one at a time, and unlock each one before you continue"),
+        Code::UnencryptedNetwork => (Notice, Admin, "",
+            "An overlay network isn't encrypted",
+            "if you don't trust the network between your hosts, create it again with --opt \
+             encrypted"),
+        Code::VariablesMissing => (Warning, Public, "",
+            "A service runs without its variables from secrets", "correct or remove its labels"),
+        Code::PlaintextPassword => (Notice, Admin, "",
+            "A service may have passwords in plaintext",
+            "move each value to a secret, and add the service label waxseal.env.NAME=TARGET; \
+             see \"Put secrets in environment variables\" in the manual \
+             (docs/how-to/environment-variables.md)"),
+        Code::Tls12Allowed => (Notice, Host, "",
+            "TLS 1.2 is accepted",
+            "remove --tls12 from that node's daemon once no engine needs it"),
+        Code::LowDiskSpace => (Critical, Host, "", "A disk is full or failing",
+            "free up space on that disk, or repair it; you don't need to restart the daemon"),
+        Code::MemoryUnprotected => (Notice, Host, "",
+            "Memory isn't fully protected", "turn on memfd_secret in that host's kernel"),
+        Code::LeftoverState => (Warning, Host, "",
+            "Files from an earlier cluster remain", "remove the files"),
+        Code::StateAppearedLate => (Critical, Host, "",
+            "The daemon hasn't loaded its state", "restart that node's daemon"),
+        Code::EngineUnavailable => (Critical, Host, "", "Docker Engine is unavailable",
+            "start or restart that node's Docker Engine"),
+        Code::EngineAuthorizationBypassed => (Warning, Host, "",
+            "Authorization plugins don't apply",
+            "give only administrators access to that node's socket; this warning remains until you \
+             remove the plugins"),
+        Code::NoSession => (Critical, Public, "status", "This node can't reach a manager",
+            "make sure that a majority of the managers is running and unlocked, and that this \
+             node can reach them"),
+        Code::RenewalFailed => (Critical, Host, "ca status", "A node can't renew its certificate",
+            "on that node, make sure that the disk has space and the clock is correct; if the \
+             error comes from the CA, fix the CA"),
+        Code::RejoinPending => (Critical, Admin, "", "This node is trying to rejoin",
+            "check this host's clock; if the node is waiting for approval, find its key with \
+             waxseal node returns on a manager, and run waxseal node approve"),
+        Code::InstructionIgnored => (Warning, Host, "", "A node ignored its manager's settings",
+            "upgrade that node to the managers' version, or correct the setting that it ignored"),
+        Code::IdentityRenewalOverdue => (Critical, Host, "identity status",
+            "A task's identity isn't being renewed",
+            "on that node, restore the connection to the managers; if the identity still isn't \
+             renewed, replace the task"),
+        Code::ManagerNotRunning => (Critical, Host, "", "A manager isn't running",
+            "on that node, fix the cause and the manager starts automatically; to make the node a \
+             worker instead, demote it"),
+        Code::ManagerLeftBehind => (Critical, Host, "", "A manager was left behind",
+            "on that node, run waxseal swarm leave --force, and join again; during a takeover, \
+             run waxseal takeover recover instead"),
+        Code::ManagerIdentityInUse => (Critical, Host, "", "Two hosts run as the same manager",
+            "on the host that you don't want to keep, run waxseal swarm leave --force"),
+        Code::ClockSkew => (Critical, Host, "",
+            "A clock is wrong", "correct the clock on that host"),
+        Code::PossibleClone => (Critical, Admin, "node returns", "A node may have been copied",
+            "shut down the copy, whose address is in waxseal node returns; this finding then \
+             clears within 20 minutes"),
+        Code::RaftDiskFull => (Critical, Admin, "", "A manager's disk is full",
+            "free up space on that disk; you don't need to restart the daemon"),
+        Code::RaftLogProblem => (Critical, Admin, "manager ls", "A Raft log has a problem",
+            "keep the manager running, and start the other managers; repair a failing disk, and \
+             demote and promote a manager whose log was removed"),
+        Code::SplitCluster => (Critical, Admin, "manager ls", "The cluster has split",
+            "decide which of the two swarms to keep; changes made in the other swarm will be lost"),
+        Code::OverlayPortsClosed => (Critical, Host, "", "Overlay network ports are closed",
+            "open TCP port 7946 and UDP ports 7946 and 4789 between all nodes"),
+        Code::IngressNetworkFull => (Critical, Admin, "", "The ingress network is full",
+            "remove the ingress network, and create it again with a larger subnet (docker network \
+             create --ingress)"),
+        Code::AuditLogIncomplete => (Warning, Host, "manager ls", "A manager lacks audit records",
+            "start the other managers, which may have the records"),
+        Code::DemotionWaiting => (Warning, Admin, "manager ls", "A demotion is waiting",
+            "bring back or repair the remaining managers, or cancel the demotion by promoting the \
+             node"),
+        Code::UnlockMethodFailing => (Warning, Host, "",
+            "An unlock method is failing", "repair the method before that manager restarts"),
+        Code::UnlockSharesInvalid => (Warning, Admin, "", "The key shares are invalid",
+            "split the unlock key again with waxseal unlock-key split, and hand out the new \
+             shares"),
+        Code::UnlockKeyOutdated => (Warning, Admin, "manager ls",
+            "A manager has an old unlock key",
+            "start or unlock that manager, and keep the previous key until then"),
+        Code::UnlockKeyNotSaved => (Warning, Admin, "", "A manager couldn't save the unlock key",
+            "repair that manager's key file or save command; waxseal status on that manager shows \
+             the error"),
+        Code::PeerUnlockUnavailable => (Warning, Admin, "unlock-key peers",
+            "Peer unlock is limited",
+            "start and unlock that manager; if its address is outside the allowed networks, run \
+             waxseal unlock-key peers --enable with a --network that includes it"),
+        Code::PeerUnlockNeedsUpgrade => (Warning, Admin, "",
+            "Peer unlock needs an upgrade", "upgrade all managers, and then rotate the unlock key"),
+        Code::NodeDown => (Critical, Public, "node ls", "A node is down",
+            "start the node, and unlock it if it is a locked manager"),
+        Code::NodeInOtherCluster => (Warning, Admin, "node ls", "A node is in another cluster",
+            "run waxseal swarm leave --force on that node, and join it to this swarm"),
+        Code::NodeRevoked => (Warning, Admin, "node ls", "A node's certificate was revoked",
+            "run waxseal swarm leave --force on that node, and join it again"),
+        Code::NodeReplaced => (Warning, Admin, "node ls", "A node was replaced",
+            "remove the old record with waxseal node rm"),
+        Code::ExternalCaFailing => (Critical, Admin, "ca status",
+            "The external CA is failing", "fix the external CA"),
+        Code::NodeCaExpiring => (Warning, Admin, "ca status",
+            "A CA for nodes must be replaced", "replace the certificate with waxseal ca rotate"),
+        Code::NodeCaRejected => (Critical, Admin, "ca status",
+            "Some programs reject the CA for nodes", "replace the certificate with waxseal ca rotate"),
+        Code::UserCaExpiring => (Warning, Admin, "user rotate-ca",
+            "The CA for users must be replaced",
+            "run waxseal user rotate-ca, and give each user a new certificate"),
+        Code::NodesAwaitApproval => (Critical, Admin, "node returns", "Nodes are waiting to rejoin",
+            "approve each node that you trust with waxseal node approve; waxseal node returns \
+             shows the full command"),
+        Code::CredentialsMayBeStale => (Warning, Admin, "", "Revoked access may work again",
+            "review the credentials, replace the join tokens, and then run waxseal swarm \
+             dismiss-recovery"),
+        Code::TaskHasNewerData => (Critical, Admin, "node returns", "A task has newer data",
+            "save the task's value as a new version before the task restarts"),
+        Code::RootRotationWaiting => (Warning, Admin, "ca status", "A root rotation is in progress",
+            "start or remove the nodes that haven't renewed their certificates; waxseal ca status \
+             lists them"),
+        Code::IdentitiesExpiring => (Critical, Admin, "identity status",
+            "A service certificate needs renewal",
+            "bring back the nodes that run those tasks, or replace the tasks"),
+        Code::IdentitiesNotYetValid => (Critical, Admin, "identity status",
+            "A service certificate isn't valid yet",
+            "correct the managers' clocks, and then run waxseal identity renew SERVICE"),
+        Code::IdentityRootValidity => (Warning, Admin, "identity rotate",
+            "The root for services needs attention",
+            "run waxseal identity rotate"),
+        Code::IdentitiesNeedUnlock => (Warning, Admin, "identity update --lifetime 96h",
+            "Locked managers could let identities expire",
+            "set up unattended unlock, or run waxseal identity update --lifetime 96h to cover a \
+             weekend"),
+        Code::SecretRefreshFailing => (Critical, Public, "secret ls", "Secrets can't be refreshed",
+            "restore the managers' access to the source, and then run waxseal secret refresh"),
+        Code::SourceProgramMissing => (Warning, Admin, "source ls",
+            "A manager has no program for a source",
+            "add the source to secret-commands in that manager's daemon.json, and reload its \
+             daemon"),
+        Code::GeneratedValueWithoutBackup => (Warning, Admin, "backup create .",
+            "A generated secret has no backup", "run waxseal backup create FILE"),
+        Code::TaskHasInvalidValue => (Critical, Public, "secret ls",
+            "A task has a password that no longer works",
+            "replace the task with waxseal service update --force SERVICE"),
+        Code::SecretRolledBack => (Warning, Public, "secret ls",
+            "A secret or config was rolled back",
+            "correct the value, and update the secret or config again"),
+        Code::SecretFieldsMismatched => (Warning, Admin, "secret ls",
+            "Related secrets may not match",
+            "check that the related secrets work together, and make the source's program return \
+             the same values until they change"),
+        Code::TwoManagers => (Warning, Public, "swarm join-token manager",
+            "The cluster has two managers",
+            "run waxseal swarm join-token manager to add a third manager"),
+        Code::DiskFilling => (Warning, Host, "", "A disk is filling up",
+            "free up space on that disk, or enlarge it"),
+        Code::UnlockKeyUndelivered => (Warning, Admin, "swarm unlock-key",
+            "Nobody has the unlock key",
+            "run waxseal swarm unlock-key, and store the key outside the cluster"),
+        Code::Unknown => (Warning, Host, "", "A newer node reports a problem",
+            "upgrade this node to see the fix, or run waxseal doctor on the newer node"),
+    };
+    Entry { severity, audience, command, title, fix }
+}
