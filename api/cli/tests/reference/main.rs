@@ -2,6 +2,7 @@
 
 mod api;
 mod cli;
+mod findings;
 
 use std::{env, fs, path::Path};
 
@@ -20,6 +21,28 @@ fn the_configuration_reference_is_current() {
 #[test]
 fn the_api_reference_is_current() {
     check("api.md", &api::page(&waxseal_api::openapi_document()));
+}
+
+#[test]
+fn the_findings_reference_is_current() {
+    check(
+        "findings.md",
+        &findings::page(&waxseal_api::openapi_document()),
+    );
+}
+
+#[test]
+fn every_alert_points_to_the_findings_reference() {
+    let rules = include_str!("../../../../dist/monitoring/waxseal-rules.yml");
+    let page = findings::page(&waxseal_api::openapi_document());
+    for alert in rules.split("- alert: ").skip(1) {
+        let (_, link) = alert
+            .split_once("docs/reference/findings.md#")
+            .expect(alert);
+        let (anchor, _) = link.split_once('"').expect(alert);
+        let exists = page.contains(&format!("\n## {anchor}\n"));
+        assert!(exists || anchor == "{{ $labels.code }}", "{alert}");
+    }
 }
 
 fn check(name: &str, page: &str) {

@@ -2,7 +2,7 @@
 //!
 //! Metrics named `swarm_*` and `engine_daemon_*` have the same meaning as in dockerd, so existing
 //! dashboards and alerts keep working. Waxseal's own metrics start with `waxseal_`. All values
-//! except durations and findings are read on each request. Labels come from fixed sets or are this node's own
+//! except durations and findings are read on each request. Labels come from fixed sets or are
 //! IDs, and nothing here is secret.
 
 mod address;
@@ -18,7 +18,7 @@ use std::{
 
 use time::OffsetDateTime;
 use waxseal_api::health::{Reach, Request, check};
-use waxseal_api_types::{WarningCode, findings::Severity};
+use waxseal_api_types::findings::Finding;
 use waxseal_autolock::LocalNodeState;
 use waxseal_cluster::{
     State,
@@ -43,7 +43,7 @@ use crate::{
 /// Anyone can request metrics, and a check asks the leader, so its result is reused for this long.
 const FINDINGS_LIFETIME: Duration = Duration::from_secs(2);
 
-async fn page(daemon: &Arc<Daemon>, cache: &FindingCounts) -> String {
+async fn page(daemon: &Arc<Daemon>, cache: &FindingsCache) -> String {
     let mut page = Page::default();
     findings(&mut page, daemon, cache).await;
     let view = daemon.view();
@@ -64,32 +64,57 @@ async fn page(daemon: &Arc<Daemon>, cache: &FindingCounts) -> String {
     page.finish()
 }
 
-/// The number of findings of each kind, and when they were counted.
-type FindingCounts =
-    tokio::sync::Mutex<Option<(Instant, BTreeMap<(WarningCode, Severity), usize>)>>;
+/// The latest findings, and when they were checked.
+type FindingsCache = tokio::sync::Mutex<Option<(Instant, Vec<Finding>)>>;
 
 /// Counts the health model's findings. A manager reports them for the whole cluster.
-async fn findings(page: &mut Page, daemon: &Arc<Daemon>, cache: &FindingCounts) {
+async fn findings(page: &mut Page, daemon: &Arc<Daemon>, cache: &FindingsCache) {
     let mut cache = cache.lock().await;
     cache.take_if(|(at, _)| at.elapsed() >= FINDINGS_LIFETIME);
     if cache.is_none() {
         let cluster = DaemonCluster(Arc::clone(daemon));
         let findings = check(&cluster, &cluster, &Request::new(Reach::Managers)).await;
-        let mut counts = BTreeMap::new();
-        for finding in findings.into_list() {
-            *counts.entry((finding.code, finding.severity)).or_default() += 1;
-        }
-        *cache = Some((Instant::now(), counts));
+        *cache = Some((Instant::now(), findings.into_list()));
     }
-    let name = "waxseal_findings";
-    page.family(name, "gauge", "Number of findings shown by waxseal doctor");
-    for ((code, severity), count) in cache.iter().flat_map(|(_, counts)| counts) {
-        let code = code.name();
-        page.sample(
-            name,
-            &[("code", &code), ("severity", severity.name())],
-            count,
-        );
+    for (name, help, label_count) in [
+        (
+            "waxseal_findings",
+            "Number of findings shown by waxseal doctor",
+            2,
+        ),
+        (
+            "waxseal_object_findings",
+            "Number of findings about each object",
+            4,
+        ),
+    ] {
+        let mut counts = BTreeMap::<_, usize>::new();
+        for finding in cache.iter().flat_map(|(_, findings)| findings) {
+            let (code, subject) = (finding.code.name(), &finding.subject);
+            let id = match (subject.kind.as_str(), subject.id.as_str()) {
+                // A locked manager has no node ID, and a source has only a name.
+                ("node", "") => daemon.context.info.id.as_str(),
+                ("source", _) => subject.name.as_str(),
+                (_, id) => id,
+            };
+            let values = [
+                code.as_str(),
+                finding.severity.name(),
+                subject.kind.as_str(),
+                id,
+            ];
+            let values: Vec<_> = values[..label_count]
+                .iter()
+                .map(|&it| it.to_owned())
+                .collect();
+            *counts.entry(values).or_default() += 1;
+        }
+        page.family(name, "gauge", help);
+        for (values, count) in &counts {
+            let names = ["code", "severity", "kind", "id"].into_iter();
+            let labels = Vec::from_iter(names.zip(values.iter().map(String::as_str)));
+            page.sample(name, &labels, count);
+        }
     }
 }
 

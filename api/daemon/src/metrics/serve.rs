@@ -8,7 +8,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::{net::TcpListener, sync::Semaphore, task::JoinSet};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{FindingCounts, address::MetricsAddress, page, text_format};
+use super::{FindingsCache, address::MetricsAddress, page, text_format};
 use crate::{
     daemon::Daemon,
     sockets::{SocketError, listen_on},
@@ -55,7 +55,7 @@ pub(crate) async fn serve(
 
 async fn accept(listener: TcpListener, daemon: Arc<Daemon>) {
     let slots = Arc::new(Semaphore::new(CONNECTIONS));
-    let (mut connections, cache) = (JoinSet::new(), Arc::<FindingCounts>::default());
+    let (mut connections, cache) = (JoinSet::new(), Arc::<FindingsCache>::default());
     loop {
         while connections.try_join_next().is_some() {}
         let Ok(slot) = Arc::clone(&slots).acquire_owned().await else {
@@ -93,7 +93,7 @@ async fn accept(listener: TcpListener, daemon: Arc<Daemon>) {
 
 async fn metrics_response(
     daemon: &Arc<Daemon>,
-    cache: &FindingCounts,
+    cache: &FindingsCache,
     path: &str,
 ) -> Response<String> {
     let (status, media_type, body) = match path {

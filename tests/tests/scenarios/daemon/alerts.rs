@@ -88,7 +88,19 @@ fn the_alerts_fire_for_a_broken_service_and_for_a_dead_cluster() -> Result<()> {
             FIRING,
             &["WaxsealBroken service_below_replicas"],
         )?;
-        swarm.docker().ok(&["service", "rm", "broken"])?;
+        // A second service raises its own alert.
+        let create = create.replace("broken", "second");
+        swarm.docker().ok(&create.split(' ').collect::<Vec<_>>())?;
+        eventually("each service has an alert", SOON, || {
+            let alerts = query(&swarm, "ALERTS{alertname=\"WaxsealBroken\"}")?;
+            let is_service = |it: &Value| it["metric"]["kind"] == "service";
+            ensure!(
+                alerts.len() == 2 && alerts.iter().all(is_service),
+                "{alerts:?}"
+            );
+            Ok(())
+        })?;
+        swarm.docker().ok(&["service", "rm", "broken", "second"])?;
         alerts_are(&swarm, "pending|firing", SOON, &[])?;
 
         swarm.managers.nodes[0].kill()?;
