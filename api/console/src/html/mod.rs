@@ -19,8 +19,8 @@ const MAX_LABELS: usize = 30;
 /// The programs whose commands appear in the daemon's messages.
 const PROGRAMS: [&str; 3] = ["waxseal", "docker", "systemctl"];
 /// The words that resume a sentence after a command.
-const AFTER_COMMAND: &str = "after again and as before command for from here if in instead is on \
-                             once or prints shows so then there to until when with";
+const AFTER_COMMAND: &str = "after again and as before command for from here if in instead is \
+                             lists on once or prints shows so then there to until when with";
 const PUNCTUATION: [char; 5] = [',', ';', ':', '.', ')'];
 
 /// How good or bad a state is. Each tone has its own icon, so color is never the only signal.

@@ -273,7 +273,13 @@ fn reboot(cx: &Context, cluster: &Cluster) -> Markup {
         (tone.notice(title, html! { p { (text(&detail)) } }))
         @for method in methods {
             div.entry {
-                div { (capitalized(&method.from)) }
+                div {
+                    @if method.way == "managers" {
+                        "Peer unlock"
+                    } @else {
+                        (capitalized(&method.from))
+                    }
+                }
                 @if method.works {
                     (Tone::Good.badge("ready"))
                 } @else {

@@ -206,7 +206,7 @@ fn locked(cx: &Context, status: &NodeStatus) -> Markup {
             (command(cx, &["unlock", "--share"]))
         } @else {
             (command(cx, &["unlock"]))
-            p { "An unlocked manager prints the key with " code { "waxseal swarm unlock-key" } "." }
+            @for step in &status.next { (sentence(step)) }
         }
         @for warning in &status.warnings { (sentence(warning)) }
     }
