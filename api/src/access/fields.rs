@@ -5,10 +5,13 @@ use waxseal_cluster::objects::Role;
 
 use super::permission::Permission;
 
-/// The visible fields of an object, or of each object in a list.
+/// The visible fields of an object, or of each object in a list. Names are separated by spaces.
 pub(super) struct Fields {
-    /// Names of the fields that are kept unchanged, separated by spaces.
+    /// Fields that are kept unchanged.
     pub(super) plain: &'static str,
+    /// Hidden fields that become `null`, because clients expect them. Don't list a field that is
+    /// sent only when it is set, because its name would reveal that.
+    pub(super) null: &'static str,
     /// Fields that are reduced further. The name [`ANY`] matches every key of a map.
     pub(super) nested: &'static [(&'static str, Fields)],
 }
@@ -16,96 +19,109 @@ pub(super) struct Fields {
 pub(super) const ANY: &str = "*";
 
 const fn plain(plain: &'static str) -> Fields {
-    Fields { plain, nested: &[] }
+    Fields {
+        plain,
+        null: "",
+        nested: &[],
+    }
 }
 
-const INFO: Fields = Fields {
-    plain: "ID Name OSType Architecture NCPU MemTotal ServerVersion IndexServerAddress SystemTime",
-    nested: &[(
-        "Swarm",
-        plain("NodeID NodeAddr LocalNodeState ControlAvailable Nodes Managers"),
-    )],
-};
+impl Fields {
+    const fn null(self, null: &'static str) -> Fields {
+        Fields { null, ..self }
+    }
 
-const NODE: Fields = Fields {
-    plain: "ID Version CreatedAt UpdatedAt",
-    nested: &[
-        ("Spec", plain("Name Labels Role Availability")),
-        (
-            "Description",
-            Fields {
-                plain: "Hostname Platform Resources",
-                nested: &[("Engine", plain("EngineVersion Labels"))],
-            },
-        ),
-        ("Status", plain("State Addr")),
-        ("ManagerStatus", plain("Leader Reachability Addr")),
-    ],
-};
+    const fn nested(self, nested: &'static [(&'static str, Fields)]) -> Fields {
+        Fields { nested, ..self }
+    }
+}
 
-const NETWORK: Fields = Fields {
-    plain: "Name Id Created Scope Driver EnableIPv4 EnableIPv6 Internal Attachable Ingress \
-            ConfigOnly Labels",
-    nested: &[("IPAM", plain("Driver Config"))],
-};
+/// A hidden object that stays an object, because some clients can't decode `null` in its place.
+const EMPTY: Fields = plain("");
+
+const INFO: Fields =
+    plain("ID Name OSType Architecture NCPU MemTotal ServerVersion IndexServerAddress SystemTime")
+        .null(
+            "BridgeNfIp6tables BridgeNfIptables CDISpecDirs CPUSet CPUShares CgroupDriver \
+             CgroupVersion ContainerdCommit Containers ContainersPaused ContainersRunning \
+             ContainersStopped CpuCfsPeriod CpuCfsQuota Debug DefaultRuntime DockerRootDir Driver \
+             DriverStatus ExperimentalBuild GenericResources HttpProxy HttpsProxy IPv4Forwarding \
+             Images InitBinary InitCommit Isolation KernelVersion Labels LiveRestoreEnabled \
+             LoggingDriver MemoryLimit NEventsListener NFd NGoroutines NoProxy OSVersion \
+             OomKillDisable OperatingSystem PidsLimit Plugins RegistryConfig RuncCommit Runtimes \
+             SecurityOptions SwapLimit Warnings",
+        )
+        .nested(&[("Swarm", SWARM_INFO)]);
+const SWARM_INFO: Fields = plain("NodeID NodeAddr LocalNodeState ControlAvailable Nodes Managers")
+    .null("Cluster Error RemoteManagers");
+
+const NODE: Fields = plain("ID Version CreatedAt UpdatedAt").nested(&[
+    ("Spec", plain("Name Labels Role Availability")),
+    ("Description", NODE_DESCRIPTION),
+    ("Status", plain("State Addr")),
+    ("ManagerStatus", plain("Leader Reachability Addr")),
+]);
+const NODE_DESCRIPTION: Fields = plain("Hostname Platform Resources").nested(&[
+    ("Engine", plain("EngineVersion Labels")),
+    ("TLSInfo", EMPTY),
+]);
+
+const NETWORK: Fields = plain(
+    "Name Id Created Scope Driver EnableIPv4 EnableIPv6 Internal Attachable Ingress ConfigOnly \
+     Labels",
+)
+.null("Containers Options")
+.nested(&[
+    ("IPAM", plain("Driver Config").null("Options")),
+    ("ConfigFrom", EMPTY.null("Network")),
+]);
 
 const ATTACHMENTS: Fields = plain("Target Aliases");
 
 /// Lists the fields of a task's spec, given its container's fields.
 macro_rules! task_spec {
     ($container:expr) => {
-        Fields {
-            plain: "Resources RestartPolicy Placement ForceUpdate Runtime",
-            nested: &[("ContainerSpec", $container), ("Networks", ATTACHMENTS)],
-        }
+        plain("Resources RestartPolicy Placement ForceUpdate Runtime")
+            .nested(&[("ContainerSpec", $container), ("Networks", ATTACHMENTS)])
     };
 }
 
 macro_rules! service {
     ($container:expr) => {
-        Fields {
-            plain: "ID Version CreatedAt UpdatedAt Endpoint UpdateStatus ServiceStatus JobStatus",
-            nested: &[(
+        plain("ID Version CreatedAt UpdatedAt Endpoint UpdateStatus ServiceStatus JobStatus")
+            .nested(&[(
                 "Spec",
-                Fields {
-                    plain: "Name Labels Mode UpdateConfig RollbackConfig EndpointSpec",
-                    nested: &[
-                        ("TaskTemplate", task_spec!($container)),
-                        ("Networks", ATTACHMENTS),
-                    ],
-                },
-            )],
-        }
+                plain("Name Labels Mode UpdateConfig RollbackConfig EndpointSpec").nested(&[
+                    ("TaskTemplate", task_spec!($container)),
+                    ("Networks", ATTACHMENTS),
+                ]),
+            )])
     };
 }
 
 macro_rules! task {
     ($container:expr, $status:expr) => {
-        Fields {
-            plain: "ID Version CreatedAt UpdatedAt Labels ServiceID Slot NodeID DesiredState \
-                    JobIteration",
-            nested: &[
-                ("Spec", task_spec!($container)),
-                ("Status", $status),
-                ("NetworksAttachments", TASK_NETWORK),
-            ],
-        }
+        plain(
+            "ID Version CreatedAt UpdatedAt Labels ServiceID Slot NodeID DesiredState JobIteration",
+        )
+        .null("Volumes")
+        .nested(&[
+            ("Spec", task_spec!($container)),
+            ("Status", $status),
+            ("NetworksAttachments", TASK_ATTACHMENT),
+        ])
     };
 }
 
-const TASK_NETWORK: Fields = Fields {
-    plain: "Addresses",
-    nested: &[(
-        "Network",
-        Fields {
-            plain: "ID",
-            nested: &[(
-                "Spec",
-                plain("Name Labels Internal Attachable Ingress Scope"),
-            )],
-        },
-    )],
-};
+const TASK_ATTACHMENT: Fields = plain("Addresses").nested(&[("Network", TASK_NETWORK)]);
+const TASK_NETWORK: Fields = plain("ID").nested(&[
+    (
+        "Spec",
+        plain("Name Labels Internal Attachable Ingress Scope"),
+    ),
+    ("Version", EMPTY),
+    ("DriverState", EMPTY),
+]);
 
 const DISCOVERED_CONTAINER: Fields = plain("Image Labels Hostname");
 /// `docker service logs` needs `TTY`. The references name secrets and configs without their data.
@@ -123,59 +139,63 @@ const VIEWED_TASK: Fields = task!(
     plain("Timestamp State Message Err ContainerStatus PortStatus")
 );
 
-const PAYLOAD: Fields = Fields {
-    plain: "ID Version CreatedAt UpdatedAt",
-    nested: &[(
-        "Spec",
-        Fields {
-            plain: "Name Labels",
-            nested: &[("Driver", plain("Name")), ("Templating", plain("Name"))],
-        },
-    )],
-};
+const PAYLOAD: Fields = plain("ID Version CreatedAt UpdatedAt").nested(&[("Spec", PAYLOAD_SPEC)]);
+const PAYLOAD_SPEC: Fields = plain("Name Labels")
+    .null("Data")
+    .nested(&[("Driver", plain("Name")), ("Templating", plain("Name"))]);
 
-const CONTAINER_NETWORKS: Fields = Fields {
-    plain: "Ports",
-    nested: &[(
-        "Networks",
-        Fields {
-            plain: "",
-            nested: &[(
-                ANY,
-                plain(
-                    "NetworkID EndpointID Aliases DNSNames MacAddress Gateway IPAddress \
-                     IPPrefixLen IPv6Gateway GlobalIPv6Address GlobalIPv6PrefixLen",
-                ),
-            )],
-        },
-    )],
-};
+const CONTAINER_NETWORKS: Fields = plain("Ports")
+    .null(
+        "Bridge EndpointID Gateway GlobalIPv6Address GlobalIPv6PrefixLen HairpinMode IPAddress \
+         IPPrefixLen IPv6Gateway LinkLocalIPv6Address LinkLocalIPv6PrefixLen MacAddress SandboxID \
+         SandboxKey SecondaryIPAddresses SecondaryIPv6Addresses",
+    )
+    .nested(&[("Networks", EMPTY.nested(&[(ANY, ENDPOINT)]))]);
+const ENDPOINT: Fields = plain(
+    "NetworkID EndpointID Aliases DNSNames MacAddress Gateway IPAddress IPPrefixLen IPv6Gateway \
+     GlobalIPv6Address GlobalIPv6PrefixLen",
+)
+.null("DriverOpts GwPriority IPAMConfig Links");
 
-const LISTED_CONTAINER: Fields = Fields {
-    plain: "Id Names Image ImageID Created Ports Labels State Status",
-    nested: &[
-        ("Health", plain("Status")),
+const LISTED_CONTAINER: Fields = plain("Id Names Image ImageID Created Ports Labels State Status")
+    .null("Command Mounts")
+    .nested(&[
+        ("Health", HEALTH),
         ("HostConfig", plain("NetworkMode")),
         ("NetworkSettings", CONTAINER_NETWORKS),
-    ],
-};
+    ]);
+const HEALTH: Fields = plain("Status").null("FailingStreak Log");
 
-const INSPECTED_CONTAINER: Fields = Fields {
-    plain: "Id Name Created Image RestartCount",
-    nested: &[
-        (
-            "State",
-            Fields {
-                plain: "Status Running Paused Restarting OOMKilled Dead ExitCode StartedAt \
-                        FinishedAt",
-                nested: &[("Health", plain("Status"))],
-            },
-        ),
-        ("Config", plain("Hostname Image Labels ExposedPorts")),
-        ("HostConfig", plain("NetworkMode")),
+const INSPECTED_CONTAINER: Fields = plain("Id Name Created Image RestartCount")
+    .null(
+        "AppArmorProfile Args Driver ExecIDs GraphDriver HostnamePath HostsPath LogPath MountLabel \
+         Mounts Path Platform ProcessLabel ResolvConfPath",
+    )
+    .nested(&[
+        ("State", CONTAINER_STATE),
+        ("Config", CONTAINER_CONFIG),
+        ("HostConfig", HOST_CONFIG),
         ("NetworkSettings", CONTAINER_NETWORKS),
-    ],
-};
+    ]);
+const CONTAINER_STATE: Fields =
+    plain("Status Running Paused Restarting OOMKilled Dead ExitCode StartedAt FinishedAt")
+        .null("Error Pid")
+        .nested(&[("Health", HEALTH)]);
+const CONTAINER_CONFIG: Fields = plain("Hostname Image Labels ExposedPorts").null(
+    "AttachStderr AttachStdin AttachStdout Cmd Domainname Entrypoint Env OpenStdin StdinOnce Tty \
+     User Volumes WorkingDir",
+);
+const HOST_CONFIG: Fields = plain("NetworkMode").null(
+    "AutoRemove Binds BlkioDeviceReadBps BlkioDeviceReadIOps BlkioDeviceWriteBps \
+     BlkioDeviceWriteIOps BlkioWeight BlkioWeightDevice CapAdd CapDrop Cgroup CgroupParent \
+     CgroupnsMode ConsoleSize ContainerIDFile CpuCount CpuPercent CpuPeriod CpuQuota \
+     CpuRealtimePeriod CpuRealtimeRuntime CpuShares CpusetCpus CpusetMems DeviceCgroupRules \
+     DeviceRequests Devices Dns DnsOptions DnsSearch ExtraHosts GroupAdd IOMaximumBandwidth \
+     IOMaximumIOps IpcMode Isolation Links LogConfig MaskedPaths Memory MemoryReservation \
+     MemorySwap MemorySwappiness NanoCpus OomKillDisable OomScoreAdj PidMode PidsLimit \
+     PortBindings Privileged PublishAllPorts ReadonlyPaths ReadonlyRootfs RestartPolicy Runtime \
+     SecurityOpt ShmSize UTSMode Ulimits UsernsMode VolumeDriver VolumesFrom",
+);
 
 /// Returns the fields that a role may see in a route's response, or `None` for all of them.
 pub(super) fn visible(role: Role, permission: Permission) -> Option<&'static Fields> {

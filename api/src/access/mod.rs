@@ -13,6 +13,7 @@ pub(crate) mod peer;
 pub(crate) mod permission;
 mod policy;
 mod reduce;
+pub(crate) mod schema;
 #[cfg(test)]
 mod tests;
 

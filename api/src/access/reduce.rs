@@ -100,7 +100,9 @@ fn write(value: &RawValue, fields: &Fields, out: &mut Vec<u8>) -> serde_json::Re
         for (name, value) in serde_json::from_str::<BTreeMap<String, &RawValue>>(text)? {
             let mut nested = fields.nested.iter();
             let nested = nested.find(|(listed, _)| *listed == name || *listed == ANY);
-            if nested.is_none() && !fields.plain.split_ascii_whitespace().any(|it| it == name) {
+            let is_in = |names: &str| names.split_ascii_whitespace().any(|it| it == name);
+            let is_plain = is_in(fields.plain);
+            if nested.is_none() && !is_plain && !is_in(fields.null) {
                 continue;
             }
             separate(out);
@@ -108,7 +110,8 @@ fn write(value: &RawValue, fields: &Fields, out: &mut Vec<u8>) -> serde_json::Re
             out.push(b':');
             match nested {
                 Some((_, fields)) => write(value, fields, out)?,
-                None => out.extend(value.get().as_bytes()),
+                None if is_plain => out.extend(value.get().as_bytes()),
+                None => out.extend(b"null"),
             }
         }
     }

@@ -330,6 +330,38 @@ async fn viewers_and_discovery_get_no_environment_command_or_data() {
 }
 
 #[tokio::test]
+async fn hidden_fields_that_docker_always_sends_are_null_or_empty() {
+    let world = World::new().await;
+    let (admin, deployer) = (world.user(Role::Admin), world.user(Role::Deployer));
+    let names = |object: &Value| Vec::from_iter(object.as_object().unwrap().keys().cloned());
+    let full = admin.get("/networks/shop_x").await.json();
+    let network = deployer.get("/networks/shop_x").await.json();
+    for name in ["Containers", "Options"] {
+        assert_eq!(network.get(name), Some(&Value::Null), "{name}");
+    }
+    assert_eq!(network["ConfigFrom"], json!({"Network": null}));
+    assert_eq!(names(&network["IPAM"]).len(), names(&full["IPAM"]).len());
+
+    let info = deployer.get("/v1.52/info").await.json();
+    for name in names(&admin.get("/v1.52/info").await.json()) {
+        assert!(info.get(&name).is_some(), "{name}");
+    }
+    assert_eq!(info.get("DockerRootDir"), Some(&Value::Null));
+    assert_eq!(info["Swarm"].get("RemoteManagers"), Some(&Value::Null));
+
+    // Released clients decode nodes with this type, which doesn't accept `null` for an object.
+    let nodes = deployer.get("/nodes").await.json();
+    assert_eq!(nodes[0]["Description"]["TLSInfo"], json!({}));
+    serde_json::from_value::<Vec<waxseal_api_types::docker::Node>>(nodes).unwrap();
+
+    // The name of an optional field would reveal that the field is set.
+    let service = world.user(Role::Viewer).get("/services/shop_x").await.text;
+    for name in ["Env", "Command", "Healthcheck", "LogDriver", "PreviousSpec"] {
+        assert!(!service.contains(&format!("\"{name}\"")), "{service}");
+    }
+}
+
+#[tokio::test]
 async fn another_stacks_objects_look_like_missing_ones() {
     let world = World::new().await;
     let admin = world.user(Role::Admin);

@@ -12,6 +12,7 @@ use serde_json::{Map, Value, json};
 use waxseal_api_types::ProblemDetails;
 
 use crate::{
+    access::schema::allow_hidden_fields,
     docker::system::VERSION,
     http::{
         APPLICATION_JSON,
@@ -58,7 +59,7 @@ pub(crate) fn build(operations: &[Operation]) -> Value {
     });
     let mut problem = generator.subschema_for::<ProblemDetails>();
     problem.insert("required".to_owned(), json!(["detail"]));
-    json!({
+    let mut document = json!({
         "openapi": "3.1.0",
         "info": {
             "title": "Waxseal",
@@ -77,7 +78,11 @@ pub(crate) fn build(operations: &[Operation]) -> Value {
             },
             "schemas": generator.take_definitions(true),
         },
-    })
+    });
+    for operation in operations {
+        allow_hidden_fields(&mut document, operation);
+    }
+    document
 }
 
 /// Creates a generator that turns named types into components. Schemas don't mark fields as
