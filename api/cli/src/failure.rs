@@ -2,7 +2,7 @@
 
 use std::io;
 
-use waxseal_api_types::ErrorReason;
+use waxseal_api_types::{ErrorReason, UnknownValue};
 use waxseal_client::{AddressError, Error, Socket, without_rpc_prefix};
 pub(crate) use waxseal_cluster::chain_text as chain;
 use waxseal_cluster::shell_word;
@@ -86,6 +86,12 @@ impl Failure {
 
 impl From<AddressError> for Failure {
     fn from(error: AddressError) -> Failure {
+        Failure::usage(error.problem).hint(error.hint)
+    }
+}
+
+impl From<UnknownValue> for Failure {
+    fn from(error: UnknownValue) -> Failure {
         Failure::usage(error.problem).hint(error.hint)
     }
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::failure::Failure;
-use waxseal_api_types::docker::Labels;
+use waxseal_api_types::{check_vocabulary, docker::Labels};
 use waxseal_client::{Socket, filters};
 
 /// Returns the client's socket from `-H` or the environment, or `None` if neither specifies one.
@@ -59,6 +59,22 @@ pub(crate) fn pairs(texts: &[String], flag: &str) -> Result<Labels, Failure> {
         map.insert(key.to_owned(), value.to_owned());
     }
     Ok(map)
+}
+
+/// Checks the values of the filter `key`, because Docker's routes match nothing for an unknown one.
+/// `known` is separated by spaces.
+pub(crate) fn check_filter<T: AsRef<str>>(
+    filters: impl IntoIterator<Item = T>,
+    key: &str,
+    known: &str,
+) -> Result<(), Failure> {
+    let known: Vec<_> = known.split(' ').collect();
+    for filter in filters {
+        if let Some((_, value)) = filter.as_ref().split_once('=').filter(|it| it.0 == key) {
+            check_vocabulary(key, value, &known)?;
+        }
+    }
+    Ok(())
 }
 
 /// Converts `KEY=VALUE` filters to a query string. Multiple values for a key are alternatives.

@@ -11,7 +11,7 @@ use axum::{
 use http::{HeaderValue, StatusCode, header::CONTENT_TYPE};
 use serde::Serialize;
 use serde_json::{Value, json};
-use waxseal_api_types::{ErrorReason, ProblemDetails};
+use waxseal_api_types::{ErrorReason, ProblemDetails, UnknownValue};
 use waxseal_cluster::{Lookup, Refusal, escape_for_display};
 
 use crate::{
@@ -219,6 +219,12 @@ pub(crate) fn found<T>(
         Lookup::Ambiguous(matches) => Err(ApiError::bad_request(format!(
             "{kind} {input} is ambiguous ({matches} matches found)"
         ))),
+    }
+}
+
+impl From<UnknownValue> for Problem {
+    fn from(error: UnknownValue) -> Problem {
+        Problem(ApiError::bad_request(error.to_string()))
     }
 }
 

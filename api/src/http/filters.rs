@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use http::StatusCode;
 use serde_json::Value;
+use waxseal_api_types::{UnknownValue, check_vocabulary};
 use waxseal_cluster::objects::Annotations;
 
 use crate::http::{error::ApiError, version::ApiVersion};
@@ -52,6 +53,18 @@ impl Filters {
     /// Parses filters with any keys. Returns `None` for malformed input.
     pub(crate) fn parse_any(text: &str) -> Option<Filters> {
         read(text).ok()
+    }
+
+    /// Checks the keys, and the values of each key that has a vocabulary. Docker's routes don't use
+    /// this, because Docker Engine accepts most unknown values.
+    pub(crate) fn check(&self, accepted: &[(&str, Option<&[&str]>)]) -> Result<(), UnknownValue> {
+        let keys: Vec<_> = accepted.iter().map(|(key, _)| *key).collect();
+        (self.0.keys()).try_for_each(|key| check_vocabulary("filter", key, &keys))?;
+        for (key, known) in accepted {
+            let Some(known) = known else { continue };
+            (self.values(key).iter()).try_for_each(|value| check_vocabulary(key, value, known))?;
+        }
+        Ok(())
     }
 
     pub(crate) fn is_empty(&self) -> bool {

@@ -1,13 +1,16 @@
 //! `/waxseal/v1/audit`: queries, exports, and checkpoints of the audit log.
 
-use std::{ops::Range, time::Duration};
+use std::{collections::BTreeSet, ops::Range, time::Duration};
 
 use axum::{extract::State, response::Response};
 use bytes::Bytes;
 use futures::StreamExt;
 use http::{HeaderValue, StatusCode};
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
-use waxseal_api_types::audit::{AuditPage, AuditStatus};
+use waxseal_api_types::{
+    audit::{AuditPage, AuditStatus},
+    check_vocabulary,
+};
 use waxseal_cluster::{
     ACCESS_LEVEL, State as ClusterState,
     audit::{Excerpt, ExportLine, Filter, Log, Stored, Tree, start_command},
@@ -37,6 +40,23 @@ const MAX_SEARCHED_BYTES: usize = 64 << 20;
 const EXPORT_BATCH_RECORDS: u64 = 4096;
 /// How often an export with `--follow` checks for new records.
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(500);
+/// Every action that a record can have. Never remove one, because older records keep it.
+const ACTIONS: &str = "\
+    audit.delete audit.start autolock.dismiss backup.create backup.restore backup.store \
+    certificate.issue certificate.revoke config.allow config.create config.prune config.refresh \
+    config.reject config.remove config.retry config.rollback config.update engine.adopt \
+    engine.call identity.issue identity.renew identity.update join_token.create join_token.revoke \
+    keys.dismiss keys.retire logs.read manager.contact manager.enroll manager.unlock \
+    network.attach network.create network.remove network.rotate_keys node.approve node.join \
+    node.leave node.quarantine node.rejoin node.remove node.renew node.unlock node.unlock_share \
+    node.update recovery.dismiss recovery.start request.deny request.overflow secret.allow \
+    secret.confirm secret.create secret.grant secret.keys secret.overflow secret.prune \
+    secret.purge secret.refresh secret.reject secret.remove secret.retry secret.rollback \
+    secret.send secret.update service.create service.remove service.rollback service.update \
+    source.create source.remove source.update stack.confine stack.release swarm.init \
+    swarm.tokens.read swarm.update takeover.back takeover.cancel takeover.finish takeover.freeze \
+    takeover.import takeover.recover takeover.run unlock_key.read unlock_key.split user.ca.create \
+    user.ca.rotate user.create user.remove user.update";
 
 pub(crate) fn routes() -> Routes {
     Routes::new()
@@ -152,7 +172,17 @@ async fn search(State(api): State<ApiState>, params: Params) -> Result<Response,
     Ok(respond::ok(&page)?)
 }
 
-fn filter(params: &Params) -> Result<Filter, ApiError> {
+/// Returns the actions and their groups, such as `user`, `user.ca`, and `user.ca.rotate`.
+fn actions_and_groups() -> Vec<&'static str> {
+    let mut all = BTreeSet::new();
+    for action in ACTIONS.split(' ') {
+        all.extend(action.match_indices('.').map(|(end, _)| &action[..end]));
+        all.insert(action);
+    }
+    all.into_iter().collect()
+}
+
+fn filter(params: &Params) -> Result<Filter, Problem> {
     let mut filter = Filter::default();
     for kind in ["user", "secret", "config", "service", "network"] {
         if let Some(name) = params.get(kind) {
@@ -160,6 +190,7 @@ fn filter(params: &Params) -> Result<Filter, ApiError> {
         }
     }
     if let Some(action) = params.get("action") {
+        check_vocabulary("action", action, &actions_and_groups())?;
         filter.action(action);
     }
     if params.flag("denied")? {
@@ -269,5 +300,39 @@ async fn read(api: &ApiState, seq: u64, wanted: Range<u64>) -> Result<Excerpt, A
             gap.end - 1,
             gap.end
         ))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_recorded_action_can_be_searched() {
+        let known = actions_and_groups();
+        for operation in crate::http::server::routes().into_parts().1 {
+            if let Permission::Audited(action) = operation.permission {
+                assert!(known.contains(&action), "add {action} to ACTIONS");
+            }
+        }
+        let sources = [
+            include_str!("../access/mod.rs"),
+            include_str!("../access/notes.rs"),
+            include_str!("../../../cluster/src/audit/commands.rs"),
+            include_str!("../../../cluster/src/audit/deliveries.rs"),
+            include_str!("../../../cluster/src/audit/identities.rs"),
+            include_str!("../../../cluster/src/audit/log.rs"),
+            include_str!("../../../cluster/src/audit/sources.rs"),
+        ];
+        let is_word = |it: &str| !it.is_empty() && it.bytes().all(|b| matches!(b, b'_'..=b'z'));
+        for source in sources {
+            let texts = source.split('"');
+            let actions = texts.filter(|it| it.contains('.') && it.split('.').all(is_word));
+            let actions: Vec<_> = actions.collect();
+            assert!(!actions.is_empty());
+            for action in actions {
+                assert!(known.contains(&action), "add {action} to ACTIONS");
+            }
+        }
     }
 }

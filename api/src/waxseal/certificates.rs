@@ -6,7 +6,11 @@ use axum::{extract::State, response::Response};
 use time::OffsetDateTime;
 use waxseal_api_types::{
     DateTime,
-    certificates::{Certificate, Certificates, Revocation, RevokeRequest, Revoked},
+    certificates::{
+        Certificate, CertificateStatus as StatusName, Certificates, Revocation, RevokeRequest,
+        Revoked,
+    },
+    docker::NodeRole as NodeRoleName,
 };
 use waxseal_cluster::{
     CertificateStatus, Lookup, Record, State as ClusterState, hostname,
@@ -27,7 +31,20 @@ use crate::{
 };
 
 const KIND: &str = "certificate";
-const FILTERS: &[&str] = &["node", "role", "standing", "origin", "token", "serial"];
+/// The filter keys, each with its values if they are fixed. `status` is an alias for `standing`.
+const FILTERS: &[(&str, Option<&[&str]>)] = &[
+    ("node", None),
+    ("role", Some(NodeRoleName::NAMES)),
+    ("status", Some(StatusName::NAMES)),
+    ("standing", Some(StatusName::NAMES)),
+    ("origin", Some(ORIGINS)),
+    ("token", None),
+    ("serial", None),
+];
+/// The results of [`origin`], and `init`, which is an alias for `founding`.
+const ORIGINS: &[&str] = &[
+    "init", "join", "renewal", "operator", "rotation", "return", "founding", "unknown",
+];
 /// Default number of certificates in a response.
 const DEFAULT_SHOWN: usize = 1000;
 /// Maximum number of certificates in a response, which is about 5 MB of JSON.
@@ -59,7 +76,11 @@ pub(crate) fn routes() -> Routes {
 
 /// Lists certificates, newest first, up to `?limit=`.
 async fn list(State(api): State<ApiState>, params: Params) -> Result<Response, Problem> {
-    let filters = params.filters(FILTERS)?;
+    let filters = match params.text("filters") {
+        "" => Filters::default(),
+        text => Filters::parse_any(text).ok_or_else(|| ApiError::bad_request("invalid filter"))?,
+    };
+    filters.check(FILTERS)?;
     let limit = match params.text("limit") {
         "" => DEFAULT_SHOWN,
         text => text
@@ -263,9 +284,14 @@ fn passes(
     record: &Record,
     status: impl Fn(&Record) -> CertificateStatus,
 ) -> bool {
+    let has_status = |key| filters.any(key, |wanted| status(record).as_str() == wanted);
     filters.any("role", |wanted| record.role.to_json().as_str() == wanted)
-        && filters.any("standing", |wanted| status(record).as_str() == wanted)
-        && filters.any("origin", |wanted| origin(record.origin) == wanted)
+        && has_status("status")
+        && has_status("standing")
+        && filters.any("origin", |wanted| match wanted {
+            "init" => record.origin == CertificateOrigin::Founding,
+            _ => origin(record.origin) == wanted,
+        })
         && filters.any("token", |wanted| {
             let token = record.token.as_deref();
             token.is_some_and(|token| token.starts_with(wanted))

@@ -35,11 +35,13 @@ pub mod takeover;
 pub mod unlock;
 mod values;
 pub mod versions;
+mod vocabulary;
 mod warning;
 
 pub use access::{audit, identity, keys, stacks, users};
 pub use reason::ErrorReason;
 pub use values::{Base64, Concealed, DateTime, LINE_ENDS};
+pub use vocabulary::{UnknownValue, check_vocabulary};
 pub use warning::{Warning, WarningCode};
 
 /// The body of an error response: a problem document (RFC 9457).

@@ -14,6 +14,9 @@ macro_rules! string_enums {
         }
 
         impl $name {
+            /// The names of the values that this version knows.
+            pub const NAMES: &[&str] = &[$($text,)*];
+
             /// Returns the name that the API uses.
             pub fn as_str(&self) -> &str {
                 match self {

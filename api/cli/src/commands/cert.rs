@@ -39,8 +39,8 @@ pub(crate) struct ListArgs {
     /// Show only this node's certificates (name, ID, or ID prefix)
     #[arg(long, value_name = "NODE")]
     node: Option<String>,
-    /// Filter by node, role, standing (valid, not yet valid, revoked, superseded, expired,
-    /// requested), origin (join, renewal, operator, rotation, return, founding), token, or serial
+    /// Filter by node, role, status (valid, not yet valid, revoked, superseded, expired,
+    /// requested), origin (init, join, renewal, operator, rotation, return), token, or serial
     #[arg(short, long = "filter", value_name = "KEY=VALUE")]
     filters: Vec<String>,
     /// Maximum number of certificates to show
@@ -115,7 +115,7 @@ async fn list(client: &Client, args: ListArgs) -> Result<(), Failure> {
         return Ok(());
     };
     let mut table = Table::new(&[
-        "SERIAL", "NODE", "ROLE", "STANDING", "ASKED", "ISSUED", "EXPIRES",
+        "SERIAL", "NODE", "ROLE", "STATUS", "ORIGIN", "ISSUED", "EXPIRES",
     ]);
     let (count, total) = (list.certificates.len(), list.total);
     for one in list.certificates {
@@ -128,7 +128,7 @@ async fn list(client: &Client, args: ListArgs) -> Result<(), Failure> {
             },
             one.role.to_string(),
             one.standing.to_string(),
-            one.origin,
+            origin(one.origin),
             one.requested_at.as_deref().map_or(String::new(), ago),
             one.not_after.as_deref().map_or(String::new(), until),
         ]);
@@ -150,6 +150,14 @@ async fn inspect(client: &Client, args: InspectArgs) -> Result<(), Failure> {
     inspect_each(&args.serials, args.format, read, print).await
 }
 
+/// Names the first manager's certificate after the command that requested it.
+fn origin(name: String) -> String {
+    match name.as_str() {
+        "founding" => "init".to_owned(),
+        _ => name,
+    }
+}
+
 fn details(certificate: Certificate) -> Pairs {
     let mut pairs = Pairs::default();
     pairs
@@ -157,8 +165,8 @@ fn details(certificate: Certificate) -> Pairs {
         .add("Node", certificate.node_id)
         .add("Hostname", certificate.hostname)
         .add("Role", certificate.role.as_str())
-        .add("Standing", certificate.standing.as_str())
-        .add("Asked by", certificate.origin)
+        .add("Status", certificate.standing.as_str())
+        .add("Origin", origin(certificate.origin))
         .add_all("Address", certificate.address)
         .add_all("Token", certificate.token)
         .add_all("Issuer's key", certificate.issuer)

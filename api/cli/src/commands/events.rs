@@ -7,12 +7,21 @@ use waxseal_client::{Client, next_body_chunk, segment};
 
 use crate::{
     failure::Failure,
-    flags::{duration, filter_query},
+    flags::{check_filter, duration, filter_query},
     output::{self, Format},
 };
 
 /// Maximum line length. A typical event is a few hundred bytes.
 const MAX_LINE_BYTES: usize = 1 << 20;
+/// Docker's event types. An attached engine adds its events to the cluster's.
+const TYPES: &str =
+    "builder config container daemon image network node plugin secret service volume";
+/// Docker's event actions.
+const ACTIONS: &str = "\
+    archive-path attach checkpoint commit connect copy create delete destroy detach die disable \
+    disconnect enable exec_create exec_detach exec_die exec_start export extract-to-dir \
+    health_status import install kill load mount oom pause prune pull push reload remove rename \
+    resize restart save start stop tag top unmount unpause untag update";
 
 /// Stream cluster events in real time
 #[derive(Debug, clap::Args)]
@@ -61,6 +70,11 @@ struct StreamErrorLine {
 }
 
 pub(crate) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
+    check_filter(&args.filters, "type", TYPES)?;
+    check_filter(&args.filters, "scope", "local swarm")?;
+    // Details can follow an action, as in `health_status: healthy`.
+    let actions = args.filters.iter().filter_map(|it| it.split(':').next());
+    check_filter(actions, "event", ACTIONS)?;
     let mut query = vec![filter_query(&args.filters)?];
     for (name, text) in [("since", &args.since), ("until", &args.until)] {
         if let Some(text) = text {

@@ -43,6 +43,10 @@ fn records_can_be_searched_followed_and_verified() -> Result<()> {
         let before = newest[0]["seq"].to_string();
         let older = list(&node, &["--action", "secret", "--before", &before])?;
         ensure!(newest[1] == found[1] && older == found[..1], "{older:?}");
+        let said = node
+            .cli
+            .fails(&["audit", "ls", "--action", "secret.updated"])?;
+        ensure!(said.contains(r#"did you mean "secret.update"?"#), "{said}");
         let table = node.cli.ok(&["audit", "ls", "--secret", "db_pw"])?;
         ensure!(table.contains("fields=Data version=2"), "{table}");
         let history = node.cli.ok(&["secret", "history", "db_pw"])?;

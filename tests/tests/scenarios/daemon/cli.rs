@@ -239,12 +239,26 @@ fn certificates(manager: &Waxseal) -> Result<()> {
     ensure!(serials.lines().count() == all.len(), "{serials}");
     let newest = serials.lines().next().context("a certificate")?;
     let shown = manager.cli.ok(&["cert", "inspect", &newest[..16]])?;
-    for part in [newest, "Standing", "Asked by", "Expires"] {
+    for part in [newest, "Status", "Origin", "Expires"] {
         ensure!(shown.contains(part), "no {part}: {shown}");
     }
     ensure!(json(manager, &["cert", "inspect", newest])?[0]["serial"] == newest);
     let revoked = ["cert", "ls", "--filter", "standing=revoked", "-q"];
     ensure!(manager.cli.ok(&revoked)?.is_empty());
+    let first = ["cert", "ls", "-f", "origin=init", "-f", "status=valid"];
+    let first = manager.cli.ok(&first)?;
+    ensure!(first.contains(" init "), "{first}");
+    for (filter, nearest) in [
+        ("standing=revokd", "revoked"),
+        ("status=Valid", "valid"),
+        ("role=managers", "manager"),
+        ("origin=renew", "renewal"),
+        ("rol=manager", "role"),
+    ] {
+        let hint = format!("hint: did you mean {nearest:?}?");
+        let said = manager.cli.fails(&["cert", "ls", "--filter", filter])?;
+        ensure!(said.contains(&hint), "{said}");
+    }
     refused(manager, &["cert", "inspect", "00ff00ff"], "not found")?;
     refused(manager, &["cert", "revoke", "00ff00ff"], "not found")
 }

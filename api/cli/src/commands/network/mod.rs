@@ -14,7 +14,7 @@ use waxseal_cluster::counted;
 use crate::{
     commands::batch::inspect_each,
     failure::Failure,
-    flags::filter_query,
+    flags::{check_filter, filter_query},
     output::{self, Format, ListFormat, Pairs, Table, decode_response},
 };
 
@@ -196,6 +196,9 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure
 }
 
 async fn list(client: &Client, args: ListArgs) -> Result<(), Failure> {
+    check_filter(&args.filters, "scope", "swarm local global")?;
+    check_filter(&args.filters, "type", "builtin custom")?;
+    check_filter(&args.filters, "dangling", "true false 1 0")?;
     let path = format!("{ROUTE}?{}", filter_query(&args.filters)?);
     let raw = output::by_name(client.get(&path).await?, "/Name");
     let networks = args.shown.print_or_decode(raw, |networks: &Vec<Network>| {

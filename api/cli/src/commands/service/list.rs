@@ -8,7 +8,7 @@ use super::{completions, replicas, tasks};
 use crate::{
     commands::batch::inspect_each,
     failure::Failure,
-    flags::filter_query,
+    flags::{check_filter, filter_query},
     output::{Format, ListFormat, Pairs, Table, ago, by_name, decode_response},
 };
 
@@ -44,6 +44,9 @@ pub(crate) struct InspectArgs {
 }
 
 pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
+    let modes = "replicated global replicated-job global-job";
+    check_filter(&args.filters, "mode", modes)?;
+    check_filter(&args.filters, "runtime", "container plugin")?;
     let filters = filter_query(&args.filters)?;
     let request = client.services().query("status=true").query(&filters);
     let raw = by_name(request.raw().await?, "/Spec/Name");
@@ -144,7 +147,7 @@ fn print(service: Service) -> Result<(), Failure> {
         .add_all("Configs", configs)
         .add_all("Constraints", &placement.constraints)
         .add_all("Last change", update)
-        .add_all("Former version", previous);
+        .add_all("Previous version", previous);
     pairs.print()
 }
 
