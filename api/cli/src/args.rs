@@ -1,6 +1,6 @@
 //! Command-line arguments.
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, Parser, Subcommand};
 use waxseal_client::Client;
 
 use crate::{
@@ -12,6 +12,13 @@ use crate::{
     console, daemon, demo,
     failure::Failure,
 };
+
+/// The headings in `waxseal --help`, each with the first command under it.
+const HEADINGS: [(&str, &str); 3] = [
+    ("Everyday commands:", "status"),
+    ("Security commands:", "unlock"),
+    ("Setup and recovery commands:", "demo"),
+];
 
 const AFTER_HELP: &str = "\
 Examples:
@@ -56,27 +63,28 @@ pub(crate) struct Args {
     pub(crate) command: Command,
 }
 
+// The order decides which of the `HEADINGS` a command is listed under.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    Daemon(Box<daemon::Args>),
-    Demo(demo::Args),
     Status(status::Args),
     Doctor(doctor::Args),
     Console(console::Args),
     #[command(subcommand)]
-    Swarm(swarm::Command),
-    Unlock(unlock::Args),
-    UnlockKey(unlock_key::Args),
+    Service(service::Command),
+    #[command(subcommand)]
+    Secret(secret::Command),
+    /// Manage configs, which are mounted in tasks as files
+    #[command(subcommand, mut_subcommands = secret::config_help)]
+    Config(secret::ConfigCommand),
     #[command(subcommand)]
     Node(node::Command),
     #[command(subcommand)]
+    Network(network::Command),
+    Events(events::Args),
+    Unlock(unlock::Args),
+    UnlockKey(unlock_key::Args),
+    #[command(subcommand)]
     Ca(ca::Command),
-    #[command(subcommand)]
-    Manager(manager::Command),
-    #[command(subcommand)]
-    Backup(backup::Command),
-    #[command(subcommand)]
-    Audit(audit::Command),
     #[command(subcommand)]
     Cert(cert::Command),
     #[command(subcommand)]
@@ -84,25 +92,25 @@ pub(crate) enum Command {
     #[command(subcommand)]
     User(user::Command),
     #[command(subcommand)]
-    Secret(secret::Command),
-    #[command(subcommand)]
-    Source(source::Command),
-    /// Manage configs, which are mounted in tasks as files
-    #[command(subcommand, mut_subcommands = secret::config_help)]
-    Config(secret::ConfigCommand),
-    #[command(subcommand)]
-    Service(service::Command),
-    #[command(subcommand)]
     Stack(stack::Command),
     #[command(subcommand)]
     Identity(identity::Command),
     #[command(subcommand)]
-    Network(network::Command),
+    Source(source::Command),
+    #[command(subcommand)]
+    Audit(audit::Command),
+    Demo(demo::Args),
+    Daemon(Box<daemon::Args>),
+    #[command(subcommand)]
+    Swarm(swarm::Command),
+    #[command(subcommand)]
+    Manager(manager::Command),
     #[command(subcommand)]
     Engine(engine::Command),
     #[command(subcommand)]
+    Backup(backup::Command),
+    #[command(subcommand)]
     Takeover(takeover::Command),
-    Events(events::Args),
     Version(version::Args),
     Completions(completions::Args),
     #[command(hide = true)]
@@ -163,9 +171,44 @@ impl Command {
     }
 }
 
+/// The definition of the command line, for generating help, completions, and references.
+pub fn command() -> clap::Command {
+    let root = Args::command();
+    let (header, literal) = (
+        root.get_styles().get_header(),
+        root.get_styles().get_literal(),
+    );
+    let mut template = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
+    for command in root.get_subcommands().filter(|it| !it.is_hide_set()) {
+        let name = command.get_name();
+        if let Some((heading, _)) = HEADINGS.iter().find(|(_, first)| *first == name) {
+            template += &format!("\n{header}{heading}{header:#}\n");
+        }
+        let about = command.get_about().cloned().unwrap_or_default();
+        template += &format!("  {literal}{name:<12}{literal:#} {about}\n");
+    }
+    template += &format!("\n{header}Options:{header:#}\n{{options}}{{after-help}}");
+    root.help_template(template)
+}
+
 #[cfg(test)]
 mod tests {
     use clap::CommandFactory;
+
+    #[test]
+    fn the_help_lists_every_command_under_a_heading() {
+        let root = super::command();
+        let help = root.clone().render_help().to_string();
+        assert!(help.lines().all(|line| line.len() <= 100), "{help}");
+        let sections = super::HEADINGS.map(|(heading, _)| {
+            let section = help.split("\n\n").find(|it| it.starts_with(heading));
+            section.unwrap_or_else(|| panic!("no {heading} in {help}"))
+        });
+        for command in root.get_subcommands().filter(|it| !it.is_hide_set()) {
+            let row = format!("\n  {} ", command.get_name());
+            assert_eq!(sections.concat().matches(&row).count(), 1, "{row}");
+        }
+    }
 
     #[test]
     fn the_command_line_is_consistent() {

@@ -14,6 +14,7 @@ mod console;
 mod context;
 mod daemon;
 mod demo;
+mod docker_only;
 mod dry_run;
 mod failure;
 mod flags;
@@ -26,7 +27,7 @@ mod wait;
 
 use std::{process::ExitCode, sync::Arc};
 
-use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser};
+use clap::{ArgMatches, FromArgMatches};
 use waxseal_ca::{Clock, SystemClock};
 use waxseal_daemon::{Disk, OsDisk};
 
@@ -37,6 +38,7 @@ use crate::{
 };
 
 pub use crate::{
+    args::command,
     daemon::CONFIG_KEYS,
     memory::{MEMORY, Memory},
 };
@@ -63,11 +65,6 @@ impl Default for Underlay {
     }
 }
 
-/// The definition of the command line, for generating help, completions, and references.
-pub fn command() -> clap::Command {
-    Args::command()
-}
-
 /// Parses the process's arguments and runs the command. Only the daemon calls `underlay`.
 pub fn main_on(underlay: fn() -> Underlay) -> ExitCode {
     // A task's shim must be single-threaded and have no open files, so handle it first.
@@ -77,17 +74,23 @@ pub fn main_on(underlay: fn() -> Underlay) -> ExitCode {
     {
         return waxseal_native::shim_main();
     }
-    match run(Args::parse(), underlay) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => output::report(&failure),
+    match command().try_get_matches() {
+        Ok(matches) => run_matches(matches, underlay),
+        Err(error) => {
+            output::report(&docker_only::redirect(&error).unwrap_or_else(|| error.exit()))
+        }
     }
 }
 
 /// Runs a command line that [`command`] has parsed, for tests that don't start a process.
-pub fn run_parsed(mut matches: ArgMatches) -> ExitCode {
+pub fn run_parsed(matches: ArgMatches) -> ExitCode {
+    run_matches(matches, Underlay::default)
+}
+
+fn run_matches(mut matches: ArgMatches, underlay: fn() -> Underlay) -> ExitCode {
     let args = Args::from_arg_matches_mut(&mut matches);
     let args = args.map_err(|error| Failure::usage(error.to_string()));
-    match args.and_then(|args| run(args, Underlay::default)) {
+    match args.and_then(|args| run(args, underlay)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => output::report(&failure),
     }

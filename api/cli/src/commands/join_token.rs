@@ -21,7 +21,7 @@ use crate::{
 
 const ROUTE: &str = "/waxseal/v1/join-tokens";
 
-/// Manage limited join tokens, which have an expiration time and a maximum number of uses
+/// Manage limited join tokens, which expire and have a maximum number of uses
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Create a token and print the join command; the token is shown only once
@@ -132,7 +132,7 @@ async fn list(client: &Client, args: ListArgs) -> Result<(), Failure> {
         return Ok(());
     };
     let mut table = Table::new(&[
-        "ID", "ROLE", "STANDING", "USED", "CREATED", "EXPIRES", "NETWORKS", "LABELS",
+        "ID", "ROLE", "STATUS", "USED", "CREATED", "EXPIRES", "NETWORKS", "LABELS",
     ]);
     for token in tokens {
         let joining = match token.reserved.len() {

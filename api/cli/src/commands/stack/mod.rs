@@ -242,7 +242,9 @@ async fn list(client: &Client, args: ListArgs) -> Result<(), Failure> {
         let grants = flags(&stack.grants).join(" ");
         table.row([stack.name, ago(&stack.updated_at), grants]);
     }
-    table.print()
+    table.print()?;
+    output::note("only confined stacks are listed; for deployed stacks, run `docker stack ls`");
+    Ok(())
 }
 
 fn grant_pairs(name: String, grants: &Grants) -> Pairs {
