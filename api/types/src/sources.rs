@@ -30,7 +30,7 @@ pub struct Source {
     pub status: RefreshStatus,
 }
 
-/// How to reach a Vault or OpenBao server. The AppRole secret ID is never returned.
+/// How to reach a Vault server. The AppRole secret ID is never returned.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct VaultSource {

@@ -355,13 +355,13 @@ fn show(status: &RootStatus) -> Result<(), Failure> {
         return print_pending_nodes(status);
     }
     let target = status.target_digest.as_deref().unwrap_or_default();
-    output::line(format!("Rotates to: {}", shown(target)))?;
+    output::line(format!("New root: {}", shown(target)))?;
     output::line(format!("Renewed: {}", bar(status)))?;
     let deadline = status.deadline.as_deref().unwrap_or("none");
+    let late = shown(&status.laggards);
     output::line(format!(
-        "Deadline: {} ({})",
-        shown(deadline),
-        shown(&status.laggards)
+        "Deadline: {} (late nodes: {late})",
+        shown(deadline)
     ))?;
     if status.compromised {
         output::line("The current root is treated as compromised")?;
@@ -370,7 +370,7 @@ fn show(status: &RootStatus) -> Result<(), Failure> {
         output::line(format!("Estimated end: {}", shown(end)))?;
     }
     if let Some(wait) = &status.waits_for {
-        output::line(format!("Waits for: {}", shown(wait)))?;
+        output::line(format!("Waiting for: {}", shown(wait)))?;
     }
     print_pending_nodes(status)
 }

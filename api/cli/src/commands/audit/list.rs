@@ -201,9 +201,14 @@ fn print(args: &Args, records: Vec<AuditRecord>) -> Result<(), Failure> {
         }
         details.retain(|key, _| !["cluster_id", "requested_at"].contains(&key.as_str()));
         let object = OBJECTS.iter().find_map(|kind| details.remove(*kind));
+        let changes = ["before", "after"].map(|key| {
+            let settings = details.remove(key)?;
+            Some(format!("{key}: {}", text(&settings)))
+        });
         let details = details
             .iter()
-            .map(|(key, it)| format!("{key}={}", text(it)));
+            .map(|(key, it)| format!("{key}={}", text(it)))
+            .chain(changes.into_iter().flatten());
         table.row([
             record.seq.to_string(),
             record.time,
@@ -224,10 +229,12 @@ fn actor(actor: &BTreeMap<String, Value>) -> String {
         ("admin_certificate", "certificate "),
         ("uid", "uid "),
         ("node_id", "node "),
-        ("component", "manager:"),
     ];
     let describe = |(key, prefix)| Some(format!("{prefix}{}", text(actor.get(key)?)));
-    forms.into_iter().find_map(describe).unwrap_or_default()
+    // The JSON output names the part of the manager that acted.
+    let automatic = || actor.get("component").map(|_| "Waxseal".to_owned());
+    let described = forms.into_iter().find_map(describe).or_else(automatic);
+    described.unwrap_or_default()
 }
 
 fn text(value: &Value) -> String {

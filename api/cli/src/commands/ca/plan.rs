@@ -109,7 +109,9 @@ fn print_nodes(status: &RootStatus) -> Result<(), Failure> {
         counted(status.nodes.len(), "node"),
         hindered(status)
     ))?;
-    let mut table = Table::new(&["ID", "HOSTNAME", "ROLE", "KIND", "NOW", "SINCE", "PROBLEM"]);
+    let mut table = Table::new(&[
+        "ID", "HOSTNAME", "ROLE", "KIND", "STATUS", "SINCE", "PROBLEM",
+    ]);
     for node in &status.nodes {
         table.row([
             node.id.clone(),

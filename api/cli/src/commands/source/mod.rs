@@ -23,7 +23,7 @@ pub(crate) use login::KEYS_ROUTE;
 
 const ROUTE: &str = "/waxseal/v1/sources";
 
-/// Manage sources, which supply secrets from Vault, OpenBao, or another store
+/// Manage sources, which supply secrets from Vault or another store
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Add a source, which secrets can then name as their driver

@@ -21,7 +21,7 @@ pub(super) const VAULT_FLAGS: [&str; 8] = [
 
 #[derive(Debug, Default, PartialEq, Eq, clap::Args)]
 pub(super) struct SettingFlags {
-    /// Address of a Vault or OpenBao server (repeatable, for servers of the same cluster)
+    /// Address of a Vault server (repeatable, for servers of the same cluster)
     #[arg(long = "vault", value_name = "URL")]
     addresses: Vec<String>,
     /// Path of the KV or database secrets engine

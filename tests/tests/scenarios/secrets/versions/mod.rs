@@ -125,13 +125,13 @@ fn goes_back(node: &Waxseal) -> Result<()> {
         .collect();
     let versions: Vec<&str> = rows.iter().skip(1).map(|row| row[0]).collect();
     ensure!(
-        versions == ["3", "2", "1"] && rows[2].last() == Some(&"present"),
+        versions == ["3", "2", "1"] && rows[2].last() == Some(&"current"),
         "{history}"
     );
     node.cli.ok(&["secret", "prune", "--keep", "1", "key"])?;
     let history = node.cli.ok(&["secret", "history", "key"])?;
     ensure!(
-        history.lines().count() == 2 && history.contains("present"),
+        history.lines().count() == 2 && history.contains("current"),
         "{history}"
     );
     // Update several secrets together, and check a template that uses them.
@@ -227,7 +227,7 @@ fn bad_data_is_rolled_back(node: &Waxseal) -> Result<()> {
         has_said(&node.docker, "picky", &vec!["ready"; lines])?;
     }
     let history = node.cli.ok(&["secret", "history", "pw"])?;
-    let current = history.lines().find(|row| row.ends_with("present"));
+    let current = history.lines().find(|row| row.ends_with("current"));
     ensure!(
         current.is_some_and(|row| row.starts_with("1 ")),
         "{history}"

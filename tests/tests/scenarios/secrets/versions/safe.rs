@@ -57,7 +57,7 @@ fn a_bad_value_stops_one_native_task() -> Result<()> {
         node.reaches("active")?;
         eventually("the value is rolled back", SOON, || {
             let history = node.cli.ok_line("secret history key")?;
-            ensure!(history.ends_with("present"), "{history}");
+            ensure!(history.ends_with("current"), "{history}");
             Ok(())
         })?;
         node.cli.ok_with_input(&SAFE, b"good again")?;
@@ -107,7 +107,7 @@ fn a_safe_rollout_waits_for_the_health_check_of_the_image() -> Result<()> {
         eventually("the value is rolled back", 2 * SOON, || {
             let history = cli.ok_line("secret history key")?;
             ensure!(
-                history.contains("unhealthy") && history.ends_with("present"),
+                history.contains("unhealthy") && history.ends_with("current"),
                 "{history}"
             );
             Ok(())
