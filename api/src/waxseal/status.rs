@@ -149,10 +149,11 @@ async fn status(State(api): State<ApiState>) -> Result<Response, Problem> {
 }
 
 fn add_hostnames(managers: &mut [ManagerAddress], state: &ClusterState) {
-    for manager in managers {
+    for manager in &mut *managers {
         let name = state.node(&manager.node_id).map_or("", |it| node_name(it));
         name.clone_into(&mut manager.hostname);
     }
+    managers.sort_by(|one, other| one.hostname.cmp(&other.hostname));
 }
 
 fn add_settings(status: &mut GroupStatus, state: &ClusterState) {

@@ -82,6 +82,9 @@ pub(super) fn causal_order(code: Code) -> u8 {
         // Almost anything else can cause these.
         NoSession | CheckIncomplete | ServiceBelowReplicas | ServiceUpdateStalled | JobFailing
         | ServiceUpdatePaused | ServiceUnstable | VersionBlocked | ManagerWouldStayLocked => 5,
+        // These neither cause an outage nor result from one.
+        BackupOverdue | BackupOutdated | AutolockOff | RootNativeTasks | TooFewManagers
+        | MetricsOff | TasksOnManager => 6,
         _ => 4,
     }
 }

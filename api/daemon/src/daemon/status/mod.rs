@@ -320,10 +320,7 @@ impl Daemon {
             return Vec::new();
         }
         let settings = self.context.config.live.borrow().unlock.clone();
-        let has_peers = match state {
-            LocalNodeState::Locked => self.context.has_machine_file(),
-            _ => states.has_peers(),
-        };
+        let has_peers = self.context.has_machine_file() || states.has_peers();
         let peers = has_peers.then_some(UnlockMethod::Peers);
         let ways = settings.ways().chain(peers).filter_map(|way| {
             let (from, protection) = settings.describe(way)?;

@@ -220,7 +220,7 @@ fn missing_audit_records_are_fetched_when_another_manager_returns() -> Result<()
         let (doctor, step) = (Doctor::on(&group.nodes[1]), "start the other managers");
         let found = doctor.finds(Code::AuditLogIncomplete, Warning, "node m1", step)?;
         start(&mut group.nodes[0])?;
-        found.says("the other managers are online")?.clears()
+        found.says("no reachable manager could supply")?.clears()
     })
 }
 
