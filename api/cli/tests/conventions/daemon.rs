@@ -189,6 +189,9 @@ fn response(request: &str, command: &str, has_changed: bool) -> Value {
         (_, "/rejoin") => json!({"is_accepted": true, "has_session": true}),
         (_, "/findings") => json!({"coverage": "cluster"}),
         (_, "/managers") => json!({"managers": list}),
+        (_, "/restore") if command.contains("--keep-root") => {
+            json!({"autolock": true, "unlock_key": "SWMKEY-1-new", "waiting": 1})
+        }
         (_, "/returns") => json!({"nodes": list}),
         (_, "/secrets/origins") => json!({"retained": list}),
         (_, "/stacks/x2/release") => json!({"consequences": ["alice would lose access"]}),

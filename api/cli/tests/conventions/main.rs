@@ -155,6 +155,17 @@ fn no_wait_retries_an_error_that_cannot_heal() {
 }
 
 #[test]
+fn a_restore_prints_the_key_even_if_every_later_request_fails() {
+    for format in ["table", "json"] {
+        let flags = format!("--keep-root --format {format} --passphrase-file passphrase");
+        let line = format!("backup restore {flags} old.backup");
+        let output = Daemon::new(&line, "/restore", &[Fault::Disconnect; 9]).ok();
+        assert!(output.out.contains("SWMKEY-1-new"), "{}", output.out);
+        assert!(!output.err.contains("SWMKEY"), "{}", output.err);
+    }
+}
+
+#[test]
 fn detach_skips_the_wait() {
     for (name, args, trigger) in waiting() {
         let count = |flag: &str| {

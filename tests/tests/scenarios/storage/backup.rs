@@ -117,6 +117,8 @@ fn all_managers_are_lost_and_nobody_comes_back_unseen() -> Result<()> {
         }
         // 2. Restore at a different address. Old certificates and tokens grant no access.
         let (new, said) = restore(scene, "new", &backup, &[])?;
+        let findings = new.engine.get("/waxseal/v1/findings")?.to_string();
+        ensure!(!findings.contains("unlock_key_undelivered"), "{findings}");
         ensure!(
             said.contains("2 workers are waiting")
                 && said.lines().nth(2) == Some(&format!("    {}", new.unlock_key()?)),

@@ -94,8 +94,8 @@ fn steps(restored: &Restored, unreported: &[String], approves: bool) -> Vec<Stri
     }
     if !restored.former_managers.is_empty() {
         steps.push(format!(
-            "If a previous manager is still running, copy its tasks' secrets with `waxseal node \
-             export-values`.\nThen run `waxseal swarm leave --force` on it, and join it \
+            "If a previous manager is still running, copy its tasks' secrets with\n`waxseal node \
+             export-values`. Then run `waxseal swarm leave --force` on it, and join it \
              again.\nPrevious managers: {}",
             shown(&restored.former_managers.join(", "))
         ));

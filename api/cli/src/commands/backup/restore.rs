@@ -11,6 +11,7 @@ use http_body_util::StreamBody;
 use hyper::body::Frame;
 use serde::Serialize;
 use serde_json::{Value, json};
+use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use waxseal_api_types::{
@@ -122,10 +123,11 @@ async fn print_result(client: &Client, restored: &Restored) -> Result<Value, Fai
         }
         output::line("")?;
     }
-    let from = restored.backup_at.as_deref().unwrap_or("an unknown time");
+    let from = (restored.backup_at.as_deref())
+        .and_then(|it| OffsetDateTime::parse(it, &Rfc3339).ok())
+        .map_or("an unknown time".to_owned(), output::format_timestamp);
     output::line(format!(
-        "Restored the cluster to its state at {}.\nThis node ({}) is its only manager.",
-        shown(from),
+        "Restored the cluster to its state at {from}.\nThis node ({}) is its only manager.",
         shown(&restored.node_id)
     ))?;
     Ok(result)

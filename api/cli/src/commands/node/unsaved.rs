@@ -209,10 +209,9 @@ pub(super) fn explain(returns: &Returns) -> Result<(), Failure> {
     for (node, value) in &values {
         output::line(describe(&shown(&node.hostname), value))?;
     }
-    let running = values
-        .iter()
-        .filter(|(_, it)| !it.is_gone && !it.is_template);
-    let hosts: BTreeSet<_> = running.map(|(node, _)| &*node.hostname).collect();
+    let can_export = |it: &UnsavedValue| !(it.is_saved || it.is_gone || it.is_template);
+    let exporting = (returns.nodes.iter()).filter(|it| it.unsaved_values.iter().any(can_export));
+    let hosts: BTreeSet<_> = exporting.map(|it| &*it.hostname).collect();
     if !hosts.is_empty() {
         output::line(transfer_steps(&hosts))?;
     }

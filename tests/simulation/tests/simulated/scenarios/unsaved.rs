@@ -212,6 +212,27 @@ fn an_update_without_the_flag_reaches_other_tasks_while_a_node_is_held() -> Resu
 }
 
 #[test]
+fn every_waiting_node_is_told_to_export_its_values() -> Result<()> {
+    simulate(|| {
+        let mut old = Node::start("old")?;
+        old.init(&["--availability=drain"])?;
+        let (worker, other) = (add_worker(&old)?, Node::start("other")?);
+        other.join(&old.worker_token()?, &old.remote())?;
+        let backup = back_up(&old)?;
+        write(&old, "secret create pw", "new")?;
+        old.cli
+            .ok_line("service create --name db --mode global --secret pw -- db")?;
+        old.power_off();
+        let manager = restore_for(&backup, &[&worker, &other])?;
+        is_held(
+            &manager,
+            &worker,
+            "import-values other.values worker.values",
+        )
+    })
+}
+
+#[test]
 fn a_value_is_discarded_only_on_request() -> Result<()> {
     simulate(|| {
         let (manager, worker) = restore(rotate)?;
