@@ -13,7 +13,6 @@ use crate::{
         update_status,
     },
     observed_state,
-    plan::is_current,
     versions::{
         OverwriteBlocker, can_change, has_unverified_files, is_confirmed, objects_of, order_number,
         order_problem,
@@ -124,12 +123,8 @@ pub(super) fn is_node_paused(state: &State, task: &Task) -> bool {
 pub(super) fn is_update_paused(state: &State, service: &Service) -> bool {
     use update_status::State::{Paused, RollbackPaused};
     let status = service.update_status.as_ref();
-    let has_old_spec = || {
-        let mut tasks = state
-            .tasks_of_service(&service.id)
-            .filter(|task| is_wanted(task));
-        tasks.any(|task| !is_current(service, task, state.node(&task.node_id).map(|node| &**node)))
-    };
+    let view = ServiceView::new(state, service);
+    let has_old_spec = || (view.tasks()).any(|it| is_wanted(it) && !view.has_current_spec(it));
     status.is_some_and(|status| matches!(status.state(), Paused | RollbackPaused))
         && (!resumes_update(state, service) || has_old_spec())
 }

@@ -256,18 +256,12 @@ impl<'a> ServiceView<'a> {
     fn is_undecided(&self, file: File<'_>, now: OffsetDateTime) -> bool {
         let (object, history) = file;
         if !self.uses(object) {
-            return ServiceView::users(self.state, object).any(|user| {
-                user.uses(object)
-                    && user.history_to_judge(object).is_some()
-                    && !is_job(user.service)
-                    && (user.is_undecided(file, now)
-                        || !user.unverified_tasks(file, now).is_empty())
-            });
+            return (ServiceView::judges(self.state, object).filter(|it| !is_job(it.service))).any(
+                |it| it.is_undecided(file, now) || !it.unverified_tasks(file, now).is_empty(),
+            );
         }
         has_failed(history)
-            || history
-                .current()
-                .is_some_and(|it| self.is_on_trial(object, it))
+            || (history.current()).is_some_and(|it| self.is_on_trial(object, it))
             || self.blamed(Attempt::is_current).contains_key(object.1)
             || !self.unjudged_exits(object).is_empty()
     }

@@ -9,7 +9,7 @@ use time::OffsetDateTime;
 use super::{Object, ServiceView, last_received_change, monitoring_left};
 use crate::{
     State, is_final,
-    objects::{Task, VersionHistory},
+    objects::{Task, VersionRecord},
     plan::{
         images::{has_unreported_check, stored_check},
         task::exited_on_its_own,
@@ -25,7 +25,7 @@ pub fn image_check_problem<'a>(
     object: Object<'_>,
 ) -> Option<&'a str> {
     let check = stored_check(task).filter(|it| !it.problem.is_empty())?;
-    let view = ServiceView::new(state, state.service(&task.service_id)?);
+    let view = ServiceView::from_task(state, task)?;
     let is_current = wanted_version(task, object.1) == state.current_version(object.0, object.1);
     (is_current && view.needs_image_check(task, object)).then_some(&check.problem)
 }
@@ -67,18 +67,15 @@ impl<'a> ServiceView<'a> {
     /// Returns true if an object's safe rollout monitors a task and must read the task's image to
     /// determine the monitoring period.
     fn needs_image_check(&self, task: &Task, (kind, id): Object<'_>) -> bool {
-        let is_watched = |history: &VersionHistory| {
-            history
-                .version(wanted_version(task, id))
-                .is_some_and(|version| {
-                    let change = || last_received_change(self.state, task, id);
-                    version.is_safe()
-                        && !self.overrides("monitor", version)
-                        && (self.is_on_trial((kind, id), version)
-                            || change().is_some_and(|it| it.previous != version.number))
-                })
+        let is_watched = |version: &VersionRecord| {
+            let change = || last_received_change(self.state, task, id);
+            version.is_safe()
+                && !self.overrides("monitor", version)
+                && (self.is_on_trial((kind, id), version)
+                    || change().is_some_and(|it| it.previous != version.number))
         };
-        self.state.history(kind, id).is_some_and(is_watched)
+        let history = self.state.history(kind, id);
+        (history.and_then(|it| it.version(wanted_version(task, id)))).is_some_and(is_watched)
             && (!is_final(task) || exited_on_its_own(task))
             && has_unreported_check(self.state, task)
     }

@@ -108,12 +108,8 @@ pub fn plan_versions(state: &State, contacts: Contacts<'_>, now: OffsetDateTime)
     }
     for service in state.services().filter(|_| state.has_safe_secrets()) {
         let view = ServiceView::new(state, service);
-        plan_image_lookups(
-            state,
-            service,
-            |it| view.is_lookup_urgent(it, now),
-            &mut plan,
-        );
+        let is_urgent = |task: &Task| view.is_lookup_urgent(task, now);
+        plan_image_lookups(state, service, is_urgent, &mut plan);
     }
     for object in state.versioned() {
         trial::end_trials(state, object, contacts, now, &mut plan);
@@ -172,6 +168,12 @@ impl<'a> ServiceView<'a> {
     /// Returns the services whose specs or tasks use an object.
     fn users(state: &'a State, (kind, id): Object<'a>) -> impl Iterator<Item = Self> {
         Self::from_ids(state, state.services_using(kind, id))
+    }
+
+    /// Returns the services whose specs use an object, and whose failures may reject its versions.
+    fn judges(state: &'a State, object: Object<'a>) -> impl Iterator<Item = Self> {
+        let users = Self::users(state, object);
+        users.filter(move |it| it.uses(object) && it.history_to_judge(object).is_some())
     }
 
     fn uses(&self, object: Object<'_>) -> bool {

@@ -59,9 +59,7 @@ impl ServiceView<'_> {
 
     pub(super) fn is_retry_due(&self, file @ (object, history): File<'_>) -> bool {
         retriable_failure(history).is_some()
-            && ServiceView::users(self.state, object).any(|user| {
-                user.uses(object) && user.history_to_judge(object).is_some() && user.retries(file)
-            })
+            && ServiceView::judges(self.state, object).any(|it| it.retries(file))
     }
 
     fn retries(&self, (object @ (kind, id), history): File<'_>) -> bool {
