@@ -75,6 +75,8 @@ pub(crate) struct GateContext {
     pub(crate) keys_given: Mutex<Option<u64>>,
     /// True until the engine process has been sent its node object.
     pub(crate) engine_is_new: AtomicBool,
+    /// When the engine process opened its first session, unless that predates this daemon process.
+    pub(crate) engine_started_at: Mutex<Option<Instant>>,
     /// The join in progress.
     pub(crate) joining: Mutex<Option<OpenJoin>>,
     /// Set while the engine is being handed to a stock swarm.
@@ -196,6 +198,7 @@ impl GateContext {
             heard: Mutex::new(Instant::now() + START_TIMEOUT),
             keys_given: Mutex::new(Some(0)),
             engine_is_new: AtomicBool::new(false),
+            engine_started_at: Mutex::new(None),
             joining: Mutex::default(),
             release: Mutex::default(),
             adoption: Mutex::new(()),

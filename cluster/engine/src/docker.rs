@@ -211,7 +211,6 @@ struct InspectedState {
     pid: u32,
     started_at: String,
     finished_at: String,
-    exit_code: i32,
     /// Why the engine couldn't start the container; empty if it could.
     error: String,
     health: Option<InspectedHealth>,
@@ -334,7 +333,12 @@ impl DockerSocket {
     }
 
     /// Returns the health of a container that has exited, or whether someone stopped it.
-    pub(crate) async fn exit_health(&self, id: &str) -> Result<ExitHealth, DockerError> {
+    /// `started_at` is when the engine's process first connected, if that is known.
+    pub(crate) async fn exit_health(
+        &self,
+        id: &str,
+        started_at: Option<OffsetDateTime>,
+    ) -> Result<ExitHealth, DockerError> {
         let Inspected { state, config } = self.get(&format!("/containers/{id}/json")).await?;
         if !state.error.is_empty() {
             return Ok(ExitHealth::Stopped);
@@ -350,8 +354,7 @@ impl DockerSocket {
         // The engine records a kill after it sends the signal, which can be after the exit.
         let until = finished_at.max(SystemClock.now());
         let (seconds, nanos) = (until.unix_timestamp(), until.nanosecond());
-        let filters =
-            serde_json::json!({"container": [id], "event": [UNHEALTHY_EVENT, "kill", "die"]});
+        let filters = serde_json::json!({"container": [id], "event": [UNHEALTHY_EVENT, "kill"]});
         let filters = serde_urlencoded::to_string([("filters", filters.to_string())]);
         let filters = filters.map_err(|error| self.unreachable(&error))?;
         let events = format!("/events?since=1&until={seconds}.{nanos:09}&{filters}");
@@ -368,10 +371,8 @@ impl DockerSocket {
             let signal = it["Actor"]["Attributes"]["signal"].as_str();
             it["Action"] == "kill" && !RELOAD_SIGNALS.contains(&signal.unwrap_or_default())
         });
-        // An engine forgets its events when it restarts. It records an exit just after it happens.
-        let has_restarted = state.exit_code != 0
-            && events.iter().all(|it| it["Action"] != "die")
-            && until - finished_at > time::Duration::SECOND;
+        // Before an engine connects, it stops the containers that its previous process left behind.
+        let has_restarted = Some(finished_at) <= started_at;
         Ok(if is_unhealthy {
             ExitHealth::Unhealthy
         } else if is_killed || has_restarted {
@@ -572,7 +573,6 @@ mod tests {
         action: &'static str,
         second: i64,
         signal: u8,
-        code: u8,
     ) -> (tempfile::TempDir, DockerSocket) {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("s");
@@ -587,9 +587,7 @@ mod tests {
                     seconds.parse::<i64>().unwrap()
                 });
                 let body = match until {
-                    None => format!(
-                        r#"{{"State":{{"FinishedAt":"1970-01-01T00:01:40Z","ExitCode":{code}}},"Config":{{}}}}"#
-                    ),
+                    None => r#"{"State":{"FinishedAt":"1970-01-01T00:01:40Z"},"Config":{}}"#.into(),
                     Some(until) if until < second => String::new(),
                     Some(_) => serde_json::json!({
                         "Action": action,
@@ -608,13 +606,14 @@ mod tests {
 
     #[tokio::test]
     async fn a_crash_is_told_apart_from_a_reload_and_an_engine_restart() {
-        for (action, second, code, expected) in [
-            ("kill", 99, 0, ExitHealth::Unchecked),
-            ("die", 100, 255, ExitHealth::Unchecked),
-            ("die", i64::MAX, 255, ExitHealth::Stopped),
+        for (started_at, expected) in [
+            (None, ExitHealth::Unchecked),
+            (Some(99), ExitHealth::Unchecked),
+            (Some(101), ExitHealth::Stopped),
         ] {
-            let (_dir, docker) = with_event(action, second, 1, code);
-            assert_eq!(docker.exit_health("c").await.unwrap(), expected, "{second}");
+            let (_dir, docker) = with_event("kill", 99, 1);
+            let at = started_at.map(|it| OffsetDateTime::from_unix_timestamp(it).unwrap());
+            assert_eq!(docker.exit_health("c", at).await.unwrap(), expected);
         }
     }
 
@@ -626,8 +625,9 @@ mod tests {
             (UNHEALTHY_EVENT, 99, ExitHealth::Unhealthy),
             (UNHEALTHY_EVENT, 101, ExitHealth::Unchecked),
         ] {
-            let (_dir, docker) = with_event(action, second, 15, 0);
-            assert_eq!(docker.exit_health("c").await.unwrap(), expected, "{second}");
+            let (_dir, docker) = with_event(action, second, 15);
+            let health = docker.exit_health("c", None).await.unwrap();
+            assert_eq!(health, expected, "{second}");
         }
     }
 

@@ -13,7 +13,8 @@ use tokio::{
 };
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
-use waxseal_cluster::objects::NodeDescription;
+use waxseal_ca::{Clock, SystemClock};
+use waxseal_cluster::objects::{ExitHealth, NodeDescription};
 use waxseal_wire::{
     assignments::AssignmentTracker,
     swarmkit::{
@@ -34,6 +35,8 @@ use crate::{
 
 /// Timeout for inspecting all the exited containers in one batch of statuses.
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long after its first session an engine may still be reporting the containers that it lost.
+const STARTUP_TIME: Duration = Duration::from_secs(30);
 /// The engine's heartbeat interval.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 /// How long to wait for a newly connected engine to report its task statuses. Tasks are resent only
@@ -68,6 +71,18 @@ impl Dispatcher {
             .ok_or_else(|| Status::invalid_argument("session invalid"))
     }
 
+    async fn exit_health(&self, container_id: &str, deadline: Instant) -> ExitHealth {
+        let uptime = self.0.engine_started_at.lock().map(|it| it.elapsed());
+        let started_at = uptime.map(|it| SystemClock.now() - it);
+        let inspection = self.0.docker.exit_health(container_id, started_at);
+        match timeout_at(deadline, inspection).await {
+            Ok(Ok(health)) => health,
+            // A restarted engine reports its lost containers before it serves its API.
+            _ if uptime.is_some_and(|it| it < STARTUP_TIME) => ExitHealth::Stopped,
+            _ => ExitHealth::Unknown,
+        }
+    }
+
     fn open(
         &self,
         request: SessionRequest,
@@ -78,6 +93,7 @@ impl Dispatcher {
         if session.is_first {
             *self.0.keys_given.lock() = None;
             self.0.engine_is_new.store(true, Ordering::Relaxed);
+            *self.0.engine_started_at.lock() = Some(Instant::now());
         }
         self.0.heard_now();
         self.0.restart_due.notify_one();
@@ -159,9 +175,8 @@ impl dispatcher_server::Dispatcher for Dispatcher {
                     .0
                     .statuses
                     .container_to_inspect(&update.task_id, &status)
-                    && let Ok(Ok(health)) =
-                        timeout_at(deadline, self.0.docker.exit_health(id)).await
                 {
+                    let health = self.exit_health(id, deadline).await;
                     status.set_exit_health(health);
                 }
                 self.0.statuses.record(&update.task_id, status);
