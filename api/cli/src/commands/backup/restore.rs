@@ -97,11 +97,14 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     let body = streamed_body(&options, move |out| io::copy(&mut content, out).map(drop));
     let answer: Restored = client.post_stream("/waxseal/v1/restore", body).await?;
     // Deliver the new unlock key before anything else can fail.
-    (args.format.report(print_result(client, &answer))).await?;
-    if answer.unlock_key.is_some() {
-        // This records that a client has the key. If it fails, `waxseal doctor` reports that.
-        let _ = client.unlock_key().await;
+    let printed = args.format.report(print_result(client, &answer)).await;
+    if printed.is_err() && answer.autolock {
+        output::note(
+            "warning: the cluster is restored and has a new unlock key; run `waxseal swarm \
+             unlock-key` before this manager restarts",
+        );
     }
+    printed?;
     let steps = async {
         next_steps::print(client, &answer, approves_later).await?;
         if answer.waiting == 0 || approves_later {
