@@ -37,7 +37,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::service::Routes;
 use waxseal_ca::{ClientCertificates, Clock, TlsOptions, server_tls};
 use waxseal_cluster::{
-    objects::{ContainerProblem, Node, Task, TaskState, TaskStatus},
+    objects::{ContainerProblem, ExitHealth, Node, Task, TaskState, TaskStatus},
     timestamp,
 };
 use waxseal_wire::{
@@ -272,18 +272,20 @@ impl Gate {
         if users.is_empty() {
             self.context.launcher.remove();
         } else if let Err(reason) = self.context.launcher.install() {
-            users.iter().for_each(|it| self.reject(it, reason.clone()));
+            for task in &users {
+                self.reject(task, reason.clone(), ExitHealth::Unknown);
+            }
         }
     }
 
-    /// Blames a task's secrets and configs if the task doesn't start. Call this before
-    /// [`Gate::assign`].
+    /// Blames a task's secrets and configs if the engine fails to start its container. Call this
+    /// before [`Gate::assign`].
     pub fn suspect_data(&self, task: &Task) {
         self.context.statuses.suspect_data(&task.id);
     }
 
     /// Rejects a task, unless the engine may have it already. Call this before [`Gate::assign`].
-    pub fn reject(&self, task: &Task, reason: String) {
+    pub fn reject(&self, task: &Task, reason: String, cause: ExitHealth) {
         let statuses = &self.context.statuses;
         let sent = self.context.cluster.borrow().assigned.clone();
         let is_sent = sent.is_some_and(|it| it.tasks.contains_key(&task.id));
@@ -293,6 +295,7 @@ impl Gate {
                 state: TaskState::Rejected.into(),
                 message: "preparing".to_owned(),
                 err: reason,
+                exit_health: cause.into(),
                 ..TaskStatus::default()
             };
             statuses.record(&task.id, status);

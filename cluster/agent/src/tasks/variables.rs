@@ -4,7 +4,7 @@
 //! container as running.
 
 use waxseal_cluster::{
-    objects::{Task, TaskState},
+    objects::{ExitHealth, Task, TaskState},
     variables,
     versions::objects_of,
 };
@@ -33,12 +33,11 @@ pub(crate) fn reject_unusable(context: &AgentContext, set: &AssignedSet) {
         {
             match check(context, task, set) {
                 Ok(()) | Err(SpecError::Failed(_)) => {}
-                Err(SpecError::Rejected(reason)) => gate.reject(task, reason),
+                Err(SpecError::Rejected(reason)) => gate.reject(task, reason, ExitHealth::Unknown),
                 Err(SpecError::BadVariable(reason)) => {
-                    gate.suspect_data(task);
-                    gate.reject(task, reason);
+                    gate.reject(task, reason, ExitHealth::BadData)
                 }
-                // The engine supports more template functions, so it may still start the task.
+                // The engine expands templates itself, so it has the last word.
                 Err(SpecError::BadTemplate(_)) => gate.suspect_data(task),
             }
         }

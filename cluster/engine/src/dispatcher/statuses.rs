@@ -98,7 +98,8 @@ impl Statuses {
         }
         if status.state() >= TaskState::Running
             && known.suspects.remove(task_id)
-            && matches!(status.state(), TaskState::Failed | TaskState::Rejected)
+            && status.state() == TaskState::Failed
+            && status.container.is_some()
         {
             status.set_exit_health(ExitHealth::BadData);
         }
@@ -126,18 +127,17 @@ impl Statuses {
         task_id: &str,
         status: &'a TaskStatus,
     ) -> Option<&'a str> {
-        let assigned = self.0.lock().assigned.clone()?;
-        let task = assigned.tasks.get(task_id)?;
-        let is_relevant = matches!(status.state(), TaskState::Complete | TaskState::Failed)
-            && objects_of(task).next().is_some()
-            && self.latest(task).state < status.state;
-        Some(
-            &status
-                .container
-                .as_ref()
-                .filter(|_| is_relevant)?
-                .container_id,
-        )
+        let container = status.container.as_ref()?;
+        let assigned = self.0.lock().assigned.clone();
+        let is_relevant = match assigned {
+            Some(set) => (set.tasks.get(task_id)).is_some_and(|task| {
+                objects_of(task).next().is_some() && self.latest(task).state < status.state
+            }),
+            // After a reboot, the engine can report its tasks before the cluster has sent them.
+            None => self.last_state(task_id) < Some(status.state()),
+        };
+        (is_relevant && matches!(status.state(), TaskState::Complete | TaskState::Failed))
+            .then_some(&container.container_id)
     }
 
     /// Returns the tasks whose statuses are held back until [`Statuses::confirm_launch`].
@@ -337,14 +337,27 @@ mod tests {
         for (id, first, expected) in [
             ("a", TaskState::Starting, ExitHealth::BadData),
             ("b", TaskState::Running, ExitHealth::Unknown),
+            ("c", TaskState::Rejected, ExitHealth::Unknown),
         ] {
             statuses.suspect_data(id);
             for state in [first, TaskState::Failed, TaskState::Failed] {
-                statuses.record(id, status(state));
+                let mut status = status(state);
+                status.container = Some(Default::default());
+                statuses.record(id, status);
             }
             let latest = statuses.latest(&task(id, TaskState::Assigned));
             assert_eq!(latest.exit_health(), expected);
         }
+    }
+
+    #[test]
+    fn an_exit_is_inspected_once_even_if_the_tasks_are_not_known_yet() {
+        let statuses = Statuses::default();
+        let mut exit = status(TaskState::Failed);
+        exit.container = Some(Default::default());
+        assert!(statuses.container_to_inspect("a", &exit).is_some());
+        statuses.record("a", exit.clone());
+        assert!(statuses.container_to_inspect("a", &exit).is_none());
     }
 
     #[test]
