@@ -26,8 +26,6 @@ pub struct DaemonConfig {
     pub activated: bool,
     /// Socket of the local Docker Engine, which runs this node's containers.
     pub engine: Option<PathBuf>,
-    /// Address to serve metrics on.
-    pub metrics_addr: Option<crate::MetricsAddress>,
     /// Directory for the daemon's state.
     pub data_root: PathBuf,
     /// Disk that stores the keys, the Raft log, and `node.pb`. Tests can substitute their own.
@@ -76,6 +74,8 @@ pub struct LiveConfig {
     pub generic_resources: Vec<GenericResource>,
     /// The users that native tasks may run as, unless the cluster's limit is stricter.
     pub native_tasks: NativePolicy,
+    /// Address to serve metrics on.
+    pub metrics_addr: Option<crate::MetricsAddress>,
     /// True if debug logging is on.
     pub debug: bool,
     /// Maximum time that a shutdown may take.

@@ -1,6 +1,9 @@
 //! The configuration, files, and executors that all parts of the daemon use.
 
-use std::{path::PathBuf, sync::Arc};
+use std::{
+    path::PathBuf,
+    sync::{Arc, atomic::AtomicBool},
+};
 
 use parking_lot::Mutex;
 use tokio::sync::broadcast;
@@ -41,6 +44,8 @@ pub(crate) struct DaemonContext {
     pub(crate) unlock_ways: UnlockMethodStates,
     pub(crate) unlocks: UnlockHistory,
     pub(crate) raft_join: RaftJoin,
+    /// True while the metrics address is bound.
+    pub(crate) serves_metrics: AtomicBool,
     /// Held while updating `node.pb`, because both the agent and state transitions write it.
     /// Stores the last known contents, so that the file can be restored if it is deleted.
     node_file: Mutex<Option<NodeFile>>,
@@ -71,6 +76,7 @@ impl DaemonContext {
             unlock_ways: UnlockMethodStates::default(),
             unlocks,
             raft_join: RaftJoin::default(),
+            serves_metrics: AtomicBool::default(),
             node_file: Mutex::default(),
         })
     }

@@ -5,7 +5,10 @@ use waxseal_api_types::{WarningCode as Code, findings::Finding};
 use waxseal_cluster::{
     REVOCATION_LEVEL, State, counted, escape_for_display, is_final, is_waxseal_node, network_name,
     objects::{NativePolicy, Network, Node, Service, Task},
-    plan::{PLUGIN_ROOTLESS, has_limitation, is_attachment, is_wanted, unplaceable},
+    plan::{
+        PLUGIN_ROOTLESS, breaks_native_policy, has_limitation, is_attachment, is_wanted,
+        unplaceable,
+    },
     service_name, shell_word, task_name,
     trust::unlock_key::name_or_id,
 };
@@ -35,6 +38,7 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
                 }
                 found
             }),
+            forbidden_task(state, node),
             lacks_metrics
                 .then(|| finding(Code::MetricsOff, format!("node {name} serves no metrics"))),
             application_task(inputs, state, node),
@@ -62,6 +66,18 @@ fn allows_root(state: &State, node: &Node) -> bool {
     is_waxseal_node(node)
         && !has_limitation(node, PLUGIN_ROOTLESS)
         && state.native_policy(node) == NativePolicy::Any
+}
+
+/// A stricter policy doesn't stop the tasks that are already running.
+fn forbidden_task(state: &State, node: &Node) -> Option<Finding> {
+    let mut tasks = state.tasks_of_node(&node.id);
+    let task = tasks.find(|it| !is_final(it) && breaks_native_policy(state, it, node))?;
+    let (task, node) = (task_name(task), name_or_id(node));
+    let text = format!("native task {task} still runs on {node}, but it isn't allowed to restart");
+    Some(finding(Code::RootNativeTasks, text).fix(
+        "remove its service, or give the service a --user other than root and set native-tasks to \
+         nonroot",
+    ))
 }
 
 /// Global services, and services that choose their nodes by role, are meant to run on managers.

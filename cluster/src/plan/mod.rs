@@ -59,6 +59,7 @@ pub use roles::{
 pub use rotation::{rotation_view, unprepared_nodes};
 pub use scheduler::{
     constraint::{Constraint, ConstraintError, Operator, parse_constraints, satisfies_all},
+    filter::breaks_native_policy,
     schedule, unplaceable,
 };
 pub use shortfall::{Shortfall, ShortfallCause, has_only_finished, shortfall, stalled_update};

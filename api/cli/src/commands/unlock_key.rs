@@ -190,7 +190,7 @@ fn print_policy(policy: &PeerUnlock) -> Result<(), Failure> {
     let mut pairs = Pairs::default();
     pairs
         .add("Longest absence", absence)
-        .add("Times a day", policy.per_day.to_string());
+        .add("Daily limit", policy.per_day.to_string());
     if policy.networks.is_empty() {
         pairs.add("Networks", "only each manager's previous address")
     } else {
@@ -225,7 +225,7 @@ async fn log(client: &Client, args: &LogArgs) -> Result<(), Failure> {
     if args.quiet {
         return (entries.iter().rev()).try_for_each(|it| output::line(shown(&it.at)));
     }
-    let mut table = Table::new(&["UNLOCKED", "WAY", "BY"]);
+    let mut table = Table::new(&["UNLOCKED", "METHOD", "BY"]);
     for entry in entries.iter().rev() {
         table.row([ago(&entry.at), entry.way.clone(), entry.from.clone()]);
     }

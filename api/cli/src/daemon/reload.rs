@@ -20,12 +20,13 @@ use super::{
 use crate::{Underlay, failure::Failure};
 
 /// Configuration keys that take effect without a restart.
-const RELOADABLE_KEYS: [&str; 13] = [
+const RELOADABLE_KEYS: [&str; 14] = [
     "debug",
     "log-level",
     "labels",
     "node-generic-resources",
     "native-tasks",
+    "metrics-addr",
     "shutdown-timeout",
     "insecure-registries",
     "registry-mirrors",

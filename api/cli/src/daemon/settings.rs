@@ -88,7 +88,6 @@ impl Settings {
             activated,
             engine,
             tcp: tls.for_addresses(tcp)?,
-            metrics_addr: metrics_address(text(&args.metrics_addr, &from_file.metrics_addr))?,
             data_root: path(&args.data_root, &from_file.data_root, DATA_ROOT)?,
             disk: underlay.disk,
             exec_root: path(&args.exec_root, &from_file.exec_root, EXEC_ROOT)?,
@@ -162,6 +161,7 @@ fn live(args: &Args, file: &FileSettings, level: Level) -> Result<LiveConfig, Fa
     let timeout = args.shutdown_timeout.or(file.shutdown_timeout);
     let native = args.native_tasks.or(file.native_tasks);
     Ok(LiveConfig {
+        metrics_addr: metrics_address(text(&args.metrics_addr, &file.metrics_addr))?,
         native_tasks: native.unwrap_or(NativeTasks::Any).into(),
         labels: labels.to_vec(),
         generic_resources,

@@ -1,6 +1,11 @@
 //! `GET /metrics` over TCP, on a separate address as in dockerd.
 
-use std::{convert::Infallible, io, sync::Arc, time::Duration};
+use std::{
+    convert::Infallible,
+    io,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use http::{HeaderValue, Request, Response, StatusCode, header::CONTENT_TYPE};
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
@@ -34,23 +39,56 @@ impl MetricsAddress {
     }
 }
 
-/// Serves metrics on the configured address until the returned value is dropped.
+/// Serves metrics until the returned value is dropped, and follows reloads of the address.
 ///
 /// # Errors
-/// Returns [`SocketError::Metrics`] if the address can't be bound.
-pub(crate) async fn serve(
+/// Returns [`SocketError::Metrics`] if the initial address can't be bound.
+pub(crate) async fn serve(daemon: &Arc<Daemon>) -> Result<AbortOnDropHandle<()>, SocketError> {
+    let mut live = daemon.context.config.live.clone();
+    let mut address = live.borrow_and_update().metrics_addr.clone();
+    let mut accepting = start(daemon, address.clone()).await?;
+    let daemon = Arc::clone(daemon);
+    Ok(AbortOnDropHandle::new(tokio::spawn(async move {
+        while live.changed().await.is_ok() {
+            let wanted = live.borrow_and_update().metrics_addr.clone();
+            if wanted == address && accepting.is_some() {
+                continue;
+            }
+            // Close the previous socket first, because the addresses may overlap.
+            if let Some(previous) = accepting.take() {
+                previous.abort();
+                let _ = previous.await;
+            }
+            // If the new address can't be bound, return to the previous one.
+            for candidate in [wanted, address.clone()] {
+                match start(&daemon, candidate.clone()).await {
+                    Ok(started) => {
+                        (address, accepting) = (candidate, started);
+                        break;
+                    }
+                    Err(error) => tracing::error!("{}", waxseal_cluster::chain_text(&error)),
+                }
+            }
+        }
+        // Keep serving although the settings can no longer change.
+        std::future::pending::<()>().await;
+    })))
+}
+
+async fn start(
     daemon: &Arc<Daemon>,
+    address: Option<MetricsAddress>,
 ) -> Result<Option<AbortOnDropHandle<()>>, SocketError> {
-    let Some(address) = daemon.context.config.metrics_addr.clone() else {
+    let is_serving = &daemon.context.serves_metrics;
+    is_serving.store(false, Ordering::Relaxed);
+    let Some(address) = address else {
         return Ok(None);
     };
-    match address.listen().await {
-        Ok(listener) => {
-            let accepting = tokio::spawn(accept(listener, Arc::clone(daemon)));
-            Ok(Some(AbortOnDropHandle::new(accepting)))
-        }
-        Err(source) => Err(SocketError::Metrics { address, source }),
-    }
+    let listener = address.listen().await;
+    let listener = listener.map_err(|source| SocketError::Metrics { address, source })?;
+    is_serving.store(true, Ordering::Relaxed);
+    let accepting = tokio::spawn(accept(listener, Arc::clone(daemon)));
+    Ok(Some(AbortOnDropHandle::new(accepting)))
 }
 
 async fn accept(listener: TcpListener, daemon: Arc<Daemon>) {

@@ -221,8 +221,7 @@ pub(super) fn entry(code: Code) -> Entry {
             "add a worker if the cluster has none, and then add the constraint node.role==worker \
              to the service"),
         Code::MetricsOff => (Warning, Admin, "", "A node doesn't serve metrics",
-            "set metrics-addr in that node's daemon.json, and restart its daemon; restart managers \
-             one at a time, and unlock each one before you continue"),
+            "set metrics-addr in that node's daemon.json, and run systemctl reload waxseal there"),
         Code::UnencryptedNetwork => (Notice, Admin, "",
             "An overlay network isn't encrypted",
             "if you don't trust the network between your hosts, create it again with --opt \

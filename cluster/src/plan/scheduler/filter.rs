@@ -296,6 +296,15 @@ pub(crate) fn is_capable(spec: &TaskSpec, node: &Node) -> bool {
     unfit_for_image(spec, node, NativePolicy::Any).is_none() && is_on_platform(spec, node)
 }
 
+/// Returns true if a node's policy for native tasks wouldn't let a task start there again.
+pub fn breaks_native_policy(state: &State, task: &Task, node: &Node) -> bool {
+    let spec = task.spec.as_ref();
+    matches!(
+        spec.and_then(|it| unfit_for_image(it, node, state.native_limit())),
+        Some(Unfit::NoNativeTasks | Unfit::NativeUser | Unfit::NativeLimit)
+    )
+}
+
 /// Native tasks need a Waxseal node whose policy allows them. Other tasks need an engine.
 fn unfit_for_image(spec: &TaskSpec, node: &Node, limit: NativePolicy) -> Option<Unfit> {
     let container = spec.container.as_ref();

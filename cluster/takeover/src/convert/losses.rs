@@ -134,11 +134,16 @@ fn effect(kind: Option<Kind>, field: u32) -> Option<Effect> {
             "Docker can't update a secret or config, so the default for safe rollouts is dropped",
             "",
         ),
+        (Some(Cluster), 371) => Effect::Lost(
+            "native-limit",
+            "Docker has no native tasks, so the cluster's limit on them is dropped",
+            "",
+        ),
         // Docker's leader sets each manager's status.
         (Some(Node), 6 | 100..=102 | 110..=112 | 130 | 140 | 143 | 144 | 150 | 170 | 171) => {
             Effect::None
         }
-        (Some(Node), 190 | 200 | 230 | 231 | 350 | 351) | (Some(Cluster), 350 | 370 | 371) => {
+        (Some(Node), 190 | 200 | 230 | 231 | 350 | 351) | (Some(Cluster), 350 | 370) => {
             Effect::None
         }
         (Some(Node), 113 | 142 | 180 | 181 | 195 | 320) => Effect::Checked,

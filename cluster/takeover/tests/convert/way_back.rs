@@ -173,6 +173,9 @@ fn losses_are_listed() {
     reports(Severity::Notice, "safe-rollouts", |it| {
         it.cluster.as_mut().unwrap().safe_rollouts = true;
     });
+    reports(Severity::Notice, "native-limit", |it| {
+        it.cluster.as_mut().unwrap().native_limit = 1;
+    });
     reports(Severity::Notice, "recovery-warning", |it| {
         it.cluster
             .as_mut()

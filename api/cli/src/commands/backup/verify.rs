@@ -85,14 +85,14 @@ pub(super) fn run(args: &Args) -> Result<(), Failure> {
         let mut pairs = Pairs::default();
         pairs
             .add(
-                "Made",
+                "Created",
                 format!("{made_at}, by {} ({})", shown(&head.hostname), head.binary),
             )
             .add("Cluster", head.cluster_id)
             .add("Opens with", opened.header.openers())
             .add("Managers", found.managers.join(", "))
             .add("Workers", found.workers.join(", "))
-            .add("Holds", counts.join(", "))
+            .add("Contents", counts.join(", "))
             .add("Root", root)
             .add("Audit log", describe_checkpoint(&head.audit_checkpoint))
             .add_all("Problem", &found.problems);

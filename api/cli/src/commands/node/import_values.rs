@@ -47,7 +47,7 @@ pub(crate) struct Args {
     /// Files from `waxseal node export-values`, or - for standard input
     #[arg(required = true, value_name = "FILE")]
     files: Vec<PathBuf>,
-    /// If running tasks have different data, overwrite it with this task's data (repeatable)
+    /// If the cluster or other tasks have different data, use this task's data (repeatable)
     #[arg(long = "prefer", value_name = "TASK")]
     preferred: Vec<String>,
     /// Also save this existing secret or config, although the managers don't list it as lost
@@ -94,6 +94,14 @@ pub(super) async fn run(client: &Client, args: &Args) -> Result<(), Failure> {
     let (waiting, tasks) = (client.returns().await?, client.restored_tasks().await?);
     let mut plan = Plan::default();
     plan.add_awaited(&exports, &waiting);
+    for save in std::mem::take(&mut plan.saves) {
+        let mut current = None;
+        if let Some(value) = save.awaited.filter(|it| it.exists) {
+            let found = secret::versions::read(client, kind(value.is_config), &value.name).await?;
+            current = Some((found["id"] == value.object_id, found["version"].as_u64()));
+        }
+        plan.add_unless_superseded(save, current, &args.preferred);
+    }
     for name in &args.unlisted {
         plan.add_unlisted(&exports, name);
     }
@@ -162,7 +170,15 @@ impl<'a> Plan<'a> {
         {
             let (mut saves, mut lacking) = (Vec::new(), None);
             for &(node, value) in versions {
-                let copies = exports.iter().flat_map(|it| &it.values).filter(|it| {
+                // Only a node that the managers know to have a value may supply it.
+                let has_value = |export: &&Export| {
+                    let node = returns.nodes.iter().find(|it| it.node_id == export.node_id);
+                    let mut listed = node.into_iter().flat_map(|it| &it.unsaved_values);
+                    listed
+                        .any(|it| (&it.object_id, it.version) == (&value.object_id, value.version))
+                };
+                let sources = exports.iter().filter(has_value);
+                let copies = sources.flat_map(|it| &it.values).filter(|it| {
                     (it.is_config, &it.name) == (value.is_config, &value.name)
                         && (&it.object_id, it.version) == (&value.object_id, value.version)
                 });
@@ -186,6 +202,28 @@ impl<'a> Plan<'a> {
                 )),
                 Some(_) => {}
             }
+        }
+    }
+
+    /// Keeps a node that returns late from overwriting newer data. `current` tells whether the
+    /// existing secret or config is the one that the task had, and gives its version.
+    fn add_unless_superseded(
+        &mut self,
+        save: Save<'a>,
+        current: Option<(bool, Option<u64>)>,
+        preferred: &[String],
+    ) {
+        let is_superseded = current
+            .is_some_and(|(is_same, version)| !is_same || version > Some(save.exported.version));
+        if is_superseded && !preferred.iter().any(|it| it == save.task) {
+            self.problems.push(format!(
+                "skipped {}, because the cluster's current version may be newer; to replace that \
+                 version, add --prefer {}",
+                save.describe(),
+                save.task
+            ));
+        } else {
+            self.saves.push(save);
         }
     }
 
@@ -441,6 +479,39 @@ mod tests {
             assert_eq!(outcome(&plan), expected);
             assert_eq!(plan.has_saved_all(&returns.nodes[0]), count == 2);
         }
+    }
+
+    #[test]
+    fn a_late_node_overwrites_newer_data_only_on_request() {
+        let returns = Returns {
+            nodes: vec![waiting("b", 3)],
+            ..Returns::default()
+        };
+        let exports = [export("b", 3, "three")];
+        for (current, preferred, saves) in [
+            ((true, Some(2)), "", 1),
+            ((true, Some(99)), "", 0),
+            ((false, Some(1)), "", 0),
+            ((true, Some(99)), "b", 1),
+        ] {
+            let mut plan = Plan::default();
+            plan.add_awaited(&exports, &returns);
+            let save = plan.saves.remove(0);
+            plan.add_unless_superseded(save, Some(current), &[preferred.to_owned()]);
+            assert_eq!((plan.saves.len(), plan.problems.len()), (saves, 1 - saves));
+        }
+    }
+
+    #[test]
+    fn a_node_can_supply_only_its_own_values() {
+        let returns = Returns {
+            nodes: vec![waiting("a", 3)],
+            ..Returns::default()
+        };
+        let exports = [export("b", 3, "forged")];
+        let mut plan = Plan::default();
+        plan.add_awaited(&exports, &returns);
+        assert_eq!(outcome(&plan), (vec![], 0));
     }
 
     #[test]

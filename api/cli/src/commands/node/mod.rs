@@ -24,7 +24,7 @@ use crate::{
     },
     dry_run,
     failure::Failure,
-    flags::{filter_query, pairs},
+    flags::{check_filter, filter_query, pairs},
     output::{self, Format, ListFormat, Pairs, Table, decode_response, shown},
 };
 
@@ -200,6 +200,11 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure
 }
 
 async fn list(client: &Client, args: ListArgs) -> Result<(), Failure> {
+    // The daemon ignores case and empty values.
+    let given = args.filters.iter().filter(|it| !it.ends_with('='));
+    let given: Vec<_> = given.map(|it| it.to_lowercase()).collect();
+    check_filter(&given, "role", "manager worker")?;
+    check_filter(&given, "membership", "accepted pending")?;
     let request = client.nodes().query(&filter_query(&args.filters)?);
     let mut raw = output::by_name(request.raw().await?, "/Description/Hostname");
     let own_id = match client.info().await {

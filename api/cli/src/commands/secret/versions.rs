@@ -300,7 +300,7 @@ async fn send(
         .await?)
 }
 
-async fn read(client: &Client, kind: Kind, name: &str) -> Result<Value, Failure> {
+pub(crate) async fn read(client: &Client, kind: Kind, name: &str) -> Result<Value, Failure> {
     let path = format!("/waxseal/v1{}/{}/versions", kind.route, segment(name));
     Ok(client.get(&path).await?)
 }

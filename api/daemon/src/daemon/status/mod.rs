@@ -189,7 +189,7 @@ impl Daemon {
             containers: (self.context.gate.iter())
                 .flat_map(|gate| gate.container_problems().borrow().clone())
                 .collect(),
-            serves_metrics: config.metrics_addr.is_some(),
+            serves_metrics: (self.context.serves_metrics).load(Ordering::Relaxed),
             ..NodeReport::default()
         }
     }

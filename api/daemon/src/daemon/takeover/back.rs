@@ -122,7 +122,8 @@ fn check_listeners(context: &DaemonContext) -> Vec<Finding> {
         .user_api
         .iter()
         .map(|(_, port)| format!("user API port {port}"));
-    let metrics = config.metrics_addr.iter().map(|_| "metrics".to_owned());
+    let has_metrics = config.live.borrow().metrics_addr.is_some();
+    let metrics = has_metrics.then(|| "metrics".to_owned());
     let notice = |object: String| Finding {
         severity: Severity::Notice,
         code: "listener-lost",

@@ -48,7 +48,7 @@ fn following_every_fix_completes_the_production_checklist() -> Result<()> {
         );
         let metrics = doctor.finds(Code::MetricsOff, Warning, MANAGER, "set metrics-addr")?;
         harden(&mut manager);
-        manager.restart()?;
+        manager.reload()?;
         manager.reaches("active")?;
         metrics.clears()?;
 
@@ -57,7 +57,7 @@ fn following_every_fix_completes_the_production_checklist() -> Result<()> {
         ensure!(unchecked.code == 1 && unchecked.out().contains("check_incomplete"));
         let metrics = doctor.finds(Code::MetricsOff, Warning, "node worker", "set metrics-addr")?;
         harden(&mut worker);
-        worker.restart()?;
+        worker.reload()?;
         metrics.clears()?;
 
         let found = doctor.finds(Code::TasksOnManager, Warning, MANAGER, "node.role==worker")?;
