@@ -67,6 +67,9 @@ pub struct Versions {
     pub name: String,
     /// The current version.
     pub version: u64,
+    /// True if the cluster was recovered, and the current version was created after that.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub changed_since_recovery: bool,
     /// All retained versions, newest first.
     pub versions: Vec<StoredVersion>,
     /// The unfinished tasks that use the object.

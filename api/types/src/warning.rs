@@ -127,7 +127,7 @@ pub enum WarningCode {
     IdentitiesNotYetValid,
     /// The root for services isn't valid yet, has expired, or expires soon.
     IdentityRootValidity,
-    /// Service certificates would expire during a weekend with locked managers.
+    /// Service certificates would expire if the managers stayed locked for a weekend.
     IdentitiesNeedUnlock,
     /// A secret can't be read from its source or rotated, so it keeps its last value.
     SecretRefreshFailing,
@@ -204,7 +204,7 @@ pub enum WarningCode {
     RaftLogDamaged,
     /// The current version of a secret or config made a task fail.
     VersionRejected,
-    /// Tasks won't get the current version of a secret or config without help.
+    /// Tasks won't get the current version of a secret or config automatically.
     VersionBlocked,
     /// Tasks are receiving a new version of a secret or config.
     VersionRollingOut,
@@ -229,7 +229,7 @@ pub enum WarningCode {
     TooFewManagers,
     /// A node lets services run programs on its host as root.
     RootNativeTasks,
-    /// A manager runs tasks that don't ask for a manager.
+    /// A manager runs tasks that aren't constrained to managers.
     TasksOnManager,
     /// A node can't be monitored, because it has no metrics address.
     MetricsOff,
@@ -243,11 +243,11 @@ pub enum WarningCode {
     KeysExposed,
     /// Restoring the last backup would disconnect the workers or bring back a replaced key.
     BackupOutdated,
-    /// `waxseal swarm rotate-keys` has started, but some keys are still due.
+    /// `waxseal swarm rotate-keys` has started, but hasn't replaced every key yet.
     KeyRotationUnfinished,
     /// A disk that the daemon or its engine writes to is running out of space or inodes.
     DiskFilling,
-    /// No client has received the current unlock key, so nobody may have a copy.
+    /// No client has received the current unlock key, so you might not have a copy.
     UnlockKeyUndelivered,
     /// A newer daemon sent a code that this client doesn't know.
     #[default]

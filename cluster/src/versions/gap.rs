@@ -61,6 +61,13 @@ impl State {
         known.fold(now, later)
     }
 
+    /// Returns true if an object's current version was created after the latest history gap.
+    pub fn has_changed_since_gap(&self, kind: Kind, id: &str) -> bool {
+        let history = self.full_history(kind, id);
+        let created_at = history.and_then(|it| it.current()?.created_at);
+        (created_at.zip(self.history_gap())).is_some_and(|(at, gap)| micros(&at) > micros(&gap))
+    }
+
     /// Returns an object's next version number, given the highest number known to the managers.
     pub(crate) fn next_version(&self, kind: Kind, id: &str, last: u64) -> u64 {
         let is_older = self.is_older_than_gap(self.payload_meta(kind, id));

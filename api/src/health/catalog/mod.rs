@@ -103,7 +103,7 @@ pub(super) fn entry(code: Code) -> Entry {
         Code::NodeRejected => (Critical, Public, "status", "The managers reject this node",
             "run waxseal swarm leave --force on that node, and join it again"),
         Code::ManagerLocked => (Critical, Public, "", "This manager is locked",
-            "run waxseal unlock on that manager; after a power cut, unlock a majority of the \
+            "run waxseal unlock on that manager; after a power failure, unlock a majority of the \
              managers"),
         Code::NoQuorum => (Critical, Public, "manager ls", "The cluster has no leader",
             "start and unlock a majority of the managers"),
@@ -281,8 +281,8 @@ pub(super) fn entry(code: Code) -> Entry {
         Code::RaftDiskFull => (Critical, Admin, "", "A manager's disk is full",
             "free up space on that disk; you don't need to restart the daemon"),
         Code::RaftLogProblem => (Critical, Admin, "manager ls", "A Raft log has a problem",
-            "keep the manager running, and start the other managers; repair a failing disk, and \
-             demote and promote a manager whose log was removed"),
+            "keep the manager running, and start the other managers; if the disk is failing, \
+             repair it; if the log was deleted, demote the manager and promote it again"),
         Code::SplitCluster => (Critical, Admin, "manager ls", "The cluster has split",
             "decide which of the two swarms to keep; changes made in the other swarm will be lost"),
         Code::OverlayPortsClosed => (Critical, Host, "", "Overlay network ports are closed",

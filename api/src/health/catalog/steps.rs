@@ -85,7 +85,7 @@ fn for_situation(situation: &Situation) -> Vec<String> {
         Situation::LockedManager { managers } => owned(&[
             "run waxseal unlock and enter your stored unlock key",
             &format!(
-                "the other managers may be locked too, such as after a power cut, so unlock a \
+                "the other managers may be locked too, such as after a power failure, so unlock a \
                  majority: {} of the {managers} managers",
                 managers / 2 + 1
             ),

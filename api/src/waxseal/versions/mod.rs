@@ -357,6 +357,7 @@ fn versions(
     Some(Versions {
         name: name_of(state, kind, &id),
         version: history.present,
+        changed_since_recovery: state.has_changed_since_gap(kind, &id),
         versions: versions.collect(),
         restarting: status.restarting,
         skipped: describe_skipped(&status),

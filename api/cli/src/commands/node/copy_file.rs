@@ -15,7 +15,7 @@ use crate::{
 
 /// Copy a secret or config out of a task that is running on this host
 ///
-/// Use this on a host where `waxseal node export-values` can't help, such as a locked manager. It
+/// Use this command if `waxseal node export-values` can't run, such as on a locked manager. It
 /// copies only the task's own secrets and configs, even if the path contains links. It requires
 /// root, but not a running daemon.
 #[derive(Debug, clap::Args)]

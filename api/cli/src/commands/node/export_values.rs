@@ -25,7 +25,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Copy the secrets and configs of this node's running tasks to a file, after a recovery
 ///
-/// The file has all of their values, unencrypted. Pass it to `waxseal node import-values` on a
+/// The file contains every value in plaintext. Pass it to `waxseal node import-values` on a
 /// manager, and then delete it. This command requires root and the daemon's main socket.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: waxseal node export-values worker1.values")]

@@ -50,8 +50,7 @@ pub(crate) struct Args {
     /// If the cluster or other tasks have different data, use this task's data (repeatable)
     #[arg(long = "prefer", value_name = "TASK")]
     preferred: Vec<String>,
-    /// Also save this existing secret or config, although the managers don't list it as lost
-    /// (repeatable)
+    /// Also import this existing secret or config, even if it isn't listed as lost (repeatable)
     #[arg(long, value_name = "NAME")]
     unlisted: Vec<String>,
     #[arg(long, help = dry_run::HELP)]
@@ -94,18 +93,18 @@ pub(super) async fn run(client: &Client, args: &Args) -> Result<(), Failure> {
     let (waiting, tasks) = (client.returns().await?, client.restored_tasks().await?);
     let mut plan = Plan::default();
     plan.add_awaited(&exports, &waiting);
-    for save in std::mem::take(&mut plan.saves) {
-        let mut current = None;
-        if let Some(value) = save.awaited.filter(|it| it.exists) {
-            let found = secret::versions::read(client, kind(value.is_config), &value.name).await?;
-            current = Some((found["id"] == value.object_id, found["version"].as_u64()));
-        }
-        plan.add_unless_superseded(save, current, &args.preferred);
-    }
     for name in &args.unlisted {
         plan.add_unlisted(&exports, name);
     }
     plan.add_newer(&exports, &tasks, &args.preferred);
+    for save in std::mem::take(&mut plan.saves) {
+        let (name, mut has_changed) = (&save.exported.name, false);
+        if !args.unlisted.contains(name) && save.awaited.is_none_or(|it| it.exists) {
+            let found = secret::versions::read(client, kind(save.exported.is_config), name).await?;
+            has_changed = found["changed_since_recovery"] == true;
+        }
+        plan.add_unless_superseded(save, has_changed, &args.preferred);
+    }
     for problem in &plan.problems {
         output::note(format!("warning: {}", shown(problem)));
     }
@@ -205,20 +204,12 @@ impl<'a> Plan<'a> {
         }
     }
 
-    /// Keeps a node that returns late from overwriting newer data. `current` tells whether the
-    /// existing secret or config is the one that the task had, and gives its version.
-    fn add_unless_superseded(
-        &mut self,
-        save: Save<'a>,
-        current: Option<(bool, Option<u64>)>,
-        preferred: &[String],
-    ) {
-        let is_superseded = current
-            .is_some_and(|(is_same, version)| !is_same || version > Some(save.exported.version));
-        if is_superseded && !preferred.iter().any(|it| it == save.task) {
+    /// Keeps a node that returns late from overwriting data that has changed since the recovery.
+    fn add_unless_superseded(&mut self, save: Save<'a>, has_changed: bool, preferred: &[String]) {
+        if has_changed && !preferred.iter().any(|it| it == save.task) {
             self.problems.push(format!(
-                "skipped {}, because the cluster's current version may be newer; to replace that \
-                 version, add --prefer {}",
+                "skipped {}, because it has already changed since the recovery; to replace the \
+                 current version, add --prefer {}",
                 save.describe(),
                 save.task
             ));
@@ -488,16 +479,11 @@ mod tests {
             ..Returns::default()
         };
         let exports = [export("b", 3, "three")];
-        for (current, preferred, saves) in [
-            ((true, Some(2)), "", 1),
-            ((true, Some(99)), "", 0),
-            ((false, Some(1)), "", 0),
-            ((true, Some(99)), "b", 1),
-        ] {
+        for (has_changed, preferred, saves) in [(false, "", 1), (true, "", 0), (true, "b", 1)] {
             let mut plan = Plan::default();
             plan.add_awaited(&exports, &returns);
             let save = plan.saves.remove(0);
-            plan.add_unless_superseded(save, Some(current), &[preferred.to_owned()]);
+            plan.add_unless_superseded(save, has_changed, &[preferred.to_owned()]);
             assert_eq!((plan.saves.len(), plan.problems.len()), (saves, 1 - saves));
         }
     }

@@ -18,8 +18,8 @@ use crate::{
 #[derive(Debug, clap::Args)]
 #[command(arg_required_else_help = true)]
 pub(crate) struct Args {
-    /// Encrypt manager data with an unlock key; if autolock is already off, false ends the warning
-    /// that it was turned off
+    /// Encrypt manager data with an unlock key; if autolock is already off, pass false to dismiss
+    /// the warning about it
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = false, default_missing_value = "true")]
     autolock: Option<bool>,
     /// Users that native tasks (services with --image host) may run as on every node; a node's own

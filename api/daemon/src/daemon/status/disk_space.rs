@@ -82,7 +82,7 @@ fn problem(disk: &StatVfs, min_bytes: u64) -> Option<(WarningCode, String)> {
     let available = bytes(disk.f_bavail);
     let size = available.saturating_add(bytes(disk.f_blocks.saturating_sub(disk.f_bfree)));
     let full = |left: String| {
-        let effect = "so task output is being lost and changes may fail";
+        let effect = "so task output may be lost and changes may fail";
         (
             WarningCode::LowDiskSpace,
             format!("full or almost full ({left} left), {effect}"),
