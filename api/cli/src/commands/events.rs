@@ -2,7 +2,10 @@
 
 use serde::Deserialize;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
-use waxseal_api_types::docker::{Labels, null_as_empty};
+use waxseal_api_types::{
+    check_vocabulary,
+    docker::{Labels, null_as_empty},
+};
 use waxseal_client::{Client, next_body_chunk, segment};
 
 use crate::{
@@ -72,9 +75,9 @@ struct StreamErrorLine {
 pub(crate) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     check_filter(&args.filters, "type", TYPES)?;
     check_filter(&args.filters, "scope", "local swarm")?;
-    // Details can follow an action, as in `health_status: healthy`.
-    let actions = args.filters.iter().filter_map(|it| it.split(':').next());
-    check_filter(actions, "event", ACTIONS)?;
+    for filter in &args.filters {
+        filter.strip_prefix("event=").map_or(Ok(()), check_action)?;
+    }
     let mut query = vec![filter_query(&args.filters)?];
     for (name, text) in [("since", &args.since), ("until", &args.until)] {
         if let Some(text) = text {
@@ -100,6 +103,21 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         }
     }
     Ok(())
+}
+
+/// Three actions can have details, which Docker matches only after a colon and one space.
+fn check_action(value: &str) -> Result<(), Failure> {
+    let known: Vec<String> = match value.split_once(':') {
+        Some(("health_status", _)) => ["healthy", "unhealthy", "starting", "running"]
+            .map(|status| format!("health_status: {status}"))
+            .into(),
+        Some((action @ ("exec_create" | "exec_start"), command)) => {
+            vec![format!("{action}: {}", command.trim_start())]
+        }
+        _ => ACTIONS.split(' ').map(str::to_owned).collect(),
+    };
+    let known = Vec::from_iter(known.iter().map(String::as_str));
+    Ok(check_vocabulary("event", value, &known)?)
 }
 
 fn show(format: Format, line: &[u8]) -> Result<(), Failure> {
@@ -163,6 +181,23 @@ mod tests {
             let failure = show(format, b"{\"error\":\"too slow\"}\n").unwrap_err();
             assert_eq!(failure.message, "too slow");
             assert!(show(format, b"{}\n").is_ok());
+        }
+    }
+
+    #[test]
+    fn details_of_an_action_must_be_spelled_as_docker_does() {
+        for (wrong, right) in [
+            ("health_status:unhealthy", "health_status: unhealthy"),
+            ("health_status: helthy", "health_status: healthy"),
+            ("exec_start:sh -c a:b", "exec_start: sh -c a:b"),
+            ("die: 1", "die"),
+        ] {
+            let hint = check_action(wrong).unwrap_err().hint.unwrap();
+            assert!(
+                hint.starts_with(&format!("did you mean {right:?}")),
+                "{hint}"
+            );
+            assert!(check_action(right).is_ok(), "{right}");
         }
     }
 
