@@ -50,7 +50,7 @@ pub use objects::{
     timestamps::{date_time, timestamp},
 };
 pub use problem::{AffectedManager, ManagerProblem};
-pub use refusal::Refusal;
+pub use refusal::{Refusal, RefusalMessage};
 pub use state::{
     State,
     certificates::{

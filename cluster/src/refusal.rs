@@ -43,19 +43,19 @@ pub enum Refusal {
     #[error("{reason}")]
     Invalid {
         /// The message shown to the client.
-        reason: String,
+        reason: RefusalMessage,
     },
     /// The current state does not allow the command.
     #[error("{reason}")]
     Precondition {
         /// The message shown to the client.
-        reason: String,
+        reason: RefusalMessage,
     },
     /// The client's role, a stack's confinement, or a use policy forbids the command.
     #[error("{reason}")]
     Denied {
         /// The message shown to the client, including the grant that would allow the command.
-        reason: String,
+        reason: RefusalMessage,
     },
     /// A limit has been reached. A later attempt may succeed.
     #[error("{reason}")]
@@ -79,23 +79,64 @@ pub enum Refusal {
     },
 }
 
+/// The text of a rejection, with its hint as a separate value.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{text}")]
+pub struct RefusalMessage {
+    /// The full text. A hint follows the problem, after a semicolon.
+    pub text: String,
+    /// The hint at the end of `text`. `None` if it is unknown, as for an error from a library.
+    pub hint: Option<String>,
+}
+
+impl<T: Into<String>> From<T> for RefusalMessage {
+    fn from(text: T) -> RefusalMessage {
+        let text = text.into();
+        RefusalMessage { text, hint: None }
+    }
+}
+
 impl Refusal {
+    /// Appends the fix to the message, and keeps it as a separate value. Applies only to errors
+    /// from [`Self::invalid`], [`Self::precondition`], and [`Self::denied`].
+    #[must_use]
+    pub fn hint(mut self, hint: impl Into<String>) -> Refusal {
+        use Refusal::{Denied, Invalid, Precondition};
+        if let Invalid { reason } | Precondition { reason } | Denied { reason } = &mut self {
+            let hint = reason.hint.insert(hint.into());
+            reason.text = format!("{}; {hint}", reason.text);
+        }
+        self
+    }
+
+    /// Returns the hint at the end of the message. It is empty if the message has no hint, and
+    /// `None` if that is unknown.
+    pub fn known_hint(&self) -> Option<&str> {
+        match self {
+            Refusal::Invalid { reason }
+            | Refusal::Precondition { reason }
+            | Refusal::Denied { reason } => reason.hint.as_deref(),
+            Refusal::NotFound { .. } | Refusal::NameTaken { .. } => Some(""),
+            _ => None,
+        }
+    }
+
     /// Creates an error for an object that failed validation.
-    pub fn invalid(reason: impl Into<String>) -> Refusal {
+    pub fn invalid(reason: impl Into<RefusalMessage>) -> Refusal {
         Refusal::Invalid {
             reason: reason.into(),
         }
     }
 
     /// Creates an error for a command that the current state doesn't allow.
-    pub fn precondition(reason: impl Into<String>) -> Refusal {
+    pub fn precondition(reason: impl Into<RefusalMessage>) -> Refusal {
         Refusal::Precondition {
             reason: reason.into(),
         }
     }
 
     /// Creates an error for a command that the access rules forbid.
-    pub fn denied(reason: impl Into<String>) -> Refusal {
+    pub fn denied(reason: impl Into<RefusalMessage>) -> Refusal {
         Refusal::Denied {
             reason: reason.into(),
         }
@@ -110,9 +151,7 @@ impl Refusal {
 
     /// Creates an error for a command that lacks a required field.
     pub(crate) fn missing(part: impl std::fmt::Display) -> Refusal {
-        Refusal::Invalid {
-            reason: format!("malformed command: {part} is missing"),
-        }
+        Refusal::invalid(format!("malformed command: {part} is missing"))
     }
 }
 

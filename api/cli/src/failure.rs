@@ -133,8 +133,9 @@ impl Failure {
             Error::Rejected {
                 status,
                 message,
+                hint,
                 reason,
-            } => return with_reason(failure_from_response(status, &message), reason),
+            } => return with_reason(failure_from_response(status, &message, hint), reason),
             Error::Connect(socket, error) => return unreachable(&socket, &error),
             Error::InvalidRequest(message) => return Failure::usage(message),
             Error::AfterChange(error) => {
@@ -257,7 +258,7 @@ fn with_reason(failure: Failure, reason: Option<ErrorReason>) -> Failure {
 /// Converts the daemon's error response to a clearer message with a hint.
 ///
 /// The recognized messages are the ones that Docker Engine uses.
-fn failure_from_response(status: http::StatusCode, text: &str) -> Failure {
+fn failure_from_response(status: http::StatusCode, text: &str, hint: Option<String>) -> Failure {
     let text = without_rpc_prefix(text);
     for (start, exit, message, hint) in KNOWN_ERRORS {
         if text.starts_with(start) {
@@ -265,10 +266,16 @@ fn failure_from_response(status: http::StatusCode, text: &str) -> Failure {
             return Failure::new(exit, message).hint(hint);
         }
     }
-    // Waxseal's errors have the form "problem; fix". More semicolons mean a list of errors.
-    match text.split_once("; ") {
+    let parts = match hint.as_deref() {
+        Some("") => None,
+        Some(hint) => text.strip_suffix(&format!("; {hint}")).zip(Some(hint)),
+        // Docker's routes, older daemons, and errors from libraries have only the text "problem;
+        // fix". More semicolons mean a list of errors.
+        None => text.split_once("; ").filter(|(_, it)| !it.contains("; ")),
+    };
+    match parts {
         _ if text.is_empty() => Failure::refused(format!("the daemon responded with {status}")),
-        Some((what, hint)) if !hint.contains("; ") => Failure::refused(what).hint(hint),
+        Some((what, hint)) => Failure::refused(what).hint(hint),
         _ => match HINTS.iter().find(|(part, _)| text.contains(part)) {
             Some((_, hint)) => Failure::refused(text).hint(*hint),
             None => Failure::refused(text),
@@ -411,6 +418,20 @@ mod tests {
     use http::StatusCode;
 
     use super::*;
+
+    /// Converts a response that has no `hint` field.
+    fn failure_from_response(status: StatusCode, text: &str) -> Failure {
+        super::failure_from_response(status, text, None)
+    }
+
+    #[test]
+    fn the_hint_field_overrides_the_semicolons_in_the_message() {
+        for (text, hint) in [("a; b; c; d", Some("c; d")), ("a; b", None)] {
+            let sent = Some(hint.unwrap_or_default().to_owned());
+            let failure = super::failure_from_response(StatusCode::BAD_REQUEST, text, sent);
+            assert_eq!((&*failure.message, failure.hint.as_deref()), ("a; b", hint));
+        }
+    }
 
     #[test]
     fn a_locked_manager_has_its_own_exit_code() {

@@ -351,6 +351,7 @@ fn decode_error_response(head: &Parts, answer: &[u8]) -> Error {
         status: head.status,
         reason: reason::from_response(&head.headers, &message),
         message,
+        hint: body.problem.hint,
     }
 }
 

@@ -17,6 +17,8 @@ pub enum Error {
         status: StatusCode,
         /// The daemon's explanation. Empty if the response has none.
         message: String,
+        /// See [`ProblemDetails::hint`](waxseal_api_types::ProblemDetails::hint).
+        hint: Option<String>,
         /// The cause, for errors that clients act on.
         reason: Option<ErrorReason>,
     },

@@ -138,11 +138,8 @@ impl NodeControl for DaemonCluster {
 
     async fn rejoin(&self, addr: String, token: JoinToken) -> Result<(), ClusterError> {
         let not_running = || {
-            ClusterError::Unavailable(
-                "this node isn't running as a worker in a cluster; run `waxseal status` to see \
-                 its state"
-                    .to_owned(),
-            )
+            ClusterError::Unavailable("this node isn't running as a worker in a cluster".to_owned())
+                .hint("run `waxseal status` to see its state")
         };
         let rejoins = match &*self.0.control.lock().await {
             Control::Member(member) => member.agent.rejoins(),
@@ -512,9 +509,9 @@ fn cluster_error(error: ProposeError) -> ClusterError {
         ProposeError::NoLeader => ClusterError::NoLeader,
         // The other managers may already have the log entry, so it could still be committed.
         ProposeError::Stopped => ClusterError::Unavailable(format!(
-            "{error}, so the change may or may not have taken effect; check on another manager \
-             before you try again"
-        )),
+            "{error}, so the change may or may not have taken effect"
+        ))
+        .hint("check on another manager before you try again"),
         ProposeError::Unknown | ProposeError::Undecided { .. } => {
             ClusterError::Unavailable(error.to_string())
         }

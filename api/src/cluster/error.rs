@@ -61,6 +61,9 @@ pub enum ClusterError {
     /// An error with a reason that clients can act on.
     #[error("{1}")]
     WithReason(ErrorReason, Box<ClusterError>),
+    /// An error and its fix.
+    #[error("{0}; {1}")]
+    WithHint(Box<ClusterError>, String),
 }
 
 impl ClusterError {
@@ -68,5 +71,11 @@ impl ClusterError {
     #[must_use]
     pub fn because(self, reason: ErrorReason) -> ClusterError {
         ClusterError::WithReason(reason, Box::new(self))
+    }
+
+    /// Appends the fix to the message, and keeps it as a separate value.
+    #[must_use]
+    pub fn hint(self, hint: impl Into<String>) -> ClusterError {
+        ClusterError::WithHint(Box::new(self), hint.into())
     }
 }

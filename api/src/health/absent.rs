@@ -49,10 +49,8 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
     }
 }
 
-fn unresponsive(node: &Node, error: &str) -> Finding {
+fn unresponsive(node: &Node, cause: &str) -> Finding {
     let name = name_or_id(node);
-    // The rest of a connection error is advice for joining.
-    let cause = error.split("; ").next().unwrap_or(error);
     let text = format!("manager {name} is not responding: {cause}");
     let found = finding(Code::NodeDown, text).run(&["manager", "ls"]);
     found.fix(format!(

@@ -43,8 +43,9 @@ pub(super) fn read_error(error: ApiError) -> ApiError {
     }
     ApiError::unavailable(
         "the change took effect, but this manager lost contact with the others before it could \
-         read the result; don't repeat the change, and run `waxseal status` to check the managers",
+         read the result",
     )
+    .hint("don't repeat the change, and run `waxseal status` to check the managers")
 }
 
 /// Returns the error for an object that is missing after a commit, or `None` before a commit.
@@ -65,7 +66,9 @@ fn proposal_error(error: ApiError) -> ApiError {
     let wrapped = error.message.split_once(" desc = ");
     let cause = wrapped.map_or(error.message.as_str(), |(_, cause)| cause);
     let text = format!("part of the change took effect, but the rest failed: {cause}");
-    ApiError::new(error.status, text)
+    let mut partial = ApiError::new(error.status, text);
+    partial.hint = error.hint;
+    partial
 }
 
 #[cfg(test)]

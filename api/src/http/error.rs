@@ -90,6 +90,8 @@ const PAGE_NOT_FOUND: &str = "page not found";
 pub(crate) struct ApiError {
     pub(crate) status: StatusCode,
     pub(crate) message: String,
+    /// See [`ProblemDetails::hint`].
+    pub(super) hint: Option<String>,
     /// True if the audit log should record this error.
     is_denial: bool,
     reason: Option<ErrorReason>,
@@ -100,6 +102,7 @@ impl ApiError {
         ApiError {
             status,
             message: message.into(),
+            hint: None,
             is_denial: false,
             reason: None,
         }
@@ -111,6 +114,17 @@ impl ApiError {
     /// Returns a 403 error that is recorded in the audit log.
     pub(crate) fn denied(message: impl Into<String>) -> ApiError {
         ApiError::new(StatusCode::FORBIDDEN, message).audited()
+    }
+    /// Appends the fix to the message, and keeps it as a separate value.
+    pub(crate) fn hint(mut self, hint: impl Into<String>) -> ApiError {
+        let hint = self.hint.insert(hint.into());
+        self.message = format!("{}; {hint}", self.message);
+        self
+    }
+    /// States that the message has no hint, even if a value in it contains a semicolon.
+    pub(crate) fn without_hint(mut self) -> ApiError {
+        self.hint = Some(String::new());
+        self
     }
     fn audited(mut self) -> ApiError {
         self.is_denial = true;
@@ -156,9 +170,9 @@ impl ApiError {
     /// Returns a 404 error with `<kind> <input> not found`, unless the request has already
     /// committed a change.
     pub(crate) fn not_found(kind: &str, input: &str) -> ApiError {
-        commit::removed_error(kind, input).unwrap_or_else(|| {
-            ApiError::new(StatusCode::NOT_FOUND, format!("{kind} {input} not found"))
-        })
+        let missing = ApiError::new(StatusCode::NOT_FOUND, format!("{kind} {input} not found"));
+        let error = commit::removed_error(kind, input).unwrap_or(missing);
+        error.without_hint()
     }
     /// Returns a 404 error with `page not found`, which is sent without API headers.
     pub(crate) fn page_not_found() -> ApiError {
@@ -166,7 +180,7 @@ impl ApiError {
     }
     /// Converts this error to a problem document (RFC 9457) for `/waxseal/v1/`.
     pub(crate) fn into_problem(self) -> Response {
-        let response = problem(self.status, &self.message, &());
+        let response = problem(self.status, &self.message, self.hint.clone(), &());
         self.mark(response)
     }
 }
@@ -187,12 +201,18 @@ impl IntoResponse for Problem {
 }
 
 /// Builds a problem document (RFC 9457) with `members` added to the standard fields.
-pub(crate) fn problem<M: Serialize>(status: StatusCode, detail: &str, members: &M) -> Response {
+pub(crate) fn problem<M: Serialize>(
+    status: StatusCode,
+    detail: &str,
+    hint: Option<String>,
+    members: &M,
+) -> Response {
     let mut body = json!(ProblemDetails {
         r#type: "about:blank".to_owned(),
         title: status.canonical_reason().unwrap_or("error").to_owned(),
         status: status.as_u16(),
         detail: detail.to_owned(),
+        hint,
     });
     if let (Value::Object(body), Value::Object(members)) = (&mut body, json!(members)) {
         body.extend(members);
@@ -224,7 +244,7 @@ pub(crate) fn found<T>(
 
 impl From<UnknownValue> for Problem {
     fn from(error: UnknownValue) -> Problem {
-        Problem(ApiError::bad_request(error.to_string()))
+        Problem(ApiError::bad_request(error.problem).hint(error.hint))
     }
 }
 
@@ -256,12 +276,21 @@ impl From<ClusterError> for ApiError {
             ClusterError::Unavailable(text) => ApiError::unavailable(text),
             ClusterError::Internal(text) => ApiError::internal(text),
             ClusterError::WithReason(reason, error) => ApiError::from(*error).because(reason),
+            ClusterError::WithHint(error, hint) => ApiError::from(*error).hint(hint),
         }
     }
 }
 
 impl From<Refusal> for ApiError {
     fn from(refusal: Refusal) -> ApiError {
+        let hint = refusal.known_hint().map(str::to_owned);
+        let error = ApiError::from_refusal(refusal);
+        ApiError { hint, ..error }
+    }
+}
+
+impl ApiError {
+    fn from_refusal(refusal: Refusal) -> ApiError {
         let code = match &refusal {
             Refusal::NotFound { .. } => {
                 return ApiError::new(StatusCode::NOT_FOUND, refusal.to_string());

@@ -106,7 +106,7 @@ async fn current_log(api: &ApiState) -> Result<Log, ApiError> {
     api.read(|state: &ClusterState| {
         state.require_level(ACCESS_LEVEL, "the audit log")?;
         let log = state.signing_audit_log().cloned();
-        log.ok_or_else(|| ApiError::unavailable("the audit log is starting; try again"))
+        log.ok_or_else(|| ApiError::unavailable("the audit log is starting").hint("try again"))
     })
     .await?
 }
@@ -140,8 +140,10 @@ async fn search(State(api): State<ApiState>, params: Params) -> Result<Response,
     let before = number(&params, "before")?.unwrap_or(u64::MAX);
     let limit = number(&params, "limit")?.unwrap_or(DEFAULT_PAGE_RECORDS);
     if !(1..=MAX_PAGE_RECORDS).contains(&limit) {
-        let text = format!("limit is {limit}; specify a number from 1 to {MAX_PAGE_RECORDS}");
-        return Err(ApiError::bad_request(text).into());
+        let text = format!("limit is {limit}");
+        return Err(ApiError::bad_request(text)
+            .hint(format!("specify a number from 1 to {MAX_PAGE_RECORDS}"))
+            .into());
     }
     let retained = current_log(&api).await?.retained();
     // The records that remain to be searched.
@@ -199,9 +201,8 @@ fn filter(params: &Params) -> Result<Filter, Problem> {
     let time = |key| {
         let parse = |text| match OffsetDateTime::parse(text, &Rfc3339) {
             Ok(time) => Ok(timestamp(time)),
-            Err(_) => Err(ApiError::bad_request(format!(
-                "{key} is {text:?}; specify a time such as 2026-02-18T09:00:00Z"
-            ))),
+            Err(_) => Err(ApiError::bad_request(format!("{key} is {text:?}"))
+                .hint("specify a time such as 2026-02-18T09:00:00Z")),
         };
         params.get(key).map(parse).transpose()
     };
@@ -211,8 +212,9 @@ fn filter(params: &Params) -> Result<Filter, Problem> {
 
 fn number(params: &Params, key: &str) -> Result<Option<u64>, ApiError> {
     let parse = |text: &str| {
-        let invalid = format!("{key} is {text:?}; specify a non-negative number");
-        text.parse().map_err(|_| ApiError::bad_request(invalid))
+        let invalid = format!("{key} is {text:?}");
+        text.parse()
+            .map_err(|_| ApiError::bad_request(invalid).hint("specify a non-negative number"))
     };
     params.get(key).map(parse).transpose()
 }
@@ -223,11 +225,14 @@ async fn export(State(api): State<ApiState>, params: Params) -> Result<Response,
     let retained = log.retained();
     let from = from.unwrap_or(retained.start);
     if !(retained.start..=retained.end).contains(&from) {
-        return Err(ApiError::bad_request(format!(
-            "the export can't start at record {from}; specify a number from {} to {}",
-            retained.start, retained.end
-        ))
-        .into());
+        return Err(
+            ApiError::bad_request(format!("the export can't start at record {from}"))
+                .hint(format!(
+                    "specify a number from {} to {}",
+                    retained.start, retained.end
+                ))
+                .into(),
+        );
     }
     let permit = api.reserve_reader()?;
     let start = if from == retained.end {
@@ -281,10 +286,10 @@ async fn send_export(
             api.store.with_applied_state(0, &mut look);
             let is_same = |it: &Log| it.origin() == origin && it.tree().size() >= size;
             log = latest.filter(is_same).ok_or_else(|| {
-                ApiError::unavailable(format!(
-                    "this manager has stopped or restarted, or the log has a new key; \
-                     resume the export from record {size}"
-                ))
+                ApiError::unavailable(
+                    "this manager has stopped or restarted, or the log has a new key",
+                )
+                .hint(format!("resume the export from record {size}"))
             })?;
         }
     }
@@ -295,9 +300,11 @@ async fn read(api: &ApiState, seq: u64, wanted: Range<u64>) -> Result<Excerpt, A
     match api.store.audit_records(seq, wanted).await? {
         Stored::Records(excerpt) => Ok(excerpt),
         Stored::Missing(gap) => Err(ApiError::unavailable(format!(
-            "this manager doesn't have audit records {seq} to {}; wait until it has fetched them, \
-             use another manager, or export from record {}",
-            gap.end - 1,
+            "this manager doesn't have audit records {seq} to {}",
+            gap.end - 1
+        ))
+        .hint(format!(
+            "wait until it has fetched them, use another manager, or export from record {}",
             gap.end
         ))),
     }

@@ -101,10 +101,10 @@ async fn create(
     Json(body): Json<BackupRequest>,
 ) -> Result<Response, Problem> {
     if body.recipients.len() > MAX_RECIPIENTS {
-        let text = format!(
-            "a backup can have at most {MAX_RECIPIENTS} recipients; remove some recipients"
-        );
-        return Err(ApiError::bad_request(text).into());
+        let text = format!("a backup can have at most {MAX_RECIPIENTS} recipients");
+        return Err(ApiError::bad_request(text)
+            .hint("remove some recipients")
+            .into());
     }
     let recipients: Result<Vec<_>, _> = body.recipients.into_iter().map(recipient).collect();
     let mut recipients = recipients?;
@@ -141,17 +141,16 @@ async fn create(
             .as_ref()
             .and_then(|key| UnlockKey::from_slice(key).ok());
         let key = key.ok_or_else(|| {
-            ApiError::bad_request(
-                "the cluster has no unlock key because autolock is disabled; specify a different \
-                 recipient for the backup",
-            )
+            ApiError::bad_request("the cluster has no unlock key because autolock is disabled")
+                .hint("specify a different recipient for the backup")
         })?;
         recipients.push(Recipient::of_unlock_key(&key));
     }
     if recipients.is_empty() {
-        let text = "the backup has no recipients, so it could never be decrypted; specify at least one \
-             recipient";
-        return Err(ApiError::bad_request(text).into());
+        let text = "the backup has no recipients, so it could never be decrypted";
+        return Err(ApiError::bad_request(text)
+            .hint("specify at least one recipient")
+            .into());
     }
     let sealed = sealed_header(recipients);
     scrub_stack();
@@ -197,10 +196,8 @@ async fn record(
     let state_version = match params.text("state_version") {
         "" => 0,
         text => text.parse().map_err(|_| {
-            ApiError::bad_request(
-                "invalid state_version; use the number in the backup's \
-                 Waxseal-State-Version header",
-            )
+            ApiError::bad_request("invalid state_version")
+                .hint("use the number in the backup's Waxseal-State-Version header")
         })?,
     };
     api.propose(actor, Op::RecordBackup(RecordBackup { state_version }))

@@ -46,7 +46,8 @@ async fn list(
     let ahead = ahead.map(Duration::seconds);
     let ahead = ahead.filter(|it| (Duration::ZERO..=MAX_AHEAD).contains(it));
     let ahead = ahead.ok_or_else(|| {
-        ApiError::bad_request("cannot look that far ahead; specify between 0 seconds and 100 years")
+        ApiError::bad_request("cannot look that far ahead")
+            .hint("specify between 0 seconds and 100 years")
     })?;
     let request = Request {
         reach: Reach::Managers,

@@ -64,7 +64,7 @@ async fn healthz(State(api): State<ApiState>) -> Result<Response, Problem> {
         return Ok(respond::ok(&health)?);
     };
     (health.state, health.detail) = (cause.state.to_owned(), cause.detail);
-    Ok(problem(cause.status, &health.detail, &health))
+    Ok(problem(cause.status, &health.detail, None, &health))
 }
 
 fn cause(node: &dyn NodeControl, local: LocalNode) -> Option<Cause> {

@@ -79,10 +79,11 @@ async fn create(
         "worker" => NodeRole::Worker,
         "manager" => NodeRole::Manager,
         other => {
-            return Err(ApiError::bad_request(format!(
-                "invalid join token role {other:?}; use worker or manager"
-            ))
-            .into());
+            return Err(
+                ApiError::bad_request(format!("invalid join token role {other:?}"))
+                    .hint("use worker or manager")
+                    .into(),
+            );
         }
     };
     // 1. Read the current root CA, whose digest goes into the token.

@@ -43,9 +43,8 @@ async fn update(
     Json(NativeTasks { limit }): Json<NativeTasks>,
 ) -> Result<Response, Problem> {
     let policy = NativePolicy::from_name(&limit).ok_or_else(|| {
-        ApiError::bad_request(format!(
-            "unknown limit {limit:?}; specify off, nonroot, or any"
-        ))
+        ApiError::bad_request(format!("unknown limit {limit:?}"))
+            .hint("specify off, nonroot, or any")
     })?;
     // An older leader wouldn't know this command.
     let what = "a cluster-wide limit on native tasks";

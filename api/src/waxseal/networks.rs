@@ -65,8 +65,9 @@ async fn set_mtu(
     Json(body): Json<NetworkMtu>,
 ) -> Result<Response, Problem> {
     let mtu = body.mtu;
-    let mtu =
-        mtu.ok_or_else(|| ApiError::bad_request("the mtu field is required; specify a number"))?;
+    let mtu = mtu.ok_or_else(|| {
+        ApiError::bad_request("the mtu field is required").hint("specify a number")
+    })?;
     api.read(|state| state.check_networks_supported())
         .await?
         .map_err(ApiError::from)?;
@@ -121,14 +122,14 @@ async fn single_rotation(api: &ApiState) -> Result<Op, Problem> {
         if !behind.is_empty() {
             return Err(Refusal::precondition(format!(
                 "the keys were not rotated because the previous rotation has not been confirmed \
-                 by {}; try again in a few seconds",
+                 by {}",
                 behind.join(", ")
-            )));
+            ))
+            .hint("try again in a few seconds"));
         }
         key_rotation(state, keys).ok_or_else(|| {
-            Refusal::precondition(
-                "the cluster has no network keys yet; upgrade waxseal on all managers",
-            )
+            Refusal::precondition("the cluster has no network keys yet")
+                .hint("upgrade waxseal on all managers")
         })
     };
     Ok(api.read(plan).await?.map_err(ApiError::from)?)

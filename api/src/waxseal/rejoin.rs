@@ -98,8 +98,10 @@ async fn start_rejoin(
     // The new managers can run anything as root on this host.
     let credential = actor.client.and_then(|it| it.credential);
     if !matches!(credential, None | Some(Credential::Socket(_))) {
-        let text = "rejoining requires the local socket; run this command on the worker's host";
-        return Err(ApiError::denied(text).into());
+        let text = "rejoining requires the local socket";
+        return Err(ApiError::denied(text)
+            .hint("run this command on the worker's host")
+            .into());
     }
     let addr = normalize_remote_addr(&body.addr)?;
     let token = JoinToken::parse(&body.token.in_one_line());
@@ -117,9 +119,10 @@ async fn task_files(
     Caller(actor): Caller,
 ) -> Result<Response, Problem> {
     if actor.client.is_some_and(|it| it.credential.is_some()) {
-        let text = "listing the tasks' files requires the daemon's main socket; run this command \
-                    as root on the node's host";
-        return Err(ApiError::denied(text).into());
+        let text = "listing the tasks' files requires the daemon's main socket";
+        return Err(ApiError::denied(text)
+            .hint("run this command as root on the node's host")
+            .into());
     }
     let files = api.node.task_files().await.map_err(ApiError::from)?;
     Ok(respond::ok(&files)?)
@@ -237,10 +240,11 @@ async fn set_window(
 ) -> Result<Response, Problem> {
     check_level(&api).await?;
     let secs = body.secs.ok_or_else(|| {
-        ApiError::bad_request("the secs field is required; specify the rejoin window in seconds")
+        ApiError::bad_request("the secs field is required")
+            .hint("specify the rejoin window in seconds")
     })?;
     let window = prost_types::Duration::try_from(Duration::from_secs(secs)).map_err(|_| {
-        ApiError::bad_request("the rejoin window is too long; the maximum is 876000h")
+        ApiError::bad_request("the rejoin window is too long").hint("the maximum is 876000h")
     })?;
     let window = Some(window);
     let op = Op::SetReturnWindow(SetReturnWindow { window });
@@ -281,10 +285,10 @@ async fn approve(
             && !api.read(move |state| state.has_saved_all(&held)).await?
         {
             return Err(refuse(format!(
-                "node {} may have the only copy of some secret or config values; run `waxseal \
-                 node returns` to see how to save them",
+                "node {} may have the only copy of some secret or config values",
                 node.id
             ))
+            .hint("run `waxseal node returns` to see how to save them")
             .into());
         }
         discard().await?;
@@ -298,29 +302,29 @@ async fn approve(
         return Ok(respond::ok(&approved)?);
     }
     let Some(pending) = pending else {
-        return Err(refuse(format!(
-            "node {} is not waiting to rejoin; run `waxseal node returns` to list the nodes that \
-             are",
-            node.id
-        ))
-        .into());
+        return Err(refuse(format!("node {} is not waiting to rejoin", node.id))
+            .hint("run `waxseal node returns` to list the nodes that are")
+            .into());
     };
     let key = hex::encode(&pending.public_key_digest);
     let said = body.key.trim_start_matches("sha256:").to_ascii_lowercase();
     if pending.is_unverified && said.len() < MIN_KEY_DIGITS {
         return Err(refuse(format!(
-            "the cluster can't verify the key of node {}; add --key with at least \
-             {MIN_KEY_DIGITS} digits of the key that `waxseal status` shows on that node",
+            "the cluster can't verify the key of node {}",
             node.id
+        ))
+        .hint(format!(
+            "add --key with at least {MIN_KEY_DIGITS} digits of the key that `waxseal status` \
+             shows on that node"
         ))
         .into());
     }
     if !key.starts_with(&said) {
         return Err(refuse(format!(
-            "node {} is waiting with key sha256:{key}, which doesn't match the key you specified; \
-             compare it with the key that `waxseal status` shows on that node",
+            "node {} is waiting with key sha256:{key}, which doesn't match the key you specified",
             node.id
         ))
+        .hint("compare it with the key that `waxseal status` shows on that node")
         .into());
     }
     discard().await?;
@@ -370,9 +374,9 @@ async fn check_level(api: &ApiState) -> Result<(), Problem> {
     }
     Err(ApiError::rpc(
         Code::FailedPrecondition,
-        "some managers in this swarm are too old to record this change; upgrade waxseal on all \
-         managers",
+        "some managers in this swarm are too old to record this change",
     )
+    .hint("upgrade waxseal on all managers")
     .into())
 }
 

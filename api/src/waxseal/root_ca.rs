@@ -113,14 +113,13 @@ fn status_of(state: &waxseal_cluster::State, now: OffsetDateTime) -> Option<Root
     let mut status = summary(state, cluster, root, &plan, done, nodes, now);
     if !unprepared.is_empty() {
         let nodes = counted(unprepared.len(), "node");
+        let cause = format!("{nodes} to trust the new root");
         let end = status
             .deadline
             .as_deref()
             .map(|at| format!("; the wait ends at {at}"));
-        status.waits_for = Some(format!(
-            "{nodes} to trust the new root{}",
-            end.unwrap_or_default()
-        ));
+        status.waits_for = Some(format!("{cause}{}", end.unwrap_or_default()));
+        status.wait_cause = Some(cause);
     }
     Some(status)
 }
@@ -186,6 +185,7 @@ fn summary(
         nodes_total: nodes.len(),
         nodes_done: done,
         waits_for: plan.wait.map(|wait| wait_text(wait, rotation)),
+        wait_cause: plan.wait.map(wait_cause),
         estimated_end: started_at
             .filter(|_| matches!(plan.wait, Some(Wait::Members { .. })))
             .and_then(|start| estimate(start, now, done, nodes.len()))
@@ -261,20 +261,25 @@ fn wait_text(wait: Wait, rotation: Option<&RootRotation>) -> String {
         let (date, (hour, minute, second)) = (end.date(), end.time().as_hms());
         format!("{date} {hour:02}:{minute:02}:{second:02} UTC")
     });
+    let cause = wait_cause(wait);
+    match wait {
+        Wait::Members { .. } => cause,
+        Wait::Absent { .. } if let Some(end) = end => format!("{cause}; the wait ends at {end}"),
+        Wait::Absent { .. } => format!(
+            "{cause}; start or remove each one, or run `waxseal ca rotate --running --laggards \
+             quarantine`"
+        ),
+        Wait::Quorum { .. } => format!("{cause}; start the other managers"),
+    }
+}
+
+fn wait_cause(wait: Wait) -> String {
     match wait {
         Wait::Members { count } => format!("{} to renew", counted(count, "node")),
-        Wait::Absent { count } if let Some(end) = end => {
-            format!("{}; the wait ends at {end}", counted(count, "offline node"))
+        Wait::Absent { count } => counted(count, "offline node"),
+        Wait::Quorum { done, needed } => {
+            format!("more managers to renew ({done} renewed, {needed} needed for a majority)")
         }
-        Wait::Absent { count } => format!(
-            "{}; start or remove each one, or run `waxseal ca rotate --running --laggards \
-             quarantine`",
-            counted(count, "offline node")
-        ),
-        Wait::Quorum { done, needed } => format!(
-            "more managers to renew ({done} renewed, {needed} needed for a majority); start the \
-             other managers"
-        ),
     }
 }
 

@@ -133,10 +133,8 @@ async fn split_key(
 
 fn unlock_key(cluster: &ClusterObject) -> Result<(UnlockKey, u64), ApiError> {
     let key = key_of(cluster)?.ok_or_else(|| {
-        ApiError::bad_request(
-            "autolock is disabled, so there is no unlock key; enable it with `waxseal swarm \
-             update --autolock true`",
-        )
+        ApiError::bad_request("autolock is disabled, so there is no unlock key")
+            .hint("enable it with `waxseal swarm update --autolock true`")
     })?;
     Ok((key, epoch(cluster)))
 }

@@ -47,6 +47,9 @@ pub struct RootStatus {
     /// The condition that the rotation is waiting for.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub waits_for: Option<String>,
+    /// The same as `waits_for`, but without the advice or the deadline.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub wait_cause: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub estimated_end: Option<DateTime>,
     pub past_roots: Vec<PastRoot>,

@@ -56,4 +56,8 @@ pub struct ProblemDetails {
     pub status: u16,
     /// A description of the error, often followed by the fix.
     pub detail: String,
+    /// The fix, which `detail` repeats after a semicolon. Empty if there is no fix, and omitted if
+    /// the daemon has only the full text.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub hint: Option<String>,
 }

@@ -10,7 +10,7 @@ use waxseal_autolock::FormatError;
 #[non_exhaustive]
 pub enum StoreError {
     /// A disk operation failed.
-    #[error("cannot {action} {}; check the disk and its free space, then restart the daemon", file.display())]
+    #[error("{}; check the disk and its free space, then restart the daemon", self.problem())]
     Io {
         /// Path of the affected file.
         file: PathBuf,
@@ -21,10 +21,9 @@ pub enum StoreError {
     },
     /// The data on disk differs from what was written.
     #[error(
-        "{} is corrupt at offset {offset} ({what}); restore the directory from a backup, or start \
-         the daemon once with `waxseal daemon --recover-log`, which opens the intact part of the \
-         log and reports its last entry",
-        file.display()
+        "{}; restore the directory from a backup, or start the daemon once with `waxseal daemon \
+         --recover-log`, which opens the intact part of the log and reports its last entry",
+        self.problem()
     )]
     Corrupt {
         /// Path of the corrupt file.
@@ -35,11 +34,7 @@ pub enum StoreError {
         what: String,
     },
     /// The file was written by a newer version of Waxseal.
-    #[error(
-        "{} uses format version {version}, but this binary only supports up to version \
-         {supported}; run a newer version of Waxseal",
-        file.display()
-    )]
+    #[error("{}; run a newer version of Waxseal", self.problem())]
     TooNew {
         /// Path of the file.
         file: PathBuf,
@@ -49,20 +44,15 @@ pub enum StoreError {
         supported: u32,
     },
     /// The file belongs to a different cluster, node, or Raft membership.
-    #[error(
-        "{} was written by a different cluster or node; restore the directory that matches this \
-         node's key file",
-        file.display()
-    )]
+    #[error("{}; restore the directory that matches this node's key file", self.problem())]
     Foreign {
         /// Path of the file.
         file: PathBuf,
     },
     /// The file is encrypted with a key that isn't in the key file.
     #[error(
-        "{} is encrypted with key {dek_id}, which is not in the key file; restore the key file \
-         and the log from the same backup{}",
-        file.display(),
+        "{}; restore the key file and the log from the same backup{}",
+        self.problem(),
         if file.extension().is_some_and(|it| it == "seg") {
             "; alternatively, if the daemon stopped during a key rotation, start it once with \
              `waxseal daemon --recover-log`"
@@ -77,7 +67,7 @@ pub enum StoreError {
         dek_id: String,
     },
     /// An earlier write failed, so the log rejects further writes.
-    #[error("the Raft log stopped after a failed write; check the disk, then restart the daemon")]
+    #[error("{}; check the disk, then restart the daemon", self.problem())]
     Stopped,
     /// There isn't enough disk space for the next log segment. Nothing was changed.
     #[error(
@@ -145,6 +135,38 @@ impl StoreError {
         }
     }
 
+    /// Returns the message without advice about the log's files, which is meant for a manager that
+    /// can't start. Other errors keep their full message.
+    pub fn problem(&self) -> String {
+        match self {
+            Self::Io { file, action, .. } => format!("cannot {action} {}", file.display()),
+            Self::Corrupt { file, offset, what } => {
+                format!("{} is corrupt at offset {offset} ({what})", file.display())
+            }
+            Self::TooNew {
+                file,
+                version,
+                supported,
+            } => format!(
+                "{} uses format version {version}, but this binary only supports up to version \
+                 {supported}",
+                file.display()
+            ),
+            Self::Foreign { file } => {
+                format!(
+                    "{} was written by a different cluster or node",
+                    file.display()
+                )
+            }
+            Self::UnknownKey { file, dek_id } => format!(
+                "{} is encrypted with key {dek_id}, which is not in the key file",
+                file.display()
+            ),
+            Self::Stopped => "the Raft log stopped after a failed write".to_owned(),
+            Self::NoSpace { .. } | Self::Random | Self::TooLarge { .. } => self.to_string(),
+        }
+    }
+
     /// Returns whether the error was caused by a full disk or an exceeded quota.
     pub fn is_full(&self) -> bool {
         match self {
@@ -202,6 +224,18 @@ pub enum LogFull {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_problem_keeps_a_semicolon_in_a_path_and_omits_the_advice() {
+        let error = StoreError::corrupt(Path::new("/a; b"), 7, "bad tag");
+        let problem = "/a; b is corrupt at offset 7 (bad tag)";
+        assert_eq!(error.problem(), problem);
+        assert!(
+            error
+                .to_string()
+                .starts_with(&format!("{problem}; restore"))
+        );
+    }
 
     #[test]
     fn an_exceeded_quota_counts_as_a_full_disk_but_other_errors_do_not() {

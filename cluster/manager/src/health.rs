@@ -157,7 +157,7 @@ impl RaftNode {
         }
     }
 
-    /// Connects to each of the other members, and returns the errors by node ID.
+    /// Connects to each of the other members, and returns the causes of failures by node ID.
     pub(crate) async fn probe_members(&self, own_id: &str) -> BTreeMap<String, String> {
         let members = self.peers.members().into_iter();
         let others = members.filter(|(_, member)| member.node_id != own_id);
@@ -166,9 +166,7 @@ impl RaftNode {
                 .peers
                 .dial_as(&member.addr, Some(&member.node_id))
                 .await;
-            dialed
-                .err()
-                .map(|error| (member.node_id, error.to_string()))
+            dialed.err().map(|error| (member.node_id, error.problem()))
         });
         join_all(probes).await.into_iter().flatten().collect()
     }

@@ -76,10 +76,10 @@ impl State {
                 &op.network_id,
                 self.network(&op.network_id),
             ),
-            _ => Err(Refusal::denied(format!(
-                "the deployer role doesn't allow {}; ask an administrator",
-                op.kind()
-            ))),
+            _ => Err(
+                Refusal::denied(format!("the deployer role doesn't allow {}", op.kind()))
+                    .hint("ask an administrator"),
+            ),
         }
     }
 

@@ -28,9 +28,8 @@ pub fn role_name(role: Role) -> &'static str {
 pub fn parse_role(name: &str) -> Result<Role, Refusal> {
     let known = ROLES.iter().find(|(_, known)| *known == name);
     known.map(|(role, _)| *role).ok_or_else(|| {
-        Refusal::invalid(format!(
-            "{name:?} is not a role; use admin, deployer, viewer, discovery, or auditor"
-        ))
+        Refusal::invalid(format!("{name:?} is not a role"))
+            .hint("use admin, deployer, viewer, discovery, or auditor")
     })
 }
 
@@ -53,11 +52,13 @@ pub fn check_stack_name(name: &str) -> Result<(), Refusal> {
     if is_valid {
         return Ok(());
     }
-    Err(Refusal::invalid(format!(
-        "{name:?} can't be used as a stack name here; use up to {MAX_STACK_NAME_BYTES} letters, \
-         digits, and hyphens. Underscores aren't allowed, because the part of an object's name \
-         before the first underscore determines its stack"
-    )))
+    Err(
+        Refusal::invalid(format!("{name:?} can't be used as a stack name here")).hint(format!(
+            "use up to {MAX_STACK_NAME_BYTES} letters, digits, and hyphens. Underscores aren't \
+             allowed, because the part of an object's name before the first underscore determines \
+             its stack"
+        )),
+    )
 }
 
 /// Checks that a role can be combined with these stacks.
@@ -74,9 +75,10 @@ pub fn check_role(role: Role, stacks: &[String]) -> Result<(), Refusal> {
         }
         Role::Admin | Role::Discovery | Role::Auditor if !stacks.is_empty() => {
             return Err(Refusal::invalid(format!(
-                "the {} role can't be limited to stacks; only deployers and viewers can",
+                "the {} role can't be limited to stacks",
                 role_name(role)
-            )));
+            ))
+            .hint("only deployers and viewers can"));
         }
         _ => {}
     }

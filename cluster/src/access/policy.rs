@@ -42,15 +42,16 @@ impl UsePolicy {
         }
         if self.stacks.len() + self.services.len() > MAX_ENTRIES {
             return Err(Refusal::invalid(format!(
-                "a policy can name up to {MAX_ENTRIES} stacks and services; allow entire stacks \
-                 instead of their services"
-            )));
+                "a policy can name up to {MAX_ENTRIES} stacks and services"
+            ))
+            .hint("allow entire stacks instead of their services"));
         }
         self.stacks.iter().try_for_each(|it| check_stack_name(it))?;
         match self.services.iter().find(|it| check_name(it).is_err()) {
-            Some(name) => Err(Refusal::invalid(format!(
-                "{name:?} is not a valid service name; specify the full name, such as shop_web"
-            ))),
+            Some(name) => Err(
+                Refusal::invalid(format!("{name:?} is not a valid service name"))
+                    .hint("specify the full name, such as shop_web"),
+            ),
             None => Ok(self),
         }
     }

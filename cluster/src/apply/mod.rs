@@ -59,9 +59,8 @@ impl State {
             });
         };
         if self.cluster.is_none() && !matches!(op, Op::Bootstrap(_)) {
-            return Err(Refusal::precondition(
-                "the cluster does not exist yet; its first command must create it",
-            ));
+            return Err(Refusal::precondition("the cluster does not exist yet")
+                .hint("its first command must create it"));
         }
         self.check_not_frozen(&op)?;
         let actor = command.actor.unwrap_or_default();

@@ -201,7 +201,8 @@ impl State {
         self.require_level(RETIRED_KEYS_LEVEL, "retiring network keys")?;
         let mut cluster = Cluster::clone(self.cluster.as_deref().ok_or(Refusal::Stale)?);
         let keys = cluster.network_keys.as_mut().ok_or_else(|| {
-            Refusal::precondition("the cluster has no network keys yet; try again in a moment")
+            Refusal::precondition("the cluster has no network keys yet")
+                .hint("try again in a moment")
         })?;
         keys.retire();
         Ok(self.set_cluster(cluster).into())
@@ -213,13 +214,13 @@ impl State {
         stamp: &Stamp,
     ) -> Result<Effect, Refusal> {
         if op.mtu != 0 && !MTUS.contains(&op.mtu) {
-            return Err(Refusal::invalid(format!(
-                "an MTU of {} is invalid; specify a value from {} to {}, or 0 for the engines' \
-                 default",
-                op.mtu,
-                MTUS.start(),
-                MTUS.end()
-            )));
+            return Err(
+                Refusal::invalid(format!("an MTU of {} is invalid", op.mtu)).hint(format!(
+                    "specify a value from {} to {}, or 0 for the engines' default",
+                    MTUS.start(),
+                    MTUS.end()
+                )),
+            );
         }
         let old = self.cluster.as_deref().ok_or(Refusal::Stale)?;
         let mut new = Cluster::clone(old);

@@ -168,9 +168,9 @@ impl State {
         };
         if is_frozen && !is_allowed {
             return Err(Refusal::precondition(
-                "the swarm is being given back to Docker and accepts no changes; try again with \
-                 Docker's managers, or run `waxseal takeover status`",
-            ));
+                "the swarm is being given back to Docker and accepts no changes",
+            )
+            .hint("try again with Docker's managers, or run `waxseal takeover status`"));
         }
         Ok(())
     }
@@ -224,9 +224,9 @@ impl State {
     pub(super) fn finish_takeover(&mut self) -> Result<Effect, Refusal> {
         if self.takeover().is_some_and(|it| !it.returning.is_empty()) {
             return Err(Refusal::precondition(
-                "a manager is waiting to give the swarm back to Docker; run `waxseal takeover \
-                 cancel` first",
-            ));
+                "a manager is waiting to give the swarm back to Docker",
+            )
+            .hint("run `waxseal takeover cancel` first"));
         }
         Ok(self.set_takeover(None))
     }

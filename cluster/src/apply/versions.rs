@@ -59,9 +59,8 @@ impl State {
         let mut steps = Vec::new();
         for change in op.changes {
             if !seen.insert(change.object_id.clone()) {
-                return Err(Refusal::invalid(
-                    "a secret or config is listed twice; specify only one new version for each",
-                ));
+                return Err(Refusal::invalid("a secret or config is listed twice")
+                    .hint("specify only one new version for each"));
             }
             steps.push(self.check_change(change, author, stamp)?);
         }
@@ -355,10 +354,10 @@ impl State {
             .retain(|it| !surplus.contains(&it.number));
         if step.history.versions.len() > MAX_VERSIONS {
             return Err(Refusal::precondition(format!(
-                "tasks still hold {} earlier versions of this {kind}; update their services with \
-                 --force so that they get the current version",
+                "tasks still hold {} earlier versions of this {kind}",
                 MAX_VERSIONS - 1
-            )));
+            ))
+            .hint("update their services with --force so that they get the current version"));
         }
         step.data = Some(data);
         Ok(())
@@ -380,16 +379,17 @@ impl State {
             version => history.version(version).map(|kept| kept.number),
         };
         let target = target.ok_or_else(|| {
-            Refusal::precondition(format!(
-                "this {kind} has no such version to roll back to; run `waxseal {kind} history` to \
-                 list its versions, and choose one with --to"
-            ))
+            Refusal::precondition(format!("this {kind} has no such version to roll back to")).hint(
+                format!(
+                    "run `waxseal {kind} history` to list its versions, and choose one with --to"
+                ),
+            )
         })?;
         if version == 0 && target < history.valid_from {
             return Err(Refusal::precondition(format!(
-                "the store has invalidated version {target}, so it no longer works; to restore it \
-                 anyway, pass --to {target}"
-            )));
+                "the store has invalidated version {target}, so it no longer works"
+            ))
+            .hint(format!("to restore it anyway, pass --to {target}")));
         }
         if target == present && !is_recorded {
             return Ok(());

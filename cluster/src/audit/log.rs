@@ -232,9 +232,9 @@ impl State {
         earlier.retain(|end, _| *end > retained.start);
         if earlier.len() > MAX_EARLIER_KEYS {
             return Err(Refusal::precondition(format!(
-                "the audit log's records already need {MAX_EARLIER_KEYS} earlier keys; try again \
-                 after the oldest records have been deleted"
-            )));
+                "the audit log's records already need {MAX_EARLIER_KEYS} earlier keys"
+            ))
+            .hint("try again after the oldest records have been deleted"));
         }
         self.audit = Some(Log {
             origin: new.origin,

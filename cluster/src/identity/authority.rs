@@ -93,17 +93,20 @@ impl State {
         let mut others = for_nodes.chain(self.access_authority().map(|it| &it.cert));
         if others.any(|other| share_a_key(root.cert_pem().as_bytes(), other)) {
             return Err(Refusal::invalid(
-                "this CA has the same key as a CA for this cluster's nodes or users; services need \
-                 a separate root with its own key",
-            ));
+                "this CA has the same key as a CA for this cluster's nodes or users",
+            )
+            .hint("services need a separate root with its own key"));
         }
         let current = self.identity_authority().and_then(|it| it.root.as_ref());
         match current.map(|it| &it.cert) {
             Some(current) if root.extends(current) => return Ok(()),
             Some(current) if share_a_key(root.cert_pem().as_bytes(), current) => {
                 return Err(Refusal::invalid(
-                    "this cluster already uses this key for its root for services; use a new key, \
-                     or a certificate with the same subject and key ID and a later expiration",
+                    "this cluster already uses this key for its root for services",
+                )
+                .hint(
+                    "use a new key, or a certificate with the same subject and key ID and a later \
+                     expiration",
                 ));
             }
             _ => {}
@@ -128,16 +131,18 @@ impl State {
             .any(|it| it == key.as_bytes())
         {
             return Err(Refusal::invalid(
-                "this key was replaced with --compromised, so it can't be used again; use a new key",
-            ));
+                "this key was replaced with --compromised, so it can't be used again",
+            )
+            .hint("use a new key"));
         }
         let for_nodes = self.cluster().into_iter().flat_map(|it| node_cas(it));
         let cas = for_nodes.chain(self.access_authority().map(|it| &it.cert));
         let cas = cas.filter_map(|pem| PublicKeyDigest::of_certificate_pem(pem));
         if cas.chain(authority.published_keys()).any(|it| it == key) {
             return Err(Refusal::invalid(
-                "this cluster already uses this key for a root or for tokens; use a new key",
-            ));
+                "this cluster already uses this key for a root or for tokens",
+            )
+            .hint("use a new key"));
         }
         Ok(())
     }
@@ -266,18 +271,16 @@ impl IdentityAuthority {
     fn change_suffixes(&mut self, added: &[String], removed: &[String]) -> Result<(), Refusal> {
         let parse = |text: &String| {
             dns_name(text.trim_matches('.')).ok_or_else(|| {
-                Refusal::invalid(format!(
-                    "{text:?} is not a valid DNS suffix; use a domain such as svc.example.com"
-                ))
+                Refusal::invalid(format!("{text:?} is not a valid DNS suffix"))
+                    .hint("use a domain such as svc.example.com")
             })
         };
         for suffix in removed.iter().map(parse) {
             let suffix = suffix?;
             let position = self.dns_suffixes.iter().position(|it| *it == suffix);
             let position = position.ok_or_else(|| {
-                Refusal::invalid(format!(
-                    "{suffix} is not an allowed DNS suffix; `waxseal identity status` lists them"
-                ))
+                Refusal::invalid(format!("{suffix} is not an allowed DNS suffix"))
+                    .hint("`waxseal identity status` lists them")
             })?;
             self.dns_suffixes.remove(position);
         }
@@ -288,8 +291,9 @@ impl IdentityAuthority {
         self.dns_suffixes.dedup();
         if self.dns_suffixes.len() > MAX_SUFFIXES {
             return Err(Refusal::invalid(format!(
-                "at most {MAX_SUFFIXES} DNS suffixes are allowed; remove some with --dns-suffix-rm"
-            )));
+                "at most {MAX_SUFFIXES} DNS suffixes are allowed"
+            ))
+            .hint("remove some with --dns-suffix-rm"));
         }
         Ok(())
     }
@@ -312,16 +316,20 @@ impl IdentityAuthority {
         let mut new = stored_root(&ca, is_imported);
         if ca.not_after() < now + MIN_ROOT_VALIDITY {
             return Err(Refusal::invalid(format!(
-                "this root expires on {}; use a root that is valid for at least {} more days",
-                ca.not_after().date(),
+                "this root expires on {}",
+                ca.not_after().date()
+            ))
+            .hint(format!(
+                "use a root that is valid for at least {} more days",
                 MIN_ROOT_VALIDITY.whole_days()
             )));
         }
         if let Some(root) = self.root.as_mut().filter(|it| ca.extends(&it.cert)) {
             if compromised {
                 return Err(Refusal::invalid(
-                    "the new root has the same key as the compromised root; use a new key",
-                ));
+                    "the new root has the same key as the compromised root",
+                )
+                .hint("use a new key"));
             }
             if self
                 .next_root
@@ -399,14 +407,13 @@ impl IdentityAuthority {
     pub fn activate_jwt_key(&mut self, now: OffsetDateTime) -> Result<(), Refusal> {
         if self.previous_jwt_keys.len() >= MAX_PREVIOUS_JWT_KEYS {
             return Err(Refusal::precondition(format!(
-                "{MAX_PREVIOUS_JWT_KEYS} previous keys are still published, which is the limit; \
-                 try again after their tokens have expired"
-            )));
+                "{MAX_PREVIOUS_JWT_KEYS} previous keys are still published, which is the limit"
+            ))
+            .hint("try again after their tokens have expired"));
         }
         let next = self.next_jwt_key.take().ok_or_else(|| {
-            Refusal::precondition(
-                "there is no new key to activate; run `waxseal identity rotate-jwt` first",
-            )
+            Refusal::precondition("there is no new key to activate")
+                .hint("run `waxseal identity rotate-jwt` first")
         })?;
         let published_for = self.longest_token_secs() + JWT_GRACE_SECS;
         let until = now + std::time::Duration::from_secs(published_for);
@@ -428,10 +435,8 @@ impl IdentityAuthority {
                 ServiceCaError::Expired { .. } => "replace it with `waxseal identity rotate`",
                 _ => "correct the leader's clock, or run `waxseal identity rotate --compromised`",
             };
-            Refusal::precondition(format!(
-                "the root for services can't sign; {fix} (cause: {})",
-                chain_text(&error)
-            ))
+            Refusal::precondition("the root for services can't sign")
+                .hint(format!("{fix} (cause: {})", chain_text(&error)))
         })
     }
 
@@ -461,9 +466,9 @@ impl IdentityAuthority {
         match self.rotation_step() {
             None => Ok(()),
             Some(_) => Err(Refusal::precondition(
-                "a rotation of the root for services is in progress; run `waxseal identity \
-                 status` to see what it's waiting for",
-            )),
+                "a rotation of the root for services is in progress",
+            )
+            .hint("run `waxseal identity status` to see what it's waiting for")),
         }
     }
 }

@@ -332,9 +332,9 @@ fn node_address(node: &Node) -> Option<u32> {
 /// Checks that the cluster has at most one ingress network.
 pub(crate) fn check_single_ingress(state: &State, network: &Network) -> Result<(), Refusal> {
     match &state.address_book.ingress {
-        Some(present) if is_ingress(network) => Err(Refusal::Precondition {
-            reason: format!("ingress network ({present}) is already present"),
-        }),
+        Some(present) if is_ingress(network) => Err(Refusal::precondition(format!(
+            "ingress network ({present}) is already present"
+        ))),
         _ => Ok(()),
     }
 }

@@ -96,9 +96,7 @@ pub fn build_task(
     id: String,
     now: OffsetDateTime,
 ) -> Result<Task, Refusal> {
-    let invalid = |reason: &str| Refusal::Invalid {
-        reason: reason.to_owned(),
-    };
+    let invalid = |reason: &str| Refusal::invalid(reason);
     let service_spec = service.spec.as_ref();
     let service_spec = service_spec.ok_or_else(|| invalid("the service has no spec"))?;
     let spec = service_spec.task.clone();

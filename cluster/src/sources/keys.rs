@@ -54,9 +54,9 @@ impl SecretKeys {
     ) -> Result<(), Refusal> {
         if self.sealing_keys.len() >= MAX_SEALING_KEYS {
             return Err(Refusal::precondition(format!(
-                "the cluster already has {MAX_SEALING_KEYS} sealing keys; remove an unused key \
-                 with `waxseal secret seal-key --remove KEY`"
-            )));
+                "the cluster already has {MAX_SEALING_KEYS} sealing keys"
+            ))
+            .hint("remove an unused key with `waxseal secret seal-key --remove KEY`"));
         }
         let key = SealingKey {
             secret: secret.to_vec(),
@@ -75,14 +75,14 @@ impl SecretKeys {
     pub fn remove_sealing_key(&mut self, public_key: &str) -> Result<(), Refusal> {
         let mut keys = self.sealing_keys.iter();
         match keys.position(|it| it.public_key == public_key) {
-            None => Err(Refusal::invalid(
-                "this is not one of the cluster's sealing keys; run `waxseal secret seal-key \
-                 --all` to list them",
-            )),
-            Some(0) => Err(Refusal::precondition(
-                "the current sealing key can't be removed; run `waxseal secret seal-key --rotate` \
-                 first",
-            )),
+            None => Err(
+                Refusal::invalid("this is not one of the cluster's sealing keys")
+                    .hint("run `waxseal secret seal-key --all` to list them"),
+            ),
+            Some(0) => Err(
+                Refusal::precondition("the current sealing key can't be removed")
+                    .hint("run `waxseal secret seal-key --rotate` first"),
+            ),
             Some(position) => {
                 self.sealing_keys.remove(position);
                 Ok(())
@@ -96,10 +96,12 @@ impl SecretKeys {
     /// Fails if there already is one, because stores may have been configured to trust it.
     pub fn rotate_login_key(&mut self) -> Result<(), Refusal> {
         if self.next_login_key.is_some() {
-            return Err(Refusal::precondition(
-                "the next login key already exists; add the keys that `waxseal source key` prints \
-                 to your stores, and then run `waxseal source key --activate`",
-            ));
+            return Err(
+                Refusal::precondition("the next login key already exists").hint(
+                    "add the keys that `waxseal source key` prints to your stores, and then run \
+                     `waxseal source key --activate`",
+                ),
+            );
         }
         let key = JwtKey::generate().map_err(|error| Refusal::precondition(error.to_string()))?;
         self.next_login_key = Some(JwtSigningKey::from_key(&key));
@@ -112,9 +114,8 @@ impl SecretKeys {
     /// Fails if there is no next key.
     pub fn activate_login_key(&mut self) -> Result<(), Refusal> {
         self.login_key = Some(self.next_login_key.take().ok_or_else(|| {
-            Refusal::precondition(
-                "there is no next login key; run `waxseal source key --rotate` first",
-            )
+            Refusal::precondition("there is no next login key")
+                .hint("run `waxseal source key --rotate` first")
         })?);
         Ok(())
     }
@@ -150,9 +151,8 @@ impl State {
     pub fn secret_keys(&self) -> Result<&Arc<SecretKeys>, Refusal> {
         self.require_level(SOURCES_LEVEL, "a sealed file or a source")?;
         self.sources.keys.as_ref().ok_or_else(|| {
-            Refusal::precondition(
-                "the leader hasn't generated the sealing and login keys yet; try again",
-            )
+            Refusal::precondition("the leader hasn't generated the sealing and login keys yet")
+                .hint("try again")
         })
     }
 
@@ -180,9 +180,9 @@ impl State {
         }
         if kind == Kind::Config {
             return Err(Refusal::invalid(format!(
-                "the data of config {name:?} is a sealed file, but only secrets can be sealed; \
-                 declare it as a secret"
-            )));
+                "the data of config {name:?} is a sealed file, but only secrets can be sealed"
+            ))
+            .hint("declare it as a secret"));
         }
         // The errors below put the name in a suggested command.
         waxseal_secrets::check_name(name).map_err(|error| Refusal::invalid(error.to_string()))?;

@@ -41,17 +41,18 @@ pub fn take_origin(spec: &mut SecretSpec) -> Result<Option<SecretOrigin>, Refusa
     };
     if !spec.data.is_empty() {
         return Err(Refusal::invalid(format!(
-            "a secret with driver {name:?} can't also have data; remove the file or the driver"
-        )));
+            "a secret with driver {name:?} can't also have data"
+        ))
+        .hint("remove the file or the driver"));
     }
     let labels = &mut spec.annotations.get_or_insert_default().labels;
     for (label, value) in labels.extract_if(.., |label, _| label.starts_with(LABEL_PREFIX)) {
         let option = &label[LABEL_PREFIX.len()..];
         if *options.entry(option.to_owned()).or_insert(value.clone()) != value {
             return Err(Refusal::invalid(format!(
-                "the label {label:?} conflicts with the driver option {option:?}; remove one of \
-                 them"
-            )));
+                "the label {label:?} conflicts with the driver option {option:?}"
+            ))
+            .hint("remove one of them"));
         }
     }
     let (from, known) = if name == GENERATE_DRIVER {
@@ -67,8 +68,9 @@ pub fn take_origin(spec: &mut SecretSpec) -> Result<Option<SecretOrigin>, Refusa
     };
     match options.keys().next() {
         Some(unknown) => Err(Refusal::invalid(format!(
-            "secret driver {name:?} has no option {unknown:?}; the options are {known}"
-        ))),
+            "secret driver {name:?} has no option {unknown:?}"
+        ))
+        .hint(format!("the options are {known}"))),
         None => Ok(Some(SecretOrigin {
             from: Some(from),
             ..SecretOrigin::default()
@@ -85,9 +87,8 @@ fn generated_value(options: &mut BTreeMap<String, String>) -> Result<GeneratedVa
     ) -> Result<Option<T>, Refusal> {
         let parsed = options.remove(name).map(|text| {
             parse(&text).ok_or_else(|| {
-                Refusal::invalid(format!(
-                    "invalid driver option {name}={text:?}; use {expected}"
-                ))
+                Refusal::invalid(format!("invalid driver option {name}={text:?}"))
+                    .hint(format!("use {expected}"))
             })
         });
         parsed.transpose()
@@ -111,10 +112,11 @@ fn generated_value(options: &mut BTreeMap<String, String>) -> Result<GeneratedVa
         Some(Format::Alphanumeric) | None => 1,
     };
     if !length.is_multiple_of(multiple) {
-        return Err(Refusal::invalid(format!(
-            "invalid driver option length={length}; it counts characters, so this format needs a \
-             multiple of {multiple}"
-        )));
+        return Err(
+            Refusal::invalid(format!("invalid driver option length={length}")).hint(format!(
+                "it counts characters, so this format needs a multiple of {multiple}"
+            )),
+        );
     }
     Ok(GeneratedValue {
         format: format.unwrap_or_default().into(),
@@ -177,17 +179,20 @@ impl SourcedValue {
     pub(super) fn check(&self) -> Result<(), Refusal> {
         if self.reference.is_empty() {
             return Err(Refusal::invalid(format!(
-                "a secret from source {} needs a path; set the driver option ref, or the label \
-                 {LABEL_PREFIX}ref",
+                "a secret from source {} needs a path",
                 self.source
+            ))
+            .hint(format!(
+                "set the driver option ref, or the label {LABEL_PREFIX}ref"
             )));
         }
         for (name, text) in [("ref", &self.reference), ("field", &self.field)] {
             if text.len() > MAX_REFERENCE_BYTES || text.contains(char::is_control) {
-                return Err(Refusal::invalid(format!(
-                    "invalid driver option {name}; use up to {MAX_REFERENCE_BYTES} bytes without \
-                     control characters"
-                )));
+                return Err(
+                    Refusal::invalid(format!("invalid driver option {name}")).hint(format!(
+                        "use up to {MAX_REFERENCE_BYTES} bytes without control characters"
+                    )),
+                );
             }
         }
         Ok(())

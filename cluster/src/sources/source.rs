@@ -34,11 +34,12 @@ impl SecretSource {
             || name.len() > MAX_NAME_BYTES
             || name == GENERATE_DRIVER
         {
-            return Err(Refusal::invalid(format!(
-                "{name:?} can't be the name of a source; use up to {MAX_NAME_BYTES} lowercase \
-                 letters, digits, hyphens, and underscores, starting with a letter. The name \
-                 {GENERATE_DRIVER} is reserved"
-            )));
+            return Err(
+                Refusal::invalid(format!("{name:?} can't be the name of a source")).hint(format!(
+                    "use up to {MAX_NAME_BYTES} lowercase letters, digits, hyphens, and \
+                     underscores, starting with a letter. The name {GENERATE_DRIVER} is reserved"
+                )),
+            );
         }
         if !REFRESH_SECS.contains(&self.refresh_secs) {
             return Err(Refusal::invalid(
@@ -48,18 +49,21 @@ impl SecretSource {
         for SourceGrant { stack, prefix } in &self.grants {
             check_stack_name(stack)?;
             if !is_plain_path(prefix) {
-                return Err(Refusal::invalid(format!(
-                    "{prefix:?} can't be a prefix; use a path such as {stack}/ with only letters, \
-                     digits, and ._-/, and without .. or a leading dash"
-                )));
+                return Err(
+                    Refusal::invalid(format!("{prefix:?} can't be a prefix")).hint(format!(
+                        "use a path such as {stack}/ with only letters, digits, and ._-/, and \
+                         without .. or a leading dash"
+                    )),
+                );
             }
         }
         (self.grants).sort_by(|a, b| (&a.stack, &a.prefix).cmp(&(&b.stack, &b.prefix)));
         self.grants.dedup();
         if self.grants.len() > MAX_GRANTS {
-            return Err(Refusal::invalid(format!(
-                "a source can have up to {MAX_GRANTS} grants; use shorter prefixes"
-            )));
+            return Err(
+                Refusal::invalid(format!("a source can have up to {MAX_GRANTS} grants"))
+                    .hint("use shorter prefixes"),
+            );
         }
         Ok(())
     }
@@ -115,8 +119,10 @@ impl State {
         }
         Err(Refusal::denied(format!(
             "secret {name} isn't allowed: stack {stack} may not read {reference} from source \
-             {driver}; an administrator can allow it with `waxseal source allow {} --stack \
-             {} --prefix {}`",
+             {driver}"
+        ))
+        .hint(format!(
+            "an administrator can allow it with `waxseal source allow {} --stack {} --prefix {}`",
             shell_word(driver),
             shell_word(stack),
             shell_word(reference)
@@ -130,9 +136,12 @@ impl State {
     pub fn source_for_driver(&self, driver: &str) -> Result<&Arc<SecretSource>, Refusal> {
         self.source(driver).ok_or_else(|| {
             Refusal::invalid(format!(
-                "secret driver {} is not available, because driver plugins are not supported; use \
-                 {GENERATE_DRIVER} or the name of a source that was added with `waxseal source add`",
+                "secret driver {} is not available, because driver plugins are not supported",
                 driver.escape_debug()
+            ))
+            .hint(format!(
+                "use {GENERATE_DRIVER} or the name of a source that was added with `waxseal \
+                 source add`"
             ))
         })
     }

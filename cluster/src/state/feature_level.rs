@@ -328,8 +328,10 @@ impl State {
             .map(|node| node_name_or_id(node));
         let behind: Vec<_> = behind.collect();
         Err(Refusal::precondition(format!(
-            "{what} requires feature level {level}, but this cluster is at level {reached}; \
-             upgrade waxseal on {}",
+            "{what} requires feature level {level}, but this cluster is at level {reached}"
+        ))
+        .hint(format!(
+            "upgrade waxseal on {}",
             if behind.is_empty() {
                 "all managers and wait for them to report the new level".to_owned()
             } else {

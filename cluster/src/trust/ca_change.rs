@@ -150,8 +150,9 @@ pub fn check_leaked_keys(cluster: &Cluster, chain: &[u8], has_leaked: bool) -> R
         None => Ok(()),
         Some(CaValidity { subject, .. }) => Err(Refusal::invalid(format!(
             "the key of the CA certificate {subject:?} is marked as compromised, or would be \
-             after this change; use a chain without that key"
-        ))),
+             after this change"
+        ))
+        .hint("use a chain without that key")),
     }
 }
 
@@ -314,8 +315,10 @@ impl Context<'_> {
         });
         let behind = Some(behind.join(", ")).filter(|it| !it.is_empty());
         Err(Refusal::precondition(format!(
-            "{what} requires feature level {level}, but the managers are at level {reached}; \
-             upgrade waxseal on {}",
+            "{what} requires feature level {level}, but the managers are at level {reached}"
+        ))
+        .hint(format!(
+            "upgrade waxseal on {}",
             behind.as_deref().unwrap_or("the outdated managers")
         )))
     }
@@ -367,11 +370,13 @@ impl Context<'_> {
             return Ok(());
         }
         Err(Refusal::precondition(format!(
-            "the new root can't be cross-signed, so these nodes would have to join again: {}; \
-             start the ones that are offline, remove them, or add --leave-behind to \
-             `waxseal ca rotate`",
+            "the new root can't be cross-signed, so these nodes would have to join again: {}",
             nodes.join(", ")
-        )))
+        ))
+        .hint(
+            "start the ones that are offline, remove them, or add --leave-behind to `waxseal ca \
+             rotate`",
+        ))
     }
 
     fn apply(
@@ -406,8 +411,10 @@ impl Context<'_> {
                 if new.key_pem.is_empty() && (self.has_expired() || self.is_locked_out) =>
             {
                 return Err(Refusal::precondition(
-                    "the managers have no valid certificates with which to call an external CA; \
-                     first run `waxseal ca rotate --generate`, and then rotate to the external CA",
+                    "the managers have no valid certificates with which to call an external CA",
+                )
+                .hint(
+                    "first run `waxseal ca rotate --generate`, and then rotate to the external CA",
                 ));
             }
             Change::Rotate(new) => replace_root(&mut cluster, &new, secrets, options, now),

@@ -265,7 +265,7 @@ impl From<TokenRefusal> for Refusal {
         let reason = refusal.to_string();
         match refusal {
             TokenRefusal::Reserved { .. } => Refusal::Exhausted { reason },
-            _ => Refusal::Precondition { reason },
+            _ => Refusal::precondition(reason),
         }
     }
 }

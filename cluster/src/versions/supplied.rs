@@ -115,9 +115,10 @@ impl State {
         data: &[u8],
     ) -> Result<(), Refusal> {
         if is_template(templating) != self.is_template(kind, id) {
-            return Err(Refusal::invalid(format!(
-                "the template driver of a {kind} can't change; give the {kind} a new name"
-            )));
+            return Err(
+                Refusal::invalid(format!("the template driver of a {kind} can't change"))
+                    .hint(format!("give the {kind} a new name")),
+            );
         }
         self.check_new_data(kind, id, data)
     }

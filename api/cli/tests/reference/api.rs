@@ -17,8 +17,8 @@ curl --unix-socket /run/waxseal/waxseal.sock http://localhost/waxseal/v1/status
 ```
 
 `GET /waxseal/v1/openapi.json` returns an OpenAPI 3.1 document for all of these routes. Errors from
-`/waxseal/v1` are problem documents (RFC 9457), with the message in `detail`. The other routes
-return Docker's `{\"message\": \"...\"}`.
+`/waxseal/v1` are problem documents (RFC 9457), with the message in `detail` and usually its fix in
+`hint`. The other routes return Docker's `{\"message\": \"...\"}`.
 
 Some errors also have a `Waxseal-Reason` header, which programs should use instead of the message.
 Its value is `locked`, `no_leader`, `manager_left_behind`, `join_token_invalid`,

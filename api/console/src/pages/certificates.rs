@@ -199,8 +199,8 @@ fn rotation(cx: &Context, root: &RootStatus) -> Markup {
             sentence(&node.reason),
         ]
     });
-    // Any advice follows a semicolon, and the notice below replaces it.
-    let waits_for = root.waits_for.as_deref().unwrap_or_default();
+    // The notice below replaces the advice. Older daemons send only the full text.
+    let waits_for = root.wait_cause.as_deref().or(root.waits_for.as_deref());
     let when = |at: &Option<DateTime>| dates::relative(cx, at.as_deref().unwrap_or_default());
     html! {
         div.meter {
@@ -213,7 +213,7 @@ fn rotation(cx: &Context, root: &RootStatus) -> Markup {
         }
         (facts(&[
             ("Started", when(&root.started_at)),
-            ("Waiting for", text(waits_for.split(';').next().unwrap_or(waits_for))),
+            ("Waiting for", text(waits_for.unwrap_or_default())),
             ("Estimated completion", when(&root.estimated_end)),
             ("Deadline", html! {
                 @if root.deadline.is_some() {

@@ -98,6 +98,7 @@ pub(super) fn failed(cx: &Context, error: &Error) -> Response {
         status,
         message,
         reason,
+        ..
     } = error
     else {
         let cause = std::error::Error::source(error).map(ToString::to_string);

@@ -53,10 +53,10 @@ impl Daemon {
         };
         let ((key, false_ones), threshold) = found.ok_or_else(|| {
             ClusterError::InvalidArgument(
-                "these shares don't reconstruct the unlock key, so one of them is invalid; enter \
-                 one more share to find out which"
+                "these shares don't reconstruct the unlock key, so one of them is invalid"
                     .to_owned(),
             )
+            .hint("enter one more share to find out which")
         })?;
         for number in &false_ones {
             tracing::warn!(

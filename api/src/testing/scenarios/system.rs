@@ -9,6 +9,18 @@ use crate::cluster::{ClusterError, LocalNodeState, ManagerGroup};
 use crate::http::server::Server;
 
 #[tokio::test]
+async fn a_problem_document_has_the_hint_as_a_field() {
+    let client = Client::of(&FakeCluster::manager().await);
+    let user = json!({"name": "alice", "role": "a; b"});
+    let problem = client.post("/waxseal/v1/users", &user).await.json();
+    let hint = problem["hint"].as_str().unwrap();
+    let end = format!("\"a; b\" is not a role; {hint}");
+    assert!(problem["detail"].as_str().unwrap().ends_with(&end));
+    let missing = client.get("/waxseal/v1/users/a;%20b").await.json();
+    assert_eq!(missing["hint"], "");
+}
+
+#[tokio::test]
 async fn negotiation_works_in_every_state() {
     let cluster = FakeCluster::inactive();
     let client = Client::of(&cluster);

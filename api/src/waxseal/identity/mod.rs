@@ -99,9 +99,11 @@ async fn bundle(State(api): State<ApiState>) -> Result<Response, Problem> {
     });
     let authority = authority.await?.map_err(ApiError::from)?;
     let authority = authority.ok_or_else(|| {
-        let text = "this cluster has no root for services yet; create a service with the label \
-                    `waxseal.identity=true`, or run `waxseal identity update` to create the root now";
-        ApiError::new(StatusCode::NOT_FOUND, text)
+        let text = "this cluster has no root for services yet";
+        ApiError::new(StatusCode::NOT_FOUND, text).hint(
+            "create a service with the label `waxseal.identity=true`, or run `waxseal identity \
+             update` to create the root now",
+        )
     })?;
     let bundle = authority.bundle().map_err(ApiError::from)?;
     let issuer = Some(&authority.issuer).filter(|it| !it.is_empty());
@@ -168,9 +170,10 @@ async fn rotate_jwt(
         }
         (Ok(None), true) => change(&api, actor, |_, it, now| it.activate_jwt_key(now)).await,
         (Ok(Some(_)), true) => {
-            let text = "one request can't both publish and activate a key; publish the key first, \
-                        and then activate it in a second request";
-            Err(ApiError::bad_request(text).into())
+            let text = "one request can't both publish and activate a key";
+            Err(ApiError::bad_request(text)
+                .hint("publish the key first, and then activate it in a second request")
+                .into())
         }
     }
 }
@@ -212,9 +215,10 @@ async fn renew(
     let service = find_service(&api, &scope, &name).await?;
     if service.spec.as_ref().and_then(settings_of).is_none() {
         return Err(ApiError::bad_request(format!(
-            "service {} has no identity; add the service label `waxseal.identity=true`",
+            "service {} has no identity",
             service_name(&service)
         ))
+        .hint("add the service label `waxseal.identity=true`")
         .into());
     }
     let service_id = service.id.clone();

@@ -38,9 +38,8 @@ fn options(body: &RotateRequest, now: OffsetDateTime) -> Result<RotationOptions,
     let bad = |text: &str| ApiError::invalid_argument(text);
     let laggards = match (body.laggards.as_deref(), body.deadline_secs) {
         (Some("wait"), Some(_)) => {
-            return Err(bad(
-                "a deadline has no effect with --laggards wait; use --laggards quarantine or evict",
-            ));
+            return Err(bad("a deadline has no effect with --laggards wait")
+                .hint("use --laggards quarantine or evict"));
         }
         // In these cases, don't wait indefinitely for nodes by default.
         (None, None) if body.compromised || body.leave_behind => Laggards::Quarantine,
@@ -218,8 +217,11 @@ async fn apply_edit(
                 return Err(ApiError::rpc(
                     Code::FailedPrecondition,
                     "the current root's external CA is no longer configured, so nothing could \
-                     sign node certificates; cancel the rotation with \
-                     `waxseal ca rotate --cert ROOT --external-ca-url URL`",
+                     sign node certificates",
+                )
+                .hint(
+                    "cancel the rotation with `waxseal ca rotate --cert ROOT --external-ca-url \
+                     URL`",
                 ));
             }
             // Managers that have renewed have no chain to the current root.
@@ -252,10 +254,8 @@ fn active_rotation(cluster: &mut ClusterObject) -> Result<&mut RootRotation, Api
     let root = cluster.root_ca.as_mut();
     root.and_then(|root| root.root_rotation.as_mut())
         .ok_or_else(|| {
-            ApiError::rpc(
-                Code::FailedPrecondition,
-                "no root rotation is in progress; see `waxseal ca status`",
-            )
+            ApiError::rpc(Code::FailedPrecondition, "no root rotation is in progress")
+                .hint("see `waxseal ca status`")
         })
 }
 

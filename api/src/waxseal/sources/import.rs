@@ -80,10 +80,13 @@ fn plan(
             secret_name(secret).clone_into(&mut outcome.name);
             if let Some(origin) = &secret.origin {
                 return Err(ApiError::bad_request(format!(
-                    "secret {0} gets its value from driver {1}, so it can't be imported; remove \
-                     it from the file, or replace its value with `waxseal secret update {0}`",
+                    "secret {} gets its value from driver {}, so it can't be imported",
                     shell_word(&outcome.name),
                     origin.driver_name()
+                ))
+                .hint(format!(
+                    "remove it from the file, or replace its value with `waxseal secret update {}`",
+                    shell_word(&outcome.name)
                 )));
             }
             (state.check_new_data(Kind::Secret, &secret.id, &data.0))

@@ -107,8 +107,10 @@ async fn update(
     Json(request): Json<SourceRequest>,
 ) -> Result<Response, Problem> {
     if request.name.is_some() || request.exec {
-        let message = "a source's name and kind can't change; add another source instead";
-        return Err(ApiError::bad_request(message).into());
+        let message = "a source's name and kind can't change";
+        return Err(ApiError::bad_request(message)
+            .hint("add another source instead")
+            .into());
     }
     let old = api.read(|state| state.source(&name).cloned()).await?;
     let old = old.ok_or_else(|| ApiError::not_found("source", &name))?;
@@ -141,11 +143,12 @@ fn changed(
         (source.grants)
             .retain(|it| it.stack != stack || !(prefix.is_empty() || it.prefix == prefix));
         if source.grants.len() == count {
-            return Err(ApiError::bad_request(format!(
-                "stack {stack:?} has no such grant; run `waxseal source allow {}` to list the \
-                 grants",
-                shell_word(&source.name)
-            )));
+            return Err(
+                ApiError::bad_request(format!("stack {stack:?} has no such grant")).hint(format!(
+                    "run `waxseal source allow {}` to list the grants",
+                    shell_word(&source.name)
+                )),
+            );
         }
     }
     let added = request.grants_add.iter();
@@ -159,10 +162,10 @@ fn changed(
             .map_err(ApiError::bad_request)?,
         None if unused == VaultSource::default() => {}
         None => {
-            return Err(ApiError::bad_request(
-                "an exec source has no Vault settings; name its program under secret-commands in \
-                 each manager's daemon.json",
-            ));
+            return Err(
+                ApiError::bad_request("an exec source has no Vault settings")
+                    .hint("name its program under secret-commands in each manager's daemon.json"),
+            );
         }
     }
     Ok(Op::SetSource(SetSource {

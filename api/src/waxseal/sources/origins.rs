@@ -155,11 +155,14 @@ async fn refresh(
             Some(_) => "regenerate",
             None => "update",
         };
-        Err(ApiError::bad_request(format!(
-            "secret {name} doesn't come from a source; to change its value, run `waxseal secret \
-             {instead} {}`",
-            shell_word(name)
-        )))
+        Err(
+            ApiError::bad_request(format!("secret {name} doesn't come from a source")).hint(
+                format!(
+                    "to change its value, run `waxseal secret {instead} {}`",
+                    shell_word(name)
+                ),
+            ),
+        )
     };
     let secrets = api.read(|state| {
         let secrets = request.names.iter().map(|it| find(state, it));
@@ -183,10 +186,11 @@ async fn refresh(
         outcomes = known.collect();
     });
     if outcomes.is_empty() {
-        return Err(ApiError::unavailable(
-            "the manager stopped during the refresh; run the command again",
-        )
-        .into());
+        return Err(
+            ApiError::unavailable("the manager stopped during the refresh")
+                .hint("run the command again")
+                .into(),
+        );
     }
     outcomes.sort_by(|one, other| one.name.cmp(&other.name));
     Ok(respond::ok(&outcomes)?)
@@ -216,8 +220,9 @@ pub(super) async fn refresh_groups(
     let reports = reports.map_err(|error| match error {
         ClusterError::NoLeader => ApiError::unavailable(
             "the leader changed during the refresh, so some secrets may already have their new \
-             values; run the command again",
-        ),
+             values",
+        )
+        .hint("run the command again"),
         other => other.into(),
     })?;
     if !is_forced {

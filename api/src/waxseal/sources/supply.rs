@@ -68,9 +68,10 @@ pub(crate) async fn complete_update(
     let is_file = origin.is_none() && !spec.data.is_empty() && !op.digest_key.is_empty();
     let old_templating = old.spec.as_ref().and_then(|it| it.templating.as_deref());
     if origin.is_some() && spec.templating.as_deref() != old_templating {
-        return Err(ApiError::bad_request(
-            "the template driver of a secret can't change; give the secret a new name",
-        ));
+        return Err(
+            ApiError::bad_request("the template driver of a secret can't change")
+                .hint("give the secret a new name"),
+        );
     }
     let old_origin = old.origin.as_ref().map(|it| &it.from);
     if origin.as_ref().map(|it| &it.from) == old_origin || (origin.is_none() && !is_file) {
@@ -79,8 +80,9 @@ pub(crate) async fn complete_update(
     if !is_deploy {
         return Err(ApiError::bad_request(format!(
             "only a deploy of the stack that created secret {name} can change its driver or its \
-             options; declare it as external, or create a secret with another name"
-        )));
+             options"
+        ))
+        .hint("declare it as external, or create a secret with another name"));
     }
     if let Some(origin) = &mut origin {
         // The stored name decides which grants apply. The command rejects any other name.

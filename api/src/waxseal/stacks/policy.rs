@@ -84,9 +84,10 @@ fn edit_policy(
 ) -> Result<Option<objects::UsePolicy>, ApiError> {
     let has_names = !request.stacks.is_empty() || !request.services.is_empty();
     if request.reset == has_names || (request.reset && request.remove) {
-        return Err(ApiError::bad_request(
-            "the request is incomplete or ambiguous; specify either stacks and services, or reset",
-        ));
+        return Err(
+            ApiError::bad_request("the request is incomplete or ambiguous")
+                .hint("specify either stacks and services, or reset"),
+        );
     }
     for (what, names, given) in [
         ("stack", &mut policy.stacks, request.stacks),
@@ -99,10 +100,8 @@ fn edit_policy(
         for name in given {
             let index = names.iter().position(|it| it.eq_ignore_ascii_case(&name));
             names.remove(index.ok_or_else(|| {
-                ApiError::bad_request(format!(
-                    "the policy doesn't list {what} {name:?}; remove only the stacks and services \
-                     that it lists"
-                ))
+                ApiError::bad_request(format!("the policy doesn't list {what} {name:?}"))
+                    .hint("remove only the stacks and services that it lists")
             })?);
         }
     }

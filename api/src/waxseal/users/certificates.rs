@@ -69,8 +69,8 @@ pub(super) async fn issue(
     // 3. Sign with the CA that the record belongs to.
     let authority = api.read(|state| authority_for(state, &user.id, serial));
     let authority = authority.await?.ok_or_else(|| {
-        let text = "the user was removed or the access CA was replaced in the meantime; try again";
-        ApiError::new(StatusCode::CONFLICT, text)
+        let text = "the user was removed or the access CA was replaced in the meantime";
+        ApiError::new(StatusCode::CONFLICT, text).hint("try again")
     })?;
     let ca = AccessCa::from_pem(&authority.cert, &authority.key, now).map_err(internal)?;
     let certificate = ca.issue_user(&user.id, &csr, serial, not_after, now);
@@ -121,10 +121,11 @@ fn lifetime(ttl_secs: i64) -> Result<time::Duration, ApiError> {
     if ttl.is_positive() && ttl <= time::Duration::days(MAX_TTL_DAYS) {
         return Ok(ttl);
     }
-    Err(ApiError::bad_request(format!(
-        "a lifetime of {ttl_secs} seconds is out of range; use a lifetime between 1 second and \
-         {MAX_TTL_DAYS} days"
-    )))
+    Err(
+        ApiError::bad_request(format!("a lifetime of {ttl_secs} seconds is out of range")).hint(
+            format!("use a lifetime between 1 second and {MAX_TTL_DAYS} days"),
+        ),
+    )
 }
 
 /// Returns the host and port for a context. The defaults point to this manager.
@@ -141,10 +142,8 @@ fn endpoint(
         host => host.to_owned(),
     };
     let host = canonical_host(&host).ok_or_else(|| {
-        ApiError::bad_request(format!(
-            "{host:?} is not a valid host for a context; use --host with the DNS name or IP \
-             address that the user connects to"
-        ))
+        ApiError::bad_request(format!("{host:?} is not a valid host for a context"))
+            .hint("use --host with the DNS name or IP address that the user connects to")
     })?;
     let port = match body.port {
         0 => listening.map_or(DEFAULT_PORT, |(_, port)| *port),

@@ -175,11 +175,14 @@ fn update_command(user: &objects::User, body: UserUpdateRequest) -> Result<Updat
     };
     let has = |stack: &&String| user.stacks.contains(&stack.to_ascii_lowercase());
     if let Some(stack) = body.remove_stacks.iter().find(|stack| !has(stack)) {
-        return Err(ApiError::bad_request(format!(
-            "user {name} doesn't have the stack {stack:?}; run `waxseal user inspect {}` to \
-             list the user's stacks",
-            shell_word(name)
-        )));
+        return Err(
+            ApiError::bad_request(format!("user {name} doesn't have the stack {stack:?}")).hint(
+                format!(
+                    "run `waxseal user inspect {}` to list the user's stacks",
+                    shell_word(name)
+                ),
+            ),
+        );
     }
     let is_removed = |stack: &String| {
         let mut removed = body.remove_stacks.iter();
@@ -191,8 +194,10 @@ fn update_command(user: &objects::User, body: UserUpdateRequest) -> Result<Updat
     let sees_more = role == Role::Viewer && stacks.is_empty() && !user.stacks.is_empty();
     if sees_more && body.role.is_empty() {
         return Err(ApiError::bad_request(format!(
-            "removing the last stack would let viewer {name} see all stacks; add `--role viewer` \
-             if you want that, or remove the user with `waxseal user rm {}`",
+            "removing the last stack would let viewer {name} see all stacks"
+        ))
+        .hint(format!(
+            "add `--role viewer` if you want that, or remove the user with `waxseal user rm {}`",
             shell_word(name)
         )));
     }

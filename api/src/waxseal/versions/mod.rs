@@ -118,7 +118,7 @@ async fn set_default_rollout(
     Json(SecretRollout { safe }): Json<SecretRollout>,
 ) -> Result<Response, Problem> {
     let safe = safe.ok_or_else(|| {
-        ApiError::bad_request("the safe field is required; specify true or false")
+        ApiError::bad_request("the safe field is required").hint("specify true or false")
     })?;
     // An older leader wouldn't know this command.
     let checked = api.read(|state| state.require_level(SAFE_SECRETS_LEVEL, "a safe rollout"));
@@ -140,9 +140,8 @@ async fn unused(
         .ok()
         .filter(|seconds| *seconds >= 0);
     let seconds = seconds.ok_or_else(|| {
-        ApiError::bad_request(
-            "the seconds parameter is missing or invalid; specify a non-negative number of seconds",
-        )
+        ApiError::bad_request("the seconds parameter is missing or invalid")
+            .hint("specify a non-negative number of seconds")
     })?;
     let before = api.node.now().unix_timestamp().saturating_sub(seconds);
     let listed = api.read(move |state| {
@@ -188,10 +187,11 @@ async fn update(
         .any(|it| it.rollback.is_some() || it.keep.is_some());
     if has_other && (request.safe || request.replace) {
         let field = if request.safe { "safe" } else { "replace" };
-        return Err(ApiError::bad_request(format!(
-            "the {field} field applies only to new data; omit it when you set rollback or keep"
-        ))
-        .into());
+        return Err(
+            ApiError::bad_request(format!("the {field} field applies only to new data"))
+                .hint("omit it when you set rollback or keep")
+                .into(),
+        );
     }
     let mut changes = Vec::with_capacity(bodies.len());
     for body in bodies {
@@ -262,11 +262,12 @@ async fn regenerate(api: &ApiState, kind: Kind, id: &str, name: &str) -> Result<
     let settings = api.read(|state| state.secret(id)?.origin.as_ref()?.generated().copied());
     let settings = settings.await?.filter(|_| kind == Kind::Secret);
     supply::generate(&settings.ok_or_else(|| {
-        ApiError::bad_request(format!(
-            "{kind} {name} doesn't use the generate driver; to change its value, run `waxseal \
-             {kind} update {}`",
-            shell_word(name)
-        ))
+        ApiError::bad_request(format!("{kind} {name} doesn't use the generate driver")).hint(
+            format!(
+                "to change its value, run `waxseal {kind} update {}`",
+                shell_word(name)
+            ),
+        )
     })?)
 }
 

@@ -13,9 +13,8 @@ use std::{
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, timeout};
 use waxseal_ca::{LiveTls, NodeIdentity, Role, Serial};
-use waxseal_cluster::connection_error_text;
 use waxseal_raft_store::Member;
-use waxseal_wire::{Credentials, ManagerChannel};
+use waxseal_wire::{Credentials, DialError, ManagerChannel};
 
 use crate::consensus::RaftId;
 
@@ -46,14 +45,26 @@ pub(crate) enum PeerError {
     Unknown(RaftId),
     #[error("{0}")]
     Unreachable(String),
+    #[error("{0}")]
+    Dial(Arc<DialError>),
     /// The manager's certificate was revoked or superseded.
-    #[error(
-        "the certificate of the manager at {addr} is no longer accepted; run `waxseal cert ls` to \
-         see why"
-    )]
+    #[error("{}; run `waxseal cert ls` to see why", self.problem())]
     Refused { addr: String },
     #[error("a different node responded at {addr} ({node_id})")]
     OtherNode { addr: String, node_id: String },
+}
+
+impl PeerError {
+    /// Returns the message without the advice, which is meant for a node that is joining.
+    pub(crate) fn problem(&self) -> String {
+        match self {
+            PeerError::Dial(error) => error.problem(),
+            PeerError::Refused { addr } => {
+                format!("the certificate of the manager at {addr} is no longer accepted")
+            }
+            _ => self.to_string(),
+        }
+    }
 }
 
 /// Connections to all members. Cloning shares the connections.
@@ -250,7 +261,7 @@ impl Peers {
     /// Dials an address that may not be in the membership.
     ///
     /// # Errors
-    /// Returns [`PeerError::Unreachable`] within one second.
+    /// Returns an error within one second.
     pub(crate) async fn dial(&self, addr: &str) -> Result<ManagerChannel, PeerError> {
         self.dial_as(addr, None).await
     }
@@ -264,7 +275,7 @@ impl Peers {
         let dialling = ManagerChannel::dial(addr, Credentials::Member(&self.0.live));
         let channel = match timeout(DIAL_TIMEOUT, dialling).await {
             Ok(Ok(channel)) => channel,
-            Ok(Err(error)) => return Err(PeerError::Unreachable(connection_error_text(&error))),
+            Ok(Err(error)) => return Err(PeerError::Dial(Arc::new(error))),
             Err(_) => {
                 let text = format!(
                     "{addr} did not respond within {} ms",

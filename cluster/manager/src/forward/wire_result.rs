@@ -1,6 +1,6 @@
 //! Encodes a command's outcome for the manager that forwarded it.
 
-use waxseal_cluster::{Applied, CodecError, Refusal, Wiped};
+use waxseal_cluster::{Applied, CodecError, Refusal, RefusalMessage, Wiped};
 use waxseal_wire::waxseal::{
     self as wire, Failure, failure::Kind, propose_response::Outcome, refusal::Object, refusal::Why,
 };
@@ -37,8 +37,9 @@ pub(crate) fn to_wire(outcome: Result<Applied, Rejected>) -> Outcome {
     let text = error.to_string();
     let kind = match error {
         ProposeError::Refused(refusal) => {
+            let hint = refusal.known_hint().map(str::to_owned);
             let why = Some(encode_refusal(refusal, text));
-            return Outcome::Refusal(wire::Refusal { why });
+            return Outcome::Refusal(wire::Refusal { why, hint });
         }
         ProposeError::Malformed(_) => Kind::Malformed,
         ProposeError::NoSpace { .. } => Kind::NoSpace,
@@ -64,8 +65,11 @@ pub(crate) fn from_wire(outcome: Option<Outcome>, command: Wiped) -> Result<Appl
                 audit: Vec::new(),
             });
         }
-        Some(Outcome::Refusal(wire::Refusal { why: Some(why) })) => {
-            return Err(Rejected::Failed(refusal(why).into()));
+        Some(Outcome::Refusal(wire::Refusal {
+            why: Some(why),
+            hint,
+        })) => {
+            return Err(Rejected::Failed(refusal(why, hint).into()));
         }
         Some(Outcome::Refusal(_)) | None => return Err(Rejected::Unknown(command)),
         Some(Outcome::Failure(failure)) => failure,
@@ -101,7 +105,8 @@ fn encode_refusal(refusal: Refusal, text: String) -> Why {
     }
 }
 
-fn refusal(why: Why) -> Refusal {
+fn refusal(why: Why, hint: Option<String>) -> Refusal {
+    let message = |text| RefusalMessage { text, hint };
     let known = |kind: String| {
         let known = KINDS.into_iter().find(|known| *known == kind);
         known.unwrap_or("object")
@@ -122,9 +127,9 @@ fn refusal(why: Why) -> Refusal {
         },
         Why::OnlyLabels(()) => Refusal::OnlyLabels,
         Why::Stale(()) => Refusal::Stale,
-        Why::Invalid(reason) => Refusal::Invalid { reason },
-        Why::Precondition(reason) => Refusal::Precondition { reason },
-        Why::Denied(reason) => Refusal::Denied { reason },
+        Why::Invalid(text) => Refusal::invalid(message(text)),
+        Why::Precondition(text) => Refusal::precondition(message(text)),
+        Why::Denied(text) => Refusal::denied(message(text)),
         Why::Exhausted(reason) => Refusal::Exhausted { reason },
         Why::Unimplemented(reason) => Refusal::Unimplemented { reason },
     }
@@ -169,6 +174,7 @@ mod tests {
             Refusal::OnlyLabels,
             Refusal::invalid("a rule"),
             Refusal::precondition("a state"),
+            Refusal::denied("a; b").hint("c; d"),
             Refusal::Exhausted {
                 reason: "too much".into(),
             },
@@ -212,7 +218,7 @@ mod tests {
         ] {
             assert_eq!(sent(encoded), refusal);
             let why = Some(encode_refusal(refusal.clone(), refusal.to_string()));
-            assert_eq!(wire::Refusal { why }.encode_to_vec(), encoded);
+            assert_eq!(wire::Refusal { why, hint: None }.encode_to_vec(), encoded);
         }
     }
 

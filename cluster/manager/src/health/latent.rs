@@ -60,7 +60,8 @@ async fn watch_log(core: &Core, raft: &RaftNode) {
             raft.monitor.last_removal.record();
             pause = RECHECK_INTERVAL;
         }
-        *core.latent.log_damage.lock() = damage.map(|error| cause(&error.to_string()));
+        // Omit the error's advice, because a restart would lose the intact state in memory.
+        *core.latent.log_damage.lock() = damage.map(|error| error.problem());
     }
 }
 
@@ -84,15 +85,9 @@ async fn watch_links(core: &Core, raft: &RaftNode) {
             let count = before
                 .get(&id)
                 .map_or(1, |(count, _)| count.saturating_add(1));
-            links.insert(id, (count, cause(&error)));
+            links.insert(id, (count, error));
         }
     }
-}
-
-/// Removes the advice from an error. That advice is meant for a manager that is starting or
-/// joining. Restarting a running manager would lose the intact state in memory.
-fn cause(error: &str) -> String {
-    error.split("; ").next().unwrap_or(error).to_owned()
 }
 
 /// Returns a manager's name if the leader can reach that manager.

@@ -147,17 +147,15 @@ impl StackGrant {
         let known = GrantKind::from_str_name(&kind.to_ascii_uppercase().replace('-', "_"));
         let known = known.filter(|kind| *kind != GrantKind::Unknown);
         let known = known.ok_or_else(|| {
-            Refusal::invalid(format!(
-                "{} is not a kind of grant; run `waxseal stack confine --help` to list them",
-                quoted(kind)
-            ))
+            Refusal::invalid(format!("{} is not a kind of grant", quoted(kind)))
+                .hint("run `waxseal stack confine --help` to list them")
         })?;
         StackGrant::new(known, value).ok_or_else(|| {
             Refusal::invalid(format!(
-                "{} is not a valid value for --{kind}; specify {}",
-                quoted(value),
-                known.expected_form()
+                "{} is not a valid value for --{kind}",
+                quoted(value)
             ))
+            .hint(format!("specify {}", known.expected_form()))
         })
     }
 
@@ -204,9 +202,12 @@ impl Confinement {
             self.grants.retain(|it| it.kind() != GrantKind::Image);
         } else if had_images && !has_images(self) {
             return Err(Refusal::invalid(format!(
-                "removing the last --image would let stack {0} use every repository; add another \
-                 repository first, or allow all of them with `waxseal stack confine {0} --image \
-                 '*'`",
+                "removing the last --image would let stack {} use every repository",
+                shell_word(&self.stack)
+            ))
+            .hint(format!(
+                "add another repository first, or allow all of them with `waxseal stack confine \
+                 {} --image '*'`",
                 shell_word(&self.stack)
             )));
         }
@@ -217,10 +218,13 @@ impl Confinement {
         let index = self.grants.iter().position(|it| it == grant);
         let index = index.ok_or_else(|| {
             Refusal::invalid(format!(
-                "stack {0} doesn't have the grant {1}; run `waxseal stack inspect {0}` to list its \
-                 grants",
+                "stack {} doesn't have the grant {}",
                 shell_word(&self.stack),
                 grant.flag()
+            ))
+            .hint(format!(
+                "run `waxseal stack inspect {}` to list its grants",
+                shell_word(&self.stack)
             ))
         })?;
         self.grants.remove(index);
@@ -259,10 +263,10 @@ impl Confinement {
     /// Returns a copy with a lowercase name and with sorted grants in canonical form.
     pub(crate) fn normalized(&self) -> Result<Confinement, Refusal> {
         if self.grants.len() > MAX_GRANTS {
-            return Err(Refusal::invalid(format!(
-                "a stack can have up to {MAX_GRANTS} grants; use port ranges and image patterns, \
-                 or split the stack"
-            )));
+            return Err(
+                Refusal::invalid(format!("a stack can have up to {MAX_GRANTS} grants"))
+                    .hint("use port ranges and image patterns, or split the stack"),
+            );
         }
         let mut normalized = Confinement {
             stack: self.stack.to_ascii_lowercase(),

@@ -95,9 +95,9 @@ impl State {
             return Ok(());
         };
         let mut outcome = Err(Refusal::denied(
-            "none of your stacks is confined, so you can't look up images; ask an administrator to \
-             run `waxseal stack confine`",
-        ));
+            "none of your stacks is confined, so you can't look up images",
+        )
+        .hint("ask an administrator to run `waxseal stack confine`"));
         for stack in stacks.iter().filter_map(|stack| self.confinement(stack)) {
             let mut check = Check::new(self.rules(), "a lookup for stack", &stack.stack);
             check.repository(stack, image);

@@ -242,9 +242,9 @@ impl State {
         let is_new = self.confinement(stack).is_none();
         if is_new && self.access.confinements.len() >= MAX_CONFINED_STACKS {
             return Err(Refusal::precondition(format!(
-                "{MAX_CONFINED_STACKS} stacks are already confined; release unused ones with \
-                 `waxseal stack release`"
-            )));
+                "{MAX_CONFINED_STACKS} stacks are already confined"
+            ))
+            .hint("release unused ones with `waxseal stack release`"));
         }
         for constraint in new.values(GrantKind::Constraint) {
             parse_constraints(&[constraint.to_owned()]).map_err(|error| {
@@ -254,8 +254,11 @@ impl State {
         let is_own = |name: &str| owner_of(name).is_some_and(|it| it.eq_ignore_ascii_case(stack));
         if let Some(name) = new.values(GrantKind::Share).find(|name| !is_own(name)) {
             return Err(Refusal::invalid(format!(
-                "stack {stack} can't share network {name}, because it doesn't own it; specify a \
-                 name that starts with {stack}_, or use --network to join another network"
+                "stack {stack} can't share network {name}, because it doesn't own it"
+            ))
+            .hint(format!(
+                "specify a name that starts with {stack}_, or use --network to join another \
+                 network"
             )));
         }
         let rules = Rules {

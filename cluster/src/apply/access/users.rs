@@ -84,9 +84,9 @@ impl State {
         }
         if self.access.users.len() >= MAX_USERS {
             return Err(Refusal::precondition(format!(
-                "the cluster has reached the limit of {MAX_USERS} users; remove some with \
-                 `waxseal user rm`"
-            )));
+                "the cluster has reached the limit of {MAX_USERS} users"
+            ))
+            .hint("remove some with `waxseal user rm`"));
         }
         user.meta = stamp.created();
         user.certificates.clear();
@@ -128,11 +128,8 @@ impl State {
             return Err(Refusal::Stale);
         }
         let host = canonical_host(&op.host).ok_or_else(|| {
-            Refusal::invalid(format!(
-                "{:?} is not a valid host for a context; use the DNS name or IP address that the \
-                 user connects to",
-                op.host
-            ))
+            Refusal::invalid(format!("{:?} is not a valid host for a context", op.host))
+                .hint("use the DNS name or IP address that the user connects to")
         })?;
         make_room(&mut user, now)?;
         user.certificates.push(UserCertificate {
@@ -201,9 +198,11 @@ impl State {
             }
         }
         Err(Refusal::precondition(format!(
-            "contexts already use {MAX_HOSTS} different hosts, which is the limit; use one of \
-             those hosts, or revoke the certificates for a host that you no longer need"
-        )))
+            "contexts already use {MAX_HOSTS} different hosts, which is the limit"
+        ))
+        .hint(
+            "use one of those hosts, or revoke the certificates for a host that you no longer need",
+        ))
     }
 }
 
@@ -222,9 +221,9 @@ fn check_name(name: &str) -> Result<(), Refusal> {
     {
         return Ok(());
     }
-    Err(Refusal::invalid(format!(
-        "the user name is not valid; use up to {MAX_NAME_BYTES} letters, digits, and the \
-         characters . _ - @, starting with a letter or digit"
+    Err(Refusal::invalid("the user name is not valid").hint(format!(
+        "use up to {MAX_NAME_BYTES} letters, digits, and the characters . _ - @, starting with a \
+         letter or digit"
     )))
 }
 
@@ -248,8 +247,10 @@ fn make_room(user: &mut User, now: i64) -> Result<(), Refusal> {
     let Some(oldest) = certificates.iter().position(|it| !it.is_valid_at(now)) else {
         let name = &user.name;
         return Err(Refusal::precondition(format!(
-            "user {name} has reached the limit of {MAX_CERTIFICATES} valid certificates; list them \
-             with `waxseal user inspect {}`, and revoke some with `waxseal user revoke`",
+            "user {name} has reached the limit of {MAX_CERTIFICATES} valid certificates"
+        ))
+        .hint(format!(
+            "list them with `waxseal user inspect {}`, and revoke some with `waxseal user revoke`",
             shell_word(name)
         )));
     };

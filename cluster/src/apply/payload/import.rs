@@ -28,18 +28,17 @@ impl State {
         if op.created.len() + updates.clone().count() > MAX_SECRETS || op.encoded_len() > MAX_BYTES
         {
             return Err(Refusal::invalid(format!(
-                "an import can have up to {MAX_SECRETS} secrets and {MAX_BYTES} bytes; split the \
-                 file"
-            )));
+                "an import can have up to {MAX_SECRETS} secrets and {MAX_BYTES} bytes"
+            ))
+            .hint("split the file"));
         }
         let updated = updates.clone().filter_map(|it| self.secret(&it.object_id));
         let mut seen = BTreeSet::new();
         for secret in op.created.iter().chain(updated.map(|it| &**it)) {
             let name = secret_name(secret);
             if !seen.insert(name.to_ascii_lowercase()) {
-                return Err(Refusal::invalid(format!(
-                    "secret {name:?} is listed twice; names ignore case"
-                )));
+                return Err(Refusal::invalid(format!("secret {name:?} is listed twice"))
+                    .hint("names ignore case"));
             }
         }
         for secret in &op.created {
@@ -79,7 +78,10 @@ impl State {
 /// Adds the name to Docker's messages, which assume that there is only one secret.
 fn naming(name: &str, error: Refusal) -> Refusal {
     match error {
-        Refusal::Invalid { reason } => Refusal::invalid(format!("secret {name:?}: {reason}")),
+        Refusal::Invalid { mut reason } => {
+            reason.text = format!("secret {name:?}: {reason}");
+            Refusal::Invalid { reason }
+        }
         other => other,
     }
 }

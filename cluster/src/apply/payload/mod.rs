@@ -226,8 +226,11 @@ impl State {
                 if keeps_value && self.retained(name).is_some() {
                     return Err(Refusal::precondition(format!(
                         "secret {name} can't become a generated secret, because an earlier value \
-                         is retained under its name; to use that value, remove the secret and \
-                         deploy again, or to erase it, run `waxseal secret rm --retained {}`",
+                         is retained under its name"
+                    ))
+                    .hint(format!(
+                        "to use that value, remove the secret and deploy again, or to erase it, \
+                         run `waxseal secret rm --retained {}`",
                         shell_word(name)
                     )));
                 }

@@ -39,14 +39,19 @@ impl State {
         source.meta = match (old, op.expected_version) {
             (None, 0) if self.sources().count() >= MAX_SOURCES => {
                 return Err(Refusal::precondition(format!(
-                    "the cluster already has {MAX_SOURCES} sources; remove one first"
-                )));
+                    "the cluster already has {MAX_SOURCES} sources"
+                ))
+                .hint("remove one first"));
             }
             (None, 0) => stamp.created(),
             (None, _) => return Err(Refusal::not_found("source", &source.name)),
             (Some(_), 0) => {
                 return Err(Refusal::invalid(format!(
-                    "source {0} already exists; change it with `waxseal source update {0}`",
+                    "source {} already exists",
+                    shell_word(&source.name)
+                ))
+                .hint(format!(
+                    "change it with `waxseal source update {}`",
                     shell_word(&source.name)
                 )));
             }
@@ -78,10 +83,10 @@ impl State {
             };
             users.truncate(MAX_LISTED);
             return Err(Refusal::precondition(format!(
-                "source {name} is in use by these secrets: {}{more}; remove them, or deploy them \
-                 with another driver or a file",
+                "source {name} is in use by these secrets: {}{more}",
                 users.join(", ")
-            )));
+            ))
+            .hint("remove them, or deploy them with another driver or a file"));
         }
         self.sources.sources.remove(name);
         Ok(erasure(true))
@@ -221,10 +226,13 @@ impl State {
             return Ok(());
         }
         Err(Refusal::precondition(format!(
-            "the value of {name} can't be retained, because stack {stack} has reached its limit of \
-             {limit} retained values; list them with `waxseal secret ls --retained`, and erase \
-             those that you no longer need with `waxseal secret rm --retained NAME`"
-        )))
+            "the value of {name} can't be retained, because stack {stack} has reached its limit \
+             of {limit} retained values"
+        ))
+        .hint(
+            "list them with `waxseal secret ls --retained`, and erase those that you no longer \
+             need with `waxseal secret rm --retained NAME`",
+        ))
     }
 
     pub(in crate::apply) fn purge_secret(

@@ -27,10 +27,12 @@ impl State {
             && let Some(task) = self.identity_tasks().next()
         {
             let service = task.service_annotations.as_ref().map_or("", |it| &it.name);
-            return Err(Refusal::precondition(format!(
-                "the trust domain can't change while tasks have identities; remove the \
-                 `waxseal.identity` labels from service {service} and any others, and wait for \
-                 their tasks to be replaced"
+            return Err(Refusal::precondition(
+                "the trust domain can't change while tasks have identities",
+            )
+            .hint(format!(
+                "remove the `waxseal.identity` labels from service {service} and any others, and \
+                 wait for their tasks to be replaced"
             )));
         }
         new.version = stamp.version;

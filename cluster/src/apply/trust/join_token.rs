@@ -44,9 +44,9 @@ impl State {
         let live = |token: &&Arc<LimitedToken>| token.dead_since(now).is_none();
         if self.join_tokens.values().filter(live).count() >= MAX_LIMITED_TOKENS {
             return Err(Refusal::precondition(format!(
-                "the cluster has reached the limit of {MAX_LIMITED_TOKENS} limited join tokens; \
-                 list them with `waxseal join-token ls` and revoke some"
-            )));
+                "the cluster has reached the limit of {MAX_LIMITED_TOKENS} limited join tokens"
+            ))
+            .hint("list them with `waxseal join-token ls` and revoke some"));
         }
         token.meta = stamp.created();
         token.created_by = name_of(actor);

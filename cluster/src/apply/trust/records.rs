@@ -114,11 +114,14 @@ impl State {
         let shown = serial_of(presented).and_then(|serial| self.certificates.get(&serial));
         if shown.is_some_and(|record| record.revoked.is_some()) {
             return Err(Refusal::precondition(format!(
-                "certificate {} of node {} was revoked; run `docker swarm leave --force` on that \
-                 node, then use a token to join it as a new node",
+                "certificate {} of node {} was revoked",
                 serial_text(presented),
                 node.id
-            )));
+            ))
+            .hint(
+                "run `docker swarm leave --force` on that node, then use a token to join it as a \
+                 new node",
+            ));
         }
         self.check_certificate_limit(node, asked, stamp)?;
         self.adopt_certificate(node);
@@ -447,10 +450,10 @@ impl State {
             records.extend(node.and_then(|node| self.unrecorded(node)));
             if records.is_empty() {
                 return Err(match node {
-                    Some(_) => Refusal::precondition(format!(
-                        "node {node_id} has no valid certificate; see `waxseal cert ls --node \
-                         {node_id}`"
-                    )),
+                    Some(_) => {
+                        Refusal::precondition(format!("node {node_id} has no valid certificate"))
+                            .hint(format!("see `waxseal cert ls --node {node_id}`"))
+                    }
                     None => Refusal::not_found("node", node_id),
                 });
             }
@@ -464,9 +467,10 @@ impl State {
                 record.ok_or_else(|| Refusal::not_found("certificate", &serial_text(bytes)))?;
             if record.revoked.is_some() {
                 return Err(Refusal::precondition(format!(
-                    "certificate {} is already revoked; see `waxseal cert inspect {0}`",
+                    "certificate {} is already revoked",
                     serial_text(bytes)
-                )));
+                ))
+                .hint(format!("see `waxseal cert inspect {}`", serial_text(bytes))));
             }
             records.push(record);
         }
@@ -526,8 +530,10 @@ impl State {
             .filter(|node| node.manager_status.is_some());
         if !has_quorum(reachable.count(), all.count()) {
             return Err(Refusal::precondition(format!(
-                "the other reachable managers would not form a quorum without manager {id}; run \
-                 `waxseal node renew {id}`, then revoke its previous certificate"
+                "the other reachable managers would not form a quorum without manager {id}"
+            ))
+            .hint(format!(
+                "run `waxseal node renew {id}`, then revoke its previous certificate"
             )));
         }
         Ok(())

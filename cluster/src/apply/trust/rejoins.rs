@@ -108,9 +108,10 @@ impl State {
     fn lost_worker(&self, node_id: &str, stamp: &Stamp) -> Result<Node, Refusal> {
         // Lookups prefer IDs, so an arbitrary ID could take the place of another node's hostname.
         if !is_object_id(node_id) {
-            return Err(Refusal::invalid(
-                "this cluster can't have issued the node's ID; leave the cluster and join again",
-            ));
+            return Err(
+                Refusal::invalid("this cluster can't have issued the node's ID")
+                    .hint("leave the cluster and join again"),
+            );
         }
         let mut node = Node {
             id: node_id.to_owned(),
@@ -138,9 +139,9 @@ impl State {
             return Ok(());
         }
         Err(Refusal::precondition(format!(
-            "{MAX_PENDING_REJOINS} nodes are already waiting for `waxseal node approve`; approve \
-             or remove some of them, and this node will retry"
-        )))
+            "{MAX_PENDING_REJOINS} nodes are already waiting for `waxseal node approve`"
+        ))
+        .hint("approve or remove some of them, and this node will retry"))
     }
 
     /// Approves a node that is waiting to rejoin with this key.
@@ -157,10 +158,10 @@ impl State {
             .is_some_and(|pending| pending.public_key_digest == op.public_key_digest);
         if !waits {
             return Err(Refusal::precondition(format!(
-                "node {} is not waiting to rejoin with this key; run `waxseal node returns` to \
-                 list the nodes that are waiting",
+                "node {} is not waiting to rejoin with this key",
                 op.node_id
-            )));
+            ))
+            .hint("run `waxseal node returns` to list the nodes that are waiting"));
         }
         let mut new = Node::clone(&node);
         new.return_approval = Some(ReturnApproval {
@@ -184,9 +185,8 @@ impl State {
         let allowed =
             std::time::Duration::try_from(window).is_ok_and(|window| window <= MAX_REJOIN_WINDOW);
         if !allowed {
-            return Err(Refusal::invalid(
-                "the rejoin window is out of range; specify a value from 0 s to 876000 h",
-            ));
+            return Err(Refusal::invalid("the rejoin window is out of range")
+                .hint("specify a value from 0 s to 876000 h"));
         }
         let old = self.cluster.as_deref().ok_or(Refusal::Stale)?;
         let mut new = Cluster::clone(old);

@@ -23,10 +23,10 @@ pub struct DialError {
 #[non_exhaustive]
 pub enum Unreachable {
     /// Nothing is listening at the address.
-    #[error("connection refused; {REFUSED_HINT}")]
+    #[error("{}; check that the manager is running and unlocked", self.problem())]
     Refused,
     /// The manager didn't respond within the connect timeout.
-    #[error("no response within 5 s; {TIMEOUT_HINT}")]
+    #[error("{}; {TIMEOUT_HINT}", self.problem())]
     Timeout,
     /// Another network error.
     #[error("{0}; check the address and the network between the hosts")]
@@ -41,48 +41,38 @@ pub enum Unreachable {
     #[error("{0}; run `waxseal status` on that manager to see how to replace the certificate")]
     CaExpired(ChainError),
     /// The manager's certificate doesn't chain to a trusted root, or its issuer is not accepted.
-    #[error(
-        "its certificate was not issued by this cluster's CA; check that the address belongs to \
-         this cluster"
-    )]
+    #[error("{}; check that the address belongs to this cluster", self.problem())]
     UnknownIssuer,
     /// The server's certificate is not a manager certificate.
-    #[error(
-        "its certificate is not a manager certificate; check that the address belongs to a \
-         manager in this cluster"
-    )]
+    #[error("{}; check that the address belongs to a manager in this cluster", self.problem())]
     NotAManager,
     /// The manager has a valid certificate, but hasn't proved that the cluster still trusts it.
     #[error("{0}")]
     Distrusted(Distrust),
     /// The manager rejected this node's certificate.
     #[error(
-        "it rejected this node's certificate ({alert}); the certificate has expired, one of the \
-         hosts missed a CA change, or the clocks are out of sync; check `docker node ls` on a \
-         manager and compare the clocks"
+        "{}; the certificate has expired, one of the hosts missed a CA change, or the clocks are \
+         out of sync; check `docker node ls` on a manager and compare the clocks",
+        self.problem()
     )]
     CertificateRefused {
         /// The TLS alert.
         alert: String,
     },
     /// The manager closed the connection during the handshake.
-    #[error(
-        "it closed the connection during the handshake; it may be busy, or it may not be a manager"
-    )]
+    #[error("{}; it may be busy, or it may not be a manager", self.problem())]
     Closed,
     /// Another TLS error.
-    #[error("the TLS handshake failed: {0}; check that a manager is listening at that address")]
+    #[error("{}; check that a manager is listening at that address", self.problem())]
     Tls(io::Error),
     /// TLS setup failed on this side.
     #[error("{0}; this is a bug in waxseal, not a problem with the cluster")]
     Setup(waxseal_ca::TlsError),
     /// The manager does not speak HTTP/2.
-    #[error("it did not respond like a manager: {0}; check the address and port")]
+    #[error("{}; check the address and port", self.problem())]
     Protocol(Box<dyn StdError + Send + Sync>),
 }
 
-const REFUSED_HINT: &str = "check that a manager is running there and that the address and port match the output of \
-     `docker swarm join-token worker`";
 const TIMEOUT_HINT: &str =
     "check the address and make sure that a firewall isn't blocking traffic between the hosts";
 
@@ -92,6 +82,12 @@ impl DialError {
             address: crate::text::peer_text(address),
             cause,
         }
+    }
+
+    /// Returns the message without the advice.
+    pub fn problem(&self) -> String {
+        let (address, cause) = (&self.address, self.cause.problem());
+        format!("cannot reach the manager at {address}: {cause}")
     }
 
     /// Returns true if a certificate was rejected, in which case retrying won't help until
@@ -109,10 +105,33 @@ impl DialError {
 }
 
 impl Unreachable {
-    /// Returns a hint for the operator, without the cause.
+    fn problem(&self) -> String {
+        match self {
+            Self::Refused => "connection refused".into(),
+            Self::Timeout => "no response within 5 s".into(),
+            Self::Network(error) => error.to_string(),
+            Self::Clock { skew } => skew.clone(),
+            Self::CaExpired(error) => error.to_string(),
+            Self::UnknownIssuer => "its certificate was not issued by this cluster's CA".into(),
+            Self::NotAManager => "its certificate is not a manager certificate".into(),
+            Self::Distrusted(why) => why.to_string(),
+            Self::CertificateRefused { alert } => {
+                format!("it rejected this node's certificate ({alert})")
+            }
+            Self::Closed => "it closed the connection during the handshake".into(),
+            Self::Tls(error) => format!("the TLS handshake failed: {error}"),
+            Self::Setup(error) => error.to_string(),
+            Self::Protocol(error) => format!("it did not respond like a manager: {error}"),
+        }
+    }
+
+    /// Returns a hint for an operator who is joining a node, without the cause.
     pub fn hint(&self) -> &'static str {
         match self {
-            Unreachable::Refused => REFUSED_HINT,
+            Unreachable::Refused => {
+                "check that a manager is running there and that the address and port match the \
+                 output of `docker swarm join-token worker`"
+            }
             Unreachable::Timeout => TIMEOUT_HINT,
             Unreachable::CaExpired(_) => "run `waxseal status` on the manager",
             _ => "check the address and the network between the hosts",

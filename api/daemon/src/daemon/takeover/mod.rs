@@ -97,9 +97,11 @@ impl Daemon {
     fn gate(&self) -> Result<Arc<Gate>, ClusterError> {
         self.context.gate.clone().ok_or_else(|| {
             ClusterError::InvalidArgument(
-                "this Waxseal daemon isn't connected to Docker Engine; set \"engine\": \"auto\" \
-                 in /etc/waxseal/daemon.json, and restart the Waxseal daemon"
-                    .to_owned(),
+                "this Waxseal daemon isn't connected to Docker Engine".to_owned(),
+            )
+            .hint(
+                "set \"engine\": \"auto\" in /etc/waxseal/daemon.json, and restart the Waxseal \
+                 daemon",
             )
         })
     }

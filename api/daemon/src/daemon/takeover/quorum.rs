@@ -41,8 +41,9 @@ pub(crate) async fn check_takeover_quorum(
         if Instant::now() >= deadline {
             return Err(ClusterError::Unavailable(format!(
                 "nothing was changed, because the takeover is waiting for these managers: \
-                 {awaited}; run `waxseal takeover status`"
-            )));
+                 {awaited}"
+            ))
+            .hint("run `waxseal takeover status`"));
         }
         sleep(POLL_INTERVAL).await;
     }

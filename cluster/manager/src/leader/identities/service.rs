@@ -185,7 +185,7 @@ impl Identities {
             || (request.tokens.is_empty() && request.csr.is_empty())
         {
             let reason = format!("request a certificate, up to {MAX_TOKEN_FILES} tokens, or both");
-            return Err(Refusal::Invalid { reason });
+            return Err(Refusal::invalid(reason));
         }
         let now = self.core.clock.now();
         let audiences = || request.tokens.iter().map(|it| it.audiences.as_slice());

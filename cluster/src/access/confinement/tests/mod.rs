@@ -198,7 +198,7 @@ fn rejected(state: &mut State, op: Op) -> Refusal {
 
 fn denied(state: &mut State, op: Op) -> String {
     match rejected(state, op) {
-        Refusal::Denied { reason } => reason,
+        Refusal::Denied { reason } => reason.text,
         other => panic!("not a denial: {other}"),
     }
 }
