@@ -39,14 +39,13 @@ pub use apply::{
 pub use backoff::Backoff;
 pub use objects::{
     cidr::{Cidr, CidrError},
-    durations::{exact_duration, rounded_duration},
+    durations::exact_duration,
     error_text::{chain_text, connection_error_text},
     ids::{new_id, random_id},
     image::ImageReference,
     names::{config_name, hostname, network_name, node_name, secret_name, service_name, task_name},
     nodes::{awaits_approval, awaits_own_engine},
     references::{config_ids, is_final, observed_state, secret_ids},
-    text::{counted, escape_for_display, is_safe_to_display, shell_word},
     timestamps::{date_time, timestamp},
 };
 pub use problem::{AffectedManager, ManagerProblem};
@@ -100,3 +99,6 @@ pub use validate::{
     validate_secret_spec, validate_service_spec,
 };
 pub use versions::{SentVersion, held_version, wanted_version};
+pub use waxseal_text::{
+    counted, escape_for_display, is_safe_to_display, rounded_duration, shell_word,
+};

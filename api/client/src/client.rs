@@ -20,8 +20,8 @@ use tokio::{
     net::UnixStream,
     time::timeout,
 };
-use waxseal_api_types::ProblemDetails;
-use waxseal_wire::http1;
+use waxseal_api_types::{ProblemDetails, UnknownValue};
+use waxseal_net::http1;
 
 use crate::{error::Error, reason, socket::Socket, tls};
 
@@ -347,11 +347,16 @@ fn decode_error_response(head: &Parts, answer: &[u8]) -> Error {
     } else {
         body.message
     };
+    let header = head.headers.get(UnknownValue::HINT_HEADER);
+    let (message, hint) = match header.and_then(|it| it.to_str().ok()) {
+        Some(hint) => (format!("{message}; {hint}"), Some(hint.to_owned())),
+        None => (message, body.problem.hint),
+    };
     Error::Rejected {
         status: head.status,
         reason: reason::from_response(&head.headers, &message),
         message,
-        hint: body.problem.hint,
+        hint,
     }
 }
 

@@ -14,7 +14,7 @@ use rustls::{
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, client::TlsStream};
 use waxseal_ca::import::{self, MAX_FILE_BYTES};
-use waxseal_wire::connect_tcp;
+use waxseal_net::connect_tcp;
 use zeroize::Zeroizing;
 
 use crate::{error::Error, socket::TcpAddress};

@@ -20,7 +20,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 use waxseal_client::{Client, filters, next_body_chunk};
-use waxseal_cluster::escape_for_display;
+use waxseal_text::escape_for_display;
 use zeroize::Zeroizing;
 
 use crate::{

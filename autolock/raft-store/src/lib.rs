@@ -15,10 +15,16 @@ mod keys;
 mod options;
 mod payload;
 mod records;
-#[cfg(any(test, feature = "sim"))]
-mod sim;
 mod snapshots;
 mod wal;
+
+// The unit tests have their own `Disk` trait, which `waxseal-test-disk` doesn't implement.
+#[cfg(test)]
+extern crate self as waxseal_raft_store;
+#[cfg(test)]
+#[path = "../../../tests/disk/src/lib.rs"]
+#[allow(dead_code, unreachable_pub, reason = "other crates use the rest")]
+mod sim;
 
 pub use atomic::{PRIVATE_DIR_MODE, PRIVATE_FILE_MODE, write_atomically};
 pub use disk::{Disk, DiskFile, FileIdentity, OpenMode, OsDisk};
@@ -26,8 +32,6 @@ pub use durations::DurationHistogram;
 pub use error::{LogFull, StoreError};
 pub use options::{LogLimits, LogUsage, SnapshotPolicy, StoreOptions};
 pub use payload::{Member, Payload, PayloadError, StoreConfig, WeakPayload};
-#[cfg(any(test, feature = "sim"))]
-pub use sim::{DangerSimDisk, Fault};
 pub use snapshots::{
     Meta, SnapshotData, SnapshotDraft, SnapshotReader, SnapshotStore, StoredSnapshot,
 };

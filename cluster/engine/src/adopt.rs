@@ -6,7 +6,7 @@
 
 use std::{
     fs::{self, File},
-    io,
+    io::{self, Write},
     net::{IpAddr, SocketAddr},
     path::Path,
     sync::Arc,
@@ -16,7 +16,6 @@ use serde_json::Value;
 use tokio::time::Instant;
 use waxseal_ca::TrustBundle;
 use waxseal_cluster::objects::NodeDescription;
-use waxseal_raft_store::{OsDisk, write_atomically};
 
 use crate::{Gate, context::GateContext, presence::ARRIVAL_TIMEOUT};
 
@@ -229,12 +228,13 @@ pub fn write_engine_addresses(
     if state == former {
         return Ok(());
     }
-    let permissions = fs::metadata(&path)?.permissions();
-    write_atomically(&OsDisk, &path, &serde_json::to_vec(&state)?)?;
-    // Until here, the file has mode 0600, which is also Docker's default.
-    let file = File::open(&path)?;
-    file.set_permissions(permissions)?;
-    file.sync_all()
+    let mut draft = tempfile::NamedTempFile::new_in(swarm)?;
+    let file = draft.as_file_mut();
+    file.write_all(&serde_json::to_vec(&state)?)?;
+    file.set_permissions(fs::metadata(&path)?.permissions())?;
+    file.sync_all()?;
+    draft.persist(&path)?;
+    File::open(swarm)?.sync_all()
 }
 
 #[cfg(test)]

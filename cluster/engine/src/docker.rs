@@ -14,7 +14,7 @@ use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 use tokio::{net::UnixStream, time::timeout};
 use waxseal_ca::{Clock, SystemClock};
 use waxseal_cluster::objects::{ExitHealth, HealthConfig};
-use waxseal_wire::http1::{self, Incoming};
+use waxseal_net::http1::{self, Incoming};
 
 /// Response timeout. The engine stops waiting for a join after 20 s and continues it in the
 /// background, and a leave waits for containers to stop.

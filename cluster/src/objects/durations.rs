@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use waxseal_secrets::is_compound_duration;
 
-use super::{ServiceSpec, text::counted};
+use super::ServiceSpec;
 use crate::{Refusal, State, state::feature_level::COMPOUND_DURATIONS_LEVEL};
 
 /// The service labels whose values are durations.
@@ -13,19 +13,6 @@ const LABELS: [&str; 3] = [
     "waxseal.secrets.monitor",
     "waxseal.identity.lifetime",
 ];
-
-/// Formats an age or a remaining time, rounded to one unit, such as `90 days`.
-pub fn rounded_duration(duration: Duration) -> String {
-    let seconds = duration.as_secs();
-    let (length, unit) = match seconds {
-        0..60 => (1, "second"),
-        60..5400 => (60, "minute"),
-        5400..172_800 => (3600, "hour"),
-        172_800..63_115_200 => (86_400, "day"),
-        _ => (31_557_600, "year"),
-    };
-    counted(seconds.saturating_add(length / 2) / length, unit)
-}
 
 /// Formats a setting to the millisecond, in the form that flags and labels accept, such as `1h30m`.
 pub fn exact_duration(duration: Duration) -> String {
@@ -71,19 +58,6 @@ impl State {
 mod tests {
     use super::*;
     use crate::testing::{bootstrapped, service_spec};
-
-    #[test]
-    fn ages_are_rounded_to_one_unit() {
-        for (seconds, text) in [
-            (0, "0 seconds"),
-            (61, "1 minute"),
-            (7000, "2 hours"),
-            (90 * 86_400 - 5, "90 days"),
-            (7300 * 86_400, "20 years"),
-        ] {
-            assert_eq!(rounded_duration(Duration::from_secs(seconds)), text);
-        }
-    }
 
     #[test]
     fn settings_are_shown_in_a_form_that_labels_accept() {

@@ -16,9 +16,8 @@ pub(crate) mod references;
 mod shared;
 pub(crate) mod tasks;
 pub(crate) mod templates;
-pub(crate) mod text;
 pub(crate) mod timestamps;
 
-include!(concat!(env!("OUT_DIR"), "/waxseal.objects.v1.rs"));
+include!("../../generated/waxseal.objects.v1.rs");
 pub use port_status::PortStatus;
 pub use shared::{Shared, Summary};

@@ -5,7 +5,6 @@
 
 mod error;
 mod first_byte;
-mod tcp;
 
 use std::{
     io,
@@ -30,12 +29,10 @@ use tonic::body::Body;
 use waxseal_ca::{
     Clock, LiveTls, NodeIdentity, PublicKeyDigest, TlsOptions, TrustBundle, reclaim::ChannelBinding,
 };
+use waxseal_net::{connect_tcp, host_and_port};
 
-pub use self::{
-    error::{DialError, Unreachable},
-    tcp::connect_tcp,
-};
-use self::{first_byte::FirstByte, tcp::host_and_port};
+pub use self::error::{DialError, Unreachable};
+use self::first_byte::FirstByte;
 use crate::{
     limits,
     swarmkit::{

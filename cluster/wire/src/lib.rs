@@ -7,7 +7,7 @@
 pub mod swarmkit {
     pub use crate::grpc::updates::UpdateTaskStatusRequest;
 
-    include!(concat!(env!("OUT_DIR"), "/docker.swarmkit.v1.rs"));
+    include!("../generated/docker.swarmkit.v1.rs");
 }
 
 /// Waxseal's own services and messages.
@@ -18,7 +18,7 @@ pub mod waxseal {
     #[expect(missing_docs, reason = "the fields are documented in proto/")]
     #[allow(clippy::all, unreachable_pub, reason = "generated code")]
     mod v1 {
-        include!(concat!(env!("OUT_DIR"), "/waxseal.v1.rs"));
+        include!("../generated/waxseal.v1.rs");
     }
 }
 
@@ -36,7 +36,6 @@ mod dial;
 pub mod fuzz;
 mod gossip;
 mod grpc;
-pub mod http1;
 pub mod limits;
 pub mod logs;
 mod peer;
@@ -48,7 +47,7 @@ pub use accept::{
     Acceptor, Admit, CallerVerifier, Connections, LEADER_SERVICES, LeaderRoute, Listening, Relay,
     RelayClaim, RemoteLeader, Retain, listen,
 };
-pub use dial::{Credentials, DialError, ManagerChannel, Unreachable, connect_tcp};
+pub use dial::{Credentials, DialError, ManagerChannel, Unreachable};
 pub use gossip::{GOSSIP_PORT, MAX_INTRODUCTIONS, connect_engine, introduce};
 pub use grpc::dispatcher::DispatcherService;
 pub use grpc::features::{

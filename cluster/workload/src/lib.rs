@@ -21,7 +21,7 @@ mod tokens;
 
 #[allow(clippy::all, unreachable_pub, reason = "generated code")]
 mod proto {
-    include!(concat!(env!("OUT_DIR"), "/workload.rs"));
+    include!("../generated/workload.rs");
 }
 
 pub use authority::{AuthorityFilter, HeaderError};

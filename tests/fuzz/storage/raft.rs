@@ -16,8 +16,9 @@ use waxseal_autolock::{
     SegmentHeader, SnapshotHeader, record_disk_len, seal_slot,
 };
 use waxseal_raft_store::{
-    DangerSimDisk, Disk, LogLimits, Member, Payload, PayloadError, SnapshotData, StoreOptions,
+    Disk, LogLimits, Member, Payload, PayloadError, SnapshotData, StoreOptions,
 };
+use waxseal_test_disk::DangerSimDisk;
 
 use super::sealed::{dek, owner};
 use crate::Target;

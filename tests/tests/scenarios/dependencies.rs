@@ -314,25 +314,24 @@ fn the_check_finds_what_it_is_to_find() -> Result<()> {
 #[ignore = "needs the crates of all platforms (cargo fetch); run tests/run"]
 fn the_product_does_not_depend_on_its_tests() -> Result<()> {
     let product = compiled(&["--package=waxseal"])?;
-    let store = product
-        .iter()
-        .find(|line| line.starts_with("waxseal-raft-store v"));
-    let store = store.context("the product has no Raft store")?;
+    let tokio = product.iter().find(|line| line.starts_with("tokio v"));
+    let tokio = tokio.context("the product has no tokio")?;
     ensure!(
-        store.ends_with("[]"),
-        "the product enables a test feature: {store}"
+        !tokio.contains("test-util"),
+        "the product enables a test feature: {tokio}"
     );
     let is_for_tests = |line: &&String| line.starts_with("waxseal-test");
     ensure!(
         !product.iter().any(|line| is_for_tests(&line)),
         "{product:#?}"
     );
-    // A plain `cargo build` selects all members, and Cargo unifies their features.
+    // A plain `cargo build` selects all members.
+    let is_in_product = |line: &str| product.iter().any(|other| name(other) == name(line));
     let workspace = compiled(&[])?;
-    let added = workspace.difference(&product);
-    let added: Vec<_> = added
-        .filter(|line| !is_for_tests(line) || !line.ends_with("[]"))
-        .collect();
+    let is_added = |line: &&String| !is_in_product(line);
+    let is_empty = |line: &String| line.starts_with("waxseal-") && line.ends_with("[]");
+    let added = workspace.iter().filter(is_added);
+    let added: Vec<_> = added.filter(|line| !is_empty(line)).collect();
     ensure!(
         added.is_empty(),
         "`cargo build` compiles more than the product: {added:#?}"
@@ -342,9 +341,30 @@ fn the_product_does_not_depend_on_its_tests() -> Result<()> {
 
 #[test]
 #[ignore = "needs the crates of all platforms (cargo fetch); run tests/run"]
+fn the_demo_and_the_tests_share_their_build() -> Result<()> {
+    let (demo, tests) = (compiled(&[])?, compiled(&["--edges=dev"])?);
+    ensure!(tests.len() > demo.len(), "{tests:#?}");
+    let rebuilt = demo.difference(&tests);
+    let rebuilt: Vec<_> = rebuilt
+        .filter(|line| !line.starts_with("waxseal-test"))
+        .collect();
+    ensure!(
+        rebuilt.is_empty(),
+        "the tests enable more features of {rebuilt:#?}; add them to tests/features/Cargo.toml"
+    );
+    Ok(())
+}
+
+fn name(line: &str) -> &str {
+    line.split(' ').next().unwrap_or_default()
+}
+
+#[test]
+#[ignore = "needs the crates of all platforms (cargo fetch); run tests/run"]
 fn pure_crates_do_not_depend_on_io_crates() -> Result<()> {
     const IO: [&str; 5] = ["tokio", "tonic", "axum", "hyper", "openraft"];
-    const PURE: [&str; 5] = [
+    const PURE: [&str; 6] = [
+        "waxseal-text",
         "waxseal-key-exchange",
         "waxseal-ca",
         "waxseal-autolock",
@@ -353,7 +373,7 @@ fn pure_crates_do_not_depend_on_io_crates() -> Result<()> {
     ];
     for pure in PURE {
         for line in compiled(&["--package", pure])? {
-            let name = line.split(' ').next().unwrap_or_default();
+            let name = name(&line);
             // Only `waxseal-cluster` may depend on crates outside its own directory.
             let is_allowed = name == pure
                 || (pure, name) == ("waxseal-ca", "waxseal-key-exchange")

@@ -5,7 +5,7 @@ use time::{
     Duration, OffsetDateTime, UtcOffset, format_description::well_known::Rfc3339,
     macros::format_description,
 };
-use waxseal_cluster::rounded_duration;
+use waxseal_text::rounded_duration;
 
 use super::Tone;
 use crate::context::Context;

@@ -7,7 +7,7 @@ pub(crate) mod timeline;
 
 use maud::{Markup, Render, html};
 use waxseal_client::segment;
-use waxseal_cluster::{is_safe_to_display, shell_word};
+use waxseal_text::{is_safe_to_display, shell_word};
 
 use crate::{context::Context, docker::Labels};
 

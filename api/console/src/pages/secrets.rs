@@ -10,7 +10,7 @@ use waxseal_api_types::{
     versions::{Rollout, TaskVersion, Unused, Versions},
 };
 use waxseal_client::Error;
-use waxseal_cluster::shell_word;
+use waxseal_text::shell_word;
 
 use super::STACK_READERS;
 use crate::{

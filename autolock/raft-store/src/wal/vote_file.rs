@@ -204,8 +204,8 @@ mod tests {
     use waxseal_autolock::Dek;
 
     use super::*;
-    use crate::DangerSimDisk;
     use crate::records::DiskVote;
+    use crate::sim::DangerSimDisk;
 
     fn keys() -> Arc<Keys> {
         let dek = Dek::generate(|bytes| {

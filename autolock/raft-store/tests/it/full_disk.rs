@@ -5,9 +5,8 @@ use std::sync::Arc;
 
 use openraft::Vote;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
-use waxseal_raft_store::{
-    DangerSimDisk, Fault, LogFull, Meta, Opened, SnapshotData, StoreError, open,
-};
+use waxseal_raft_store::{LogFull, Meta, Opened, SnapshotData, StoreError, open};
+use waxseal_test_disk::{DangerSimDisk, Fault};
 
 use crate::support::{TypeConfig, append, dek, log_id, open_on, options, read, run, text};
 

@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::storage::RaftLogStorage;
-use waxseal_raft_store::{DangerSimDisk, Meta, Opened, open};
+use waxseal_raft_store::{Meta, Opened, open};
+use waxseal_test_disk::DangerSimDisk;
 
 use crate::support::{
     TypeConfig, append, dek, files, install, log_id, open_on, options, read, run, text,

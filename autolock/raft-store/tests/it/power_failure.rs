@@ -7,7 +7,8 @@ use std::path::Path;
 use openraft::Vote;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
 use std::sync::Arc;
-use waxseal_raft_store::{DangerSimDisk, Meta, Opened, SnapshotData, SnapshotStore, StoreError};
+use waxseal_raft_store::{Meta, Opened, SnapshotData, SnapshotStore, StoreError};
+use waxseal_test_disk::DangerSimDisk;
 
 use crate::support::{Log, append, dek, log_id, note, open_on, read, run};
 

@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use openraft::storage::RaftLogStorage;
 use waxseal_raft_store::{
-    DangerSimDisk, Meta, Opened, OsDisk, SnapshotData, StoreError, StoreOptions, open, remove_all,
+    Meta, Opened, OsDisk, SnapshotData, StoreError, StoreOptions, open, remove_all,
 };
+use waxseal_test_disk::DangerSimDisk;
 
 use crate::support::{TypeConfig, append, dek, files, log_id, open_on, options, read, run};
 

@@ -6,7 +6,7 @@ use waxseal_cluster::{
     audit::start_command,
     objects::{AccessNote, Command, NoteAccess, StartAudit, command::Op},
 };
-use waxseal_raft_store::{DangerSimDisk, Fault};
+use waxseal_test_disk::{DangerSimDisk, Fault};
 
 use super::*;
 use crate::{context::component, testing::World};

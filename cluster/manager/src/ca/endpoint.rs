@@ -11,7 +11,8 @@ use tokio::{io::AsyncReadExt, net::TcpStream, time::Instant};
 use tokio_rustls::{TlsConnector, client::TlsStream};
 use waxseal_ca::{cfssl::MAX_RESPONSE_BYTES, tls::describe_unsupported};
 use waxseal_cluster::{SignerProbe, objects::ExternalCa};
-use waxseal_wire::{connect_tcp, http1, peer_text};
+use waxseal_net::{connect_tcp, http1};
+use waxseal_wire::peer_text;
 use zeroize::Zeroizing;
 
 use super::external::ExternalError;

@@ -465,7 +465,8 @@ mod tests {
     use prost::Message;
     use waxseal_autolock::{Dek, DekRing, Owner};
     use waxseal_cluster::{CodecError, PlainCipher, Wiped, objects::StateSnapshot};
-    use waxseal_raft_store::{DangerSimDisk, StoreOptions};
+    use waxseal_raft_store::StoreOptions;
+    use waxseal_test_disk::DangerSimDisk;
 
     use super::*;
     use crate::testing::World;

@@ -36,7 +36,7 @@ async fn warns(group: &Group, site: usize, of: Option<&str>) {
 /// during that write and missed it.
 struct SetBack {
     group: Group,
-    copy: waxseal_raft_store::DangerSimDisk,
+    copy: waxseal_test_disk::DangerSimDisk,
     /// The only manager that has the write.
     leader: usize,
     set_back: usize,

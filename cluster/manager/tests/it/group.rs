@@ -21,7 +21,7 @@ use waxseal_manager::{
     JoinCluster, Leader, Manager, ManagerConfig, NewCluster, ProposeError, Start, StartError,
     component,
 };
-use waxseal_raft_store::DangerSimDisk;
+use waxseal_test_disk::DangerSimDisk;
 
 use crate::{
     proxy::Proxy,

@@ -206,7 +206,7 @@ async fn a_log_that_cannot_be_written_is_a_failure_with_its_cause() {
     let world = World::new();
     let manager = world.found().await;
     let failure = manager.failure();
-    let fault = waxseal_raft_store::Fault::WriteFails;
+    let fault = waxseal_test_disk::Fault::WriteFails;
     world.disk.set_fault(Some((fault, "log-")));
     assert!(create_secret(&manager, "s1", 10).await.is_err());
     let cause = timeout(DEADLINE, failure).await.unwrap().unwrap();

@@ -21,8 +21,8 @@ use waxseal_cluster::{
 use waxseal_manager::{
     Manager, ManagerConfig, NewCluster, ProposeError, Start, StartError, component,
 };
-use waxseal_raft_store::DangerSimDisk;
 use waxseal_sources::Programs;
+use waxseal_test_disk::DangerSimDisk;
 use waxseal_wire::{
     Credentials, ManagerChannel,
     swarmkit::{SessionMessage, SessionRequest},

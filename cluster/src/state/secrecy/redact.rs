@@ -6,8 +6,8 @@ use prost::Message;
 
 use crate::objects::{self, command::Op};
 
-// Generated from the `REDACTED` list in `build.rs`.
-include!(concat!(env!("OUT_DIR"), "/redacted.rs"));
+// Generated from the `REDACTED` list in `codegen/objects.rs`.
+include!("../../../generated/redacted.rs");
 
 impl fmt::Debug for objects::ContainerSpec {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -26,7 +26,7 @@ impl Op {
     }
 }
 
-include!(concat!(env!("OUT_DIR"), "/op_kind.rs"));
+include!("../../../generated/op_kind.rs");
 
 impl fmt::Debug for Op {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -1,6 +1,6 @@
 //! The table of every credential that a manager or a backup holds.
 //!
-//! A test compares this table with the fields of the messages that `build.rs` redacts, so a new
+//! A test compares this table with the fields of the messages that `codegen` redacts, so a new
 //! credential needs a row here.
 
 use sha2::{Digest, Sha256};

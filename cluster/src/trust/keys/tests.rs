@@ -63,7 +63,7 @@ const NOT_CREDENTIALS: &str = "
 /// Returns the text and byte fields of the redacted messages, and all bytes that are named like
 /// keys.
 fn sensitive_fields() -> BTreeSet<String> {
-    let (build, mut fields) = (include_str!("../../../build.rs"), BTreeSet::new());
+    let (build, mut fields) = (include_str!("../../../codegen/objects.rs"), BTreeSet::new());
     for file in fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/proto")).unwrap() {
         let (text, mut path) = (
             fs::read_to_string(file.unwrap().path()).unwrap(),

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::{Disk, DiskFile, FileIdentity, OpenMode};
+use waxseal_raft_store::{Disk, DiskFile, FileIdentity, OpenMode};
 
 /// Sector size in bytes. A sector is usually written or lost atomically.
 const SECTOR: usize = 512;

@@ -27,7 +27,11 @@ pub async fn connect_tcp(host: &str, port: u16) -> io::Result<TcpStream> {
     first_connected(alternate_families(addresses), TcpStream::connect).await
 }
 
-pub(super) fn host_and_port(address: &str) -> io::Result<(&str, u16)> {
+/// Splits an address into its host and port.
+///
+/// # Errors
+/// Fails if the address isn't in the form `HOST:PORT`.
+pub fn host_and_port(address: &str) -> io::Result<(&str, u16)> {
     let parts = address.rsplit_once(':');
     parts
         .and_then(|(host, port)| Some((host, port.parse().ok()?)))

@@ -1,8 +1,10 @@
-//! Compiles the gRPC services with protox, so that the build machine doesn't need protoc.
+//! Generates the messages and services of the gRPC APIs.
 
-fn main() -> Result<(), Box<dyn std::error::Error>> {
-    println!("cargo:rerun-if-changed=proto");
-    println!("cargo:rerun-if-changed=../proto");
+use std::path::Path;
+
+use crate::Result;
+
+pub(crate) fn generate_grpc(output: &Path) -> Result {
     let files = protox::compile(
         [
             "ca.proto",
@@ -43,6 +45,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut config = tonic_prost_build::Config::new();
     config.btree_map(["."]).skip_debug(redacted);
     tonic_prost_build::configure()
+        .out_dir(output)
         .build_transport(false)
         .codec_path("crate::grpc::codec::SmallBufferCodec")
         .extern_path(".waxseal.objects.v1", "::waxseal_cluster::objects")
@@ -51,5 +54,18 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             "crate::grpc::updates::UpdateTaskStatusRequest",
         )
         .compile_fds_with_config(files, config)?;
+    Ok(())
+}
+
+pub(crate) fn generate_workload(output: &Path) -> Result {
+    let files = protox::compile(["workload.proto"], ["proto"])?;
+    prost_build::Config::new()
+        .out_dir(output)
+        .default_package_filename("workload")
+        .btree_map(["."])
+        .bytes([".X509Svid.x509_svid_key"])
+        // Several messages hold keys or tokens.
+        .skip_debug(["."])
+        .compile_fds(files)?;
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! Helpers for displaying text, including text from untrusted sources.
 
-use std::{borrow::Cow, ffi::OsStr};
+use std::{borrow::Cow, ffi::OsStr, time::Duration};
 
 /// Returns true if a character is safe to display. Control characters and characters that reorder
 /// or hide the surrounding text are not.
@@ -70,6 +70,19 @@ pub fn counted(count: impl std::fmt::Display, noun: &str) -> String {
     }
 }
 
+/// Formats an age or a remaining time, rounded to one unit, such as `90 days`.
+pub fn rounded_duration(duration: Duration) -> String {
+    let seconds = duration.as_secs();
+    let (length, unit) = match seconds {
+        0..60 => (1, "second"),
+        60..5400 => (60, "minute"),
+        5400..172_800 => (3600, "hour"),
+        172_800..63_115_200 => (86_400, "day"),
+        _ => (31_557_600, "year"),
+    };
+    counted(seconds.saturating_add(length / 2) / length, unit)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -106,6 +119,19 @@ mod tests {
             ("zone=a", "zone=a"),
         ] {
             assert_eq!(shell_word(text), word);
+        }
+    }
+
+    #[test]
+    fn ages_are_rounded_to_one_unit() {
+        for (seconds, text) in [
+            (0, "0 seconds"),
+            (61, "1 minute"),
+            (7000, "2 hours"),
+            (90 * 86_400 - 5, "90 days"),
+            (7300 * 86_400, "20 years"),
+        ] {
+            assert_eq!(rounded_duration(Duration::from_secs(seconds)), text);
         }
     }
 
