@@ -19,7 +19,7 @@ use waxseal_ca::{
 use webpki::{EndEntityCert, KeyUsage};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use crate::{
+use super::{
     HOUR, NOW, Openssl, P521, RSA, RSA_KEY, bundle, csr, der, domain, generated, id, root_params,
     svid,
 };

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use waxseal_ca::service::{CertificateInfo, JwtKey, Svid, SvidError};
 use waxseal_ca::{NodeKey, import};
 
-use crate::{NOW, Openssl, P521, RSA, RSA_KEY, bundle, generated, root_params, svid};
+use super::{NOW, Openssl, P521, RSA, RSA_KEY, bundle, generated, root_params, svid};
 
 #[test]
 fn a_chain_that_does_not_belong_to_the_key_is_rejected() {

@@ -11,7 +11,7 @@ use waxseal_ca::service::{
     TokenValidationError as Rejected, TrustDomain, token_validity,
 };
 
-use crate::{HOUR, NOW, Openssl, P521, RSA_KEY, bundle, id};
+use super::{HOUR, NOW, Openssl, P521, RSA_KEY, bundle, id};
 
 fn trusting(key: &JwtKey) -> Bundle {
     Bundle {

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::commands::REMOVE_SEALING_KEY;
+use super::commands::REMOVE_SEALING_KEY;
 
 pub(crate) const OLD_BACKUP: &str = "backups/waxseal-20200101T000000Z.backup";
 pub(crate) const UNLOCK_KEY: &str = "SWMKEY-1-marker";
@@ -26,6 +26,8 @@ pub(crate) enum Fault {
     Disconnect,
     /// The request that contains the trigger fails, although its change took effect.
     AfterCommit,
+    /// The request that contains the trigger gets the cluster object as a deployer sees it.
+    Hidden,
 }
 
 #[derive(Default)]
@@ -115,8 +117,9 @@ fn serve(mut stream: &UnixStream, command: &str, trigger: &str, log: &Mutex<Log>
     let is_triggered = log.requests.iter().any(|it| it.contains(trigger));
     // After a failed request, a takeover asks whether the daemon is locked.
     let can_fail = is_triggered && request.starts_with("GET") && !request.ends_with("/status");
-    let is_commit = request.contains(trigger) && log.faults.front() == Some(&Fault::AfterCommit);
-    let fault = (can_fail || is_commit)
+    let is_direct = request.contains(trigger)
+        && matches!(log.faults.front(), Some(Fault::AfterCommit | Fault::Hidden));
+    let fault = (can_fail || is_direct)
         .then(|| log.faults.pop_front())
         .flatten();
     let has_changed = log.requests.iter().any(|it| !it.starts_with("GET"));
@@ -128,6 +131,7 @@ fn serve(mut stream: &UnixStream, command: &str, trigger: &str, log: &Mutex<Log>
             json!({"message": "no"}),
         ),
         Some(Fault::AfterCommit) => (500, "", json!({"message": "injected"})),
+        Some(Fault::Hidden) => (200, "", json!({"Spec": null, "JoinTokens": null})),
         Some(Fault::Status(status)) => (status, "", json!({"message": "injected"})),
         None => (200, "", response(&request, command, has_changed)),
     };

@@ -11,7 +11,7 @@ use waxseal_takeover::{
     stock::Kind,
 };
 
-use crate::{Swarm, codes};
+use super::{Swarm, codes};
 
 #[track_caller]
 fn blocks(code: &str, change: impl FnOnce(&mut Swarm)) -> Finding {

@@ -19,7 +19,7 @@ use waxseal_cluster::{
 };
 use waxseal_takeover::{convert::certificate, stock::Kind};
 
-use crate::Swarm;
+use super::Swarm;
 
 /// Returns a swarm with two more managers, and the IDs of all three.
 fn three_managers() -> (Swarm, [String; 3]) {

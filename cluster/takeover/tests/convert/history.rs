@@ -11,7 +11,7 @@ use waxseal_cluster::{
 };
 use waxseal_takeover::{convert::export, stock::Kind};
 
-use crate::{Swarm, web};
+use super::{Swarm, web};
 
 /// Gives the service a newer spec than its tasks have.
 fn update(web: &mut Service, image: Option<&str>, registry_auth: &str) {

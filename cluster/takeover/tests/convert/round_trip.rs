@@ -25,7 +25,7 @@ use waxseal_takeover::{
     stock::{Kind, Store},
 };
 
-use crate::{RECORDINGS, Swarm, unlock_key, web};
+use super::{RECORDINGS, Swarm, unlock_key, web};
 
 #[test]
 fn recorded_swarms_import_without_findings() {

@@ -17,7 +17,7 @@ use waxseal_takeover::{
     stock::Kind,
 };
 
-use crate::{Swarm, codes, web};
+use super::{Swarm, codes, web};
 
 /// Returns the state after a takeover and the given change.
 fn taken_over(change: impl FnOnce(&mut StateSnapshot)) -> State {

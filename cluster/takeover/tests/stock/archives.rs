@@ -5,7 +5,7 @@ use std::{fs, io::Write};
 use flate2::{Compression, write::GzEncoder};
 use waxseal_takeover::stock;
 
-use crate::{Directory, FIRST_SEGMENT, KEY_FILE, assert_rejected, is_same, read_archive};
+use super::{Directory, FIRST_SEGMENT, KEY_FILE, assert_rejected, is_same, read_archive};
 
 fn gzip(bytes: &[u8]) -> Vec<u8> {
     let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());

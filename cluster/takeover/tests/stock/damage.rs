@@ -1,6 +1,6 @@
 //! Damaged files must give the right state or an error, never a partial state.
 
-use crate::{Directory, FIRST_SEGMENT, KEY_FILE, assert_rejected, is_same, offsets, used};
+use super::{Directory, FIRST_SEGMENT, KEY_FILE, assert_rejected, is_same, offsets, used};
 
 /// Flips bits one at a time, and returns how many of the flips were rejected.
 fn flip(directory: &Directory, name: &str, bits: impl Iterator<Item = usize>) -> usize {

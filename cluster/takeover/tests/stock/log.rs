@@ -7,7 +7,7 @@ use waxseal_takeover::stock::{
     write::{Segment, encode_state, snapshot_file},
 };
 
-use crate::{Directory, FIRST_SEGMENT, KEY_FILE, assert_rejected};
+use super::{Directory, FIRST_SEGMENT, KEY_FILE, assert_rejected};
 
 const CURRENT: [u8; 32] = [1; 32];
 const PENDING: [u8; 32] = [2; 32];

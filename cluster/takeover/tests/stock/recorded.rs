@@ -7,7 +7,7 @@ use serde_json::Value;
 use waxseal_autolock::UnlockKey;
 use waxseal_takeover::stock::{self, Kind, ReadError};
 
-use crate::{Directory, KEY_FILE, assert_rejected, data, is_same, unlock_key};
+use super::{Directory, KEY_FILE, assert_rejected, data, is_same, unlock_key};
 
 #[derive(Message)]
 struct Object {

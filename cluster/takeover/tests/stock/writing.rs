@@ -10,7 +10,7 @@ use rustix::fs::OFlags;
 use waxseal_autolock::UnlockKey;
 use waxseal_takeover::stock::{FirstSnapshot, Handover};
 
-use crate::Directory;
+use super::Directory;
 
 fn contains(bytes: &[u8], part: &[u8]) -> bool {
     bytes.windows(part.len()).any(|window| window == part)

@@ -6,7 +6,7 @@ mod findings;
 
 use std::{env, fs, path::Path};
 
-const UPDATE: &str = "WAXSEAL_UPDATE_DOCS=1 cargo test -p waxseal --test reference";
+const UPDATE: &str = "WAXSEAL_UPDATE_DOCS=1 cargo test --test it reference::";
 
 #[test]
 fn the_command_reference_is_current() {

@@ -15,7 +15,7 @@ use clap::Command;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use crate::{
+use self::{
     commands::{COMMANDS, Kind},
     daemon::{Daemon, Fault, OLD_BACKUP, UNLOCK_KEY},
 };
@@ -270,6 +270,35 @@ fn a_new_unlock_key_is_printed_whatever_fails_afterward() {
 }
 
 #[test]
+fn a_new_unlock_key_is_delivered_only_if_it_was_printed() {
+    let is_delivered = |it: &Daemon| it.log.lock().requests.concat().contains("/delivered");
+    for line in [
+        "swarm init --autolock",
+        "swarm update --autolock=true",
+        "unlock-key --rotate",
+        "unlock-key --rotate -q",
+        "swarm rotate-keys",
+        "backup restore --keep-root --passphrase-file passphrase old.backup",
+    ] {
+        for format in ["table", "json"] {
+            let line = format!("{line} --format {format}");
+            let working = daemon(&line);
+            working.ok();
+            assert!(is_delivered(&working), "{line}");
+            let (broken, closed_pipe) = (daemon(&line), std::io::pipe().unwrap().1);
+            let output = broken.command().stdout(closed_pipe).output().unwrap();
+            let err = String::from_utf8(output.stderr).unwrap();
+            assert!(!is_delivered(&broken), "{line}");
+            // With text output, this command stops at its first line, before it changes the key.
+            if line != "swarm rotate-keys --format table" {
+                assert_eq!(output.status.code(), Some(1), "{line}: {err}");
+                assert!(err.contains("the unlock key changed"), "{line}: {err}");
+            }
+        }
+    }
+}
+
+#[test]
 fn lists_are_sorted_by_name() {
     for (name, kind) in kinds() {
         let Kind::Lists(args) = kind else { continue };
@@ -346,6 +375,20 @@ fn a_command_that_destroys_something_says_what_it_did() {
             lines.any(|it| it.contains(' ')) || name == "node update",
             "{name} {args}"
         );
+    }
+}
+
+#[test]
+fn a_command_that_needs_the_cluster_object_fails_if_its_fields_are_hidden() {
+    for line in [
+        "swarm inspect --format json",
+        "swarm join-token -q worker",
+        "swarm unlock-key --rotate",
+        "swarm update --autolock true --dry-run",
+    ] {
+        let output = Daemon::new(line, "/swarm", &[Fault::Hidden]).run();
+        assert_eq!((output.code, &*output.out), (Some(1), ""), "{line}");
+        assert!(output.err.contains("role admin"), "{line}: {}", output.err);
     }
 }
 

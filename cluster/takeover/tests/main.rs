@@ -1,0 +1,4 @@
+//! Tests with recorded swarms.
+
+mod convert;
+mod stock;
