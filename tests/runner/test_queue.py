@@ -6,13 +6,16 @@ import subprocess
 import tempfile
 import unittest
 from pathlib import Path
+from unittest import mock
 
 HERE = Path(__file__).resolve().parent
 BINARY = """#!/bin/sh
+[ "$2" != --ignored ] || [ -z "$NONE_IGNORED" ] || exit 0
 [ "$1" != --list ] || exec printf '%s: test\\n' $NAMES
 echo "+$3" >>"$0.events"
 sleep 0.1
 echo "-$3" >>"$0.events"
+[ "$3" != who ] || echo "$(/usr/bin/id -u) $(command -v python3)" >"$0.user"
 [ "$3" != exits_early ] || exit 0
 [ "$3" != hangs ] || sleep 600
 [ "$3" != starves ] || until grep -qx -e -last "$0.events"; do sleep 0.1; done
@@ -66,6 +69,14 @@ class QueueTest(unittest.TestCase):
         self.run_queue(names, *filters, "--jobs=1", "--timeout=3", simulated=True)
         self.assertEqual(self.lines("summary")[-1], "42 passed, 1 failed")
         self.assertIn("hangs (timed out)", "".join(self.lines("summary")))
+
+    @unittest.skipUnless(os.geteuid() == 0, "needs root")
+    def test_a_test_that_is_not_ignored_has_no_privileges_or_extra_programs(self) -> None:
+        self.dir.chmod(0o777)
+        with mock.patch.dict(os.environ, NONE_IGNORED="1"):
+            self.assertEqual(self.run_queue(["who"]), 0)
+        is_public = all(path.stat().st_mode & 1 for path in (HERE, *HERE.parents))
+        self.assertEqual(self.lines("binary.user") == ["65534 "], is_public)
 
     def test_an_empty_selection_fails(self) -> None:
         self.assertEqual(self.run_queue(["passes"], "misspelled"), 1)

@@ -20,7 +20,7 @@ mod system;
 pub use checks::golden::{golden, golden_with_version};
 pub use checks::history;
 pub use checks::search::{Finding, Markers, find};
-pub use checks::wait::{eventually, holds_for, stretched};
+pub use checks::wait::{assume_slow_checks, eventually, holds_for, stretched};
 pub use clients::cli::{Cli, Output};
 pub use clients::console::{Console, Reply, http_request};
 pub use clients::engine::{Answer, Connection, Engine, raw_exchange};

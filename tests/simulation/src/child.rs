@@ -140,6 +140,7 @@ pub(crate) fn run_if_child(main: impl FnOnce(u64) -> Result<()> + Send + 'static
 fn prepare_process(filter: &str) -> Result<()> {
     rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))?;
     waxseal_native::raise_open_files();
+    waxseal_tests::assume_slow_checks();
     // Switching threads is much faster on one CPU.
     let mut cpus = rustix::thread::CpuSet::new();
     cpus.set(rustix::thread::sched_getcpu());

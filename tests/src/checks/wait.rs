@@ -2,7 +2,10 @@
 
 use std::{
     env, fmt,
-    sync::OnceLock,
+    sync::{
+        OnceLock,
+        atomic::{AtomicBool, Ordering},
+    },
     thread::sleep,
     time::{Duration, Instant},
 };
@@ -15,6 +18,14 @@ const FIRST_PAUSE: Duration = Duration::from_millis(4);
 const PAUSE: Duration = Duration::from_millis(50);
 /// The maximum polling interval for a slow check.
 const SLOW_PAUSE: Duration = Duration::from_millis(400);
+
+static IS_SIMULATED: AtomicBool = AtomicBool::new(false);
+
+/// Treats every check in this process as slow. The simulator calls this because its clock stands
+/// still while a check uses the processor.
+pub fn assume_slow_checks() {
+    IS_SIMULATED.store(true, Ordering::Relaxed);
+}
 
 /// Multiplies a timeout by `WAXSEAL_SLOWNESS`, which is set in guests with an emulated CPU.
 #[must_use]
@@ -78,5 +89,8 @@ pub fn holds_for(
 /// Starting the Docker CLI alone takes 80 ms of CPU time. The pause extends a wait by at most 20%.
 fn rest(begin: Instant, attempt: Instant) -> Duration {
     let limit = stretched(SLOW_PAUSE).min(begin.elapsed() / 5);
+    if IS_SIMULATED.load(Ordering::Relaxed) {
+        return limit;
+    }
     limit.min(4 * attempt.elapsed())
 }
