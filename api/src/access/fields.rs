@@ -54,6 +54,11 @@ const INFO: Fields =
         .nested(&[("Swarm", SWARM_INFO)]);
 const SWARM_INFO: Fields = plain("NodeID NodeAddr LocalNodeState ControlAvailable Nodes Managers")
     .null("Cluster Error RemoteManagers");
+/// No value is visible, because [`SWARM_INFO`] hides the same object.
+const SWARM: Fields = EMPTY.null(
+    "ID Version CreatedAt UpdatedAt Spec TLSInfo RootRotationInProgress DefaultAddrPool SubnetSize \
+     DataPathPort JoinTokens",
+);
 
 const NODE: Fields = plain("ID Version CreatedAt UpdatedAt").nested(&[
     ("Spec", plain("Name Labels Role Availability")),
@@ -70,8 +75,10 @@ const NETWORK: Fields = plain(
     "Name Id Created Scope Driver EnableIPv4 EnableIPv6 Internal Attachable Ingress ConfigOnly \
      Labels",
 )
-.null("Containers Options")
+.null("Containers")
 .nested(&[
+    // Ansible and Terraform replace a network that seems to lack an option.
+    ("Options", plain("encrypted")),
     ("IPAM", plain("Driver Config").null("Options")),
     ("ConfigFrom", EMPTY.null("Network")),
 ]);
@@ -202,6 +209,7 @@ pub(super) fn visible(role: Role, permission: Permission) -> Option<&'static Fie
     Some(match (permission, role) {
         (_, Role::Admin) => return None,
         (Permission::ReadInfo, _) => &INFO,
+        (Permission::ReadSwarm, _) => &SWARM,
         (Permission::ReadNodes, _) => &NODE,
         (Permission::ReadNetworks, _) => &NETWORK,
         (Permission::ListContainers, _) => &LISTED_CONTAINER,

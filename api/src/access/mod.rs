@@ -147,7 +147,7 @@ impl Guard {
             let has_log = || self.api.store.local_cluster_object().is_some();
             call.is_recorded_first(permission) && (permission.is_none() || has_log())
         };
-        let mut action = audited_action(backend, &call, permission);
+        let mut action = audited_action(backend, &call, permission, Role::Admin);
         if let Some(action) = action.take_if(is_first) {
             self.notes.add(self.note(principal, &call, action));
         }
@@ -213,7 +213,7 @@ impl Guard {
             self.limits.admit(&principal.actor, needed)?
         };
         // 4. Record a sensitive request before it has any effect.
-        let mut action = audited_action(backend, call, permission);
+        let mut action = audited_action(backend, call, permission, grant.role);
         if let Some(action) = action.take_if(|_| call.is_recorded_first(permission)) {
             let note = self.note(principal, call, action);
             notes::commit(&self.api, note).await?;
@@ -280,11 +280,10 @@ fn audited_action(
     backend: &ApiBackend,
     call: &Call,
     permission: Option<Permission>,
+    role: Role,
 ) -> Option<&'static str> {
     match permission {
-        Some(Permission::Audited(action)) => Some(action),
-        Some(Permission::ReadLogs) => Some("logs.read"),
-        Some(_) => None,
+        Some(permission) => permission.audited_action(role),
         None if backend.combined.is_none() => None,
         None => {
             let path = call.path();

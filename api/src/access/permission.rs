@@ -13,6 +13,9 @@ pub(crate) enum Permission {
     /// Version negotiation, and the description of the API.
     Connect,
     ReadInfo,
+    /// Reading the cluster object. Only administrators get its fields, which include the join
+    /// tokens, so only their requests are audited. Ansible calls it to detect a manager.
+    ReadSwarm,
     ReadNodes,
     ReadServices,
     ReadTasks,
@@ -55,7 +58,8 @@ impl Permission {
             | Permission::ReadTasks
             | Permission::ReadNetworks
             | Permission::ReadEvents => &[Deployer, Viewer, Discovery],
-            Permission::ReadPayloads
+            Permission::ReadSwarm
+            | Permission::ReadPayloads
             | Permission::ReadVersions
             | Permission::ReadStacks
             | Permission::ReadIdentities
@@ -66,6 +70,16 @@ impl Permission {
             | Permission::InspectContainers
             | Permission::ReadContainerStats => &[Discovery],
             Permission::LookUpImages | Permission::Deploy => &[Deployer],
+        }
+    }
+
+    /// Returns the action under which this role's requests are audited, if they are.
+    pub(crate) fn audited_action(self, role: Role) -> Option<&'static str> {
+        match self {
+            Permission::Audited(action) => Some(action),
+            Permission::ReadSwarm if role == Role::Admin => Some("swarm.tokens.read"),
+            Permission::ReadLogs => Some("logs.read"),
+            _ => None,
         }
     }
 

@@ -58,6 +58,7 @@ const ALLOWED: &str = "
     S GET /containers/json
     S GET /containers/{id}/json
     S GET /containers/{id}/stats
+    DV GET /swarm
     DV GET /services/{id}/logs
     DV GET /tasks/{id}/logs
     DV GET /secrets
@@ -336,9 +337,12 @@ async fn hidden_fields_that_docker_always_sends_are_null_or_empty() {
     let names = |object: &Value| Vec::from_iter(object.as_object().unwrap().keys().cloned());
     let full = admin.get("/networks/shop_x").await.json();
     let network = deployer.get("/networks/shop_x").await.json();
-    for name in ["Containers", "Options"] {
-        assert_eq!(network.get(name), Some(&Value::Null), "{name}");
-    }
+    assert_eq!(network.get("Containers"), Some(&Value::Null));
+    assert!(!names(&full["Options"]).is_empty() && names(&network["Options"]).is_empty());
+    let spec = json!({"Name": "shop_y", "Driver": "overlay", "Options": {"encrypted": ""}});
+    assert_eq!(admin.post("/networks/create", &spec).await.status, 201);
+    let encrypted = deployer.get("/networks/shop_y").await.json();
+    assert_eq!(encrypted["Options"], json!({"encrypted": ""}));
     assert_eq!(network["ConfigFrom"], json!({"Network": null}));
     assert_eq!(names(&network["IPAM"]).len(), names(&full["IPAM"]).len());
 
@@ -359,6 +363,32 @@ async fn hidden_fields_that_docker_always_sends_are_null_or_empty() {
     for name in ["Env", "Command", "Healthcheck", "LogDriver", "PreviousSpec"] {
         assert!(!service.contains(&format!("\"{name}\"")), "{service}");
     }
+}
+
+#[tokio::test]
+async fn only_administrators_get_a_value_from_the_cluster_object() {
+    let world = World::new().await;
+    for role in [Role::Discovery, Role::Auditor] {
+        assert_eq!(world.user(role).get("/swarm").await.status, 403);
+    }
+    let mut expected = world.user(Role::Admin).get("/swarm").await.json();
+    assert!(expected["JoinTokens"].to_string().contains("SWMTKN"));
+    let fields = expected.as_object_mut().unwrap();
+    fields.values_mut().for_each(|it| *it = Value::Null);
+    world.notes();
+    let before = world.cluster.actors().len();
+    for role in [Role::Deployer, Role::Viewer] {
+        for client in [world.user(role), world.socket(role)] {
+            for path in ["/swarm", "/v1.41/swarm", "/v1.52/swarm"] {
+                let answer = client.get(path).await;
+                assert_eq!(answer.status, 200);
+                assert_eq!(answer.json(), expected);
+            }
+        }
+    }
+    // The audit log must not claim that they read the tokens.
+    assert!(world.notes().is_empty());
+    assert_eq!(world.cluster.actors().len(), before);
 }
 
 #[tokio::test]
@@ -731,11 +761,14 @@ async fn a_flood_of_denials_is_counted_instead_of_listed() {
     let world = World::new().await;
     let viewer = world.user(Role::Viewer);
     for _ in 0..50 {
-        assert_eq!(viewer.get("/v1.41/swarm?token=x").await.status, 403);
+        assert_eq!(viewer.get("/v1.41/plugins?token=x").await.status, 403);
     }
     assert_eq!(
         world.notes(),
-        ["request.deny GET /swarm x1", "request.deny GET /swarm x49"]
+        [
+            "request.deny GET /plugins x1",
+            "request.deny GET /plugins x49"
+        ]
     );
     for number in 0..1000 {
         viewer

@@ -318,7 +318,8 @@ mod tests {
     fn every_recorded_action_can_be_searched() {
         let known = actions_and_groups();
         for operation in crate::http::server::routes().into_parts().1 {
-            if let Permission::Audited(action) = operation.permission {
+            let admin = waxseal_cluster::objects::Role::Admin;
+            if let Some(action) = operation.permission.audited_action(admin) {
                 assert!(known.contains(&action), "add {action} to ACTIONS");
             }
         }

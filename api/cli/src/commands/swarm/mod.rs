@@ -10,6 +10,7 @@ mod settings;
 mod update;
 
 use clap::Subcommand;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 use waxseal_api_types::{
     docker::{LocalNodeState, SwarmSummary},
@@ -130,6 +131,19 @@ async fn preview_leave(client: &Client, force: bool) -> Result<(), Failure> {
 pub(crate) async fn leave(client: &Client, force: bool) -> Result<(), Failure> {
     let query = if force { "?force=1" } else { "" };
     Ok(client.post_empty(&format!("/swarm/leave{query}")).await?)
+}
+
+/// Reads the cluster object, and fails if the client's role gets only nulls.
+async fn read<T: DeserializeOwned>(client: &Client) -> Result<T, Failure> {
+    let raw = client.swarm().raw().await?;
+    if raw.get("JoinTokens").is_some_and(Value::is_null) {
+        return Err(Failure::refused(
+            "your role doesn't allow reading the cluster's settings or join tokens; this needs the \
+             role admin",
+        ));
+    }
+    serde_json::from_value(raw)
+        .map_err(|error| Failure::refused(format!("cannot parse the daemon's response: {error}")))
 }
 
 pub(crate) fn is_auto_locked(swarm: &SwarmSummary) -> bool {

@@ -49,7 +49,7 @@ pub(super) const ROLLOUT_ROUTE: &str = "/waxseal/v1/secret-rollout";
 pub(super) const NATIVE_TASKS_ROUTE: &str = "/waxseal/v1/native-tasks";
 
 pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
-    let swarm = client.swarm().await?;
+    let swarm = super::read(client).await?;
     if !args.dry_run {
         let steps = async |result: &mut Value| update(client, swarm, &args, result).await;
         return delivery::report(client, args.format, steps).await;
