@@ -315,6 +315,13 @@ mod tests {
     }
 
     #[test]
+    fn an_export_does_not_count_as_a_read() {
+        let (file, reads) = watched();
+        assert_eq!(*crate::change::read::read(&file).unwrap(), b"data");
+        assert_eq!(access(&reads), Access::Possible);
+    }
+
+    #[test]
     fn a_watch_ends_if_a_file_is_only_ever_opened() {
         let (file, reads) = watched();
         for _ in 0..MAX_OPENS {

@@ -1,9 +1,11 @@
 //! Keeps memory pages out of swap when the tmpfs can't guarantee that itself.
 
 use std::ffi::{OsStr, c_void};
+use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::ptr;
 
@@ -23,7 +25,7 @@ pub fn lock_memory(buffer: &mut [u8]) -> io::Result<()> {
     Ok(unsafe { mlock(buffer.as_mut_ptr().cast(), buffer.len()) }?)
 }
 
-/// A shared file mapping with locked pages. It is unmapped on drop.
+/// A shared file mapping. It is unmapped on drop.
 #[derive(Debug)]
 pub(crate) struct Mapping {
     start: *mut c_void,
@@ -31,18 +33,29 @@ pub(crate) struct Mapping {
 }
 
 impl Mapping {
-    /// Maps and locks `len` bytes of a file, optionally for writing. `len` must not be 0.
-    pub(crate) fn locked(file: BorrowedFd<'_>, len: usize, writable: bool) -> io::Result<Self> {
+    /// Maps `len` bytes of a file, optionally for writing. `len` must not be 0.
+    pub(crate) fn new(file: BorrowedFd<'_>, len: usize, writable: bool) -> io::Result<Self> {
         let mut protection = ProtFlags::READ;
         if writable {
             protection |= ProtFlags::WRITE;
         }
         // SAFETY: the kernel chooses the address, so no other memory is affected.
         let start = unsafe { mmap(ptr::null_mut(), len, protection, MapFlags::SHARED, file, 0) }?;
-        let mapping = Self { start, len };
+        Ok(Self { start, len })
+    }
+
+    /// Like [`new`](Self::new), but also locks the pages.
+    pub(crate) fn locked(file: BorrowedFd<'_>, len: usize, writable: bool) -> io::Result<Self> {
+        let mapping = Self::new(file, len, writable)?;
         // SAFETY: the range belongs to this mapping.
-        unsafe { mlock(start, len) }?;
+        unsafe { mlock(mapping.start, len) }?;
         Ok(mapping)
+    }
+
+    /// Fills `buffer` from the start of the mapping. The kernel copies the data, so a truncated
+    /// file causes an error instead of `SIGBUS`.
+    pub(crate) fn copy_to(&self, buffer: &mut [u8]) -> io::Result<()> {
+        File::open("/proc/self/mem")?.read_exact_at(buffer, self.start.addr() as u64)
     }
 
     /// Copies `data` to the start of the mapping.
@@ -56,7 +69,7 @@ impl Mapping {
 
 impl Drop for Mapping {
     fn drop(&mut self) {
-        // SAFETY: the range was mapped by `locked`, and nothing else points into it. On failure,
+        // SAFETY: the range was mapped by `new`, and nothing else points into it. On failure,
         // the mapping stays until the process exits, which is harmless.
         let _ = unsafe { munmap(self.start, self.len) };
     }
