@@ -179,8 +179,13 @@ pub(crate) fn escape_json(json: &str) -> String {
     safe
 }
 
+/// Returns true while standard output is reserved for a JSON result.
+pub(crate) fn is_reserved() -> bool {
+    RESERVED.try_with(|()| ()).is_ok()
+}
+
 pub(crate) fn line(text: impl AsRef<str>) -> Result<(), Failure> {
-    if RESERVED.try_with(|()| ()).is_ok() {
+    if is_reserved() {
         note(text);
         return Ok(());
     }
@@ -190,10 +195,10 @@ pub(crate) fn line(text: impl AsRef<str>) -> Result<(), Failure> {
 
 /// Prints a line with a key or token, which must never go to standard error.
 pub(crate) fn secret_line(text: impl AsRef<str>) -> Result<(), Failure> {
-    match RESERVED.try_with(|()| ()) {
-        Ok(()) => line("    (see the JSON output)"),
-        Err(_) => line(text),
+    if is_reserved() {
+        return line("    (see the JSON output)");
     }
+    line(text)
 }
 
 /// Prints a line to standard error. Errors are ignored because they can't be reported.

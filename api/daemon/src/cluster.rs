@@ -24,8 +24,8 @@ use waxseal_cluster::{
     audit::Stored,
     chain_text, date_time,
     objects::{
-        AcknowledgeKeyChange, Actor, Cluster as ClusterObject, ContainerSpec, HeldIdentity,
-        NodeReport, RefreshReport, UpdateCluster, VaultSource, command::Op,
+        Actor, Cluster as ClusterObject, ContainerSpec, HeldIdentity, NodeReport, RefreshReport,
+        UpdateCluster, VaultSource, command::Op,
     },
     sources::{Fetch, RefreshOptions},
     timestamp,
@@ -180,9 +180,11 @@ impl NodeControl for DaemonCluster {
         let listing = match &*self.0.control.lock().await {
             Control::Member(member) => member.agent.running_files(),
             _ => {
-                let text = "this node is locked or isn't in a cluster, so it can't list its tasks; \
-                            use `waxseal node copy-file` instead";
-                return Err(ClusterError::Unavailable(text.to_owned()));
+                let text = "this node is locked or isn't in a cluster, so it can't list its tasks";
+                return Err(ClusterError::Unavailable(text.to_owned()).hint(
+                    "copy each value with `waxseal node copy-file PID /run/secrets/NAME FILE`; \
+                     `docker top CONTAINER` shows the PID",
+                ));
             }
         };
         let (files, is_partial) = listing.await.map_err(ClusterError::Unavailable)?;
@@ -252,18 +254,7 @@ impl NodeControl for DaemonCluster {
             let _ = daemon.wait_until_self_unlockable().await;
             Ok(restored)
         });
-        let restored = restoring.await?;
-        // The client is still waiting, and the response has the new unlock key.
-        if let Ok(manager) = self.0.manager()
-            && manager.read(State::is_unlock_key_undelivered)
-            && let Some(cluster) = self.local_cluster_object()
-        {
-            let epoch = unlock_key::epoch(&cluster);
-            let op = Op::AcknowledgeKeyChange(AcknowledgeKeyChange { epoch });
-            // Ignore a failure, so that the client gets the key.
-            let _ = manager.propose(Actor::default(), op).await;
-        }
-        Ok(restored)
+        restoring.await
     }
 
     async fn join(&self, request: JoinRequest) -> Result<(), ClusterError> {

@@ -7,8 +7,8 @@ use std::time::Duration;
 use axum::{extract::State, response::Response};
 use http::StatusCode;
 use waxseal_api_types::unlock::{
-    EnrolledManager, PeerUnlock, PeerUnlockRequest, PeerUnlocked, ShareProgress, ShareRequest,
-    SplitRequest, UnlockShares, Unlocked,
+    DeliveredKey, EnrolledManager, PeerUnlock, PeerUnlockRequest, PeerUnlocked, ShareProgress,
+    ShareRequest, SplitRequest, UnlockShares, Unlocked,
 };
 use waxseal_autolock::{ShareOwner, UnlockKey, split};
 use waxseal_cluster::{
@@ -80,6 +80,13 @@ pub(crate) fn routes() -> Routes {
             set_peers,
         )
         .post(
+            "/waxseal/v1/unlock-key/delivered",
+            Permission::Admin,
+            doc("End the warning that nobody has the unlock key, if this is the current key")
+                .no_content(),
+            record_delivery,
+        )
+        .post(
             "/waxseal/v1/autolock/dismiss",
             Permission::Admin,
             doc("End the warning that autolock was turned off").no_content(),
@@ -137,6 +144,20 @@ fn unlock_key(cluster: &ClusterObject) -> Result<(UnlockKey, u64), ApiError> {
             .hint("enable it with `waxseal swarm update --autolock true`")
     })?;
     Ok((key, epoch(cluster)))
+}
+
+async fn record_delivery(
+    State(api): State<ApiState>,
+    Caller(actor): Caller,
+    Json(body): Json<DeliveredKey>,
+) -> Result<Response, Problem> {
+    let delivered = UnlockKey::parse(&body.unlock_key.0);
+    let delivered = delivered.map_err(|error| ApiError::bad_request(error.to_string()))?;
+    let cluster = api.cluster_object().await?;
+    if cluster.key_change_unacknowledged && key_of(&cluster)? == Some(delivered) {
+        acknowledge(&api, actor, &cluster).await?;
+    }
+    Ok(respond::empty(StatusCode::NO_CONTENT))
 }
 
 async fn dismiss(State(api): State<ApiState>, Caller(actor): Caller) -> Result<Response, Problem> {

@@ -16,6 +16,13 @@ pub struct Unlocked {
     pub from: String,
 }
 
+/// An unlock key that a client has stored or printed.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct DeliveredKey {
+    pub unlock_key: Concealed,
+}
+
 /// One share of the unlock key.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]

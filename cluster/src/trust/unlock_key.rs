@@ -140,11 +140,12 @@ pub enum WarningKind {
 /// The messages of [`warnings_with_kinds`].
 pub fn warnings(state: &State) -> Vec<String> {
     let warnings = warnings_with_kinds(state).into_iter();
-    warnings.map(|(_, message)| message).collect()
+    warnings.map(|(_, message, _)| message).collect()
 }
 
 /// Returns warnings about invalid shares and about managers that won't be unlocked as expected.
-pub fn warnings_with_kinds(state: &State) -> Vec<(WarningKind, String)> {
+/// A warning about one manager includes that manager.
+pub fn warnings_with_kinds(state: &State) -> Vec<(WarningKind, String, Option<&Node>)> {
     let Some(cluster) = state.cluster() else {
         return Vec::new();
     };
@@ -158,20 +159,23 @@ pub fn warnings_with_kinds(state: &State) -> Vec<(WarningKind, String)> {
              `waxseal unlock-key split --shares {0} --threshold {1}`",
             shares.shares, shares.threshold
         );
-        warnings.push((WarningKind::InvalidShares, message));
+        warnings.push((WarningKind::InvalidShares, message, None));
     }
-    warnings.extend(managers(state).filter_map(|node| manager_warning(state, node)));
-    warnings.extend(managers(state).filter_map(|node| unsaved_warning(cluster, node)));
+    for node in managers(state) {
+        let found = [manager_warning(state, node), unsaved_warning(cluster, node)];
+        let found = found.into_iter().flatten();
+        warnings.extend(found.map(|(kind, message)| (kind, message, Some(&**node))));
+    }
     if peer_unlock::is_on(cluster) {
         if managers(state).count() < MIN_MANAGERS_FOR_PEER_UNLOCK {
             let message = "peer unlock can't work with fewer than three managers, because a majority must \
                  keep running; add managers with `waxseal swarm join-token manager`";
-            warnings.push((WarningKind::NoPeerUnlock, message.to_owned()));
+            warnings.push((WarningKind::NoPeerUnlock, message.to_owned(), None));
         }
         if !is_tracked(cluster) {
             let message = "until all managers are upgraded, peer unlock may accept a disk that was copied \
                  before a key rotation; upgrade them, then rotate the unlock key";
-            warnings.push((WarningKind::OldManagers, message.to_owned()));
+            warnings.push((WarningKind::OldManagers, message.to_owned(), None));
         }
     }
     warnings

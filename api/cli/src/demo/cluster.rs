@@ -62,7 +62,7 @@ pub(super) async fn init(
     };
     let work = async {
         let node_id = swarm::create(client, &init).await?;
-        let key = swarm::keys::read_unlock_key(client).await?;
+        let key = client.unlock_key().await?.unlock_key.0;
         if !key.starts_with("SWMKEY-1-") {
             return Err(Failure::refused("the cluster has no unlock key"));
         }

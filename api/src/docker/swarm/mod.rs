@@ -30,7 +30,7 @@ pub(crate) fn routes() -> Routes {
     Routes::new()
         .get(
             "/swarm",
-            Permission::Audited("swarm.tokens.read"),
+            Permission::ReadSwarm,
             doc("Inspect the cluster").returns::<Swarm>(),
             inspect,
         )
@@ -68,7 +68,9 @@ pub(crate) fn routes() -> Routes {
         .get(
             "/swarm/unlockkey",
             Permission::Audited("unlock_key.read"),
-            doc("Get the unlock key").returns::<unlock_key::Shown>(),
+            doc("Get the unlock key")
+                .query(&["allowOutdated", "keepUndelivered"])
+                .returns::<unlock_key::Shown>(),
             unlock_key::read,
         )
         .post(

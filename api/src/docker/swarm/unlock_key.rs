@@ -6,6 +6,7 @@ use axum::{extract::State, response::Response};
 use schemars::JsonSchema;
 use serde::Serialize;
 use tokio::time::timeout;
+use waxseal_api_types::ErrorReason;
 use waxseal_autolock::UnlockKey;
 use waxseal_cluster::{
     State as ClusterState,
@@ -15,13 +16,21 @@ use waxseal_cluster::{
 
 use crate::{
     cluster::ClusterError,
-    http::{error::ApiError, extract::Caller, respond, state::ApiState},
+    http::{
+        error::ApiError,
+        extract::{Caller, Params},
+        respond,
+        state::ApiState,
+    },
 };
 
 /// How long to wait for the leader before using this manager's own copy. It covers an election.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long recording a delivery may delay it.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(5);
+
+const MAY_BE_OUTDATED: &str = "The swarm does not have a leader, so this manager's unlock key may \
+    be outdated. To print it anyway, run \"waxseal swarm unlock-key\" on this host.";
 
 /// The cluster's unlock key. It is empty while autolock is off.
 #[derive(Serialize, JsonSchema)]
@@ -38,13 +47,16 @@ pub(super) struct Shown<'a> {
 pub(super) async fn read(
     State(api): State<ApiState>,
     Caller(actor): Caller,
+    params: Params,
 ) -> Result<Response, ApiError> {
     let Some(cluster) = confirmed_cluster(&api, &actor).await? else {
-        return read_without_quorum(&api, &actor);
+        return read_without_quorum(&api, &actor, params.lenient_bool("allowOutdated"));
     };
     let key = key_of(&cluster)?;
     let response = respond_with(key.as_ref(), false)?;
-    if key.is_some() && cluster.key_change_unacknowledged {
+    // Waxseal's CLI reports the delivery itself, after it has printed the key.
+    let delivers = key.is_some() && !params.lenient_bool("keepUndelivered");
+    if delivers && cluster.key_change_unacknowledged {
         // The client needs the key even if this fails. The key then still counts as undelivered.
         let _ = timeout(RECORD_TIMEOUT, acknowledge(&api, actor, &cluster)).await;
     }
@@ -85,7 +97,13 @@ async fn confirmed_cluster(
     }
 }
 
-fn read_without_quorum(api: &ApiState, actor: &Actor) -> Result<Response, ApiError> {
+/// A client must ask for a key that may be outdated, because the Docker CLI wouldn't show the
+/// warning, and a script could overwrite the current key.
+fn read_without_quorum(
+    api: &ApiState,
+    actor: &Actor,
+    allows_outdated: bool,
+) -> Result<Response, ApiError> {
     let (mut cluster, mut has_others) = (None, false);
     api.store
         .with_applied_state(0, &mut |state: &ClusterState| {
@@ -95,6 +113,10 @@ fn read_without_quorum(api: &ApiState, actor: &Actor) -> Result<Response, ApiErr
     // Without a quorum, this manager can't confirm that autolock is off.
     let key = cluster.map(|it| key_of(&it)).transpose()?.flatten();
     let key = key.ok_or(ClusterError::NoLeader)?;
+    if has_others && !allows_outdated {
+        let error = ClusterError::Internal(MAY_BE_OUTDATED.to_owned());
+        return Err(error.because(ErrorReason::NoLeader).into());
+    }
     // The audit record waits in memory for a leader, so a crash would lose it.
     tracing::warn!(client = ?actor.who, "a client read the unlock key while there was no quorum");
     respond_with(Some(&key), has_others)
@@ -154,6 +176,20 @@ mod tests {
         }
         dismiss().await;
         assert!(!cluster.look(ClusterState::has_lost_autolock));
+    }
+
+    #[tokio::test]
+    async fn a_client_can_report_the_delivery_after_it_has_read_the_key() {
+        let (cluster, client) = with_autolock().await;
+        let read = client.get("/swarm/unlockkey?keepUndelivered=1").await;
+        let other = UnlockKey::from_slice(&[7; 32]).unwrap().to_text();
+        for key in [json!(*other), read.json()["UnlockKey"].take()] {
+            assert!(cluster.look(ClusterState::is_unlock_key_undelivered));
+            let body = json!({"unlock_key": key});
+            let answer = client.post("/waxseal/v1/unlock-key/delivered", &body);
+            assert_eq!(answer.await.status, 204);
+        }
+        assert!(!cluster.look(ClusterState::is_unlock_key_undelivered));
     }
 
     #[tokio::test]

@@ -95,6 +95,7 @@ fn requests() -> Vec<(&'static str, &'static str, Value)> {
         ("POST /waxseal/v1/networks/mtu", "", json!({"mtu": 1400})),
         ("POST /waxseal/v1/networks/keys/rotate", "", none()),
         ("POST /swarm/update", "", autolock),
+        ("POST /waxseal/v1/unlock-key/delivered", "", none()),
         ("POST /waxseal/v1/unlock-key/split", "", json!({"shares": 3, "threshold": 2})),
         ("POST /waxseal/v1/unlock-key/peers", "", json!({"enabled": false})),
         ("POST /swarm/update", "", none()),
@@ -189,7 +190,7 @@ fn every_route_that_commits_is_tested() {
 async fn a_change_succeeds_if_the_leader_is_lost_right_after_the_commit() {
     let cluster = cluster().await;
     let client = Client::of(&cluster);
-    for (route, object, body) in requests() {
+    for (route, object, mut body) in requests() {
         let (method, path) = route.split_once(' ').unwrap();
         let token = cluster.look(|state| state.join_tokens().next().map(|token| token.id.clone()));
         let token = token.filter(|_| object.is_empty());
@@ -202,6 +203,9 @@ async fn a_change_succeeds_if_the_leader_is_lost_right_after_the_commit() {
             path = format!("{path}?version={version}");
         } else if route == "DELETE /nodes/{id}" {
             path.push_str("?force=1");
+        } else if route.ends_with("/delivered") {
+            let read = client.get("/swarm/unlockkey?keepUndelivered=1").await;
+            body["unlock_key"] = read.json()["UnlockKey"].take();
         }
         let before = cluster.look(State::version);
         cluster.lose_leader_after_commit();

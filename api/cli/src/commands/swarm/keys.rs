@@ -2,16 +2,15 @@
 
 use clap::ValueEnum;
 use serde_json::{Value, json};
-use waxseal_api_types::WarningCode;
+use waxseal_api_types::{WarningCode, docker::SwarmSummary};
 use waxseal_client::Client;
 use waxseal_cluster::shell_word;
 
-pub(crate) use super::delivery::read_unlock_key;
 use super::{
     Rotate,
-    delivery::{self, after_change, read_new_key},
+    delivery::{self, after_change, deliver_new_key},
     init::manager_address,
-    is_auto_locked, replace,
+    is_auto_locked, read, replace,
 };
 use crate::{
     dry_run,
@@ -65,7 +64,7 @@ pub(super) async fn join_token(client: &Client, args: JoinTokenArgs) -> Result<(
         Role::Manager => ("manager", Rotate::ManagerToken),
     };
     if args.rotate {
-        let swarm = client.swarm().await?;
+        let swarm = read(client).await?;
         if args.dry_run {
             let action = format!("replace the {role} token, so that the current one stops working");
             return dry_run::would(args.format, [action]);
@@ -78,7 +77,7 @@ pub(super) async fn join_token(client: &Client, args: JoinTokenArgs) -> Result<(
             output::line(message)?;
         }
     }
-    let tokens = client.swarm().await?.join_tokens;
+    let tokens = read::<SwarmSummary>(client).await?.join_tokens;
     let token = match args.role {
         Role::Worker => tokens.worker.0.as_str(),
         Role::Manager => tokens.manager.0.as_str(),
@@ -117,7 +116,7 @@ pub(crate) fn waxseal_join_command(token: &str, address: &str) -> String {
 
 pub(crate) async fn unlock_key(client: &Client, args: UnlockKeyArgs) -> Result<(), Failure> {
     if args.rotate {
-        let swarm = client.swarm().await?;
+        let swarm = read(client).await?;
         if !is_auto_locked(&swarm) {
             return Err(
                 Failure::refused("autolock is off, so there is no unlock key to rotate")
@@ -136,11 +135,14 @@ pub(crate) async fn unlock_key(client: &Client, args: UnlockKeyArgs) -> Result<(
         };
         let rotating = delivery::report(client, format, async |result: &mut Value| {
             after_change(result, replace(client, &swarm, Rotate::UnlockKey).await)?;
-            let key = read_new_key(client, result).await?;
-            match (args.quiet, format) {
-                (false, Format::Table) => return print_unlock_key(&key, true),
-                (true, _) => output::line(&*key)?,
-                (false, Format::Json) => {}
+            let print = |key: &str| match (args.quiet, format) {
+                (false, Format::Table) => print_unlock_key(key, true),
+                (true, _) => output::line(key),
+                (false, Format::Json) => Ok(()),
+            };
+            deliver_new_key(client, result, print).await?;
+            if !args.quiet && format == Format::Table {
+                return Ok(());
             }
             output::note("the unlock key was rotated");
             Ok(())
@@ -148,7 +150,8 @@ pub(crate) async fn unlock_key(client: &Client, args: UnlockKeyArgs) -> Result<(
         rotating.await?;
         return finish_rotation(client).await;
     }
-    let key = read_unlock_key(client).await?;
+    let response = delivery::read_unlock_key(client).await?;
+    let key = response.unlock_key.0;
     if key.is_empty() {
         return Err(
             Failure::refused("autolock is off, so there is no unlock key")
@@ -156,24 +159,32 @@ pub(crate) async fn unlock_key(client: &Client, args: UnlockKeyArgs) -> Result<(
         );
     }
     if args.quiet {
-        return output::line(&*key);
+        output::line(&*key)?;
+    } else {
+        let text = || print_unlock_key(&key, false);
+        args.format.print(&json!({"unlock_key": *key}), text)?;
     }
-    let text = || print_unlock_key(&key, false);
-    args.format.print(&json!({"unlock_key": *key}), text)
+    if !response.may_be_outdated {
+        delivery::record_delivery(client, &key).await;
+    }
+    Ok(())
 }
 
 /// Rotates the unlock key as one step of another command, and adds the new key to its result.
 pub(crate) async fn rotate_unlock_key(client: &Client, result: &mut Value) -> Result<(), Failure> {
     let swarm = client.swarm().await?;
     after_change(result, replace(client, &swarm, Rotate::UnlockKey).await)?;
-    print_unlock_key(&read_new_key(client, result).await?, true)?;
+    deliver_new_key(client, result, |key| print_unlock_key(key, true)).await?;
     finish_rotation(client).await
 }
 
 /// Prints a new unlock key, and adds it to a command's result.
 pub(crate) async fn show_unlock_key(client: &Client, result: &mut Value) -> Result<(), Failure> {
-    let key = read_new_key(client, result).await?;
-    output::secret_line(format!("    {}", *key))
+    deliver_new_key(client, result, print_indented).await
+}
+
+pub(crate) fn print_indented(key: &str) -> Result<(), Failure> {
+    output::secret_line(format!("    {key}"))
 }
 
 async fn finish_rotation(client: &Client) -> Result<(), Failure> {
@@ -229,5 +240,5 @@ fn print_unlock_key(key: &str, is_new: bool) -> Result<(), Failure> {
         "you need this key for `waxseal unlock` after a manager restarts; don't store it on the \
          managers' disks:\n",
     )?;
-    output::secret_line(format!("    {key}"))
+    print_indented(key)
 }

@@ -99,6 +99,12 @@ fn an_unlocked_manager_prints_the_key_without_a_quorum() -> Result<()> {
         let printed = group.nodes[0].cli.run(&["swarm", "unlock-key", "-q"])?;
         ensure!(printed.out().trim() == key, "{}", printed.err());
         ensure!(printed.err().contains("outdated"), "{}", printed.err());
+        // The Docker CLI wouldn't show that warning.
+        let plain = group.nodes[0]
+            .engine
+            .call("GET", "/swarm/unlockkey", None)?;
+        let message = plain.expect(500)?.message()?;
+        ensure!(message.contains("waxseal swarm unlock-key"), "{message}");
         group.nodes[1].unlock(printed.out().trim())?;
         unlocks_itself(&group.nodes[2])?;
         group.settled()?;

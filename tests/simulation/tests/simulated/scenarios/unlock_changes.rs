@@ -36,7 +36,7 @@ fn a_rotation_fails_if_another_manager_cannot_save_the_key() -> Result<()> {
         );
         ensure!(rotated.out() == first.unlock_key()?, "the key is missing");
         let (doctor, step) = (Doctor::on(first), "waxseal status");
-        let found = doctor.finds(Code::UnlockKeyNotSaved, Warning, "cluster", step)?;
+        let found = doctor.finds(Code::UnlockKeyNotSaved, Warning, "node m1", step)?;
         second.faults.clear();
         eventually("the warning disappears", SOON, || {
             let status = first.cli.ok(&["status"])?;
