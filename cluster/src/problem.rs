@@ -8,15 +8,20 @@ use std::fmt;
 pub enum AffectedManager {
     /// The manager that reports the problem.
     This,
-    /// Another manager, with its hostname and address.
-    Other(String),
+    /// Another manager.
+    Other {
+        /// Its hostname and address.
+        name: String,
+        /// Its node ID.
+        node_id: String,
+    },
 }
 
 impl fmt::Display for AffectedManager {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             AffectedManager::This => f.write_str("this manager"),
-            AffectedManager::Other(name) => write!(f, "manager {name}"),
+            AffectedManager::Other { name, .. } => write!(f, "manager {name}"),
         }
     }
 }
@@ -100,14 +105,14 @@ pub enum ManagerProblem {
     )]
     AuditGap { first: u64, last: u64 },
     /// Has the same text as the error for a demotion that doesn't finish in time.
-    #[error("{0}")]
-    DemotionWaiting(String),
+    #[error("{text}")]
+    DemotionWaiting { node_id: String, text: String },
 }
 
 fn effect(others_can_write: bool) -> &'static str {
     if others_can_write {
         "it cannot store changes, and you should use another manager"
     } else {
-        "you cannot make changes"
+        "changes may fail"
     }
 }

@@ -1,6 +1,6 @@
 # Prometheus alerts for Waxseal. Waxseal decides what is a problem, so these rules only pass on its
 # findings, and cover the failures that keep it from reporting any.
-# The runbook links point to the installed manual. If you publish it, replace their prefix.
+# Replace the prefix of the runbook links with your manual's URL, because browsers block file links.
 groups:
   - name: waxseal
     rules:

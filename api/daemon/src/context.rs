@@ -1,9 +1,6 @@
 //! The configuration, files, and executors that all parts of the daemon use.
 
-use std::{
-    path::PathBuf,
-    sync::{Arc, atomic::AtomicBool},
-};
+use std::{path::PathBuf, sync::Arc};
 
 use parking_lot::Mutex;
 use tokio::sync::broadcast;
@@ -44,8 +41,8 @@ pub(crate) struct DaemonContext {
     pub(crate) unlock_ways: UnlockMethodStates,
     pub(crate) unlocks: UnlockHistory,
     pub(crate) raft_join: RaftJoin,
-    /// True while the metrics address is bound.
-    pub(crate) serves_metrics: AtomicBool,
+    /// The reason why the metrics address can't be bound.
+    pub(crate) metrics_error: Mutex<Option<String>>,
     /// Held while updating `node.pb`, because both the agent and state transitions write it.
     /// Stores the last known contents, so that the file can be restored if it is deleted.
     node_file: Mutex<Option<NodeFile>>,
@@ -76,7 +73,7 @@ impl DaemonContext {
             unlock_ways: UnlockMethodStates::default(),
             unlocks,
             raft_join: RaftJoin::default(),
-            serves_metrics: AtomicBool::default(),
+            metrics_error: Mutex::default(),
             node_file: Mutex::default(),
         })
     }

@@ -149,6 +149,11 @@ fn start(node: &Node) -> String {
     let name = name_or_id(node);
     match node.manager_status {
         Some(_) => format!("start {name}, or run waxseal unlock on it if it is locked"),
+        // The field is set from a recovery until the node's next session.
+        None if node.unsaved_values.is_some() => format!(
+            "start {name}; if it is running, run waxseal status on it, because it hasn't connected \
+             since the recovery and may need waxseal node rejoin"
+        ),
         None => format!("start {name}"),
     }
 }

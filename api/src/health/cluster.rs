@@ -21,7 +21,10 @@ use waxseal_cluster::{
 use super::{Inputs, Refine, finding, node_subject, time};
 use crate::{
     json::common::timestamp_text,
-    waxseal::{identity::Report, root_ca::rotation_wait_reason},
+    waxseal::{
+        identity::Report,
+        root_ca::{has_held_nodes, rotation_wait_reason},
+    },
 };
 
 /// A nightly backup is overdue after this long.
@@ -192,7 +195,11 @@ fn root_rotation(inputs: &Inputs, state: &State, cluster: &Cluster) -> Option<Fi
     let rotation = cluster.rotation()?;
     let wait = rotation_wait_reason(state, inputs.now)?;
     let text = format!("the root rotation is waiting for {wait}");
-    let found = finding(Code::RootRotationWaiting, text);
+    let mut found = finding(Code::RootRotationWaiting, text);
+    if has_held_nodes(state, inputs.now) {
+        found = found.fix("approve each node that is waiting to rejoin");
+        found = found.inspect(&["node", "returns"]);
+    }
     Some(unless_overdue(inputs, rotation.started_at.as_ref(), found))
 }
 

@@ -1,24 +1,39 @@
 //! Rules for the node that runs the checks. They need neither a quorum nor the cluster's state.
 
 use waxseal_api_types::{WarningCode as Code, findings::Finding};
+use waxseal_cluster::State;
 
-use super::{Inputs, Reach, Refine, finding, is_about_reporter, next_steps};
+use super::{Inputs, Reach, Refine, finding, is_about_reporter, next_steps, node_subject, subject};
 use crate::cluster::{LocalNodeState, Warning};
 
-pub(super) fn findings(inputs: &Inputs) -> Vec<Finding> {
+pub(super) fn findings(inputs: &Inputs, cluster: Option<&State>) -> Vec<Finding> {
     let warnings = inputs.local.warnings.iter().filter(|_| inputs.is_admin());
     // Without a quorum, no manager has a session.
     let lacks_quorum = inputs.group.is_some() && !inputs.has_leader();
     let has_cause = lacks_quorum || inputs.local.is_rejected;
     let warnings = warnings.filter(|it| it.code != Code::NoSession || !has_cause);
-    let warnings = warnings.map(|it| from_warning(inputs, it));
+    // The warning about this host's disk names the directory, and has the same fix.
+    let is_low = inputs.local.has_warning(Code::LowDiskSpace);
+    let warnings =
+        warnings.filter(|it| !(is_low && it.code == Code::RaftDiskFull && it.node_id.is_empty()));
+    let warnings = warnings.map(|it| from_warning(inputs, cluster, it));
     state(inputs).into_iter().chain(warnings).collect()
 }
 
-fn from_warning(inputs: &Inputs, warning: &Warning) -> Finding {
+fn from_warning(inputs: &Inputs, cluster: Option<&State>, warning: &Warning) -> Finding {
     let (local, code) = (&inputs.local, warning.code);
     let mut found = finding(code, &warning.message);
-    if is_about_reporter(code) || matches!(code, Code::NoSession | Code::RejoinPending) {
+    let is_about_node = matches!(
+        code,
+        Code::NoSession | Code::RejoinPending | Code::RaftDiskFull | Code::RaftLogProblem
+    );
+    if !warning.node_id.is_empty() {
+        let (id, node) = (
+            &warning.node_id,
+            cluster.and_then(|it| it.node(&warning.node_id)),
+        );
+        found = found.about(node.map_or_else(|| subject("node", id, id), |it| node_subject(it)));
+    } else if is_about_node || is_about_reporter(code) {
         found = found.about(inputs.own_subject());
     }
     match code {
@@ -29,6 +44,10 @@ fn from_warning(inputs: &Inputs, warning: &Warning) -> Finding {
         Code::UnlockMethodFailing if local.state == LocalNodeState::Locked => found.fix(
             "unlock this manager with waxseal unlock; repair the method only if this warning \
              remains once a majority of the managers is unlocked",
+        ),
+        Code::UnlockMethodFailing if inputs.group.is_some() && !inputs.has_leader() => found.fix(
+            "start and unlock a majority of the managers; repair the method only if this warning \
+             remains after that",
         ),
         Code::PeerUnlockUnavailable if local.remote_managers.len() < 3 => found
             .run(&["swarm", "join-token", "manager"])

@@ -95,7 +95,7 @@ pub struct Findings {
 pub(crate) fn diagnose(inputs: &Inputs, state: Option<&State>) -> Findings {
     // A removed manager's state is outdated, and advice based on it could harm the cluster.
     let state = state.filter(|_| !inputs.local.is_rejected);
-    let mut own = local::findings(inputs);
+    let mut own = local::findings(inputs, state);
     let mut all = Vec::new();
     if let Some(state) = state {
         own.extend(expirations::authorities(inputs, state));

@@ -28,7 +28,11 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
     }
     for node in state.nodes() {
         let name = name_or_id(node);
-        let lacks_metrics = inputs.report(&node.id).is_some_and(|it| !it.serves_metrics);
+        let lacks_metrics = inputs.report(&node.id).is_some_and(|report| {
+            // A node that can't use its address reports the error itself.
+            let mut codes = report.problems.iter().map(|it| Code::from_name(&it.code));
+            !report.serves_metrics && !codes.any(|it| it == Code::MetricsOff)
+        });
         let found = [
             allows_root(state, node).then(|| {
                 let text = format!("any service can run a program as root on the host of {name}");

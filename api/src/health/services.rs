@@ -15,7 +15,7 @@ use waxseal_cluster::{
     observed_state,
     plan::{
         Shortfall, ShortfallCause, has_only_finished, is_current, is_job, is_wanted, shortfall,
-        stalled_update, unplaceable,
+        stalled_update, unplaceable, was_interrupted,
     },
     service_name, shell_word, variables,
     versions::{held_version, objects_of},
@@ -92,6 +92,10 @@ fn describe(cause: ShortfallCause) -> String {
             "a task is running again, but it keeps failing: {}",
             error(task)
         ),
+        ShortfallCause::Failing(task) if was_interrupted(task) => format!(
+            "a task was stopped from outside, such as by a reboot: {}",
+            error(task)
+        ),
         ShortfallCause::Failing(task) => format!("a task failed: {}", error(task)),
     }
 }
@@ -150,13 +154,24 @@ fn with_fix(found: Finding, state: &State, service: &Service, cause: ShortfallCa
         Ended | Finished => {
             format!("to restart all of its tasks, run waxseal service update --force {name}")
         }
+        Failing(task) if was_interrupted(task) => {
+            "wait for the task's replacement; if it doesn't start, check its node".to_owned()
+        }
         Failing(task) | Restarting(task) if observed_state(task) == TaskState::Complete => format!(
             "correct the service so that its program keeps running (see waxseal service logs \
              {name}); if the program is meant to exit, create a job with --mode replicated-job \
              instead"
         ),
         Failing(task) | Restarting(task) | Unstable(task) if task.running_since.is_some() => {
-            format!("correct the error in waxseal service logs {name}, and update the service")
+            let container = task.status.as_ref().and_then(|it| it.container.as_ref());
+            // Not every node records whether an outage sent the signal.
+            let outage = match container.map_or(0, |it| it.exit_code) {
+                ..=128 => "",
+                _ => "if the task's host or engine restarted, wait for a new task; otherwise, ",
+            };
+            format!(
+                "{outage}correct the error in waxseal service logs {name}, and update the service"
+            )
         }
         Failing(_) | Restarting(_) | Unstable(_) => {
             "correct the cause of that error, and update the service".to_owned()

@@ -9,6 +9,7 @@ use waxseal_api_types::{
     findings::{Finding, Severity},
 };
 use waxseal_cluster::{
+    AffectedManager, ManagerProblem,
     access::{Grant, Scope},
     identity,
     objects::{
@@ -19,7 +20,7 @@ use waxseal_cluster::{
     timestamp,
 };
 
-use super::{Inputs, Reach, Reports, Request, diagnose};
+use super::{Inputs, Reach, Reports, Request, diagnose, manager_warning};
 use crate::{
     cluster::{ManagerGroup, NodeControl},
     testing::{Client, FakeCluster},
@@ -127,6 +128,54 @@ async fn a_problem_on_a_host_is_found_until_its_node_stops_reporting_it() {
         world.warn(&[]);
         assert!(world.find(code).is_none(), "{name}");
     }
+}
+
+#[tokio::test]
+async fn a_worker_that_is_down_since_a_recovery_may_need_to_rejoin() {
+    let world = World::new().await;
+    for is_recovered in [false, true] {
+        world.cluster.edit(|snapshot| {
+            let mut nodes = snapshot.nodes.iter_mut();
+            let node = nodes.find(|it| it.id == world.worker).unwrap();
+            let status = node.status.as_mut().unwrap();
+            status.set_state(waxseal_cluster::objects::NodeState::Down);
+            node.unsaved_values = is_recovered.then(Default::default);
+        });
+        let fix = world.find(Code::NodeDown).unwrap().fix;
+        assert_eq!(fix.contains("waxseal node rejoin"), is_recovered, "{fix}");
+    }
+}
+
+#[tokio::test]
+async fn each_manager_with_a_full_disk_has_its_own_finding() {
+    let world = World::new().await;
+    let other = |node_id: &str| AffectedManager::Other {
+        name: node_id.to_owned(),
+        node_id: node_id.to_owned(),
+    };
+    let managers = [AffectedManager::This, other(&world.worker), other("new")];
+    let warnings = managers.map(|manager| {
+        manager_warning(&ManagerProblem::DiskFull {
+            manager,
+            others_can_write: true,
+        })
+    });
+    world.cluster.set_local(|it| it.warnings = warnings.into());
+    let mut findings = world.findings(Grant::ADMIN);
+    findings.retain(|it| it.code == Code::RaftDiskFull);
+    let names = Vec::from_iter(findings.iter().map(|it| it.subject.name.as_str()));
+    assert_eq!(names, ["leader", "new", "worker"]);
+    assert_eq!(findings[2].subject.id, world.worker);
+}
+
+#[tokio::test]
+async fn a_full_disk_is_found_only_once() {
+    let world = World::new().await;
+    world.warn(&[Code::LowDiskSpace]);
+    let expected = world.findings(Grant::ADMIN).len();
+    let full = Code::RaftDiskFull.warning("the Raft log is full");
+    world.cluster.set_local(|it| it.warnings.push(full));
+    assert_eq!(world.findings(Grant::ADMIN).len(), expected);
 }
 
 #[tokio::test]

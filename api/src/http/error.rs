@@ -95,6 +95,8 @@ pub(crate) struct ApiError {
     /// True if the audit log should record this error.
     is_denial: bool,
     reason: Option<ErrorReason>,
+    /// See [`UnknownValue::HINT_HEADER`].
+    header_hint: Option<String>,
 }
 
 impl ApiError {
@@ -105,6 +107,7 @@ impl ApiError {
             hint: None,
             is_denial: false,
             reason: None,
+            header_hint: None,
         }
     }
     /// Returns a 400 error without the RPC wrapper, for errors in the HTTP layer.
@@ -126,6 +129,11 @@ impl ApiError {
         self.hint = Some(String::new());
         self
     }
+    /// Adds a fix that only Waxseal's CLI shows, so that the message still matches Docker's.
+    pub(crate) fn header_hint(mut self, hint: String) -> ApiError {
+        self.header_hint = Some(hint);
+        self
+    }
     fn audited(mut self) -> ApiError {
         self.is_denial = true;
         self
@@ -138,6 +146,11 @@ impl ApiError {
         if let Some(reason) = self.reason {
             let value = HeaderValue::from_static(reason.as_str());
             response.headers_mut().insert(ErrorReason::HEADER, value);
+        }
+        if let Some(value) = (self.header_hint).and_then(|it| HeaderValue::try_from(it).ok()) {
+            response
+                .headers_mut()
+                .insert(UnknownValue::HINT_HEADER, value);
         }
         if self.is_denial {
             response.extensions_mut().insert(Denial(self.message));

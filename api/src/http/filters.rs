@@ -37,17 +37,17 @@ impl Filters {
                 ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, why)
             }
         })?;
-        match filters
-            .0
-            .keys()
-            .find(|key| !accepted.contains(&key.as_str()))
-        {
-            Some(key) if version.is_modern() => {
-                Err(ApiError::bad_request(format!("invalid filter '{key}'")))
-            }
-            Some(key) => Err(ApiError::bad_request(format!("Invalid filter '{key}'"))),
-            None => Ok(filters),
+        for key in filters.0.keys() {
+            check_vocabulary("filter", key, accepted).map_err(|unknown| {
+                let invalid = if version.is_modern() {
+                    "invalid"
+                } else {
+                    "Invalid"
+                };
+                ApiError::bad_request(format!("{invalid} filter '{key}'")).header_hint(unknown.hint)
+            })?;
         }
+        Ok(filters)
     }
 
     /// Parses filters with any keys. Returns `None` for malformed input.

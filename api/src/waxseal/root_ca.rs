@@ -20,7 +20,7 @@ use waxseal_cluster::{
     objects::{Cluster as ClusterObject, Laggards, PastIssuer, RootCa, RootRotation},
     plan::{rotation_view, unprepared_nodes},
     signing_certificate,
-    trust::{ca_change, expiry::ClusterCa},
+    trust::{admission::holds, ca_change, expiry::ClusterCa},
 };
 
 pub(crate) use self::commands::rotate_to;
@@ -134,6 +134,12 @@ pub(crate) fn rotation_wait_reason(
     status_of(state, now)?.waits_for
 }
 
+/// Returns true if a node can't renew until an operator lets it rejoin. Such a node may have the
+/// only copy of a secret, so the advice must not be to remove or quarantine it.
+pub(crate) fn has_held_nodes(state: &waxseal_cluster::State, now: OffsetDateTime) -> bool {
+    state.nodes().any(|it| !holds(state, it, now).is_empty())
+}
+
 fn summary(
     state: &waxseal_cluster::State,
     cluster: &ClusterObject,
@@ -184,7 +190,7 @@ fn summary(
         compromised: rotation.is_some_and(|rotation| rotation.compromised),
         nodes_total: nodes.len(),
         nodes_done: done,
-        waits_for: plan.wait.map(|wait| wait_text(wait, rotation)),
+        waits_for: (plan.wait).map(|it| wait_text(it, rotation, has_held_nodes(state, now))),
         wait_cause: plan.wait.map(wait_cause),
         estimated_end: started_at
             .filter(|_| matches!(plan.wait, Some(Wait::Members { .. })))
@@ -254,7 +260,7 @@ fn estimate(
     now.checked_add(each * left)
 }
 
-fn wait_text(wait: Wait, rotation: Option<&RootRotation>) -> String {
+fn wait_text(wait: Wait, rotation: Option<&RootRotation>, has_held: bool) -> String {
     // If the operator already set a deadline, show it instead of giving advice.
     let deadline = rotation.and_then(|rotation| rotation.deadline.as_ref());
     let end = deadline.and_then(date_time).map(|end| {
@@ -265,6 +271,9 @@ fn wait_text(wait: Wait, rotation: Option<&RootRotation>) -> String {
     match wait {
         Wait::Members { .. } => cause,
         Wait::Absent { .. } if let Some(end) = end => format!("{cause}; the wait ends at {end}"),
+        Wait::Absent { .. } if has_held => {
+            format!("{cause}; first approve the nodes that `waxseal node returns` lists")
+        }
         Wait::Absent { .. } => format!(
             "{cause}; start or remove each one, or run `waxseal ca rotate --running --laggards \
              quarantine`"
@@ -488,9 +497,10 @@ mod tests {
                 deadline,
                 ..RootRotation::default()
             };
-            wait_text(Wait::Absent { count: 2 }, Some(&rotation))
+            wait_text(Wait::Absent { count: 2 }, Some(&rotation), false)
         };
         assert!(waits(None).contains("--laggards quarantine"));
+        assert!(!wait_text(Wait::Absent { count: 1 }, None, true).contains("quarantine"));
         let end = timestamp(OffsetDateTime::UNIX_EPOCH + Duration::seconds(61));
         assert_eq!(
             waits(Some(end)),

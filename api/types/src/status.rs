@@ -137,7 +137,8 @@ pub struct ManagerAddress {
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Health {
-    /// `healthy`, `starting`, `inactive`, `locked`, `no-leader`, `no-session`, or `error`.
+    /// `healthy`, `starting`, `inactive`, `locked`, `log-unwritable`, `no-leader`, `no-session`, or
+    /// `error`.
     pub state: String,
     /// The reason that the node is unhealthy.
     pub detail: String,

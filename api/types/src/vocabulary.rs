@@ -11,6 +11,11 @@ pub struct UnknownValue {
     pub hint: String,
 }
 
+impl UnknownValue {
+    /// The response header that has the hint if the message must match Docker's.
+    pub const HINT_HEADER: &str = "waxseal-hint";
+}
+
 impl std::fmt::Display for UnknownValue {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}; {}", self.problem, self.hint)

@@ -13,6 +13,9 @@ pub struct Warning {
     /// What to do, if the message doesn't include that.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub fix: String,
+    /// The node that has the problem, if the code can describe a node other than the reporter.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub node_id: String,
 }
 
 impl Warning {
@@ -37,9 +40,10 @@ impl Warning {
 )]
 #[serde(rename_all = "snake_case")]
 pub enum WarningCode {
-    /// The daemon accepts TLS 1.2.
+    /// The daemon runs with `--tls12`, so it doesn't require TLS 1.3.
     Tls12Allowed,
     /// A disk that the daemon or its engine writes to is full, read-only, or not responding.
+    /// Containerd's images are checked only in `/var/lib/containerd`, not if you relocated them.
     LowDiskSpace,
     /// The kernel can't fully protect the key that encrypts secrets in memory.
     MemoryUnprotected,
@@ -51,13 +55,13 @@ pub enum WarningCode {
     EngineUnavailable,
     /// The Docker Engine's authorization plugins don't apply to cluster requests.
     EngineAuthorizationBypassed,
-    /// This node has no session with a manager.
+    /// This node has no session with a manager, so it can't get new tasks or report their status.
     NoSession,
-    /// This node couldn't renew its certificate.
+    /// The last renewal failed. If the certificate expires, the node loses its session.
     RenewalFailed,
     /// This node's certificate is no longer accepted, and it is trying to rejoin with its old key.
     RejoinPending,
-    /// This node ignored unusable settings from its manager.
+    /// A manager sent settings that this node can't use, so they weren't applied.
     InstructionIgnored,
     /// A task on this node has a certificate or token file that is past half of its lifetime.
     IdentityRenewalOverdue,
@@ -67,11 +71,11 @@ pub enum WarningCode {
     ManagerLeftBehind,
     /// Another host is running with this manager's identity.
     ManagerIdentityInUse,
-    /// A node's clock appears to be wrong.
+    /// A node's clock disagrees with the cluster's, so valid certificates may be rejected.
     ClockSkew,
     /// A node's disk may have been copied or restored from a backup.
     PossibleClone,
-    /// The disk that holds a manager's Raft log is full.
+    /// A manager has no space for its Raft log or its audit log, so changes may fail.
     RaftDiskFull,
     /// A manager's Raft log is unwritable, damaged, or missing entries.
     RaftLogProblem,
@@ -97,7 +101,7 @@ pub enum WarningCode {
     PeerUnlockUnavailable,
     /// Until all managers are upgraded, peer unlock can't detect an old copy of a manager's disk.
     PeerUnlockNeedsUpgrade,
-    /// A node is down or unreachable.
+    /// A node is stopped, locked, or unreachable, so it can't be given tasks.
     NodeDown,
     /// A node has belonged to another cluster since `--force-new-cluster` was used.
     NodeInOtherCluster,
@@ -105,15 +109,15 @@ pub enum WarningCode {
     NodeRevoked,
     /// A host joined again with a new ID, and its old node can be removed.
     NodeReplaced,
-    /// The external CA isn't signing certificates.
+    /// The external CA isn't signing certificates, so nodes can't join or renew.
     ExternalCaFailing,
     /// A root or intermediate CA certificate for nodes has expired or expires soon.
     NodeCaExpiring,
-    /// Some programs reject the certificates that the CA for nodes signs.
+    /// The CA for nodes signs certificates that some TLS clients, such as Docker Engine, reject.
     NodeCaRejected,
     /// The CA certificate for users has expired or expires soon.
     UserCaExpiring,
-    /// Nodes are waiting for approval to rejoin.
+    /// The managers won't accept these returning nodes until an administrator approves them.
     NodesAwaitApproval,
     /// A recovery may have undone revocations, and nobody has reviewed the credentials yet.
     CredentialsMayBeStale,
@@ -144,7 +148,7 @@ pub enum WarningCode {
     SecretFieldsMismatched,
     /// The cluster has exactly two managers, so losing either one loses the quorum.
     TwoManagers,
-    /// This node isn't in a cluster.
+    /// The daemon is running, but it hasn't created or joined a cluster, or it has left one.
     NotInCluster,
     /// This node is still starting or joining.
     NodeStarting,
@@ -152,7 +156,7 @@ pub enum WarningCode {
     NodeFailed,
     /// The managers reject this node, because it was removed or its certificate was revoked.
     NodeRejected,
-    /// This manager needs the unlock key.
+    /// This manager can't read its Raft log or vote until it gets the unlock key.
     ManagerLocked,
     /// This manager can't find a leader, so it can't make changes.
     NoQuorum,
@@ -170,19 +174,19 @@ pub enum WarningCode {
     SlowDisk,
     /// A manager would need an operator if it restarted now.
     ManagerWouldStayLocked,
-    /// The nodes don't all run the same version of Waxseal.
+    /// An upgrade is unfinished. New features stay off until every manager supports them.
     MixedVersions,
     /// A takeover from Docker Swarm, or the way back, isn't finished.
     TakeoverUnfinished,
-    /// A rotation of the overlay network keys is waiting for nodes.
+    /// Some nodes haven't confirmed the overlay network keys, so the next rotation can't start.
     NetworkKeysWaiting,
-    /// A rotation of the root for services is waiting for tasks.
+    /// Some tasks haven't confirmed the current step, so the rotation can't continue.
     IdentityRotationWaiting,
     /// A service's tasks are failing, can't be scheduled, or don't start.
     ServiceBelowReplicas,
     /// A service is missing tasks that are starting normally.
     ServiceStarting,
-    /// No node can run a global service.
+    /// No available node meets a global service's requirements, such as its constraints.
     ServiceWithoutNodes,
     /// A service's update or rollback was paused because a task failed.
     ServiceUpdatePaused,
@@ -198,7 +202,7 @@ pub enum WarningCode {
     ClusterPortPublished,
     /// A task is running, but the previous two tasks each failed within an hour of starting.
     ServiceUnstable,
-    /// Two running managers can't connect to each other.
+    /// Two running managers can't connect to each other, so the next election may fail.
     ManagerLinkDown,
     /// A running manager's Raft files are damaged, so it would fail to restart.
     RaftLogDamaged,
@@ -229,9 +233,11 @@ pub enum WarningCode {
     TooFewManagers,
     /// A node lets services run programs on its host as root.
     RootNativeTasks,
-    /// A manager runs tasks that aren't constrained to managers.
+    /// A manager runs application tasks. Global services and services with a `node.role` constraint
+    /// are meant to run there, so they aren't reported.
     TasksOnManager,
-    /// A node can't be monitored, because it has no metrics address.
+    /// A node can't listen on its reloaded metrics address. The production checklist also
+    /// reports a node that has no metrics address.
     MetricsOff,
     /// An overlay network sends traffic between hosts without encryption.
     UnencryptedNetwork,
@@ -245,7 +251,8 @@ pub enum WarningCode {
     BackupOutdated,
     /// `waxseal swarm rotate-keys` has started, but hasn't replaced every key yet.
     KeyRotationUnfinished,
-    /// A disk that the daemon or its engine writes to is running out of space or inodes.
+    /// A disk that the daemon or its engine writes to is running out of space or inodes. A
+    /// relocated `/var/lib/containerd` isn't checked.
     DiskFilling,
     /// No client has received the current unlock key, so you might not have a copy.
     UnlockKeyUndelivered,
@@ -272,7 +279,7 @@ impl WarningCode {
         Warning {
             code: self,
             message: message.into(),
-            fix: String::new(),
+            ..Warning::default()
         }
     }
 }

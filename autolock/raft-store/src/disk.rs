@@ -7,6 +7,8 @@ use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use rustix::fs::StatVfs;
+
 use crate::atomic::{PRIVATE_DIR_MODE, PRIVATE_FILE_MODE};
 
 /// The mode in which a file is opened.
@@ -113,7 +115,14 @@ pub trait Disk: Debug + Send + Sync + 'static {
     ///
     /// # Errors
     /// Returns any I/O error from the operating system.
-    fn free_bytes(&self, _dir: &Path) -> io::Result<Option<u64>> {
+    fn free_bytes(&self, dir: &Path) -> io::Result<Option<u64>> {
+        Ok((self.statistics(dir)?).map(|it| it.f_bavail.saturating_mul(it.f_frsize)))
+    }
+    /// Returns the size and usage of a directory's file system, or `None` if unknown.
+    ///
+    /// # Errors
+    /// Returns any I/O error from the operating system.
+    fn statistics(&self, _dir: &Path) -> io::Result<Option<StatVfs>> {
         Ok(None)
     }
 }
@@ -265,9 +274,8 @@ impl Disk for OsDisk {
         }))
     }
 
-    fn free_bytes(&self, dir: &Path) -> io::Result<Option<u64>> {
-        let found = rustix::fs::statvfs(dir)?;
-        Ok(Some(found.f_bavail.saturating_mul(found.f_frsize)))
+    fn statistics(&self, dir: &Path) -> io::Result<Option<StatVfs>> {
+        Ok(Some(rustix::fs::statvfs(dir)?))
     }
 }
 

@@ -40,6 +40,8 @@ pub enum SessionStatus {
         failures: u32,
         /// The last error.
         error: String,
+        /// True if a manager responded that an operator must let this node rejoin.
+        is_held: bool,
     },
     /// A manager has registered this node.
     Registered {

@@ -212,8 +212,9 @@ impl RaftNode {
             return BTreeSet::new();
         }
         let members = self.members();
+        let member = |raft_id: RaftId| members.iter().find(|it| it.raft_id == raft_id);
         let name = |raft_id: RaftId| {
-            let member = members.iter().find(|member| member.raft_id == raft_id)?;
+            let member = member(raft_id)?;
             let name = core.read(|state| {
                 let node = state.node(&member.node_id)?;
                 Some(hostname(node).to_owned())
@@ -248,7 +249,8 @@ impl RaftNode {
             let manager = if is_own {
                 AffectedManager::This
             } else {
-                AffectedManager::Other(name(raft_id)?)
+                let (name, node_id) = (name(raft_id)?, member(raft_id)?.node_id.clone());
+                AffectedManager::Other { name, node_id }
             };
             Some(match condition {
                 // The warning that another host holds this membership replaces this one.

@@ -68,6 +68,7 @@ pub use versions::{
     Contact, Contacts, DeliveryState, Exclusion, RolloutStatus, VersionPlan, check_version_labels,
     delivery_state, exclusion, image_check_problem, is_replaced, monitoring_left,
     pending_rejection, plan_versions, reported_update_status, rollout_status, unverified_tasks,
+    was_interrupted,
 };
 
 pub use crate::{

@@ -9,7 +9,7 @@ use super::{
     orchestrator::{has_ended, is_eligible},
     task::{created_at, exited_on_its_own, status_time, stop_grace_period},
     times::{clamped_duration, opt_date_time},
-    versions::{held_withdrawn_version, is_replaced},
+    versions::{held_withdrawn_version, is_replaced, was_interrupted},
 };
 use crate::{
     State, is_final,
@@ -191,8 +191,6 @@ fn slot_cause<'a>(
     {
         return None;
     }
-    let mut failures = latest_failures(tasks);
-    let last_failure = failures.next();
     let is_running = |task: &Task| {
         let node = state.node(&task.node_id);
         is_wanted(task)
@@ -200,7 +198,8 @@ fn slot_cause<'a>(
             && node.is_some_and(|it| node_state(it) != NodeState::Down)
     };
     if let Some(running) = tasks.iter().find(|task| is_running(task)) {
-        let (failure, earlier) = last_failure.zip(failures.next())?;
+        let mut crashes = latest_failures(tasks).take_while(|it| !was_interrupted(it));
+        let (failure, earlier) = (crashes.next()?, crashes.next()?);
         // With `start-first`, a task isn't to blame for the failures of its replacements.
         if created_at(failure) > created_at(running) {
             return None;
@@ -216,9 +215,13 @@ fn slot_cause<'a>(
     let start_period = container.and_then(|it| it.healthcheck.as_ref()?.start_period.as_ref());
     let start_period = start_period.map_or(Duration::ZERO, clamped_duration);
     let waits = start_period.saturating_add(stop_grace_period(newest));
+    let last_failure = latest_failures(tasks).next();
     Some(match (observed_state(newest), last_failure) {
         (TaskState::Pending, _) if has_error && is_wanted(newest) => {
             ShortfallCause::Unscheduled(newest)
+        }
+        (_, Some(it)) if was_interrupted(it) && has_ended(state, service, tasks, now) => {
+            ShortfallCause::Ended
         }
         (_, Some(failure)) => ShortfallCause::Failing(failure),
         (TaskState::Complete, None) if restart_delay(newest).is_none() => ShortfallCause::Finished,
@@ -319,7 +322,7 @@ pub(super) fn has_failed(task: &Task) -> bool {
 mod tests {
     use super::*;
     use crate::{
-        objects::{PortConfig, RestartPolicy},
+        objects::{PortConfig, ReportTasks, RestartPolicy, TaskReport, command::Op},
         plan::testing::{World, global, replicated, replicated_job, task_spec},
     };
 
@@ -380,6 +383,30 @@ mod tests {
             world.run_for(STABLE_AFTER);
             assert_eq!(summary(&world, &id), "");
             assert_eq!(world.state.tasks().count() as i64, history.clamp(1, 3));
+        }
+    }
+
+    #[test]
+    fn tasks_that_were_lost_in_outages_are_not_a_crash_loop() {
+        let mut world = World::with_nodes(1);
+        let id = world.add_service(replicated("web", 1));
+        world.run();
+        for health in [ExitHealth::Stopped, ExitHealth::Unknown] {
+            let mut status = crate::testing::status(TaskState::Failed);
+            status.set_exit_health(health);
+            // A container that no longer exists has no exit code.
+            status.container.take_if(|_| health == ExitHealth::Unknown);
+            let Task {
+                id: task_id,
+                node_id,
+                ..
+            } = world.only(&id);
+            let status = Some(status);
+            let reports = vec![TaskReport { task_id, status }];
+            world.apply(Op::ReportTasks(ReportTasks { node_id, reports }));
+            assert_eq!(summary(&world, &id), "0/1 failing");
+            world.run_for(Duration::seconds(6));
+            assert_eq!(summary(&world, &id), "");
         }
     }
 

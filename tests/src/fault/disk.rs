@@ -162,8 +162,8 @@ impl Disk for FaultyDisk {
         }))
     }
 
-    fn free_bytes(&self, dir: &Path) -> io::Result<Option<u64>> {
-        OsDisk.free_bytes(dir)
+    fn statistics(&self, dir: &Path) -> io::Result<Option<rustix::fs::StatVfs>> {
+        OsDisk.statistics(dir)
     }
 }
 

@@ -60,7 +60,7 @@ pub struct Daemon {
     /// Canceled once the initial start from the data root has finished.
     pub(crate) settled: CancellationToken,
     pub(crate) stopped: CancellationToken,
-    engine_disk: Arc<status::disk_space::EngineDisk>,
+    disk_checks: status::disk_space::SlowChecks,
 }
 
 /// The local node's state, which owns its running components.
@@ -90,7 +90,7 @@ impl Daemon {
             unlock_failed: SyncMutex::default(),
             collected_shares: SyncMutex::default(),
             activity: Arc::default(),
-            engine_disk: Arc::default(),
+            disk_checks: status::disk_space::SlowChecks::default(),
             settled: CancellationToken::new(),
             stopped,
         })

@@ -1,11 +1,6 @@
 //! `GET /metrics` over TCP, on a separate address as in dockerd.
 
-use std::{
-    convert::Infallible,
-    io,
-    sync::{Arc, atomic::Ordering},
-    time::Duration,
-};
+use std::{convert::Infallible, future::pending, io, sync::Arc, time::Duration};
 
 use http::{HeaderValue, Request, Response, StatusCode, header::CONTENT_TYPE};
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
@@ -27,6 +22,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(150);
 const MAX_HEAD_BYTES: usize = 16 << 10;
 /// Delay after a failed accept, such as when file descriptors run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// Interval between attempts to listen, such as while a VPN interface is down.
+const LISTEN_INTERVAL: Duration = Duration::from_secs(5);
 
 impl MetricsAddress {
     /// Listens on the address. Without a host, listens on all IPv4 and IPv6 addresses.
@@ -46,49 +43,50 @@ impl MetricsAddress {
 pub(crate) async fn serve(daemon: &Arc<Daemon>) -> Result<AbortOnDropHandle<()>, SocketError> {
     let mut live = daemon.context.config.live.clone();
     let mut address = live.borrow_and_update().metrics_addr.clone();
-    let mut accepting = start(daemon, address.clone()).await?;
+    let mut listener = None;
+    if let Some(address) = address.clone() {
+        let bound = address.listen().await;
+        listener = Some(bound.map_err(|source| SocketError::Metrics { address, source })?);
+    }
     let daemon = Arc::clone(daemon);
     Ok(AbortOnDropHandle::new(tokio::spawn(async move {
-        while live.changed().await.is_ok() {
-            let wanted = live.borrow_and_update().metrics_addr.clone();
-            if wanted == address && accepting.is_some() {
-                continue;
+        loop {
+            let changed = async { live.wait_for(|it| it.metrics_addr != address).await.is_ok() };
+            tokio::select! {
+                () = serve_on(&daemon, address.as_ref(), listener.take()) => {}
+                true = changed => {}
             }
-            // Close the previous socket first, because the addresses may overlap.
-            if let Some(previous) = accepting.take() {
-                previous.abort();
-                let _ = previous.await;
-            }
-            // If the new address can't be bound, return to the previous one.
-            for candidate in [wanted, address.clone()] {
-                match start(&daemon, candidate.clone()).await {
-                    Ok(started) => {
-                        (address, accepting) = (candidate, started);
-                        break;
-                    }
-                    Err(error) => tracing::error!("{}", waxseal_cluster::chain_text(&error)),
-                }
-            }
+            address = live.borrow_and_update().metrics_addr.clone();
         }
-        // Keep serving although the settings can no longer change.
-        std::future::pending::<()>().await;
     })))
 }
 
-async fn start(
+/// Serves metrics on one address. Until that works, the daemon's status has a warning.
+async fn serve_on(
     daemon: &Arc<Daemon>,
-    address: Option<MetricsAddress>,
-) -> Result<Option<AbortOnDropHandle<()>>, SocketError> {
-    let is_serving = &daemon.context.serves_metrics;
-    is_serving.store(false, Ordering::Relaxed);
-    let Some(address) = address else {
-        return Ok(None);
+    address: Option<&MetricsAddress>,
+    bound: Option<TcpListener>,
+) {
+    let last_error = &daemon.context.metrics_error;
+    *last_error.lock() = None;
+    let listener = match (address, bound) {
+        (None, _) => return pending().await,
+        (_, Some(listener)) => listener,
+        (Some(address), None) => loop {
+            let error = match address.listen().await {
+                Ok(listener) => break listener,
+                Err(error) => format!(
+                    "cannot serve metrics on {address}, so the daemon wouldn't restart: {error}"
+                ),
+            };
+            if last_error.lock().replace(error.clone()).as_ref() != Some(&error) {
+                tracing::error!("{error}");
+            }
+            tokio::time::sleep(LISTEN_INTERVAL).await;
+        },
     };
-    let listener = address.listen().await;
-    let listener = listener.map_err(|source| SocketError::Metrics { address, source })?;
-    is_serving.store(true, Ordering::Relaxed);
-    let accepting = tokio::spawn(accept(listener, Arc::clone(daemon)));
-    Ok(Some(AbortOnDropHandle::new(accepting)))
+    *last_error.lock() = None;
+    accept(listener, Arc::clone(daemon)).await;
 }
 
 async fn accept(listener: TcpListener, daemon: Arc<Daemon>) {

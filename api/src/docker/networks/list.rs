@@ -232,9 +232,10 @@ mod tests {
                 "invalid value for filter 'dangling', must be \"true\" (or \"1\"), or \"false\" (or \"0\")"
             )
         );
+        let hint = waxseal_api_types::check_vocabulary("filter", "bogus", &FILTERS).unwrap_err();
         assert_eq!(
             error(r#"{"bogus":["x"]}"#, old),
-            ApiError::bad_request("Invalid filter 'bogus'")
+            ApiError::bad_request("Invalid filter 'bogus'").header_hint(hint.hint)
         );
     }
 

@@ -220,8 +220,9 @@ pub(super) fn entry(code: Code) -> Entry {
         Code::TasksOnManager => (Warning, Admin, "", "A manager runs application tasks",
             "add a worker if the cluster has none, and then add the constraint node.role==worker \
              to the service"),
-        Code::MetricsOff => (Warning, Admin, "", "A node doesn't serve metrics",
-            "set metrics-addr in that node's daemon.json, and run systemctl reload waxseal there"),
+        Code::MetricsOff => (Warning, Host, "", "A node doesn't serve metrics",
+            "set metrics-addr in that node's daemon.json to one of its addresses and a free port, \
+             and run systemctl reload waxseal there"),
         Code::UnencryptedNetwork => (Notice, Admin, "",
             "An overlay network isn't encrypted",
             "if you don't trust the network between your hosts, create it again with --opt \
@@ -302,7 +303,8 @@ pub(super) fn entry(code: Code) -> Entry {
              shares"),
         Code::UnlockKeyOutdated => (Warning, Admin, "manager ls",
             "A manager has an old unlock key",
-            "start or unlock that manager, and keep the previous key until then"),
+            "start or unlock that manager, and keep the previous key until then; if it is already \
+             running, free up space on its disk, or repair the disk"),
         Code::UnlockKeyNotSaved => (Warning, Admin, "", "A manager couldn't save the unlock key",
             "repair that manager's key file or save command; waxseal status on that manager shows \
              the error"),

@@ -7,21 +7,29 @@ use super::entry;
 
 /// Returns the warning that describes a problem, with its fix.
 pub fn manager_warning(problem: &Problem) -> Warning {
-    let code = match problem {
-        Problem::DiskFull { .. } | Problem::AuditDiskFull => Code::RaftDiskFull,
-        Problem::RolledBack { .. }
-        | Problem::Unverified { .. }
-        | Problem::Diverged { .. }
-        | Problem::DiskFails { .. }
-        | Problem::LogRemoved { .. }
-        | Problem::OnlyLogRemoved => Code::RaftLogProblem,
-        Problem::LogDamaged(_) => Code::RaftLogDamaged,
-        Problem::RecreatedHere { .. } | Problem::RecreatedElsewhere { .. } => Code::SplitCluster,
-        Problem::LinkDown { .. } => Code::ManagerLinkDown,
-        Problem::PortsClosed(_) => Code::OverlayPortsClosed,
-        Problem::IngressFull(_) => Code::IngressNetworkFull,
-        Problem::AuditGap { .. } => Code::AuditLogIncomplete,
-        Problem::DemotionWaiting(_) => Code::DemotionWaiting,
+    let about = |code: Code, manager: &AffectedManager| match manager {
+        AffectedManager::This => (code, String::new()),
+        AffectedManager::Other { node_id, .. } => (code, node_id.clone()),
+    };
+    let own = |code: Code| about(code, &AffectedManager::This);
+    let (code, node_id) = match problem {
+        Problem::DiskFull { manager, .. } => about(Code::RaftDiskFull, manager),
+        Problem::AuditDiskFull => own(Code::RaftDiskFull),
+        Problem::RolledBack { manager, .. }
+        | Problem::Unverified { manager, .. }
+        | Problem::Diverged { manager, .. }
+        | Problem::DiskFails { manager, .. }
+        | Problem::LogRemoved { manager } => about(Code::RaftLogProblem, manager),
+        Problem::OnlyLogRemoved => own(Code::RaftLogProblem),
+        Problem::LogDamaged(_) => own(Code::RaftLogDamaged),
+        Problem::RecreatedHere { .. } | Problem::RecreatedElsewhere { .. } => {
+            own(Code::SplitCluster)
+        }
+        Problem::LinkDown { .. } => own(Code::ManagerLinkDown),
+        Problem::PortsClosed(_) => own(Code::OverlayPortsClosed),
+        Problem::IngressFull(_) => own(Code::IngressNetworkFull),
+        Problem::AuditGap { .. } => own(Code::AuditLogIncomplete),
+        Problem::DemotionWaiting { node_id, .. } => (Code::DemotionWaiting, node_id.clone()),
     };
     let default = entry(code).fix;
     let fix = match problem {
@@ -68,12 +76,13 @@ pub fn manager_warning(problem: &Problem) -> Warning {
              swarm leave --force on the managers here, and join them to it"
         ),
         // The message has the steps.
-        Problem::DemotionWaiting(_) => String::new(),
+        Problem::DemotionWaiting { .. } => String::new(),
         _ => default.to_owned(),
     };
     Warning {
         code,
         message: problem.to_string(),
         fix,
+        node_id,
     }
 }

@@ -42,6 +42,8 @@ pub enum Situation {
     LeftBehind,
     /// The managers permanently reject this node.
     Rejected,
+    /// The managers hold this worker back until an operator lets it rejoin.
+    HeldWorker,
     /// This manager was demoted while it was offline.
     MissedDemotion,
     /// The join is unfinished, but the quorum may already depend on this node.
@@ -116,6 +118,10 @@ fn for_situation(situation: &Situation) -> Vec<String> {
             "run waxseal swarm leave --force on this node, then the waxseal swarm join command \
              that waxseal swarm join-token ROLE prints on a manager; the managers reject this node",
         ]),
+        Situation::HeldWorker => owned(&[
+            "on a manager, run waxseal node returns to see how to approve this node; until then, \
+             don't restart its tasks, because they may have the only copy of a secret",
+        ]),
         Situation::MissedDemotion => owned(&[
             "run waxseal status on a remaining manager, because this node was demoted and its data \
              is outdated",
@@ -145,6 +151,7 @@ fn for_state(local: &LocalNode, group: Option<&ManagerGroup>) -> &'static [&'sta
              --autolock, a copy of a manager's disk exposes every key and secret",
             "or run the waxseal swarm join command that waxseal swarm join-token worker prints on \
              a manager",
+            "or run waxseal backup restore FILE if you have lost all of a cluster's managers",
         ],
         LocalNodeState::Pending => &[
             "wait while the node retries until a manager accepts it; check that the manager is \

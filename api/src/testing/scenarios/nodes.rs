@@ -240,6 +240,12 @@ async fn the_raft_group_is_shown_with_and_without_a_leader() {
             crate::WarningCode::RaftDiskFull.warning("the disk of manager third is full"),
         ],
     };
+    for (index, status) in [(0, 503), (2, 200)] {
+        let mut group = group.clone();
+        group.members[index].writable = false;
+        cluster.set_group(group);
+        assert_eq!(client.get("/waxseal/v1/healthz").await.status, status);
+    }
     cluster.set_group(group.clone());
     let shown = client.get(route).await.json();
     assert_eq!(shown["leader"], json!(own));

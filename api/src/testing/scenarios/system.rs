@@ -356,6 +356,7 @@ async fn status_says_what_to_do_next() {
     let client = Client::of(&cluster);
     let status = client.get("/waxseal/v1/status").await.json();
     assert_eq!(status["state"], "inactive");
+    assert!(status["next"].to_string().contains("backup restore"));
     assert!(
         status["next"][0]
             .as_str()

@@ -298,6 +298,11 @@ impl<C: StoreConfig> LogStore<C> {
         self.core.progress.latency.median()
     }
 
+    /// Returns how long the write in progress has taken so far, or `None` if there is none.
+    pub fn current_write_time(&self) -> Option<Duration> {
+        self.core.progress.busy_since.lock().map(|it| it.elapsed())
+    }
+
     /// Returns a histogram of write durations, including syncs, since the log was opened.
     pub fn syncs(&self) -> Arc<DurationHistogram> {
         Arc::clone(&self.core.progress.syncs)

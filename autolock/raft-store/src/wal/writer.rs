@@ -91,6 +91,8 @@ pub(crate) struct Progress {
     /// Notified when `failure` is set.
     pub(crate) failed: tokio::sync::Notify,
     pub(crate) latency: WriteLatency,
+    /// When the operation in progress started.
+    pub(crate) busy_since: Mutex<Option<Instant>>,
     /// Duration of each write, including its sync.
     pub(crate) syncs: Arc<DurationHistogram>,
     /// Bytes of records written since the log was opened.
@@ -270,7 +272,10 @@ impl Writer {
         if let Some(failure) = self.progress.failure.get() {
             return Err(failure.clone());
         }
-        work(self).map_err(|err| {
+        *self.progress.busy_since.lock() = Some(Instant::now());
+        let outcome = work(self);
+        *self.progress.busy_since.lock() = None;
+        outcome.map_err(|err| {
             tracing::error!(
                 error = &err as &dyn std::error::Error,
                 "the Raft log stopped"

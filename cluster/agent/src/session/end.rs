@@ -76,13 +76,23 @@ impl SessionEnd {
     }
 
     /// Returns true if another host has a session with this node's identity.
-    pub(super) fn is_duplicate_session(&self) -> bool {
+    fn is_duplicate_session(&self) -> bool {
         matches!(self, SessionEnd::Call { status, .. } if status.code() == Code::AlreadyExists)
     }
 
     /// Returns true if this node rejected a manager that the cluster may no longer trust.
-    pub(super) fn is_distrust(&self) -> bool {
+    fn is_distrust(&self) -> bool {
         matches!(self, SessionEnd::Unreachable(it) if matches!(it.cause, Unreachable::Distrusted(_)))
+    }
+
+    /// Returns true if a manager is running, but it or this node declined the session. Unlike an
+    /// outage, this tells the operator what to do.
+    pub(super) fn is_declined(&self) -> bool {
+        let waits = matches!(
+            self.reason(),
+            Some(Reason::UnsavedValues | Reason::AwaitsApproval)
+        );
+        waits || self.is_refusal() || self.is_duplicate_session() || self.is_distrust()
     }
 
     /// Returns true if a verified manager reported that this node was removed.
@@ -93,7 +103,19 @@ impl SessionEnd {
 
 #[cfg(test)]
 mod tests {
+    use waxseal_cluster::trust::admission::Distrust;
+
     use super::*;
+
+    #[test]
+    fn a_distrusted_manager_is_not_an_outage() {
+        let end = SessionEnd::Unreachable(DialError {
+            address: "m:2377".to_owned(),
+            cause: Unreachable::Distrusted(Distrust::Outdated),
+        });
+        assert!(end.is_declined() && !end.is_refusal());
+        assert!(!SessionEnd::Silent.is_declined());
+    }
 
     #[test]
     fn an_unknown_node_is_told_to_join_again_and_keeps_its_tasks() {

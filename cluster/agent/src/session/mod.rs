@@ -235,6 +235,10 @@ impl SessionLoop {
             SessionStatus::Failing {
                 failures,
                 error: end.to_string(),
+                is_held: matches!(
+                    end.reason(),
+                    Some(Reason::AwaitsApproval | Reason::UnsavedValues)
+                ),
             }
         };
         let is_held = end.reason() == Some(Reason::UnsavedValues);
@@ -244,8 +248,7 @@ impl SessionLoop {
             self.backoff.reset();
         }
         // A closed connection gives no reason, so also log the first rejection that follows it.
-        let is_refused =
-            end.is_refusal() || end.is_duplicate_session() || is_held || end.is_distrust();
+        let is_refused = end.is_declined();
         if failures == 1 || (is_refused && !self.logged_refusal) {
             self.logged_refusal = is_refused;
             warn!(%end, "session ended, retrying");
@@ -253,12 +256,7 @@ impl SessionLoop {
             debug!(%end, failures, "session failed, retrying");
         }
         if !self.would_hide_refusal(end) {
-            let awaits_approval = end.reason() == Some(Reason::AwaitsApproval);
-            self.refused_by = self
-                .tried
-                .last()
-                .filter(|_| end.is_refusal() || is_held || awaits_approval)
-                .cloned();
+            self.refused_by = self.tried.last().filter(|_| is_refused).cloned();
             self.context
                 .status
                 .send_modify(|status| status.session = session);

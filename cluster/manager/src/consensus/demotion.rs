@@ -107,7 +107,10 @@ impl RaftNode {
         };
         let waiting = self.members().into_iter().filter(is_waiting);
         waiting
-            .map(|it| ManagerProblem::DemotionWaiting(self.describe_demotion(core, &it.node_id)))
+            .map(|it| ManagerProblem::DemotionWaiting {
+                node_id: it.node_id.clone(),
+                text: self.describe_demotion(core, &it.node_id),
+            })
             .collect()
     }
 

@@ -47,6 +47,8 @@ const MAX_LOST_HEARTBEATS: u32 = 2;
 const HANGING_AFTER: Duration = Duration::from_secs(4);
 /// A leader transfers leadership if its median disk write takes longer than this.
 const SLOW_DISK_THRESHOLD: Duration = Duration::from_millis(500);
+/// A disk is reported as not responding if a single write takes longer than this.
+const HUNG_DISK_THRESHOLD: Duration = Duration::from_secs(20);
 const FITNESS_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Minimum interval between slow-disk transfers. If no other manager does better, this one may
 /// become leader again.
@@ -255,6 +257,11 @@ impl RaftNode {
         self.log.median_sync_latency() > Some(SLOW_DISK_THRESHOLD)
     }
 
+    /// Returns true if a write to this manager's log is stuck.
+    pub fn has_hung_disk(&self) -> bool {
+        self.log.current_write_time() > Some(HUNG_DISK_THRESHOLD)
+    }
+
     /// Returns the Raft members, including learners. Reachability is only accurate on the leader.
     pub fn members(&self) -> Vec<MemberView> {
         let leader = self.leading_member().map(|(raft_id, _)| raft_id);
@@ -274,7 +281,7 @@ impl RaftNode {
             writable: !conditions.iter().any(|(id, condition)| {
                 id == raft_id
                     && (is_disk_condition(condition) || *condition == Condition::LogRemoved)
-            }),
+            }) && (*raft_id != self.me.raft_id || !self.has_hung_disk()),
         };
         membership.nodes().map(view).collect()
     }

@@ -72,6 +72,11 @@ pub(super) fn outcome(task: &Task) -> Outcome {
     }
 }
 
+/// Returns true if a task was running until something outside it, such as a reboot, ended it.
+pub fn was_interrupted(task: &Task) -> bool {
+    outcome(task) == Outcome::Lost && task.running_since.is_some()
+}
+
 pub(super) fn exit_health(task: &Task) -> ExitHealth {
     let status = task.status.as_ref();
     status.map_or(ExitHealth::Unknown, |it| it.exit_health())

@@ -86,10 +86,13 @@ const ACTIONS: &[(&str, Action)] = &[
     ("to make this node a worker instead", Action::Nothing),
     ("run waxseal swarm init --autolock", Action::Nothing),
     ("or run the waxseal swarm join command", Action::Nothing),
+    ("or run waxseal backup restore", Action::Nothing),
     ("run waxseal swarm join-token manager", Action::Nothing),
     // The workload decides when to change its secrets and services.
     ("run waxseal secret rollback", Action::Nothing),
     ("correct the ", Action::Nothing),
+    ("wait for the task", Action::Nothing),
+    ("if the task's host", Action::Nothing),
     ("add a node that can run", Action::Nothing),
     ("replace the task", Action::Nothing),
     ("resume the paused update", Action::Nothing),
@@ -104,6 +107,7 @@ const ACTIONS: &[(&str, Action)] = &[
     ("run waxseal swarm unlock-key", Action::Nothing),
     // `approve_rejoins` follows this advice.
     ("if the managers are holding this node", Action::Nothing),
+    ("on a manager, run waxseal node returns", Action::Nothing),
     ("approve each node", Action::Nothing),
     ("on that node, ", Action::Nothing),
     ("on the host that you don't want", Action::Nothing),

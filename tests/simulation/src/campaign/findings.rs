@@ -126,7 +126,6 @@ impl Cluster {
                 Code::CheckIncomplete => !self.must_have_quorum(),
                 // These findings don't depend on a fault.
                 Code::ManagerWouldStayLocked | Code::NodeCertificateExpiring => false,
-                Code::RaftDiskFull => it.explanation.split(' ').any(|word| word == name),
                 // Clocks are compared with the leader's.
                 Code::ClockSkew if leader == Some(member.id()) => fault == Fault::WrongClock,
                 _ => it.subject.id == member.id() && it.subject.name == *name,
@@ -187,7 +186,7 @@ fn lasting_fault(member: &Member) -> Option<Fault> {
     } else if host.clock_offset().abs() >= LARGE_OFFSET {
         Some(Fault::WrongClock)
     } else {
-        // `low_disk_space` describes the real disk, so only a failed Raft write shows this fault.
+        // `low_disk_space` isn't simulated, so only a failed Raft write shows this fault.
         (host.space() == Space::Exhausted && member.vote == Vote::Certain)
             .then_some(Fault::FullDisk)
     }

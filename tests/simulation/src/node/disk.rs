@@ -1,5 +1,6 @@
 //! Simulates the three disk operations for which the daemon bypasses the C library: identifying a
-//! file, reading the free space, and allocating space.
+//! file, reading the free space, and allocating space. The real disk's statistics stay hidden, so
+//! its free space can't cause a warning.
 
 use std::{io, path::Path, sync::Arc};
 

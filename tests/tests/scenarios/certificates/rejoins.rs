@@ -34,10 +34,17 @@ impl WallClock {
     }
 }
 
-/// Returns the warnings that a node reports.
+/// Returns the warnings that a node reports, except for the one about this machine's free space.
 fn warnings(node: &Waxseal) -> Result<String> {
     let status = node.engine.get("/waxseal/v1/status")?;
-    Ok(status["warnings"].to_string())
+    let details = status["warning_details"].as_array().into_iter().flatten();
+    let texts = status["warnings"].as_array().into_iter().flatten();
+    let kept = details
+        .zip(texts)
+        .filter(|(it, _)| it["code"] != "disk_filling");
+    Ok(serde_json::to_string(&Vec::from_iter(
+        kept.map(|(_, text)| text),
+    ))?)
 }
 
 fn seen(manager: &Waxseal, id: &str) -> Result<Value> {

@@ -34,7 +34,9 @@ fn query(swarm: &EngineSwarm, expression: &str) -> Result<Vec<Value>> {
 /// Waits until exactly these alerts are in a state, each as its name followed by any code.
 fn alerts_are(swarm: &EngineSwarm, state: &str, limit: Duration, expected: &[&str]) -> Result<()> {
     eventually(format!("{state}: {expected:?}"), limit, || {
-        let series = query(swarm, &format!("ALERTS{{alertstate=~\"{state}\"}}"))?;
+        // The free space on this machine isn't part of the scenario.
+        let labels = format!("alertstate=~\"{state}\",code!=\"disk_filling\"");
+        let series = query(swarm, &format!("ALERTS{{{labels}}}"))?;
         let name = |it: &Value| {
             let [alert, code] = ["alertname", "code"].map(|key| it["metric"][key].as_str());
             [alert, code]

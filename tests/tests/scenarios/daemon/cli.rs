@@ -194,6 +194,8 @@ fn nodes(manager: &Waxseal) -> Result<()> {
         Ok(())
     })?;
     refused(manager, &["node", "rm", &id], "is not down")?;
+    let said = manager.cli.fails(&["node", "ls", "-f", "rol=manager"])?;
+    ensure!(said.contains("hint: did you mean \"role\"?"), "{said}");
     refused(
         manager,
         &["node", "update", "self", "--role", "worker"],

@@ -48,8 +48,12 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     let is_stdout = args.file == Path::new("-");
     let is_folder = args.file.is_dir();
     if args.keep.is_some() && !is_folder {
-        return Err(Failure::usage("--keep requires an existing directory")
-            .hint("specify a directory instead of a file: waxseal backup create --keep 14 DIR"));
+        let hint = if is_stdout || args.file.exists() {
+            "specify a directory instead of a file: waxseal backup create --keep 14 DIR"
+        } else {
+            "create the directory with `mkdir -p -m 0700 DIR`, or specify another one"
+        };
+        return Err(Failure::usage("--keep requires an existing directory").hint(hint));
     }
     if is_stdout && io::stdout().is_terminal() {
         return Err(Failure::usage("cannot write a backup to a terminal").hint(

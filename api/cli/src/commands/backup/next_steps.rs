@@ -41,11 +41,19 @@ pub(super) async fn print(
 /// Every step that saves data comes before the steps that stop tasks. `unreported` has the
 /// hostnames of the workers that can't report their tasks' values.
 fn steps(restored: &Restored, unreported: &[String], approves: bool) -> Vec<String> {
-    let mut steps = vec![
-        "Remove anything that you had deleted since the backup. Check `waxseal node ls`,\n`waxseal \
-         service ls`, and `waxseal secret ls`."
+    let mut steps = Vec::new();
+    if !restored.former_managers.is_empty() {
+        steps.push(format!(
+            "Don't start or unlock the previous managers, even if their status advises it: {}",
+            shown(&restored.former_managers.join(", "))
+        ));
+    }
+    steps.push(
+        "Remove anything that you had deleted since the backup. Check `waxseal node ls`, `waxseal \
+         secret ls`,\nand `waxseal service ls`, whose task counts are from the backup until the \
+         workers reconnect."
             .to_owned(),
-    ];
+    );
     if !unreported.is_empty() {
         steps.push(format!(
             "Copy the secrets from the tasks on {}, because the following steps can stop \
@@ -76,11 +84,12 @@ fn steps(restored: &Restored, unreported: &[String], approves: bool) -> Vec<Stri
             shell_word(address)
         ));
     }
-    steps.push(
-        "If a worker rejects this manager or joined after the backup, run `waxseal node rejoin` on \
-         it.\nDo that before you approve it, or its tasks are replaced."
-            .to_owned(),
-    );
+    steps.push(format!(
+        "If a worker joined after the backup, or `waxseal status` on it suggests a rejoin, run this \
+         on it\nbefore you approve it, or its tasks are replaced. `waxseal swarm join-token worker` \
+         shows TOKEN.\n    waxseal node rejoin --token TOKEN {}",
+        (restored.new_address.as_ref()).map_or("THIS_HOST:PORT".to_owned(), shell_word)
+    ));
     if restored.waiting > 0 && !approves {
         let waiting = match restored.waiting {
             1 => "1 worker is waiting".to_owned(),
@@ -93,12 +102,12 @@ fn steps(restored: &Restored, unreported: &[String], approves: bool) -> Vec<Stri
         ));
     }
     if !restored.former_managers.is_empty() {
-        steps.push(format!(
+        steps.push(
             "If a previous manager is still running, copy its tasks' secrets with\n`waxseal node \
-             export-values`. Then run `waxseal swarm leave --force` on it, and join it \
-             again.\nPrevious managers: {}",
-            shown(&restored.former_managers.join(", "))
-        ));
+             export-values FILE`, or with `waxseal node copy-file` if it is locked.\nThen run \
+             `waxseal swarm leave --force` on it, and join it again."
+                .to_owned(),
+        );
     }
     steps.push(
         "If the backup or a previous manager's disk may have leaked, run:\n    waxseal swarm \
@@ -133,10 +142,12 @@ mod tests {
         };
         let steps = steps(&restored, &["stock1".into()], false);
         let order = [
+            "Don't start or unlock",
+            "task counts are from the backup",
             "tasks on stock1",
             "ca rotate",
             "manager peer 192.0.2.9:2377",
-            "node rejoin",
+            "node rejoin --token TOKEN 192.0.2.9:2377",
             "approve --restored",
             "swarm leave",
             "new backup",

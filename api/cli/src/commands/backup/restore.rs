@@ -27,7 +27,7 @@ use crate::{
     commands::{
         node::{returns, unsaved},
         secret::versions::restored,
-        swarm::{AddressFlags, keys},
+        swarm::{AddressFlags, delivery, keys},
     },
     failure::Failure,
     output::{self, Format, shown},
@@ -79,7 +79,8 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         return Err(
             Failure::refused("this node is already part of a cluster").hint(
                 "restore on a node that isn't part of a cluster, or make this node leave its \
-                 cluster first",
+                 cluster first; if you restore the same backup again, workers that have \
+                 reconnected need `waxseal node rejoin`",
             ),
         );
     }
@@ -97,14 +98,9 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     let body = streamed_body(&options, move |out| io::copy(&mut content, out).map(drop));
     let answer: Restored = client.post_stream("/waxseal/v1/restore", body).await?;
     // Deliver the new unlock key before anything else can fail.
-    let printed = args.format.report(print_result(client, &answer)).await;
-    if printed.is_err() && answer.autolock {
-        output::note(
-            "warning: the cluster is restored and has a new unlock key; run `waxseal swarm \
-             unlock-key` before this manager restarts",
-        );
-    }
-    printed?;
+    let print = async |result: &mut Value| print_result(client, &answer, result).await;
+    let printed = delivery::report(client, args.format, print).await;
+    printed.map_err(|it| it.hint("the cluster is restored, so don't restore it again"))?;
     let steps = async {
         next_steps::print(client, &answer, approves_later).await?;
         if answer.waiting == 0 || approves_later {
@@ -115,14 +111,19 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     args.format.aside(steps).await
 }
 
-async fn print_result(client: &Client, restored: &Restored) -> Result<Value, Failure> {
-    let mut result = json!(restored);
+async fn print_result(
+    client: &Client,
+    restored: &Restored,
+    result: &mut Value,
+) -> Result<(), Failure> {
+    *result = json!(restored);
     if restored.autolock {
+        delivery::after_change(result, Ok(()))?;
         output::line("The cluster has a new unlock key. Store it away from this host's disk:\n")?;
         match &restored.unlock_key {
-            Some(key) => output::secret_line(format!("    {}", *key.0))?,
+            Some(key) => delivery::deliver(client, result, &key.0, keys::print_indented).await?,
             // An older daemon doesn't include the key in its response.
-            None => keys::show_unlock_key(client, &mut result).await?,
+            None => keys::show_unlock_key(client, result).await?,
         }
         output::line("")?;
     }
@@ -132,8 +133,7 @@ async fn print_result(client: &Client, restored: &Restored) -> Result<Value, Fai
     output::line(format!(
         "Restored the cluster to its state at {from}.\nThis node ({}) is its only manager.",
         shown(&restored.node_id)
-    ))?;
-    Ok(result)
+    ))
 }
 
 /// Approves the workers if that was postponed, and checks which values their tasks have.

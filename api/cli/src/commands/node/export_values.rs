@@ -86,6 +86,7 @@ pub(super) async fn run(client: &Client, Args { file }: &Args) -> Result<(), Fai
         output::raw(&json)?;
     } else {
         copy_file::create(file, &json)?;
+        output::note("the file isn't encrypted; delete it after you import it");
     }
     if is_complete {
         return Ok(());

@@ -138,6 +138,9 @@ pub(super) async fn run(client: &Client, args: &Args) -> Result<(), Failure> {
                 .hint("keep the files, and follow the steps above"),
         );
     }
+    if !plan.saves.is_empty() && args.files.iter().any(|it| it != Path::new("-")) {
+        output::note("create a backup, and then delete every copy of the unencrypted files");
+    }
     Ok(())
 }
 

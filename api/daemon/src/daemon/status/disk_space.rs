@@ -1,6 +1,7 @@
 //! Checks free space on the file systems that the daemon and its engine write to.
 
 use std::{
+    io::{self, ErrorKind},
     path::{Path, PathBuf},
     sync::Arc,
     thread,
@@ -8,8 +9,12 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use rustix::fs::{StatVfs, StatVfsMountFlags, statvfs};
+use rustix::{
+    fs::{Mode, OFlags, StatVfs, StatVfsMountFlags},
+    io::Errno,
+};
 use waxseal_api::{Warning, WarningCode};
+use waxseal_raft_store::Disk;
 
 /// With less free space than this, writing the Raft log or task output can fail at any time.
 pub(super) const LOW_SPACE_BYTES: u64 = 16 << 20;
@@ -20,55 +25,124 @@ pub(super) const LOW_EXEC_SPACE_BYTES: u64 = 256 << 10;
 const FILLING_BYTES: u64 = 5 << 30;
 /// Minimum interval between checks of the engine's disk.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// Minimum interval between write probes of a healthy disk, because each one updates its journal.
+const PROBE_INTERVAL: Duration = Duration::from_secs(60);
 /// A disk is reported if a check takes longer than this.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
+/// The containerd image store, which is outside the engine's data root. The engine doesn't report
+/// its location.
+const CONTAINERD_ROOT: &str = "/var/lib/containerd";
 
-/// Checks the engine's disk on a separate thread, because its volumes may be on a network file
-/// system that hangs.
+/// The checks that can hang, such as on an engine's volumes on a network file system.
 #[derive(Default)]
-pub(crate) struct EngineDisk(Mutex<LastCheck>);
+pub(crate) struct SlowChecks {
+    engine_space: Arc<BackgroundCheck>,
+    writes: Arc<BackgroundCheck>,
+}
+
+impl SlowChecks {
+    /// Returns the last result without waiting.
+    pub(super) fn warning(
+        &self,
+        disk: &Arc<dyn Disk>,
+        data_root: &Path,
+        engine_root: Option<PathBuf>,
+    ) -> Option<Warning> {
+        // A simulated disk has no statistics, and its results must not depend on the real disk.
+        if matches!(disk.statistics(data_root), Ok(None)) {
+            return None;
+        }
+        let (disk, mut dirs) = (Arc::clone(disk), engine_dirs(engine_root));
+        let space = move |dir: &Path| warning(&*disk, dir, LOW_SPACE_BYTES);
+        let space = (self.engine_space).warning(CHECK_INTERVAL, dirs.clone(), space);
+        dirs.push(data_root.to_owned());
+        worst([space, self.writes.warning(PROBE_INTERVAL, dirs, probe)])
+    }
+}
+
+fn engine_dirs(root: Option<PathBuf>) -> Vec<PathBuf> {
+    let dirs = root.map(|it| vec![it.clone(), it.join("volumes"), CONTAINERD_ROOT.into()]);
+    dirs.unwrap_or_default()
+}
+
+#[derive(Default)]
+struct BackgroundCheck(Mutex<LastCheck>);
 
 #[derive(Default)]
 struct LastCheck {
     started: Option<Instant>,
-    is_running: bool,
+    /// The directory that is being checked.
+    running: Option<PathBuf>,
     warning: Option<Warning>,
 }
 
-impl EngineDisk {
+impl BackgroundCheck {
     /// Returns the last result without waiting, and starts another check if one is due.
-    pub(super) fn warning(self: &Arc<Self>, root: PathBuf) -> Option<Warning> {
+    fn warning(
+        self: &Arc<Self>,
+        healthy_interval: Duration,
+        dirs: Vec<PathBuf>,
+        check: impl Fn(&Path) -> Option<Warning> + Send + 'static,
+    ) -> Option<Warning> {
+        let first = dirs.first()?.clone();
         let mut last = self.0.lock();
         let age = last.started.map_or(Duration::MAX, |it| it.elapsed());
-        if last.is_running && age >= CHECK_TIMEOUT {
-            let text = format!("the disk for {} isn't responding", root.display());
+        if let Some(dir) = last.running.as_ref().filter(|_| age >= CHECK_TIMEOUT) {
+            let text = format!("the disk for {} isn't responding", dir.display());
             return Some(WarningCode::LowDiskSpace.warning(text));
         }
-        if !last.is_running && age >= CHECK_INTERVAL {
+        let interval = (last.warning.as_ref()).map_or(healthy_interval, |_| CHECK_INTERVAL);
+        if last.running.is_none() && age >= interval {
             let this = Arc::clone(self);
             // Unlike a blocking task, a thread that hangs doesn't delay the daemon's shutdown.
-            let check = thread::Builder::new().spawn(move || {
-                let dirs = [root.clone(), root.join("volumes")];
-                let found = worst(dirs.map(|it| warning(&it, LOW_SPACE_BYTES)));
+            let spawned = thread::Builder::new().spawn(move || {
+                let found = worst(dirs.iter().map(|dir| {
+                    this.0.lock().running = Some(dir.clone());
+                    check(dir)
+                }));
                 let mut last = this.0.lock();
-                (last.is_running, last.warning) = (false, found);
+                (last.running, last.warning) = (None, found);
             });
-            (last.started, last.is_running) = (Some(Instant::now()), check.is_ok());
+            (last.started, last.running) = (Some(Instant::now()), spawned.ok().map(|_| first));
         }
         last.warning.clone()
     }
 }
 
 /// Returns the first of the most serious warnings, because the directories often share a disk.
-pub(super) fn worst<const N: usize>(warnings: [Option<Warning>; N]) -> Option<Warning> {
+pub(super) fn worst(warnings: impl IntoIterator<Item = Option<Warning>>) -> Option<Warning> {
     let warnings = warnings.into_iter().flatten();
     warnings.min_by_key(|it| it.code != WarningCode::LowDiskSpace)
 }
 
-/// Returns a warning if the disk is filling up, full, or read-only.
-pub(super) fn warning(dir: &Path, min_bytes: u64) -> Option<Warning> {
-    let (code, problem) = problem(&statvfs(dir).ok()?, min_bytes)?;
+/// Returns a warning if the disk is filling up, full, read-only, or failing.
+pub(super) fn warning(disk: &dyn Disk, dir: &Path, min_bytes: u64) -> Option<Warning> {
+    let (code, problem) = match disk.statistics(dir) {
+        Ok(statistics) => problem(&statistics?, min_bytes)?,
+        Err(error) => return failure(dir, &error),
+    };
     Some(code.warning(format!("the disk of {} is {problem}", dir.display())))
+}
+
+/// Opens a file without a name. Since Linux 6.12, ext4 rejects writes after an error without
+/// setting the read-only flag.
+fn probe(dir: &Path) -> Option<Warning> {
+    let flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC;
+    probe_failure(dir, rustix::fs::open(dir, flags, Mode::RUSR).err()?)
+}
+
+/// Other errors don't show a fault. For example, NFS doesn't support the probe.
+fn probe_failure(dir: &Path, error: Errno) -> Option<Warning> {
+    failure(dir, &error.into()).filter(|_| matches!(error, Errno::ROFS | Errno::IO))
+}
+
+fn failure(dir: &Path, error: &io::Error) -> Option<Warning> {
+    let is_fault = !matches!(
+        error.kind(),
+        ErrorKind::NotFound | ErrorKind::PermissionDenied
+    );
+    let text = format!("the disk of {} is failing: {error}", dir.display());
+    is_fault.then(|| WarningCode::LowDiskSpace.warning(text))
 }
 
 /// Reserved blocks don't count as space, even for root. Tasks may run as other users, and ext4
@@ -110,36 +184,51 @@ fn problem(disk: &StatVfs, min_bytes: u64) -> Option<(WarningCode, String)> {
 
 #[cfg(test)]
 mod tests {
+    use rustix::fs::statvfs;
+    use waxseal_raft_store::OsDisk;
+
     use super::*;
 
     #[test]
     fn an_engine_disk_that_is_full_or_hangs_is_reported() {
+        let (checks, real) = (SlowChecks::default(), Arc::new(OsDisk) as Arc<dyn Disk>);
         // This file system has no free blocks.
-        let (disk, root) = (Arc::<EngineDisk>::default(), || PathBuf::from("/proc"));
-        assert_eq!(disk.warning(root()), None);
-        while Arc::strong_count(&disk) > 1 {
+        let found = || checks.warning(&real, Path::new("/proc"), Some("/proc".into()));
+        assert_eq!(found(), None);
+        while Arc::strong_count(&checks.engine_space) > 1 {
             thread::yield_now();
         }
-        assert!(
-            disk.0
-                .lock()
-                .warning
-                .as_ref()
-                .unwrap()
-                .message
-                .contains("the disk of /proc is")
-        );
-        *disk.0.lock() = LastCheck {
+        assert!(found().unwrap().message.contains("the disk of /proc is"));
+        let hanging = BackgroundCheck(Mutex::new(LastCheck {
             started: Some(Instant::now() - CHECK_TIMEOUT),
-            is_running: true,
+            running: Some(CONTAINERD_ROOT.into()),
             warning: None,
-        };
+        }));
+        let dirs = engine_dirs(Some("/srv/docker".into()));
+        assert!(dirs.contains(&CONTAINERD_ROOT.into()));
+        let found = Arc::new(hanging).warning(CHECK_INTERVAL, dirs, |_| None);
         assert!(
-            disk.warning(root())
+            found
                 .unwrap()
                 .message
-                .contains("isn't responding")
+                .contains("containerd isn't responding")
         );
+    }
+
+    #[test]
+    fn a_disk_that_fails_is_reported_but_a_missing_directory_is_not() {
+        let check = |dir| warning(&OsDisk, Path::new(dir), 0);
+        assert_eq!(check("/proc/missing"), None);
+        assert!(check("/dev/null/x").unwrap().message.contains("is failing"));
+        let dir = tempfile::tempdir().unwrap();
+        assert_eq!(probe(dir.path()), None);
+        assert_eq!(dir.path().read_dir().unwrap().count(), 0);
+        for error in [Errno::ROFS, Errno::IO] {
+            assert!(probe_failure(dir.path(), error).is_some());
+        }
+        for error in [Errno::ACCESS, Errno::OPNOTSUPP, Errno::NOSPC] {
+            assert_eq!(probe_failure(dir.path(), error), None);
+        }
     }
 
     /// Returns the problem of a disk with these sizes in MiB, and this percentage of free inodes.

@@ -39,6 +39,8 @@ const SLOW_KEY_COMMAND: &str = "the unlock key file or command is slow, so its t
 const ENGINE_OFFLINE: &str = "this host's Docker Engine isn't connected to the daemon, but its \
     containers may still be running";
 
+const HUNG_DISK: &str = "this manager's disk isn't responding, so it can't store changes";
+
 const SLOW_DISK: &str = "this manager's disk is so slow that it delays changes, and this manager can't remain the leader";
 
 /// Conditions that `waxseal status` reports with both a warning and a suggested fix.
@@ -150,6 +152,7 @@ impl Daemon {
             _ if view.is_left_in_takeover() => Situation::Takeover,
             _ if view.is_left_behind() => Situation::LeftBehind,
             _ if problems.refusal.is_some() => Situation::Rejected,
+            LocalNodeState::Active if view.is_held_worker() => Situation::HeldWorker,
             _ if manager.iter().any(|it| it.raft.missed_its_demotion()) => {
                 Situation::MissedDemotion
             }
@@ -174,6 +177,7 @@ impl Daemon {
                 message: it.message.clone(),
             });
         let configured: Vec<_> = config.live.borrow().unlock.ways().collect();
+        let has_metrics_address = config.live.borrow().metrics_addr.is_some();
         let expiration = config
             .tcp
             .as_ref()
@@ -189,7 +193,7 @@ impl Daemon {
             containers: (self.context.gate.iter())
                 .flat_map(|gate| gate.container_problems().borrow().clone())
                 .collect(),
-            serves_metrics: (self.context.serves_metrics).load(Ordering::Relaxed),
+            serves_metrics: has_metrics_address && self.context.metrics_error.lock().is_none(),
             ..NodeReport::default()
         }
     }
@@ -206,11 +210,15 @@ impl Daemon {
         let config = &self.context.config;
         let mut gates = self.context.gate.iter();
         let engine_root = gates.find_map(|it| it.status().borrow().data_root.clone());
+        let hung = self.view().manager().filter(|it| it.raft.has_hung_disk());
         warnings.extend(disk_space::worst([
-            disk_space::warning(&config.data_root, LOW_SPACE_BYTES),
-            disk_space::warning(&config.exec_root, LOW_EXEC_SPACE_BYTES),
-            engine_root.and_then(|it| self.engine_disk.warning(it)),
+            hung.map(|_| WarningCode::LowDiskSpace.warning(HUNG_DISK)),
+            disk_space::warning(&*config.disk, &config.data_root, LOW_SPACE_BYTES),
+            disk_space::warning(&*config.disk, &config.exec_root, LOW_EXEC_SPACE_BYTES),
+            (self.disk_checks).warning(&config.disk, &config.data_root, engine_root),
         ]));
+        let metrics_error = self.context.metrics_error.lock().clone();
+        warnings.extend(coded(WarningCode::MetricsOff, metrics_error));
         let failing = ways.iter().flat_map(|way| &way.problem);
         warnings.extend(coded(WarningCode::UnlockMethodFailing, failing));
         warnings.extend(self.unlock_warnings());
@@ -283,9 +291,7 @@ impl Daemon {
 
     /// Returns warnings about invalid shares and managers that won't unlock as configured.
     pub(crate) fn unlock_warnings(&self) -> Vec<Warning> {
-        let manager = self.view().manager();
-        let warnings = manager.map(|manager| manager.read(unlock_key::warnings_with_kinds));
-        let warnings = warnings.into_iter().flatten().map(|(kind, message)| {
+        let describe = |(kind, message, node): (_, String, Option<&Node>)| {
             let code = match kind {
                 unlock_key::WarningKind::InvalidShares => WarningCode::UnlockSharesInvalid,
                 unlock_key::WarningKind::PreviousKey => WarningCode::UnlockKeyOutdated,
@@ -293,9 +299,16 @@ impl Daemon {
                 unlock_key::WarningKind::NoPeerUnlock => WarningCode::PeerUnlockUnavailable,
                 unlock_key::WarningKind::OldManagers => WarningCode::PeerUnlockNeedsUpgrade,
             };
-            code.warning(message)
-        });
-        warnings.collect()
+            Warning {
+                node_id: node.map(|it| it.id.clone()).unwrap_or_default(),
+                ..code.warning(message)
+            }
+        };
+        let read = |state: &State| {
+            let warnings = unlock_key::warnings_with_kinds(state).into_iter();
+            warnings.map(describe).collect()
+        };
+        (self.view().manager()).map_or_else(Vec::new, |manager| manager.read(read))
     }
 
     /// Returns the reason why an unlock method doesn't work, if there is one.
@@ -463,12 +476,14 @@ fn clone_warnings(manager: &Manager, now: &prost_types::Timestamp) -> Vec<Warnin
         let from = clone.map_or_else(String::new, |clone| {
             format!(" (a host at {} is using its identity)", clone.addr)
         });
-        WarningCode::PossibleClone.warning(format!(
+        let warning = WarningCode::PossibleClone.warning(format!(
             "node {} ({}) may have been cloned or restored from a backup{from}; see `waxseal node \
              returns`",
             node.id,
             hostname(node)
-        ))
+        ));
+        let node_id = node.id.clone();
+        Warning { node_id, ..warning }
     };
     manager.read(|state| rejoin::active_clones(state, now).map(told).collect())
 }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use waxseal_agent::SessionStatus;
 use waxseal_api::ClusterError;
 use waxseal_autolock::LocalNodeState;
 use waxseal_cluster::objects::{Node, NodeRole};
@@ -45,6 +46,12 @@ impl View {
     pub(crate) fn has_session(&self) -> bool {
         let agent = self.agent.as_ref();
         agent.is_some_and(|agent| agent.borrow().session.is_registered())
+    }
+
+    /// Returns true if this is a worker that an operator must allow to rejoin.
+    pub(crate) fn is_held_worker(&self) -> bool {
+        let session = self.agent.as_ref().map(|it| it.borrow().session.clone());
+        matches!(session, Some(SessionStatus::Failing { is_held: true, .. })) && !self.is_manager()
     }
 
     /// Returns true if this node has the manager role, even if the manager is not running.

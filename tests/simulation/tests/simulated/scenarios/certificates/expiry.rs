@@ -72,6 +72,27 @@ fn metric(node: &Node, label: &str) -> Result<OffsetDateTime> {
     Ok(OffsetDateTime::from_unix_timestamp(seconds)?)
 }
 
+#[test]
+fn an_unusable_metrics_address_is_reported_after_a_reload() -> Result<()> {
+    simulate(|| {
+        let mut node = start("manager")?;
+        node.init(&["--autolock"])?;
+        let usable = node.settings["metrics-addr"].take();
+        // This host doesn't have that address.
+        node.settings["metrics-addr"] = "192.0.2.254:9323".into();
+        node.reload()?;
+        let doctor = Doctor::on(&node);
+        let found = doctor.finds(Code::MetricsOff, Warning, "node manager", "metrics-addr")?;
+        let found = found.says("on 192.0.2.254:9323, so the daemon wouldn't restart")?;
+        let checklist = node.cli.run(&["doctor", "--production"])?.out();
+        ensure!(!checklist.contains("serves no metrics"), "{checklist}");
+        node.settings["metrics-addr"] = usable;
+        node.reload()?;
+        found.clears()?;
+        eventually("the address works", SOON, || metric(&node, "node")).map(drop)
+    })
+}
+
 /// Checks that a command prints a line with all of these parts.
 fn prints(node: &Node, command: &str, parts: &[&str]) -> Result<()> {
     let output = node.cli.ok_line(command)?;

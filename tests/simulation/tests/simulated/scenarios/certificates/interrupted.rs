@@ -48,7 +48,7 @@ fn an_interrupted_renewal_is_repeated_once_and_retires_the_old_certificate() -> 
             Ok(())
         })?;
         let doctor = Doctor::on(&manager);
-        let found = doctor.finds(Code::PossibleClone, Critical, "cluster", "node returns")?;
+        let found = doctor.finds(Code::PossibleClone, Critical, "node worker", "node returns")?;
         // The finding lasts until the copy hasn't been seen for 20 minutes.
         copy.power_off();
         skip(Duration::from_mins(20));

@@ -21,7 +21,6 @@ const NOT_SIMULATED: &[Code] = &[
     Code::TakeoverUnfinished,
     Code::NodeCaRejected,
     // These describe the real kernel and file system.
-    Code::LowDiskSpace,
     Code::DiskFilling,
     Code::MemoryUnprotected,
     Code::VersionUnread,

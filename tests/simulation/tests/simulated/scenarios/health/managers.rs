@@ -203,6 +203,24 @@ fn another_manager_shows_a_slow_disk_until_it_is_fast_again() -> Result<()> {
 }
 
 #[test]
+fn a_follower_with_a_hung_disk_is_reported_and_unhealthy() -> Result<()> {
+    simulate(|| {
+        let group = Managers::start(3, &[])?;
+        let (first, hung) = (&group.nodes[0], &group.nodes[2]);
+        let health = || hung.engine.call("GET", "/waxseal/v1/healthz", None);
+        hung.host.set_sync_delay(Duration::from_secs(45));
+        next_write(&first.engine, "stuck", SOON)?;
+        sleep(Duration::from_secs(21));
+        let found = Doctor::on(first).finds(Code::LowDiskSpace, Critical, "node m2", "repair")?;
+        ensure!(health()?.status == 503);
+        hung.host.set_sync_delay(Duration::ZERO);
+        sleep(Duration::from_secs(25));
+        ensure!(health()?.status == 200);
+        found.says("isn't responding")?.clears()
+    })
+}
+
+#[test]
 fn missing_audit_records_are_fetched_when_another_manager_returns() -> Result<()> {
     simulate(|| {
         let mut group = Managers::start(2, &["--autolock"])?;

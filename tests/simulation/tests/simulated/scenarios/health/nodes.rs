@@ -5,7 +5,7 @@ use std::{fs, thread, time::Duration};
 use anyhow::{Context, Result, anyhow, ensure};
 use waxseal_api_types::findings::Coverage;
 use waxseal_simulation::{Node, Space, simulate, skip};
-use waxseal_tests::node_id;
+use waxseal_tests::{eventually, node_id};
 
 use super::{Code, Critical, Doctor, Notice, Warning, add_worker, pair};
 use crate::scenarios::support::Managers;
@@ -43,6 +43,20 @@ fn a_node_reports_its_own_state() -> Result<()> {
             "waxseal unlock",
         )?;
         let alone = local.finds(Code::NoSession, Critical, WORKER, "running and unlocked")?;
+        eventually(
+            "the worker suspects a locked manager",
+            super::TIMEOUT,
+            || {
+                let text = worker.cli.run(&["doctor"])?.out();
+                let text = Vec::from_iter(text.split_whitespace()).join(" ");
+                let advice = "connection refused; check that the manager is running and unlocked";
+                ensure!(
+                    text.contains(advice) && !text.contains("join-token"),
+                    "{text}"
+                );
+                Ok(())
+            },
+        )?;
         manager.unlock(&key)?;
         locked.clears()?;
         alone.clears()?;

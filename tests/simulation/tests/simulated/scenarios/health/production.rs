@@ -39,6 +39,12 @@ fn following_every_fix_completes_the_production_checklist() -> Result<()> {
         )?;
         cli.ok_line("swarm update --native-tasks nonroot")?;
         root.clears()?;
+        // A stricter limit doesn't stop a task that is already running.
+        cli.ok_line("swarm update --native-tasks off")?;
+        let step = "remove its service";
+        let running = doctor.finds(Code::RootNativeTasks, Critical, MANAGER, step)?;
+        cli.ok_line("swarm update --native-tasks nonroot")?;
+        running.says("native task web.1")?.clears()?;
         // The constraint would stop the service while there are no workers.
         let found = doctor.finds(Code::TasksOnManager, Warning, MANAGER, "node.role==worker")?;
         ensure!(

@@ -190,6 +190,14 @@ fn a_restore_reports_waiting_nodes_and_a_task_with_newer_data() -> Result<()> {
 
         let approve = "node approve --restored";
         let found = doctor.finds(Code::NodesAwaitApproval, Critical, "cluster", approve)?;
+        let _waiting =
+            doctor.finds(Code::RootRotationWaiting, Notice, "cluster", "approve each")?;
+        let unapproved = Doctor::on(&worker).finds(
+            Code::NoSession,
+            Critical,
+            "node worker",
+            "how to approve",
+        )?;
         // The second approval changes nothing, but it still lists the task.
         for _ in 0..2 {
             let result = new.cli.ok_line(&format!("{approve} --format json"))?;
@@ -204,6 +212,7 @@ fn a_restore_reports_waiting_nodes_and_a_task_with_newer_data() -> Result<()> {
             );
         }
         found.clears()?;
+        unapproved.clears()?;
         let found = doctor.finds(
             Code::TaskHasNewerData,
             Critical,

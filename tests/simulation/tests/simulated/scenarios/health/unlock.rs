@@ -1,6 +1,6 @@
 //! Tests the findings about what would happen if a manager restarted now.
 
-use std::{fs, os::unix::fs::PermissionsExt};
+use std::{fs, os::unix::fs::PermissionsExt, thread::sleep, time::Duration};
 
 use anyhow::{Result, ensure};
 use serde_json::json;
@@ -80,9 +80,22 @@ fn after_a_power_cut_the_advice_is_to_unlock_a_majority() -> Result<()> {
             status.contains(step) && !status.contains("join-token"),
             "{status}"
         );
-        group.nodes[..2]
-            .iter()
-            .try_for_each(|it| it.unlock(&key).map(drop))?;
+        // One unlocked manager has no session either, but that is only an effect.
+        first.unlock(&key)?;
+        let step = "unlock any that are locked";
+        let alone = doctor.finds(Code::NoQuorum, Critical, "node m0", step)?;
+        sleep(Duration::from_secs(10));
+        doctor.lacks(Code::NoSession)?;
+        let majority = "unlock a majority";
+        let effect = doctor.finds(Code::UnlockMethodFailing, Warning, "node m0", majority)?;
+        let status = first.cli.run(&["status"])?.out();
+        ensure!(
+            status.contains(step) && !status.contains("join-token"),
+            "{status}"
+        );
+        group.nodes[1].unlock(&key)?;
+        alone.clears()?;
+        effect.clears()?;
         locked.clears()?;
         peers.says("locked too")?.clears()?;
         doctor.is_green()
@@ -127,8 +140,8 @@ fn peer_unlock_is_judged_by_what_would_happen_now() -> Result<()> {
         let found = doctor.finds(Code::UnlockSharesInvalid, Warning, "cluster", "split")?;
         first.cli.ok_line(split)?;
         found.clears()?;
-        let step = "unlock that manager, and keep the previous key";
-        let outdated = doctor.finds(Code::UnlockKeyOutdated, Warning, "cluster", step)?;
+        let step = "unlock that manager, and keep the previous key until then; if it is already";
+        let outdated = doctor.finds(Code::UnlockKeyOutdated, Warning, "node m2", step)?;
         third.up()?;
         third.reaches("locked")?;
         third.unlock(&previous)?;

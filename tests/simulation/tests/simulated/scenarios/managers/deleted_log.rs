@@ -168,7 +168,7 @@ fn the_manager_with_the_only_intact_log_is_not_demoted() -> Result<()> {
         let found = doctor.finds(
             Code::RaftLogProblem,
             Critical,
-            "cluster",
+            &format!("node {}", damaged.name),
             "promote it again",
         )?;
         // The advice from `status` still works.

@@ -125,7 +125,7 @@ fn a_demotion_waits_for_a_full_disk() -> Result<()> {
         }
         is_held(first, "node demote m1", "the disk of m2 is full")?;
         is_held(first, ROTATIONS[0], "the disk of m2 is full")?;
-        let full = Doctor::on(first).finds(Code::RaftDiskFull, Critical, "cluster", "free up")?;
+        let full = Doctor::on(first).finds(Code::RaftDiskFull, Critical, "node m2", "free up")?;
         group.nodes[2].host.set_space(Space::Free);
         full.says("m2")?.clears()?;
         becomes_worker(&group.nodes[1])
@@ -185,7 +185,7 @@ fn canceling_a_demotion_allows_new_keys() -> Result<()> {
         let found = doctor.finds(
             Code::DemotionWaiting,
             Warning,
-            "cluster",
+            "node m1",
             "cancel the demotion",
         )?;
         group.nodes[0].cli.ok_line("node promote m1")?;
