@@ -448,6 +448,7 @@ fn for_every_pair(test: impl Fn(&mut World, Kind, &Ca, bool)) {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn every_kind_of_ca_replaces_every_other_and_back_without_a_rejected_handshake() {
     for_every_pair(|world, to, company, compromised| {
         let from = world.cas[0].0;
@@ -465,6 +466,7 @@ fn every_kind_of_ca_replaces_every_other_and_back_without_a_rejected_handshake()
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_rotation_can_be_aborted_or_replaced_at_any_step() {
     for_every_pair(|world, to, company, is_replaced| {
         world.start(to, create(to, "second", company), request(false));

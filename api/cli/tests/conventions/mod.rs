@@ -119,6 +119,7 @@ fn every_duration_has_the_same_placeholder_and_grammar() {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn every_wait_survives_an_election() {
     for (name, args, trigger) in waiting() {
         let faults = [Fault::Status(503), Fault::NoLeader, Fault::Disconnect];

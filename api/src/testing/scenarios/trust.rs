@@ -197,6 +197,7 @@ async fn a_limited_token_is_shown_once_and_revoked() {
 }
 
 #[tokio::test]
+#[ignore = "slow; run tests/run"]
 async fn a_token_is_listed_as_open_only_if_it_admits_a_join() {
     for standing in ["open", "revoked", "spent", "expired", "replaced root"] {
         let cluster = FakeCluster::manager().await;

@@ -453,6 +453,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
     #[test]
+    #[ignore = "slow; run tests/run"]
     fn members_stay_connected_and_rotations_end(events in events()) {
         let mut world = World::new();
         for event in &events {

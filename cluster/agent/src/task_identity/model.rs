@@ -299,6 +299,7 @@ fn pages(dir: &Path) -> usize {
 
 #[test]
 #[expect(clippy::print_stdout, reason = "a failure must show its seed")]
+#[ignore = "slow; run tests/run"]
 fn files_match_and_no_signal_is_lost_wherever_the_daemon_is_killed() {
     for seed in 0..20 {
         println!("seed {seed}");

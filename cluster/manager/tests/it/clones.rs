@@ -166,6 +166,7 @@ async fn until(what: &str, is_so: impl Fn() -> bool) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; run tests/run"]
 async fn a_copied_manager_gets_neither_membership_nor_votes_while_the_original_runs() {
     let mut group = Group::of(3).await;
     let leader = group.leader().await;

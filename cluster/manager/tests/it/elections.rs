@@ -132,6 +132,7 @@ async fn a_voter_that_joins_again_with_its_log_votes() {
 /// With more than three voters, the successor also needs votes from followers that have promised
 /// not to replace the leader.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; run tests/run"]
 async fn leadership_is_transferred_when_every_remaining_vote_is_needed() {
     let mut group = Group::of(4).await;
     let offline = (group.leader().await + 1) % 4;

@@ -93,6 +93,7 @@ async fn without_a_quorum_that_has_space_writes_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; run tests/run"]
 async fn a_leader_with_a_full_disk_transfers_its_role() {
     tokio::time::timeout(DEADLINE * 12, transfer_from_a_full_disk())
         .await

@@ -89,6 +89,7 @@ fn every_known_failure_still_occurs() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_seed_repeats_its_run_exactly_in_another_process() -> Result<()> {
     serve_parent();
     // This seed uses multithreaded daemons.

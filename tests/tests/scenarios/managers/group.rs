@@ -163,6 +163,7 @@ fn an_address_that_nobody_reaches_is_refused_before_it_counts() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_minority_dies_under_load_and_comes_back() -> Result<()> {
     local_scenario("kills", |scene| {
         let mut group = Managers::start(scene, 3, &[])?;

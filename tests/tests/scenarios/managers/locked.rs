@@ -108,6 +108,7 @@ fn all_lock_and_are_unlocked_one_by_one() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn autolock_goes_on_rotates_and_goes_off_on_all() -> Result<()> {
     local_scenario("lock-rotate", |scene| {
         let mut group = Managers::start(scene, 3, &[])?;

@@ -343,6 +343,7 @@ proptest! {
     })]
 
     #[test]
+    #[ignore = "slow; run tests/run"]
     fn a_deploy_succeeds_only_if_its_files_work(
         mut rules in [rules(), rules()],
         deploys in prop::collection::vec(([edit(), edit()], 0..40_i64), 1..6),

@@ -112,6 +112,7 @@ proptest! {
     })]
 
     #[test]
+    #[ignore = "slow; run tests/run"]
     fn a_service_that_was_already_crashing_neither_rejects_nor_blocks_a_value(
         mode in prop::sample::select(&["", "rolling"][..]),
         lifetime in 0..45_i64,

@@ -359,6 +359,7 @@ proptest! {
     })]
 
     #[test]
+    #[ignore = "slow; run tests/run"]
     fn versions_keep_their_invariants(
         rules in [rules(), rules()],
         task_history in prop::sample::select(&[1_i64, 5][..]),

@@ -623,6 +623,7 @@ proptest! {
     })]
 
     #[test]
+    #[ignore = "slow; run tests/run"]
     fn a_safe_rollout_risks_one_replica(
         mut rules in [rules(), rules()],
         registry_delay in prop::option::of(0..45_i64),
@@ -651,6 +652,7 @@ proptest! {
     }
 
     #[test]
+    #[ignore = "slow; run tests/run"]
     fn a_rotated_password_always_arrives(
         rules in [rules(), rules()],
         safe in any::<bool>(),

@@ -117,6 +117,7 @@ fn returns_unaided(manager: &Node, worker: &Node, earlier: usize) -> Result<()> 
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_worker_rejects_a_removed_manager_whose_host_has_joined_again() -> Result<()> {
     simulate(|| {
         let mut first = Node::start("first")?;
@@ -174,16 +175,19 @@ fn revoke_and_force(is_leader: bool) -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_worker_rejects_a_revoked_follower_that_forces_a_new_cluster() -> Result<()> {
     simulate(|| revoke_and_force(false))
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_worker_rejects_a_revoked_leader_that_forces_a_new_cluster() -> Result<()> {
     simulate(|| revoke_and_force(true))
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_worker_rejects_a_copy_from_before_a_compromised_rotation() -> Result<()> {
     simulate(|| {
         let manager = Node::start("manager")?;
@@ -254,6 +258,7 @@ fn is_released(manager: &Node, worker: &Node) -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_worker_waits_after_a_revert_until_its_value_is_discarded() -> Result<()> {
     simulate(|| {
         let (manager, worker, _) = lose_a_generated_password()?;
@@ -265,6 +270,7 @@ fn a_worker_waits_after_a_revert_until_its_value_is_discarded() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_worker_waits_after_a_revert_until_its_value_is_saved() -> Result<()> {
     simulate(|| {
         let (manager, worker, password) = lose_a_generated_password()?;
@@ -276,6 +282,7 @@ fn a_worker_waits_after_a_revert_until_its_value_is_saved() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_certificate_whose_record_was_lost_needs_approval_and_is_then_renewed() -> Result<()> {
     simulate(|| {
         let mut group = Managers::start(3, &[])?;
@@ -320,6 +327,7 @@ fn a_certificate_whose_record_was_lost_needs_approval_and_is_then_renewed() -> R
 
 /// The manager can't tell that it was reverted, so it has no record of a recovery.
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_worker_that_renewed_after_a_snapshot_keeps_its_task_while_it_waits() -> Result<()> {
     simulate(|| {
         let mut group = Managers::start(2, &[])?;
@@ -346,6 +354,7 @@ fn a_worker_that_renewed_after_a_snapshot_keeps_its_task_while_it_waits() -> Res
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_forced_recovery_on_a_current_manager_needs_nothing_from_workers() -> Result<()> {
     simulate(|| {
         let mut group = Managers::start(4, &[])?;
@@ -366,6 +375,7 @@ fn a_forced_recovery_on_a_current_manager_needs_nothing_from_workers() -> Result
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_backup_from_before_a_promotion_needs_only_the_new_address() -> Result<()> {
     simulate(|| {
         let mut old = Node::start("old")?;

@@ -86,6 +86,7 @@ fn a_restart_of_any_minority_needs_nobody() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn an_unlocked_manager_prints_the_key_without_a_quorum() -> Result<()> {
     simulate(|| {
         let mut group = helpful()?;

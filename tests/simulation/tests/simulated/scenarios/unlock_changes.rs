@@ -67,6 +67,7 @@ fn unlock_returns_after_a_missed_rotation_is_applied() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_manager_that_missed_turning_autolock_off_asks_for_the_previous_key() -> Result<()> {
     simulate(|| {
         let mut group = Managers::start(3, &["--autolock"])?;

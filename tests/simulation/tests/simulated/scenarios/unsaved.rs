@@ -131,6 +131,7 @@ fn rotate(manager: &Node) -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_restore_waits_for_a_rotated_value() -> Result<()> {
     simulate(|| {
         let (manager, worker) = restore(rotate)?;
@@ -142,6 +143,7 @@ fn a_restore_waits_for_a_rotated_value() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_value_is_still_verified_after_both_daemons_restart() -> Result<()> {
     simulate(|| {
         let (mut manager, mut worker) = restore(rotate)?;
@@ -155,6 +157,7 @@ fn a_value_is_still_verified_after_both_daemons_restart() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_value_that_an_earlier_version_has_is_named() -> Result<()> {
     simulate(|| {
         let (manager, worker) = restore(rotate)?;
@@ -171,6 +174,7 @@ fn a_value_that_an_earlier_version_has_is_named() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_node_with_too_many_values_to_list_waits_for_an_explicit_discard() -> Result<()> {
     simulate(|| {
         let (manager, worker) = restore(|old| {
@@ -200,6 +204,7 @@ fn a_node_with_too_many_values_to_list_waits_for_an_explicit_discard() -> Result
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn an_update_without_the_flag_reaches_other_tasks_while_a_node_is_held() -> Result<()> {
     simulate(|| {
         let (manager, worker, other) = restore_with_two_lost_versions()?;
@@ -212,6 +217,7 @@ fn an_update_without_the_flag_reaches_other_tasks_while_a_node_is_held() -> Resu
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn every_waiting_node_is_told_to_export_its_values() -> Result<()> {
     simulate(|| {
         let mut old = Node::start("old")?;
@@ -233,6 +239,7 @@ fn every_waiting_node_is_told_to_export_its_values() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_value_is_discarded_only_on_request() -> Result<()> {
     simulate(|| {
         let (manager, worker) = restore(rotate)?;
@@ -247,6 +254,7 @@ fn a_value_is_discarded_only_on_request() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_held_node_is_down_only_while_it_is_silent_and_keeps_its_values() -> Result<()> {
     simulate(|| {
         let (manager, worker) = restore(rotate)?;
@@ -282,6 +290,7 @@ fn restore_with_two_lost_versions() -> Result<(Node, Node, Node)> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn saving_a_value_does_not_overwrite_a_newer_one_on_another_node() -> Result<()> {
     simulate(|| {
         let (manager, worker, other) = restore_with_two_lost_versions()?;
@@ -301,6 +310,7 @@ fn saving_a_value_does_not_overwrite_a_newer_one_on_another_node() -> Result<()>
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_match_with_another_nodes_value_needs_an_approval() -> Result<()> {
     simulate(|| {
         let mut old = Node::start("old")?;
@@ -325,6 +335,7 @@ fn a_match_with_another_nodes_value_needs_an_approval() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_newer_version_with_the_same_data_does_not_hold_the_node() -> Result<()> {
     simulate(|| {
         let (manager, worker) = restore(|old| {
@@ -336,6 +347,7 @@ fn a_newer_version_with_the_same_data_does_not_hold_the_node() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_restore_waits_for_new_secrets_and_configs() -> Result<()> {
     simulate(|| {
         let (manager, worker) = restore(|old| {
@@ -355,6 +367,7 @@ fn a_restore_waits_for_new_secrets_and_configs() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_forced_cluster_waits_for_a_value_that_its_manager_missed() -> Result<()> {
     simulate(|| {
         let mut group = Managers::start(3, &[])?;
@@ -391,6 +404,7 @@ fn revert(group: &mut Managers) -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn managers_that_start_from_copies_wait_for_a_rotated_value() -> Result<()> {
     simulate(|| {
         let mut group = Managers::start(3, &[])?;
@@ -402,6 +416,7 @@ fn managers_that_start_from_copies_wait_for_a_rotated_value() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_manager_that_starts_from_a_copy_keeps_its_own_task() -> Result<()> {
     simulate(|| {
         let mut group = Managers::start(1, &[])?;

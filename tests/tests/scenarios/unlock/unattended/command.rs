@@ -11,6 +11,7 @@ use waxseal_tests::{
 use super::{SOON, traced, warns, works, write};
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_manager_unlocks_itself_with_a_command() -> Result<()> {
     local_scenario("unlock-command", |scene| {
         let path = |name: &str| scene.dir().join(name);

@@ -8,6 +8,7 @@ use waxseal_tests::{Waxseal, eventually, local_scenario};
 use super::{SOON, options, traced, warns, works, write};
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_manager_unlocks_itself_with_a_file() -> Result<()> {
     local_scenario("unlock-file", |scene| {
         let file = scene.dir().join("unlock key");

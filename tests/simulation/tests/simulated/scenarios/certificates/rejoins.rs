@@ -62,6 +62,7 @@ fn miss(manager: &Node, node: &mut Node, id: &str) -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_manager_whose_certificate_expired_returns_to_the_others() -> Result<()> {
     simulate(|| {
         let first = Node::start("first")?;
@@ -102,6 +103,7 @@ fn rotate(manager: &Node, more: &[&str]) -> Result<String> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_worker_that_missed_rotations_returns_unless_the_root_was_compromised() -> Result<()> {
     simulate(|| {
         let manager = Node::start("manager")?;

@@ -11,6 +11,7 @@ use crate::scenarios::support::Managers;
 const SOON: Duration = Duration::from_secs(40);
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_revoked_manager_is_told_to_join_again_and_nothing_else() -> Result<()> {
     simulate(|| {
         let group = Managers::start(3, &[])?;
@@ -51,6 +52,7 @@ fn a_revoked_manager_is_told_to_join_again_and_nothing_else() -> Result<()> {
 
 /// In real time, a brief stall of the leader would also end the sessions.
 #[test]
+#[ignore = "slow; run tests/run"]
 fn superseding_certificates_does_not_end_direct_or_relayed_sessions() -> Result<()> {
     simulate(|| {
         let group = Managers::start(3, &[])?;

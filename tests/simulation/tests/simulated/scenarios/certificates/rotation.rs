@@ -51,6 +51,7 @@ fn one_is_away() -> Result<(Node, Node, Node)> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_deadline_ends_it_without_those_who_are_away() -> Result<()> {
     simulate(|| {
         let (manager, mut away, _here) = one_is_away()?;
@@ -86,6 +87,7 @@ fn a_deadline_ends_it_without_those_who_are_away() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn laggards_are_removed_at_the_deadline_if_the_operator_says_so() -> Result<()> {
     simulate(|| {
         let (manager, mut away, _here) = one_is_away()?;

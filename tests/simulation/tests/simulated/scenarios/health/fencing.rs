@@ -82,16 +82,19 @@ fn never_runs_twice(is_leader: bool) -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_locked_followers_task_never_runs_twice() -> Result<()> {
     simulate(|| never_runs_twice(false))
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_locked_leaders_task_never_runs_twice() -> Result<()> {
     simulate(|| never_runs_twice(true))
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_job_never_runs_twice_even_if_the_unlock_is_slow() -> Result<()> {
     simulate(|| {
         let mut group = Managers::start(3, &["--autolock"])?;
@@ -123,6 +126,7 @@ fn a_job_never_runs_twice_even_if_the_unlock_is_slow() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_job_never_runs_twice_while_other_managers_are_cut_off() -> Result<()> {
     simulate(|| {
         let mut group = Managers::start(5, &["--autolock"])?;
@@ -178,11 +182,13 @@ fn fails_over_promptly(was_locked: bool) -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_dead_hosts_task_is_replaced_without_a_delay() -> Result<()> {
     simulate(|| fails_over_promptly(false))
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_host_that_dies_while_it_is_locked_does_not_delay_the_failover() -> Result<()> {
     simulate(|| fails_over_promptly(true))
 }
@@ -205,6 +211,7 @@ fn a_single_locked_manager_keeps_its_tasks() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_locked_manager_keeps_a_task_that_no_other_node_can_run() -> Result<()> {
     simulate(|| {
         let mut group = Managers::start(3, &["--autolock"])?;
@@ -214,6 +221,7 @@ fn a_locked_manager_keeps_a_task_that_no_other_node_can_run() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn removing_a_locked_manager_stops_its_task_before_the_replacement_starts() -> Result<()> {
     simulate(|| {
         let mut group = Managers::start(3, &["--autolock"])?;

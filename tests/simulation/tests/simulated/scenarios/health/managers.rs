@@ -22,6 +22,7 @@ fn reachability(node: &Node) -> Result<Vec<String>> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_third_manager_is_added_and_goes_down() -> Result<()> {
     simulate(|| {
         let group = Managers::start(2, &[])?;
@@ -76,6 +77,7 @@ fn a_third_manager_is_added_and_goes_down() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn without_a_quorum_running_managers_are_told_apart_from_dead_ones() -> Result<()> {
     simulate(|| {
         let mut group = Managers::start(4, &[])?;
@@ -105,6 +107,7 @@ fn without_a_quorum_running_managers_are_told_apart_from_dead_ones() -> Result<(
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_forced_cluster_takes_back_the_manager_that_it_left_behind() -> Result<()> {
     simulate(|| {
         let mut group = Managers::start(2, &[])?;
@@ -203,6 +206,7 @@ fn another_manager_shows_a_slow_disk_until_it_is_fast_again() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_follower_with_a_hung_disk_is_reported_and_unhealthy() -> Result<()> {
     simulate(|| {
         let group = Managers::start(3, &[])?;
@@ -221,6 +225,7 @@ fn a_follower_with_a_hung_disk_is_reported_and_unhealthy() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn missing_audit_records_are_fetched_when_another_manager_returns() -> Result<()> {
     simulate(|| {
         let mut group = Managers::start(2, &["--autolock"])?;
@@ -243,6 +248,7 @@ fn missing_audit_records_are_fetched_when_another_manager_returns() -> Result<()
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn two_followers_that_cannot_reach_each_other_are_reported() -> Result<()> {
     simulate(|| {
         let group = Managers::start(3, &[])?;
@@ -263,6 +269,7 @@ fn two_followers_that_cannot_reach_each_other_are_reported() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn damaged_raft_files_are_reported_and_rewritten_before_a_restart() -> Result<()> {
     simulate(|| {
         let mut node = Node::start("node")?;

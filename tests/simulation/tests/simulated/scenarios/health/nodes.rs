@@ -164,6 +164,7 @@ fn a_revoked_node_joins_again_and_its_old_record_is_removed() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_follower_shows_the_problems_on_a_workers_host() -> Result<()> {
     simulate(|| {
         let group = Managers::start(2, &[])?;
@@ -200,6 +201,7 @@ fn a_follower_shows_the_problems_on_a_workers_host() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_removed_manager_does_not_blame_the_quorum() -> Result<()> {
     simulate(|| {
         let mut group = Managers::start(3, &[])?;
@@ -233,6 +235,7 @@ fn a_removed_manager_does_not_blame_the_quorum() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn an_election_does_not_hide_a_workers_problem() -> Result<()> {
     simulate(|| {
         let mut group = Managers::start(3, &[])?;

@@ -21,6 +21,7 @@ fn create_network(manager: &Node, options: &serde_json::Value) -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn following_every_fix_completes_the_production_checklist() -> Result<()> {
     simulate(|| {
         let mut manager = Node::start("manager")?;

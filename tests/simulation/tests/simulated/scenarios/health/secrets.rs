@@ -29,6 +29,7 @@ fn program_user() -> String {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn versions_are_reported_until_the_tasks_have_a_working_one() -> Result<()> {
     simulate(|| {
         let (manager, _worker) = pair("")?;

@@ -12,6 +12,7 @@ use super::{Code, Critical, Doctor, Notice, Warning, pair};
 const WEB: &str = "service web";
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_service_is_reported_until_its_tasks_run() -> Result<()> {
     simulate(|| {
         let (manager, _worker) = pair("")?;
@@ -119,6 +120,7 @@ fn fails_after_a_crash(manager: &Node, words: &[&str]) -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn an_update_or_rollback_fails_if_its_task_crashes_while_it_is_monitored() -> Result<()> {
     simulate(|| {
         let manager = Node::start("manager")?;
@@ -140,6 +142,7 @@ fn an_update_or_rollback_fails_if_its_task_crashes_while_it_is_monitored() -> Re
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn an_update_waits_for_every_node_but_not_for_the_last_delay() -> Result<()> {
     simulate(|| {
         let (manager, worker) = pair("")?;
@@ -177,6 +180,7 @@ fn an_update_waits_for_every_node_but_not_for_the_last_delay() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn no_command_succeeds_while_its_tasks_crash_every_three_seconds() -> Result<()> {
     simulate(|| {
         let manager = Node::start("manager")?;
@@ -207,6 +211,7 @@ fn no_command_succeeds_while_its_tasks_crash_every_three_seconds() -> Result<()>
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_service_that_crashes_every_six_minutes_is_reported_between_crashes() -> Result<()> {
     simulate(|| {
         let manager = Node::start("manager")?;

@@ -56,6 +56,7 @@ fn losing_autolock_or_its_key_is_a_warning() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn after_a_power_cut_the_advice_is_to_unlock_a_majority() -> Result<()> {
     simulate(|| {
         let mut group = Managers::start(3, &["--autolock"])?;
@@ -103,6 +104,7 @@ fn after_a_power_cut_the_advice_is_to_unlock_a_majority() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn peer_unlock_is_judged_by_what_would_happen_now() -> Result<()> {
     simulate(|| {
         let group = Managers::start(2, &[])?;

@@ -42,6 +42,7 @@ fn configure(manager: &Node, edit: impl FnOnce(&mut Value)) -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn an_exit_with_0_is_a_success_only_if_the_program_is_meant_to_exit() -> Result<()> {
     simulate(|| {
         let manager = Node::start("manager")?;
@@ -93,6 +94,7 @@ fn a_global_service_or_job_must_succeed_on_every_node() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_command_succeeds_once_its_task_has_recovered() -> Result<()> {
     simulate(|| {
         let manager = Node::start("manager")?;
@@ -177,6 +179,7 @@ fn an_update_fails_if_it_is_replaced_but_not_if_the_service_is_scaled() -> Resul
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn an_update_fails_if_it_skips_a_paused_node() -> Result<()> {
     simulate(|| {
         let (manager, worker) = pair("")?;
@@ -225,6 +228,7 @@ fn a_slow_rollback_is_not_blamed_for_the_failures_that_it_repairs() -> Result<()
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_command_fails_if_its_own_setting_is_overridden() -> Result<()> {
     simulate(|| {
         let manager = Node::start("manager")?;
@@ -267,6 +271,7 @@ fn a_command_fails_if_its_own_setting_is_overridden() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn the_defaults_that_managers_add_are_not_mistaken_for_another_update() -> Result<()> {
     simulate(|| {
         let manager = Node::start("manager")?;
@@ -296,6 +301,7 @@ fn the_defaults_that_managers_add_are_not_mistaken_for_another_update() -> Resul
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn an_update_waits_for_every_replica_of_a_program_that_exits() -> Result<()> {
     simulate(|| {
         let (manager, worker) = pair("")?;

@@ -191,6 +191,7 @@ fn one_wrong_clock_of_three_is_outvoted() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn alone_or_two_a_manager_in_the_past_signs_nothing_and_says_so() -> Result<()> {
     simulate(|| {
         let mut group = Managers::with(2, &[], |_, name| start_in_past(name))?;
@@ -294,6 +295,7 @@ fn signs_nothing(manager: &Node, name: &str) -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_requested_renewal_finishes_soon_after_the_manager_signs_again() -> Result<()> {
     simulate(|| {
         let group = Managers::with(1, &[], |_, name| start_in_past(name))?;

@@ -39,6 +39,7 @@ fn has_secret(node: &Node, prefix: &str) -> Result<()> {
 /// The old manager tries to transfer leadership once per second. The test delays the join by 0 to
 /// 900 ms, so that those attempts occur at every step of the join.
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_single_manager_transfers_leadership_without_interrupting_a_join() -> Result<()> {
     simulate(|| {
         for offset in (0..1_000).step_by(100) {
@@ -95,6 +96,7 @@ fn two_managers_elect_a_leader_even_if_the_longer_log_was_deleted() -> Result<()
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_three_manager_cluster_needs_two_intact_logs() -> Result<()> {
     simulate(|| {
         let mut group = Managers::start(3, &[])?;
@@ -119,6 +121,7 @@ fn a_three_manager_cluster_needs_two_intact_logs() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn the_warning_against_a_restart_stays_until_the_new_manager_has_the_data() -> Result<()> {
     simulate(|| {
         let (old, new) = (Node::start("old")?, Node::start("new")?);
@@ -149,6 +152,7 @@ fn the_warning_against_a_restart_stays_until_the_new_manager_has_the_data() -> R
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn the_manager_with_the_only_intact_log_is_not_demoted() -> Result<()> {
     simulate(|| {
         let group = Managers::start(2, &[])?;

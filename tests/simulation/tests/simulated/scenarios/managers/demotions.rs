@@ -63,6 +63,7 @@ fn hold_demotion(group: &mut Managers, demoted: usize) -> Result<String> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_waiting_demotion_is_reported_and_gets_no_new_keys() -> Result<()> {
     simulate(|| {
         let mut group = Managers::start(3, &["--autolock"])?;
@@ -133,6 +134,7 @@ fn a_demotion_waits_for_a_full_disk() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_waiting_demotion_finishes_when_another_manager_joins() -> Result<()> {
     simulate(|| {
         let mut group = Managers::start(3, &["--autolock"])?;
@@ -144,6 +146,7 @@ fn a_waiting_demotion_finishes_when_another_manager_joins() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn the_leaders_demotion_finishes_when_the_lost_manager_is_demoted() -> Result<()> {
     simulate(|| {
         let mut group = Managers::start(3, &[])?;
@@ -154,6 +157,7 @@ fn the_leaders_demotion_finishes_when_the_lost_manager_is_demoted() -> Result<()
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_demotion_waits_until_another_manager_has_the_audit_log() -> Result<()> {
     simulate(|| {
         let (old, new) = (Node::start("old")?, Node::start("new")?);
@@ -208,6 +212,7 @@ fn forcing_a_new_cluster_cancels_the_managers_own_demotion() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn managers_can_leave_right_after_their_demotion() -> Result<()> {
     simulate(|| {
         let group = Managers::start(3, &[])?;

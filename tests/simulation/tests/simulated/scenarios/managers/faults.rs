@@ -17,6 +17,7 @@ const STALL: Duration = Duration::from_secs(1);
 const CLIENTS: usize = 2;
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn slow_and_full_disks_lose_nothing() -> Result<()> {
     simulate(|| {
         let mut group = Managers::start(3, &[])?;

@@ -24,6 +24,7 @@ fn says(node: &Node, words: &str) -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn former_managers_begin_no_second_swarm() -> Result<()> {
     simulate(|| {
         let mut group = Managers::start(3, &[])?;
@@ -78,6 +79,7 @@ fn former_managers_begin_no_second_swarm() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn two_swarms_say_so_and_neither_stops() -> Result<()> {
     simulate(|| {
         let mut group = Managers::start(3, &[])?;

@@ -12,6 +12,7 @@ use crate::scenarios::support::{FAILOVER, Managers, SOON, api_error, start_load}
 const LOAD: Duration = Duration::from_millis(700);
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn without_a_quorum_nothing_is_answered_as_if_there_were() -> Result<()> {
     simulate(|| {
         let mut group = Managers::start(3, &[])?;
@@ -52,6 +53,7 @@ fn without_a_quorum_nothing_is_answered_as_if_there_were() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn five_managers_lose_two() -> Result<()> {
     simulate(|| {
         let mut group = Managers::start(5, &[])?;

@@ -83,6 +83,7 @@ fn leave_keeps_quorum(first: &Node, node: &Node) -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn leaving_after_a_lost_response_keeps_the_quorum() -> Result<()> {
     simulate(|| {
         at_every_step(|first, node| {
@@ -93,6 +94,7 @@ fn leaving_after_a_lost_response_keeps_the_quorum() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn leaving_after_a_partition_and_a_power_failure_keeps_the_quorum() -> Result<()> {
     simulate(|| {
         at_every_step(|first, node| {
@@ -105,6 +107,7 @@ fn leaving_after_a_partition_and_a_power_failure_keeps_the_quorum() -> Result<()
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_canceled_join_leaves_nothing_behind() -> Result<()> {
     simulate(|| {
         at_every_step(|first, node| {
@@ -147,6 +150,7 @@ fn a_possible_voter_can_leave_after_a_warning() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_join_continues_through_a_manager_that_it_learned_of() -> Result<()> {
     simulate(|| {
         let mut group = Managers::start(3, &[])?;

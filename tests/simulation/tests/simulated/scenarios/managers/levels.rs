@@ -38,6 +38,7 @@ fn describes(asked: &Node, node: &Node, level: u32) -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn managers_of_two_levels_serve_until_all_have_the_newer() -> Result<()> {
     simulate(|| {
         let levels = [FEATURE_LEVEL, NEXT, FEATURE_LEVEL];

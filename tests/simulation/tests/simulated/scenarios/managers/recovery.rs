@@ -56,6 +56,7 @@ fn has(node: &Node, name: &str) -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_forced_new_cluster_that_is_cut_short_is_one_or_none() -> Result<()> {
     simulate(|| {
         let Managers { nodes } = Managers::start(2, &[])?;

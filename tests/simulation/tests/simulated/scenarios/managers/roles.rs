@@ -34,6 +34,7 @@ fn becomes(asked: &Node, node: &Node, reachability: &str) -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn the_leader_is_demoted_and_a_dead_manager_removed() -> Result<()> {
     simulate(|| {
         let mut group = Managers::start(3, &[])?;

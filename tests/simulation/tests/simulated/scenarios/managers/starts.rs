@@ -15,6 +15,7 @@ use crate::scenarios::{
 const OUTAGE: Duration = Duration::from_secs(160 * 24 * 60 * 60);
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn managers_whose_certificates_all_expired_elect_a_leader() -> Result<()> {
     simulate(|| {
         let mut group = Managers::start(3, &[])?;

@@ -34,6 +34,7 @@ fn majority_after(flags: &str, change: impl FnOnce(&Node, &Node) -> Result<()>) 
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_manager_that_missed_rotations_restores_the_quorum() -> Result<()> {
     simulate(|| {
         majority_after("", |a, _| {
@@ -43,6 +44,7 @@ fn a_manager_that_missed_rotations_restores_the_quorum() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_manager_that_missed_a_new_intermediate_restores_the_quorum() -> Result<()> {
     simulate(|| {
         let root = Ca::new("root", 3650, None)?;
@@ -57,6 +59,7 @@ fn a_manager_that_missed_a_new_intermediate_restores_the_quorum() -> Result<()> 
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_manager_that_missed_the_retry_of_an_aborted_rotation_restores_the_quorum() -> Result<()> {
     simulate(|| {
         let [a, mut b, mut c, mut worker] = cluster(3, "")?;
@@ -82,6 +85,7 @@ fn a_manager_that_missed_the_retry_of_an_aborted_rotation_restores_the_quorum() 
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn nodes_that_missed_a_new_intermediate_return_to_a_leader() -> Result<()> {
     simulate(|| {
         let root = Ca::new("root", 3650, None)?;
@@ -99,6 +103,7 @@ fn nodes_that_missed_a_new_intermediate_return_to_a_leader() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_manager_elects_a_replacement_that_it_knew_only_as_a_worker() -> Result<()> {
     simulate(|| {
         let [mut a, mut b, mut c, new] = cluster(3, "")?;
@@ -115,6 +120,7 @@ fn a_manager_elects_a_replacement_that_it_knew_only_as_a_worker() -> Result<()> 
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_manager_elects_one_that_was_demoted_and_promoted_again() -> Result<()> {
     simulate(|| {
         let [mut a, b, mut c, mut spare] = cluster(3, "")?;
@@ -131,6 +137,7 @@ fn a_manager_elects_one_that_was_demoted_and_promoted_again() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn only_an_operator_admits_a_manager_after_the_return_window() -> Result<()> {
     simulate(|| {
         let [a, mut b, mut c] = cluster(3, "")?;
@@ -159,6 +166,7 @@ fn only_an_operator_admits_a_manager_after_the_return_window() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn the_manager_role_moves_back_and_forth() -> Result<()> {
     simulate(|| {
         let nodes: [Node; 2] = cluster(1, "")?;
@@ -179,6 +187,7 @@ fn the_manager_role_moves_back_and_forth() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn one_address_brings_back_a_worker_and_a_demoted_manager() -> Result<()> {
     simulate(|| {
         let [mut a, mut b, mut c, new, mut worker] = cluster(3, "")?;
@@ -204,6 +213,7 @@ fn one_address_brings_back_a_worker_and_a_demoted_manager() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_worker_learns_of_new_managers_from_one_without_a_leader() -> Result<()> {
     simulate(|| {
         let [old, b, c, mut worker] = cluster(1, "")?;
@@ -249,6 +259,7 @@ fn a_node_restarts_between_learning_a_root_and_rejoining() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_removed_manager_that_missed_a_rotation_is_not_told_to_force_a_cluster() -> Result<()> {
     simulate(|| {
         let [a, _b, mut c] = cluster(3, "")?;
@@ -269,6 +280,7 @@ fn a_removed_manager_that_missed_a_rotation_is_not_told_to_force_a_cluster() -> 
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_worker_saves_the_managers_that_it_learned_of_while_its_disk_was_full() -> Result<()> {
     simulate(|| {
         let [mut old, new, mut worker] = cluster(1, "")?;

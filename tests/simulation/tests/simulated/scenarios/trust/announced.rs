@@ -47,6 +47,7 @@ fn waiting_rotation<const N: usize>(managers: usize, first: &Ca, next: &Ca) -> R
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_cluster_moves_into_a_company_pki_and_out_again() -> Result<()> {
     simulate(|| {
         let nodes: [Node; 4] = cluster(3, "")?;
@@ -80,16 +81,19 @@ fn miss_the_announcement(flags: &str) -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn nodes_that_missed_the_announcement_catch_up() -> Result<()> {
     simulate(|| miss_the_announcement(""))
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn nodes_that_missed_the_whole_rotation_catch_up() -> Result<()> {
     simulate(|| miss_the_announcement("--deadline 5s"))
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn nodes_join_and_restart_while_both_roots_are_trusted() -> Result<()> {
     simulate(|| {
         let mut nodes: [Node; 3] =
@@ -106,6 +110,7 @@ fn nodes_join_and_restart_while_both_roots_are_trusted() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn an_abort_brings_back_the_old_root_and_its_tokens() -> Result<()> {
     simulate(|| {
         let first = intermediate("first")?;
@@ -144,6 +149,7 @@ fn an_abort_does_not_revive_a_limited_token() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_restore_continues_the_rotation() -> Result<()> {
     simulate(|| {
         let next = intermediate("next")?;
@@ -172,6 +178,7 @@ fn a_restore_continues_the_rotation() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn the_old_intermediate_expires_while_both_roots_are_trusted() -> Result<()> {
     simulate(|| {
         let first = Ca::new("first", 10, Some(&Ca::new("root", 3650, None)?))?;

@@ -61,31 +61,37 @@ fn replace_whole_chain(days: u64, mode: Nodes) -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_single_manager_replaces_an_expired_intermediate() -> Result<()> {
     simulate(|| replace_intermediate::<2>(366, Nodes::Restart))
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn running_managers_replace_an_expired_intermediate() -> Result<()> {
     simulate(|| replace_intermediate::<4>(31, Nodes::KeepRunning))
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn restarted_managers_replace_a_whole_expired_chain() -> Result<()> {
     simulate(|| replace_whole_chain(200, Nodes::Restart))
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn an_offline_root_is_replaced_before_it_expires() -> Result<()> {
     simulate(|| replace_whole_chain(25, Nodes::KeepRunning))
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_generated_root_replaces_an_expired_one() -> Result<()> {
     simulate(|| replace::<3>(&Ca::new("root", 30, None)?, 100, Nodes::KeepRunning, ""))
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_root_is_extended_before_it_expires() -> Result<()> {
     simulate(|| {
         let root = Ca::new("root", 30, None)?;
@@ -95,6 +101,7 @@ fn a_root_is_extended_before_it_expires() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_root_is_extended_after_it_expired() -> Result<()> {
     simulate(|| {
         let root = Ca::new("root", 30, None)?;
@@ -104,6 +111,7 @@ fn a_root_is_extended_after_it_expired() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn an_intermediate_that_is_renewed_with_its_key_reaches_every_node() -> Result<()> {
     simulate(|| {
         let root = Ca::new("root", 3650, None)?;
@@ -197,6 +205,7 @@ fn expire(is_intermediate: bool, expiring: Expiring, step: Step) -> Result<()> {
 macro_rules! cases {
     ($($name:ident: $is_intermediate:literal, $expiring:ident, $step:ident;)*) => {$(
         #[test]
+        #[ignore = "slow; run tests/run"]
         fn $name() -> Result<()> {
             simulate(|| expire($is_intermediate, Expiring::$expiring, Step::$step))
         }
@@ -236,6 +245,7 @@ fn nodes_renew_when_the_old_root_expires_hours_after_a_rotation() -> Result<()> 
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_leader_renews_promptly_after_a_long_outage() -> Result<()> {
     simulate(|| {
         let root = Ca::new("root", 3650, None)?;
@@ -257,6 +267,7 @@ fn a_leader_renews_promptly_after_a_long_outage() -> Result<()> {
 
 /// The managers have no record of the temporary certificates that they issue to themselves.
 #[test]
+#[ignore = "slow; run tests/run"]
 fn expired_managers_recover_unaided_after_another_manager_was_demoted() -> Result<()> {
     simulate(|| {
         let mut nodes: [Node; 5] = cluster(4, "")?;

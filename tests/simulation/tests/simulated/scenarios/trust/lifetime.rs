@@ -32,6 +32,7 @@ fn settle(nodes: &[Node]) -> Result<()> {
 /// Every year, a different node is offline, and one worker is offline for all 25 years. The
 /// operator extends or replaces the intermediate every 18 months, and always lets the root expire.
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_cluster_survives_25_years() -> Result<()> {
     simulate(|| {
         let end = SystemClock.now() + Duration::days(25 * 366);

@@ -40,6 +40,7 @@ fn stays_out(flags: &str, reject: impl FnOnce(&Node, &Node) -> Result<String>) -
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_revoked_manager_stays_out() -> Result<()> {
     simulate(|| {
         stays_out("", |a, rejected| {
@@ -50,6 +51,7 @@ fn a_revoked_manager_stays_out() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_demoted_manager_stays_out() -> Result<()> {
     simulate(|| {
         stays_out("", |a, rejected| {
@@ -59,6 +61,7 @@ fn a_demoted_manager_stays_out() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_manager_with_a_compromised_root_stays_out() -> Result<()> {
     simulate(|| {
         stays_out("", |a, _| {
@@ -68,6 +71,7 @@ fn a_manager_with_a_compromised_root_stays_out() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_manager_with_a_compromised_intermediate_stays_out() -> Result<()> {
     simulate(|| {
         let root = Ca::new("root", 3650, None)?;
@@ -84,6 +88,7 @@ fn a_manager_with_a_compromised_intermediate_stays_out() -> Result<()> {
 
 /// The former manager runs from an old copy of its disk, and gives its history a higher number.
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_former_manager_cannot_mislead_a_node_that_saw_the_change() -> Result<()> {
     simulate(|| {
         let [mut former, mut new, mut worker] = cluster(1, "")?;

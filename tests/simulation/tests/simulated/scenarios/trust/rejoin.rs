@@ -72,6 +72,7 @@ fn deploy(manager: &Node, worker: &Node, flags: &str) -> Result<String> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_wrong_token_or_cluster_changes_nothing() -> Result<()> {
     simulate(|| {
         let root = Ca::new("root", 3650, None)?.flags("--ca-");
@@ -111,6 +112,7 @@ fn a_former_manager_with_the_same_root_rejects_the_current_token() -> Result<()>
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn removed_and_revoked_nodes_and_managers_are_rejected() -> Result<()> {
     simulate(|| {
         let [mut old, demoted, removed, revoked] = cluster(2, "")?;
@@ -132,6 +134,7 @@ fn removed_and_revoked_nodes_and_managers_are_rejected() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_compromised_root_is_rejected_until_the_restored_cluster_replaces_it() -> Result<()> {
     simulate(|| {
         let [mut old, worker] = cluster(1, "")?;
@@ -183,6 +186,7 @@ fn a_compromised_intermediate_is_rejected_until_the_restored_cluster_replaces_it
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_worker_keeps_its_task_after_a_restore_from_before_a_root_rotation() -> Result<()> {
     simulate(|| {
         let [mut old, mut worker] = cluster(1, "")?;
@@ -224,6 +228,7 @@ fn a_worker_keeps_its_task_after_a_restore_from_before_a_root_rotation() -> Resu
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_worker_with_a_recorded_key_needs_only_the_approval_of_the_restore() -> Result<()> {
     simulate(|| {
         let [mut old, spare, first, late] = cluster(2, "")?;
@@ -247,6 +252,7 @@ fn a_worker_with_a_recorded_key_needs_only_the_approval_of_the_restore() -> Resu
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_worker_that_is_newer_than_the_backup_keeps_its_id_and_its_unsaved_value() -> Result<()> {
     simulate(|| {
         let [mut old] = cluster(1, "")?;
@@ -280,6 +286,7 @@ fn a_worker_that_is_newer_than_the_backup_keeps_its_id_and_its_unsaved_value() -
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn the_same_command_finishes_a_rejoin_that_a_power_failure_interrupted() -> Result<()> {
     const SYNC_DELAY: Duration = Duration::from_millis(100);
     simulate(|| {

@@ -47,6 +47,7 @@ fn is_unlocked(node: &Node) -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn peers_unlock_a_manager_while_the_ca_is_expired() -> Result<()> {
     simulate(|| {
         let root = Ca::new("root", 3650, None)?;
@@ -62,6 +63,7 @@ fn peers_unlock_a_manager_while_the_ca_is_expired() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn peers_unlock_a_manager_that_missed_the_replacement_of_an_expired_root() -> Result<()> {
     simulate(|| {
         let [a, b, mut c] = with_peer_unlock(&Ca::new("root", 12, None)?)?;
@@ -77,6 +79,7 @@ fn peers_unlock_a_manager_that_missed_the_replacement_of_an_expired_root() -> Re
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_backup_with_an_expired_ca_is_restored_and_verified() -> Result<()> {
     simulate(|| {
         let root = Ca::new("root", 3650, None)?;
@@ -104,6 +107,7 @@ fn a_backup_with_an_expired_ca_is_restored_and_verified() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_worker_that_is_ahead_of_the_backup_switches_to_the_restored_history() -> Result<()> {
     simulate(|| {
         let root = Ca::new("root", 3650, None)?;
@@ -130,6 +134,7 @@ fn a_worker_that_is_ahead_of_the_backup_switches_to_the_restored_history() -> Re
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_worker_that_renewed_after_the_backup_can_still_rejoin_later() -> Result<()> {
     simulate(|| {
         let [mut old, mut worker] = cluster(1, "")?;
@@ -182,6 +187,7 @@ fn a_restore_does_not_use_a_history_whose_key_leaked() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_locked_manager_finds_the_managers_that_were_added_in_its_absence() -> Result<()> {
     simulate(|| {
         let [mut old, mut absent, b, c, d] = with_unknown_managers()?;
@@ -198,6 +204,7 @@ fn a_locked_manager_finds_the_managers_that_were_added_in_its_absence() -> Resul
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_locked_manager_learns_of_the_leader_from_a_manager_that_is_cut_off() -> Result<()> {
     simulate(|| {
         let [old, mut absent, b, c, d] = with_unknown_managers()?;
