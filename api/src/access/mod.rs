@@ -201,7 +201,11 @@ impl Guard {
         // 1. Check the credential.
         let grant = principal.grant()?;
         // 2. Check the role. Routes that aren't listed are only for administrators.
-        let needed = permission.unwrap_or(Permission::Admin);
+        let needed = match permission {
+            // The Docker CLI would print an empty join token and exit with 0.
+            Some(Permission::ReadSwarm) if is_docker_cli(&request) => Permission::Admin,
+            listed => listed.unwrap_or(Permission::Admin),
+        };
         if !needed.is_held_by(grant.role) {
             return Err(role_denial(call, grant.role, needed));
         }
@@ -313,6 +317,11 @@ fn role_denial(call: &Call, role: Role, needed: Permission) -> ApiError {
         call.path(),
         needed.role_names().join(" or ")
     ))
+}
+
+fn is_docker_cli(request: &Request) -> bool {
+    let agent = request.headers().get(header::USER_AGENT);
+    agent.is_some_and(|agent| agent.as_bytes().starts_with(b"Docker-Client/"))
 }
 
 /// Reduces a read request to its target and a few headers.

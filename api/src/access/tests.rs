@@ -114,7 +114,7 @@ const UNLISTED: [(&str, &str); 16] = [
     ("POST", "/grpc"),
     ("PUT", "/services/x"),
     ("GET", "/a/route/of/a/later/engine"),
-    ("GET", "/v1.41/%73warm"),
+    ("GET", "/v1.41/%73warm/unlockkey"),
     ("GET", "/v1.41/v1.41/swarm"),
 ];
 
@@ -389,6 +389,12 @@ async fn only_administrators_get_a_value_from_the_cluster_object() {
     // The audit log must not claim that they read the tokens.
     assert!(world.notes().is_empty());
     assert_eq!(world.cluster.actors().len(), before);
+    // `docker swarm join-token` must fail instead of printing an empty token.
+    for (role, status) in [(Role::Deployer, 403), (Role::Admin, 200)] {
+        let request = http::Request::get("/swarm").header("user-agent", "Docker-Client/28.5.2");
+        let request = request.body(Body::empty()).unwrap();
+        assert_eq!(world.user(role).answer(request).await.status(), status);
+    }
 }
 
 #[tokio::test]

@@ -12,10 +12,6 @@ pub(super) fn findings(inputs: &Inputs, cluster: Option<&State>) -> Vec<Finding>
     let lacks_quorum = inputs.group.is_some() && !inputs.has_leader();
     let has_cause = lacks_quorum || inputs.local.is_rejected;
     let warnings = warnings.filter(|it| it.code != Code::NoSession || !has_cause);
-    // The warning about this host's disk names the directory, and has the same fix.
-    let is_low = inputs.local.has_warning(Code::LowDiskSpace);
-    let warnings =
-        warnings.filter(|it| !(is_low && it.code == Code::RaftDiskFull && it.node_id.is_empty()));
     let warnings = warnings.map(|it| from_warning(inputs, cluster, it));
     state(inputs).into_iter().chain(warnings).collect()
 }

@@ -169,13 +169,13 @@ async fn each_manager_with_a_full_disk_has_its_own_finding() {
 }
 
 #[tokio::test]
-async fn a_full_disk_is_found_only_once() {
+async fn another_full_disk_does_not_hide_a_full_raft_log() {
     let world = World::new().await;
     world.warn(&[Code::LowDiskSpace]);
     let expected = world.findings(Grant::ADMIN).len();
     let full = Code::RaftDiskFull.warning("the Raft log is full");
     world.cluster.set_local(|it| it.warnings.push(full));
-    assert_eq!(world.findings(Grant::ADMIN).len(), expected);
+    assert_eq!(world.findings(Grant::ADMIN).len(), expected + 1);
 }
 
 #[tokio::test]

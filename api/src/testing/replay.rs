@@ -96,6 +96,10 @@ impl Client {
             .header("content-type", "application/json")
             .body(body)
             .unwrap();
+        self.answer(request).await
+    }
+
+    pub(crate) async fn answer(&self, request: Request<Body>) -> Response {
         self.service.answer(request).await
     }
 

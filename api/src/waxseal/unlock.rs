@@ -82,8 +82,7 @@ pub(crate) fn routes() -> Routes {
         .post(
             "/waxseal/v1/unlock-key/delivered",
             Permission::Admin,
-            doc("End the warning that nobody has the unlock key, if this is the current key")
-                .no_content(),
+            doc("Confirm receipt of the current unlock key").no_content(),
             record_delivery,
         )
         .post(

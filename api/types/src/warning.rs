@@ -43,7 +43,7 @@ pub enum WarningCode {
     /// The daemon runs with `--tls12`, so it doesn't require TLS 1.3.
     Tls12Allowed,
     /// A disk that the daemon or its engine writes to is full, read-only, or not responding.
-    /// Containerd's images are checked only in `/var/lib/containerd`, not if you relocated them.
+    /// The containerd image store is checked only if it is in `/var/lib/containerd`.
     LowDiskSpace,
     /// The kernel can't fully protect the key that encrypts secrets in memory.
     MemoryUnprotected,
@@ -236,7 +236,7 @@ pub enum WarningCode {
     /// A manager runs application tasks. Global services and services with a `node.role` constraint
     /// are meant to run there, so they aren't reported.
     TasksOnManager,
-    /// A node can't listen on its reloaded metrics address. The production checklist also
+    /// After a reload, a node can't listen on its metrics address. The production checklist also
     /// reports a node that has no metrics address.
     MetricsOff,
     /// An overlay network sends traffic between hosts without encryption.

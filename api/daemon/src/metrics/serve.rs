@@ -76,7 +76,7 @@ async fn serve_on(
             let error = match address.listen().await {
                 Ok(listener) => break listener,
                 Err(error) => format!(
-                    "cannot serve metrics on {address}, so the daemon wouldn't restart: {error}"
+                    "cannot serve metrics on {address}, so a daemon restart would fail: {error}"
                 ),
             };
             if last_error.lock().replace(error.clone()).as_ref() != Some(&error) {

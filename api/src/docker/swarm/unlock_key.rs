@@ -97,7 +97,7 @@ async fn confirmed_cluster(
     }
 }
 
-/// A client must ask for a key that may be outdated, because the Docker CLI wouldn't show the
+/// Returns a possibly outdated key only if the client opts in. The Docker CLI wouldn't show the
 /// warning, and a script could overwrite the current key.
 fn read_without_quorum(
     api: &ApiState,

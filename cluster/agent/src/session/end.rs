@@ -85,8 +85,8 @@ impl SessionEnd {
         matches!(self, SessionEnd::Unreachable(it) if matches!(it.cause, Unreachable::Distrusted(_)))
     }
 
-    /// Returns true if a manager is running, but it or this node declined the session. Unlike an
-    /// outage, this tells the operator what to do.
+    /// Returns true if a manager is running, but either side declined the session. Unlike a
+    /// connection error, the reason tells the operator what to do.
     pub(super) fn is_declined(&self) -> bool {
         let waits = matches!(
             self.reason(),

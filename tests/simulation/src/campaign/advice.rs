@@ -303,7 +303,7 @@ fn commands(advice: &str) -> Vec<String> {
         let is_argument = |word: &&&str| word.starts_with("--") || word.len() == NODE_ID_LENGTH;
         let words = &words[..2 + words.get(2..)?.iter().take_while(is_argument).count()];
         let lacks_node = matches!(words, ["node", _] | ["node", _, "--force"]);
-        (words[0] != "unlock" && !lacks_node).then(|| words.join(" "))
+        (!["unlock", "status"].contains(&words[0]) && !lacks_node).then(|| words.join(" "))
     };
     without_report(advice)
         .split("waxseal ")

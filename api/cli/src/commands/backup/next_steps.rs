@@ -44,7 +44,7 @@ fn steps(restored: &Restored, unreported: &[String], approves: bool) -> Vec<Stri
     let mut steps = Vec::new();
     if !restored.former_managers.is_empty() {
         steps.push(format!(
-            "Don't start or unlock the previous managers, even if their status advises it: {}",
+            "Don't start or unlock the previous managers, even if their status tells you to: {}",
             shown(&restored.former_managers.join(", "))
         ));
     }
@@ -85,8 +85,8 @@ fn steps(restored: &Restored, unreported: &[String], approves: bool) -> Vec<Stri
         ));
     }
     steps.push(format!(
-        "If a worker joined after the backup, or `waxseal status` on it suggests a rejoin, run this \
-         on it\nbefore you approve it, or its tasks are replaced. `waxseal swarm join-token worker` \
+        "If a worker joined after the backup, or its `waxseal status` suggests a rejoin, run this \
+         there\nbefore you approve it, or its tasks are replaced. `waxseal swarm join-token worker` \
          shows TOKEN.\n    waxseal node rejoin --token TOKEN {}",
         (restored.new_address.as_ref()).map_or("THIS_HOST:PORT".to_owned(), shell_word)
     ));

@@ -29,9 +29,9 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const PROBE_INTERVAL: Duration = Duration::from_secs(60);
 /// A disk is reported if a check takes longer than this.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
-/// The containerd image store, which is outside the engine's data root. The engine doesn't report
-/// its location.
-const CONTAINERD_ROOT: &str = "/var/lib/containerd";
+/// The containerd image store, whose location the engine doesn't report. This directory exists only
+/// if containerd has stored an image.
+const CONTAINERD_ROOT: &str = "/var/lib/containerd/io.containerd.content.v1.content/blobs";
 
 /// The checks that can hang, such as on an engine's volumes on a network file system.
 #[derive(Default)]
@@ -207,12 +207,7 @@ mod tests {
         let dirs = engine_dirs(Some("/srv/docker".into()));
         assert!(dirs.contains(&CONTAINERD_ROOT.into()));
         let found = Arc::new(hanging).warning(CHECK_INTERVAL, dirs, |_| None);
-        assert!(
-            found
-                .unwrap()
-                .message
-                .contains("containerd isn't responding")
-        );
+        assert!(found.unwrap().message.contains("blobs isn't responding"));
     }
 
     #[test]

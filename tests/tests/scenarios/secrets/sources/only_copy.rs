@@ -173,7 +173,7 @@ fn a_restore_names_stock_workers_and_explains_how_to_save_their_secrets() -> Res
         let mut steps = String::new();
         let restored = ok(&new.cli, &restore)?;
         ensure!(
-            restored.contains(&format!("2. Copy the secrets from the tasks on {host},")),
+            restored.contains(&format!("3. Copy the secrets from the tasks on {host},")),
             "{restored}"
         );
         for line in ["node returns", "node approve --restored"] {

@@ -83,7 +83,7 @@ fn an_unusable_metrics_address_is_reported_after_a_reload() -> Result<()> {
         node.reload()?;
         let doctor = Doctor::on(&node);
         let found = doctor.finds(Code::MetricsOff, Warning, "node manager", "metrics-addr")?;
-        let found = found.says("on 192.0.2.254:9323, so the daemon wouldn't restart")?;
+        let found = found.says("on 192.0.2.254:9323, so a daemon restart would fail")?;
         let checklist = node.cli.run(&["doctor", "--production"])?.out();
         ensure!(!checklist.contains("serves no metrics"), "{checklist}");
         node.settings["metrics-addr"] = usable;
@@ -176,6 +176,7 @@ fn a_root_is_announced_until_its_rotation_finishes() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn renewals_stay_rare_and_errors_name_the_expired_certificate() -> Result<()> {
     simulate(|| {
         let issuer = Ca::new("issuer", 400, Some(&Ca::new("root", 3650, None)?))?;

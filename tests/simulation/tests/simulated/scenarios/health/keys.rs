@@ -42,6 +42,7 @@ fn save(node: &Node, command: &str, name: &str) -> Result<String> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn the_command_that_a_demotion_suggests_replaces_every_key() -> Result<()> {
     simulate(|| {
         let mut group = Managers::start(2, &["--autolock"])?;
@@ -118,6 +119,7 @@ fn the_command_that_a_demotion_suggests_replaces_every_key() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_revoked_manager_is_reported_until_its_keys_are_replaced() -> Result<()> {
     simulate(|| {
         let mut group = Managers::start(3, &[])?;
@@ -159,6 +161,7 @@ fn a_revoked_manager_is_reported_until_its_keys_are_replaced() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn an_interrupted_rotation_continues_and_prints_the_unlock_key() -> Result<()> {
     simulate(|| {
         let (manager, _worker) = pair("--autolock")?;
@@ -197,6 +200,7 @@ fn an_interrupted_rotation_continues_and_prints_the_unlock_key() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_rotation_continues_after_its_manager_loses_the_leader() -> Result<()> {
     simulate(|| {
         let group = Managers::start(3, &["--autolock"])?;
@@ -275,6 +279,7 @@ fn an_interrupted_rotation_is_reported_without_a_former_manager() -> Result<()> 
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn only_a_compromised_rotation_revokes_the_limited_tokens() -> Result<()> {
     simulate(|| {
         let (manager, _worker) = pair("--autolock")?;
@@ -322,7 +327,7 @@ fn a_restore_explains_how_to_replace_leaked_keys_and_rejoin_workers() -> Result<
         let address = restored.remote();
         let line = format!("backup restore --detach --advertise-addr {address} {backup}");
         let text = said(&restored, &line)?;
-        for advice in ["swarm rotate-keys --compromised", "node rejoin` on it"] {
+        for advice in ["swarm rotate-keys --compromised", "node rejoin --token"] {
             ensure!(text.contains(advice), "{advice}: {text}");
         }
         Ok(())
