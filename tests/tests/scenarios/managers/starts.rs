@@ -43,6 +43,7 @@ fn the_only_manager_outlives_a_clock_that_was_ahead() -> Result<()> {
         worker.join(&manager.worker_token()?, &manager.remote())?;
         let ids = [node_id(&manager.engine)?, node_id(&worker.engine)?];
         next_write(&manager.engine, "before", SOON)?;
+        let mut from_future = Vec::new();
         for round in 0..2 {
             // 1. Both nodes boot with a clock that is ahead, and renew their certificates.
             let file = manager
@@ -56,9 +57,11 @@ fn the_only_manager_outlives_a_clock_that_was_ahead() -> Result<()> {
             manager.reaches("locked")?;
             manager.unlock(&key)?;
             worker.up()?;
-            eventually("it renews into the future", SOON, || {
-                ensure!(fs::read(&file)? != former, "not yet");
-                Ok(())
+            // A manager that couldn't sign after the correction still has such a certificate.
+            from_future = eventually("its certificate is from the future", SOON, || {
+                let current = fs::read(&file)?;
+                ensure!(current != former || current == from_future, "not yet");
+                Ok(current)
             })?;
             // 2. The clock is corrected while they are running, and then they restart.
             clock.set_right()?;
