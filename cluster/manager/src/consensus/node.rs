@@ -247,15 +247,23 @@ impl RaftNode {
             }
             self.reserve(0).await?;
             let applied = self.raft.metrics().borrow().last_applied;
-            self.raft.trigger().snapshot().await.map_err(rotate_error)?;
-            self.raft
-                .wait(Some(SNAPSHOT_TIMEOUT))
-                .metrics(
+            // openraft ignores a request while it is still writing an earlier snapshot.
+            let begun = tokio::time::Instant::now();
+            loop {
+                self.raft.trigger().snapshot().await.map_err(rotate_error)?;
+                let wait = self.raft.wait(Some(DRAFT_POLL_INTERVAL));
+                let taken = wait.metrics(
                     |metrics| metrics.snapshot >= applied,
                     "a snapshot under the new key",
-                )
-                .await
-                .map_err(rotate_error)?;
+                );
+                match taken.await {
+                    Ok(_) => break,
+                    Err(error) if begun.elapsed() > SNAPSHOT_TIMEOUT => {
+                        return Err(rotate_error(error));
+                    }
+                    Err(_) => {}
+                }
+            }
             let snapshots = self.snapshots.clone();
             self.monitor.blocking(move || snapshots.reseal()).await?;
             if let Some(index) = applied.map(|id| id.index) {
