@@ -13,9 +13,9 @@ mod durations;
 mod error;
 mod keys;
 mod options;
-mod payload;
 mod records;
 mod snapshots;
+mod types;
 mod wal;
 
 // The unit tests have their own `Disk` trait, which `waxseal-test-disk` doesn't implement.
@@ -31,8 +31,9 @@ pub use disk::{Disk, DiskFile, FileIdentity, OpenMode, OsDisk};
 pub use durations::DurationHistogram;
 pub use error::{LogFull, StoreError};
 pub use options::{LogLimits, LogUsage, SnapshotPolicy, StoreOptions};
-pub use payload::{Member, Payload, PayloadError, StoreConfig, WeakPayload};
-pub use snapshots::{
-    Meta, SnapshotData, SnapshotDraft, SnapshotReader, SnapshotStore, StoredSnapshot,
+pub use snapshots::{SnapshotData, SnapshotDraft, SnapshotReader, SnapshotStore, StoredSnapshot};
+pub use types::{
+    Entry, LeaderId, LogId, Member, Membership, Meta, Payload, PayloadError, Snapshot, StoreConfig,
+    StoredMembership, Vote, WeakPayload, leader_id, snapshot_id,
 };
 pub use wal::{LogStore, Opened, Recovery, TornTail, is_blank, open, remove_all};

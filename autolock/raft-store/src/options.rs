@@ -70,7 +70,7 @@ impl Default for LogLimits {
             segment_bytes: 16 << 20,
             max_entry_bytes: 4 << 20,
             cache_bytes: 4 << 20,
-            read_bytes: 1 << 20,
+            read_bytes: 256 << 10,
             reserve_bytes: 1 << 20,
             prepare_in_background: true,
             copy_time: Duration::from_secs(5 * 60),

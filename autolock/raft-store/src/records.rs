@@ -3,9 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use openraft::{CommittedLeaderId, LogId, Membership, SnapshotMeta, StoredMembership, Vote};
-
-use crate::Member;
+use crate::{
+    LogId, Member, Membership, Meta, PayloadError, StoredMembership, Vote, leader_id, snapshot_id,
+};
 
 /// Format version of all messages except [`DiskState`]. A newer version on disk is an error.
 pub(crate) const RECORDS_FORMAT: u32 = 1;
@@ -131,8 +131,8 @@ pub(crate) struct DiskSnapshotMeta {
     pub(crate) number: u64,
 }
 
-impl From<LogId<u64>> for DiskLogId {
-    fn from(id: LogId<u64>) -> Self {
+impl From<LogId> for DiskLogId {
+    fn from(id: LogId) -> Self {
         Self {
             term: id.leader_id.term,
             leader: id.leader_id.node_id,
@@ -141,14 +141,14 @@ impl From<LogId<u64>> for DiskLogId {
     }
 }
 
-impl From<DiskLogId> for LogId<u64> {
+impl From<DiskLogId> for LogId {
     fn from(id: DiskLogId) -> Self {
-        Self::new(CommittedLeaderId::new(id.term, id.leader), id.index)
+        Self::new(leader_id(id.term, id.leader), id.index)
     }
 }
 
-impl From<Vote<u64>> for DiskVote {
-    fn from(vote: Vote<u64>) -> Self {
+impl From<Vote> for DiskVote {
+    fn from(vote: Vote) -> Self {
         let leader = vote.leader_id;
         Self {
             term: leader.term,
@@ -158,7 +158,7 @@ impl From<Vote<u64>> for DiskVote {
     }
 }
 
-impl From<DiskVote> for Vote<u64> {
+impl From<DiskVote> for Vote {
     fn from(vote: DiskVote) -> Self {
         if vote.committed {
             Self::new_committed(vote.term, vote.leader)
@@ -168,8 +168,8 @@ impl From<DiskVote> for Vote<u64> {
     }
 }
 
-impl From<&Membership<u64, Member>> for DiskMembership {
-    fn from(membership: &Membership<u64, Member>) -> Self {
+impl From<&Membership> for DiskMembership {
+    fn from(membership: &Membership) -> Self {
         let voters = |ids: &BTreeSet<u64>| DiskVoters {
             ids: ids.iter().copied().collect(),
         };
@@ -186,49 +186,44 @@ impl From<&Membership<u64, Member>> for DiskMembership {
     }
 }
 
-impl From<DiskMembership> for Membership<u64, Member> {
-    fn from(membership: DiskMembership) -> Self {
-        let configs = membership
-            .configs
-            .into_iter()
-            .map(|voters| voters.ids.into_iter().collect());
-        let members: BTreeMap<_, _> = membership
-            .members
-            .into_iter()
-            .map(
-                |DiskMember {
-                     raft_id,
-                     node_id,
-                     addr,
-                 }| (raft_id, Member { node_id, addr }),
-            )
-            .collect();
-        Self::new(configs.collect(), members)
+impl TryFrom<DiskMembership> for Membership {
+    type Error = PayloadError;
+
+    fn try_from(membership: DiskMembership) -> Result<Self, PayloadError> {
+        let configs = membership.configs.into_iter();
+        let configs = configs.map(|voters| voters.ids.into_iter().collect());
+        let members = membership.members.into_iter().map(|member| {
+            let (node_id, addr) = (member.node_id, member.addr);
+            (member.raft_id, Member { node_id, addr })
+        });
+        Self::new(configs.collect(), members.collect::<BTreeMap<_, _>>())
+            .map_err(|_| PayloadError::Malformed)
     }
 }
 
-impl From<&SnapshotMeta<u64, Member>> for DiskSnapshotMeta {
-    fn from(meta: &SnapshotMeta<u64, Member>) -> Self {
+impl From<&Meta> for DiskSnapshotMeta {
+    fn from(meta: &Meta) -> Self {
         Self {
             format: RECORDS_FORMAT,
             last_log_id: meta.last_log_id.map(Into::into),
             membership_log_id: (*meta.last_membership.log_id()).map(Into::into),
             membership: Some(meta.last_membership.membership().into()),
-            snapshot_id: meta.snapshot_id.clone(),
+            snapshot_id: snapshot_id(meta),
             number: 0,
         }
     }
 }
 
-impl From<DiskSnapshotMeta> for SnapshotMeta<u64, Member> {
-    fn from(meta: DiskSnapshotMeta) -> Self {
-        let membership = meta.membership.unwrap_or_default().into();
+impl TryFrom<DiskSnapshotMeta> for Meta {
+    type Error = PayloadError;
+
+    fn try_from(meta: DiskSnapshotMeta) -> Result<Self, PayloadError> {
+        let membership = meta.membership.unwrap_or_default().try_into()?;
         let log_id = meta.membership_log_id.map(Into::into);
-        Self {
+        Ok(Self {
             last_log_id: meta.last_log_id.map(Into::into),
             last_membership: StoredMembership::new(log_id, membership),
-            snapshot_id: meta.snapshot_id,
-        }
+        })
     }
 }
 
@@ -238,7 +233,7 @@ mod tests {
 
     use super::*;
 
-    fn membership() -> Membership<u64, Member> {
+    fn membership() -> Membership {
         let member = |n: u64| Member {
             node_id: format!("node{n}"),
             addr: format!("10.0.0.{n}:2377"),
@@ -248,10 +243,11 @@ mod tests {
             configs,
             BTreeMap::from([1, 2, 3, 4].map(|n| (n, member(n)))),
         )
+        .unwrap()
     }
 
-    fn log_id(term: u64, index: u64) -> LogId<u64> {
-        LogId::new(CommittedLeaderId::new(term, u64::MAX), index)
+    fn log_id(term: u64, index: u64) -> LogId {
+        LogId::new(leader_id(term, u64::MAX), index)
     }
 
     #[test]
@@ -261,17 +257,19 @@ mod tests {
             assert_eq!(Vote::from(DiskVote::from(vote)), vote);
         }
         assert_eq!(
-            Membership::from(DiskMembership::from(&membership())),
+            Membership::try_from(DiskMembership::from(&membership())).unwrap(),
             membership()
         );
-        let meta = SnapshotMeta {
+        let meta = Meta {
             last_log_id: Some(log_id(3, 9)),
             last_membership: StoredMembership::new(Some(log_id(2, 8)), membership()),
-            snapshot_id: "id".into(),
         };
-        assert_eq!(SnapshotMeta::from(DiskSnapshotMeta::from(&meta)), meta);
-        let empty = SnapshotMeta::default();
-        assert_eq!(SnapshotMeta::from(DiskSnapshotMeta::from(&empty)), empty);
+        assert_eq!(Meta::try_from(DiskSnapshotMeta::from(&meta)).unwrap(), meta);
+        let empty = Meta::default();
+        assert_eq!(
+            Meta::try_from(DiskSnapshotMeta::from(&empty)).unwrap(),
+            empty
+        );
     }
 
     /// These messages are in the original format. Every later version must be able to read them.

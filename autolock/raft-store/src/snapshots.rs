@@ -9,7 +9,6 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::Instant;
 
-use openraft::{RaftTypeConfig, Snapshot, SnapshotMeta};
 use prost::Message as _;
 use waxseal_autolock::{
     CHUNK_HEADER_LEN, ChunkHeader, ChunkKind, Dek, DekId, MAX_CHUNK_BYTES, Owner,
@@ -23,10 +22,7 @@ use crate::keys::{Keys, random};
 use crate::options::StoreOptions;
 use crate::records::{DiskSnapshotMeta, RECORDS_FORMAT};
 use crate::wal::{RetiredFiles, set_aside};
-use crate::{Disk, DiskFile, Member, OpenMode, StoreError};
-
-/// openraft's snapshot metadata, using this store's types.
-pub type Meta = SnapshotMeta<u64, Member>;
+use crate::{Disk, DiskFile, Meta, OpenMode, Snapshot, StoreError};
 
 const PREFIX: &str = "snapshot-";
 const SUFFIX: &str = ".snap";
@@ -600,14 +596,10 @@ impl StoredSnapshot {
     }
 
     /// Converts the snapshot to openraft's type.
-    pub fn to_openraft<C>(&self) -> Snapshot<C>
-    where
-        C: RaftTypeConfig<NodeId = u64, Node = Member, SnapshotData = SnapshotData>,
-    {
-        let data = SnapshotData::Stored(self.clone());
+    pub fn to_openraft(&self) -> Snapshot {
         Snapshot {
             meta: self.meta().clone(),
-            snapshot: Box::new(data),
+            snapshot: SnapshotData::Stored(self.clone()),
         }
     }
 
@@ -697,7 +689,8 @@ fn open_stored(
         );
         return Err(StoreError::corrupt(&path, offset, what));
     }
-    let meta = meta.into();
+    let meta = Meta::try_from(meta)
+        .map_err(|_| StoreError::corrupt(&path, offset, "the snapshot metadata is malformed"))?;
     Ok(StoredSnapshot(Arc::new(Stored {
         number,
         named: NamedFile::at(disk, &path),

@@ -16,7 +16,7 @@ use waxseal_cluster::{
 };
 use waxseal_wire::{Connections, Retain};
 
-use crate::{authorize, consensus::node::RaftNode, context::Core, election::Leader};
+use crate::{authorize, context::Core, replica::Replica};
 
 /// Interval at which a starting manager checks whether it has caught up.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -32,7 +32,7 @@ const ROOT_POLL_INTERVAL: Duration = Duration::from_millis(200);
 #[derive(Clone)]
 pub(crate) struct Disconnector {
     pub(crate) core: Arc<Core>,
-    pub(crate) raft_node: RaftNode,
+    pub(crate) replica: Replica,
 
     pub(crate) connections: Connections,
     pub(crate) stopped: CancellationToken,
@@ -44,10 +44,8 @@ impl Disconnector {
         let incarnation = self
             .core
             .read(|state| state.cluster().map(|cluster| cluster.incarnation));
-        self.raft_node
-            .me
-            .learn_incarnation(incarnation.unwrap_or(0));
-        self.raft_node.trust.load();
+        self.replica.me.learn_incarnation(incarnation.unwrap_or(0));
+        self.replica.trust.load();
     }
 
     pub(crate) async fn follow(self, mut changes: broadcast::Receiver<ChangeRecord>) {
@@ -116,7 +114,7 @@ impl Disconnector {
     async fn close_old_root_connections(self) {
         let is_trusted = |state: &State| {
             let roots = state.cluster().map(|it| it.trusted_roots());
-            roots.is_some_and(|it| self.raft_node.trust.uses_root(&it))
+            roots.is_some_and(|it| self.replica.trust.uses_root(&it))
         };
         while !self.core.read(is_trusted) {
             tokio::time::sleep(ROOT_POLL_INTERVAL).await;
@@ -167,15 +165,15 @@ fn is_superseded(change: &Change) -> bool {
 pub(crate) async fn announce(disconnector: Disconnector, changes: broadcast::Sender<ChangeRecord>) {
     let Disconnector {
         core,
-        raft_node,
+        replica,
         stopped,
         ..
     } = &disconnector;
     let cluster = || -> Option<Arc<Cluster>> { core.read(|state| state.cluster().cloned()) };
     let before = cluster();
     loop {
-        let leads = matches!(&*raft_node.leader.borrow(), Leader::Me { .. });
-        if raft_node.monitor.is_live() || leads || raft_node.has_caught_up() {
+        let leads = replica.is_leader();
+        if replica.status.is_live() || leads || replica.has_caught_up() {
             break;
         }
         tokio::select! {
@@ -183,7 +181,7 @@ pub(crate) async fn announce(disconnector: Disconnector, changes: broadcast::Sen
             () = stopped.cancelled() => return,
         }
     }
-    raft_node.monitor.go_live();
+    replica.status.go_live();
     disconnector.recheck_all();
     let after = cluster();
     if before != after {

@@ -3,9 +3,8 @@
 use std::sync::Arc;
 
 use waxseal_cluster::{CodecError, Refusal};
+use waxseal_raft::Failure;
 use waxseal_raft_store::StoreError;
-
-use crate::consensus::RaftId;
 
 /// The reason why a command had no effect or has an unknown outcome.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -127,38 +126,10 @@ pub enum StartError {
     Issuer(#[source] Arc<crate::ca::IssuerError>),
 }
 
-/// A fatal error in a running manager. Writes stop, and the daemon shuts the manager down and
-/// reports the cause.
-#[derive(Clone, Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum Failure {
-    /// The log or a snapshot could not be read or written.
-    #[error(transparent)]
-    Store(Arc<StoreError>),
-    /// A log entry can't be applied.
-    #[error(
-        "entry {index} of the Raft log cannot be applied; start the version that wrote it, or \
-         restore the directory from a backup"
-    )]
-    Entry {
-        /// Index of the entry.
-        index: u64,
-        /// The underlying error.
-        #[source]
-        source: ApplyError,
-    },
-    /// openraft stopped because of an internal error.
-    #[error("Raft stopped ({reason}); restart the daemon")]
-    Raft {
-        /// The error message from openraft.
-        reason: String,
-    },
-}
-
 /// An error applying an entry. Skipping the entry would make this replica diverge.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum ApplyError {
+pub(crate) enum ApplyError {
     /// The entry is not a batch of commands that this binary can read.
     #[error(transparent)]
     Codec(#[from] CodecError),
@@ -201,73 +172,6 @@ pub struct TooOld {
     pub cluster: u32,
     /// Highest feature level that this binary supports.
     pub binary: u32,
-}
-
-/// An error changing the Raft membership or the leader.
-#[derive(Clone, Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum MembershipError {
-    /// Another manager is the leader, or there is no leader.
-    #[error("this manager is not the swarm leader; send the request to the leader")]
-    NotLeader,
-    /// There is no such member.
-    #[error("no member of the Raft group has the ID {raft_id:x}")]
-    Unknown {
-        /// The requested Raft ID.
-        raft_id: RaftId,
-    },
-    /// There is no possible successor, or the successor didn't take over in time.
-    #[error("no other manager could take over within {} s; check that the other managers are reachable", within.as_secs())]
-    NotTaken {
-        /// Duration of the attempt.
-        within: std::time::Duration,
-    },
-    /// The joining manager is unreachable.
-    #[error(
-        "the manager at {addr} could not be reached from {from}: {reason}; pass --advertise-addr \
-         with an address that the other managers can reach"
-    )]
-    Unreachable {
-        /// The address that the joining manager advertises.
-        addr: String,
-        /// The manager that tried to reach it.
-        from: String,
-        /// The connection error.
-        reason: String,
-    },
-    /// The change would harm the Raft group.
-    #[error("{reason}")]
-    Refused {
-        /// The reason and a suggested fix.
-        reason: String,
-    },
-    /// The members didn't agree in time, but they may still do so.
-    #[error("the managers did not agree in time ({reason}); try again")]
-    NotCommitted {
-        /// Details of the failure.
-        reason: String,
-    },
-    /// The manager is stopping.
-    #[error("the manager has stopped")]
-    Stopped,
-}
-
-/// The reason why a rotation of the log's key is incomplete.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum RotateError {
-    /// The log or a snapshot could not be written. Check [`StoreError::is_full`] for a full disk.
-    #[error(transparent)]
-    Store(#[from] StoreError),
-    /// Raft stopped during the rotation.
-    #[error("Raft stopped: {reason}")]
-    Raft {
-        /// The error message from openraft.
-        reason: String,
-    },
-    /// Some files are still sealed under older keys. The caller should retry.
-    #[error("some Raft log files still need a previous key; the rotation will be retried")]
-    InUse,
 }
 
 /// Formats an OS error as Docker Engine does, because clients look for `address already in use`.

@@ -1,6 +1,5 @@
 //! Monitors a manager's log and disk and reports their problems.
 
-pub(crate) mod conditions;
 pub(crate) mod latent;
 pub(crate) mod metrics;
 pub(crate) mod timings;
@@ -19,16 +18,10 @@ use waxseal_cluster::{
     AffectedManager, MAX_COMMAND_BYTES, ManagerProblem, PARTED_LEVEL, hostname,
     objects::{NodeObservation, ObserveNodes, command::Op},
 };
+use waxseal_raft::{Condition, Leader, RaftId, ticks::next_tick};
 use waxseal_raft_store::LogFull;
 
-use crate::{
-    consensus::{RaftId, node::RaftNode},
-    context::Core,
-    election::Leader,
-    engines::ports,
-    health::conditions::Condition,
-    ticks::next_tick,
-};
+use crate::{context::Core, engines::ports, replica::Replica};
 
 /// Interval at which the log flushes entries that are waiting to be batched.
 const FLUSH_INTERVAL: Duration = Duration::from_millis(250);
@@ -37,7 +30,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval at which the log's end position is written to the vote file.
 const VOTE_FILE_INTERVAL: Duration = Duration::from_secs(60);
 
-impl RaftNode {
+impl Replica {
     /// Monitors the log and the disk until `stopped` is canceled, and logs every manager's
     /// problems.
     pub(crate) async fn keep_healthy(self, core: Arc<Core>, stopped: CancellationToken) {
@@ -98,7 +91,7 @@ impl RaftNode {
             return;
         }
         let unrecorded = self.conditions.unrecorded();
-        if unrecorded.is_empty() || !matches!(&*self.leader.borrow(), Leader::Me { .. }) {
+        if unrecorded.is_empty() || !self.is_leader() {
             return;
         }
         let members = self.members().into_iter();
@@ -129,7 +122,7 @@ impl RaftNode {
                 .conditions
                 .end(|condition| *condition == Condition::LogRemoved),
         }
-        let leads = matches!(&*self.leader.borrow(), Leader::Me { .. });
+        let leads = self.is_leader();
         if self.has_lost_files() && leads && !self.is_alone() {
             // Hand over to a manager whose log is durable.
             if let Err(error) = self.transfer_leadership(None).await {
@@ -151,7 +144,7 @@ impl RaftNode {
             _ => None,
         };
         self.conditions
-            .end(|condition| is_disk_condition(condition) && Some(*condition) != found);
+            .end(|condition| condition.is_disk_problem() && Some(*condition) != found);
         if let Some(found) = found {
             self.conditions.begin(found);
         }
@@ -169,30 +162,6 @@ impl RaftNode {
             dialed.err().map(|error| (member.node_id, error.problem()))
         });
         join_all(probes).await.into_iter().flatten().collect()
-    }
-
-    /// Returns true if log files were deleted while this manager was running.
-    pub(crate) fn has_lost_files(&self) -> bool {
-        self.conditions
-            .has(|condition| *condition == Condition::LogRemoved)
-    }
-
-    /// Returns true if the other managers went on without committed entries that this manager has.
-    pub(crate) fn has_diverged(&self) -> bool {
-        self.conditions
-            .has(|condition| matches!(condition, Condition::Diverged(_)))
-    }
-
-    /// Returns true if no leader can be elected because a manager that is needed for a quorum
-    /// hasn't determined which entries its disk is missing.
-    pub(crate) fn cannot_elect(&self) -> bool {
-        let unverified = self.conditions.unverified();
-        let now = std::time::Instant::now();
-        let may_vote = |raft_id: &RaftId| {
-            let is_there = *raft_id == self.me.raft_id || self.lease.is_reachable(*raft_id, now);
-            is_there && !unverified.contains(raft_id)
-        };
-        !unverified.is_empty() && !self.with_quorum(|quorum| quorum.is_reached(may_vote))
     }
 
     /// Returns the problems with the managers' logs and disks, and the nodes that networks can't
@@ -279,8 +248,4 @@ impl RaftNode {
         let problems = all.iter().copied().filter_map(problem);
         problems.chain(former_leader).collect()
     }
-}
-
-pub(crate) fn is_disk_condition(condition: &Condition) -> bool {
-    matches!(condition, Condition::DiskFull | Condition::DiskFails)
 }

@@ -4,17 +4,16 @@
 //! log, clock, and network. Traffic between hosts uses one TLS port, and writes use one proposer.
 //!
 //! Large public operations return boxed futures. The body of an `async fn` is compiled again in
-//! every crate that awaits it, along with all the openraft and tonic code that it calls.
+//! every crate that awaits it, along with all the Raft and tonic code that it calls.
 
 mod audit;
 mod authorize;
 mod ca;
+mod clock;
 mod config;
-mod consensus;
 mod context;
 mod disconnect;
 mod dispatcher;
-mod election;
 mod engines;
 mod error;
 mod forward;
@@ -27,11 +26,11 @@ mod log_content;
 mod manager;
 mod page_cipher;
 mod recovery;
+mod replica;
 mod server;
 mod sources;
 #[cfg(test)]
 mod testing;
-mod ticks;
 mod trust;
 mod unknown_nodes;
 
@@ -39,13 +38,8 @@ mod unknown_nodes;
 pub use ca::fuzz;
 pub use ca::{ExternalConfigError, ExternalError, ExternalSigner, IssuerError, OwnCertificate};
 pub use config::{JoinCluster, ManagerConfig, NewCluster, Start};
-pub use consensus::node::RaftNode;
 pub use context::component;
-pub use election::Leader;
-pub use error::{
-    ApplyError, Failure, MembershipError, ProposeError, RestoreError, RotateError, StartError,
-    TooOld,
-};
+pub use error::{ProposeError, RestoreError, StartError, TooOld};
 pub use forward::{LogsError, ReadError};
 pub use health::{metrics::Measured, timings::Timings, unlock_test::UnlockTest};
 pub use leader::{
@@ -56,7 +50,8 @@ pub use log_broker::{IncompleteLogs, LogLines, TooManyReaders};
 pub use log_content::LogContent;
 pub use manager::Manager;
 pub use page_cipher::{PageCipher, PageCipherError};
+pub use replica::Replica;
 pub use sources::check_vault_source;
-pub use ticks::until_tick;
 pub use waxseal_cluster::plan::MemberView;
+pub use waxseal_raft::{Failure, Leader, MembershipError, RotateError, ticks::until_tick};
 pub use waxseal_wire::FEATURE_LEVEL;

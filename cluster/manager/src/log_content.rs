@@ -3,25 +3,20 @@
 use std::{path::PathBuf, sync::Arc};
 
 use futures::future::BoxFuture;
-use openraft::{
-    LogIdOptionExt, RaftLogReader, StorageError, StorageHelper,
-    storage::{RaftLogStorage, RaftStateMachine},
-};
 use parking_lot::RwLock;
 use tokio::sync::broadcast;
 use waxseal_autolock::{DekRing, Owner};
 use waxseal_ca::LiveTls;
 use waxseal_cluster::{PayloadCipher, State};
-use waxseal_raft_store::{Disk, LogStore, StoreError, StoreOptions};
+use waxseal_raft::{StateMachine, offline};
+use waxseal_raft_store::{Disk, Member, StoreError, StoreOptions};
 
 use crate::{
     ca::{OwnCertificate, OwnNode, certify_temporarily},
-    consensus::{RaftId, TypeConfig, failure::Monitor, state_machine::StateMachine},
     error::StartError,
     page_cipher::PageCipher,
+    replica::state_machine::ClusterMachine,
 };
-
-const CHUNK: u64 = 64;
 
 /// The state and Raft membership that result from replaying a log.
 pub struct LogContent {
@@ -51,28 +46,34 @@ impl LogContent {
                 disk,
                 ..StoreOptions::new(&dir, owner.clone(), deks)
             };
-            let monitor = Monitor::default();
             // Replayed changes are not published.
             let (changes, _) = broadcast::channel(1);
-            let watched = monitor.clone();
             let opening = move || {
                 let opened = waxseal_raft_store::open(options)?;
-                let snapshots = opened.snapshots.clone();
-                let machine =
-                    StateMachine::open(snapshots, cipher, changes, watched, feature_level)?;
-                Ok::<_, StartError>((opened.log, machine))
+                let cluster =
+                    ClusterMachine::open(&opened.snapshots, cipher, changes, feature_level)?;
+                Ok::<_, StartError>((opened, cluster))
             };
-            let (mut log, mut machine) = tokio::task::spawn_blocking(opening)
+            let (opened, cluster) = tokio::task::spawn_blocking(opening)
                 .await
                 .map_err(|_| StoreError::Stopped)??;
-            let applied = apply_all(owner.raft_id, &mut log, &mut machine).await;
-            let closed = log.close().await;
-            let voters = applied.map_err(|error| monitor.start_error(error))?;
+            let (state, monitor) = (Arc::clone(&cluster.state), cluster.monitor.clone());
+            let machine = StateMachine::new(
+                Box::new(cluster),
+                opened.log.clone(),
+                opened.snapshots,
+                monitor,
+            );
+            let replayed = offline::replay(owner.raft_id, machine).await;
+            let closed = opened.log.close().await;
+            let voters = replayed?;
             closed?;
-            let is_voter = voters.iter().any(|(raft_id, ..)| *raft_id == owner.raft_id);
-            let voters = voters.into_iter().map(|(_, node_id, addr)| (node_id, addr));
+            let is_voter = voters.iter().any(|(raft_id, _)| *raft_id == owner.raft_id);
+            let voters = voters
+                .into_iter()
+                .map(|(_, Member { node_id, addr })| (node_id, addr));
             Ok(LogContent {
-                state: machine.state(),
+                state,
                 voters: voters.collect(),
                 is_voter,
                 owner,
@@ -127,35 +128,4 @@ impl LogContent {
         };
         self.state(|state| certify_temporarily(state, own, tls, csr_pem))
     }
-}
-
-/// Raft ID, node ID, and address.
-type Voter = (RaftId, String, String);
-
-/// Applies the committed entries, or all of them if this manager is the only voter.
-async fn apply_all(
-    raft_id: RaftId,
-    log: &mut LogStore<TypeConfig>,
-    machine: &mut StateMachine,
-) -> Result<Vec<Voter>, StorageError<RaftId>> {
-    let initial = StorageHelper::new(log, machine).get_initial_state().await?;
-    let effective = initial.membership_state.effective();
-    let voters: Vec<Voter> = effective
-        .nodes()
-        .filter(|(id, _)| effective.voter_ids().any(|voter| voter == **id))
-        .map(|(id, member)| (*id, member.node_id.clone(), member.addr.clone()))
-        .collect();
-    if voters.iter().all(|(voter, ..)| *voter == raft_id) {
-        let (applied, _) = machine.applied_state().await?;
-        let end = log.get_log_state().await?.last_log_id.next_index();
-        let mut reader = log.get_log_reader().await;
-        let mut start = applied.next_index();
-        while start < end {
-            let until = end.min(start + CHUNK);
-            let entries = reader.try_get_log_entries(start..until).await?;
-            machine.apply(entries).await?;
-            start = until;
-        }
-    }
-    Ok(voters)
 }

@@ -25,6 +25,7 @@ use waxseal_cluster::{
     trust::floor::has_former_manager,
     trust::history,
 };
+use waxseal_raft::{CLOCK_WARNING, Failure, Leader};
 use waxseal_sources::FetchError;
 use waxseal_wire::{
     Listening,
@@ -34,14 +35,13 @@ use waxseal_wire::{
 
 use crate::{
     ca::{ExternalConfigError, ExternalSigner, OwnCertificate, OwnNode, certify_temporarily},
-    consensus::node::RaftNode,
     context::Core,
-    election::{Leader, leader::CLOCK_WARNING},
-    error::{Failure, ProposeError},
+    error::ProposeError,
     forward::{LogsError, ReadError, across_leaders},
     health::{metrics::Measured, unlock_test::test_managers},
     leader::LeaderSlot,
     log_broker::LogLines,
+    replica::Replica,
 };
 
 /// How long shutdown waits for open calls to finish and for peers to be notified. Cutting off a
@@ -53,8 +53,8 @@ const TRANSFER_SHARE: u32 = 3;
 
 /// A running manager. Dropping it stops it immediately. See also [`Manager::shutdown`].
 pub struct Manager {
-    /// The manager's Raft node.
-    pub raft: RaftNode,
+    /// The manager's member of the Raft group.
+    pub raft: Replica,
     core: Arc<Core>,
     tls: Arc<LiveTls>,
     slot: LeaderSlot,
@@ -307,21 +307,13 @@ impl Manager {
     /// Completes when the manager stops. Returns the cause if the log became unwritable or Raft
     /// failed. The future doesn't keep the manager alive.
     pub fn failure(&self) -> impl Future<Output = Option<Arc<Failure>>> + Send + use<> {
-        let RaftNode {
-            raft, log, monitor, ..
-        } = self.raft.clone();
-        let metrics = raft.metrics();
-        let stopped = self.stopped.clone();
+        let (failure, stopped) = (self.raft.failure(), self.stopped.clone());
         async move {
-            let failure = tokio::select! {
+            tokio::select! {
                 biased;
-                () = stopped.cancelled() => return None,
-                // Check the log first. Raft fails for the same reason but gives less detail.
-                cause = log.failed() => Failure::Store(cause),
-                () = monitor.failed.cancelled() => monitor.failure("the audit log failed"),
-                failure = monitor.raft_failed(metrics) => failure,
-            };
-            Some(Arc::new(failure))
+                () = stopped.cancelled() => None,
+                failure = failure => Some(Arc::new(failure)),
+            }
         }
     }
 
@@ -331,7 +323,7 @@ impl Manager {
         Box::pin(async move {
             let until = Instant::now() + deadline;
             // 0. Transfer leadership if possible, so that the cluster doesn't wait for an election.
-            if matches!(&*self.raft.leader.borrow(), Leader::Me { .. }) && !self.raft.is_alone() {
+            if self.raft.is_leader() && !self.raft.is_alone() {
                 let transfer = self.raft.transfer_leadership(None);
                 match timeout(deadline / TRANSFER_SHARE, transfer).await {
                     Ok(Ok(())) => {}

@@ -4,11 +4,10 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::time::sleep;
 use waxseal_cluster::objects::{SetRecovery, command::Op, recovery::Cause};
-use waxseal_raft_store::LogStore;
+use waxseal_raft::Log;
 
 use crate::{
     audit,
-    consensus::TypeConfig,
     context::{Core, component},
 };
 
@@ -16,7 +15,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns once the recovery is recorded, which needs a leader, disk space, and a feature level.
 /// Until then, the vote file keeps the cause, so that the next process continues after a restart.
-pub(crate) async fn record(core: Arc<Core>, log: LogStore<TypeConfig>, cause: Cause) {
+pub(crate) async fn record(core: Arc<Core>, log: Log, cause: Cause) {
     tracing::warn!(
         cause = cause.as_str_name(),
         "the cluster may have lost changes that revoked access; run `waxseal status` to see which \

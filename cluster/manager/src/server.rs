@@ -27,7 +27,6 @@ use waxseal_wire::{
 use crate::{
     ca::{CaService, RootPathService},
     config::ManagerConfig,
-    consensus::service::RaftService,
     context::Core,
     dispatcher::engine_move,
     engines::{attachments::ResourceAllocator, service::Engines, stock_raft::StockRaft},
@@ -35,6 +34,7 @@ use crate::{
     forward::{ControlService, RelayedCallerVerifier},
     hello::HelloService,
     leader::LeaderTasks,
+    replica::service::RaftService,
     trust::Trust,
 };
 
@@ -48,22 +48,22 @@ pub(crate) fn serve(
 ) -> Result<Listening, StartError> {
     let LeaderTasks {
         core,
-        raft_node,
+        replica,
         connections,
         slot,
         ..
     } = leader_tasks;
     let control = ControlService {
         core: Arc::clone(core),
-        raft_node: raft_node.clone(),
+        replica: replica.clone(),
         slot: slot.clone(),
     };
-    let raft = RaftService::new(Arc::clone(core), raft_node.clone(), tasks.clone());
+    let raft = RaftService::new(Arc::clone(core), replica.clone(), tasks.clone());
     let ca = CaServer::new(CaService(Arc::clone(core)))
         .max_decoding_message_size(limits::JOIN_MESSAGE_LIMIT);
     let hello = HelloServer::new(HelloService(Arc::clone(core)))
         .max_decoding_message_size(limits::JOIN_MESSAGE_LIMIT);
-    let root_path = RootPathServer::new(RootPathService(Arc::clone(core), raft_node.clone()))
+    let root_path = RootPathServer::new(RootPathService(Arc::clone(core), replica.clone()))
         .max_decoding_message_size(limits::JOIN_MESSAGE_LIMIT);
     let routes = Routes::new(ca)
         .add_service(hello)

@@ -2212,7 +2212,7 @@ pub struct AppendRequest {
     #[prost(message, optional, tag = "5")]
     pub committed: ::core::option::Option<RaftLogId>,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct AppendResponse {
     #[prost(enumeration = "append_response::Outcome", tag = "1")]
     pub outcome: i32,
@@ -2220,6 +2220,9 @@ pub struct AppendResponse {
     pub matched: ::core::option::Option<RaftLogId>,
     #[prost(message, optional, tag = "3")]
     pub vote: ::core::option::Option<RaftVote>,
+    /// After a conflict, sample IDs from the callee's log, ending with its last entry. Since 0.4.0.
+    #[prost(message, repeated, tag = "4")]
+    pub hint: ::prost::alloc::vec::Vec<RaftLogId>,
 }
 /// Nested message and enum types in `AppendResponse`.
 pub mod append_response {
@@ -2278,6 +2281,9 @@ pub struct VoteRequest {
     /// last entry of the candidate's log
     #[prost(message, optional, tag = "3")]
     pub last: ::core::option::Option<RaftLogId>,
+    /// The leader that has given up its lease and asked the caller to take over. Since 0.4.0.
+    #[prost(message, optional, tag = "4")]
+    pub transfer_from: ::core::option::Option<RaftVote>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct VoteResponse {
@@ -2387,6 +2393,9 @@ pub struct BeatRequest {
     /// all members' problems, according to the leader
     #[prost(message, repeated, tag = "5")]
     pub conditions: ::prost::alloc::vec::Vec<RaftCondition>,
+    /// the last entry that the callee acknowledged; since 0.4.0
+    #[prost(message, optional, tag = "6")]
+    pub prev: ::core::option::Option<RaftLogId>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct BeatResponse {
@@ -2401,6 +2410,9 @@ pub struct BeatResponse {
     /// the callee's problems
     #[prost(message, repeated, tag = "4")]
     pub conditions: ::prost::alloc::vec::Vec<RaftCondition>,
+    /// the result of the empty Append; since 0.4.0
+    #[prost(message, optional, tag = "5")]
+    pub append: ::core::option::Option<AppendResponse>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SnapshotBegin {
@@ -2450,6 +2462,9 @@ pub struct CampaignRequest {
     /// only checks whether the callee could start an election
     #[prost(bool, tag = "3")]
     pub ask: bool,
+    /// The caller's last entry. If this is set, the caller won't lead again in this term. Since 0.4.0.
+    #[prost(message, optional, tag = "4")]
+    pub last: ::core::option::Option<RaftLogId>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CampaignResponse {}
@@ -2671,7 +2686,8 @@ pub mod raft_client {
             req.extensions_mut().insert(GrpcMethod::new("waxseal.v1.Raft", "Vote"));
             self.inner.unary(req, path, codec).await
         }
-        /// Pre-vote. Checks whether the callee would grant this vote, without changing any state.
+        /// Pre-vote. Checks whether the callee would vote for the caller in a new term, without changing
+        /// any state. The term in the request is ignored.
         pub async fn poll(
             &mut self,
             request: impl tonic::IntoRequest<super::VoteRequest>,
@@ -2690,7 +2706,7 @@ pub mod raft_client {
             req.extensions_mut().insert(GrpcMethod::new("waxseal.v1.Raft", "Poll"));
             self.inner.unary(req, path, codec).await
         }
-        /// The leader's heartbeat. It is separate from Append, which waits for the disk.
+        /// The leader's heartbeat: an Append without entries that also exchanges status reports.
         pub async fn beat(
             &mut self,
             request: impl tonic::IntoRequest<super::BeatRequest>,
@@ -2871,12 +2887,13 @@ pub mod raft_server {
             &self,
             request: tonic::Request<super::VoteRequest>,
         ) -> std::result::Result<tonic::Response<super::VoteResponse>, tonic::Status>;
-        /// Pre-vote. Checks whether the callee would grant this vote, without changing any state.
+        /// Pre-vote. Checks whether the callee would vote for the caller in a new term, without changing
+        /// any state. The term in the request is ignored.
         async fn poll(
             &self,
             request: tonic::Request<super::VoteRequest>,
         ) -> std::result::Result<tonic::Response<super::VoteResponse>, tonic::Status>;
-        /// The leader's heartbeat. It is separate from Append, which waits for the disk.
+        /// The leader's heartbeat: an Append without entries that also exchanges status reports.
         async fn beat(
             &self,
             request: tonic::Request<super::BeatRequest>,

@@ -29,7 +29,8 @@
 //!   - `releases-idle` counts the wakeups of an idle manager.
 //!   - `releases-reads` lists and inspects secrets.
 //!   - `releases-fanout` delivers a service's secret to 1,000 nodes.
-//! - Three managers: `managers` (writes and reads), `failover` (lost leaders and stalled disks),
+//! - Three managers: `managers` (writes and reads), `failover` (lost or restarted leaders, and
+//!   stalled disks),
 //!   `catchup` (Waxseal only), and `memory` (including unlocking).
 //! - One manager with a simulated fleet: `fleet-joins`, `fleet-idle`, `fleet-rotation` (root
 //!   rotation), `fleet-quarantine` (Waxseal only), `scale` (delivery and `doctor` with 10,000

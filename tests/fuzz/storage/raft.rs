@@ -15,9 +15,7 @@ use waxseal_autolock::{
     ChainLink, ChunkHeader, ChunkKind, DekRing, RecordHeader, RecordKind, SegmentCipher,
     SegmentHeader, SnapshotHeader, record_disk_len, seal_slot,
 };
-use waxseal_raft_store::{
-    Disk, LogLimits, Member, Payload, PayloadError, SnapshotData, StoreOptions,
-};
+use waxseal_raft_store::{Disk, Entry, LogLimits, Member, Payload, PayloadError, StoreOptions};
 use waxseal_test_disk::DangerSimDisk;
 
 use super::sealed::{dek, owner};
@@ -34,19 +32,16 @@ const KINDS: [RecordKind; 5] = [
 ];
 const NEW_SEGMENT: u8 = 5;
 
-openraft::declare_raft_types!(
-    Types:
-        D = Command,
-        R = (),
-        NodeId = u64,
-        Node = Member,
-        Entry = openraft::Entry<Types>,
-        SnapshotData = SnapshotData,
-        AsyncRuntime = openraft::TokioRuntime,
-);
+openraft::declare_raft_types!(Types: D = Command, R = (), Node = Member);
 
 #[derive(Clone, Debug)]
 struct Command(Vec<u8>);
+
+impl std::fmt::Display for Command {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} bytes", self.0.len())
+    }
+}
 
 impl Payload for Command {
     fn encoded_len(&self) -> usize {
@@ -234,7 +229,7 @@ async fn entries(disk: &DangerSimDisk, recover: bool) -> Result<Option<Vec<(u64,
     assert!(state.last_purged_log_id.map(|id| id.index) <= state.last_log_id.map(|id| id.index));
     let entries = log.try_get_log_entries(..).await;
     log.close().await.expect("a working disk");
-    let id = |entry: &openraft::Entry<Types>| (entry.log_id.index, entry.log_id.leader_id.term);
+    let id = |entry: &Entry<Command>| (entry.log_id.index, entry.log_id.leader_id.term);
     Ok(entries.ok().map(|entries| entries.iter().map(id).collect()))
 }
 

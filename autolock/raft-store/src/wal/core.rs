@@ -7,7 +7,6 @@ use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 
 use bytes::Bytes;
-use openraft::{LogId, Vote};
 use waxseal_autolock::{
     ChainLink, Dek, DekId, Owner, RECORD_ALIGN, RECORD_HEADER_LEN, RecordHeader, RecordKind,
     SEGMENT_HEADER_LEN, SegmentHeader, TAG_LEN, Tag, record_disk_len,
@@ -22,6 +21,7 @@ use super::spare::SegmentAllocator;
 use super::writer::{Done, Op, Progress, Write};
 use crate::disk::NamedFile;
 use crate::keys::{Keys, random};
+use crate::types::{LogId, Vote, leader_id};
 use crate::{Disk, LogFull, LogLimits, LogUsage, SnapshotPolicy, StoreError};
 
 /// Bytes at the end of a segment that are reserved for openraft's internal records when the next
@@ -31,7 +31,7 @@ const RAFT_RESERVE_BYTES: u32 = 32 * 1024;
 /// A record to be appended.
 pub(crate) trait NewRecord {
     fn kind(&self) -> RecordKind;
-    fn log_id(&self) -> LogId<u64>;
+    fn log_id(&self) -> LogId;
     /// Returns the number of bytes that [`Self::encode`] appends.
     fn encoded_len(&self) -> usize;
     /// Appends the record body to `out`.
@@ -39,14 +39,14 @@ pub(crate) trait NewRecord {
 }
 
 /// A record without a body.
-struct EmptyRecord(RecordKind, LogId<u64>);
+struct EmptyRecord(RecordKind, LogId);
 
 impl NewRecord for EmptyRecord {
     fn kind(&self) -> RecordKind {
         self.0
     }
 
-    fn log_id(&self) -> LogId<u64> {
+    fn log_id(&self) -> LogId {
         self.1
     }
 
@@ -91,8 +91,8 @@ pub(crate) struct State {
     pub(crate) index: Index,
     pub(crate) cache: Cache,
     pub(crate) leaders: Leaders,
-    pub(crate) vote: Option<Vote<u64>>,
-    pub(crate) committed: Option<LogId<u64>>,
+    pub(crate) vote: Option<Vote>,
+    pub(crate) committed: Option<LogId>,
     /// Whether `committed` still needs to be written to disk.
     pub(crate) committed_unwritten: bool,
     pub(crate) tail: Tail,
@@ -113,7 +113,7 @@ pub(crate) struct Core {
     pub(crate) vote_file: NamedFile,
     pub(crate) spare: Arc<SegmentAllocator>,
     pub(crate) retired: Arc<RetiredFiles>,
-    /// `None` once the log is dropped. openraft waits for each flush, which bounds the queue.
+    /// `None` once the log is dropped. Callers must limit how many appends are in flight.
     pub(crate) queue: Option<mpsc::Sender<Op>>,
     pub(crate) writer: Option<JoinHandle<()>>,
 }
@@ -191,8 +191,10 @@ impl Core {
         Ok(())
     }
 
-    /// Deletes the entry at `log_id` and all later entries.
-    pub(crate) fn truncate(&self, log_id: LogId<u64>, done: Done) -> Result<(), StoreError> {
+    /// Deletes all entries after `last`, or all entries if it is `None`.
+    pub(crate) fn truncate_after(&self, last: Option<LogId>, done: Done) -> Result<(), StoreError> {
+        // The record names the first deleted index. Readers ignore its leader.
+        let log_id = LogId::new(leader_id(0, 0), last.map_or(0, |last| last.index + 1));
         let mut state = self.lock();
         self.check_writable(&state)?;
         state.index.truncate(log_id.index);
@@ -208,7 +210,7 @@ impl Core {
     }
 
     /// Deletes entries up to and including `log_id`, and removes segments with no entries left.
-    pub(crate) fn purge(&self, log_id: LogId<u64>, done: Done) -> Result<(), StoreError> {
+    pub(crate) fn purge(&self, log_id: LogId, done: Done) -> Result<(), StoreError> {
         let mut state = self.lock();
         self.check_writable(&state)?;
         // Purging past the end of the log means that a snapshot was installed. Record its leader.
@@ -238,7 +240,7 @@ impl Core {
     }
 
     /// Returns the ID of the last entry if all entries have been purged.
-    pub(crate) fn fully_purged(&self) -> Option<LogId<u64>> {
+    pub(crate) fn fully_purged(&self) -> Option<LogId> {
         let state = self.lock();
         state.index.purged().filter(|_| state.index.len() == 0)
     }
@@ -249,11 +251,7 @@ impl Core {
     }
 
     /// See [`LogStore::adopt_leaders`](super::LogStore::adopt_leaders).
-    pub(crate) fn adopt_leaders(
-        &self,
-        leaders: &[LogId<u64>],
-        upto: u64,
-    ) -> Result<(), StoreError> {
+    pub(crate) fn adopt_leaders(&self, leaders: &[LogId], upto: u64) -> Result<(), StoreError> {
         let mut state = self.lock();
         let later: Vec<_> = state
             .leaders
@@ -265,7 +263,7 @@ impl Core {
         self.save_leaders(&state)
     }
 
-    pub(crate) fn save_vote(&self, vote: Vote<u64>, done: Done) -> Result<(), StoreError> {
+    pub(crate) fn save_vote(&self, vote: Vote, done: Done) -> Result<(), StoreError> {
         let mut state = self.lock();
         self.check_writable(&state)?;
         state.vote = Some(vote);
@@ -275,7 +273,7 @@ impl Core {
         })
     }
 
-    pub(crate) fn save_committed(&self, committed: Option<LogId<u64>>) {
+    pub(crate) fn save_committed(&self, committed: Option<LogId>) {
         let mut state = self.lock();
         state.committed_unwritten |= committed.is_some() && state.committed != committed;
         state.committed = committed;
@@ -312,13 +310,10 @@ impl Core {
     }
 
     /// See [`LogStore::contradiction`](super::LogStore::contradiction).
-    pub(crate) fn find_conflict(
-        &self,
-        mut entries: impl Iterator<Item = LogId<u64>>,
-    ) -> Option<LogId<u64>> {
+    pub(crate) fn find_conflict(&self, mut entries: impl Iterator<Item = LogId>) -> Option<LogId> {
         let state = self.lock();
         let committed = state.committed?;
-        let is_other = |entry: LogId<u64>| {
+        let is_other = |entry: LogId| {
             let index = entry.index;
             if index > committed.index {
                 return false;
@@ -730,7 +725,7 @@ impl Sealed {
         self.body.is_none()
     }
 
-    pub(crate) fn log_id(&self) -> LogId<u64> {
+    pub(crate) fn log_id(&self) -> LogId {
         self.place.log_id()
     }
 

@@ -5,11 +5,11 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use openraft::{CommittedLeaderId, LogId};
 use waxseal_autolock::{RecordHeader, Tag};
 
 use super::segment_file::Segment;
 use crate::LogUsage;
+use crate::types::{LogId, leader_id};
 
 /// The location of an entry, along with the data needed to decrypt it.
 #[derive(Debug, Clone)]
@@ -23,8 +23,8 @@ pub(crate) struct EntryLocation {
 }
 
 impl EntryLocation {
-    pub(crate) fn log_id(&self) -> LogId<u64> {
-        let leader = CommittedLeaderId::new(self.header.term, self.header.leader);
+    pub(crate) fn log_id(&self) -> LogId {
+        let leader = leader_id(self.header.term, self.header.leader);
         LogId::new(leader, self.header.index)
     }
 }
@@ -39,26 +39,26 @@ struct Indexed {
 /// The readable entries, which follow the last purged entry without gaps.
 #[derive(Debug, Default)]
 pub(crate) struct Index {
-    purged: Option<LogId<u64>>,
+    purged: Option<LogId>,
     entries: VecDeque<Indexed>,
     /// Total size of all entries since the log was opened, excluding truncated entries.
     bytes: u64,
 }
 
 impl Index {
-    pub(crate) fn new(purged: Option<LogId<u64>>) -> Self {
+    pub(crate) fn new(purged: Option<LogId>) -> Self {
         Self {
             purged,
             ..Self::default()
         }
     }
 
-    pub(crate) fn purged(&self) -> Option<LogId<u64>> {
+    pub(crate) fn purged(&self) -> Option<LogId> {
         self.purged
     }
 
     /// Returns the ID of the last entry, falling back to the last purged entry.
-    pub(crate) fn last(&self) -> Option<LogId<u64>> {
+    pub(crate) fn last(&self) -> Option<LogId> {
         self.entries
             .back()
             .map(|entry| entry.place.log_id())
@@ -102,7 +102,7 @@ impl Index {
     }
 
     /// Removes entries up to and including `log_id`. The purge point never moves backward.
-    pub(crate) fn purge(&mut self, log_id: LogId<u64>) {
+    pub(crate) fn purge(&mut self, log_id: LogId) {
         while self
             .entries
             .front()
@@ -269,7 +269,7 @@ mod tests {
     }
 
     fn index_of(range: Range<u64>, purged: Option<u64>) -> Index {
-        let log_id = |index| LogId::new(CommittedLeaderId::new(1, 1), index);
+        let log_id = |index| LogId::new(leader_id(1, 1), index);
         let mut index = Index::new(purged.map(log_id));
         let segment = segment();
         for number in range {
@@ -349,9 +349,9 @@ mod tests {
         index.truncate(8);
         assert_eq!(index.next_index(), Some(8));
         assert_eq!(index.usage_since(None).bytes, 3 * 64);
-        index.purge(LogId::new(CommittedLeaderId::new(1, 1), 20));
+        index.purge(LogId::new(leader_id(1, 1), 20));
         assert_eq!((index.len(), index.next_index()), (0, Some(21)));
-        index.purge(LogId::new(CommittedLeaderId::new(1, 1), 3));
+        index.purge(LogId::new(leader_id(1, 1), 3));
         assert_eq!(index.next_index(), Some(21), "a purge never moves back");
     }
 

@@ -3,17 +3,17 @@
 //! These entries are eventually purged from the log. A manager that reconnects still needs them to
 //! detect that the other managers have lost entries that it had committed.
 
-use openraft::LogId;
+use crate::types::LogId;
 
 const MAX_LEADERS: usize = 64;
 
 /// The first known entry from each leader, oldest first. A snapshot may cover earlier entries.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Leaders(Vec<LogId<u64>>);
+pub(crate) struct Leaders(Vec<LogId>);
 
 impl Leaders {
     /// Collects each leader's first entry from log entries given in order.
-    pub(crate) fn from_entries(entries: impl Iterator<Item = LogId<u64>>) -> Self {
+    pub(crate) fn from_entries(entries: impl Iterator<Item = LogId>) -> Self {
         let mut leaders = Self::default();
         for entry in entries {
             leaders.record(entry);
@@ -22,7 +22,7 @@ impl Leaders {
     }
 
     /// Records the latest entry. Returns true if it is the first entry from a new leader.
-    pub(crate) fn record(&mut self, entry: LogId<u64>) -> bool {
+    pub(crate) fn record(&mut self, entry: LogId) -> bool {
         if self
             .0
             .last()
@@ -44,19 +44,18 @@ impl Leaders {
         self.0.len() < before
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = LogId<u64>> + '_ {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = LogId> + '_ {
         self.0.iter().copied()
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use openraft::CommittedLeaderId;
-
     use super::*;
+    use crate::leader_id;
 
-    fn log(term: u64, index: u64) -> LogId<u64> {
-        LogId::new(CommittedLeaderId::new(term, 1), index)
+    fn log(term: u64, index: u64) -> LogId {
+        LogId::new(leader_id(term, 1), index)
     }
 
     #[test]

@@ -8,10 +8,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use openraft::storage::{LogFlushed, LogState, RaftLogStorage};
-use openraft::{
-    AnyError, Entry, EntryPayload, LogId, RaftLogReader, StorageError, StorageIOError, Vote,
-};
+use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
+use openraft::{EntryPayload, RaftLogReader};
 use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::oneshot;
@@ -20,14 +18,12 @@ use waxseal_autolock::{Dek, DekId, RecordKind, scrub_registers};
 use super::core::{Core, NewRecord, Sealed};
 use super::writer::Done;
 use crate::options::{LogUsage, SnapshotPolicy};
-use crate::payload::{Payload, StoreConfig, WeakPayload};
 use crate::records::{DiskMembership, RECORDS_FORMAT};
+use crate::types::{Entry, LogId, Membership, Payload, StoreConfig, Vote, WeakPayload};
 use crate::{DurationHistogram, LogFull, PayloadError, SnapshotStore, StoreError};
 
 /// How often to check whether the next segment's file or a snapshot is ready.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-
-type RaftResult<T> = Result<T, StorageError<u64>>;
 
 /// Storage for openraft's log and vote. Cheap to clone; all clones share one log. Dropping the last
 /// clone waits for queued writes to finish.
@@ -35,11 +31,12 @@ pub struct LogStore<C: StoreConfig> {
     core: Arc<Core>,
     snapshots: SnapshotStore,
     latest: Arc<Mutex<Option<Latest<C>>>>,
+    waits_for_purges: bool,
 }
 
 /// The most recently appended command. A leader reads it back to replicate and apply it.
 struct Latest<C: StoreConfig> {
-    log_id: LogId<u64>,
+    log_id: LogId,
     command: WeakPayload<C::D>,
 }
 
@@ -49,6 +46,7 @@ impl<C: StoreConfig> Clone for LogStore<C> {
             core: Arc::clone(&self.core),
             snapshots: self.snapshots.clone(),
             latest: Arc::clone(&self.latest),
+            waits_for_purges: self.waits_for_purges,
         }
     }
 }
@@ -65,7 +63,25 @@ impl<C: StoreConfig> LogStore<C> {
             core,
             snapshots,
             latest: Arc::default(),
+            waits_for_purges: true,
         }
+    }
+
+    /// Returns a handle whose purges return before the files are removed. openraft doesn't send
+    /// heartbeats during a purge, so a slow disk would otherwise cause an election.
+    pub fn with_background_purges(&self) -> Self {
+        Self {
+            waits_for_purges: false,
+            ..self.clone()
+        }
+    }
+
+    /// Waits until all earlier writes are durable.
+    ///
+    /// # Errors
+    /// Returns [`StoreError::Stopped`] if the log has stopped.
+    pub async fn sync(&self) -> Result<(), StoreError> {
+        self.wait(|done| self.core.flush(done)).await
     }
 
     /// Checks that the log can accept a command of this encoded size. Call this before proposing.
@@ -137,7 +153,7 @@ impl<C: StoreConfig> LogStore<C> {
     }
 
     /// Returns the first entry from each recent leader, oldest first.
-    pub fn leaders(&self) -> Vec<LogId<u64>> {
+    pub fn leaders(&self) -> Vec<LogId> {
         self.core.lock().leaders.iter().collect()
     }
 
@@ -145,13 +161,13 @@ impl<C: StoreConfig> LogStore<C> {
     ///
     /// # Errors
     /// Returns [`StoreError::Stopped`] if the log has stopped.
-    pub fn adopt_leaders(&self, leaders: &[LogId<u64>], upto: u64) -> Result<(), StoreError> {
+    pub fn adopt_leaders(&self, leaders: &[LogId], upto: u64) -> Result<(), StoreError> {
         self.core.adopt_leaders(leaders, upto)
     }
 
     /// Compares a leader's `entries` with the locally committed entries. A mismatch means that the
     /// leader is missing acknowledged entries; in that case, returns the last committed entry.
-    pub fn find_conflict(&self, entries: impl Iterator<Item = LogId<u64>>) -> Option<LogId<u64>> {
+    pub fn find_conflict(&self, entries: impl Iterator<Item = LogId>) -> Option<LogId> {
         self.core.find_conflict(entries)
     }
 
@@ -190,7 +206,7 @@ impl<C: StoreConfig> LogStore<C> {
     /// Waits for an attempt to allocate the next segment's file, even if an earlier one failed.
     async fn allocate_spare(&self) -> Result<(), StoreError> {
         // Flushing ensures that the file has been requested.
-        self.wait(|done| self.core.flush(done)).await?;
+        self.sync().await?;
         self.core.spare.retry();
         while self.core.spare.is_preparing() {
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -281,18 +297,6 @@ impl<C: StoreConfig> LogStore<C> {
         }
     }
 
-    /// Appends an entry and waits until it is durable. Use this only when openraft isn't running.
-    ///
-    /// # Errors
-    /// Same as openraft's `append`.
-    pub async fn append_synced(&self, entry: C::Entry) -> RaftResult<()> {
-        let records = [EntryRecord::<C>::new(entry)];
-        let appended = self
-            .wait(|done| self.core.append(&records, Some(done)))
-            .await;
-        appended.map_err(|err| StorageIOError::write_logs(AnyError::new(&err)).into())
-    }
-
     /// Returns the median duration of recent writes, or `None` until there are enough samples.
     pub fn median_sync_latency(&self) -> Option<Duration> {
         self.core.progress.latency.median()
@@ -315,7 +319,7 @@ impl<C: StoreConfig> LogStore<C> {
     }
 
     /// Returns an entry without decrypting it, if its proposer still holds the command.
-    fn recall(&self, log_id: LogId<u64>) -> Option<C::Entry> {
+    fn recall(&self, log_id: LogId) -> Option<C::Entry> {
         let latest = self.latest.lock();
         let latest = latest.as_ref().filter(|it| it.log_id == log_id)?;
         let payload = EntryPayload::Normal((latest.command)()?);
@@ -323,26 +327,23 @@ impl<C: StoreConfig> LogStore<C> {
     }
 
     /// Reads entries, using a blocking thread if any must be read from disk.
-    async fn read(&self, range: Range<u64>, budget: Option<usize>) -> RaftResult<Vec<C::Entry>> {
+    async fn read(&self, range: Range<u64>, budget: Option<usize>) -> io::Result<Vec<C::Entry>> {
         let sealed = self.core.find(range, budget);
         if let [only] = sealed.as_slice()
             && let Some(entry) = self.recall(only.log_id())
         {
             return Ok(vec![entry]);
         }
-        let opened = if sealed.iter().any(Sealed::is_on_disk) {
-            tokio::task::spawn_blocking(move || {
-                let opened = open_entries::<C>(&sealed);
-                // Don't leave plaintext in the thread's registers while it waits for more work.
-                scrub_registers();
-                opened
-            })
-            .await
-            .map_err(|err| StorageIOError::read_logs(AnyError::error(err)))?
-        } else {
-            open_entries::<C>(&sealed)
+        if !sealed.iter().any(Sealed::is_on_disk) {
+            return open_entries(&sealed);
+        }
+        let opening = move || {
+            let opened = open_entries(&sealed);
+            // Don't leave plaintext in the thread's registers while it waits for more work.
+            scrub_registers();
+            opened
         };
-        opened.map_err(|err| StorageIOError::read_log_at_index(err.index, err.cause).into())
+        tokio::task::spawn_blocking(opening).await?
     }
 }
 
@@ -350,11 +351,15 @@ impl<C: StoreConfig> RaftLogReader<C> for LogStore<C> {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + fmt::Debug + Send>(
         &mut self,
         range: RB,
-    ) -> RaftResult<Vec<C::Entry>> {
+    ) -> io::Result<Vec<C::Entry>> {
         self.read(half_open(&range), None).await
     }
 
-    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> RaftResult<Vec<C::Entry>> {
+    async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
+        Ok(self.core.lock().vote)
+    }
+
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<C::Entry>> {
         let budget = self.core.limits.read_bytes;
         self.read(start..end, Some(budget)).await
     }
@@ -363,7 +368,7 @@ impl<C: StoreConfig> RaftLogReader<C> for LogStore<C> {
 impl<C: StoreConfig> RaftLogStorage<C> for LogStore<C> {
     type LogReader = Self;
 
-    async fn get_log_state(&mut self) -> RaftResult<LogState<C>> {
+    async fn get_log_state(&mut self) -> io::Result<LogState<C>> {
         let state = self.core.lock();
         let (last_purged_log_id, last_log_id) = (state.index.purged(), state.index.last());
         Ok(LogState {
@@ -376,27 +381,23 @@ impl<C: StoreConfig> RaftLogStorage<C> for LogStore<C> {
         self.clone()
     }
 
-    async fn save_vote(&mut self, vote: &Vote<u64>) -> RaftResult<()> {
+    async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let vote = *vote;
         let saved = self.wait(|done| self.core.save_vote(vote, done)).await;
-        saved.map_err(|err| StorageIOError::write_vote(AnyError::new(&err)).into())
-    }
-
-    async fn read_vote(&mut self) -> RaftResult<Option<Vote<u64>>> {
-        Ok(self.core.lock().vote)
+        saved.map_err(io::Error::other)
     }
 
     /// Defers the write until the next append. If the value is lost, the leader rediscovers it.
-    async fn save_committed(&mut self, committed: Option<LogId<u64>>) -> RaftResult<()> {
+    async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         self.core.save_committed(committed);
         Ok(())
     }
 
-    async fn read_committed(&mut self) -> RaftResult<Option<LogId<u64>>> {
+    async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
         Ok(self.core.lock().committed)
     }
 
-    async fn append<I>(&mut self, entries: I, callback: LogFlushed<C>) -> RaftResult<()>
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<C>) -> io::Result<()>
     where
         I: IntoIterator<Item = C::Entry> + Send,
         I::IntoIter: Send,
@@ -404,38 +405,43 @@ impl<C: StoreConfig> RaftLogStorage<C> for LogStore<C> {
         let records: Vec<_> = entries.into_iter().map(EntryRecord::<C>::new).collect();
         *self.latest.lock() = records.last().and_then(EntryRecord::downgrade);
         let done: Done = Box::new(|result| {
-            callback.log_io_completed(result.map_err(io::Error::other));
+            callback.io_completed(result.map_err(io::Error::other));
         });
         let appended = self.core.append(&records, Some(done));
-        appended.map_err(|err| StorageIOError::write_logs(AnyError::new(&err)).into())
+        appended.map_err(io::Error::other)
     }
 
-    async fn truncate(&mut self, log_id: LogId<u64>) -> RaftResult<()> {
-        let truncated = self.wait(|done| self.core.truncate(log_id, done)).await;
-        truncated.map_err(|err| StorageIOError::write_logs(AnyError::new(&err)).into())
+    async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
+        let truncated = self.wait(|done| self.core.truncate_after(last, done)).await;
+        truncated.map_err(io::Error::other)
     }
 
     /// openraft purges the log while it is still installing a leader's snapshot. The purge waits
     /// until that snapshot is durable. Otherwise, a crash could leave a log that fails to open.
-    async fn purge(&mut self, log_id: LogId<u64>) -> RaftResult<()> {
+    async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
         if !self.wait_for_snapshot(log_id.index).await {
             let what = format!("cannot purge entry {}: no snapshot covers it", log_id.index);
-            return Err(StorageIOError::write_logs(AnyError::error(what)).into());
+            return Err(io::Error::other(what));
         }
-        let purged = self.wait(|done| self.core.purge(log_id, done)).await;
-        purged.map_err(|err| StorageIOError::write_logs(AnyError::new(&err)).into())
+        let purged = if self.waits_for_purges {
+            self.wait(|done| self.core.purge(log_id, done)).await
+        } else {
+            // `failed` reports an error.
+            self.core.purge(log_id, Box::new(drop))
+        };
+        purged.map_err(io::Error::other)
     }
 }
 
 struct EntryRecord<C: StoreConfig> {
-    entry: Entry<C>,
+    entry: Entry<C::D>,
     /// The encoded membership, if this is a membership entry.
     membership: Vec<u8>,
     len: usize,
 }
 
 impl<C: StoreConfig> EntryRecord<C> {
-    fn new(entry: Entry<C>) -> Self {
+    fn new(entry: Entry<C::D>) -> Self {
         let membership = match &entry.payload {
             EntryPayload::Membership(membership) => {
                 DiskMembership::from(membership).encode_to_vec()
@@ -473,7 +479,7 @@ impl<C: StoreConfig> NewRecord for EntryRecord<C> {
         }
     }
 
-    fn log_id(&self) -> LogId<u64> {
+    fn log_id(&self) -> LogId {
         self.entry.log_id
     }
 
@@ -491,38 +497,28 @@ impl<C: StoreConfig> NewRecord for EntryRecord<C> {
     }
 }
 
-struct Unreadable {
-    index: u64,
-    cause: AnyError,
-}
-
-fn open_entries<C: StoreConfig>(sealed: &[Sealed]) -> Result<Vec<Entry<C>>, Unreadable> {
-    sealed.iter().map(open_entry::<C>).collect()
-}
-
-fn open_entry<C: StoreConfig>(sealed: &Sealed) -> Result<Entry<C>, Unreadable> {
-    let log_id = sealed.log_id();
-    let index = log_id.index;
-    let body = sealed.open().map_err(|err| Unreadable {
-        index,
-        cause: AnyError::new(&err),
-    })?;
-    let unreadable = |err: PayloadError| Unreadable {
-        index,
-        cause: AnyError::new(&err),
+fn open_entries<D: Payload>(sealed: &[Sealed]) -> io::Result<Vec<Entry<D>>> {
+    let open = |sealed: &Sealed| {
+        let index = sealed.log_id().index;
+        open_entry(sealed)
+            .map_err(|error| io::Error::other(format!("cannot read entry {index}: {error}")))
     };
+    sealed.iter().map(open).collect()
+}
+
+fn open_entry<D: Payload>(sealed: &Sealed) -> Result<Entry<D>, Box<dyn std::error::Error>> {
+    let body = sealed.open()?;
     let payload = match sealed.kind() {
-        RecordKind::Normal => EntryPayload::Normal(C::D::decode(&body).map_err(unreadable)?),
-        RecordKind::Membership => {
-            EntryPayload::Membership(decode_membership(&body).map_err(unreadable)?.into())
-        }
+        RecordKind::Normal => EntryPayload::Normal(D::decode(&body)?),
+        RecordKind::Membership => EntryPayload::Membership(decode_membership(&body)?),
         // `Truncate` and `Committed` records are never indexed, so they can't occur here.
         RecordKind::Blank | RecordKind::Truncate | RecordKind::Committed => EntryPayload::Blank,
     };
+    let log_id = sealed.log_id();
     Ok(Entry { log_id, payload })
 }
 
-fn decode_membership(body: &[u8]) -> Result<DiskMembership, PayloadError> {
+fn decode_membership(body: &[u8]) -> Result<Membership, PayloadError> {
     let membership = DiskMembership::decode(body).map_err(|_| PayloadError::Malformed)?;
     match membership.format {
         0 => Err(PayloadError::Malformed),
@@ -530,7 +526,7 @@ fn decode_membership(body: &[u8]) -> Result<DiskMembership, PayloadError> {
             version,
             supported: RECORDS_FORMAT,
         }),
-        _ => Ok(membership),
+        _ => membership.try_into(),
     }
 }
 

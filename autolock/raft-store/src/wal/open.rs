@@ -6,7 +6,6 @@ use std::io;
 use std::path::Path;
 use std::sync::{Arc, mpsc};
 
-use openraft::LogId;
 use waxseal_autolock::{SEGMENT_HEADER_LEN, record_disk_len};
 
 use super::core::{Core, State, Tail, new_segment};
@@ -24,9 +23,10 @@ use crate::atomic::TEMPORARY_SUFFIX;
 use crate::disk::NamedFile;
 use crate::keys::Keys;
 use crate::options::StoreOptions;
-use crate::payload::StoreConfig;
 use crate::records::DiskState;
 use crate::snapshots::{self, SnapshotStore};
+use crate::types::LogId;
+use crate::types::StoreConfig;
 use crate::{Disk, StoreError};
 
 /// Minimum segment size. A segment must be able to hold a membership entry with many managers.

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use openraft::{CommittedLeaderId, LogId};
 use waxseal_autolock::{
     ChainLink, RECORD_ALIGN, RECORD_HEADER_LEN, RecordHeader, RecordKind, SEGMENT_HEADER_LEN,
     SegmentCipher, SegmentHeader, TAG_LEN, Tag,
@@ -16,6 +15,7 @@ use super::segment_file::{Segment, parse_segment_name, segment_name};
 use crate::keys::Keys;
 use crate::options::StoreOptions;
 use crate::records::{DiskHead, DiskState};
+use crate::types::{LogId, leader_id};
 use crate::{DiskFile, OpenMode, StoreError};
 
 /// The state of the files at startup, for the daemon's log and `status`.
@@ -53,7 +53,7 @@ pub struct TornTail {
 /// The log as found on disk.
 pub(crate) struct RecoveredLog {
     pub(crate) index: Index,
-    pub(crate) committed: Option<LogId<u64>>,
+    pub(crate) committed: Option<LogId>,
     pub(crate) segments: Vec<Arc<Segment>>,
     /// The end of the last segment and its valid length in bytes.
     pub(crate) end: Option<(ChainLink, u64)>,
@@ -286,7 +286,7 @@ pub(super) struct Replay {
     entries: Vec<EntryLocation>,
     /// For each truncation, the number of entries read before it and the first index it deletes.
     truncations: Vec<(usize, u64)>,
-    pub(super) committed: Option<LogId<u64>>,
+    pub(super) committed: Option<LogId>,
     pub(super) recovery: Recovery,
     scratch: Zeroizing<Vec<u8>>,
 }
@@ -387,7 +387,7 @@ impl Replay {
     fn record(&mut self, opened: &Opened, offset: u32, header: RecordHeader, previous: Tag) {
         match header.kind {
             RecordKind::Committed => {
-                let leader = CommittedLeaderId::new(header.term, header.leader);
+                let leader = leader_id(header.term, header.leader);
                 self.committed = self.committed.max(Some(LogId::new(leader, header.index)));
             }
             RecordKind::Truncate => self.truncations.push((self.entries.len(), header.index)),
@@ -407,7 +407,7 @@ impl Replay {
     ///
     /// Truncated entries are dropped before the gap check because the entries before them may have
     /// been purged along with their segment.
-    pub(super) fn index(&mut self, purged: Option<LogId<u64>>) -> Result<Index, StoreError> {
+    pub(super) fn index(&mut self, purged: Option<LogId>) -> Result<Index, StoreError> {
         let mut truncated_from = u64::MAX;
         let mut live = Vec::with_capacity(self.entries.len());
         for (number, place) in self.entries.drain(..).enumerate().rev() {

@@ -5,14 +5,13 @@
 //! vote file may be newer than all of them. Such a copy still contains the state up to some entry:
 //! the latest snapshot plus the entries that follow it without a gap.
 
-use openraft::LogId;
-
 use super::index::Index;
 use super::recovery::{Opened, RecoveredLog, Replay, Stop, link_to, open_segment};
 use super::segment_file::parse_segment_name;
 use crate::keys::Keys;
 use crate::options::StoreOptions;
 use crate::records::DiskState;
+use crate::types::LogId;
 use crate::{OpenMode, StoreError};
 
 /// Suffix for files that were excluded from the log during recovery. These files can no longer be
@@ -35,7 +34,7 @@ pub(crate) fn read_intact_part(
     keys: &Keys,
     names: &[String],
     state: &mut DiskState,
-    base: Option<LogId<u64>>,
+    base: Option<LogId>,
     at_least: u64,
 ) -> Result<Option<RecoveredLog>, StoreError> {
     let mut present: Vec<_> = names
@@ -124,7 +123,7 @@ fn run_len(opened: &[Opened]) -> usize {
 }
 
 /// Reads the entries in a run. Returns `None` if the run doesn't continue from `base`.
-fn read_run(segments: Vec<Opened>, base: Option<LogId<u64>>) -> Result<Option<Run>, StoreError> {
+fn read_run(segments: Vec<Opened>, base: Option<LogId>) -> Result<Option<Run>, StoreError> {
     let mut found = Replay::default();
     let mut end = None;
     for (number, segment) in segments.iter().enumerate() {

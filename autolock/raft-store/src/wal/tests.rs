@@ -5,11 +5,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use openraft::{CommittedLeaderId, LogId};
 use waxseal_autolock::{Dek, DekRing, Owner, RecordKind};
 
 use super::core::{Core, NewRecord};
 use super::open::open_core;
+use crate::types::{LogId, leader_id};
 use crate::{Disk, DiskFile, LogLimits, OpenMode, OsDisk, StoreOptions};
 
 /// Wraps the real disk to slow down and count segment syncs.
@@ -109,8 +109,8 @@ impl NewRecord for Bytes {
         RecordKind::Normal
     }
 
-    fn log_id(&self) -> LogId<u64> {
-        LogId::new(CommittedLeaderId::new(1, 1), self.index)
+    fn log_id(&self) -> LogId {
+        LogId::new(leader_id(1, 1), self.index)
     }
 
     fn encoded_len(&self) -> usize {

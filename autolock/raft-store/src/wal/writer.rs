@@ -15,7 +15,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, mpsc};
 use std::time::{Duration, Instant};
 
-use openraft::LogId;
 use waxseal_autolock::{ChainLink, DekId, RECORD_HEADER_LEN, RecordHeader, SEGMENT_HEADER_LEN};
 
 use super::index::Point;
@@ -25,6 +24,7 @@ use super::spare::SegmentAllocator;
 use super::vote_file::VoteFile;
 use super::write_latency::WriteLatency;
 use crate::records::{DiskHead, DiskLogId, DiskState, DiskVote};
+use crate::types::LogId;
 use crate::{Disk, DiskFile, DurationHistogram, StoreError};
 
 /// Callback invoked when an operation is durable or has failed.
@@ -116,7 +116,7 @@ impl Progress {
         }
     }
 
-    pub(crate) fn set_committed(&self, committed: Option<LogId<u64>>) {
+    pub(crate) fn set_committed(&self, committed: Option<LogId>) {
         let below = committed.map_or(0, |committed| committed.index + 1);
         self.committed.store(below, Ordering::Relaxed);
     }

@@ -1,7 +1,7 @@
 //! Runs openraft's storage test suite on a real directory with encrypted files.
 
-use openraft::testing::{StoreBuilder, Suite};
-use openraft::{AnyError, StorageError, StorageIOError};
+use openraft::StorageError;
+use openraft::testing::log::{StoreBuilder, Suite};
 use tempfile::TempDir;
 use waxseal_raft_store::{LogLimits, open};
 
@@ -12,8 +12,8 @@ struct Builder {
 }
 
 impl StoreBuilder<TypeConfig, Log, StateMachine, TempDir> for Builder {
-    async fn build(&self) -> Result<(TempDir, Log, StateMachine), StorageError<u64>> {
-        let dir = tempfile::tempdir().map_err(|err| StorageIOError::write(AnyError::new(&err)))?;
+    async fn build(&self) -> Result<(TempDir, Log, StateMachine), StorageError<TypeConfig>> {
+        let dir = tempfile::tempdir().unwrap();
         let [log, machine] = ["log", "machine"].map(|name| {
             let mut options = options(&dir.path().join(name), 1, &[]);
             options.limits = (self.limits)(options.limits);
@@ -25,20 +25,21 @@ impl StoreBuilder<TypeConfig, Log, StateMachine, TempDir> for Builder {
     }
 }
 
-#[test]
-fn openraft_suite_with_usual_segments() {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn openraft_suite_with_usual_segments() {
     Suite::test_all(Builder {
         limits: |_| LogLimits::default(),
     })
+    .await
     .unwrap();
 }
 
 /// Without a cache, every read goes to the disk.
-#[test]
-fn openraft_suite_without_cache() {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn openraft_suite_without_cache() {
     let limits = |limits| LogLimits {
         cache_bytes: 0,
         ..limits
     };
-    Suite::test_all(Builder { limits }).unwrap();
+    Suite::test_all(Builder { limits }).await.unwrap();
 }

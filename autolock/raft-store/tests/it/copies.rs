@@ -4,8 +4,8 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use openraft::storage::{RaftLogStorage, RaftStateMachine};
-use openraft::{Entry, RaftSnapshotBuilder};
+use openraft::RaftSnapshotBuilder;
+use openraft::storage::RaftLogStorage;
 use waxseal_raft_store::{LogFull, Opened, StoreError, StoreOptions, open};
 
 use crate::support::{Log, StateMachine, TypeConfig, append, log_id, note, options, read, run};
@@ -47,8 +47,7 @@ impl Busy {
         run(async {
             append(&mut self.log, entries.clone(), 500).await.unwrap();
             let applied = entries.map(|index| note(1, index, vec![index as u8; 500]));
-            let applied: Vec<Entry<TypeConfig>> = applied.collect();
-            self.machine.apply(applied).await.unwrap();
+            applied.for_each(|entry| self.machine.apply_entry(entry));
             if with_snapshot {
                 self.machine.build_snapshot().await.unwrap();
                 let upto = log_id(1, self.next - 5);
@@ -231,6 +230,6 @@ fn files_removed_during_use_are_detected() {
     // openraft can still write, so that another manager can take over.
     run(append(&mut busy.log, [busy.next], 500)).unwrap();
     assert_eq!(run(read(&mut busy.log, busy.next..)).len(), 1);
-    let vote = openraft::Vote::new(2, 7);
+    let vote = waxseal_raft_store::Vote::new(2, 7);
     run(busy.log.save_vote(&vote)).unwrap();
 }

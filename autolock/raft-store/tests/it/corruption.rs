@@ -4,13 +4,13 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use openraft::Vote;
+use openraft::RaftLogReader;
 use openraft::storage::RaftLogStorage;
 use tempfile::TempDir;
 use waxseal_autolock::{
     DekRing, Owner, RECORD_HEADER_LEN, RecordHeader, SEGMENT_HEADER_LEN, SegmentHeader,
 };
-use waxseal_raft_store::{Meta, Opened, SnapshotData, StoreError, StoreOptions, open};
+use waxseal_raft_store::{Meta, Opened, SnapshotData, StoreError, StoreOptions, Vote, open};
 
 use crate::support::{TypeConfig, append, dek, files, log_id, open_in, options, owner, read, run};
 

@@ -2,9 +2,9 @@
 
 use std::fs;
 
-use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
+use openraft::storage::RaftLogStorageExt;
 
-use crate::support::{HELD, RECALLED, append, log_id, note, open_in, read, run, small_limits};
+use crate::support::{HELD, RECALLED, append, note, open_in, read, run, small_limits, truncate};
 
 #[test]
 fn a_held_command_is_returned_only_for_its_own_entry() {
@@ -16,11 +16,11 @@ fn a_held_command_is_returned_only_for_its_own_entry() {
         log.blocking_append([note(1, 1, held)]).await.unwrap();
         assert_eq!(read(&mut log, 1..2).await, [(1, recalled)]);
         assert_eq!(read(&mut log, 0..1).await, [(0, vec![0])]);
-        log.truncate(log_id(1, 1)).await.unwrap();
+        truncate(&mut log, 1).await.unwrap();
         assert_eq!(read(&mut log, 1..2).await, []);
         // Another leader's entry takes the same index.
         let other = note(2, 1, b"b".to_vec());
-        log.append_synced(other).await.unwrap();
+        log.blocking_append([other]).await.unwrap();
         assert_eq!(read(&mut log, 1..2).await, [(1, b"b".to_vec())]);
     });
 }

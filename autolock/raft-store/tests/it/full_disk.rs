@@ -3,12 +3,14 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use openraft::Vote;
+use openraft::RaftLogReader;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
-use waxseal_raft_store::{LogFull, Meta, Opened, SnapshotData, StoreError, open};
+use waxseal_raft_store::{LogFull, Meta, Opened, SnapshotData, StoreError, Vote, open};
 use waxseal_test_disk::{DangerSimDisk, Fault};
 
-use crate::support::{TypeConfig, append, dek, log_id, open_on, options, read, run, text};
+use crate::support::{
+    TypeConfig, append, dek, log_id, open_on, options, read, run, text, truncate,
+};
 
 const SEGMENT: u64 = 16 * 1024;
 
@@ -38,7 +40,7 @@ fn a_full_disk_refuses_commands_before_they_are_proposed() {
             append(&mut log, [last], 0).await.unwrap();
             log.save_vote(&Vote::new(last, 7)).await.unwrap();
         }
-        log.truncate(log_id(1, last)).await.unwrap();
+        truncate(&mut log, last).await.unwrap();
         last -= 1;
         // Reads still work.
         assert_eq!(read(&mut log, ..).await.len() as u64, last);
@@ -214,7 +216,7 @@ fn after_a_failed_write_the_log_can_only_be_read() {
             // The disk works again, but its contents are unknown.
             append(&mut log, [6], 100).await.unwrap_err();
             log.save_vote(&Vote::new(9, 7)).await.unwrap_err();
-            log.truncate(log_id(1, 3)).await.unwrap_err();
+            truncate(&mut log, 3).await.unwrap_err();
             assert_eq!(log.can_accept(1), Err(LogFull::Stopped));
             let cause = log.failed().await;
             assert!(matches!(&*cause, StoreError::Io { file, .. } if file.starts_with("/sim")));
@@ -256,7 +258,7 @@ fn a_closed_log_refuses_writes() {
     drop(log);
     let Opened { mut log, .. } = open_on(&disk, 1, &[]).unwrap();
     assert_eq!(run(log.read_committed()).unwrap(), Some(log_id(1, 2)));
-    let empty: [openraft::Entry<_>; 0] = [];
+    let empty: [waxseal_raft_store::Entry<_>; 0] = [];
     run(log.blocking_append(empty)).unwrap();
 }
 

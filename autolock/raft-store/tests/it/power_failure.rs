@@ -4,13 +4,13 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use openraft::Vote;
+use openraft::RaftLogReader;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
 use std::sync::Arc;
-use waxseal_raft_store::{Meta, Opened, SnapshotData, SnapshotStore, StoreError};
+use waxseal_raft_store::{Meta, Opened, SnapshotData, SnapshotStore, StoreError, Vote};
 use waxseal_test_disk::DangerSimDisk;
 
-use crate::support::{Log, append, dek, log_id, note, open_on, read, run};
+use crate::support::{Log, append, dek, log_id, note, open_on, read, run, truncate};
 
 const FAILURES: u64 = 2_000;
 
@@ -181,10 +181,7 @@ async fn perform(
                 .await
                 .map_err(|err| err.to_string())
         }
-        Operation::Truncate(index) => log
-            .truncate(log_id(1, *index))
-            .await
-            .map_err(|err| err.to_string()),
+        Operation::Truncate(index) => truncate(log, *index).await.map_err(|err| err.to_string()),
         Operation::Purge(index) => log
             .purge(log_id(1, *index))
             .await

@@ -5,13 +5,14 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::error::{RPCError, RaftError, Unreachable};
-use openraft::network::{RPCOption, RaftNetwork, RaftNetworkFactory};
+use openraft::async_runtime::WatchReceiver;
+use openraft::errors::{RPCError, ReplicationClosed, StreamingError};
+use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, VoteRequest, VoteResponse,
 };
-use openraft::{Config, OptionalSend, Raft, Snapshot, SnapshotPolicy as RaftPolicy, Vote};
-use waxseal_raft_store::{Member, Opened, SnapshotPolicy, open};
+use openraft::{Config, SnapshotPolicy as RaftPolicy};
+use waxseal_raft_store::{Member, Opened, Snapshot, SnapshotData, SnapshotPolicy, Vote, open};
 
 use crate::support::{Log, Note, StateMachine, TypeConfig, options};
 
@@ -26,46 +27,39 @@ impl RaftNetworkFactory<TypeConfig> for NoNetwork {
     }
 }
 
-type RpcResult<T, E = RaftError<u64>> = Result<T, RPCError<u64, Member, E>>;
+impl RaftNetworkV2<TypeConfig> for NoNetwork {
+    type SnapshotData = SnapshotData;
 
-fn unreachable_node<E: std::error::Error>() -> RPCError<u64, Member, E> {
-    RPCError::Unreachable(Unreachable::new(&std::io::Error::other(
-        "there is no other node",
-    )))
-}
-
-impl RaftNetwork<TypeConfig> for NoNetwork {
     async fn append_entries(
         &mut self,
         _rpc: AppendEntriesRequest<TypeConfig>,
         _option: RPCOption,
-    ) -> RpcResult<AppendEntriesResponse<u64>> {
-        Err(unreachable_node())
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
+        unreachable!("there is no other node")
     }
 
     async fn vote(
         &mut self,
-        _rpc: VoteRequest<u64>,
+        _rpc: VoteRequest<TypeConfig>,
         _option: RPCOption,
-    ) -> RpcResult<VoteResponse<u64>> {
-        Err(unreachable_node())
+    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        unreachable!("there is no other node")
     }
 
     async fn full_snapshot(
         &mut self,
-        _vote: Vote<u64>,
-        _snapshot: Snapshot<TypeConfig>,
-        _cancel: impl Future<Output = openraft::error::ReplicationClosed> + OptionalSend + 'static,
+        _vote: Vote,
+        _snapshot: Snapshot,
+        _cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _option: RPCOption,
-    ) -> Result<
-        SnapshotResponse<u64>,
-        openraft::error::StreamingError<TypeConfig, openraft::error::Fatal<u64>>,
-    > {
-        Err(Unreachable::new(&std::io::Error::other("there is no other node")).into())
+    ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        unreachable!("there is no other node")
     }
 }
 
-async fn start(dir: &Path) -> (Raft<TypeConfig>, Log, StateMachine) {
+type Raft = openraft::Raft<TypeConfig, StateMachine>;
+
+async fn start(dir: &Path) -> (Raft, Log, StateMachine) {
     let Opened { log, snapshots, .. } = open(options(dir, 1, &[])).unwrap();
     let machine = StateMachine::new(snapshots);
     machine.restore().unwrap();
@@ -84,7 +78,7 @@ async fn start(dir: &Path) -> (Raft<TypeConfig>, Log, StateMachine) {
     (raft, log, machine)
 }
 
-async fn wait_leader(raft: &Raft<TypeConfig>) {
+async fn wait_leader(raft: &Raft) {
     raft.wait(Some(Duration::from_secs(10)))
         .current_leader(7, "elected")
         .await
@@ -108,7 +102,11 @@ async fn a_node_restarts_with_what_it_acknowledged() {
         }
         wait_leader(&raft).await;
         assert_eq!(
-            raft.metrics().borrow().membership_config.nodes().next(),
+            raft.metrics()
+                .borrow_watched()
+                .membership_config
+                .nodes()
+                .next(),
             Some((&7, &member))
         );
         for number in 0..40_u8 {

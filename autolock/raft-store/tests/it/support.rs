@@ -9,15 +9,14 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::storage::{RaftLogStorageExt, RaftStateMachine};
-use openraft::{
-    AnyError, CommittedLeaderId, Entry, EntryPayload, LogId, RaftLogReader, RaftSnapshotBuilder,
-    Snapshot, StorageError, StorageIOError, StoredMembership,
-};
+use futures::{Stream, TryStreamExt};
+use openraft::storage::{EntryResponder, RaftLogStorage, RaftLogStorageExt, RaftStateMachine};
+use openraft::{EntryPayload, RaftLogReader, RaftSnapshotBuilder, StorageError};
 use waxseal_autolock::{Dek, DekRing, Owner};
 use waxseal_raft_store::{
-    Disk, LogLimits, LogStore, Member, Meta, Opened, Payload, PayloadError, SnapshotData,
-    SnapshotDraft, SnapshotStore, StoreError, StoreOptions, WeakPayload, open,
+    Disk, Entry, LogId, LogLimits, LogStore, Member, Meta, Opened, Payload, PayloadError, Snapshot,
+    SnapshotData, SnapshotDraft, SnapshotStore, StoreError, StoreOptions, StoredMembership,
+    WeakPayload, leader_id, open,
 };
 
 /// A command whose bytes a real manager would keep secret.
@@ -27,6 +26,12 @@ pub(crate) struct Note(pub(crate) Vec<u8>);
 impl fmt::Debug for Note {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Note({} bytes)", self.0.len())
+    }
+}
+
+impl fmt::Display for Note {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Debug::fmt(self, f)
     }
 }
 
@@ -53,16 +58,7 @@ impl Payload for Note {
     }
 }
 
-openraft::declare_raft_types!(
-    pub(crate) TypeConfig:
-        D = Note,
-        R = (),
-        NodeId = u64,
-        Node = Member,
-        Entry = Entry<TypeConfig>,
-        SnapshotData = SnapshotData,
-        AsyncRuntime = openraft::TokioRuntime,
-);
+openraft::declare_raft_types!(pub(crate) TypeConfig: D = Note, R = (), Node = Member);
 
 pub(crate) type Log = LogStore<TypeConfig>;
 
@@ -121,11 +117,11 @@ pub(crate) fn open_on(
     })
 }
 
-pub(crate) fn log_id(term: u64, index: u64) -> LogId<u64> {
-    LogId::new(CommittedLeaderId::new(term, 7), index)
+pub(crate) fn log_id(term: u64, index: u64) -> LogId {
+    LogId::new(leader_id(term, 7), index)
 }
 
-pub(crate) fn note(term: u64, index: u64, bytes: Vec<u8>) -> Entry<TypeConfig> {
+pub(crate) fn note(term: u64, index: u64, bytes: Vec<u8>) -> Entry<Note> {
     Entry {
         log_id: log_id(term, index),
         payload: EntryPayload::Normal(Note(bytes)),
@@ -137,12 +133,18 @@ pub(crate) async fn append(
     log: &mut Log,
     indices: impl IntoIterator<Item = u64>,
     len: usize,
-) -> Result<(), StorageError<u64>> {
+) -> Result<(), StorageError<TypeConfig>> {
     let entries: Vec<_> = indices
         .into_iter()
         .map(|index| note(1, index, vec![index as u8; len]))
         .collect();
     log.blocking_append(entries).await
+}
+
+/// Deletes the entry at `index` and all later entries.
+pub(crate) async fn truncate(log: &mut Log, index: u64) -> io::Result<()> {
+    let last = index.checked_sub(1).map(|index| log_id(1, index));
+    log.truncate_after(last).await
 }
 
 pub(crate) async fn read(
@@ -187,8 +189,8 @@ pub(crate) struct StateMachine {
 
 #[derive(Debug, Default)]
 struct State {
-    applied: Option<LogId<u64>>,
-    membership: StoredMembership<u64, Member>,
+    applied: Option<LogId>,
+    membership: StoredMembership,
     notes: BTreeMap<u64, Vec<u8>>,
 }
 
@@ -212,7 +214,21 @@ impl StateMachine {
         self.state.lock().notes.clone()
     }
 
-    fn build(&self) -> Result<Snapshot<TypeConfig>, StoreError> {
+    pub(crate) fn apply_entry(&self, entry: Entry<Note>) {
+        let mut state = self.state.lock();
+        state.applied = Some(entry.log_id);
+        match entry.payload {
+            EntryPayload::Blank => {}
+            EntryPayload::Normal(note) => {
+                state.notes.insert(entry.log_id.index, note.0);
+            }
+            EntryPayload::Membership(membership) => {
+                state.membership = StoredMembership::new(Some(entry.log_id), membership);
+            }
+        }
+    }
+
+    fn build(&self) -> Result<Snapshot, StoreError> {
         let draft = self.snapshots.begin()?;
         let meta = {
             let state = self.state.lock();
@@ -224,7 +240,6 @@ impl StateMachine {
             Meta {
                 last_log_id: state.applied,
                 last_membership: state.membership.clone(),
-                snapshot_id: format!("{:?}", state.applied.map(|id| id.index)),
             }
         };
         let stored = self.snapshots.install(&meta, SnapshotData::Draft(draft))?;
@@ -253,69 +268,44 @@ impl StateMachine {
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for StateMachine {
-    async fn build_snapshot(&mut self) -> Result<Snapshot<TypeConfig>, StorageError<u64>> {
-        self.build()
-            .map_err(|err| StorageIOError::write_snapshot(None, AnyError::new(&err)).into())
+    type SnapshotData = SnapshotData;
+
+    async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
+        self.build().map_err(io::Error::other)
     }
 }
 
 impl RaftStateMachine<TypeConfig> for StateMachine {
+    type SnapshotData = SnapshotData;
     type SnapshotBuilder = Self;
 
-    async fn applied_state(
-        &mut self,
-    ) -> Result<(Option<LogId<u64>>, StoredMembership<u64, Member>), StorageError<u64>> {
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
         let state = self.state.lock();
         Ok((state.applied, state.membership.clone()))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<()>, StorageError<u64>>
+    async fn apply<S>(&mut self, mut entries: S) -> io::Result<()>
     where
-        I: IntoIterator<Item = Entry<TypeConfig>> + Send,
-        I::IntoIter: Send,
+        S: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + Send,
     {
-        let mut state = self.state.lock();
-        let mut answers = Vec::new();
-        for entry in entries {
-            state.applied = Some(entry.log_id);
-            match entry.payload {
-                EntryPayload::Blank => {}
-                EntryPayload::Normal(note) => {
-                    state.notes.insert(entry.log_id.index, note.0);
-                }
-                EntryPayload::Membership(membership) => {
-                    state.membership = StoredMembership::new(Some(entry.log_id), membership);
-                }
+        while let Some((entry, responder)) = entries.try_next().await? {
+            self.apply_entry(entry);
+            if let Some(responder) = responder {
+                responder.send(());
             }
-            answers.push(());
         }
-        Ok(answers)
+        Ok(())
     }
 
     async fn get_snapshot_builder(&mut self) -> Self {
         self.clone()
     }
 
-    async fn begin_receiving_snapshot(&mut self) -> Result<Box<SnapshotData>, StorageError<u64>> {
-        let draft = self
-            .snapshots
-            .begin()
-            .map_err(|err| StorageIOError::write_snapshot(None, AnyError::new(&err)))?;
-        Ok(Box::new(SnapshotData::Draft(draft)))
+    async fn install_snapshot(&mut self, meta: &Meta, snapshot: SnapshotData) -> io::Result<()> {
+        self.replace(meta, snapshot).map_err(io::Error::other)
     }
 
-    async fn install_snapshot(
-        &mut self,
-        meta: &Meta,
-        snapshot: Box<SnapshotData>,
-    ) -> Result<(), StorageError<u64>> {
-        self.replace(meta, *snapshot)
-            .map_err(|err| StorageIOError::write_snapshot(None, AnyError::new(&err)).into())
-    }
-
-    async fn get_current_snapshot(
-        &mut self,
-    ) -> Result<Option<Snapshot<TypeConfig>>, StorageError<u64>> {
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
         Ok(self.snapshots.latest().map(|latest| latest.to_openraft()))
     }
 }

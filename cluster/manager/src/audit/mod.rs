@@ -15,16 +15,18 @@ use waxseal_cluster::{
     chain_text,
     objects::command::Op,
 };
+use waxseal_raft::{
+    Failure, Lane, Monitor, RaftId,
+    ticks::{next_tick, until_tick},
+};
 use waxseal_raft_store::StoreError;
 use waxseal_wire::waxseal::{AuditRecordsRequest, AuditRecordsResponse};
 
 pub(crate) use self::store::AuditStore;
 use crate::{
-    consensus::{RaftId, failure::Monitor, node::RaftNode, peers::Lane},
     context::{Core, component},
-    error::Failure,
     leader::runner::StepError,
-    ticks::{next_tick, until_tick},
+    replica::Replica,
 };
 
 /// The subdirectory of the Raft directory that holds the segments. It is removed along with the
@@ -91,7 +93,7 @@ impl AuditStore {
     }
 }
 
-impl RaftNode {
+impl Replica {
     /// Returns the `wanted` records from the segment file that holds record `seq`.
     ///
     /// # Errors

@@ -2,13 +2,13 @@
 
 use bytes::Bytes;
 use http::Request;
+use waxseal_raft::codec;
 use waxseal_wire::{
     Sealing,
     waxseal::{AppendRequest, RaftHeader, SnapshotBegin},
 };
 
 use super::endpoint::Endpoint;
-use crate::consensus::codec;
 
 /// Returns the head of a request to an external CA.
 pub fn signer_request(url: &str) -> Option<Request<()>> {

@@ -47,17 +47,18 @@ use super::{
     withdraw,
 };
 use crate::{
-    RaftNode, authorize,
+    authorize,
     ca::clones::{self, Sighting},
     context::Core,
     error::{ProposeError, propose_status},
+    replica::Replica,
 };
 
 /// Maximum attempts to decide on a rejoin if the node's record keeps changing.
 const TRIES: u32 = 3;
 
 /// Serves `RootPath` on every manager.
-pub(crate) struct RootPathService(pub(crate) Arc<Core>, pub(crate) RaftNode);
+pub(crate) struct RootPathService(pub(crate) Arc<Core>, pub(crate) Replica);
 
 #[async_impl]
 impl root_path_server::RootPath for RootPathService {

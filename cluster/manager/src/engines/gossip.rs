@@ -23,9 +23,10 @@ use waxseal_cluster::{
     objects::{Node, NodeState},
     runs_containers,
 };
+use waxseal_raft::ticks::until_tick;
 use waxseal_wire::{GOSSIP_PORT, connect_engine, introduce};
 
-use crate::{context::Core, ticks::until_tick};
+use crate::context::Core;
 
 /// Interval between checks of whether this manager needs to listen.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);

@@ -7,9 +7,10 @@ use tokio_util::sync::CancellationToken;
 use tonic::Code;
 use waxseal_ca::{LiveTls, Serial};
 use waxseal_cluster::Backoff;
+use waxseal_raft::{Leader, Peers};
 use waxseal_wire::{LeaderRoute, ManagerChannel, RemoteLeader, waxseal::ReadIndexRequest};
 
-use crate::{consensus::peers::Peers, context::Core, election::Leader};
+use crate::context::Core;
 
 /// Delay before the second attempt to reach the leader. It doubles after each attempt.
 const FIRST_PAUSE: Duration = Duration::from_millis(50);

@@ -3,7 +3,6 @@
 use std::{sync::Arc, time::Duration};
 
 use futures::future::BoxFuture;
-use openraft::metrics::RaftServerMetrics;
 use parking_lot::RwLock;
 use tokio::{
     sync::{Semaphore, watch},
@@ -18,6 +17,7 @@ use waxseal_cluster::{
     objects::{Command, NodeReport, RefreshReport},
     timestamp,
 };
+use waxseal_raft::Leader;
 use waxseal_raft_store::{LogFull, Member};
 use waxseal_wire::{
     LeaderRoute, RemoteLeader,
@@ -28,8 +28,6 @@ use waxseal_wire::{
     },
 };
 
-#[cfg(test)]
-use crate::election::lease::LeaderLease;
 use crate::forward::{
     logs::{self, LogsError},
     read_index::{ReadError, SharedRequests},
@@ -37,18 +35,17 @@ use crate::forward::{
     write_outcome::{self, RecentRemovals, WriteOutcome},
 };
 use crate::{
-    consensus::{
-        RaftId,
-        node::RaftNode,
-        proposer::{Proposer, Rejected},
-    },
-    election::{Leader, clock::LeaderClock},
+    clock::LeaderClock,
     error::ProposeError,
     log_broker::LogLines,
+    replica::{
+        Replica,
+        proposer::{Proposer, Rejected},
+    },
     sources::REQUEST_TIMEOUT,
 };
-
-type Metrics = openraft::RaftMetrics<RaftId, Member>;
+#[cfg(test)]
+use waxseal_raft::Clocks;
 
 /// How long to wait for a leader before the API reports that there is none.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -75,7 +72,7 @@ pub(crate) struct LeaderClient {
     leader: watch::Receiver<Leader>,
     route: watch::Receiver<LeaderRoute>,
     /// `None` in unit tests.
-    raft_node: Option<RaftNode>,
+    replica: Option<Replica>,
     removals: Arc<RecentRemovals>,
     read_index: SharedRequests,
     in_flight: Semaphore,
@@ -89,16 +86,16 @@ impl LeaderClient {
         proposer: Proposer,
         state: Arc<RwLock<State>>,
         route: watch::Receiver<LeaderRoute>,
-        raft_node: &RaftNode,
+        replica: &Replica,
         time: Arc<LeaderClock>,
     ) -> LeaderClient {
         LeaderClient {
             proposer,
             state,
-            leader: raft_node.leader(),
+            leader: replica.leader(),
             route,
-            raft_node: Some(raft_node.clone()),
-            removals: Arc::clone(&raft_node.monitor.removals),
+            replica: Some(replica.clone()),
+            removals: Arc::clone(&replica.status.removals),
             read_index: SharedRequests::default(),
             in_flight: Semaphore::new(MAX_IN_FLIGHT_BYTES),
             time,
@@ -108,13 +105,13 @@ impl LeaderClient {
     /// Creates a client whose manager is the leader but can't write.
     #[cfg(test)]
     pub(crate) fn ended(state: Arc<RwLock<State>>, clock: Arc<dyn Clock>) -> LeaderClient {
-        let time = LeaderClock::new(clock, LeaderLease::new(), Arc::clone(&state));
+        let time = LeaderClock::new(clock, Clocks::default(), Arc::clone(&state));
         LeaderClient {
             proposer: Proposer::ended(),
             state,
             leader: watch::channel(Leader::Me { term: 1 }).1,
             route: watch::channel(LeaderRoute::Local).1,
-            raft_node: None,
+            replica: None,
             removals: Arc::default(),
             read_index: SharedRequests::default(),
             in_flight: Semaphore::new(MAX_IN_FLIGHT_BYTES),
@@ -145,41 +142,27 @@ impl LeaderClient {
     /// Returns true if this manager is the leader and no other manager can have acknowledged a
     /// command, so its state includes every command acknowledged before the call.
     pub(crate) fn holds_lease(&self) -> bool {
-        self.leads() && self.raft_node.as_ref().is_none_or(RaftNode::has_lease)
-    }
-
-    fn metrics(&self) -> Option<watch::Receiver<Metrics>> {
-        Some(self.raft_node.as_ref()?.raft.metrics())
-    }
-
-    /// Returns the part of the metrics that doesn't change with every write.
-    fn server_metrics(&self) -> Option<watch::Receiver<RaftServerMetrics<RaftId, Member>>> {
-        Some(self.raft_node.as_ref()?.raft.server_metrics())
+        self.leads() && self.replica.as_ref().is_none_or(|it| it.has_lease())
     }
 
     /// Returns the managers in the latest membership, sorted by node ID.
     pub(crate) fn managers(&self) -> Vec<Member> {
-        let Some(metrics) = self.server_metrics() else {
-            return Vec::new();
-        };
-        let metrics = metrics.borrow();
-        let mut members: Vec<_> = metrics.membership_config.nodes().collect();
-        members.sort_by_key(|(_, member)| &member.node_id);
+        let membership = self.replica.as_ref().map(|it| it.membership());
+        let nodes = membership.iter().flat_map(|it| it.nodes());
+        let mut members: Vec<_> = nodes.map(|(_, member)| member.clone()).collect();
+        members.sort_by(|a, b| a.node_id.cmp(&b.node_id));
         members
-            .into_iter()
-            .map(|(_, member)| member.clone())
-            .collect()
     }
 
     /// Waits until the managers differ from `known`.
     pub(crate) async fn managers_changed(&self, known: &[Member]) {
-        let Some(mut metrics) = self.server_metrics() else {
-            return std::future::pending().await;
-        };
-        while self.managers() == known {
-            if metrics.changed().await.is_err() {
-                return std::future::pending().await;
+        match &self.replica {
+            Some(replica) => {
+                replica
+                    .wait_for_membership(|| self.managers() != known)
+                    .await
             }
+            None => std::future::pending().await,
         }
     }
 
@@ -260,8 +243,8 @@ impl LeaderClient {
     /// Returns [`ProposeError::NoSpace`] with the cause. Another manager may still be able to
     /// write.
     fn check_log(&self) -> Result<(), ProposeError> {
-        let raft_node = self.raft_node.as_ref();
-        match raft_node.and_then(|raft_node| raft_node.log.lost_file()) {
+        let replica = self.replica.as_ref();
+        match replica.and_then(|replica| replica.log.lost_file()) {
             None => Ok(()),
             Some(file) => Err(ProposeError::NoSpace {
                 reason: format!(
@@ -353,7 +336,7 @@ impl LeaderClient {
         let is_known = !matches!(*route.borrow(), LeaderRoute::Unknown);
         // Don't wait for an election that can't succeed.
         if Instant::now() >= until
-            || (!is_known && self.raft_node.as_ref().is_some_and(RaftNode::cannot_elect))
+            || (!is_known && self.replica.as_ref().is_some_and(|it| it.cannot_elect()))
         {
             return None;
         }
@@ -519,19 +502,11 @@ impl LeaderClient {
         if has() {
             return true;
         }
-        let Some(mut metrics) = self.metrics() else {
+        let Some(replica) = &self.replica else {
             return false;
         };
-        let waiting = async {
-            // The metrics change with each applied entry.
-            while !has() {
-                if metrics.changed().await.is_err() {
-                    return false;
-                }
-            }
-            true
-        };
-        time::timeout(APPLY_TIMEOUT, waiting).await.unwrap_or(false)
+        let applied = time::timeout(APPLY_TIMEOUT, replica.wait_for_applied(has)).await;
+        applied.unwrap_or(false)
     }
 
     fn state(&self) -> parking_lot::RwLockReadGuard<'_, State> {

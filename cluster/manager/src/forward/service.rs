@@ -20,14 +20,13 @@ use waxseal_wire::{
 
 use super::wire_result;
 use crate::{
-    authorize, consensus::node::RaftNode, context::Core, leader::LeaderSlot,
-    log_broker::IncompleteLogs,
+    authorize, context::Core, leader::LeaderSlot, log_broker::IncompleteLogs, replica::Replica,
 };
 
 /// The `Control` gRPC service.
 pub(crate) struct ControlService {
     pub(crate) core: Arc<Core>,
-    pub(crate) raft_node: RaftNode,
+    pub(crate) replica: Replica,
     pub(crate) slot: LeaderSlot,
 }
 
@@ -62,11 +61,7 @@ impl control_server::Control for ControlService {
         // A caller that is still waiting looks up the outcome in its own state.
         let encoded =
             encoded.ok_or_else(|| Status::already_exists("the object was already created"))?;
-        // Record the waiting reader both before and after proposing, because the calling manager
-        // must apply the command before it responds to its client.
-        self.raft_node.commits.record_waiting_reader();
         let outcome = self.core.leader_client.propose_locally(encoded).await;
-        self.raft_node.commits.record_waiting_reader();
         Ok(Response::new(ProposeResponse {
             version: self.core.read(|state| state.version()),
             outcome: Some(wire_result::to_wire(outcome)),
@@ -82,7 +77,6 @@ impl control_server::Control for ControlService {
         if !self.core.leader_client.holds_lease() {
             return Err(not_leader_status());
         }
-        self.raft_node.commits.record_waiting_reader();
         let version = self.core.read(|state| state.version());
         Ok(Response::new(ReadIndexResponse { version }))
     }
@@ -148,7 +142,7 @@ impl control_server::Control for ControlService {
     ) -> Result<Response<AuditRecordsResponse>, Status> {
         let AuditRecordsRequest { incarnation, end } = *request.get_ref();
         self.check(&request, incarnation)?;
-        let stored = self.raft_node.audit_records(end.saturating_sub(1), 0..end);
+        let stored = self.replica.audit_records(end.saturating_sub(1), 0..end);
         match stored.await {
             Ok(Stored::Records(excerpt)) if excerpt.records.end == end => {
                 Ok(Response::new(AuditRecordsResponse {
@@ -210,7 +204,7 @@ impl control_server::Control for ControlService {
         if !self.core.leader_client.leads() {
             return Err(not_leader_status());
         }
-        let members = self.raft_node.members().into_iter().map(|member| Member {
+        let members = self.replica.members().into_iter().map(|member| Member {
             raft_id: member.raft_id,
             node_id: member.node_id,
             addr: member.addr,

@@ -5,7 +5,7 @@ use waxseal_wire::waxseal::{
     self as wire, Failure, failure::Kind, propose_response::Outcome, refusal::Object, refusal::Why,
 };
 
-use crate::{consensus::proposer::Rejected, error::ProposeError};
+use crate::{error::ProposeError, replica::proposer::Rejected};
 
 /// Object kinds that can appear in a rejection.
 const KINDS: [&str; 11] = [

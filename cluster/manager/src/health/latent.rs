@@ -14,8 +14,9 @@ use waxseal_cluster::{
     ManagerProblem,
     trust::unlock_key::{is_reachable, name_or_id},
 };
+use waxseal_raft::Leader;
 
-use crate::{consensus::node::RaftNode, context::Core, election::Leader};
+use crate::{context::Core, replica::Replica};
 
 /// Interval between checks while nothing is wrong.
 const INTERVAL: Duration = Duration::from_secs(60);
@@ -38,12 +39,12 @@ pub(crate) struct LatentFaults {
 }
 
 /// Runs the checks until `stopped` is canceled.
-pub(crate) async fn watch(core: Arc<Core>, raft: RaftNode, stopped: CancellationToken) {
+pub(crate) async fn watch(core: Arc<Core>, raft: Replica, stopped: CancellationToken) {
     let both = async { tokio::join!(watch_log(&core, &raft), watch_links(&core, &raft)) };
     stopped.run_until_cancelled(both).await;
 }
 
-async fn watch_log(core: &Core, raft: &RaftNode) {
+async fn watch_log(core: &Core, raft: &Replica) {
     let mut pause = INTERVAL;
     loop {
         sleep(pause).await;
@@ -66,7 +67,7 @@ async fn watch_log(core: &Core, raft: &RaftNode) {
 }
 
 /// Opens new connections, because a firewall may still allow the established ones.
-async fn watch_links(core: &Core, raft: &RaftNode) {
+async fn watch_links(core: &Core, raft: &Replica) {
     let mut pause = INTERVAL;
     loop {
         sleep(pause).await;

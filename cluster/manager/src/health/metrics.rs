@@ -5,9 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use waxseal_cluster::sources::SourceHealth;
 use waxseal_raft_store::DurationHistogram;
 
-use crate::{
-    consensus::node::RaftNode, context::Core, health::timings::Timings, leader::LeaderSlot,
-};
+use crate::{context::Core, health::timings::Timings, leader::LeaderSlot, replica::Replica};
 
 /// A snapshot of a manager's metrics.
 #[derive(Clone, Debug)]
@@ -43,20 +41,18 @@ pub struct Measured {
 }
 
 impl Measured {
-    pub(crate) fn collect(core: &Core, raft_node: &RaftNode, slot: &LeaderSlot) -> Measured {
-        let metrics = raft_node.raft.metrics();
-        let metrics = metrics.borrow();
-        let index = |id: Option<openraft::LogId<_>>| id.map_or(0, |id| id.index);
-        let snapshot = raft_node.snapshots.latest();
+    pub(crate) fn collect(core: &Core, replica: &Replica, slot: &LeaderSlot) -> Measured {
+        let position = replica.position();
+        let snapshot = replica.snapshots.latest();
         Measured {
-            term: metrics.current_term,
-            last_log_index: metrics.last_log_index.unwrap_or(0),
-            applied_index: index(metrics.last_applied),
-            snapshot_index: index(metrics.snapshot),
-            log_bytes: raft_node.log.usage_since(None).bytes,
+            term: position.term,
+            last_log_index: position.last,
+            applied_index: position.applied,
+            snapshot_index: position.snapshot,
+            log_bytes: replica.log.usage_since(None).bytes,
             snapshot_bytes: snapshot.map_or(0, |snapshot| snapshot.file_bytes()),
-            written_bytes: raft_node.log.written_bytes(),
-            has_room: raft_node.has_room(),
+            written_bytes: replica.log.written_bytes(),
+            has_room: replica.has_disk_space(),
             sessions: slot.leading().map(|leading| leading.sessions.count()),
             earliest_identity_expiration: slot
                 .leading()
@@ -65,7 +61,7 @@ impl Measured {
                 .leading()
                 .map(|it| it.refresher.health())
                 .unwrap_or_default(),
-            syncs: raft_node.log.syncs(),
+            syncs: replica.log.syncs(),
             timings: Arc::clone(&core.timings),
         }
     }

@@ -10,7 +10,7 @@ use tokio::time::timeout;
 use waxseal_cluster::objects::NodeReport;
 use waxseal_wire::waxseal::TestUnlockRequest;
 
-use crate::{consensus::node::RaftNode, context::Core, dispatcher::sanitize_report};
+use crate::{context::Core, dispatcher::sanitize_report, replica::Replica};
 
 type Test = Box<dyn Fn() -> BoxFuture<'static, Option<NodeReport>> + Send + Sync>;
 
@@ -34,7 +34,7 @@ impl UnlockTest {
 }
 
 /// Runs the test on all managers concurrently, and returns the reports of those that responded.
-pub(crate) async fn test_managers(core: &Core, raft: &RaftNode) -> Vec<NodeReport> {
+pub(crate) async fn test_managers(core: &Core, raft: &Replica) -> Vec<NodeReport> {
     let tests = raft.members().into_iter().map(async |member| {
         let mut report = if member.node_id == core.node_id {
             core.unlock_test.run().await?

@@ -12,8 +12,7 @@ use std::{
 
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
-
-use crate::ticks::next_tick;
+use waxseal_raft::ticks::next_tick;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// A gap this long between checks means that the process was paused.

@@ -4,13 +4,13 @@
 use std::{sync::Arc, time::Duration};
 
 use waxseal_cluster::Change;
+use waxseal_raft::ticks::until_tick;
 
 use crate::{
     audit,
     context::Core,
     leader::runner::{LeaderLoop, Pacing, StepError},
     sources,
-    ticks::until_tick,
 };
 
 /// A recovery can require new keys for the audit log without changing the cluster object.

@@ -32,6 +32,7 @@ use tonic::{Status, body::Body, service::Routes};
 use tower::ServiceExt;
 use waxseal_ca::{CertificateExpiry, LiveTls};
 use waxseal_cluster::ChangeRecord;
+use waxseal_raft::Leader;
 use waxseal_wire::{
     Connections, DispatcherService, limits,
     swarmkit::{log_broker_server::LogBrokerServer, node_ca_server::NodeCaServer},
@@ -43,10 +44,8 @@ use waxseal_wire::{
 
 use crate::{
     ca::{Ca, IssuerError, NodeCaService, RejoinService, Rotation},
-    consensus::node::RaftNode,
     context::Core,
     dispatcher::{Dispatcher, OwnLeadership, Sessions},
-    election::Leader,
     leader::{
         awake_clock::AwakeClock,
         changes::Components,
@@ -60,6 +59,7 @@ use crate::{
         runner::{FailingLoop, Runner},
     },
     log_broker::{LogBroker, Subscriptions},
+    replica::Replica,
     sources::{Eraser, Refresher},
 };
 
@@ -115,7 +115,7 @@ impl LeaderSlot {
 #[derive(Clone)]
 pub(crate) struct LeaderTasks {
     pub(crate) core: Arc<Core>,
-    pub(crate) raft_node: RaftNode,
+    pub(crate) replica: Replica,
     pub(crate) connections: Connections,
     pub(crate) changes: broadcast::Sender<ChangeRecord>,
     /// This manager's identity, used to authenticate to an external CA.
@@ -132,7 +132,7 @@ pub(crate) struct LeaderTasks {
 impl LeaderTasks {
     /// Runs the leader's tasks whenever this manager is the leader, until the manager stops.
     pub(crate) async fn run(self) {
-        let mut leader = self.raft_node.leader();
+        let mut leader = self.replica.leader();
         let stopped = self.stopped.clone();
         loop {
             let leads = leader.wait_for(|leader| matches!(leader, Leader::Me { .. }));
@@ -146,7 +146,7 @@ impl LeaderTasks {
                     tracing::error!(%error, "this manager cannot act as leader; transferring leadership");
                     self.trouble.send_replace(Some(Arc::new(error)));
                     // Ignore the error, since there may be no other manager to take over.
-                    let _ = self.raft_node.transfer_leadership(None).await;
+                    let _ = self.replica.transfer_leadership(None).await;
                     stopped
                         .run_until_cancelled(tokio::time::sleep(RETRY_INTERVAL))
                         .await;
@@ -216,7 +216,7 @@ impl LeaderTasks {
             self.connections.clone(),
             Images::new(Arc::clone(&self.images), tasks.clone(), stopped.clone()),
         ));
-        runner.start(Roles::new(Arc::clone(core), self.raft_node.clone()));
+        runner.start(Roles::new(Arc::clone(core), self.replica.clone()));
         runner.start(InitialKeys(Arc::clone(core)));
         runner.start(Rotation::new(Arc::clone(core), Arc::clone(&sessions)));
         runner.start(Networks(Arc::clone(core)));

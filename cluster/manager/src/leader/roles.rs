@@ -11,13 +11,13 @@ use waxseal_cluster::{
     Change,
     plan::{MemberView, RoleStep, plan_roles},
 };
+use waxseal_raft::{RaftId, ticks::until_tick};
 
 use crate::{
-    consensus::{RaftId, node::RaftNode},
     context::Core,
     error::ProposeError,
     leader::runner::{LeaderLoop, Pacing, StepError},
-    ticks::until_tick,
+    replica::Replica,
 };
 
 /// Maximum delay before a change in reachability is recorded.
@@ -34,7 +34,7 @@ const AUDIT_STALL_TIMEOUT: Duration = Duration::from_secs(90);
 
 pub(crate) struct Roles {
     core: Arc<Core>,
-    raft_node: RaftNode,
+    replica: Replica,
     handover: AuditHandover,
     /// The time since which each learner has been unreachable.
     silent: BTreeMap<RaftId, Instant>,
@@ -56,7 +56,7 @@ impl LeaderLoop for Roles {
     }
 
     async fn step(&mut self) -> Result<Duration, StepError> {
-        self.raft_node.settle_membership().await;
+        self.replica.settle_membership().await;
         let settled = self.settle().await;
         let dropped = self.drop_abandoned().await;
         settled.and(dropped).map(|()| until_tick(RECORD_INTERVAL))
@@ -64,10 +64,10 @@ impl LeaderLoop for Roles {
 }
 
 impl Roles {
-    pub(crate) fn new(core: Arc<Core>, raft_node: RaftNode) -> Roles {
+    pub(crate) fn new(core: Arc<Core>, replica: Replica) -> Roles {
         Roles {
             core,
-            raft_node,
+            replica,
             handover: AuditHandover::default(),
             silent: BTreeMap::new(),
         }
@@ -77,8 +77,8 @@ impl Roles {
     async fn settle(&mut self) -> Result<(), StepError> {
         for _ in 0..MAX_ROUNDS {
             // Lock the membership so that no node becomes a voter before its record is updated.
-            let raft_node = self.raft_node.clone();
-            let still = raft_node.hold_membership().await;
+            let replica = self.replica.clone();
+            let still = replica.hold_membership().await;
             let steps = self.plan().await;
             if steps.is_empty() {
                 return Ok(());
@@ -94,13 +94,13 @@ impl Roles {
             drop(still);
             match change {
                 Some(RoleStep::RemoveMember { raft_id }) => {
-                    self.raft_node.remove_member(raft_id).await?;
+                    self.replica.remove_member(raft_id).await?;
                 }
                 Some(RoleStep::TransferLeadership { to }) => {
                     tracing::info!(
                         "the leader is being demoted to a worker; transferring leadership"
                     );
-                    self.raft_node.transfer_leadership(Some(to)).await?;
+                    self.replica.transfer_leadership(Some(to)).await?;
                 }
                 Some(RoleStep::Propose(_)) | None => {}
             }
@@ -116,13 +116,13 @@ impl Roles {
             self.core
                 .read(|state| plan_roles(state, members, level).steps)
         };
-        let mut members = self.raft_node.members();
+        let mut members = self.replica.members();
         let steps = plan(&members);
         if matches!(steps.last(), None | Some(RoleStep::Propose(_))) {
             self.handover = AuditHandover::default();
             return steps;
         }
-        let mut confirmed = self.raft_node.confirm_voters(&self.core, &members).await;
+        let mut confirmed = self.replica.confirm_voters(&self.core, &members).await;
         for member in &mut members {
             member.writable &= confirmed.contains_key(&member.raft_id);
         }
@@ -151,14 +151,14 @@ impl Roles {
 
     /// Removes learners whose join was abandoned.
     async fn drop_abandoned(&mut self) -> Result<(), StepError> {
-        let members = self.raft_node.members();
+        let members = self.replica.members();
         for raft_id in abandoned(&mut self.silent, &members, Instant::now()) {
             tracing::warn!(
                 raft_id,
                 "a manager started to join but is no longer reachable; removing it from the Raft \
                  group"
             );
-            self.raft_node.remove_member(raft_id).await?;
+            self.replica.remove_member(raft_id).await?;
         }
         Ok(())
     }

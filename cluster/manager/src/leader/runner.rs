@@ -14,8 +14,9 @@ use tokio::{
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use waxseal_cluster::{Backoff, Change, chain_text};
+use waxseal_raft::MembershipError;
 
-use crate::error::{MembershipError, ProposeError};
+use crate::error::ProposeError;
 
 /// How long a loop must fail before it is reported. Elections take much less time.
 const PERSISTENT_AFTER: Duration = Duration::from_secs(30);

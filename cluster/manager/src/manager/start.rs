@@ -1,6 +1,6 @@
 //! Starts a manager: its port, log, services, and loops, and then its Raft membership.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use futures::future::BoxFuture;
 use parking_lot::{Mutex, RwLock};
@@ -13,30 +13,18 @@ use waxseal_cluster::{
         Bootstrap, Cluster, Node, NodeObservation, NodeRole, ObserveNodes, UpdateCluster,
         command::Op, recovery::Cause,
     },
-    trust::{
-        admission::{Admission, Call},
-        history,
-    },
 };
+use waxseal_raft::{Environment, Identity, Leader, RaftNode, StateMachine, offline};
 use waxseal_raft_store::{Disk, StoreError, StoreOptions};
 use waxseal_wire::{LeaderRoute, listen};
 
 use crate::{
     audit::{self, AUDIT_DIR},
     ca::extend_history,
+    clock::LeaderClock,
     config::{ManagerConfig, NewCluster, Start},
-    consensus::{
-        Identity,
-        demotion::cancel_own_demotion,
-        failure::Monitor,
-        node::{RaftNode, refused},
-        peers::Peers,
-        proposer::Proposer,
-        state_machine::{StateMachine, write_first_snapshot},
-    },
     context::{Core, component},
     disconnect::{self, Disconnector},
-    election::{Leader, clock::LeaderClock},
     engines::{gossip::introduce_engines, ports::check_engine_ports},
     error::StartError,
     forward::{LeaderClient, LeaderConnection},
@@ -45,9 +33,16 @@ use crate::{
     manager::Manager,
     page_cipher::PageCipher,
     recovery,
+    replica::{
+        Replica,
+        demotion::cancel_own_demotion,
+        dialer::ManagerDialer,
+        proposer::Proposer,
+        state_machine::{ClusterMachine, snapshot_writer},
+    },
     server::{member_connections, serve},
     sources,
-    trust::{Trust, may_have_missed_certificate},
+    trust::Trust,
 };
 
 /// Interval at which a starting leader polls for its services to come up. There is no notification
@@ -55,6 +50,8 @@ use crate::{
 const SERVICES_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Timeout for creating a new cluster's first networks, which takes one log write.
 const NETWORKS_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for the only voter to elect itself and apply its log.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the start waits for a recovery to be recorded. The attempts continue afterward.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -81,12 +78,12 @@ impl Manager {
                 start => (start, None),
             };
             let forced = matches!(start, Start::ForceNew) || restored.is_some();
-            let (raft_node, state) = open_raft_node(disk, &config, forced, restored).await?;
+            let (replica, state) = open_replica(disk, &config, forced, restored).await?;
             // 3. Start the services and loops.
-            match Manager::assemble(&config, raft_node.clone(), state, listener, start).await {
+            match Manager::assemble(&config, replica.clone(), state, listener, start).await {
                 Ok(manager) => Ok(manager),
                 Err(error) => {
-                    raft_node.stop().await;
+                    replica.stop().await;
                     Err(error)
                 }
             }
@@ -95,7 +92,7 @@ impl Manager {
 
     async fn assemble(
         config: &ManagerConfig,
-        raft_node: RaftNode,
+        replica: Replica,
         state: Arc<RwLock<State>>,
         listener: TcpListener,
         start: Start,
@@ -104,25 +101,22 @@ impl Manager {
         let (stopped, ended) = (CancellationToken::new(), CancellationToken::new());
         let stop = [stopped.clone().drop_guard(), ended.clone().drop_guard()];
         let (proposer, proposing) = Proposer::new(
-            raft_node.raft.clone(),
-            raft_node.log.clone(),
-            raft_node.leader(),
-            raft_node.disk_space.clone(),
+            replica.node.clone(),
             tasks.clone(),
-            Arc::clone(&raft_node.monitor.timings),
+            Arc::clone(&replica.status.timings),
         );
         tasks.spawn(ended.clone().run_until_cancelled_owned(proposing));
         let (route_sender, route) = watch::channel(LeaderRoute::Unknown);
         let time = Arc::new(LeaderClock::new(
             Arc::clone(&config.clock),
-            raft_node.lease.clone(),
+            replica.clocks.clone(),
             Arc::clone(&state),
         ));
         let leader_client = LeaderClient::new(
             proposer,
             Arc::clone(&state),
             route.clone(),
-            &raft_node,
+            &replica,
             Arc::clone(&time),
         );
         let core = Arc::new(Core {
@@ -137,16 +131,16 @@ impl Manager {
             leader_client: Arc::new(leader_client),
             clock: Arc::clone(&config.clock),
             tls: Arc::downgrade(&config.tls),
-            timings: Arc::clone(&raft_node.monitor.timings),
+            timings: Arc::clone(&replica.status.timings),
             closed_ports: Default::default(),
             unknown_nodes: Default::default(),
             pending_recoveries: Default::default(),
         });
         let connection = LeaderConnection {
-            peers: raft_node.peers.clone(),
+            peers: replica.peers.clone(),
             core: Arc::clone(&core),
             tls: Arc::clone(&config.tls),
-            leader: raft_node.leader(),
+            leader: replica.leader(),
             route: route_sender,
             stopped: stopped.clone(),
         };
@@ -154,8 +148,8 @@ impl Manager {
         let leader_tasks = LeaderTasks {
             images: Arc::clone(&config.images),
             core: Arc::clone(&core),
-            raft_node: raft_node.clone(),
-            connections: member_connections(&core, Arc::clone(&raft_node.trust)),
+            replica: replica.clone(),
+            connections: member_connections(&core, Arc::clone(&replica.trust)),
             changes: config.changes.clone(),
             tls: Arc::clone(&config.tls),
             certificate_expiry: config.danger_certificate_expiry,
@@ -164,24 +158,24 @@ impl Manager {
             trouble: watch::Sender::default(),
         };
         // 1. Start the common tasks. The manager is a follower until confirmed as leader.
-        spawn_common_tasks(config, &leader_tasks, time, &tasks, &ended);
+        spawn_common_tasks(&leader_tasks, time, &tasks, &ended);
         // 2. With `ForceNew`, record that the previous managers are no longer members before they
         //    can connect, since they still consider this manager part of their cluster.
         if matches!(start, Start::ForceNew) {
-            raft_node.catch_up().await?;
-            raft_node.monitor.go_live();
+            catch_up(&replica).await?;
+            replica.status.go_live();
             mark_former_managers(&core).await?;
             cancel_own_demotion(&core).await?;
-            raise_incarnation(&core, &raft_node).await?;
+            raise_incarnation(&core, &replica).await?;
         }
         // 3. Load the members that split off from the cluster, before contacting the others.
-        raft_node.load_parted(&core);
+        replica.load_parted(&core);
         // 4. Start the server. Other managers must be able to reach this one before it can join.
         let listening = serve(config, &leader_tasks, route, &tasks, listener)?;
         let manager = Manager {
             slot: leader_tasks.slot.clone(),
             core,
-            raft: raft_node,
+            raft: replica,
             tls: Arc::clone(&config.tls),
             listening: Mutex::new(Some(listening)),
             tasks,
@@ -202,41 +196,40 @@ impl Manager {
         start: Start,
         leader_tasks: LeaderTasks,
     ) -> Result<(), StartError> {
-        let raft_node = &self.raft;
+        let replica = &self.raft;
         let is_bootstrap = matches!(start, Start::Bootstrap(_));
         if is_bootstrap {
-            let members = BTreeMap::from([(raft_node.me.raft_id, raft_node.me.member())]);
-            let created = raft_node.raft.initialize(members).await;
-            created.map_err(refused)?;
+            replica.create_group().await.map_err(refused)?;
         }
         // Also check the log when joining, since an earlier attempt may have acknowledged entries.
-        if !raft_node.lease.has_former_log() {
-            let asking = raft_node.clone().ask_former_log(self.stopped.clone());
-            let recording = self.record_recovery(Cause::Copy);
-            self.tasks.spawn(async move {
-                if asking.await {
+        if !replica.knows_acknowledged_log() {
+            let (replica, recording) = (replica.clone(), self.record_recovery(Cause::Copy));
+            let verifying = async move {
+                if replica.verify_log(|| replica.newer_voters()).await {
                     recording.await;
                 }
-            });
+            };
+            self.tasks
+                .spawn(self.stopped.clone().run_until_cancelled_owned(verifying));
         }
         if let Start::Join(cluster) = &start {
             self.tasks.spawn(leader_tasks.run());
-            return raft_node.join(cluster, &self.core).await;
+            return replica.join(cluster, &self.core).await;
         }
-        if !is_bootstrap && !raft_node.is_alone() {
-            if let Some(cause) = raft_node.me.unrecorded {
+        if !is_bootstrap && !replica.is_alone() {
+            if let Some(cause) = replica.unrecorded {
                 self.tasks.spawn(self.record_recovery(cause));
             }
             self.tasks.spawn(leader_tasks.run());
             return Ok(());
         }
         if !matches!(start, Start::ForceNew) {
-            raft_node.catch_up().await?;
-            raft_node.monitor.go_live();
+            catch_up(replica).await?;
+            replica.status.go_live();
         }
         let recovery = self.recovery_cause(&start);
         if recovery.is_none() && matches!(start, Start::ForceNew) {
-            raft_node.log.set_unrecorded(None).await?;
+            replica.log.set_unrecorded(None).await?;
         }
         if let Start::Bootstrap(new) = start {
             let NewCluster { cluster, node } = *new;
@@ -259,7 +252,7 @@ impl Manager {
         let _ = sources::create_keys_if_due(&self.core).await;
         let _ = extend_history(&self.core).await;
         let mut trouble = leader_tasks.trouble.subscribe();
-        let mut leader = raft_node.leader();
+        let mut leader = replica.leader();
         self.tasks.spawn(leader_tasks.run());
         // `start_on` returns once the leader's services are up.
         while self.slot.leading().is_none() {
@@ -286,7 +279,7 @@ impl Manager {
         match start {
             Start::ForceNew if is_copy || had_others() => Some(Cause::ForceNewCluster),
             Start::Resume if is_copy => Some(Cause::Copy),
-            _ => self.raft.me.unrecorded,
+            _ => self.raft.unrecorded,
         }
     }
 
@@ -320,12 +313,12 @@ impl Manager {
 }
 
 /// Opens the log and starts Raft on it. A restored state becomes the log's first snapshot.
-async fn open_raft_node(
+async fn open_replica(
     disk: Arc<dyn Disk>,
     config: &ManagerConfig,
     forced: bool,
     restored: Option<Box<State>>,
-) -> Result<(RaftNode, Arc<RwLock<State>>), StartError> {
+) -> Result<(Replica, Arc<RwLock<State>>), StartError> {
     let cipher: Arc<dyn PayloadCipher> = Arc::new(PageCipher::new()?);
     let options = StoreOptions {
         disk: Arc::clone(&disk),
@@ -333,21 +326,18 @@ async fn open_raft_node(
         ..StoreOptions::new(&config.dir, config.owner.clone(), config.deks.clone())
     };
     let is_force_new = forced && restored.is_none();
-    let monitor = Monitor::default();
-    let (changes, watched) = (config.changes.clone(), monitor.clone());
-    let level = config.feature_level();
-    let mut me = Identity::new(&config.owner, &config.advertise_addr);
-    let member = (me.raft_id, me.member());
+    let (changes, level) = (config.changes.clone(), config.feature_level());
+    let (owner, addr) = (config.owner.clone(), config.advertise_addr.clone());
     let audit_dir = config.dir.join(AUDIT_DIR);
     let opening = move || {
         let opened = waxseal_raft_store::open(options)?;
+        let me = Identity::new(&owner, &addr, opened.recovery.doubted);
         if let Some(state) = restored {
-            write_first_snapshot(&opened.snapshots, &state, member)?;
+            offline::write_first_snapshot(&me, &opened.snapshots, &snapshot_writer(&state))?;
         }
-        let mut machine =
-            StateMachine::open(opened.snapshots.clone(), cipher, changes, watched, level)?;
-        let audit = machine.open_audit(disk, audit_dir)?;
-        Ok::<_, StartError>((opened, machine, audit))
+        let mut cluster = ClusterMachine::open(&opened.snapshots, cipher, changes, level)?;
+        let audit = cluster.open_audit(disk, audit_dir)?;
+        Ok::<_, StartError>((me, opened, cluster, audit))
     };
     // An idle thread's registers keep the last data that it read, which may be a key.
     let opening = move || {
@@ -355,27 +345,11 @@ async fn open_raft_node(
         scrub_registers();
         opened
     };
-    let (opened, machine, audit) = tokio::task::spawn_blocking(opening)
+    let (me, opened, cluster, audit) = tokio::task::spawn_blocking(opening)
         .await
         .map_err(|_| StoreError::Stopped)??;
-    me.is_copy = opened.recovery.doubted;
-    me.unrecorded = opened
-        .recovery
-        .unrecorded
-        .map(|it| Cause::try_from(it).unwrap_or(Cause::Copy));
-    // Save this before the membership changes. It is cleared if there were no other managers.
-    if is_force_new && me.unrecorded.is_none() {
-        let cause = if me.is_copy {
-            Cause::Copy
-        } else {
-            Cause::ForceNewCluster
-        };
-        if let Err(error) = opened.log.set_unrecorded(Some(cause.into())).await {
-            let _ = opened.log.close().await;
-            return Err(error.into());
-        }
-    }
-    let state = machine.state();
+    let unrecorded = opened.recovery.unrecorded;
+    let unrecorded = unrecorded.map(|it| Cause::try_from(it).unwrap_or(Cause::Copy));
     if let Some(index) = opened.recovery.cut_after {
         tracing::warn!(
             index,
@@ -383,8 +357,7 @@ async fn open_raft_node(
              this directory"
         );
     }
-    let log = opened.log.clone();
-    let peers = Peers::new(Arc::clone(&config.tls));
+    let (state, status) = (Arc::clone(&cluster.state), Arc::clone(&cluster.status));
     let leader = watch::Sender::<Leader>::default();
     let trust = Trust::new(
         config.owner.cluster_id.clone(),
@@ -392,39 +365,68 @@ async fn open_raft_node(
         Arc::clone(&config.tls),
         leader.subscribe(),
     );
-    let (known, judge) = (Arc::clone(&state), Arc::clone(&trust));
-    peers.set_certificate_check(move |manager| {
-        let leader = judge.leader();
-        let state = known.read();
-        let may_be_missed =
-            !history::exists(&state) && may_have_missed_certificate(&state, &leader, manager);
-        judge.admit(&state, manager, Call::Serve, may_be_missed) == Admission::Accept
-    });
-    match RaftNode::start(
-        me,
-        forced,
-        (peers, trust, leader),
-        opened.log,
-        opened.snapshots,
-        (machine, audit),
-        monitor,
-    )
-    .await
-    {
-        Ok(raft_node) => {
-            if opened.recovery.doubted
-                && let Err(error) = raft_node.mark_incomplete().await
-            {
-                raft_node.stop().await;
-                return Err(error.into());
-            }
-            Ok((raft_node, state))
+    let clock = Arc::clone(&config.clock);
+    let environment = Environment {
+        dialer: Box::new(ManagerDialer {
+            tls: Arc::clone(&config.tls),
+            state: Arc::clone(&state),
+            trust: Arc::clone(&trust),
+        }),
+        now: Box::new(move || clock.now()),
+        leader,
+    };
+    let (log, monitor) = (opened.log, cluster.monitor.clone());
+    let machine = StateMachine::new(Box::new(cluster), log.clone(), opened.snapshots, monitor);
+    let starting = async {
+        // Save this before the membership changes. It is cleared if there were no other managers.
+        if is_force_new && unrecorded.is_none() {
+            let cause = if me.is_copy {
+                Cause::Copy
+            } else {
+                Cause::ForceNewCluster
+            };
+            log.set_unrecorded(Some(cause.into())).await?;
         }
-        Err(error) => {
-            // Release the directory. Ignore a failure to close, since `error` has the cause.
-            let _ = log.close().await;
-            Err(error)
+        if forced && !offline::force_single_member(&me, &machine).await? {
+            return Err(StartError::NothingToForce);
         }
+        let node = RaftNode::start(me, environment, machine).await?;
+        if node.me.is_copy
+            && let Err(error) = node.mark_incomplete().await
+        {
+            node.stop().await;
+            return Err(error.into());
+        }
+        Ok(node)
+    };
+    let started = starting.await;
+    if started.is_err() {
+        // Release the directory. Ignore a failure to close, since `started` has the cause.
+        let _ = log.close().await;
+    }
+    let replica = Replica {
+        node: started?,
+        audit,
+        trust,
+        status,
+        unrecorded,
+    };
+    Ok((replica, state))
+}
+
+/// Waits until the only voter is the leader and has applied its log.
+async fn catch_up(replica: &Replica) -> Result<(), StartError> {
+    if replica.members().is_empty() {
+        return Err(refused("the log has no membership"));
+    }
+    let within = CATCH_UP_TIMEOUT;
+    let led = tokio::time::timeout(within, replica.wait_until_leader()).await;
+    Ok(led.or(Err(StartError::NotCaughtUp { within }))??)
+}
+
+fn refused(reason: impl Into<String>) -> StartError {
+    StartError::Raft {
+        reason: reason.into(),
     }
 }
 
@@ -453,7 +455,7 @@ async fn mark_former_managers(core: &Core) -> Result<(), StartError> {
 
 /// Increments the cluster's incarnation to separate it from the cluster that its previous managers
 /// may keep running.
-async fn raise_incarnation(core: &Core, raft_node: &RaftNode) -> Result<(), StartError> {
+async fn raise_incarnation(core: &Core, replica: &Replica) -> Result<(), StartError> {
     let cluster = core.read(|state| state.cluster().cloned());
     let Some(cluster) = cluster else {
         return Err(refused("this manager's log does not contain a cluster"));
@@ -472,7 +474,7 @@ async fn raise_incarnation(core: &Core, raft_node: &RaftNode) -> Result<(), Star
     )
     .await
     .map_err(StartError::Bootstrap)?;
-    raft_node.me.learn_incarnation(incarnation);
+    replica.me.learn_incarnation(incarnation);
     tracing::warn!(
         incarnation,
         "this manager is now the only manager in its swarm"
@@ -481,7 +483,6 @@ async fn raise_incarnation(core: &Core, raft_node: &RaftNode) -> Result<(), Star
 }
 
 fn spawn_common_tasks(
-    config: &ManagerConfig,
     leader_tasks: &LeaderTasks,
     time: Arc<LeaderClock>,
     tasks: &TaskTracker,
@@ -489,7 +490,7 @@ fn spawn_common_tasks(
 ) {
     let LeaderTasks {
         core,
-        raft_node,
+        replica,
         connections,
         changes,
         stopped,
@@ -497,38 +498,35 @@ fn spawn_common_tasks(
     } = leader_tasks;
     let disconnector = Disconnector {
         core: Arc::clone(core),
-        raft_node: raft_node.clone(),
+        replica: replica.clone(),
         connections: connections.clone(),
         stopped: stopped.clone(),
     };
     disconnector.load();
     tasks.spawn(disconnector.clone().follow(changes.subscribe()));
     tasks.spawn(disconnect::announce(disconnector, changes.clone()));
-    let keeping = raft_node
-        .clone()
-        .keep_snapshots(Arc::clone(core), stopped.clone());
-    tasks.spawn(keeping);
+    let node = || replica.node.clone();
+    let state = Arc::clone(&core.state);
+    let settings = move || state.read().cluster()?.spec.as_ref()?.raft;
+    tasks.spawn(node().keep_snapshots(settings, stopped.clone()));
     // The leader keeps its role until open calls have finished.
-    tasks.spawn(raft_node.clone().keep_leadership(time, ended.clone()));
-    let clock = Arc::clone(&config.clock);
-    tasks.spawn(raft_node.clone().send_heartbeats(clock, ended.clone()));
-    tasks.spawn(raft_node.clone().keep_electing(stopped.clone()));
-    tasks.spawn(raft_node.clone().transfer_if_unfit(stopped.clone()));
-    let health = raft_node
+    tasks.spawn(node().track_leader(move || time.load_newest(), ended.clone()));
+    tasks.spawn(node().run_elections(stopped.clone()));
+    let health = replica
         .clone()
         .keep_healthy(Arc::clone(core), stopped.clone());
     tasks.spawn(health);
     tasks.spawn(latent::watch(
         Arc::clone(core),
-        raft_node.clone(),
+        replica.clone(),
         stopped.clone(),
     ));
-    let audit = raft_node
+    let audit = replica
         .clone()
         .keep_audit_log(Arc::clone(core), stopped.clone());
     tasks.spawn(audit);
-    tasks.spawn(raft_node.clone().keep_address(stopped.clone()));
-    tasks.spawn(raft_node.clone().keep_trust(stopped.clone()));
+    tasks.spawn(replica.clone().keep_address(stopped.clone()));
+    tasks.spawn(replica.clone().keep_trust(stopped.clone()));
     let dropping = sources::drop_outdated_clients(Arc::clone(core), stopped.clone());
     tasks.spawn(dropping);
     tasks.spawn(introduce_engines(

@@ -21,6 +21,7 @@ use waxseal_cluster::{
     sources::{GENERATE_DRIVER, Group, Reports, SourceHealth, StoredValue},
     timestamp, version_of,
 };
+use waxseal_raft::ticks::until_tick;
 use waxseal_sources::FetchError;
 use waxseal_wire::waxseal::RefreshSecretsRequest;
 
@@ -34,7 +35,6 @@ use crate::{
     context::{Core, component},
     error::ProposeError,
     leader::runner::{LeaderLoop, Pacing, StepError},
-    ticks::until_tick,
 };
 
 /// How long a client's request may take. Each read can take 30 seconds.

@@ -16,18 +16,19 @@ use waxseal_cluster::{
     objects::{NodeRole, SignedTrust},
     trust::history,
 };
+use waxseal_raft::{Leader, ticks::next_tick};
 use waxseal_wire::{
     Credentials, ManagerChannel,
     waxseal::{ClockReading, HistoryRequest, HistoryResponse},
 };
 
 use super::{OUTAGE, position};
-use crate::{Leader, RaftNode, ticks::next_tick};
+use crate::replica::Replica;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-impl RaftNode {
+impl Replica {
     /// Returns the node ID and address of every manager that this manager has heard of.
     pub fn known_managers(&self) -> BTreeSet<(String, String)> {
         let members = self

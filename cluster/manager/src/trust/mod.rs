@@ -26,9 +26,8 @@ use waxseal_cluster::{
         rejoin::rejoin_window,
     },
 };
+use waxseal_raft::Leader;
 use waxseal_wire::waxseal::ClockReading;
-
-use crate::Leader;
 
 /// How long there must be no leader before an absent manager counts as needed. Ordinary elections
 /// are much faster than this.

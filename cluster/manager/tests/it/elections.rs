@@ -74,6 +74,7 @@ async fn a_restarted_manager_without_answers_does_not_vote() {
             leader: group.sites[1].raft_id,
             index: 1_000,
         }),
+        transfer_from: None,
     };
     // Wait longer than the timeout for unresponsive members.
     tokio::time::sleep(Duration::from_secs(5)).await;
@@ -88,8 +89,6 @@ async fn a_restarted_manager_without_answers_does_not_vote() {
 async fn a_transfer_continues_if_its_caller_is_cancelled() {
     let group = Group::of(3).await;
     let leader = group.leader().await;
-    // Let the leader's own lease expire, so that the transfer doesn't have to wait for it.
-    tokio::time::sleep(Duration::from_secs(2)).await;
     let successor = (leader + 1) % 3;
     let handing = group.sites[leader].manager();
     let handing = handing
@@ -129,8 +128,8 @@ async fn a_voter_that_joins_again_with_its_log_votes() {
     group.end().await;
 }
 
-/// With more than three voters, the successor also needs votes from followers that have promised
-/// not to replace the leader.
+/// With more than three voters, the successor also needs votes from followers that have granted the
+/// leader a lease.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; run tests/run"]
 async fn leadership_is_transferred_when_every_remaining_vote_is_needed() {
@@ -144,5 +143,54 @@ async fn leadership_is_transferred_when_every_remaining_vote_is_needed() {
         raft.transfer_leadership(None).await.unwrap();
         assert_ne!(group.leader().await, leader);
     }
+    group.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_keeps_its_role_while_a_manager_joins_and_leaves() {
+    let mut group = Group::of(1).await;
+    let mut known = group.sites[0].manager().raft.leader();
+    known.mark_unchanged();
+    group.join(2).await.unwrap();
+    let leader = &group.sites[0].manager().raft;
+    leader.remove_member(group.sites[1].raft_id).await.unwrap();
+    // The removed manager must learn that it was removed.
+    wait_until(|| group.sites[1].manager().raft.is_leaving()).await;
+    assert!(!known.has_changed().unwrap());
+    group.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_with_a_hung_disk_hands_over() {
+    let group = Group::of(3).await;
+    let leader = group.leader().await;
+    let hung = &group.sites[leader];
+    let replaced = async {
+        // The followers can commit this entry without the leader's disk.
+        group.write("first").await;
+        wait_until(|| !hung.manager().raft.is_leader()).await;
+        group.write("second").await;
+        assert_ne!(group.leader().await, leader);
+    };
+    hung.slowness.hold_during(replaced).await;
+    group.all_have(&["first".into(), "second".into()]).await;
+    group.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_manager_with_a_stalled_disk_declines_to_take_over() {
+    let group = Group::of(3).await;
+    let leader = group.leader().await;
+    let raft = &group.sites[leader].manager().raft;
+    let (term, stalled) = (raft.position().term, &group.sites[(leader + 1) % 3]);
+    let declined = async {
+        group.write("first").await;
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        let transfer = raft.transfer_leadership(Some(stalled.raft_id)).await;
+        assert!(transfer.is_err());
+    };
+    stalled.slowness.hold_during(declined).await;
+    group.write("second").await;
+    assert_eq!((group.leader().await, raft.position().term), (leader, term));
     group.end().await;
 }

@@ -76,6 +76,7 @@ async fn only_current_members_are_accepted() {
             committed: false,
         }),
         last: None,
+        transfer_from: None,
     };
     let asks = async |node_id: &str, role, request: VoteRequest| {
         let credentials = group.world.credentials(node_id, role);
@@ -287,6 +288,7 @@ async fn one_manager_continues_alone_if_the_others_are_lost() {
             committed: false,
         }),
         last: None,
+        transfer_from: None,
     };
     let refused = channel.raft().vote(vote).await.unwrap_err();
     assert!(
@@ -341,6 +343,7 @@ async fn a_forced_new_cluster_ignores_former_members_from_the_start() {
             committed: false,
         }),
         last: None,
+        transfer_from: None,
     };
     let credentials = group.world.credentials(&former.node_id, Role::Manager);
     let live = group.world.live(group.world.root.trust(), credentials);

@@ -1,8 +1,14 @@
 //! Measures failover when a leader is killed or partitioned, and the effect of stalled disks.
 
-use std::{fs, thread::sleep, time::Duration};
+use std::{
+    fs,
+    sync::atomic::{AtomicBool, Ordering},
+    thread::{self, sleep},
+    time::{Duration, Instant},
+};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
+use serde_json::json;
 use waxseal_tests::{
     DaemonOptions, Engine, Managers, Scene, SecretLoad, Switch, eventually,
     fault::{Effect, Fault, Op, Rule},
@@ -53,11 +59,51 @@ pub(crate) fn failover(scene: &Scene, rounds: usize) -> Result<()> {
                 .collect::<Result<_>>()
                 .with_context(|| format!("{side:?}, leader {end:?}"))?;
             let title =
-                format!("{side:?}: next write after the leader was {end:?}, target ≤ 2.5 s");
+                format!("{side:?}: next write after the leader was {end:?}, target ≤ 1.5 s");
             report::times(&title, &times);
         }
+        let restarts = (0..rounds).map(|round| restart_leader(&mut group, round));
+        let (pauses, failures): (Vec<_>, Vec<_>) = restarts.collect::<Result<_>>()?;
+        let failures: usize = failures.iter().sum();
+        let title = format!(
+            "{side:?}: longest write during a planned restart of the leader, target < 0.3 s; {failures} writes failed, target 0"
+        );
+        report::times(&title, &pauses);
     }
     Ok(())
+}
+
+/// Restarts the leader cleanly while a client writes to another manager. Returns the longest time
+/// between two acknowledged writes, and the number of writes that failed.
+fn restart_leader(group: &mut Group, round: usize) -> Result<(Duration, usize)> {
+    let (leader, asked) = rested(group, round)?;
+    let is_done = AtomicBool::new(false);
+    let write = || {
+        let (mut longest, mut failures, mut last) = (Duration::ZERO, 0, Instant::now());
+        for number in (0..).take_while(|_| !is_done.load(Ordering::Relaxed)) {
+            let body = json!({"Name": format!("restart{round}-{number}"), "Data": "eA=="});
+            match asked.call("POST", "/secrets/create", Some(&body)) {
+                Ok(response) if response.status == 201 => {
+                    longest = longest.max(last.elapsed());
+                    last = Instant::now();
+                }
+                _ => failures += 1,
+            }
+        }
+        (longest.max(last.elapsed()), failures)
+    };
+    thread::scope(|threads| {
+        let writer = threads.spawn(write);
+        sleep(REST);
+        // A server is killed when the thread that started it exits, so restart it from this one.
+        let stopped = group.servers[leader].stop();
+        let restarted = stopped
+            .and_then(|()| group.revive(leader))
+            .and_then(|()| group.settled());
+        is_done.store(true, Ordering::Relaxed);
+        restarted?;
+        writer.join().map_err(|_| anyhow!("the writer panicked"))
+    })
 }
 
 fn lose_leader(group: &mut Group, switch: &Switch, end: End, round: usize) -> Result<Duration> {

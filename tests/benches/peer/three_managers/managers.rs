@@ -21,7 +21,7 @@ use crate::{
 const CREATIONS: [(usize, [usize; 2], f64); 3] = [
     (1, [1_500, 600], 2.0),
     (16, [6_000, 1_200], 2.0),
-    (64, [12_000, 2_000], 15.0),
+    (64, [12_000, 2_000], 8.0),
 ];
 
 /// Measures reads while there are few secrets, and then the creation of many.
@@ -74,8 +74,7 @@ fn read(scene: &Scene, rounds: usize, ours: &Group, stock: &Group) -> Result<()>
 fn create(rounds: usize, ours: &Group, stock: &Group) -> Result<()> {
     let mut first = LISTED;
     for (connections, [our_count, stock_count], target) in CREATIONS {
-        let mut leaders = Pairs::default();
-        let mut doors = Pairs::of(["follower", "leader"]);
+        let mut results: [Pairs<Measured>; 2] = Default::default();
         let mut run = |group: &Group, socket: &Path, count| {
             let creations = Creations::from(first)?;
             first += count;
@@ -84,22 +83,25 @@ fn create(rounds: usize, ours: &Group, stock: &Group) -> Result<()> {
             })
         };
         for round in 0..rounds {
-            let [leader, follower] = ours.sockets()?;
-            for side in order(round) {
-                match side {
-                    Side::Ours => leaders.ours.push(run(ours, leader, our_count)?),
-                    Side::Stock => {
-                        let [leader, _] = stock.sockets()?;
-                        leaders.other.push(run(stock, leader, stock_count)?);
+            for (role, pairs) in results.iter_mut().enumerate() {
+                for side in order(round) {
+                    match side {
+                        Side::Ours => pairs
+                            .ours
+                            .push(run(ours, ours.sockets()?[role], our_count)?),
+                        Side::Stock => {
+                            pairs
+                                .other
+                                .push(run(stock, stock.sockets()?[role], stock_count)?)
+                        }
                     }
                 }
             }
-            doors.ours.push(run(ours, follower, our_count)?);
         }
-        doors.other = leaders.ours.clone();
-        let title = format!("secrets created, 3 managers, {connections} connections");
-        report::rates(&title, &leaders, Some(target));
-        report::rates(&title, &doors, None);
+        for (role, pairs) in ["the leader", "a follower"].iter().zip(&results) {
+            let title = format!("secrets created through {role} of 3, {connections} connections");
+            report::rates(&title, pairs, Some(target));
+        }
     }
     Ok(())
 }

@@ -3,6 +3,7 @@
 mod features;
 mod followers;
 mod leaks;
+mod mixed;
 mod released;
 mod robustness;
 mod upgrade;

@@ -11,13 +11,13 @@ use waxseal_cluster::{
     identity::{Signer, uses_identity},
     objects::IdentityAuthority,
 };
+use waxseal_raft::ticks::until_tick;
 
 use super::{Identities, changed_signals, complete_view, view_of};
 use crate::{
     context::Core,
     error::ProposeError,
     leader::runner::{LeaderLoop, Pacing, StepError},
-    ticks::until_tick,
 };
 
 /// How often to check whether an operator's command has created the authority.

@@ -1,0 +1,189 @@
+//! Checks that the remaining managers are ready for a demotion, and explains why one is waiting.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use futures::future::join_all;
+use tokio::time::{sleep, timeout};
+use waxseal_cluster::{
+    ManagerProblem, State,
+    objects::NodeRole,
+    plan::{MemberView, is_being_demoted, request_role},
+    trust::unlock_key::{is_reachable, name_or_id},
+};
+use waxseal_raft::{Condition, Lane, Leader, RaftId};
+use waxseal_wire::{Reason, waxseal::ProbeRequest};
+
+use crate::{
+    context::{Core, component},
+    error::{ProposeError, StartError},
+    replica::Replica,
+};
+
+/// Timeout for a voter to store the committed entries and respond.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+impl Replica {
+    /// Returns the voters that have every committed entry and respond to a new request, each with
+    /// its [`Replica::audit_gap_end`]. Runs on the leader, which is included.
+    pub(crate) async fn confirm_voters(
+        &self,
+        core: &Core,
+        members: &[MemberView],
+    ) -> BTreeMap<RaftId, u64> {
+        let committed = self.last_applied();
+        let confirm = |raft_id: RaftId| async move {
+            if raft_id == self.me.raft_id {
+                return Some((raft_id, self.audit_gap_end(core)));
+            }
+            while self.matched(raft_id) < committed {
+                sleep(POLL_INTERVAL).await;
+            }
+            let channel = self.peers.channel(raft_id, Lane::Control).await.ok()?;
+            let request = ProbeRequest {
+                header: Some(self.me.header(raft_id)),
+                addr: String::new(),
+            };
+            let response = channel.raft().probe(request).await.ok()?;
+            Some((raft_id, response.into_inner().audit_gap_end))
+        };
+        let voters = members.iter().filter(|it| it.voter && it.reachable);
+        let calls: Vec<_> = voters
+            .map(|it| timeout(CONFIRM_TIMEOUT, confirm(it.raft_id)))
+            .collect();
+        join_all(calls)
+            .await
+            .into_iter()
+            .flatten()
+            .flatten()
+            .collect()
+    }
+
+    /// Returns true if the leader has begun to remove this manager from the Raft group. That is the
+    /// last entry that this manager receives.
+    pub fn is_leaving(&self) -> bool {
+        self.with_quorum(|quorum| {
+            let next = quorum.membership.get_joint_config().last();
+            next.is_some_and(|voters| !voters.contains(&quorum.me))
+        })
+    }
+
+    /// Returns true if another manager confirms that this manager's demotion is complete.
+    pub async fn is_removed(&self) -> bool {
+        let rejection_by = |raft_id: RaftId| async move {
+            let channel = self.peers.channel(raft_id, Lane::Control).await.ok()?;
+            let request = ProbeRequest {
+                header: Some(self.me.header(raft_id)),
+                addr: String::new(),
+            };
+            Reason::of(&channel.raft().probe(request).await.err()?)
+        };
+        let others = self
+            .peers
+            .members()
+            .into_iter()
+            .filter(|(id, _)| *id != self.me.raft_id);
+        let calls: Vec<_> = others
+            .map(|(id, _)| timeout(CONFIRM_TIMEOUT, rejection_by(id)))
+            .collect();
+        self.is_leaving()
+            && join_all(calls)
+                .await
+                .contains(&Ok(Some(Reason::RoleChanged)))
+    }
+
+    pub(crate) fn demotion_problems(&self, core: &Core) -> Vec<ManagerProblem> {
+        // Without a leader, the state may be stale.
+        if *self.leader.borrow() == Leader::None {
+            return Vec::new();
+        }
+        let is_waiting = |member: &MemberView| {
+            core.read(|state| {
+                state
+                    .node(&member.node_id)
+                    .is_some_and(|node| is_being_demoted(node))
+            })
+        };
+        let waiting = self.members().into_iter().filter(is_waiting);
+        waiting
+            .map(|it| ManagerProblem::DemotionWaiting {
+                node_id: it.node_id.clone(),
+                text: self.describe_demotion(core, &it.node_id),
+            })
+            .collect()
+    }
+
+    /// Explains what a node's demotion is waiting for, and what the operator can do.
+    pub(crate) fn describe_demotion(&self, core: &Core, node_id: &str) -> String {
+        let name = core.read(|state| {
+            state
+                .node(node_id)
+                .map_or(node_id, |it| name_or_id(it))
+                .to_owned()
+        });
+        if *self.leader.borrow() == Leader::None {
+            return format!(
+                "the demotion of {name} is not confirmed yet, because this manager has no leader; \
+                 run `waxseal status` to check on it"
+            );
+        }
+        let (members, conditions) = (self.members(), self.conditions.all());
+        let remaining = members
+            .iter()
+            .filter(|it| it.voter && it.node_id != node_id);
+        let problems: Vec<_> = core.read(|state| {
+            remaining
+                .filter_map(|it| problem(state, it, &conditions))
+                .collect()
+        });
+        let (reason, fix) = if problems.is_empty() {
+            let reason = "they have not confirmed that they have the Raft log and the audit log";
+            (reason.to_owned(), "wait for them to catch up")
+        } else {
+            (
+                problems.join(" and "),
+                "fix that and the demotion finishes automatically",
+            )
+        };
+        format!(
+            "{name} is still a manager, and its demotion is waiting for the other managers because \
+             {reason}; {fix}, or cancel the demotion with `waxseal node promote {node_id}`"
+        )
+    }
+}
+
+/// Returns the reason why the quorum can't rely on a member, if there is one.
+fn problem(
+    state: &State,
+    member: &MemberView,
+    conditions: &[(RaftId, Condition)],
+) -> Option<String> {
+    let node = state.node(&member.node_id)?;
+    let name = name_or_id(node);
+    if !is_reachable(node) {
+        return Some(format!("{name} is not responding"));
+    }
+    let mut own = conditions.iter().filter(|(id, _)| *id == member.raft_id);
+    own.find_map(|(_, condition)| match condition {
+        Condition::DiskFull => Some(format!("the disk of {name} is full")),
+        Condition::DiskFails => Some(format!("the disk of {name} is failing")),
+        Condition::LogRemoved => Some(format!("the Raft log of {name} was deleted")),
+        _ => None,
+    })
+}
+
+/// Cancels the demotion of a manager that forces a new cluster, because it's now the only manager.
+pub(crate) async fn cancel_own_demotion(core: &Core) -> Result<(), StartError> {
+    let Some(op) = core.read(|state| request_role(state.node(&core.node_id)?, NodeRole::Manager))
+    else {
+        return Ok(());
+    };
+    match core.propose(component("force-new-cluster"), op).await {
+        // A rejection must not block the recovery.
+        Err(ProposeError::Refused(refusal)) => {
+            tracing::warn!(%refusal, "failed to cancel this manager's demotion");
+            Ok(())
+        }
+        outcome => outcome.map(drop).map_err(StartError::Bootstrap),
+    }
+}

@@ -1,0 +1,53 @@
+//! This manager's copy of the cluster state, and its membership in the Raft group.
+//!
+//! `waxseal-raft` replicates the log. These modules decide what its entries mean and who may join.
+
+pub(crate) mod clones;
+pub(crate) mod demotion;
+pub(crate) mod dialer;
+pub(crate) mod join;
+pub(crate) mod membership;
+pub(crate) mod proposer;
+pub(crate) mod service;
+pub(crate) mod state_machine;
+
+use std::{collections::BTreeMap, ops::Deref, sync::Arc};
+
+use waxseal_cluster::objects::recovery::Cause;
+use waxseal_raft::{RaftId, RaftNode};
+use waxseal_raft_store::Member;
+
+use self::state_machine::ApplyStatus;
+use crate::{audit::AuditStore, trust::Trust};
+
+/// A Raft node with the audit log and the trust history that its entries produce. Cloning shares
+/// the node.
+#[derive(Clone)]
+pub struct Replica {
+    pub(crate) node: RaftNode,
+    pub(crate) audit: Arc<AuditStore>,
+    pub(crate) trust: Arc<Trust>,
+    pub(crate) status: Arc<ApplyStatus>,
+    /// A recovery that an earlier process stopped before it could record.
+    pub(crate) unrecorded: Option<Cause>,
+}
+
+impl Deref for Replica {
+    type Target = RaftNode;
+
+    fn deref(&self) -> &RaftNode {
+        &self.node
+    }
+}
+
+impl Replica {
+    /// Returns the voters that another manager has reported, if its state is newer than this one's.
+    pub(crate) fn newer_voters(&self) -> BTreeMap<RaftId, Member> {
+        let managers = self.trust.newer_managers().into_iter();
+        let voters = managers.filter(|it| it.voter_id != 0).map(|it| {
+            let (node_id, addr) = (it.node_id, it.addr);
+            (it.voter_id, Member { node_id, addr })
+        });
+        voters.collect()
+    }
+}
