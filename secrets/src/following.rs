@@ -37,7 +37,7 @@ pub enum OnFailure {
 
 /// A service's rules for rolling out new versions.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Following {
+pub struct RolloutPolicy {
     /// How tasks get new versions.
     pub mode: Mode,
     /// The signal to send to a task after its files change, such as `HUP`.
@@ -52,9 +52,12 @@ pub struct Following {
     pub on_failure: OnFailure,
 }
 
-impl Default for Following {
-    fn default() -> Following {
-        Following {
+/// The name of [`RolloutPolicy`] in 0.3.0 and earlier.
+pub type Following = RolloutPolicy;
+
+impl Default for RolloutPolicy {
+    fn default() -> RolloutPolicy {
+        RolloutPolicy {
             mode: Mode::default(),
             signal: None,
             parallelism: None,
@@ -74,15 +77,15 @@ pub struct FollowingError {
     expected: &'static str,
 }
 
-impl Following {
+impl RolloutPolicy {
     /// Parses the rules from a service's labels.
     ///
     /// # Errors
     /// Returns a [`FollowingError`] for the first invalid label that starts with `waxseal.secrets`.
     pub fn of_labels<'a>(
         labels: impl IntoIterator<Item = (&'a str, &'a str)>,
-    ) -> Result<Following, FollowingError> {
-        let mut following = Following::default();
+    ) -> Result<RolloutPolicy, FollowingError> {
+        let mut following = RolloutPolicy::default();
         for (label, value) in labels {
             let Some(rule) = label.strip_prefix(PREFIX) else {
                 continue;
@@ -196,7 +199,7 @@ mod tests {
             ("waxseal.secrets.order", "x"),
             ("waxseal.secretsx", "pin"),
         ] {
-            let error = Following::of_labels([(label, value)]).unwrap_err();
+            let error = RolloutPolicy::of_labels([(label, value)]).unwrap_err();
             assert!(error.to_string().contains(label), "{error}");
         }
     }
@@ -221,7 +224,10 @@ mod tests {
     #[test]
     fn labels_of_others_change_nothing() {
         let labels = [("app", "web"), ("waxseal.other", "x")];
-        assert_eq!(Following::of_labels(labels), Ok(Following::default()));
+        assert_eq!(
+            RolloutPolicy::of_labels(labels),
+            Ok(RolloutPolicy::default())
+        );
     }
 
     #[test]
@@ -234,7 +240,7 @@ mod tests {
             ("waxseal.secrets.monitor", "1m"),
             ("waxseal.secrets.failure-action", "rollback"),
         ];
-        let expected = Following {
+        let expected = RolloutPolicy {
             mode: Mode::InPlace,
             signal: Some("HUP"),
             parallelism: Some(2),
@@ -242,6 +248,6 @@ mod tests {
             monitor: Duration::from_secs(60),
             on_failure: OnFailure::Rollback,
         };
-        assert_eq!(Following::of_labels(labels), Ok(expected));
+        assert_eq!(RolloutPolicy::of_labels(labels), Ok(expected));
     }
 }

@@ -108,7 +108,9 @@ impl NodeControl for DaemonCluster {
 
     async fn test_unlock(&self) -> Vec<NodeReport> {
         match self.0.view().manager() {
-            Some(manager) if self.0.context.unlock_ways.is_sealed() => manager.test_unlock().await,
+            Some(manager) if self.0.context.unlock_methods.is_sealed() => {
+                manager.test_unlock().await
+            }
             _ => Vec::new(),
         }
     }

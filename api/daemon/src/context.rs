@@ -38,7 +38,7 @@ pub(crate) struct DaemonContext {
     pub(crate) facts: HostFacts,
     pub(crate) info: DaemonInfo,
     /// Status of each automatic unlock method.
-    pub(crate) unlock_ways: UnlockMethodStates,
+    pub(crate) unlock_methods: UnlockMethodStates,
     pub(crate) unlocks: UnlockHistory,
     pub(crate) raft_join: RaftJoin,
     /// The reason why the metrics address can't be bound.
@@ -70,7 +70,7 @@ impl DaemonContext {
             identities,
             facts,
             info,
-            unlock_ways: UnlockMethodStates::default(),
+            unlock_methods: UnlockMethodStates::default(),
             unlocks,
             raft_join: RaftJoin::default(),
             metrics_error: Mutex::default(),

@@ -150,7 +150,7 @@ pub struct LocalNode {
     /// The Docker Engine that runs this node's containers, if the daemon has one.
     pub engine: Option<HostEngine>,
     /// The enabled methods for unlocking this node's manager.
-    pub unlock_ways: Vec<UnlockMethodInfo>,
+    pub unlock_methods: Vec<UnlockMethodInfo>,
     /// Warnings for the operator, such as TLS 1.2 being enabled or memory being swappable.
     pub warnings: Vec<Warning>,
     /// Details that the next steps depend on, if the state alone doesn't determine those steps.

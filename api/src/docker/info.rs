@@ -201,7 +201,7 @@ pub(crate) async fn info(
     let swarm = swarm_info(&local, view.as_ref(), now);
     let mut warnings = vec![SOCKET_WARNING.to_owned()];
     warnings.extend((local.warnings.iter()).map(|it| format!("WARNING: {}", it.text())));
-    warnings.extend(local.unlock_ways.iter().map(|way| {
+    warnings.extend(local.unlock_methods.iter().map(|way| {
         let (from, protection) = (&way.from, way.protection);
         format!("WARNING: this manager can also be unlocked with {from}: {protection}")
     }));

@@ -69,7 +69,7 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
     }
     if let Some(reports) = &inputs.reports {
         let report = Report::new(state, &reports.identities, inputs.now);
-        findings.extend(report.findings(!inputs.local.unlock_ways.is_empty()));
+        findings.extend(report.findings(!inputs.local.unlock_methods.is_empty()));
         findings.extend(report.rotation_finding());
     }
 }

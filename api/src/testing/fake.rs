@@ -81,7 +81,7 @@ impl FakeCluster {
                     entering: false,
                     error: String::new(),
                     engine: None,
-                    unlock_ways: Vec::new(),
+                    unlock_methods: Vec::new(),
                     remote_managers: Vec::new(),
                     warnings: Vec::new(),
                     situation: None,

@@ -89,7 +89,7 @@ pub(super) fn local(swarm: &Value) -> LocalNode {
         entering: false,
         error: text(&swarm["Error"]),
         engine: None,
-        unlock_ways: Vec::new(),
+        unlock_methods: Vec::new(),
         remote_managers: managers
             .into_iter()
             .flatten()

@@ -116,7 +116,7 @@ async fn status(State(api): State<ApiState>) -> Result<Response, Problem> {
     if group.is_some() {
         (api.store).with_applied_state(0, &mut |state| add_hostnames(&mut managers, state));
     }
-    let unlock_ways = local.unlock_ways.into_iter().map(|way| UnlockMethod {
+    let unlock_methods = local.unlock_methods.into_iter().map(|way| UnlockMethod {
         way: way.way.to_owned(),
         from: way.from,
         protection: way.protection.to_owned(),
@@ -135,7 +135,7 @@ async fn status(State(api): State<ApiState>) -> Result<Response, Problem> {
         managers,
         group,
         engine: local.engine,
-        unlock_ways: unlock_ways.collect(),
+        unlock_methods: unlock_methods.collect(),
         unlock_shares: shares.map(|shares| CollectedShares {
             collected: shares.collected,
             threshold: shares.threshold,

@@ -31,8 +31,8 @@ pub struct NodeStatus {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub engine: Option<HostEngine>,
     /// The enabled methods for unlocking this manager.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub unlock_ways: Vec<UnlockMethod>,
+    #[serde(skip_serializing_if = "Vec::is_empty", rename = "unlock_ways")]
+    pub unlock_methods: Vec<UnlockMethod>,
     /// The shares entered so far. Only set on a locked manager.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unlock_shares: Option<CollectedShares>,

@@ -42,28 +42,33 @@ impl VersionReport {
 
     /// Records that the task's process may see the requested versions from now on.
     pub fn begin(&mut self, task: &Task) {
-        self.fail(task, String::new(), false);
+        self.end_attempt(task);
         self.arriving = Some(ordered(task));
     }
 
     /// Records that the files now contain the requested versions.
     pub fn confirm(&mut self, task: &Task, at: Timestamp, signal: String) {
-        self.fail(task, String::new(), false);
+        self.end_attempt(task);
         (self.held, self.is_unverified) = (Some(ordered(task)), false);
         (self.changed, self.at, self.signal) = (order_number(task), Some(at), signal);
     }
 
     /// Records why the file update failed. If it is `impossible`, the node doesn't try again.
     pub fn fail(&mut self, task: &Task, problem: String, impossible: bool) {
-        (self.attempt, self.problem) = (order_number(task), problem);
-        (self.impossible, self.arriving) = (impossible, None);
+        self.end_attempt(task);
+        (self.problem, self.impossible) = (problem, impossible);
         self.is_unverified |= task.contents.as_ref().is_some_and(|it| it.precedes_start);
+    }
+
+    fn end_attempt(&mut self, task: &Task) {
+        (self.attempt, self.arriving) = (order_number(task), None);
+        (self.problem, self.impossible) = (String::new(), false);
     }
 
     /// Records the result of a check. `found` returns the version in an object's file, or
     /// [`UNKNOWN_VERSION`](super::UNKNOWN_VERSION) if it matches none that the node was sent.
     pub fn record_check(&mut self, task: &Task, found: impl Fn(&str) -> u64) {
-        self.fail(task, String::new(), false);
+        self.end_attempt(task);
         let versions = list_versions(task, |_, id| found(id));
         (self.held, self.is_unverified) = (Some(HeldVersions { versions }), false);
         self.checked = task.contents.as_ref().map_or(0, |order| order.check);

@@ -7,7 +7,7 @@
 //! the timer starts, and issued certificates are verified after it stops. The manager's certificate
 //! is verified on the first connection.
 //!
-//! Run `tests/engines/install 28`, and then `cargo bench -p waxseal-tests --bench peer` as root. It
+//! Run `tests/install/engines 28`, and then `cargo bench -p waxseal-tests --bench peer` as root. It
 //! builds Waxseal first, unless `WAXSEAL_TEST_BINARY` has the absolute path of a binary to measure.
 //! Data is stored under `TMPDIR`, so you can measure another disk, or use a tmpfs to measure only
 //! the CPU. Pass `-- --rounds N` to set the number of rounds, and `-- --only PART` to select parts.
@@ -17,7 +17,7 @@
 //! - `vault` compares writes with Vault on Raft storage. Run `tests/identity/install` first.
 //! - `floor` measures what limits a write: syncing the disk, and the cheapest request.
 //! - `releases` compares this build with the previous release and a stock manager. Run
-//!   `tests/releases/install` first. It selects all of the following parts. To compare with other
+//!   `tests/install/releases` first. It selects all of the following parts. To compare with other
 //!   programs, set `WAXSEAL_BASELINES` to a list such as `62ec03a,stock`, or to an empty string.
 //!   - `releases-single` and `releases-concurrent` create 1 KiB secrets on 1 and 64 connections.
 //!   - `releases-large` creates 100 KiB secrets on 64 connections.

@@ -141,7 +141,7 @@ impl NodeControl for InMemory {
     fn local(&self) -> LocalNode {
         LocalNode {
             engine: None,
-            unlock_ways: Vec::new(),
+            unlock_methods: Vec::new(),
             state: LocalNodeState::Active,
             node_id: MANAGER.to_owned(),
             node_addr: "10.77.0.1".to_owned(),

@@ -17,7 +17,7 @@ use waxseal_cluster::{
 };
 use waxseal_daemon::MetricsAddress;
 use waxseal_secrets::{
-    FileTarget, Following, Kind, env_file, parse_duration, target_path,
+    FileTarget, Kind, RolloutPolicy, env_file, parse_duration, target_path,
     variables::{plaintext_password, value},
 };
 
@@ -229,7 +229,7 @@ fn duration(input: &[u8]) -> bool {
 
 fn labels(input: &[u8]) -> bool {
     let labels = pairs(&text(input));
-    let following = Following::of_labels(labels.iter().map(|(key, value)| (&**key, &**value)));
+    let following = RolloutPolicy::of_labels(labels.iter().map(|(key, value)| (&**key, &**value)));
     let is_accepted = following
         .inspect(|it| assert_ne!(it.parallelism, Some(0)))
         .is_ok();

@@ -1,4 +1,4 @@
-//! Selects and locates the Docker Engines that `tests/engines/install` unpacks.
+//! Selects and locates the Docker Engines that `tests/install/engines` unpacks.
 
 use std::{
     cell::Cell,
@@ -91,7 +91,7 @@ impl Docker {
         let home = target_dir.join("engines").join(version.name());
         ensure!(
             home.join("installed").is_file(),
-            "Docker Engine {version} is missing from {}; run `tests/engines/install {version}`",
+            "Docker Engine {version} is missing from {}; run `tests/install/engines {version}`",
             home.display()
         );
         Ok(Docker {

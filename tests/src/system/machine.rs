@@ -74,13 +74,13 @@ impl Machine {
     /// Returns the path of an earlier release's binary.
     ///
     /// # Errors
-    /// Fails if `tests/releases/install` hasn't built it.
+    /// Fails if `tests/install/releases` hasn't built it.
     pub fn release(&self, commit: &str) -> Result<PathBuf> {
         let target = target_dir()?;
         let binary = target.join("releases").join(commit).join("waxseal");
         ensure!(
             binary.is_file(),
-            "{} is missing; run `tests/releases/install {commit}`",
+            "{} is missing; run `tests/install/releases {commit}`",
             binary.display()
         );
         Ok(binary)

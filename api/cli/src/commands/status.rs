@@ -83,7 +83,7 @@ fn print(status: &NodeStatus) -> Result<(), Failure> {
                 .and_then(|group| group.backup_at.as_deref())
                 .map(|at| format!("from a backup created {}", ago(at))),
         )
-        .add_all("Unlock", status.unlock_ways.iter().map(unlock_method))
+        .add_all("Unlock", status.unlock_methods.iter().map(unlock_method))
         .add_all(
             "Shares",
             status.unlock_shares.as_ref().map(|shares| {

@@ -238,7 +238,7 @@ fn managers(cx: &Context, cluster: &Cluster) -> Markup {
 
 /// Tells whether the managers would come back without an operator.
 fn reboot(cx: &Context, cluster: &Cluster) -> Markup {
-    let methods = &cluster.status.unlock_ways;
+    let methods = &cluster.status.unlock_methods;
     let findings = cx.diagnosis.findings.iter();
     let locked = findings.filter(|it| it.code == WarningCode::ManagerWouldStayLocked);
     let locked: Vec<_> = locked.map(|it| it.subject.name.as_str()).collect();

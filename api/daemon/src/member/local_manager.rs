@@ -298,7 +298,7 @@ impl LocalManager {
             recover_log: context.config.recover_log,
             programs: context.config.live.borrow().programs.clone(),
             images: context.config.image_reader(),
-            unlock_test: context.unlock_ways.test.clone(),
+            unlock_test: context.unlock_methods.test.clone(),
         })
     }
 

@@ -66,7 +66,7 @@ impl LocalManager {
             self.stores.retire(former);
         }
         let is_sealed = keys.unlock_key().is_some();
-        self.context.unlock_ways.set_sealed(is_sealed);
+        self.context.unlock_methods.set_sealed(is_sealed);
         Ok(())
     }
 }

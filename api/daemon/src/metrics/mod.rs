@@ -440,7 +440,11 @@ fn raft(page: &mut Page, manager: &Manager, measured: &Measured) {
         );
     }
     let help = "Whether the disk has space for a maximum-size Raft entry";
-    page.gauge("waxseal_disk_has_room", help, u8::from(measured.has_room));
+    page.gauge(
+        "waxseal_disk_has_room",
+        help,
+        u8::from(measured.has_disk_space),
+    );
 }
 
 /// Adds metrics for the secrets that come from sources, which only the leader reports.

@@ -68,7 +68,7 @@ impl Daemon {
                 Ok(()) => return true,
                 Err(problem) => problem,
             };
-            if self.context.unlock_ways.set(way, Some(problem.clone())) {
+            if self.context.unlock_methods.set(way, Some(problem.clone())) {
                 tracing::warn!(way = way.name(), "this manager is still locked: {problem}");
             }
         }

@@ -66,7 +66,7 @@ impl LocalManager {
             }
             _ => CHECK_INTERVAL,
         };
-        let ways = &self.context.unlock_ways;
+        let ways = &self.context.unlock_methods;
         ways.set_peers(
             self.context.has_machine_file() || ways.problem(UnlockMethod::Peers).is_some(),
         );

@@ -110,7 +110,7 @@ impl SavedKeyKeeper {
         };
         // Set this last, once each method has been checked.
         let is_sealed = local_manager.held_key().await.key.is_some();
-        local_manager.context.unlock_ways.set_sealed(is_sealed);
+        local_manager.context.unlock_methods.set_sealed(is_sealed);
         result?;
         self.confirm(&held).await
     }
@@ -135,7 +135,7 @@ impl SavedKeyKeeper {
         let problem = self
             .local_manager
             .context
-            .unlock_ways
+            .unlock_methods
             .problem(UnlockMethod::Command);
         let limit = problem.map_or(COMMAND_INTERVAL, |_| FAILED_COMMAND_INTERVAL);
         let is_due = checked

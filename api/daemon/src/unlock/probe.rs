@@ -13,7 +13,7 @@ impl Daemon {
     /// Lets the managers test this node's key file and key command.
     pub(crate) fn serve_unlock_tests(self: &Arc<Daemon>) {
         let (daemon, running) = (Arc::downgrade(self), Arc::<Mutex<()>>::default());
-        self.context.unlock_ways.test.set(Box::new(move || {
+        self.context.unlock_methods.test.set(Box::new(move || {
             let (daemon, running) = (daemon.upgrade(), Arc::clone(&running));
             Box::pin(async move {
                 let daemon = daemon?;
@@ -38,7 +38,7 @@ impl LocalManager {
                         .await;
                 }
                 this.context
-                    .unlock_ways
+                    .unlock_methods
                     .is_test_overdue
                     .store(false, Ordering::Relaxed);
                 drop(guard);
@@ -46,7 +46,7 @@ impl LocalManager {
         }
         if timeout(UnlockTest::TIMEOUT, running.lock()).await.is_err() {
             self.context
-                .unlock_ways
+                .unlock_methods
                 .is_test_overdue
                 .store(true, Ordering::Relaxed);
         }

@@ -261,7 +261,7 @@ impl LocalManager {
 
     /// Sets or clears a method's problem, and logs the problem if it is new.
     pub(super) fn report_unlock_problem(&self, way: UnlockMethod, problem: Option<String>) {
-        let is_news = self.context.unlock_ways.set(way, problem.clone());
+        let is_news = self.context.unlock_methods.set(way, problem.clone());
         if let Some(problem) = problem.filter(|_| is_news) {
             tracing::warn!(way = way.name(), "{problem}");
         }

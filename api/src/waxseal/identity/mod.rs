@@ -78,7 +78,7 @@ pub(crate) fn routes() -> Routes {
 
 async fn status(State(api): State<ApiState>) -> Result<Response, Problem> {
     let (reports, now) = (reports(&api, "").await?, api.node.now());
-    let unlocks_unattended = !api.node.local().unlock_ways.is_empty();
+    let unlocks_unattended = !api.node.local().unlock_methods.is_empty();
     let status = api.read(|state| Report::new(state, &reports, now).status(unlocks_unattended));
     Ok(respond::ok(&status.await?)?)
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use waxseal_ca::service::{Bundle, JwtPublicKey, TrustDomain};
 use waxseal_cluster::objects::Task;
-use waxseal_secrets::Following;
+use waxseal_secrets::RolloutPolicy;
 use waxseal_wire::waxseal::IdentityView;
 
 /// An [`IdentityView`] with a usable trust bundle.
@@ -45,7 +45,7 @@ impl View {
             return signal.clone();
         }
         let labels = task.service_annotations.iter().flat_map(|it| &it.labels);
-        let rules = Following::of_labels(labels.map(|(key, value)| (&**key, &**value)));
+        let rules = RolloutPolicy::of_labels(labels.map(|(key, value)| (&**key, &**value)));
         let signal = rules.ok().and_then(|rules| rules.signal);
         signal.unwrap_or_default().to_owned()
     }

@@ -26,7 +26,7 @@ pub struct Measured {
     /// Sealed bytes written to the log since startup.
     pub written_bytes: u64,
     /// True if the disk has space for a command of the maximum size.
-    pub has_room: bool,
+    pub has_disk_space: bool,
     /// Number of nodes with a session. Only set on the leader.
     pub sessions: Option<usize>,
     /// When the first service certificate in the cluster expires, in seconds since the Unix epoch.
@@ -52,7 +52,7 @@ impl Measured {
             log_bytes: replica.log.usage_since(None).bytes,
             snapshot_bytes: snapshot.map_or(0, |snapshot| snapshot.file_bytes()),
             written_bytes: replica.log.written_bytes(),
-            has_room: replica.has_disk_space(),
+            has_disk_space: replica.has_disk_space(),
             sessions: slot.leading().map(|leading| leading.sessions.count()),
             earliest_identity_expiration: slot
                 .leading()

@@ -23,7 +23,7 @@ mod trial;
 use std::collections::BTreeSet;
 
 use time::OffsetDateTime;
-use waxseal_secrets::{Following, FollowingError, Kind};
+use waxseal_secrets::{FollowingError, Kind, RolloutPolicy};
 
 use self::attempt::Attempt;
 pub use self::{
@@ -131,16 +131,16 @@ fn objects_of_service(service: &Service) -> impl Iterator<Item = Object<'_>> {
     spec.flat_map(payloads_of)
 }
 
-fn parse_labels(spec: &ServiceSpec) -> Result<Following, FollowingError> {
+fn parse_labels(spec: &ServiceSpec) -> Result<RolloutPolicy, FollowingError> {
     let labels = spec.annotations.iter().flat_map(|of| &of.labels);
-    Following::of_labels(labels.map(|(key, value)| (key.as_str(), value.as_str())))
+    RolloutPolicy::of_labels(labels.map(|(key, value)| (key.as_str(), value.as_str())))
 }
 
 /// A service together with the rules parsed from its labels.
 struct ServiceView<'a> {
     state: &'a State,
     service: &'a Service,
-    rules: Following,
+    rules: RolloutPolicy,
 }
 
 impl<'a> ServiceView<'a> {

@@ -46,7 +46,7 @@ impl Program {
             Program::Current => Ok(scene.machine().waxseal.clone()),
             Program::Release(commit) => installed(
                 &format!("releases/{commit}/waxseal"),
-                "tests/releases/install",
+                "tests/install/releases",
             ),
             Program::Stock => Ok(scene.machine().docker()?.dockerd.clone()),
         }

@@ -79,7 +79,7 @@ impl Daemon {
         let view = self.view();
         let agent = view.agent.as_ref().map(|agent| agent.borrow().clone());
         let manager = view.manager();
-        let unlock_ways = self.unlock_ways(view.state);
+        let unlock_methods = self.unlock_methods(view.state);
         let engine = self.context.gate.as_deref().map(host_engine);
         let problems = Problems {
             held_elsewhere: manager
@@ -94,7 +94,7 @@ impl Daemon {
                 && self.is_settled()
                 && self.context.root.has_swarm().unwrap_or(false),
         };
-        let mut warnings = self.host_warnings(&unlock_ways, engine.as_ref());
+        let mut warnings = self.host_warnings(&unlock_methods, engine.as_ref());
         warnings.extend(expiry::warnings(&view, self.now()));
         warnings.extend(self.manager_warnings(&view, manager.as_deref(), &problems));
         warnings.extend(
@@ -124,7 +124,7 @@ impl Daemon {
             error: view.error.clone(),
             engine,
             remote_managers: remote_managers(&view, manager.as_deref(), agent.as_ref()),
-            unlock_ways,
+            unlock_methods,
             warnings,
         }
     }
@@ -313,7 +313,7 @@ impl Daemon {
 
     /// Returns the reason why an unlock method doesn't work, if there is one.
     fn unlock_problem(&self, method: UnlockMethod) -> Option<String> {
-        let states = &self.context.unlock_ways;
+        let states = &self.context.unlock_methods;
         // While a test hangs, the earlier results prove nothing.
         let is_slow =
             method != UnlockMethod::Peers && states.is_test_overdue.load(Ordering::Relaxed);
@@ -322,8 +322,8 @@ impl Daemon {
     }
 
     /// Returns the enabled unlock methods, or an empty list if there is nothing to unlock.
-    fn unlock_ways(&self, state: LocalNodeState) -> Vec<UnlockMethodInfo> {
-        let states = &self.context.unlock_ways;
+    fn unlock_methods(&self, state: LocalNodeState) -> Vec<UnlockMethodInfo> {
+        let states = &self.context.unlock_methods;
         let is_sealed = match state {
             LocalNodeState::Locked => true,
             LocalNodeState::Active => states.is_sealed(),

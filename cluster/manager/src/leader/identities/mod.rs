@@ -18,7 +18,7 @@ use waxseal_cluster::{
     identity::{Reports, Signer, uses_identity},
     objects::{Annotations, HeldIdentity, IdentityAuthority, Task},
 };
-use waxseal_secrets::{Following, is_compound_duration};
+use waxseal_secrets::{RolloutPolicy, is_compound_duration};
 use waxseal_wire::waxseal::IdentityView;
 
 use self::issued::Issued;
@@ -130,7 +130,7 @@ fn view_of(authority: &IdentityAuthority) -> Result<IdentityView, Refusal> {
 fn changed_signals(state: &State) -> BTreeMap<String, String> {
     fn signal(annotations: Option<&Annotations>) -> Option<&'static str> {
         let labels = annotations?.labels.iter();
-        let rules = Following::of_labels(labels.map(|(key, value)| (&**key, &**value)));
+        let rules = RolloutPolicy::of_labels(labels.map(|(key, value)| (&**key, &**value)));
         rules.ok()?.signal
     }
     let changed = state.identity_tasks().filter_map(|task| {

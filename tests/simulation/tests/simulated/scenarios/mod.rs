@@ -1,5 +1,5 @@
 //! Scenarios that mostly wait for timers. Each feature also has a scenario with real processes in
-//! `tests/tests/scenarios`.
+//! `tests/scenarios`.
 
 mod certificates;
 mod erasure;

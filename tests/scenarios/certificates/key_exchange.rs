@@ -22,7 +22,7 @@ use crate::installed::installed;
 const LIMIT: Duration = Duration::from_secs(30);
 
 fn openssl() -> Result<String> {
-    let path = installed("openssl/bin/openssl", "tests/openssl/install")?;
+    let path = installed("openssl/bin/openssl", "tests/install/openssl")?;
     Ok(path.display().to_string())
 }
 

@@ -512,7 +512,7 @@ fn a_stock_worker_joins_only_if_the_verdict_accepts_the_ca() -> Result<()> {
 }
 
 #[test]
-#[ignore = "needs root, Docker Engine, and tests/releases/install; run tests/run --long"]
+#[ignore = "needs root, Docker Engine, and tests/install/releases; run tests/run --long"]
 fn a_released_worker_joins_only_if_the_verdict_accepts_the_ca() -> Result<()> {
     scenario("verdict-release", |scene| {
         let options = DaemonOptions {

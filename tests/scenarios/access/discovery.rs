@@ -9,7 +9,7 @@ use waxseal_tests::{Engine, EngineSwarm, Running, Scene, eventually, scenario};
 use crate::installed::installed;
 
 const SOON: Duration = Duration::from_secs(90);
-const INSTALL: &str = "tests/discovery/install";
+const INSTALL: &str = "tests/install/discovery";
 /// Appears in every place that a discovery client must not see.
 const MARKER: &str = "hunter22";
 

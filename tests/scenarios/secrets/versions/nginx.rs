@@ -98,7 +98,7 @@ impl Client {
 #[ignore = "needs root and Docker Engine; run tests/run"]
 fn nginx_serves_each_new_certificate_and_fails_no_handshake() -> Result<()> {
     exclusive_scenario("nginx", |scene| {
-        let nginx = installed("nginx/usr/sbin/nginx", "tests/nginx/install")?;
+        let nginx = installed("nginx/usr/sbin/nginx", "tests/install/nginx")?;
         let address = scene.address();
         let authority = Authority::new(scene, "authority")?;
         let client = Client::new(&authority, address)?;

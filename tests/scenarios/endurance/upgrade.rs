@@ -1,5 +1,5 @@
 //! Tests a rolling upgrade from earlier releases, under load. It follows the upgrade steps in
-//! `docs/how-to/install.md`, and needs the binary that `tests/releases/install` builds.
+//! `docs/how-to/install.md`, and needs the binary that `tests/install/releases` builds.
 
 use std::{
     collections::BTreeMap,
@@ -38,19 +38,19 @@ const CONFINED: &str = "--detach --no-resolve-image --mode global --stop-signal 
 const READER: &str = "while read -r key </run/secrets/key && test -n \"$key\"; do sleep 1; done";
 
 #[test]
-#[ignore = "needs root, Docker Engine, and tests/releases/install; run tests/run --long"]
+#[ignore = "needs root, Docker Engine, and tests/install/releases; run tests/run --long"]
 fn managers_of_62ec03a_are_upgraded_under_load() -> Result<()> {
     upgrade("62ec03a", 9)
 }
 
 #[test]
-#[ignore = "needs root, Docker Engine, and tests/releases/install; run tests/run --long"]
+#[ignore = "needs root, Docker Engine, and tests/install/releases; run tests/run --long"]
 fn managers_of_4d508e7_are_upgraded_under_load() -> Result<()> {
     upgrade("4d508e7", 13)
 }
 
 #[test]
-#[ignore = "needs root, Docker Engine, and tests/releases/install; run tests/run --long"]
+#[ignore = "needs root, Docker Engine, and tests/install/releases; run tests/run --long"]
 fn managers_of_b1ebaf7_are_upgraded_under_load() -> Result<()> {
     upgrade("b1ebaf7", 16)
 }

@@ -39,7 +39,7 @@ pub(super) struct Browser {
 
 impl Browser {
     pub(super) fn start(scene: &Scene) -> Result<Browser> {
-        let axe = fs::read_to_string(installed("axe/axe.min.js", "tests/console/install")?)?;
+        let axe = fs::read_to_string(installed("axe/axe.min.js", "tests/install/console")?)?;
         let home = scene.dir().join("browser");
         fs::create_dir(&home)?;
         let (log, path) = (
