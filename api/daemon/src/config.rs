@@ -5,11 +5,16 @@ use std::{fmt::Debug, path::PathBuf, sync::Arc, time::Duration};
 use tokio::sync::{Notify, watch};
 use waxseal_agent::{Executor, HostFacts};
 use waxseal_api::{RegistryCredentials, RegistryError};
-use waxseal_cluster::objects::{GenericResource, NativePolicy};
+use waxseal_cluster::objects::{GenericResource, NativePolicy, Role};
 use waxseal_manager::{ImageError, ImageReader};
 use waxseal_raft_store::Disk;
 use waxseal_registry::Registries;
 use waxseal_sources::Programs;
+
+use crate::{
+    sockets::{metrics_address::MetricsAddress, tls::TlsFiles},
+    unlock::UnlockSettings,
+};
 
 /// A daemon's validated configuration. The flags are in `waxseal daemon --help`.
 #[derive(Clone, Debug)]
@@ -17,11 +22,11 @@ pub struct DaemonConfig {
     /// Unix sockets to serve the Engine API on.
     pub hosts: Vec<PathBuf>,
     /// TCP addresses (`host:port`) to serve the Engine API on, and their mutual TLS files.
-    pub tcp: Option<(Vec<String>, crate::TlsFiles)>,
+    pub tcp: Option<(Vec<String>, TlsFiles)>,
     /// Host and port to accept users on.
     pub user_api: Option<(String, u16)>,
     /// Unix sockets that each serve one role.
-    pub sockets: Vec<crate::RestrictedSocket>,
+    pub sockets: Vec<RestrictedSocket>,
     /// Whether systemd must pass sockets (`-H fd://`). Passed sockets are served either way.
     pub activated: bool,
     /// Socket of the local Docker Engine, which runs this node's containers.
@@ -56,6 +61,20 @@ pub struct DaemonConfig {
     pub danger_host: Option<Arc<dyn HostOverride>>,
 }
 
+/// A Unix socket whose clients all have one role.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RestrictedSocket {
+    /// The socket's absolute path. Its directory is created if necessary and is never removed,
+    /// because containers mount it.
+    pub path: PathBuf,
+    /// The clients' role.
+    pub role: Role,
+    /// The lowercase names of the stacks that the role is limited to.
+    pub stacks: Vec<String>,
+    /// The group that owns the socket. Defaults to the main socket's group.
+    pub group: Option<String>,
+}
+
 /// Lets several daemons in one test process behave as if each had its own host.
 pub trait HostOverride: Debug + Send + Sync {
     /// Returns the executor to use for native tasks.
@@ -75,7 +94,7 @@ pub struct LiveConfig {
     /// The users that native tasks may run as, unless the cluster's limit is stricter.
     pub native_tasks: NativePolicy,
     /// Address to serve metrics on.
-    pub metrics_addr: Option<crate::MetricsAddress>,
+    pub metrics_addr: Option<MetricsAddress>,
     /// True if debug logging is on.
     pub debug: bool,
     /// Maximum time that a shutdown may take.
@@ -83,7 +102,7 @@ pub struct LiveConfig {
     /// Settings for requests to image registries.
     pub registries: Registries,
     /// Methods for unlocking this node's manager automatically.
-    pub unlock: crate::UnlockSettings,
+    pub unlock: UnlockSettings,
     /// The programs that read secrets for `exec` sources.
     pub programs: Programs,
 }

@@ -1,12 +1,15 @@
 //! The configuration, files, and executors that all parts of the daemon use.
 
-use std::{path::PathBuf, sync::Arc};
+use std::{
+    path::PathBuf,
+    sync::{Arc, Weak},
+};
 
 use parking_lot::Mutex;
-use tokio::sync::broadcast;
+use tokio::{sync::broadcast, time::Instant};
 use waxseal_agent::{Executor, HostFacts, TaskIdentities};
 use waxseal_api::{ClusterError, DaemonInfo};
-use waxseal_ca::Clock;
+use waxseal_ca::{Clock, LiveTls};
 use waxseal_cluster::ChangeRecord;
 use waxseal_engine::Gate;
 
@@ -18,7 +21,6 @@ use crate::{
         data_root::{DataRoot, NODE_FILE},
         node_file::{NodeFile, NodeFileError, Phase},
     },
-    member::raft_join::RaftJoin,
     unlock::{UnlockMethodStates, history::UnlockHistory},
 };
 
@@ -46,6 +48,16 @@ pub(crate) struct DaemonContext {
     /// Held while updating `node.pb`, because both the agent and state transitions write it.
     /// Stores the last known contents, so that the file can be restored if it is deleted.
     node_file: Mutex<Option<NodeFile>>,
+}
+
+/// The state that a manager's join shares with `swarm leave`.
+#[derive(Default)]
+pub(crate) struct RaftJoin {
+    /// Held while the node leaves, which blocks its first request to become a voter. Stores the
+    /// time when leaving was last rejected to protect the quorum.
+    pub(crate) leaving: tokio::sync::Mutex<Option<Instant>>,
+    /// The identity of the joining manager.
+    pub(crate) tls: Mutex<Weak<LiveTls>>,
 }
 
 impl DaemonContext {

@@ -3,33 +3,47 @@
 //! A [`Daemon`] runs on every host. It owns the local node's state (inactive, pending, active,
 //! locked, or error) and its membership files. On a cluster member, it also runs the agent and, on
 //! a manager node, the manager. It backs the Engine API's [`Cluster`](waxseal_api::Cluster).
+//!
+//! Each group of modules below depends only on the groups before it.
 
-mod address;
-mod cluster;
-mod config;
-mod context;
-mod daemon;
-mod error;
+// The host's files and sockets, and the sources of the unlock key.
 mod files;
-#[doc(hidden)]
-pub mod fuzz;
-mod member;
-mod metrics;
-mod run;
 mod sockets;
 mod unlock;
 
-pub use cluster::DaemonCluster;
-pub use config::{DaemonConfig, HostOverride, LiveConfig};
-pub use daemon::Daemon;
+// The node's addresses and the daemon's settings.
+mod address;
+mod config;
+
+// The errors that keep a member from running.
+mod error;
+
+// The resources that the components share.
+mod context;
+
+// The agent and manager of a node that is in a cluster.
+mod member;
+
+// The node's state and its transitions.
+mod daemon;
+
+// Prometheus metrics.
+mod metrics;
+
+// Entry points.
+#[doc(hidden)]
+pub mod fuzz;
+mod run;
+
+pub use config::{DaemonConfig, HostOverride, LiveConfig, RestrictedSocket};
+pub use daemon::{Daemon, cluster::DaemonCluster};
 pub use files::data_root::{DataRoot, DataRootError};
 pub use files::keys::KeysError;
-pub use metrics::{InvalidMetricsAddress, MetricsAddress};
 pub use run::{RunError, run};
 pub use sockets::{
     SocketError,
-    access::RestrictedSocket,
     engine::{ENGINE_SOCKET_BEHIND, ENGINE_SOCKET_USUAL},
+    metrics_address::{InvalidMetricsAddress, MetricsAddress},
     tls::{TlsError, TlsFiles},
 };
 pub use unlock::{CommandLine, CommandLineError, KeyLocation, UnlockSettings};

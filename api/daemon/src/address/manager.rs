@@ -2,14 +2,10 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use crate::{
-    address::{
-        AddressError, LocalAddress, local_addresses, resolve_advertise, resolve_listen,
-        source_address,
-    },
-    context::DaemonContext,
-    files::node_file::NodeFile,
+use super::{
+    AddressError, LocalAddress, local_addresses, resolve_advertise, resolve_listen, source_address,
 };
+use crate::files::node_file::NodeFile;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ManagerAddresses {
@@ -28,13 +24,12 @@ impl ManagerAddresses {
 /// Returns the addresses for a node that is becoming a manager. If none were requested, advertises
 /// the local address that routes to `remotes`.
 pub(crate) fn manager_addresses(
-    context: &DaemonContext,
+    default: Option<&str>,
     listen_asked: &str,
     advertise_asked: &str,
     remotes: &[String],
 ) -> Result<ManagerAddresses, AddressError> {
     let local = local_addresses()?;
-    let default = context.config.default_advertise_addr.as_deref();
     let from = source_address(remotes);
     addresses_among(&local, default, listen_asked, advertise_asked, from)
 }
@@ -64,11 +59,10 @@ pub(crate) fn is_local(address: &SocketAddr) -> bool {
 /// Returns new addresses for a restarting manager if the host no longer has the manager's
 /// advertised address. Returns `None` if the address is still local or never was (NAT).
 pub(crate) fn restart_addresses(
-    context: &DaemonContext,
+    default: Option<&str>,
     file: &NodeFile,
 ) -> Option<ManagerAddresses> {
     let local = local_addresses().ok()?;
-    let default = context.config.default_advertise_addr.as_deref();
     let from = source_address(&file.other_managers());
     moved_addresses(&local, default, file, from)
 }

@@ -159,7 +159,7 @@ async fn join(
         Err(error) => return Err(with_cleanup_hint(error.into(), &node_id)),
     };
     withdrawal.keep();
-    let mut status = member.status();
+    let mut status = member.agent.status();
     let registered = status.wait_for(|status| status.session.is_registered());
     let limited = tokio::time::timeout(FIRST_SESSION_TIMEOUT, registered);
     if let Some(Err(_)) = cancelled.run_until_cancelled(limited).await {
@@ -333,7 +333,8 @@ impl Addresses {
     ) -> Result<Addresses, ClusterError> {
         let (listen, advertise) = (&request.listen_addr, &request.advertise_addr);
         let as_worker = advertised(context, request)?;
-        let as_manager = manager_addresses(context, listen, advertise, &request.remote_addrs);
+        let default = context.config.default_advertise_addr.as_deref();
+        let as_manager = manager_addresses(default, listen, advertise, &request.remote_addrs);
         Ok(Addresses {
             listen_asked: listen.clone(),
             advertise_asked: advertise.clone(),

@@ -1,15 +1,17 @@
 //! The daemon: the local node's state and its transitions.
 
-pub(crate) mod demotion;
+pub(crate) mod cluster;
+mod demotion;
 mod engine;
 mod fence;
-pub(crate) mod init;
+mod init;
 mod join;
 mod leave;
 mod restore;
 mod start;
 pub(crate) mod status;
-pub(crate) mod takeover;
+mod takeover;
+mod unlock;
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -101,16 +103,12 @@ impl Daemon {
         self.settled.is_cancelled()
     }
 
-    pub(crate) fn settle(&self) {
-        self.settled.cancel();
-    }
-
     pub(crate) fn enter_member_state(self: &Arc<Daemon>, control: &mut Control, member: Member) {
         let view = View {
             node_id: member.node_file.node_id.clone(),
             node_addr: host_of(&member.node_file.advertise_addr),
             local_manager: Some(Arc::clone(&member.local_manager)),
-            agent: Some(member.status()),
+            agent: Some(member.agent.status()),
             ..View::bare(self.after(LocalNodeEvent::Ready))
         };
         self.context.record_role(member.local_manager.is_manager());
@@ -125,6 +123,20 @@ impl Daemon {
         self.serve_unlock_tests();
         self.follow_moves(&member.local_manager);
         *control = Control::Member(Box::new(member));
+    }
+
+    /// Lets the managers test this node's key file and key command.
+    fn serve_unlock_tests(self: &Arc<Daemon>) {
+        let (daemon, running) = (Arc::downgrade(self), Arc::<Mutex<()>>::default());
+        self.context.unlock_methods.test.set(Box::new(move || {
+            let (daemon, running) = (daemon.upgrade(), Arc::clone(&running));
+            Box::pin(async move {
+                let daemon = daemon?;
+                let local_manager = daemon.view().local_manager.clone()?;
+                local_manager.probe(running).await;
+                Some(daemon.health_report(&daemon.local_node()))
+            })
+        }));
     }
 
     /// Stops the node and records the cause if its manager's Raft log fails.
@@ -183,9 +195,7 @@ impl Daemon {
             Control::Member(ref mut member)
                 if request.force_new_cluster && member.local_manager.is_manager() =>
             {
-                let node_id = member
-                    .force_new_cluster(&self.context, Some(&request))
-                    .await?;
+                let node_id = member.force_new_cluster(Some(&request)).await?;
                 self.set_view(View {
                     node_addr: host_of(&member.node_file.advertise_addr),
                     ..self.view().as_ref().clone()

@@ -53,12 +53,14 @@ impl AddressFollower {
     /// such as after a cable is plugged back in. Otherwise uses the host's remaining address.
     fn new_addresses(&self, home: Option<ManagerAddresses>) -> Option<ManagerAddresses> {
         self.local_manager.manager()?;
-        let file = self.local_manager.context.node_file().ok()?;
+        let context = &self.local_manager.context;
+        let file = context.node_file().ok()?;
+        let default = context.config.default_advertise_addr.as_deref();
         let is_back = |home: &ManagerAddresses| {
             home.advertise.to_string() != file.advertise_addr && is_local(&home.advertise)
         };
         home.filter(is_back)
-            .or_else(|| restart_addresses(&self.local_manager.context, &file))
+            .or_else(|| restart_addresses(default, &file))
     }
 
     /// Restarts the manager with its existing log so that it announces its new address.

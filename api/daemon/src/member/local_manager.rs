@@ -26,7 +26,7 @@ use crate::{
         keys::{Keys, KeysError, new_raft_keys},
         node_file::{NodeFile, NodeFileError, Phase},
     },
-    unlock::state::{EnrollmentTimes, StoreHistory},
+    member::unlock::state::{EnrollmentTimes, StoreHistory},
 };
 
 /// Owns the node's keys and its manager, if one is running.

@@ -4,16 +4,16 @@ mod address_change;
 pub(crate) mod engine;
 mod file_keeper;
 pub(crate) mod local_manager;
-pub(crate) mod raft_join;
+mod raft_join;
 mod role;
 mod supervisor;
+pub(crate) mod unlock;
 mod unlock_key;
 
 use std::sync::Arc;
 
-use tokio::sync::watch;
 use tokio_util::task::TaskTracker;
-use waxseal_agent::{Agent, AgentConfig, AgentStatus, IdentityStore, LocalCa, ManagerAddress};
+use waxseal_agent::{Agent, AgentConfig, IdentityStore, LocalCa, ManagerAddress};
 use waxseal_api::{ClusterError, InitRequest};
 use waxseal_cluster::chain_text;
 use waxseal_manager::StartError;
@@ -27,7 +27,6 @@ use crate::{
         address_change::AddressFollower, engine::follow_engine_address, file_keeper::keep_files,
         local_manager::LocalManager, supervisor::Supervisor, unlock_key::UnlockKeyFollower,
     },
-    unlock::keeper::SavedKeyKeeper,
 };
 
 /// The default listen address of `docker swarm init`.
@@ -69,10 +68,7 @@ impl Member {
             managers: agent.known_managers(),
         };
         tasks.spawn(follower.run());
-        let keeper = SavedKeyKeeper {
-            local_manager: Arc::clone(&local_manager),
-        };
-        tasks.spawn(keeper.run());
+        tasks.spawn(Arc::clone(&local_manager).keep_saved_keys());
         tasks.spawn(Arc::clone(&local_manager).run_enrollment());
         tasks.spawn(follow_engine_address(Arc::clone(&local_manager)));
         tasks.spawn(keep_files(Arc::clone(&local_manager)));
@@ -84,19 +80,15 @@ impl Member {
         })
     }
 
-    pub(crate) fn status(&self) -> watch::Receiver<AgentStatus> {
-        self.agent.status()
-    }
-
     /// Makes this the only manager, keeping all data in its log. The agent and tasks keep running.
     ///
     /// If this is interrupted, the log stays complete and lists either the old members or only this
     /// one. The next start resumes from there.
     pub(crate) async fn force_new_cluster(
         &mut self,
-        context: &Arc<DaemonContext>,
         request: Option<&InitRequest>,
     ) -> Result<String, ClusterError> {
+        let context = &self.local_manager.context;
         let internal = |error: &(dyn std::error::Error + 'static)| {
             ClusterError::Internal(format!(
                 "swarm component could not be started: {}",

@@ -3,16 +3,8 @@
 //! After a manager asks to become a voter, a lost response leaves it unable to tell whether it is
 //! one. It must not discard its log until it finds out, so it records the request first.
 
-use std::{
-    fs::OpenOptions,
-    io,
-    os::unix::fs::OpenOptionsExt,
-    sync::{Arc, Weak},
-    time::Duration,
-};
+use std::{fs::OpenOptions, io, os::unix::fs::OpenOptionsExt, sync::Arc, time::Duration};
 
-use parking_lot::Mutex as SyncMutex;
-use tokio::{sync::Mutex, time::Instant};
 use waxseal_agent::Withdrawal;
 use waxseal_ca::LiveTls;
 use waxseal_manager::JoinCluster;
@@ -26,16 +18,6 @@ use crate::{
 /// until the running manager has had a response from the leader, or is demoted.
 const VOTE_REQUESTED: &str = "vote-requested";
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// The state that a manager's join shares with `swarm leave`.
-#[derive(Default)]
-pub(crate) struct RaftJoin {
-    /// Held while the node leaves, which blocks its first request to become a voter. Stores the
-    /// time when leaving was last rejected to protect the quorum.
-    pub(crate) leaving: Mutex<Option<Instant>>,
-    /// The identity of the joining manager.
-    pub(crate) tls: SyncMutex<Weak<LiveTls>>,
-}
 
 impl DaemonContext {
     pub(crate) fn has_vote_request(&self) -> bool {

@@ -33,8 +33,8 @@ impl LocalManager {
             "" => &file.listen_addr,
             asked => asked,
         };
-        let addresses =
-            manager_addresses(&self.context, listen_asked, &file.advertise_asked, &remotes)?;
+        let default = self.context.config.default_advertise_addr.as_deref();
+        let addresses = manager_addresses(default, listen_asked, &file.advertise_asked, &remotes)?;
         let unlock = fetch_unlock_key(&remotes, &self.tls, trust, credentials).await?;
         let raft = new_raft_keys()?;
         // 2. Remove the files of an earlier membership.

@@ -11,8 +11,8 @@ use waxseal_manager::Manager;
 use crate::{
     error::MemberError,
     files::node_file::NodeFile,
-    member::local_manager::LocalManager,
-    unlock::{cluster_key::cluster_unlock_state, stores::NotStored},
+    member::{local_manager::LocalManager, unlock::stores::NotStored},
+    unlock::cluster_key::cluster_unlock_state,
 };
 
 /// Delay before retrying a failed key change.

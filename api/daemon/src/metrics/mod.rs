@@ -5,7 +5,6 @@
 //! except durations and findings are read on each request. Labels come from fixed sets or are
 //! IDs, and nothing here is secret.
 
-mod address;
 mod process;
 mod serve;
 mod text_format;
@@ -28,16 +27,13 @@ use waxseal_cluster::{
 use waxseal_manager::{Leader, Manager, Measured};
 use waxseal_secrets::Kind;
 
-pub use address::{InvalidMetricsAddress, MetricsAddress};
 pub(crate) use serve::serve;
 use text_format::Page;
 
-use crate::{
+use crate::daemon::{
+    Daemon,
     cluster::DaemonCluster,
-    daemon::{
-        Daemon,
-        status::{expiry, view::View},
-    },
+    status::{expiry, view::View},
 };
 
 /// Anyone can request metrics, and a check asks the leader, so its result is reused for this long.

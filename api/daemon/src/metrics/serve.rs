@@ -1,6 +1,6 @@
 //! `GET /metrics` over TCP, on a separate address as in dockerd.
 
-use std::{convert::Infallible, future::pending, io, sync::Arc, time::Duration};
+use std::{convert::Infallible, future::pending, sync::Arc, time::Duration};
 
 use http::{HeaderValue, Request, Response, StatusCode, header::CONTENT_TYPE};
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
@@ -8,10 +8,10 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::{net::TcpListener, sync::Semaphore, task::JoinSet};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{FindingsCache, address::MetricsAddress, page, text_format};
+use super::{FindingsCache, page, text_format};
 use crate::{
     daemon::Daemon,
-    sockets::{SocketError, listen_on},
+    sockets::{SocketError, metrics_address::MetricsAddress},
 };
 
 /// Maximum number of open connections. Additional scrapers wait in the socket's backlog.
@@ -24,17 +24,6 @@ const MAX_HEAD_BYTES: usize = 16 << 10;
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// Interval between attempts to listen, such as while a VPN interface is down.
 const LISTEN_INTERVAL: Duration = Duration::from_secs(5);
-
-impl MetricsAddress {
-    /// Listens on the address. Without a host, listens on all IPv4 and IPv6 addresses.
-    async fn listen(&self) -> io::Result<TcpListener> {
-        let host = match self.host.as_str() {
-            "" => "::",
-            host => host,
-        };
-        listen_on(host, self.port).await
-    }
-}
 
 /// Serves metrics until the returned value is dropped, and follows reloads of the address.
 ///

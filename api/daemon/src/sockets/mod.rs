@@ -1,8 +1,8 @@
-//! Engine API sockets.
+//! The sockets for the Engine API and for metrics.
 
-pub(crate) mod access;
 pub(crate) mod activated;
 pub(crate) mod engine;
+pub(crate) mod metrics_address;
 pub(crate) mod tls;
 
 use std::{
@@ -86,7 +86,7 @@ pub enum SocketError {
     #[error("cannot serve metrics on {address}; choose another address with --metrics-addr")]
     Metrics {
         /// The address.
-        address: crate::MetricsAddress,
+        address: metrics_address::MetricsAddress,
         /// The cause.
         source: io::Error,
     },

@@ -59,7 +59,7 @@ pub(super) async fn fetch(command: &CommandLine) -> Result<SavedKeys, CommandErr
 ///
 /// # Errors
 /// Returns a [`CommandError`] that includes the program's standard error.
-pub(super) async fn save(
+pub(crate) async fn save(
     command: &CommandLine,
     keys: &str,
     running: &RunningSave,

@@ -20,10 +20,10 @@ const ORPHAN_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The file that identifies the running save command.
-pub(super) struct RunningSave(PathBuf);
+pub(crate) struct RunningSave(PathBuf);
 
 impl RunningSave {
-    pub(super) fn in_dir(dir: &Path) -> RunningSave {
+    pub(crate) fn in_dir(dir: &Path) -> RunningSave {
         RunningSave(dir.join(FILE))
     }
 
@@ -42,7 +42,7 @@ impl RunningSave {
     }
 
     /// Waits for a command that an earlier daemon started, and kills it if it takes too long.
-    pub(super) async fn end_orphan(&self) {
+    pub(crate) async fn end_orphan(&self) {
         let Some((pid, started)) = self.read() else {
             return;
         };

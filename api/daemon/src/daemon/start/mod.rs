@@ -1,5 +1,6 @@
 //! Starts this node from its stored state, at daemon startup and when a manager is unlocked.
 
+mod restore_from_log;
 mod retry;
 
 use std::sync::Arc;
@@ -7,6 +8,7 @@ use std::sync::Arc;
 use waxseal_autolock::{LocalNodeEvent, LocalNodeState, UnlockKey};
 use waxseal_cluster::chain_text;
 
+use self::restore_from_log::{restore_certificates, restore_node_file};
 use crate::{
     address::{host_of, manager::restart_addresses},
     daemon::{
@@ -18,7 +20,6 @@ use crate::{
         data_root::NODE_FILE,
         keys::Keys,
         node_file::{NodeFile, Phase},
-        restore_from_log::{restore_certificates, restore_node_file},
     },
     member::{Member, local_manager::LocalManager},
 };
@@ -30,7 +31,7 @@ impl Daemon {
         if matches!(*control, Control::Inactive) {
             self.start_from_data_root(&mut control).await;
         }
-        self.settle();
+        self.settled.cancel();
         self.start_fencing();
     }
 
@@ -163,7 +164,8 @@ impl Daemon {
             }
             public => public?,
         };
-        if let Some(addresses) = restart_addresses(&self.context, &file) {
+        let default = self.context.config.default_advertise_addr.as_deref();
+        if let Some(addresses) = restart_addresses(default, &file) {
             tracing::info!(advertise = %addresses.advertise, previous = %file.advertise_addr, "the host's address has changed; the manager will advertise the new address");
             addresses.record(&mut file);
             self.context.write_node_file(&file)?;

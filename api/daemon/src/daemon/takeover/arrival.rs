@@ -8,10 +8,9 @@ use waxseal_engine::Gate;
 use waxseal_manager::Manager;
 
 use super::{
+    docker::{StockApi, StockFiles},
     offer::{authority, certify_engine},
     progress::Progress,
-    stock_api::StockApi,
-    stock_files::StockFiles,
 };
 use crate::{context::DaemonContext, error::AnyError};
 

@@ -31,11 +31,10 @@ use waxseal_takeover::{
 use super::{
     activity::Activity,
     check::{blocker, refuse_blockers},
+    docker::{Controller, StockFiles, probe},
     offer::unlock_key,
     progress::Progress,
     status::member_nodes,
-    stock_files::StockFiles,
-    stock_raft::{Controller, probe},
 };
 use crate::{
     context::DaemonContext, error::AnyError, files::keys::Keys, member::local_manager::LocalManager,

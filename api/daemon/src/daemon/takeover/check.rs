@@ -16,7 +16,11 @@ use waxseal_takeover::{
     take_offers,
 };
 
-use super::{offer::addresses, status::stock_nodes, stock_api::StockApi, stock_files::StockFiles};
+use super::{
+    docker::{StockApi, StockFiles},
+    offer::addresses,
+    status::stock_nodes,
+};
 use crate::{context::DaemonContext, error::AnyError};
 
 /// How far this host's clock may be behind the stock leader's.

@@ -15,7 +15,7 @@ use std::{
 use waxseal_raft_store::{OsDisk, write_atomically};
 use zeroize::Zeroizing;
 
-use super::{progress::remove_tree, stock_files::StockFiles};
+use super::{docker::StockFiles, progress::remove_tree};
 
 /// The name of the directory with the links. It is next to the log, so it is on the same disk.
 pub(super) const DIRECTORY: &str = "waxseal-last-log";

@@ -7,6 +7,7 @@ mod activity;
 mod arrival;
 mod back;
 mod check;
+mod docker;
 mod last_log;
 mod offer;
 mod peers;
@@ -17,9 +18,6 @@ mod release;
 mod requests;
 mod run;
 mod status;
-mod stock_api;
-mod stock_files;
-mod stock_raft;
 
 use std::{sync::Arc, time::Duration};
 
@@ -31,11 +29,11 @@ use waxseal_engine::{Gate, Renewal};
 
 pub(crate) use self::{activity::Activity, quorum::check_takeover_quorum};
 use self::{
+    docker::StockFiles,
     last_log::LastLog,
     peers::Peer,
     progress::{Progress, Step},
     run::Run,
-    stock_files::StockFiles,
 };
 use crate::{
     daemon::{Control, Daemon, status::view::View},

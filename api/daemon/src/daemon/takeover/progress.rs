@@ -11,9 +11,9 @@ use prost::Message;
 use waxseal_raft_store::write_atomically;
 
 use super::{
+    docker::StockFiles,
     last_log::{self, LastLog},
     peers::Peer,
-    stock_files::StockFiles,
 };
 use crate::{context::DaemonContext, files::data_root::make_dir};
 

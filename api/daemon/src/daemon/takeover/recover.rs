@@ -29,17 +29,14 @@ use waxseal_manager::Manager;
 
 use super::{
     back,
+    docker::{Controller, StockApi, StockFiles, identify},
     peers::{self, Peer},
     progress::{Progress, Step},
     requests::refused,
     run::OTHER_SWARM,
-    stock_api::StockApi,
-    stock_files::StockFiles,
-    stock_raft::{Controller, identify},
 };
 use crate::{
-    cluster::DaemonCluster,
-    daemon::{Control, Daemon, join::cancel_join},
+    daemon::{Control, Daemon, cluster::DaemonCluster, join::cancel_join},
     error::{AnyError, internal},
     files::{keys::Keys, node_file::Phase},
 };
@@ -316,7 +313,7 @@ impl Recovery {
         }
         if is_alone {
             if let Control::Member(member) = &mut *self.daemon.control.lock().await {
-                member.force_new_cluster(&self.daemon.context, None).await?;
+                member.force_new_cluster(None).await?;
             }
             return Ok(Outcome::Pending("the manager has restarted".to_owned()));
         }

@@ -24,10 +24,9 @@ use waxseal_takeover::{
 use super::{
     activity::Activity,
     check::as_error,
+    docker::{StockApi, StockFiles},
     offer::{authority, certify_engine, unlock_key},
     progress::{PendingCopy, Progress, Step, final_state_path, remove_final_state},
-    stock_api::StockApi,
-    stock_files::StockFiles,
 };
 use crate::{context::DaemonContext, error::AnyError};
 

@@ -24,17 +24,19 @@ use super::{
     activity::Report,
     back,
     check::{self, local_stock, refuse_blockers},
+    docker::{StockApi, StockFiles},
     last_log::LastLog,
     peers::{Peer, describe_silent},
     progress::{self, PendingCopy, Progress, Step, remove_tree},
     run::{OTHER_SWARM, was_demoted},
     status,
-    stock_api::StockApi,
-    stock_files::StockFiles,
 };
 use crate::{
-    cluster::{DaemonCluster, detached},
-    daemon::{Control, Daemon, join::cancel_join},
+    daemon::{
+        Control, Daemon,
+        cluster::{DaemonCluster, detached},
+        join::cancel_join,
+    },
     error::{AnyError, internal},
     files::node_file,
 };

@@ -37,13 +37,11 @@ use waxseal_takeover::stock::{self, RaftMember, StockState};
 use super::{
     activity::Activity,
     check::{as_error, import, local_stock, unblocked},
+    docker::{Controller, Pause, StockApi, StockFiles, StockManager, probe},
     last_log::LastLog,
     offer::{Offer, addresses, write_node_files},
     peers::{self, Peer},
     progress::{PendingCopy, Progress, Step},
-    stock_api::StockApi,
-    stock_files::StockFiles,
-    stock_raft::{Controller, Pause, StockManager, probe},
 };
 use crate::{
     context::DaemonContext,

@@ -15,8 +15,8 @@ use waxseal_engine::Gate;
 
 use super::{
     activity::Report,
+    docker::StockApi,
     progress::{Progress, Step},
-    stock_api::StockApi,
 };
 
 fn node(

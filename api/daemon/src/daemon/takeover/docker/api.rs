@@ -21,7 +21,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 const OFFER_LABEL: &str = "waxseal.takeover";
 
 /// The API of this host's Docker Engine.
-pub(super) struct StockApi(DockerSocket);
+pub(crate) struct StockApi(DockerSocket);
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -46,7 +46,7 @@ async fn limited<T, E: Into<AnyError>>(
 }
 
 impl StockApi {
-    pub(super) fn new(gate: &Gate) -> StockApi {
+    pub(crate) fn new(gate: &Gate) -> StockApi {
         StockApi(DockerSocket::new(gate.socket()))
     }
 
@@ -54,16 +54,16 @@ impl StockApi {
         limited(self.0.get(path)).await
     }
 
-    pub(super) async fn info(&self) -> Result<EngineInfo, AnyError> {
+    pub(crate) async fn info(&self) -> Result<EngineInfo, AnyError> {
         limited(self.0.info()).await
     }
 
-    pub(super) async fn nodes(&self) -> Result<Vec<Node>, AnyError> {
+    pub(crate) async fn nodes(&self) -> Result<Vec<Node>, AnyError> {
         self.get("/nodes").await
     }
 
     /// Returns the swarm's roots in PEM format.
-    pub(super) async fn roots(&self) -> Result<String, AnyError> {
+    pub(crate) async fn roots(&self) -> Result<String, AnyError> {
         Ok(self
             .get::<SwarmSummary>("/swarm")
             .await?
@@ -71,19 +71,19 @@ impl StockApi {
             .trust_root)
     }
 
-    pub(super) async fn created_at(&self) -> Result<String, AnyError> {
+    pub(crate) async fn created_at(&self) -> Result<String, AnyError> {
         Ok(self.get::<SwarmSummary>("/swarm").await?.created_at.0)
     }
 
     /// Returns the unlock key, or `None` if autolock is off.
-    pub(super) async fn unlock_key(&self) -> Result<Option<UnlockKey>, AnyError> {
+    pub(crate) async fn unlock_key(&self) -> Result<Option<UnlockKey>, AnyError> {
         let body: UnlockKeyResponse = self.get("/swarm/unlockkey").await?;
         let text = Some(&body.unlock_key.0).filter(|text| !text.is_empty());
         Ok(text.map(|text| UnlockKey::parse(text)).transpose()?)
     }
 
     /// Returns the encoded offers by node ID.
-    pub(super) async fn offers(&self) -> Result<BTreeMap<String, Vec<u8>>, AnyError> {
+    pub(crate) async fn offers(&self) -> Result<BTreeMap<String, Vec<u8>>, AnyError> {
         let path = format!("/configs?filters=%7B%22label%22:%5B%22{OFFER_LABEL}%22%5D%7D");
         let configs: Vec<Config> = self.get(&path).await?;
         let offers = configs.into_iter().filter_map(|Config { spec }| {
@@ -93,7 +93,7 @@ impl StockApi {
         Ok(offers.collect())
     }
 
-    pub(super) async fn publish_offer(&self, node_id: &str, offer: &[u8]) -> Result<(), AnyError> {
+    pub(crate) async fn publish_offer(&self, node_id: &str, offer: &[u8]) -> Result<(), AnyError> {
         let config = json!({
             "Name": format!("{OFFER_PREFIX}{node_id}"),
             "Labels": { OFFER_LABEL: node_id },
@@ -106,7 +106,7 @@ impl StockApi {
 
     /// Demotes and removes a manager, unless it was already removed. This fails until Docker has
     /// completed the demotion.
-    pub(super) async fn remove_manager(&self, node_id: &str) -> Result<(), AnyError> {
+    pub(crate) async fn remove_manager(&self, node_id: &str) -> Result<(), AnyError> {
         let Some(mut node) = self.nodes().await?.into_iter().find(|it| it.id == node_id) else {
             return Ok(());
         };
@@ -125,12 +125,12 @@ impl StockApi {
     }
 
     /// Makes the engine leave its swarm, which stops its tasks and erases its `swarm` directory.
-    pub(super) async fn leave(&self) -> Result<(), AnyError> {
+    pub(crate) async fn leave(&self) -> Result<(), AnyError> {
         Ok(self.0.leave().await?)
     }
 
     /// Removes a node's offer if it has one. After that, no host can take over the swarm.
-    pub(super) async fn withdraw_offer(&self, node_id: &str) -> Result<(), AnyError> {
+    pub(crate) async fn withdraw_offer(&self, node_id: &str) -> Result<(), AnyError> {
         if self.offers().await?.contains_key(node_id) {
             let path = format!("/configs/{OFFER_PREFIX}{node_id}");
             limited(self.0.call(Method::DELETE, &path, Default::default())).await?;

@@ -1,6 +1,6 @@
 //! The listeners for clients with a role: restricted sockets, and TCP for users.
 
-use std::{fmt, io, path::PathBuf, sync::Arc};
+use std::{fmt, io, sync::Arc};
 
 use parking_lot::Mutex;
 use time::OffsetDateTime;
@@ -12,25 +12,16 @@ use waxseal_ca::{
 };
 use waxseal_cluster::{
     chain_text,
-    objects::{AccessAuthority, Role, SocketCredential},
+    objects::{AccessAuthority, SocketCredential},
 };
 
-use super::{listen, listen_on, tls::TlsError};
-use crate::{daemon::Daemon, error::AnyError, run::RunError, sockets::SocketError};
-
-/// A Unix socket whose clients all have one role.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RestrictedSocket {
-    /// The socket's absolute path. Its directory is created if necessary and is never removed,
-    /// because containers mount it.
-    pub path: PathBuf,
-    /// The clients' role.
-    pub role: Role,
-    /// The lowercase names of the stacks that the role is limited to.
-    pub stacks: Vec<String>,
-    /// The group that owns the socket. Defaults to the main socket's group.
-    pub group: Option<String>,
-}
+use super::RunError;
+use crate::{
+    config::RestrictedSocket,
+    daemon::Daemon,
+    error::AnyError,
+    sockets::{SocketError, listen, listen_on, tls::TlsError},
+};
 
 /// Prepares a restricted socket's directory for use in containers. Errors are ignored, because
 /// listening reports them.

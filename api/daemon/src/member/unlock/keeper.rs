@@ -16,11 +16,13 @@ use waxseal_cluster::{
 };
 
 use super::{
-    UnlockMethod, UnlockSettings,
     enrollment::propose_unlock_op,
     stores::{NotStored, Store, catch_up, plan_keys},
 };
-use crate::{member::local_manager::LocalManager, unlock::cluster_key::cluster_unlock_state};
+use crate::{
+    member::local_manager::LocalManager,
+    unlock::{UnlockMethod, UnlockSettings, cluster_key::cluster_unlock_state},
+};
 
 /// Interval between checks of the key file.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
@@ -37,10 +39,6 @@ const FOLLOW_UP_DELAY: Duration = Duration::from_secs(45);
 /// Grace period for a running save command at shutdown. The next start may need the key.
 const LAST_SAVE_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(crate) struct SavedKeyKeeper {
-    pub(crate) local_manager: Arc<LocalManager>,
-}
-
 /// State from the last run of the key command.
 struct CommandCheck {
     at: Instant,
@@ -55,20 +53,20 @@ struct CommandCheck {
 /// This manager's state lags behind the cluster, so the check must be repeated later.
 struct Behind;
 
-impl SavedKeyKeeper {
-    pub(crate) async fn run(self) {
-        let mut live = self.local_manager.context.config.live.clone();
-        let mut followed = self.local_manager.key_followed.subscribe();
-        let stopped = &self.local_manager.stopped;
+impl LocalManager {
+    pub(crate) async fn keep_saved_keys(self: Arc<Self>) {
+        let mut live = self.context.config.live.clone();
+        let mut followed = self.key_followed.subscribe();
+        let stopped = &self.stopped;
         let mut checked = None;
         let mut is_behind = false;
         loop {
             live.mark_unchanged();
             followed.mark_unchanged();
             {
-                let mut check = pin!(self.check(&mut checked, is_behind));
+                let mut check = pin!(self.check_saved_keys(&mut checked, is_behind));
                 let Some(result) = stopped.run_until_cancelled(check.as_mut()).await else {
-                    if self.local_manager.stores.is_saving() {
+                    if self.stores.is_saving() {
                         let _ = timeout(LAST_SAVE_TIMEOUT, check).await;
                     }
                     return;
@@ -89,17 +87,16 @@ impl SavedKeyKeeper {
         }
     }
 
-    async fn check(
+    async fn check_saved_keys(
         &self,
         checked: &mut Option<CommandCheck>,
         was_behind: bool,
     ) -> Result<(), Behind> {
-        let local_manager = &self.local_manager;
-        let is_behind = match local_manager.manager() {
+        let is_behind = match self.manager() {
             Some(manager) => was_behind && !catch_up(&manager).await,
             None => was_behind,
         };
-        let held = local_manager.held_key().await;
+        let held = self.held_key().await;
         let result = match &held.key {
             // Without a quorum, rerunning the key command would not help.
             Some(key) => {
@@ -109,10 +106,10 @@ impl SavedKeyKeeper {
             None => Ok(()),
         };
         // Set this last, once each method has been checked.
-        let is_sealed = local_manager.held_key().await.key.is_some();
-        local_manager.context.unlock_methods.set_sealed(is_sealed);
+        let is_sealed = self.held_key().await.key.is_some();
+        self.context.unlock_methods.set_sealed(is_sealed);
         result?;
-        self.confirm(&held).await
+        self.confirm_unlock_key(&held).await
     }
 
     /// Checks the key file. Also checks the command if `checked` is set and a run is due.
@@ -122,8 +119,8 @@ impl SavedKeyKeeper {
         epoch: u64,
         checked: Option<&mut Option<CommandCheck>>,
     ) -> Result<(), Behind> {
-        let settings = self.local_manager.unlock_settings();
-        let obsolete = self.local_manager.obsolete_keys(epoch);
+        let settings = self.unlock_settings();
+        let obsolete = self.obsolete_keys(epoch);
         let mut result = Ok(());
         if settings.key_file.is_some() {
             result = self
@@ -132,11 +129,7 @@ impl SavedKeyKeeper {
         }
         let checked = checked.ok_or(Behind)?;
         let is_changed = |last: &CommandCheck| last.key != *held || last.obsolete != obsolete.len();
-        let problem = self
-            .local_manager
-            .context
-            .unlock_methods
-            .problem(UnlockMethod::Command);
+        let problem = self.context.unlock_methods.problem(UnlockMethod::Command);
         let limit = problem.map_or(COMMAND_INTERVAL, |_| FAILED_COMMAND_INTERVAL);
         let is_due = checked
             .as_ref()
@@ -167,20 +160,19 @@ impl SavedKeyKeeper {
         held: &UnlockKey,
         obsolete: &[UnlockKey],
     ) -> Result<(), Behind> {
-        let local_manager = &self.local_manager;
-        let mut found = local_manager.read_store(settings, way).await;
+        let mut found = self.read_store(settings, way).await;
         let updated = match settings.store(way) {
             Some(store) => {
-                self.update(store, held, found.as_deref().ok(), obsolete)
+                self.update_store(store, held, found.as_deref().ok(), obsolete)
                     .await
             }
             None => Ok(false),
         };
         if updated == Ok(true) {
-            found = local_manager.read_store(settings, way).await;
+            found = self.read_store(settings, way).await;
         }
         let has_key = found.as_ref().is_ok_and(|found| found.contains(held));
-        local_manager.record_write(way, has_key, &updated);
+        self.record_write(way, has_key, &updated);
         let is_behind = matches!(updated, Err(NotStored::Unconfirmed | NotStored::Superseded));
         let problem = match (found, updated) {
             (_, Err(NotStored::Failed(problem))) | (Err(problem), _) => Some(problem),
@@ -195,20 +187,20 @@ impl SavedKeyKeeper {
                     .map_or_else(String::new, |(from, _)| from)
             )),
         };
-        local_manager.report_unlock_problem(way, problem);
+        self.report_unlock_problem(way, problem);
         if is_behind { Err(Behind) } else { Ok(()) }
     }
 
     /// Adds `held`, the unlock key in use, to a store and removes obsolete keys. `found` is `None`
     /// if the store could not be read. Returns true if the store was written.
-    async fn update(
+    async fn update_store(
         &self,
         store: Store<'_>,
         held: &UnlockKey,
         found: Option<&[UnlockKey]>,
         obsolete: &[UnlockKey],
     ) -> Result<bool, NotStored> {
-        let last_saved = self.local_manager.stores.last_saved();
+        let last_saved = self.stores.last_saved();
         let keys = match (found, store) {
             (Some(found), _) => plan_keys(held, found, obsolete),
             (None, Store::File(_)) => Some(vec![held]),
@@ -227,12 +219,12 @@ impl SavedKeyKeeper {
         if matches!(store, Store::Command(_)) && has_key && was_asked {
             return Ok(false);
         }
-        let _turn = self.local_manager.saving.lock().await;
-        self.local_manager.write_store(store, held, &keys).await
+        let _turn = self.saving.lock().await;
+        self.write_store(store, held, &keys).await
     }
 
     fn is_previous_key_needed(&self) -> bool {
-        let Some((manager, node_id)) = self.local_manager.manager_and_id() else {
+        let Some((manager, node_id)) = self.manager_and_id() else {
             return false;
         };
         manager.read(|state| {
@@ -243,13 +235,13 @@ impl SavedKeyKeeper {
 
     /// Records in the cluster state that this manager uses the current key, and whether it failed
     /// to save that key, unless both are already recorded.
-    async fn confirm(&self, held: &UnlockState) -> Result<(), Behind> {
-        let Some((manager, node_id)) = self.local_manager.manager_and_id() else {
+    async fn confirm_unlock_key(&self, held: &UnlockState) -> Result<(), Behind> {
+        let Some((manager, node_id)) = self.manager_and_id() else {
             return Ok(());
         };
-        let mut ways = self.local_manager.unlock_settings().ways();
-        let is_unsaved = held.key.is_some()
-            && ways.any(|way| self.local_manager.stores.unsaved.lock().contains(&way));
+        let mut ways = self.unlock_settings().ways();
+        let is_unsaved =
+            held.key.is_some() && ways.any(|way| self.stores.unsaved.lock().contains(&way));
         let due = manager.read(|state| {
             let node = state.node(&node_id)?;
             let save_failed = is_unsaved && state.cluster()?.feature_level >= TRUST_LEVEL;

@@ -9,7 +9,7 @@ use waxseal_cluster::{
     trust::{peer_unlock, unlock_key},
 };
 
-use crate::{daemon::Daemon, unlock::stores::catch_up};
+use crate::{daemon::Daemon, member::unlock::stores::catch_up};
 
 /// Long enough to commit a few log entries, and for older managers, which poll every 10 s.
 const TIMEOUT: Duration = Duration::from_secs(20);

@@ -1,5 +1,9 @@
 //! Starts a locked manager with its unlock key.
 
+mod attempts;
+mod readiness;
+mod shares;
+
 use std::{sync::Arc, time::Duration};
 
 use waxseal_api::{ClusterError, Unlocked};

@@ -23,11 +23,14 @@ use waxseal_cluster::{
 use waxseal_manager::Manager;
 use waxseal_raft_store::{Disk, OpenMode};
 
-use super::{
-    CommandLine, KeyLocation, UnlockMethod, UnlockSettings, command, running_save::RunningSave,
-    state::MAX_STORED_KEYS,
+use super::state::MAX_STORED_KEYS;
+use crate::{
+    member::local_manager::LocalManager,
+    unlock::{
+        CommandLine, KeyLocation, UnlockMethod, UnlockSettings, cluster_key::cluster_unlock_state,
+        command, running_save::RunningSave,
+    },
 };
-use crate::{member::local_manager::LocalManager, unlock::cluster_key::cluster_unlock_state};
 
 /// Timeout for a response from a majority of the managers.
 pub(super) const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);

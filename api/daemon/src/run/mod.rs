@@ -1,5 +1,7 @@
 //! Runs a daemon from startup to shutdown.
 
+mod access;
+
 use std::{collections::BTreeMap, future::Future, io, path::PathBuf, sync::Arc};
 
 use futures::future::LocalBoxFuture;
@@ -13,12 +15,11 @@ use waxseal_engine::{Gate, GateConfig, GateError};
 use waxseal_native::{NativeConfig, NativeExecutor};
 
 use crate::{
-    cluster::DaemonCluster,
     config::{DaemonConfig, LiveConfig},
     context::DaemonContext,
-    daemon::{Daemon, status::host::daemon_info},
+    daemon::{Daemon, cluster::DaemonCluster, status::host::daemon_info},
     files::{
-        data_root::{DataRoot, DataRootError},
+        data_root::{DataRoot, DataRootError, make_dir},
         engine_record::EngineRecord,
     },
     metrics,
@@ -91,7 +92,7 @@ async fn serve(
         let path = path.to_owned();
         move |source| RunError::Io { path, source }
     };
-    crate::files::data_root::make_dir(&config.exec_root).map_err(io(&config.exec_root))?;
+    make_dir(&config.exec_root).map_err(io(&config.exec_root))?;
     let new_id = waxseal_cluster::random_id(getrandom::fill).map_err(|_| RunError::Random)?;
     let id = root.daemon_id(|| new_id).map_err(io(root.path()))?;
     let _pidfile = config.pidfile.clone().map(Pidfile::write).transpose()?;
@@ -112,7 +113,7 @@ async fn serve(
     let (mut listeners, _renewing) = listeners(config, &context.clock, activated).await?;
     let stopped = CancellationToken::new();
     let daemon = Daemon::new(Arc::clone(&context), stopped.clone());
-    listeners.extend(sockets::access::listeners(&daemon).await?);
+    listeners.extend(access::listeners(&daemon).await?);
     let restricted = config.sockets.iter().map(|socket| &socket.path);
     own_sockets.extend(restricted.clone().cloned());
     if let Some(engine) = &config.engine {

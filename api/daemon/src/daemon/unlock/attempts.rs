@@ -7,7 +7,8 @@ use waxseal_cluster::{Backoff, chain_text};
 
 use crate::{
     daemon::{Control, Daemon},
-    unlock::{UnlockMethod, UnlockSettings, peers::PeersError},
+    member::unlock::peers::PeersError,
+    unlock::{UnlockMethod, UnlockSettings},
 };
 
 /// Delay after the first failed round. It doubles after each further failure.

@@ -1,12 +1,16 @@
 //! The value of `--metrics-addr`.
 
-use std::{fmt, str::FromStr};
+use std::{fmt, io, str::FromStr};
+
+use tokio::net::TcpListener;
+
+use super::listen_on;
 
 /// Address to serve metrics on: `HOST:PORT`, or `:PORT` for all interfaces.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MetricsAddress {
-    pub(super) host: String,
-    pub(super) port: u16,
+    host: String,
+    port: u16,
 }
 
 /// Error for an invalid metrics address.
@@ -15,6 +19,17 @@ pub struct MetricsAddress {
 pub struct InvalidMetricsAddress {
     /// The invalid input.
     pub given: String,
+}
+
+impl MetricsAddress {
+    /// Listens on the address. Without a host, listens on all IPv4 and IPv6 addresses.
+    pub(crate) async fn listen(&self) -> io::Result<TcpListener> {
+        let host = match self.host.as_str() {
+            "" => "::",
+            host => host,
+        };
+        listen_on(host, self.port).await
+    }
 }
 
 impl FromStr for MetricsAddress {

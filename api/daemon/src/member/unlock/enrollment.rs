@@ -18,14 +18,14 @@ use waxseal_cluster::{
 use waxseal_manager::{Manager, ProposeError, component};
 
 use super::{
-    UnlockMethod,
     peers::{PeersError, hardware, owner, read, write},
     state::EnrollmentTimes,
     stores::{QUORUM_TIMEOUT, catch_up},
 };
 use crate::{
-    files::node_file::NodeFile, member::local_manager::LocalManager,
-    unlock::cluster_key::cluster_unlock_state,
+    files::node_file::NodeFile,
+    member::local_manager::LocalManager,
+    unlock::{UnlockMethod, cluster_key::cluster_unlock_state},
 };
 
 /// Maximum interval between checks.

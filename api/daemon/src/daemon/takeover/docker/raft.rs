@@ -31,16 +31,16 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A connection to this host's stock manager, with this node's manager certificate.
 #[derive(Clone)]
-pub(super) struct StockManager {
+pub(crate) struct StockManager {
     channel: ManagerChannel,
     own: stock::RaftMember,
 }
 
 /// Keeps a stock manager from accepting changes. After this is dropped, or if the daemon dies, the
 /// manager elects itself again within 20 s.
-pub(super) struct Pause {
+pub(crate) struct Pause {
     manager: StockManager,
-    pub(super) term: u64,
+    pub(crate) term: u64,
     _heartbeats: AbortOnDropHandle<()>,
 }
 
@@ -55,7 +55,7 @@ async fn call<T>(call: impl Future<Output = Result<T, Status>>) -> Result<(), An
 }
 
 impl StockManager {
-    pub(super) async fn connect(
+    pub(crate) async fn connect(
         own: stock::RaftMember,
         address: SocketAddr,
         tls: &Arc<LiveTls>,
@@ -66,7 +66,7 @@ impl StockManager {
 
     /// Removes another manager from the group. Unless it becomes a worker within about 30 s, that
     /// manager joins the group again.
-    pub(super) async fn remove(&self, member: &stock::RaftMember) -> Result<(), AnyError> {
+    pub(crate) async fn remove(&self, member: &stock::RaftMember) -> Result<(), AnyError> {
         let node = Some(RaftMember {
             raft_id: member.raft_id,
             ..RaftMember::default()
@@ -75,7 +75,7 @@ impl StockManager {
     }
 
     /// Makes the manager a follower in the term after `term`.
-    pub(super) async fn pause(self, term: u64) -> Result<Pause, AnyError> {
+    pub(crate) async fn pause(self, term: u64) -> Result<Pause, AnyError> {
         let term = term + 1;
         let heartbeat = self.message(raft_message::Type::Heartbeat, term);
         self.send(heartbeat.clone()).await?;
@@ -120,7 +120,7 @@ impl Pause {
     ///
     /// If the manager has resumed since then, it is in a later term and ignores the request. So it
     /// stops only if the copy that `log` describes has every change that it acknowledged.
-    pub(super) async fn remove_manager(&self, log: LogEnd) -> Result<(), AnyError> {
+    pub(crate) async fn remove_manager(&self, log: LogEnd) -> Result<(), AnyError> {
         let manager = &self.manager;
         // Add the daemon to the Raft group first, because Docker panics if the group is empty.
         let add = MembershipChange {
@@ -157,7 +157,7 @@ impl Pause {
 
 /// The kind of manager that controls a swarm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Controller {
+pub(crate) enum Controller {
     Docker,
     LeaderlessDocker,
     Waxseal,
@@ -168,7 +168,7 @@ pub(super) enum Controller {
 ///
 /// A lost manager's address may have been redirected to another manager, so the address comes with
 /// a node ID if it matters which manager responds.
-pub(super) async fn probe(
+pub(crate) async fn probe(
     manager: (&str, Option<&str>),
     cluster_id: &str,
     trust: &Arc<TrustBundle>,
@@ -180,7 +180,7 @@ pub(super) async fn probe(
 
 /// Like [`probe`], but also reports a stock manager that has no leader. For a Waxseal manager, it
 /// also returns the cluster incarnation.
-pub(super) async fn identify(
+pub(crate) async fn identify(
     (address, node_id): (&str, Option<&str>),
     cluster_id: &str,
     trust: &Arc<TrustBundle>,

@@ -6,29 +6,12 @@ use std::sync::{Arc, atomic::Ordering};
 use tokio::{sync::Mutex, time::timeout};
 use waxseal_manager::UnlockTest;
 
-use super::UnlockMethod;
-use crate::{daemon::Daemon, member::local_manager::LocalManager};
-
-impl Daemon {
-    /// Lets the managers test this node's key file and key command.
-    pub(crate) fn serve_unlock_tests(self: &Arc<Daemon>) {
-        let (daemon, running) = (Arc::downgrade(self), Arc::<Mutex<()>>::default());
-        self.context.unlock_methods.test.set(Box::new(move || {
-            let (daemon, running) = (daemon.upgrade(), Arc::clone(&running));
-            Box::pin(async move {
-                let daemon = daemon?;
-                let local_manager = daemon.view().local_manager.clone()?;
-                local_manager.probe(running).await;
-                Some(daemon.health_report(&daemon.local_node()))
-            })
-        }));
-    }
-}
+use crate::{member::local_manager::LocalManager, unlock::UnlockMethod};
 
 impl LocalManager {
     /// Concurrent callers share one run, which holds `running`. A slow run continues in the
     /// background, and causes a warning until it ends.
-    async fn probe(self: Arc<Self>, running: Arc<Mutex<()>>) {
+    pub(crate) async fn probe(self: Arc<Self>, running: Arc<Mutex<()>>) {
         if let Ok(guard) = Arc::clone(&running).try_lock_owned() {
             let this = Arc::clone(&self);
             tokio::spawn(async move {

@@ -36,15 +36,13 @@ use waxseal_native::check_spec;
 use waxseal_wire::swarmkit::{LogMessage, LogSelector, LogStream, LogSubscriptionOptions};
 use zeroize::Zeroizing;
 
-use crate::{
-    daemon::{
-        Control, Daemon,
-        demotion::{check_demotions, demoted_by},
-        status::host::with_live_config,
-        takeover::check_takeover_quorum,
-    },
-    error::internal,
+use super::{
+    Control, Daemon,
+    demotion::{check_demotions, demoted_by},
+    status::{expiry::node_expiration, host::with_live_config},
+    takeover::check_takeover_quorum,
 };
+use crate::error::internal;
 
 /// The API's handle to the daemon. It holds an `Arc` so that work can continue after the caller
 /// disconnects.
@@ -75,7 +73,7 @@ impl NodeControl for DaemonCluster {
     }
 
     fn certificate_expiry(&self) -> Option<OffsetDateTime> {
-        crate::daemon::status::expiry::node_expiration(&self.0.view())
+        node_expiration(&self.0.view())
     }
 
     fn certificate_renewal(&self) -> Option<OffsetDateTime> {
