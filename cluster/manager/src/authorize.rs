@@ -196,8 +196,8 @@ mod tests {
     use super::*;
     use crate::{
         Leader,
+        replica::trust::may_have_missed_certificate,
         testing::{CLUSTER, NOW, World},
-        trust::may_have_missed_certificate,
     };
 
     fn now() -> OffsetDateTime {

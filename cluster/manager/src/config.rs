@@ -1,19 +1,26 @@
 //! Manager configuration and startup modes.
 
-use std::{io, net::SocketAddr, path::PathBuf, sync::Arc};
+use std::{
+    io,
+    net::SocketAddr,
+    path::PathBuf,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
+use futures::future::BoxFuture;
 use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
 use waxseal_autolock::{DekRing, Owner};
 use waxseal_ca::{CertificateExpiry, Clock, LiveTls};
 use waxseal_cluster::{
     ChangeRecord, State,
-    objects::{Cluster, Node},
+    objects::{Cluster, Node, NodeReport},
 };
 use waxseal_sources::Programs;
 use waxseal_wire::FEATURE_LEVEL;
 
-use crate::{ImageReader, UnlockTest};
+use crate::images::ImageReader;
 
 /// Configuration of a manager.
 pub struct ManagerConfig {
@@ -53,6 +60,27 @@ impl ManagerConfig {
     /// Returns the highest feature level that this manager supports.
     pub(crate) fn feature_level(&self) -> u32 {
         self.danger_feature_level.unwrap_or(FEATURE_LEVEL)
+    }
+}
+
+type Test = Box<dyn Fn() -> BoxFuture<'static, Option<NodeReport>> + Send + Sync>;
+
+/// A function that tests this node's unlock methods and returns its updated health report. Clones
+/// share the function, so the daemon can set it after the manager has started.
+#[derive(Clone, Default)]
+pub struct UnlockTest(Arc<OnceLock<Test>>);
+
+impl UnlockTest {
+    /// How long the function may take.
+    pub const TIMEOUT: Duration = Duration::from_secs(8);
+
+    /// Sets the function. Only the first call has an effect.
+    pub fn set(&self, test: Test) {
+        self.0.get_or_init(|| test);
+    }
+
+    pub(crate) async fn run(&self) -> Option<NodeReport> {
+        self.0.get()?().await
     }
 }
 

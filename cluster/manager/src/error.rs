@@ -123,7 +123,37 @@ pub enum StartError {
     Bootstrap(#[source] ProposeError),
     /// The root CA in the state is unusable.
     #[error("the root CA in the cluster state is unusable")]
-    Issuer(#[source] Arc<crate::ca::IssuerError>),
+    Issuer(#[source] Arc<IssuerError>),
+}
+
+/// The reason that certificates can't be issued.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum IssuerError {
+    /// There is no cluster object yet.
+    #[error("the cluster has no root CA yet")]
+    NoRoot,
+    /// The root cannot sign.
+    #[error("the root CA cannot sign certificates: {0}")]
+    Authority(#[from] waxseal_ca::RootAuthorityError),
+    /// The external CA cannot be used.
+    #[error("the external CA cannot be used: {0}")]
+    External(#[from] ExternalConfigError),
+    /// The tokens cannot be parsed.
+    #[error("cannot parse the join tokens in the cluster state")]
+    Tokens(#[from] waxseal_ca::TokenError),
+}
+
+/// An error in an external CA's configuration.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ExternalConfigError {
+    /// The signing CA's certificate is invalid.
+    #[error("the external CA's certificate cannot be used")]
+    Certificate(#[from] waxseal_ca::TrustError),
+    /// The roots for verifying the CA's server are invalid.
+    #[error("failed to set up TLS for the external CA")]
+    Tls(#[from] waxseal_ca::TlsError),
 }
 
 /// An error applying an entry. Skipping the entry would make this replica diverge.

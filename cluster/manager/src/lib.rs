@@ -5,52 +5,70 @@
 //!
 //! Large public operations return boxed futures. The body of an `async fn` is compiled again in
 //! every crate that awaits it, along with all the Raft and tonic code that it calls.
+//!
+//! Each module below depends only on the modules before it.
 
+// Types and helpers.
+mod audit_store;
+mod clock;
+mod images;
+mod late_requests;
+mod log_lines;
+mod page_cipher;
+mod rate_limit;
+
+// Settings, errors, the replicated state, and the loop runner.
+mod config;
+mod error;
+mod replica;
+mod runner;
+
+// Reads and writes through the leader.
+mod leader_client;
+
+// What the components share.
+mod context;
+
+// The components.
 mod audit;
 mod authorize;
 mod ca;
-mod clock;
-mod config;
-mod context;
 mod disconnect;
 mod dispatcher;
 mod engines;
-mod error;
-mod forward;
-mod health;
-mod hello;
-mod late_requests;
-mod leader;
 mod log_broker;
 mod log_content;
-mod manager;
-mod page_cipher;
+mod membership;
 mod recovery;
-mod replica;
-mod server;
 mod sources;
 #[cfg(test)]
 mod testing;
-mod trust;
-mod unknown_nodes;
+
+// Health checks and the leader's tasks, which combine components.
+mod health;
+mod leader;
+
+// Forwarded requests and the server.
+mod forward;
+mod server;
+
+// The running manager.
+mod manager;
 
 #[doc(hidden)]
 pub use ca::fuzz;
-pub use ca::{ExternalConfigError, ExternalError, ExternalSigner, IssuerError, OwnCertificate};
-pub use config::{JoinCluster, ManagerConfig, NewCluster, Start};
+pub use ca::{ExternalError, ExternalSigner, OwnCertificate};
+pub use config::{JoinCluster, ManagerConfig, NewCluster, Start, UnlockTest};
 pub use context::component;
-pub use error::{ProposeError, RestoreError, StartError, TooOld};
-pub use forward::{LogsError, ReadError};
-pub use health::{metrics::Measured, timings::Timings, unlock_test::UnlockTest};
-pub use leader::{
-    images::{ImageError, ImageReader},
-    runner::FailingLoop,
-};
-pub use log_broker::{IncompleteLogs, LogLines, TooManyReaders};
+pub use error::{ExternalConfigError, IssuerError, ProposeError, RestoreError, StartError, TooOld};
+pub use images::{ImageError, ImageReader};
+pub use leader_client::{LogsError, ReadError};
 pub use log_content::LogContent;
-pub use manager::Manager;
+pub use log_lines::{IncompleteLogs, LogLines, TooManyReaders};
+pub use manager::{Manager, metrics::Measured};
 pub use page_cipher::{PageCipher, PageCipherError};
-pub use replica::Replica;
+pub use replica::{Replica, Timings};
+pub use runner::FailingLoop;
 pub use sources::check_vault_source;
 pub use waxseal_cluster::plan::MemberView;
 pub use waxseal_raft::{Failure, Leader, MembershipError, RotateError, ticks::until_tick};

@@ -18,7 +18,7 @@ use waxseal_cluster::{
 
 use crate::{
     context::{Core, component},
-    forward::LeaderClient,
+    leader_client::LeaderClient,
 };
 
 pub(crate) const NOW: i64 = 1_800_000_000;
@@ -156,9 +156,9 @@ impl World {
         let state = Arc::new(RwLock::new(self.state));
         let clock = Arc::new(ManualClock::at(now));
         Arc::new(Core {
-            latent: Default::default(),
+            log_damage: Default::default(),
+            failed_links: Default::default(),
             unlock_test: Default::default(),
-            stores: crate::sources::Stores::default(),
             node_id: "m1".into(),
             cluster_id: CLUSTER.into(),
             advertise_addr: "192.0.2.1:2377".into(),

@@ -8,13 +8,14 @@ use rustls::ClientConfig;
 use time::OffsetDateTime;
 use waxseal_ca::{
     CfsslError, Csr, ExternalCertificateError, ExternalIssuer, IssuedCertificate, IssuerInfo,
-    LiveTls, NodeProfile, TlsError, TrustBundle, TrustError,
+    LiveTls, NodeProfile, TrustBundle,
     cfssl::{node_request, read_response},
     signer_tls,
 };
 use waxseal_cluster::{SignerProbe, objects::ExternalCa};
 
 use super::endpoint::{post, probe};
+use crate::error::ExternalConfigError;
 
 /// An error from signing with an external CA. The first few messages use the wording that users of
 /// the protocol expect.
@@ -76,18 +77,6 @@ impl ExternalError {
     pub(super) fn is_answer(&self) -> bool {
         matches!(self, ExternalError::Protocol(_))
     }
-}
-
-/// An error in an external CA's configuration.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum ExternalConfigError {
-    /// The signing CA's certificate is invalid.
-    #[error("the external CA's certificate cannot be used")]
-    Certificate(#[from] TrustError),
-    /// The roots for verifying the CA's server are invalid.
-    #[error("failed to set up TLS for the external CA")]
-    Tls(#[from] TlsError),
 }
 
 /// A client for the external CAs that hold one root's key.

@@ -15,7 +15,8 @@ use waxseal_cluster::{
     version_of,
 };
 
-use super::external::{ExternalConfigError, ExternalSigner};
+use super::external::ExternalSigner;
+use crate::error::IssuerError;
 
 /// How long after a rotation new certificates still include the root cross-signed by the previous
 /// root. This lets a node that was offline for up to a day accept managers that have renewed.
@@ -77,24 +78,6 @@ pub(crate) struct IssuedChain {
     pub(crate) identity: NodeIdentity,
     /// The serial number that an external CA assigned to the leaf. Empty if this manager signed it.
     pub(crate) foreign_serial: Vec<u8>,
-}
-
-/// The reason that certificates can't be issued.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum IssuerError {
-    /// There is no cluster object yet.
-    #[error("the cluster has no root CA yet")]
-    NoRoot,
-    /// The root cannot sign.
-    #[error("the root CA cannot sign certificates: {0}")]
-    Authority(#[from] waxseal_ca::RootAuthorityError),
-    /// The external CA cannot be used.
-    #[error("the external CA cannot be used: {0}")]
-    External(#[from] ExternalConfigError),
-    /// The tokens cannot be parsed.
-    #[error("cannot parse the join tokens in the cluster state")]
-    Tokens(#[from] waxseal_ca::TokenError),
 }
 
 impl Issuer {

@@ -23,7 +23,7 @@ use waxseal_ca::{
     decide_issuance, rotation,
 };
 use waxseal_cluster::{
-    Refusal, State,
+    Record, Refusal, State,
     objects::{
         Annotations, Availability, Certificate, CreateNode, IssuanceState, IssuanceStatus,
         Membership, Node, NodeRole, NodeSpec, NodeState, NodeStatus, RequestCertificate,
@@ -48,16 +48,15 @@ use status_calls::check_status_caller;
 use super::{
     external::ExternalError,
     health::{Health, NotSigned},
-    issuer::{IssuedChain, Issuer, IssuerError, Signer},
-    refusals::RejectionLimiter,
+    issuer::{IssuedChain, Issuer, Signer},
     withdraw,
 };
 use crate::{
     authorize,
     context::Core,
-    dispatcher::{RATE_LIMIT, try_record_call},
-    error::{ProposeError, propose_status},
+    error::{IssuerError, ProposeError, propose_status},
     late_requests,
+    rate_limit::{RATE_LIMIT, RejectionLimiter, try_record_call},
 };
 
 /// Maximum number of long-polling status calls from callers without a certificate. There is one for
@@ -548,7 +547,15 @@ fn node_role(role: Role) -> NodeRole {
     }
 }
 
-pub(super) fn issuance_state(node: &Node) -> IssuanceState {
+/// Returns the record of the node's newest certificate, if that certificate is issued and unused.
+pub(crate) fn newest_unused(state: &State, node_id: &str) -> Option<Arc<Record>> {
+    let node = state.node(node_id)?;
+    let record = state.certificate(&node.certificate.as_ref()?.serial)?;
+    (issuance_state(node) == IssuanceState::Issued && record.used_at == 0)
+        .then(|| Arc::clone(record))
+}
+
+pub(crate) fn issuance_state(node: &Node) -> IssuanceState {
     node.certificate
         .as_ref()
         .and_then(|certificate| certificate.status.as_ref())

@@ -1,6 +1,7 @@
 //! The dispatcher, which handles node sessions, assignments, and status reports.
 
 mod assignments;
+mod awake_clock;
 mod clock;
 mod clones;
 mod description;
@@ -14,7 +15,8 @@ mod service;
 mod session;
 mod unsaved;
 
+pub(crate) use awake_clock::{AwakeClock, signed};
 pub(crate) use health::sanitize_report;
 pub(crate) use leadership::OwnLeadership;
 pub(crate) use service::{Dispatcher, notify, notify_all};
-pub(crate) use session::{RATE_LIMIT, Session, Sessions, invalid_session, try_record_call};
+pub(crate) use session::{Session, Sessions, invalid_session};

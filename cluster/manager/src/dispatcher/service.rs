@@ -51,7 +51,7 @@ use super::{
 };
 use crate::{
     authorize,
-    ca::{approvals::await_approval, lost_renewals::newest_unused},
+    ca::{approvals::await_approval, newest_unused},
     context::Core,
     error::propose_status,
 };

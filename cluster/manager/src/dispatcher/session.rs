@@ -20,15 +20,12 @@ use waxseal_cluster::{
     plan::{Contact, Fence, Heartbeat, MISSED_PERIODS},
 };
 
-use super::{clock::SessionClock, networks::UnconfirmedKeys, reports::Reports};
-use crate::leader::awake_clock::{AwakeClock, signed};
+use super::{AwakeClock, clock::SessionClock, networks::UnconfirmedKeys, reports::Reports, signed};
+use crate::rate_limit::{RATE_LIMIT, RATE_WINDOW, try_record_call};
 
-/// Maximum number of calls of one kind per node within [`RATE_WINDOW`] (swarmkit's limit).
-pub(crate) const RATE_LIMIT: usize = 3;
-/// Maximum number of registrations per node in the same window. A root rotation needs two, for the
+/// Maximum number of registrations per node in [`RATE_WINDOW`]. A root rotation needs two, for the
 /// certificate and for the root, and another rotation may follow immediately.
 const REGISTRATIONS: usize = 2 * RATE_LIMIT;
-const RATE_WINDOW: Duration = Duration::from_secs(8);
 /// Number of nodes that may reconnect concurrently because of a new root. The server accepts this
 /// many concurrent handshakes from members, even when file descriptors are scarce.
 const ROOT_TURNS: usize = 256;
@@ -455,21 +452,6 @@ impl Sessions {
             session.ended.cancel();
         }
     }
-}
-
-/// Records a call and returns true if it is within `limit` calls per [`RATE_WINDOW`].
-pub(crate) fn try_record_call(recent: &mut VecDeque<Instant>, now: Instant, limit: usize) -> bool {
-    while recent
-        .front()
-        .is_some_and(|then| now.duration_since(*then) > RATE_WINDOW)
-    {
-        recent.pop_front();
-    }
-    let within = recent.len() < limit;
-    if within {
-        recent.push_back(now);
-    }
-    within
 }
 
 #[cfg(test)]

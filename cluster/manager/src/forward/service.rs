@@ -18,9 +18,9 @@ use waxseal_wire::{
     },
 };
 
-use super::wire_result;
 use crate::{
-    authorize, context::Core, leader::LeaderSlot, log_broker::IncompleteLogs, replica::Replica,
+    authorize, context::Core, leader::LeaderSlot, leader_client::wire_result,
+    log_lines::IncompleteLogs, replica::Replica,
 };
 
 /// The `Control` gRPC service.

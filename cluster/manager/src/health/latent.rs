@@ -2,12 +2,10 @@
 //! log, and two managers that can't connect to each other.
 
 use std::{
-    collections::BTreeMap,
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
-use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use waxseal_cluster::{
@@ -29,14 +27,6 @@ const MAX_INTERVAL: Duration = Duration::from_secs(3600);
 /// A connection is reported after this many consecutive failures. That gives the other manager
 /// enough time to restart.
 const MIN_FAILURES: u32 = 3;
-
-/// The results of the latest checks.
-#[derive(Default)]
-pub(crate) struct LatentFaults {
-    log_damage: Mutex<Option<String>>,
-    /// The number of consecutive failed connections and the latest error, by node ID.
-    links: Mutex<BTreeMap<String, (u32, String)>>,
-}
 
 /// Runs the checks until `stopped` is canceled.
 pub(crate) async fn watch(core: Arc<Core>, raft: Replica, stopped: CancellationToken) {
@@ -62,7 +52,7 @@ async fn watch_log(core: &Core, raft: &Replica) {
             pause = RECHECK_INTERVAL;
         }
         // Omit the error's advice, because a restart would lose the intact state in memory.
-        *core.latent.log_damage.lock() = damage.map(|error| error.problem());
+        *core.log_damage.lock() = damage.map(|error| error.problem());
     }
 }
 
@@ -80,7 +70,7 @@ async fn watch_links(core: &Core, raft: &Replica) {
         } else {
             RECHECK_INTERVAL
         };
-        let mut links = core.latent.links.lock();
+        let mut links = core.failed_links.lock();
         let before = std::mem::take(&mut *links);
         for (id, error) in failed {
             let count = before
@@ -99,9 +89,9 @@ fn reachable_name(core: &Core, node_id: &str) -> Option<String> {
 }
 
 pub(crate) fn problems(core: &Core) -> Vec<ManagerProblem> {
-    let damage = core.latent.log_damage.lock().clone();
+    let damage = core.log_damage.lock().clone();
     let damage = damage.map(ManagerProblem::LogDamaged);
-    let links = core.latent.links.lock().clone();
+    let links = core.failed_links.lock().clone();
     let links = links.into_iter().filter_map(|(id, (count, error))| {
         let name = reachable_name(core, &id).filter(|_| count >= MIN_FAILURES)?;
         Some(ManagerProblem::LinkDown { name, error })

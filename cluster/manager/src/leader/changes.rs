@@ -14,8 +14,8 @@ use crate::{
     ca::Ca,
     context::Core,
     dispatcher::{self, Sessions},
-    leader::runner::Runner,
     log_broker::Subscriptions,
+    runner::Runner,
 };
 
 /// The parts of the leader that react to changes.

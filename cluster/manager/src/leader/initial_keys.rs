@@ -9,7 +9,7 @@ use waxseal_raft::ticks::until_tick;
 use crate::{
     audit,
     context::Core,
-    leader::runner::{LeaderLoop, Pacing, StepError},
+    runner::{LeaderLoop, Pacing, StepError},
     sources,
 };
 

@@ -25,7 +25,9 @@ use waxseal_wire::{
     },
 };
 
-use crate::{ca::RejectionLimiter, context::Core, dispatcher::Sessions, error::propose_status};
+use crate::{
+    context::Core, dispatcher::Sessions, error::propose_status, rate_limit::RejectionLimiter,
+};
 
 /// Time for a new leader to establish a session with every running node.
 const SETTLING_TIME: Duration = Duration::from_secs(8);

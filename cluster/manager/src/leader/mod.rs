@@ -4,16 +4,15 @@
 //! when it loses leadership. The services are reached through a [`LeaderSlot`], which is empty
 //! while another manager is the leader.
 
-pub(crate) mod awake_clock;
 mod changes;
 pub(crate) mod identities;
-pub(crate) mod images;
 mod initial_keys;
+mod lost_renewals;
 mod machines;
 mod networks;
 mod reconcile;
 mod roles;
-pub(crate) mod runner;
+pub(crate) mod rotation;
 
 use std::{
     convert::Infallible,
@@ -43,24 +42,25 @@ use waxseal_wire::{
 };
 
 use crate::{
-    ca::{Ca, IssuerError, NodeCaService, RejoinService, Rotation},
+    ca::{Ca, NodeCaService, RejoinService},
     context::Core,
-    dispatcher::{Dispatcher, OwnLeadership, Sessions},
+    dispatcher::{AwakeClock, Dispatcher, OwnLeadership, Sessions},
+    error::IssuerError,
+    images::{ImageReader, Images},
     leader::{
-        awake_clock::AwakeClock,
         changes::Components,
         identities::{Identities, IdentitiesService, IdentityRotation, ViewPublisher},
-        images::{ImageReader, Images},
         initial_keys::InitialKeys,
         machines::Machines,
         networks::Networks,
         reconcile::Reconciler,
         roles::Roles,
-        runner::{FailingLoop, Runner},
+        rotation::Rotation,
     },
     log_broker::{LogBroker, Subscriptions},
     replica::Replica,
-    sources::{Eraser, Refresher},
+    runner::{FailingLoop, Runner},
+    sources::{Eraser, Refresher, Stores},
 };
 
 /// Interval between attempts to start the leader's tasks.
@@ -122,6 +122,7 @@ pub(crate) struct LeaderTasks {
     pub(crate) tls: Arc<LiveTls>,
     pub(crate) certificate_expiry: Option<CertificateExpiry>,
     pub(crate) images: ImageReader,
+    pub(crate) stores: Arc<Stores>,
     pub(crate) slot: LeaderSlot,
     /// Stops the leader's tasks permanently.
     pub(crate) stopped: CancellationToken,
@@ -202,7 +203,8 @@ impl LeaderTasks {
         let sessions = Arc::new(Sessions::new(stopped.clone(), Arc::clone(&awake_clock)));
         let subscriptions = Subscriptions::new(Arc::clone(core), tasks.clone(), stopped.clone());
         let identities = Arc::new(Identities::new(Arc::clone(core), stopped.clone()));
-        let refresher = Arc::new(Refresher::new(Arc::clone(core), stopped.clone()));
+        let stores = Arc::clone(&self.stores);
+        let refresher = Arc::new(Refresher::new(Arc::clone(core), stores, stopped.clone()));
 
         let mut runner = Runner::new(tasks.clone(), stopped.clone());
         runner.start(ViewPublisher::new(Arc::clone(&identities)));

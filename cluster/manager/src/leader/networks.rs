@@ -12,7 +12,7 @@ use waxseal_cluster::{
 
 use crate::{
     context::Core,
-    leader::runner::{LeaderLoop, Pacing, StepError},
+    runner::{LeaderLoop, Pacing, StepError},
 };
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);

@@ -18,15 +18,13 @@ use waxseal_cluster::{
 use waxseal_wire::Connections;
 
 use crate::{
-    ca::{Ca, lost_renewals::LostRenewals},
+    ca::Ca,
     context::Core,
-    dispatcher::Sessions,
+    dispatcher::{AwakeClock, Sessions, signed},
     error::ProposeError,
-    leader::{
-        awake_clock::{AwakeClock, signed},
-        images::Images,
-        runner::{LeaderLoop, Pacing, StepError},
-    },
+    images::Images,
+    leader::lost_renewals::LostRenewals,
+    runner::{LeaderLoop, Pacing, StepError},
 };
 
 /// Maximum interval between planning runs.

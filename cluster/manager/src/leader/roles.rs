@@ -16,8 +16,8 @@ use waxseal_raft::{RaftId, ticks::until_tick};
 use crate::{
     context::Core,
     error::ProposeError,
-    leader::runner::{LeaderLoop, Pacing, StepError},
     replica::Replica,
+    runner::{LeaderLoop, Pacing, StepError},
 };
 
 /// Maximum delay before a change in reachability is recorded.

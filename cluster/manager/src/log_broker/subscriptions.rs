@@ -25,8 +25,10 @@ use waxseal_wire::{
     swarmkit::{LogContext, LogMessage, LogSelector, LogSubscriptionOptions, SubscriptionMessage},
 };
 
-use super::lines::{LinesSender, LogLines, MAX_SUBSCRIPTIONS, TooManyReaders};
-use crate::context::Core;
+use crate::{
+    context::Core,
+    log_lines::{LinesSender, LogLines, MAX_SUBSCRIPTIONS, TooManyReaders},
+};
 
 /// Maximum number of messages queued for a node. Each subscription needs up to three.
 const LISTENER_BACKLOG: usize = 3 * MAX_SUBSCRIPTIONS;

@@ -20,29 +20,29 @@ use waxseal_wire::{LeaderRoute, listen};
 
 use crate::{
     audit::{self, AUDIT_DIR},
-    ca::extend_history,
     clock::LeaderClock,
     config::{ManagerConfig, NewCluster, Start},
     context::{Core, component},
     disconnect::{self, Disconnector},
     engines::{gossip::introduce_engines, ports::check_engine_ports},
     error::StartError,
-    forward::{LeaderClient, LeaderConnection},
+    forward::connection::LeaderConnection,
     health::latent,
-    leader::{LeaderSlot, LeaderTasks},
+    leader::{LeaderSlot, LeaderTasks, rotation::extend_history},
+    leader_client::LeaderClient,
     manager::Manager,
+    membership::demotion::cancel_own_demotion,
     page_cipher::PageCipher,
     recovery,
     replica::{
         Replica,
-        demotion::cancel_own_demotion,
         dialer::ManagerDialer,
         proposer::Proposer,
         state_machine::{ClusterMachine, snapshot_writer},
+        trust::Trust,
     },
     server::{member_connections, serve},
     sources,
-    trust::Trust,
 };
 
 /// Interval at which a starting leader polls for its services to come up. There is no notification
@@ -124,9 +124,9 @@ impl Manager {
             cluster_id: config.owner.cluster_id.clone(),
             advertise_addr: config.advertise_addr.clone(),
             feature_level: config.feature_level(),
-            latent: latent::LatentFaults::default(),
+            log_damage: Default::default(),
+            failed_links: Default::default(),
             unlock_test: config.unlock_test.clone(),
-            stores: sources::Stores::new(config.programs.clone()),
             state,
             leader_client: Arc::new(leader_client),
             clock: Arc::clone(&config.clock),
@@ -147,6 +147,7 @@ impl Manager {
         tasks.spawn(connection.follow());
         let leader_tasks = LeaderTasks {
             images: Arc::clone(&config.images),
+            stores: Arc::new(sources::Stores::new(config.programs.clone())),
             core: Arc::clone(&core),
             replica: replica.clone(),
             connections: member_connections(&core, Arc::clone(&replica.trust)),
@@ -174,6 +175,7 @@ impl Manager {
         let listening = serve(config, &leader_tasks, route, &tasks, listener)?;
         let manager = Manager {
             slot: leader_tasks.slot.clone(),
+            stores: Arc::clone(&leader_tasks.stores),
             core,
             raft: replica,
             tls: Arc::clone(&config.tls),
@@ -512,27 +514,14 @@ fn spawn_common_tasks(
     // The leader keeps its role until open calls have finished.
     tasks.spawn(node().track_leader(move || time.load_newest(), ended.clone()));
     tasks.spawn(node().run_elections(stopped.clone()));
-    let health = replica
-        .clone()
-        .keep_healthy(Arc::clone(core), stopped.clone());
-    tasks.spawn(health);
-    tasks.spawn(latent::watch(
-        Arc::clone(core),
-        replica.clone(),
-        stopped.clone(),
-    ));
-    let audit = replica
-        .clone()
-        .keep_audit_log(Arc::clone(core), stopped.clone());
-    tasks.spawn(audit);
-    tasks.spawn(replica.clone().keep_address(stopped.clone()));
-    tasks.spawn(replica.clone().keep_trust(stopped.clone()));
-    let dropping = sources::drop_outdated_clients(Arc::clone(core), stopped.clone());
-    tasks.spawn(dropping);
-    tasks.spawn(introduce_engines(
-        Arc::clone(core),
-        changes.clone(),
-        stopped.clone(),
-    ));
-    tasks.spawn(check_engine_ports(Arc::clone(core), stopped.clone()));
+    let (core, stopped) = (|| Arc::clone(core), || stopped.clone());
+    tasks.spawn(replica.clone().keep_healthy(core(), stopped()));
+    tasks.spawn(latent::watch(core(), replica.clone(), stopped()));
+    tasks.spawn(replica.clone().keep_audit_log(core(), stopped()));
+    tasks.spawn(replica.clone().keep_address(stopped()));
+    tasks.spawn(replica.clone().keep_trust(stopped()));
+    let dropping = Arc::clone(&leader_tasks.stores).drop_outdated_clients(core());
+    tasks.spawn(stopped().run_until_cancelled_owned(dropping));
+    tasks.spawn(introduce_engines(core(), changes.clone(), stopped()));
+    tasks.spawn(check_engine_ports(core(), stopped()));
 }

@@ -15,7 +15,7 @@ use waxseal_cluster::{
 use waxseal_raft::{Dialer, PeerError};
 use waxseal_wire::{Credentials, ManagerChannel};
 
-use crate::trust::{Trust, may_have_missed_certificate};
+use crate::replica::trust::{Trust, may_have_missed_certificate};
 
 pub(crate) struct ManagerDialer {
     pub(crate) tls: Arc<LiveTls>,

@@ -1,15 +1,13 @@
-//! This manager's copy of the cluster state, and its membership in the Raft group.
+//! This manager's copy of the cluster state, and the write path to it.
 //!
-//! `waxseal-raft` replicates the log. These modules decide what its entries mean and who may join.
+//! `waxseal-raft` replicates the log. These modules decide what its entries mean and whom to trust.
 
-pub(crate) mod clones;
-pub(crate) mod demotion;
 pub(crate) mod dialer;
-pub(crate) mod join;
-pub(crate) mod membership;
 pub(crate) mod proposer;
-pub(crate) mod service;
 pub(crate) mod state_machine;
+mod timings;
+pub(crate) mod trust;
+pub(crate) mod write_outcome;
 
 use std::{collections::BTreeMap, ops::Deref, sync::Arc};
 
@@ -17,8 +15,9 @@ use waxseal_cluster::objects::recovery::Cause;
 use waxseal_raft::{RaftId, RaftNode};
 use waxseal_raft_store::Member;
 
-use self::state_machine::ApplyStatus;
-use crate::{audit::AuditStore, trust::Trust};
+pub use self::timings::Timings;
+use self::{state_machine::ApplyStatus, trust::Trust};
+use crate::audit_store::AuditStore;
 
 /// A Raft node with the audit log and the trust history that its entries produce. Cloning shares
 /// the node.

@@ -19,7 +19,7 @@ use waxseal_cluster::{Applied, CodecError, Refusal, Wiped, encode_batch, fits_in
 use waxseal_raft::{Leader, Outcomes, Payload, RaftNode, WriteError};
 use waxseal_raft_store::LogFull;
 
-use crate::{error::ProposeError, health::timings::Timings};
+use crate::{error::ProposeError, replica::Timings};
 
 const MAX_BATCH_COMMANDS: usize = 256;
 /// Maximum number of queued commands. Additional callers wait for space in the queue.

@@ -25,10 +25,9 @@ use waxseal_raft_store::{Disk, SnapshotStore, StoreError, StoredSnapshot};
 use zeroize::Zeroizing;
 
 use crate::{
-    audit::AuditStore,
+    audit_store::AuditStore,
     error::{ApplyError, RestoreError, TooOld},
-    forward::RecentRemovals,
-    health::timings::Timings,
+    replica::{Timings, write_outcome::RecentRemovals},
 };
 
 /// What the state machine shares with the rest of the manager.

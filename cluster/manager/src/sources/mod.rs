@@ -15,14 +15,12 @@ use std::time::Duration;
 use waxseal_cluster::{State, objects::SecretKeys};
 use zeroize::Zeroizing;
 
+pub(crate) use self::refresh::{Eraser, Refresher};
+pub(crate) use self::stores::Stores;
 pub use self::stores::check_vault_source;
-pub(crate) use self::{
-    refresh::{Eraser, REQUEST_TIMEOUT, Refresher},
-    stores::{Stores, drop_outdated_clients},
-};
 use crate::{
     context::{Core, component},
-    leader::runner::StepError,
+    runner::StepError,
 };
 
 /// Timeout for storing the first keys, which takes one write to the Raft log.

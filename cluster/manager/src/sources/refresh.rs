@@ -29,16 +29,15 @@ use super::{
     clock::ClockGuard,
     job::{Job, Results, Settled, compare, prepare},
     schedule::{Ending, Schedule, Settings},
-    stores::{MAX_READS, Values, error},
+    stores::{MAX_READS, Stores, Values, error},
 };
 use crate::{
     context::{Core, component},
     error::ProposeError,
-    leader::runner::{LeaderLoop, Pacing, StepError},
+    leader_client::REFRESH_TIMEOUT,
+    runner::{LeaderLoop, Pacing, StepError},
 };
 
-/// How long a client's request may take. Each read can take 30 seconds.
-pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(55);
 /// How often to look for changed secrets and for work that is due.
 const TICK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often to compare a generated secret's schedule with the wall clock, which can jump.
@@ -48,6 +47,7 @@ const MAX_ATTEMPTS: usize = 3;
 
 pub(crate) struct Refresher {
     core: Arc<Core>,
+    stores: Arc<Stores>,
     reports: Mutex<Reports>,
     clock: Mutex<ClockGuard>,
     /// Canceled when this manager loses leadership.
@@ -55,11 +55,16 @@ pub(crate) struct Refresher {
 }
 
 impl Refresher {
-    pub(crate) fn new(core: Arc<Core>, stopped: CancellationToken) -> Refresher {
+    pub(crate) fn new(
+        core: Arc<Core>,
+        stores: Arc<Stores>,
+        stopped: CancellationToken,
+    ) -> Refresher {
         let logged = core.read(|state| state.last_time().map_or(0, |it| it.seconds));
         Refresher {
             clock: Mutex::new(ClockGuard::new(logged, Instant::now())),
             core,
+            stores,
             reports: Mutex::default(),
             stopped,
         }
@@ -113,7 +118,7 @@ impl Refresher {
             }
         };
         // After a timeout, the secrets that haven't finished are reported as such.
-        let work = timeout(REQUEST_TIMEOUT, work);
+        let work = timeout(REFRESH_TIMEOUT, work);
         let _ = self.stopped.run_until_cancelled(work).await?;
         for id in ids {
             finished.entry(id.clone()).or_insert_with(|| RefreshReport {
@@ -231,12 +236,7 @@ impl Refresher {
         let (secrets, fetch, mut results) = self.core.read(|state| prepare(state, job));
         // 3. Get the values.
         let read = match &fetch {
-            Some(fetch) => {
-                self.core
-                    .stores
-                    .fetch(&self.core, fetch, !job.is_scheduled)
-                    .await
-            }
+            Some(it) => self.stores.fetch(&self.core, it, !job.is_scheduled).await,
             None => Ok(self.generate_if_due(secrets.first())),
         };
         let values = match read {

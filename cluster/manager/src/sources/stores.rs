@@ -7,7 +7,6 @@ use tokio::{
     sync::Semaphore,
     time::{Instant, sleep, timeout},
 };
-use tokio_util::sync::CancellationToken;
 use waxseal_cluster::{
     State,
     objects::{SecretSource, StoreRevision, VaultSource},
@@ -82,6 +81,15 @@ impl Stores {
         Stores {
             programs,
             clients: Mutex::default(),
+        }
+    }
+
+    /// Keeps dropping the clients of changed and removed sources, so that their credentials and
+    /// tokens don't stay in memory. Never returns.
+    pub(crate) async fn drop_outdated_clients(self: Arc<Self>, core: Arc<Core>) {
+        loop {
+            sleep(CLIENT_CHECK_INTERVAL).await;
+            core.read(|state| retain_current(&mut self.clients.lock(), state));
         }
     }
 
@@ -238,18 +246,6 @@ impl Stores {
     }
 }
 
-/// Drops the clients of changed and removed sources until the manager stops, so that their
-/// credentials and tokens don't stay in memory.
-pub(crate) async fn drop_outdated_clients(core: Arc<Core>, stopped: CancellationToken) {
-    let dropping = async {
-        loop {
-            sleep(CLIENT_CHECK_INTERVAL).await;
-            core.read(|state| retain_current(&mut core.stores.clients.lock(), state));
-        }
-    };
-    stopped.run_until_cancelled(dropping).await;
-}
-
 fn retain_current(clients: &mut BTreeMap<String, Arc<Client>>, state: &State) {
     clients.retain(|name, client| state.source(name).is_some_and(|it| client.is_for(it)));
 }
@@ -297,14 +293,14 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_client_of_a_removed_source_is_dropped_without_another_read() {
-        let core = World::new().core();
+        let (core, stores) = (World::new().core(), Arc::new(Stores::default()));
         let removed = Arc::new(SecretSource {
             name: "corp".into(),
             ..SecretSource::default()
         });
-        let client = Arc::downgrade(&core.stores.client(&core, &removed).unwrap());
+        let client = Arc::downgrade(&stores.client(&core, &removed).unwrap());
         assert!(client.upgrade().is_some());
-        let dropping = drop_outdated_clients(Arc::clone(&core), CancellationToken::new());
+        let dropping = Arc::clone(&stores).drop_outdated_clients(core);
         let _ = timeout(2 * CLIENT_CHECK_INTERVAL, dropping).await;
         assert!(client.upgrade().is_none());
     }

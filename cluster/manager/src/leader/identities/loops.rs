@@ -17,7 +17,7 @@ use super::{Identities, changed_signals, complete_view, view_of};
 use crate::{
     context::Core,
     error::ProposeError,
-    leader::runner::{LeaderLoop, Pacing, StepError},
+    runner::{LeaderLoop, Pacing, StepError},
 };
 
 /// How often to check whether an operator's command has created the authority.

@@ -6,7 +6,7 @@ use waxseal_wire::swarmkit::LogAttr;
 use super::*;
 use crate::{
     context::component,
-    log_broker::IncompleteLogs,
+    log_lines::IncompleteLogs,
     testing::{NOW, World},
 };
 

@@ -22,8 +22,8 @@ use waxseal_cluster::{
     trust::rejoin,
 };
 
-use super::service::issuance_state;
 use crate::{
+    ca::{issuance_state, newest_unused},
     context::{Core, component},
     dispatcher::{Session, Sessions},
 };
@@ -59,14 +59,6 @@ impl LostRenewals {
         }
         join_all(requests).await;
     }
-}
-
-/// Returns the record of the node's newest certificate, if that certificate is issued and unused.
-pub(crate) fn newest_unused(state: &State, node_id: &str) -> Option<Arc<Record>> {
-    let node = state.node(node_id)?;
-    let record = state.certificate(&node.certificate.as_ref()?.serial)?;
-    (issuance_state(node) == IssuanceState::Issued && record.used_at == 0)
-        .then(|| Arc::clone(record))
 }
 
 /// Returns the node's newest certificate if the session should be using it, but isn't.

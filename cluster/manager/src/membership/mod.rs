@@ -1,4 +1,9 @@
-//! Handles requests to join the Raft group or to move to another address.
+//! The Raft group's membership, including requests to join it or to move to another address.
+
+mod clones;
+pub(crate) mod demotion;
+mod join;
+pub(crate) mod service;
 
 use std::sync::Arc;
 
@@ -11,10 +16,8 @@ use waxseal_wire::{
     waxseal::{JoinResponse, Joined, RaftMember, join_response::Answer},
 };
 
-use crate::{
-    context::Core,
-    replica::{Replica, clones::AddressReport},
-};
+use self::clones::AddressReport;
+use crate::{context::Core, replica::Replica};
 
 /// The membership that a joining manager asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -11,7 +11,7 @@ use tokio::sync::{mpsc, oneshot};
 use waxseal_wire::{limits::LOG_SUBSCRIPTIONS_PER_NODE, swarmkit::LogMessage};
 
 /// Maximum number of subscriptions. Each one is an API client that is reading logs.
-pub(super) const MAX_SUBSCRIPTIONS: usize = 256;
+pub(crate) const MAX_SUBSCRIPTIONS: usize = 256;
 /// Number of batches that can be queued for a reader. When the queue is full, the nodes wait.
 const BACKLOG: usize = 4;
 

@@ -1,9 +1,6 @@
-//! Stores the audit log's records, and fetches the missing ones from other managers.
+//! Starts the audit log, writes its records, and fetches the missing ones from other managers.
 //!
 //! `waxseal_cluster::audit` decides what is recorded and when it is deleted.
-
-mod files;
-mod store;
 
 use std::{ops::Range, sync::Arc, time::Duration};
 
@@ -16,27 +13,22 @@ use waxseal_cluster::{
     objects::command::Op,
 };
 use waxseal_raft::{
-    Failure, Lane, Monitor, RaftId,
+    Failure, Lane, RaftId,
     ticks::{next_tick, until_tick},
 };
 use waxseal_raft_store::StoreError;
 use waxseal_wire::waxseal::{AuditRecordsRequest, AuditRecordsResponse};
 
-pub(crate) use self::store::AuditStore;
 use crate::{
+    audit_store::{AuditStore, FLUSH_INTERVAL},
     context::{Core, component},
-    leader::runner::StepError,
     replica::Replica,
+    runner::StepError,
 };
 
 /// The subdirectory of the Raft directory that holds the segments. It is removed along with the
 /// Raft log when a manager is demoted or leaves.
 pub(crate) const AUDIT_DIR: &str = "audit";
-/// Interval between writes. Records can be read before they are written.
-const FLUSH_INTERVAL: Duration = Duration::from_millis(250);
-/// Above this many unwritten bytes, commands wait for the disk. A quarter of a second at the peak
-/// write rate produces about 2 MiB.
-const MAX_UNWRITTEN_BYTES: usize = 32 << 20;
 /// Interval between checks for missing and expired segments.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay after no manager could supply the missing records.
@@ -60,37 +52,6 @@ pub(crate) async fn start_if_due(core: &Core) -> Result<(), StepError> {
     let proposed = timeout(START_TIMEOUT, proposing).await;
     proposed.or(Err(StepError::Timeout(what)))??;
     Ok(())
-}
-
-impl AuditStore {
-    /// Waits while too many records are only in memory, which happens if the disk is slow or full.
-    pub(crate) async fn wait_for_disk(
-        self: &Arc<Self>,
-        monitor: &Monitor,
-    ) -> Result<(), StoreError> {
-        while self.unwritten_bytes() > MAX_UNWRITTEN_BYTES {
-            let store = Arc::clone(self);
-            match monitor.blocking(move || store.flush()).await {
-                Err(error) if error.is_full() && !monitor.stopped.is_cancelled() => {
-                    sleep(FLUSH_INTERVAL).await;
-                }
-                flushed => flushed?,
-            }
-        }
-        Ok(())
-    }
-
-    pub(crate) fn problems(&self) -> Vec<ManagerProblem> {
-        self.warnings.lock().values().cloned().collect()
-    }
-
-    fn set_warning(&self, topic: &'static str, warning: Option<ManagerProblem>) {
-        let mut warnings = self.warnings.lock();
-        match warning {
-            Some(warning) => warnings.insert(topic, warning),
-            None => warnings.remove(topic),
-        };
-    }
 }
 
 impl Replica {

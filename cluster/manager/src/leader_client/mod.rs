@@ -1,5 +1,9 @@
 //! Client for reads and writes that works regardless of which manager is the leader.
 
+mod logs;
+mod read_index;
+pub(crate) mod wire_result;
+
 use std::{sync::Arc, time::Duration};
 
 use futures::future::BoxFuture;
@@ -28,21 +32,18 @@ use waxseal_wire::{
     },
 };
 
-use crate::forward::{
-    logs::{self, LogsError},
-    read_index::{ReadError, SharedRequests},
-    wire_result,
-    write_outcome::{self, RecentRemovals, WriteOutcome},
-};
+pub(crate) use self::logs::across_leaders;
+use self::read_index::SharedRequests;
+pub use self::{logs::LogsError, read_index::ReadError};
 use crate::{
     clock::LeaderClock,
     error::ProposeError,
-    log_broker::LogLines,
+    log_lines::LogLines,
     replica::{
         Replica,
         proposer::{Proposer, Rejected},
+        write_outcome::{RecentRemovals, WriteOutcome, repeats_create, resolve},
     },
-    sources::REQUEST_TIMEOUT,
 };
 #[cfg(test)]
 use waxseal_raft::Clocks;
@@ -57,6 +58,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for the leader to execute a command. Longer than the leader's own timeouts.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long the leader may take to refresh secrets. Each read can take 30 seconds.
+pub(crate) const REFRESH_TIMEOUT: Duration = Duration::from_secs(55);
 /// Maximum total size of the commands in flight to the leader. It is below the per-manager limit of
 /// the leader's server ([`waxseal_wire::limits::REQUEST_BYTES_PER_MANAGER`]).
 const MAX_IN_FLIGHT_BYTES: usize = 32 * 1024 * 1024;
@@ -197,12 +200,12 @@ impl LeaderClient {
 
     /// Like [`Self::stamped`], for another manager's command. Returns `None` if the command is a
     /// create that has already taken effect.
-    pub(super) fn stamped_unless_repeated(
+    pub(crate) fn stamped_unless_repeated(
         &self,
         command: &[u8],
     ) -> Result<Option<Wiped>, CodecError> {
         let command = decode_command(command)?;
-        let repeats = |op| write_outcome::repeats_create(&self.state(), &self.removals, op);
+        let repeats = |op| repeats_create(&self.state.read(), &self.removals, op);
         if command.op.as_ref().is_some_and(repeats) {
             return Ok(None);
         }
@@ -215,7 +218,7 @@ impl LeaderClient {
     }
 
     /// Proposes a command if this manager is the leader. Success means that the entry is durable.
-    pub(super) async fn propose_locally(&self, command: Wiped) -> Attempt {
+    pub(crate) async fn propose_locally(&self, command: Wiped) -> Attempt {
         // The other managers may not have noticed yet that the clock is wrong.
         if !self.time.is_steady() {
             return Err(Rejected::NotProposed(command));
@@ -286,8 +289,7 @@ impl LeaderClient {
                     }
                     Err(Rejected::Unknown(command)) => {
                         self.linearize().await.map_err(|_| ProposeError::Unknown)?;
-                        let outcome =
-                            write_outcome::resolve(&self.state(), &self.removals, &command, begun);
+                        let outcome = resolve(&self.state.read(), &self.removals, &command, begun);
                         match outcome {
                             WriteOutcome::Done { version } => {
                                 return Ok(Applied {
@@ -344,6 +346,14 @@ impl LeaderClient {
         // The sender is dropped when the manager stops.
         let route = time::timeout_at(until, known).await.ok()?.ok()?;
         Some(route.clone())
+    }
+
+    /// Waits for a leader, and returns it if it is another manager.
+    async fn remote_leader(&self) -> Option<Arc<RemoteLeader>> {
+        match self.route_until(Instant::now() + LEADER_TIMEOUT).await? {
+            LeaderRoute::Remote(leader) => Some(leader),
+            _ => None,
+        }
     }
 
     async fn propose_remotely(&self, leader: &RemoteLeader, command: Wiped) -> Attempt {
@@ -416,19 +426,14 @@ impl LeaderClient {
         options: LogSubscriptionOptions,
         tasks: &TaskTracker,
     ) -> Result<LogLines, LogsError> {
-        match self.route_until(Instant::now() + LEADER_TIMEOUT).await {
-            Some(LeaderRoute::Remote(leader)) => logs::from(leader, selector, options, tasks).await,
-            _ => Err(LogsError::NoLeader),
-        }
+        let leader = self.remote_leader().await.ok_or(LogsError::NoLeader)?;
+        logs::from(leader, selector, options, tasks).await
     }
 
     /// Returns what nodes have reported about their identities to the leader, which must be another
     /// manager.
     pub(crate) async fn held_identities(&self, service_id: &str) -> Option<Vec<HeldIdentity>> {
-        let route = self.route_until(Instant::now() + LEADER_TIMEOUT).await;
-        let LeaderRoute::Remote(leader) = route? else {
-            return None;
-        };
+        let leader = self.remote_leader().await?;
         let request = HeldIdentitiesRequest {
             incarnation: leader.incarnation,
             service_id: service_id.to_owned(),
@@ -441,10 +446,7 @@ impl LeaderClient {
 
     /// Fetches the nodes' health reports from the leader, which must be another manager.
     pub(crate) async fn node_reports(&self) -> Option<Vec<NodeReport>> {
-        let route = self.route_until(Instant::now() + LEADER_TIMEOUT).await;
-        let LeaderRoute::Remote(leader) = route? else {
-            return None;
-        };
+        let leader = self.remote_leader().await?;
         let incarnation = leader.incarnation;
         let mut control = (leader.channel.control()).max_decoding_message_size(REPORTS_LIMIT);
         let asking = control.node_reports(NodeReportsRequest { incarnation });
@@ -461,14 +463,11 @@ impl LeaderClient {
         &self,
         mut request: RefreshSecretsRequest,
     ) -> Option<Vec<RefreshReport>> {
-        let route = self.route_until(Instant::now() + LEADER_TIMEOUT).await;
-        let LeaderRoute::Remote(leader) = route? else {
-            return None;
-        };
+        let leader = self.remote_leader().await?;
         request.incarnation = leader.incarnation;
         let timeout = match request.secret_ids.len() {
             0 => LEADER_TIMEOUT,
-            _ => LEADER_TIMEOUT + REQUEST_TIMEOUT,
+            _ => LEADER_TIMEOUT + REFRESH_TIMEOUT,
         };
         let mut control = (leader.channel.control()).max_decoding_message_size(REPORTS_LIMIT);
         let asking = time::timeout(timeout, control.refresh_secrets(request));
@@ -498,7 +497,7 @@ impl LeaderClient {
 
     /// Waits until this manager's state reaches `version`. Returns false on timeout.
     async fn wait_applied(&self, version: u64) -> bool {
-        let has = || self.state().version() >= version;
+        let has = || self.state.read().version() >= version;
         if has() {
             return true;
         }
@@ -507,10 +506,6 @@ impl LeaderClient {
         };
         let applied = time::timeout(APPLY_TIMEOUT, replica.wait_for_applied(has)).await;
         applied.unwrap_or(false)
-    }
-
-    fn state(&self) -> parking_lot::RwLockReadGuard<'_, State> {
-        self.state.read()
     }
 }
 

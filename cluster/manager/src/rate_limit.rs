@@ -1,12 +1,16 @@
-//! Rate limiting for callers whose requests are rejected.
+//! Rate limits for nodes, and for callers whose requests are rejected.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, VecDeque},
     net::{IpAddr, Ipv6Addr},
     time::{Duration, Instant},
 };
 
 use parking_lot::Mutex;
+
+/// Maximum number of calls of one kind per node within [`RATE_WINDOW`] (swarmkit's limit).
+pub(crate) const RATE_LIMIT: usize = 3;
+pub(crate) const RATE_WINDOW: Duration = Duration::from_secs(8);
 /// Number of rejected joins that one address may make in a burst.
 const BURST: u32 = 50;
 /// Number of rejected joins allowed per second after the burst.
@@ -14,6 +18,21 @@ const PER_SECOND: u32 = 10;
 /// Maximum number of tracked addresses, so that an attacker with many addresses can't exhaust
 /// memory. A full table drops its expired entries or, failing that, the next entry to expire.
 const MAX_ADDRESSES: usize = 4096;
+
+/// Records a call and returns true if it is within `limit` calls per [`RATE_WINDOW`].
+pub(crate) fn try_record_call(recent: &mut VecDeque<Instant>, now: Instant, limit: usize) -> bool {
+    while recent
+        .front()
+        .is_some_and(|then| now.duration_since(*then) > RATE_WINDOW)
+    {
+        recent.pop_front();
+    }
+    let within = recent.len() < limit;
+    if within {
+        recent.push_back(now);
+    }
+    within
+}
 
 /// Tracks rejections by storing, for each address, the time when all of them will have expired.
 #[derive(Debug, Default)]

@@ -21,8 +21,8 @@ use waxseal_wire::{
 };
 
 use self::admission::{Call, check_vote_sender};
-use super::{Replica, clones::AddressReport, membership::JoinStep};
-use crate::context::Core;
+use super::{JoinStep, clones::AddressReport};
+use crate::{context::Core, replica::Replica};
 
 /// Maximum address length, which is enough for a DNS name and a port.
 const MAX_ADDR: usize = 260;

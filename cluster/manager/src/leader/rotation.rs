@@ -27,7 +27,7 @@ use crate::{
     context::Core,
     dispatcher::Sessions,
     error::ProposeError,
-    leader::runner::{LeaderLoop, Pacing, StepError},
+    runner::{LeaderLoop, Pacing, StepError},
 };
 
 /// Renewal reason shown in the node records.

@@ -13,7 +13,7 @@ use waxseal_wire::{
     waxseal::{LogsRequest, LogsResponse},
 };
 
-use crate::log_broker::{LinesSender, LogLines, TooManyReaders};
+use crate::log_lines::{LinesSender, LogLines, TooManyReaders};
 
 /// An error reading task logs.
 #[derive(Debug, thiserror::Error)]

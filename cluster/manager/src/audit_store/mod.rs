@@ -8,18 +8,27 @@
 //! the leader. So every gap ends where a file begins, and that file's tree verifies the records
 //! that another manager sends to fill the gap.
 
-use std::{collections::BTreeMap, ops::Range, path::PathBuf, sync::Arc};
+mod files;
+
+use std::{collections::BTreeMap, ops::Range, path::PathBuf, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
+use tokio::{sync::Semaphore, time::sleep};
 use tokio_util::sync::CancellationToken;
 use waxseal_cluster::{
     ManagerProblem,
     audit::{Excerpt, Log, Run, SEGMENT_BYTES, SealingKey, SegmentStart, Stored, Tree},
 };
+use waxseal_raft::Monitor;
 use waxseal_raft_store::{Disk, StoreError};
 
-use super::files::{Files, Name};
+use self::files::{Files, Name};
+
+/// Interval between writes. Records can be read before they are written.
+pub(crate) const FLUSH_INTERVAL: Duration = Duration::from_millis(250);
+/// Above this many unwritten bytes, commands wait for the disk. A quarter of a second at the peak
+/// write rate produces about 2 MiB.
+const MAX_UNWRITTEN_BYTES: usize = 32 << 20;
 
 /// The audit records on one manager.
 pub(crate) struct AuditStore {
@@ -28,14 +37,14 @@ pub(crate) struct AuditStore {
     /// Locked before `index`.
     files: Mutex<Files>,
     /// Lets one reader at a time use a blocking thread.
-    pub(super) reader: Semaphore,
+    pub(crate) reader: Semaphore,
     /// Lets one task at a time fetch missing segments.
-    pub(super) fetcher: Semaphore,
+    pub(crate) fetcher: Semaphore,
     /// Canceled when a write fails for a reason other than a full disk. Nothing is written after
     /// that.
-    pub(super) broken: CancellationToken,
+    pub(crate) broken: CancellationToken,
     /// Current problems, by topic.
-    pub(super) warnings: Mutex<BTreeMap<&'static str, ManagerProblem>>,
+    pub(crate) warnings: Mutex<BTreeMap<&'static str, ManagerProblem>>,
 }
 
 #[derive(Default)]
@@ -224,12 +233,12 @@ impl AuditStore {
     }
 
     /// Returns true if there are files with records before `first`.
-    pub(super) fn has_records_before(&self, first: u64) -> bool {
+    pub(crate) fn has_records_before(&self, first: u64) -> bool {
         self.index.lock().pieces.range(..first).next().is_some()
     }
 
     /// Deletes the files before the segment that begins at `first`. Blocks.
-    pub(super) fn delete_before(&self, first: u64) -> Result<(), StoreError> {
+    pub(crate) fn delete_before(&self, first: u64) -> Result<(), StoreError> {
         // Deleting doesn't flush first, so that it works on a full disk.
         self.remove_files(&mut self.files.lock(), 0..first, None)
     }
@@ -298,7 +307,7 @@ impl AuditStore {
 
     /// Returns the newest range of records that `log` retains but this manager lacks. The caller
     /// must hold the state's lock.
-    pub(super) fn last_gap(&self, log: &Log) -> Option<Range<u64>> {
+    pub(crate) fn last_gap(&self, log: &Log) -> Option<Range<u64>> {
         let mut index = self.index.lock();
         if index.pieces.values().next_back()?.damaged_at.is_some() {
             index.begin(log.next_start());
@@ -316,7 +325,7 @@ impl AuditStore {
 
     /// Stores another manager's records, which must lead from the tree `start` to the file that
     /// begins with record `end`. Returns false without storing them if they don't. Blocks.
-    pub(super) fn fill(&self, start: Tree, lines: String, end: u64) -> Result<bool, StoreError> {
+    pub(crate) fn fill(&self, start: Tree, lines: String, end: u64) -> Result<bool, StoreError> {
         let first = start.size();
         let is_plausible = lines.ends_with('\n') && lines.len() as u64 <= SEGMENT_BYTES;
         let excerpt = Excerpt {
@@ -340,8 +349,36 @@ impl AuditStore {
         })?;
         Ok(true)
     }
+
+    /// Waits while too many records are only in memory, which happens if the disk is slow or full.
+    pub(crate) async fn wait_for_disk(
+        self: &Arc<Self>,
+        monitor: &Monitor,
+    ) -> Result<(), StoreError> {
+        while self.unwritten_bytes() > MAX_UNWRITTEN_BYTES {
+            let store = Arc::clone(self);
+            match monitor.blocking(move || store.flush()).await {
+                Err(error) if error.is_full() && !monitor.stopped.is_cancelled() => {
+                    sleep(FLUSH_INTERVAL).await;
+                }
+                flushed => flushed?,
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) fn problems(&self) -> Vec<ManagerProblem> {
+        self.warnings.lock().values().cloned().collect()
+    }
+
+    pub(crate) fn set_warning(&self, topic: &'static str, warning: Option<ManagerProblem>) {
+        let mut warnings = self.warnings.lock();
+        match warning {
+            Some(warning) => warnings.insert(topic, warning),
+            None => warnings.remove(topic),
+        };
+    }
 }
 
 #[cfg(test)]
-#[path = "store_tests.rs"]
 mod tests;

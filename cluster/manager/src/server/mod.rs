@@ -1,5 +1,7 @@
 //! A manager's gRPC server, with its services and connection admission.
 
+mod hello;
+
 use std::{net::IpAddr, sync::Arc};
 
 use futures::future::OptionFuture;
@@ -24,6 +26,7 @@ use waxseal_wire::{
     },
 };
 
+use self::hello::HelloService;
 use crate::{
     ca::{CaService, RootPathService},
     config::ManagerConfig,
@@ -31,11 +34,10 @@ use crate::{
     dispatcher::engine_move,
     engines::{attachments::ResourceAllocator, service::Engines, stock_raft::StockRaft},
     error::StartError,
-    forward::{ControlService, RelayedCallerVerifier},
-    hello::HelloService,
+    forward::{relayed_caller::RelayedCallerVerifier, service::ControlService},
     leader::LeaderTasks,
-    replica::service::RaftService,
-    trust::Trust,
+    membership::service::RaftService,
+    replica::trust::Trust,
 };
 
 /// Starts the server with all services, each restricted to its authorized callers.

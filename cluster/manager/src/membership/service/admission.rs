@@ -15,7 +15,7 @@ use waxseal_wire::{
 use super::RaftService;
 use crate::{
     authorize::{denied, to_result},
-    trust::may_have_missed_certificate,
+    replica::trust::may_have_missed_certificate,
 };
 
 /// Prefix of the error sent to a manager from an earlier incarnation. The text hasn't changed since

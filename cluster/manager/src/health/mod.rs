@@ -1,8 +1,6 @@
 //! Monitors a manager's log and disk and reports their problems.
 
 pub(crate) mod latent;
-pub(crate) mod metrics;
-pub(crate) mod timings;
 pub(crate) mod unlock_test;
 
 use std::{

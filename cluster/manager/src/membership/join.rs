@@ -20,10 +20,7 @@ use waxseal_wire::{
 };
 
 use crate::{
-    config::JoinCluster,
-    context::Core,
-    error::StartError,
-    replica::{Replica, membership::JoinStep},
+    config::JoinCluster, context::Core, error::StartError, membership::JoinStep, replica::Replica,
 };
 
 /// Timeout for finding a responsive leader. An election may be in progress.

@@ -34,19 +34,15 @@ impl SharedRequests {
     /// Returns the response to a request sent after this call began, or `None` if that request
     /// failed. Cancel-safe: if the sending reader is canceled, a waiting reader sends the request.
     pub(crate) async fn ask(&self, question: impl Future<Output = Option<u64>>) -> Option<u64> {
-        let round = Arc::clone(self.next().get_or_insert_default());
+        let round = Arc::clone(self.next.lock().get_or_insert_default());
         let _asking = self.asking.lock().await;
         if let Some(answer) = round.answer.get() {
             return *answer;
         }
         // Later readers may need a newer version than this request returns.
-        self.next().take_if(|next| Arc::ptr_eq(next, &round));
+        self.next.lock().take_if(|next| Arc::ptr_eq(next, &round));
         let answer = question.await;
         *round.answer.get_or_init(|| answer)
-    }
-
-    fn next(&self) -> parking_lot::MutexGuard<'_, Option<Arc<SharedRequest>>> {
-        self.next.lock()
     }
 }
 

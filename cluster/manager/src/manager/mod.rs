@@ -1,5 +1,6 @@
 //! The daemon's handle to a running manager.
 
+pub(crate) mod metrics;
 mod start;
 
 use std::{
@@ -34,14 +35,16 @@ use waxseal_wire::{
 };
 
 use crate::{
-    ca::{ExternalConfigError, ExternalSigner, OwnCertificate, OwnNode, certify_temporarily},
+    ca::{ExternalSigner, OwnCertificate, OwnNode, certify_temporarily},
     context::Core,
-    error::ProposeError,
-    forward::{LogsError, ReadError, across_leaders},
-    health::{metrics::Measured, unlock_test::test_managers},
+    error::{ExternalConfigError, ProposeError},
+    health::unlock_test::test_managers,
     leader::LeaderSlot,
-    log_broker::LogLines,
+    leader_client::{LogsError, ReadError, across_leaders},
+    log_lines::LogLines,
+    manager::metrics::Measured,
     replica::Replica,
+    sources::Stores,
 };
 
 /// How long shutdown waits for open calls to finish and for peers to be notified. Cutting off a
@@ -58,6 +61,7 @@ pub struct Manager {
     core: Arc<Core>,
     tls: Arc<LiveTls>,
     slot: LeaderSlot,
+    stores: Arc<Stores>,
     /// Taken when the manager stops.
     listening: Mutex<Option<Listening>>,
     tasks: TaskTracker,
@@ -239,7 +243,7 @@ impl Manager {
     /// # Errors
     /// See [`FetchError`].
     pub async fn fetch_secret(&self, fetch: &Fetch) -> Result<StoredValue, FetchError> {
-        self.core.stores.fetch_one(&self.core, fetch).await
+        self.stores.fetch_one(&self.core, fetch).await
     }
 
     /// Has the leader refresh these secrets on behalf of `actor`, and returns its reports on them.

@@ -5,7 +5,11 @@ use std::{collections::BTreeMap, sync::Arc};
 use waxseal_cluster::sources::SourceHealth;
 use waxseal_raft_store::DurationHistogram;
 
-use crate::{context::Core, health::timings::Timings, leader::LeaderSlot, replica::Replica};
+use crate::{
+    context::Core,
+    leader::LeaderSlot,
+    replica::{Replica, Timings},
+};
 
 /// A snapshot of a manager's metrics.
 #[derive(Clone, Debug)]

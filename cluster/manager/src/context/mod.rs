@@ -1,7 +1,9 @@
 //! The state, proposer, and clock that all parts of a manager share.
 
+mod unknown_nodes;
+
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, Weak},
     time::Instant,
 };
@@ -15,13 +17,9 @@ use waxseal_cluster::{
     timestamp,
 };
 
+use self::unknown_nodes::UnknownNodes;
 use crate::{
-    UnlockTest,
-    error::ProposeError,
-    forward::LeaderClient,
-    health::{latent::LatentFaults, timings::Timings},
-    sources::Stores,
-    unknown_nodes::UnknownNodes,
+    config::UnlockTest, error::ProposeError, leader_client::LeaderClient, replica::Timings,
 };
 
 /// Context shared by the manager's services and loops.
@@ -41,11 +39,13 @@ pub(crate) struct Core {
     pub(crate) timings: Arc<Timings>,
     /// Names of the Docker Engines whose gossip port is unreachable.
     pub(crate) closed_ports: Mutex<BTreeSet<String>>,
-    pub(crate) latent: LatentFaults,
+    /// The damage that the latest check of the Raft log found.
+    pub(crate) log_damage: Mutex<Option<String>>,
+    /// The number of consecutive failed connections and the latest error, by the manager's node ID.
+    pub(crate) failed_links: Mutex<BTreeMap<String, (u32, String)>>,
     pub(crate) unknown_nodes: UnknownNodes,
     /// Non-empty if this manager may have lost changes, until the state records the recovery.
     pub(crate) pending_recoveries: TaskTracker,
-    pub(crate) stores: Stores,
     pub(crate) unlock_test: UnlockTest,
 }
 
