@@ -135,7 +135,8 @@ fn compare_services(attributes: &mut Attributes, old: &Service, new: &Service) {
     if let (Some(before), Some(after)) = (replicas(old), replicas(new)) {
         add_if_changed(attributes, "replicas", before, after);
     }
-    add_if_changed(attributes, "image", image(old), image(new));
+    let [before, after] = [old, new].map(|service| &service.spec().task().container().image);
+    add_if_changed(attributes, "image", before, after);
     let (before, after) = (update_state(old), update_state(new));
     if before != after {
         let ends = [("updatestate.old", before), ("updatestate.new", after)];
@@ -182,18 +183,10 @@ fn add_if_changed<T: PartialEq + ToString>(
 }
 
 fn replicas(service: &Service) -> Option<u64> {
-    match service.spec.as_ref()?.mode.as_ref()? {
+    match service.spec().mode.as_ref()? {
         Mode::Replicated(replicated) => Some(replicated.replicas),
         _ => None,
     }
-}
-
-fn image(service: &Service) -> &str {
-    service
-        .spec
-        .as_ref()
-        .and_then(|spec| spec.task.as_ref()?.container.as_ref())
-        .map_or("", |container| container.image.as_str())
 }
 
 fn update_state(service: &Service) -> Option<&'static str> {
@@ -210,10 +203,10 @@ fn update_state(service: &Service) -> Option<&'static str> {
 }
 
 fn availability(node: &Node) -> &'static str {
-    match node.spec.as_ref().map(|spec| spec.availability()) {
-        Some(Availability::Pause) => "pause",
-        Some(Availability::Drain) => "drain",
-        Some(Availability::Active) | None => "active",
+    match node.spec().availability() {
+        Availability::Pause => "pause",
+        Availability::Drain => "drain",
+        Availability::Active => "active",
     }
 }
 

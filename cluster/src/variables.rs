@@ -70,11 +70,11 @@ fn variable_name(key: &str) -> Option<&str> {
 /// Returns the target of each variable's secret, by the variable's name. Invalid labels are
 /// included, so that a task is rejected instead of starting without a variable.
 pub fn requested(spec: &ServiceSpec) -> BTreeMap<String, String> {
-    targets_in(spec.annotations.as_ref())
+    targets_in(spec.annotations())
 }
 
-fn targets_in(annotations: Option<&Annotations>) -> BTreeMap<String, String> {
-    let labels = annotations.into_iter().flat_map(|it| &it.labels);
+fn targets_in(annotations: &Annotations) -> BTreeMap<String, String> {
+    let labels = annotations.labels.iter();
     let own = labels.filter_map(|(key, target)| Some((variable_name(key)?, target)));
     own.map(|(name, target)| (name.to_owned(), target.clone()))
         .collect()
@@ -91,7 +91,7 @@ pub fn label_problem(spec: &ServiceSpec) -> Option<String> {
 pub(crate) fn have_changed(task: &Task, spec: &ServiceSpec) -> bool {
     let requested = requested(spec);
     let were_ignored =
-        task.variables.is_empty() && targets_in(task.service_annotations.as_ref()) == requested;
+        task.variables.is_empty() && targets_in(task.service_annotations()) == requested;
     task.variables != requested && !were_ignored && label_problem(spec).is_none()
 }
 
@@ -100,7 +100,7 @@ pub(crate) fn have_changed(task: &Task, spec: &ServiceSpec) -> bool {
 /// # Errors
 /// Returns a message for the service's owner. The scheduler rejects such a task.
 pub fn of_task(task: &Task) -> Result<Vec<Variable<'_>>, String> {
-    let container = task.spec.as_ref().and_then(|it| it.container.as_ref());
+    let container = task.spec().container.as_ref();
     container.map_or(Ok(Vec::new()), |it| resolve(&task.variables, it))
 }
 
@@ -208,7 +208,7 @@ impl State {
 }
 
 fn container_of(spec: &ServiceSpec) -> Option<&ContainerSpec> {
-    spec.task.as_ref()?.container.as_ref()
+    spec.task().container.as_ref()
 }
 
 /// Errors never include a label's value or a malformed label, because either could contain a

@@ -16,7 +16,7 @@ use futures::{
 use http::HeaderValue;
 use time::OffsetDateTime;
 use tokio::task::JoinSet;
-use waxseal_cluster::objects::{Role, Service, Task, TaskSpec};
+use waxseal_cluster::objects::{Role, Service, Task};
 
 use crate::{
     cluster::{ClusterError, LogLine, LogRequest},
@@ -100,8 +100,8 @@ async fn of_service(
         .await?;
     let service = found(lookup, "service", &id)?;
     query.request.service_ids = vec![service.id.clone()];
-    let task = service.spec.as_ref().and_then(|spec| spec.task.as_deref());
-    stream_logs(&api, grant.role, version, has_tty(task), query).await
+    let has_tty = service.spec().task().container().tty;
+    stream_logs(&api, grant.role, version, has_tty, query).await
 }
 
 async fn of_task(
@@ -118,19 +118,8 @@ async fn of_task(
         .await?;
     let task = found(lookup, "task", &id)?;
     query.request.task_ids = vec![task.id.clone()];
-    stream_logs(
-        &api,
-        grant.role,
-        version,
-        has_tty(task.spec.as_deref()),
-        query,
-    )
-    .await
-}
-
-fn has_tty(spec: Option<&TaskSpec>) -> bool {
-    let container = spec.and_then(|spec| spec.container.as_ref());
-    container.is_some_and(|container| container.tty)
+    let has_tty = task.spec().container().tty;
+    stream_logs(&api, grant.role, version, has_tty, query).await
 }
 
 /// Requests log lines and streams them to the client. If the client disconnects, the body is

@@ -1,6 +1,6 @@
 //! Node routes.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::sync::Arc;
 
 use axum::{extract::State, response::Response};
 use http::StatusCode;
@@ -110,23 +110,14 @@ fn check_filter_values(filters: &Filters) -> Result<(), ApiError> {
 }
 
 fn passes(filters: &Filters, node: &objects::Node) -> bool {
-    let none = BTreeMap::new();
-    let spec = node.spec.as_ref();
-    let engine = node
-        .description
-        .as_ref()
-        .and_then(|description| description.engine.as_ref());
-    let membership = match spec.map(objects::NodeSpec::membership) {
+    let membership = match node.spec.as_ref().map(objects::NodeSpec::membership) {
         Some(Membership::Pending) => "pending",
         Some(Membership::Accepted) | None => "accepted",
     };
     filters.prefix("id", &node.id)
         && filters.prefix("name", hostname(node))
-        && filters.stored_labels("label", engine.map_or(&none, |engine| &engine.labels))
-        && filters.annotations(
-            "node.label",
-            spec.and_then(|spec| spec.annotations.as_ref()),
-        )
+        && filters.stored_labels("label", &node.description().engine().labels)
+        && filters.stored_labels("node.label", &node.spec().annotations().labels)
         && filters.word("role", node.role().to_json().as_str())
         && filters.word("membership", membership)
 }
@@ -151,7 +142,7 @@ async fn update(
     let lookup = api.read(|state| state.find_node(&id)).await?;
     let mut spec = spec.into_object()?;
     let node = found(lookup, KIND, &id)?;
-    spec.membership = node.spec.as_ref().map_or(0, |spec| spec.membership);
+    spec.membership = node.spec().membership;
     let is_promotion = spec.desired_role() == NodeRole::Manager
         && node
             .spec

@@ -266,7 +266,7 @@ fn passes(payload: &PayloadView<'_>, filters: &Filters) -> bool {
     filters.prefix("id", payload.id)
         && filters.prefix_any_case("name", name)
         && filters.any("names", |wanted| wanted.eq_ignore_ascii_case(name))
-        && filters.annotations("label", payload.annotations)
+        && filters.stored_labels("label", &payload.annotations.labels)
 }
 
 /// The ID of a new secret or config.

@@ -10,7 +10,7 @@ use waxseal_cluster::{
     Lookup, State,
     access::Scope,
     networks::{NetworkTable, attachments_of},
-    objects::{self, IpamOptions, NetworkAttachment, Task, TaskSpec, TaskState, TaskStatus},
+    objects::{self, IpamOptions, NetworkAttachment, Task, TaskState, TaskStatus},
     observed_state,
     plan::{is_attachment, is_current, is_replaced, unverified_tasks},
     task_name,
@@ -79,22 +79,18 @@ fn ipam_options(ipam: Option<&IpamOptions>, version: ApiVersion) -> Option<docke
 }
 
 fn task_json(networks: &NetworkTable, task: &Task, version: ApiVersion) -> docker::Task {
-    let meta = Meta::from_object(task.meta.as_ref());
+    let meta = Meta::from_object(task.meta());
     docker::Task {
         id: task.id.clone(),
         version: meta.version,
         created_at: meta.created_at.into(),
         updated_at: meta.updated_at.into(),
-        labels: task
-            .annotations
-            .as_ref()
-            .map(|annotations| annotations.labels.clone())
-            .unwrap_or_default(),
-        spec: task_spec(task.spec.as_deref().unwrap_or(&TaskSpec::default())),
+        labels: task.annotations().labels.clone(),
+        spec: task_spec(task.spec()),
         service_id: task.service_id.clone(),
         slot: task.slot,
         node_id: task.node_id.clone(),
-        status: status_json(&task.status.clone().unwrap_or_default()),
+        status: status_json(task.status()),
         desired_state: task.desired_state().to_json(),
         networks_attachments: attachments_of(networks, task)
             .iter()
@@ -160,7 +156,7 @@ fn attachment(
     }
     let annotations = spec.annotations.unwrap_or_default();
     let driver = |driver: Option<&objects::Driver>| driver.map(driver_json).unwrap_or_default();
-    let meta = Meta::from_object(network.meta.as_ref());
+    let meta = Meta::from_object(network.meta());
     Some(docker::NetworkAttachment {
         network: docker::TaskNetwork {
             id: network.id.clone(),
@@ -319,7 +315,7 @@ fn is_listed(task: &Task, filters: &Filters) -> bool {
     !is_attachment(task)
         && filters.prefix("id", &task.id)
         && filters.any("name", |name| task_name(task).starts_with(name))
-        && filters.annotations("label", task.service_annotations.as_ref())
+        && filters.stored_labels("label", &task.service_annotations().labels)
         && filters.any("runtime", |runtime| runtime == "container")
         && filters.word("desired-state", task.desired_state().to_json().as_str())
 }

@@ -61,7 +61,7 @@ fn unresponsive(node: &Node, cause: &str) -> Finding {
 
 /// The leader waits for such a node, and then marks it as down.
 fn reconnecting(node: &Node) -> Option<Finding> {
-    (node_state(node) != Some(NodeState::Ready)).then(|| {
+    (node.status().state() != NodeState::Ready).then(|| {
         let name = name_or_id(node);
         let found = finding(
             Code::NodeReconnecting,
@@ -95,12 +95,8 @@ fn remedy(state: &State, node: &Node, now: OffsetDateTime) -> Option<Remedy> {
     })
 }
 
-pub(super) fn node_state(node: &Node) -> Option<NodeState> {
-    node.status.as_ref().map(|status| status.state())
-}
-
 fn is_down(node: &Node) -> bool {
-    node_state(node) == Some(NodeState::Down)
+    node.status().state() == NodeState::Down
 }
 
 /// Returns true for a manager that the leader can't reach, which is detected before the node is
@@ -127,20 +123,14 @@ fn was_replaced(state: &State, node: &Node, found_after: Duration) -> bool {
     let Some(lost) = lost.and_then(date_time) else {
         return false;
     };
-    let joined = |other: &Node| {
-        let made = other
-            .meta
-            .as_ref()
-            .and_then(|meta| meta.created_at.as_ref());
-        made.and_then(date_time)
-    };
+    let joined = |other: &Node| other.meta().created_at.as_ref().and_then(date_time);
     !hostname(node).is_empty()
         && state.nodes().any(|other| {
             other.id != node.id
                 && hostname(other) == hostname(node)
                 && addr(other) == addr(node)
                 && !is_other(other)
-                && node_state(other) == Some(NodeState::Ready)
+                && other.status().state() == NodeState::Ready
                 && joined(other).is_some_and(|joined| joined > lost - found_after)
         })
 }
@@ -220,7 +210,7 @@ fn down(node: &Node, removal: &str, now: OffsetDateTime) -> Finding {
     }
     let found = finding(Code::NodeDown, text).fix(fix);
     // A drained worker is down for maintenance.
-    let is_drained = (node.spec.iter()).any(|it| it.availability() == Availability::Drain);
+    let is_drained = node.spec().availability() == Availability::Drain;
     if is_drained && node.manager_status.is_none() {
         found.severity(Severity::Warning)
     } else {

@@ -58,10 +58,7 @@ pub(super) fn check(inputs: &Inputs, state: Option<&State>, findings: &mut Vec<F
 /// Returns true if the node satisfies the service's current or previous constraints. This prevents
 /// a node from attributing a container to a service that the node isn't allowed to run.
 fn may_have_run(node: &Node, service: &Service) -> bool {
-    let allows = |spec: &ServiceSpec| {
-        let placement = spec.task.as_ref().and_then(|it| it.placement.as_ref());
-        placement.is_none_or(|it| satisfies_all(&it.constraints, node))
-    };
+    let allows = |spec: &ServiceSpec| satisfies_all(&spec.task().placement().constraints, node);
     service
         .spec
         .iter()

@@ -14,7 +14,7 @@ use waxseal_cluster::{
     trust::{expiry::Holders, unlock_key::name_or_id},
 };
 
-use super::{Inputs, Refine, absent::node_state, finding, node_subject, subject, time};
+use super::{Inputs, Refine, finding, node_subject, subject, time};
 
 /// How early to warn about a user's certificate, or about a value that will be erased.
 const SHORT_NOTICE: Duration = Duration::WEEK;
@@ -113,7 +113,7 @@ fn node_certificate(inputs: &Inputs, state: &State, node: &Node) -> Option<Findi
     let newest = records.max_by_key(|it| it.requested_at)?;
     let end = OffsetDateTime::from_unix_timestamp(newest.not_after).ok()?;
     let notice = Duration::seconds((newest.not_after - newest.requested_at) / 10);
-    let is_connected = node_state(node) != Some(NodeState::Down);
+    let is_connected = node.status().state() != NodeState::Down;
     let mut problems = inputs
         .report(&node.id)
         .into_iter()

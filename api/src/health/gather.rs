@@ -12,7 +12,7 @@ use waxseal_cluster::{
     trust::unlock_key::is_reachable,
 };
 
-use super::{Findings, Inputs, Reports, absent::node_state, diagnose};
+use super::{Findings, Inputs, Reports, diagnose};
 use crate::cluster::{ClusterError, NodeControl, Store};
 
 /// Timeout for each call to the leader.
@@ -158,9 +158,9 @@ async fn ask_leader(store: &dyn Store) -> Option<Reports> {
 
 /// Returns true if the node sends reports and isn't known to be offline.
 fn should_report(node: &Node) -> bool {
-    let engine = node.description.as_ref().and_then(|it| it.engine.as_ref());
-    engine.is_some_and(|it| it.labels.contains_key(LABEL_VERSION))
-        && node_state(node) != Some(NodeState::Down)
+    let labels = &node.description().engine().labels;
+    labels.contains_key(LABEL_VERSION)
+        && node.status().state() != NodeState::Down
         && (node.manager_status.is_none() || is_reachable(node))
 }
 

@@ -14,7 +14,7 @@ use waxseal_cluster::{
     },
 };
 
-use super::{Inputs, Refine, absent::node_state, finding, node_subject};
+use super::{Inputs, Refine, finding, node_subject};
 
 pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>) {
     let (total, up) = count(state);
@@ -53,9 +53,9 @@ fn count(state: &State) -> (usize, usize) {
 }
 
 fn promotion(node: &Node) -> Option<Finding> {
-    let is_waiting = node.spec.as_ref()?.desired_role() == NodeRole::Manager
+    let is_waiting = node.spec().desired_role() == NodeRole::Manager
         && node.manager_status.is_none()
-        && node_state(node) == Some(NodeState::Ready);
+        && node.status().state() == NodeState::Ready;
     is_waiting.then(|| {
         let name = name_or_id(node);
         let text =

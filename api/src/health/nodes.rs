@@ -17,9 +17,7 @@ use waxseal_cluster::{
     trust::unlock_key::name_or_id,
 };
 
-use super::{
-    Inputs, Refine, absent::node_state, expirations, finding, is_about_reporter, node_subject,
-};
+use super::{Inputs, Refine, expirations, finding, is_about_reporter, node_subject};
 
 /// A clock offset from this many seconds is a warning.
 const CLOCK_WARNING_SECS: u64 = 10;
@@ -28,7 +26,7 @@ const CLOCK_CRITICAL_SECS: u64 = 5 * 60;
 
 pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>) {
     for node in state.nodes() {
-        if node_state(node) != Some(NodeState::Ready) {
+        if node.status().state() != NodeState::Ready {
             continue;
         }
         let report = inputs.report(&node.id).filter(|_| inputs.is_admin());
@@ -132,7 +130,7 @@ fn versions(state: &State) -> Option<Finding> {
     let nodes = || {
         state
             .nodes()
-            .filter(|it| node_state(it) != Some(NodeState::Down))
+            .filter(|node| node.status().state() != NodeState::Down)
     };
     let all: BTreeSet<_> = nodes().filter_map(|it| version(it)).collect();
     let managers = state.nodes().filter(|it| it.manager_status.is_some());

@@ -88,9 +88,8 @@ fn forbidden_task(state: &State, node: &Node) -> Option<Finding> {
 fn application_task(inputs: &Inputs, state: &State, node: &Node) -> Option<Finding> {
     node.manager_status.as_ref()?;
     let chooses_role = |task: &Task| {
-        let placement = task.spec.as_ref().and_then(|it| it.placement.as_ref());
-        let mut constraints = placement.into_iter().flat_map(|it| &it.constraints);
-        constraints.any(|it| it.contains("node.role"))
+        let mut constraints = task.spec().placement().constraints.iter();
+        constraints.any(|constraint| constraint.contains("node.role"))
     };
     let mut tasks = state.tasks_of_node(&node.id);
     let task = tasks.find(|it| {
@@ -114,7 +113,7 @@ fn application_task(inputs: &Inputs, state: &State, node: &Node) -> Option<Findi
 }
 
 fn plaintext_passwords(service: &Service) -> Option<Finding> {
-    let container = service.spec.as_ref()?.task.as_ref()?.container.as_ref()?;
+    let container = service.spec().task().container();
     let names = container.env.iter().filter_map(|it| plaintext_password(it));
     let names: Vec<_> = names.map(|it| escape_for_display(it, &[])).collect();
     (!names.is_empty()).then(|| {

@@ -123,7 +123,7 @@ impl<'a> Versioned<'a> {
     fn unread(&self, inputs: &Inputs, state: &State) -> Option<Finding> {
         const MAX_NAMED: usize = 3;
         let is_overdue = |task: &&&Task| {
-            let mut changes = task.contents.iter().flat_map(|it| &it.received);
+            let mut changes = task.contents().received.iter();
             let change = changes.find(|it| it.object_id == self.id);
             let changed_at = change.and_then(|it| date_time(it.at.as_ref()?));
             changed_at.is_some_and(|at| inputs.now - at >= READ_TIMEOUT)

@@ -163,9 +163,8 @@ fn with_fix(found: Finding, state: &State, service: &Service, cause: ShortfallCa
              instead"
         ),
         Failing(task) | Restarting(task) | Unstable(task) if task.running_since.is_some() => {
-            let container = task.status.as_ref().and_then(|it| it.container.as_ref());
             // Not every node records whether an outage sent the signal.
-            let outage = match container.map_or(0, |it| it.exit_code) {
+            let outage = match task.status().container().exit_code {
                 ..=128 => "",
                 _ => "if the task's host or engine restarted, wait for a new task; otherwise, ",
             };
@@ -192,7 +191,7 @@ fn rejected_value<'a>(state: &'a State, task: &'a Task) -> Option<(Kind, &'a str
 }
 
 fn error(task: &Task) -> &str {
-    match task.status.as_ref().map_or("", |it| &it.err) {
+    match task.status().err.as_str() {
         "" if observed_state(task) == TaskState::Complete => "its program exited with 0",
         "" => "the node gave no reason",
         error => error.trim_start_matches("task: "),
@@ -200,7 +199,7 @@ fn error(task: &Task) -> &str {
 }
 
 fn without_nodes(inputs: &Inputs, state: &State, service: &Service) -> Option<Finding> {
-    let is_global = matches!(service.spec.as_ref()?.mode, Some(Mode::Global(_)));
+    let is_global = matches!(service.spec().mode, Some(Mode::Global(_)));
     if !is_global || state.tasks_of_service(&service.id).any(|it| is_wanted(it)) {
         return None;
     }
@@ -255,7 +254,7 @@ fn cluster_ports(state: &State) -> Vec<(Protocol, u32)> {
 
 /// The routing mesh redirects a published port on every node, even if a program is listening there.
 fn port_conflict(service: &Service, reserved: &[(Protocol, u32)]) -> Option<Finding> {
-    let port = service.endpoint.as_ref()?.ports.iter().find(|it| {
+    let port = service.endpoint().ports.iter().find(|it| {
         it.publish_mode() == PublishMode::Ingress
             && reserved.contains(&(it.protocol(), it.published_port))
     })?;

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use http::StatusCode;
 use serde_json::Value;
 use waxseal_api_types::{UnknownValue, check_vocabulary};
-use waxseal_cluster::objects::Annotations;
 
 use crate::http::{error::ApiError, version::ApiVersion};
 
@@ -114,14 +113,6 @@ impl Filters {
                 .get(name)
                 .is_some_and(|actual| value.is_empty() || value == actual)
         })
-    }
-
-    /// Applies [`Filters::stored_labels`] to the labels in an object's annotations.
-    pub(crate) fn annotations(&self, key: &str, annotations: Option<&Annotations>) -> bool {
-        match annotations {
-            Some(annotations) => self.stored_labels(key, &annotations.labels),
-            None => self.values(key).is_empty(),
-        }
     }
 
     /// Returns true if `labels` matches all of the key's values (`k` or `k=v`).

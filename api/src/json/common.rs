@@ -27,14 +27,11 @@ pub(crate) struct Meta {
 }
 
 impl Meta {
-    /// Converts an object's metadata, using zero values for missing parts.
-    pub(crate) fn from_object(meta: Option<&objects::Meta>) -> Meta {
-        let Some(meta) = meta else {
-            return Meta::default();
-        };
+    /// Converts an object's metadata.
+    pub(crate) fn from_object(meta: &objects::Meta) -> Meta {
         Meta {
             version: Version {
-                index: meta.version.as_ref().map_or(0, |version| version.index),
+                index: meta.version().index,
             },
             created_at: Time::from_timestamp(meta.created_at.as_ref()),
             updated_at: Time::from_timestamp(meta.updated_at.as_ref()),
@@ -116,12 +113,6 @@ pub(crate) fn time_text(time: OffsetDateTime) -> DateTime {
 /// `Time::from_timestamp`.
 pub fn timestamp_text(timestamp: Option<&Timestamp>) -> DateTime {
     Time::from_timestamp(timestamp).into()
-}
-
-/// Returns a reference to an empty set of labels.
-pub(crate) fn no_labels<'a>() -> &'a Labels {
-    static NONE: Labels = Labels::new();
-    &NONE
 }
 
 pub(crate) fn driver_object(driver: Driver) -> objects::Driver {

@@ -17,24 +17,20 @@ use crate::{http::error::ApiError, services::generic};
 
 /// Converts a node to JSON. A `message` for the operator replaces the node's own status message.
 pub(crate) fn node_json(node: &objects::Node, message: Option<&str>) -> docker::Node {
-    let meta = Meta::from_object(node.meta.as_ref());
-    let (status, manager) = (node.status.as_ref(), node.manager_status.as_ref());
+    let meta = Meta::from_object(node.meta());
+    let manager = node.manager_status.as_ref();
     let (state, own_message) = shown_state(node);
     docker::Node {
         id: node.id.clone(),
         version: meta.version,
         created_at: meta.created_at.into(),
         updated_at: meta.updated_at.into(),
-        spec: spec(node.spec.clone().unwrap_or_default()),
-        description: node
-            .description
-            .as_deref()
-            .map(description)
-            .unwrap_or_default(),
+        spec: spec(node.spec()),
+        description: description(node.description()),
         status: docker::NodeStatus {
             state: state.to_json(),
             message: message.map_or_else(|| text(own_message), str::to_owned),
-            addr: status.map(|status| status.addr.clone()).unwrap_or_default(),
+            addr: node.status().addr.clone(),
         },
         manager_status: manager.map(|status| docker::ManagerStatus {
             leader: status.leader,
@@ -52,11 +48,10 @@ fn text(text: &str) -> String {
     node_text(text).into_owned()
 }
 
-fn spec(mut spec: objects::NodeSpec) -> docker::NodeSpec {
-    let annotations = spec.annotations.take().unwrap_or_default();
+fn spec(spec: &objects::NodeSpec) -> docker::NodeSpec {
     docker::NodeSpec {
-        name: annotations.name,
-        labels: annotations.labels,
+        name: spec.annotations().name.clone(),
+        labels: spec.annotations().labels.clone(),
         role: spec.desired_role().to_json(),
         availability: spec.availability().to_json(),
         ..docker::NodeSpec::default()
@@ -64,33 +59,12 @@ fn spec(mut spec: objects::NodeSpec) -> docker::NodeSpec {
 }
 
 fn description(description: &objects::NodeDescription) -> docker::NodeDescription {
-    let platform = description
-        .platform
-        .as_ref()
-        .map(|it| docker::NodePlatform {
-            architecture: text(&it.architecture),
-            os: text(&it.os),
-        });
-    let resources = description
-        .resources
-        .as_ref()
-        .map(|it| docker::NodeResources {
-            nano_cpus: it.nano_cpus,
-            memory_bytes: it.memory_bytes,
-            generic_resources: it.generic.iter().map(node_generic).collect(),
-        });
+    let (platform, resources) = (description.platform(), description.resources());
+    let engine = description.engine();
     let plugin = |plugin: &objects::PluginDescription| docker::Plugin {
         r#type: text(&plugin.r#type),
         name: text(&plugin.name),
     };
-    let engine = description
-        .engine
-        .as_ref()
-        .map(|it| docker::EngineDescription {
-            engine_version: text(&it.engine_version),
-            labels: node_labels(&it.labels).into_owned(),
-            plugins: it.plugins.iter().map(plugin).collect(),
-        });
     let bytes = |bytes: &[u8]| (!bytes.is_empty()).then(|| Base64(bytes.to_vec().into()));
     let tls_info = description.tls_info.as_ref().map(|it| docker::TlsInfo {
         trust_root: String::from_utf8_lossy(&it.trust_root).into_owned(),
@@ -99,9 +73,20 @@ fn description(description: &objects::NodeDescription) -> docker::NodeDescriptio
     });
     docker::NodeDescription {
         hostname: node_name(&description.hostname).into_owned(),
-        platform: platform.unwrap_or_default(),
-        resources: resources.unwrap_or_default(),
-        engine: engine.unwrap_or_default(),
+        platform: docker::NodePlatform {
+            architecture: text(&platform.architecture),
+            os: text(&platform.os),
+        },
+        resources: docker::NodeResources {
+            nano_cpus: resources.nano_cpus,
+            memory_bytes: resources.memory_bytes,
+            generic_resources: resources.generic.iter().map(node_generic).collect(),
+        },
+        engine: docker::EngineDescription {
+            engine_version: text(&engine.engine_version),
+            labels: node_labels(&engine.labels).into_owned(),
+            plugins: engine.plugins.iter().map(plugin).collect(),
+        },
         tls_info: tls_info.unwrap_or_default(),
     }
 }

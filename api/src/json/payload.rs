@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use waxseal_cluster::objects;
 
 use super::common::{
-    AsBase64, Base64, Driver, Labels, Meta, annotations, driver_json, driver_object, no_labels,
+    AsBase64, Base64, Driver, Labels, Meta, annotations, driver_json, driver_object,
 };
 
 /// The label that shows the current version of a secret or config whose data has changed.
@@ -16,8 +16,8 @@ pub(crate) const VERSION_LABEL: &str = "waxseal.version";
 /// The fields of a stored secret or config that clients may see.
 pub(crate) struct PayloadView<'a> {
     pub(crate) id: &'a str,
-    pub(crate) annotations: Option<&'a objects::Annotations>,
-    meta: Option<&'a objects::Meta>,
+    pub(crate) annotations: &'a objects::Annotations,
+    meta: &'a objects::Meta,
     history: Option<&'a objects::VersionHistory>,
     /// `None` for a secret, whose data is never shown again.
     data: Option<&'a [u8]>,
@@ -27,37 +27,35 @@ pub(crate) struct PayloadView<'a> {
 
 impl<'a> PayloadView<'a> {
     pub(crate) fn from_secret(secret: &'a objects::Secret) -> PayloadView<'a> {
-        let spec = secret.spec.as_ref();
         PayloadView {
             id: &secret.id,
-            annotations: spec.and_then(|spec| spec.annotations.as_ref()),
-            meta: secret.meta.as_ref(),
+            annotations: secret.spec().annotations(),
+            meta: secret.meta(),
             history: secret.history.as_deref(),
             data: None,
             origin: secret.origin.as_deref(),
-            templating: spec.and_then(|spec| spec.templating.as_deref()),
+            templating: secret.spec().templating.as_deref(),
         }
     }
 
     pub(crate) fn from_config(config: &'a objects::Config) -> PayloadView<'a> {
-        let spec = config.spec.as_ref();
         PayloadView {
             id: &config.id,
-            annotations: spec.and_then(|spec| spec.annotations.as_ref()),
-            meta: config.meta.as_ref(),
+            annotations: config.spec().annotations(),
+            meta: config.meta(),
             history: config.history.as_deref(),
-            data: Some(spec.map_or(&[], |spec| &spec.data)),
+            data: Some(&config.spec().data),
             origin: None,
-            templating: spec.and_then(|spec| spec.templating.as_deref()),
+            templating: config.spec().templating.as_deref(),
         }
     }
 
     pub(crate) fn name(&self) -> &'a str {
-        self.annotations.map_or("", |annotations| &annotations.name)
+        &self.annotations.name
     }
 
     pub(crate) fn json(&self) -> PayloadJson<'a> {
-        let mut labels = Cow::Borrowed(self.annotations.map_or_else(no_labels, |it| &it.labels));
+        let mut labels = Cow::Borrowed(&self.annotations.labels);
         if let Some(history) = self.history {
             let version = history.present.to_string();
             labels.to_mut().insert(VERSION_LABEL.to_owned(), version);

@@ -61,15 +61,14 @@ struct JoinTokens<'a> {
 impl<'a> Swarm<'a> {
     /// Converts the cluster for `GET /info`, omitting the join tokens.
     pub(crate) fn without_tokens(cluster: &'a objects::Cluster, now: OffsetDateTime) -> Swarm<'a> {
-        let root_ca = cluster.root_ca.as_ref();
         let pools = cluster.default_addr_pool.iter();
         let pool: Vec<_> = pools.map(|pool| subnet(pool, ApiVersion::MIN)).collect();
         Swarm {
             id: &cluster.id,
-            meta: Meta::from_object(cluster.meta.as_ref()),
+            meta: Meta::from_object(cluster.meta()),
             spec: cluster.spec.as_ref().map(Spec::from).unwrap_or_default(),
             tls_info: ClusterTlsInfo::from_cluster(cluster, now),
-            root_rotation_in_progress: root_ca.is_some_and(|root| root.root_rotation.is_some()),
+            root_rotation_in_progress: cluster.root_ca().root_rotation.is_some(),
             default_addr_pool: (!pool.is_empty()).then_some(pool),
             subnet_size: match cluster.subnet_size {
                 // A swarm that was taken over from Docker can store 0 for the default.
@@ -90,14 +89,11 @@ impl<'a> Swarm<'a> {
 
     /// Converts the cluster for `GET /swarm`.
     pub(crate) fn with_tokens(cluster: &'a objects::Cluster, now: OffsetDateTime) -> Swarm<'a> {
-        let tokens = cluster
-            .root_ca
-            .as_ref()
-            .and_then(|root| root.join_tokens.as_ref());
+        let tokens = cluster.root_ca().join_tokens();
         Swarm {
             join_tokens: Some(JoinTokens {
-                worker: tokens.map_or("", |tokens| &tokens.worker),
-                manager: tokens.map_or("", |tokens| &tokens.manager),
+                worker: &tokens.worker,
+                manager: &tokens.manager,
             }),
             ..Swarm::without_tokens(cluster, now)
         }
@@ -118,8 +114,6 @@ struct ClusterTlsInfo<'a> {
 
 impl<'a> ClusterTlsInfo<'a> {
     fn from_cluster(cluster: &'a objects::Cluster, now: OffsetDateTime) -> ClusterTlsInfo<'a> {
-        let root = cluster.root_ca.as_ref();
-        let ca_cert: &[u8] = root.map_or(&[], |root| &root.ca_cert);
         // During a root rotation, the new root signs while the old one is still trusted. If the
         // root has expired, its PEM is still shown, but the other fields are empty.
         let issuer = signing_issuer(cluster, now);
@@ -128,7 +122,7 @@ impl<'a> ClusterTlsInfo<'a> {
             None => (None, None),
         };
         ClusterTlsInfo {
-            trust_root: String::from_utf8_lossy(ca_cert),
+            trust_root: String::from_utf8_lossy(&cluster.root_ca().ca_cert),
             cert_issuer_subject: subject.map(|bytes| Base64(bytes.into())),
             cert_issuer_public_key: key.map(|bytes| Base64(bytes.into())),
         }
@@ -245,17 +239,13 @@ pub(crate) struct EncryptionConfig {
 
 impl From<&objects::ClusterSpec> for Spec {
     fn from(spec: &objects::ClusterSpec) -> Spec {
-        let annotations = spec.annotations.clone().unwrap_or_default();
-        let raft = spec.raft.unwrap_or_default();
-        let ca = spec.ca_config.as_ref();
+        let (raft, ca) = (spec.raft(), spec.ca_config());
         Spec {
-            name: annotations.name,
-            labels: annotations.labels,
+            name: spec.annotations().name.clone(),
+            labels: spec.annotations().labels.clone(),
             orchestration: OrchestrationConfig {
                 task_history_retention_limit: Some(
-                    spec.orchestration
-                        .as_ref()
-                        .map_or(0, |o| o.task_history_retention_limit),
+                    spec.orchestration().task_history_retention_limit,
                 ),
             },
             raft: RaftConfig {
@@ -266,32 +256,19 @@ impl From<&objects::ClusterSpec> for Spec {
                 heartbeat_tick: raft.heartbeat_tick,
             },
             dispatcher: DispatcherConfig {
-                heartbeat_period: nanos(
-                    spec.dispatcher
-                        .as_ref()
-                        .and_then(|dispatcher| dispatcher.heartbeat_period.as_ref()),
-                ),
+                heartbeat_period: nanos(spec.dispatcher().heartbeat_period.as_ref()),
             },
             ca_config: CaConfig {
-                node_cert_expiry: nanos(ca.and_then(|ca| ca.node_cert_expiry.as_ref())),
-                external_cas: ca.map_or_else(Vec::new, |ca| {
-                    ca.external_cas.iter().map(ExternalCa::from).collect()
-                }),
-                force_rotate: ca.map_or(0, |ca| ca.force_rotate),
+                node_cert_expiry: nanos(ca.node_cert_expiry.as_ref()),
+                external_cas: ca.external_cas.iter().map(ExternalCa::from).collect(),
+                force_rotate: ca.force_rotate,
                 ..CaConfig::default()
             },
             task_defaults: TaskDefaults {
-                log_driver: spec
-                    .task_defaults
-                    .as_ref()
-                    .and_then(|defaults| defaults.log_driver.as_ref())
-                    .map(driver_json),
+                log_driver: spec.task_defaults().log_driver.as_ref().map(driver_json),
             },
             encryption_config: EncryptionConfig {
-                auto_lock_managers: spec
-                    .encryption_config
-                    .as_ref()
-                    .is_some_and(|encryption| encryption.auto_lock_managers),
+                auto_lock_managers: spec.encryption_config().auto_lock_managers,
             },
         }
     }

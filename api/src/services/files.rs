@@ -31,8 +31,7 @@ pub(super) fn check_files(
 }
 
 fn native_task(spec: &ServiceSpec) -> Option<&TaskSpec> {
-    let task = spec.task.as_ref()?;
-    is_host_image(&task.container.as_ref()?.image).then_some(task)
+    is_host_image(&spec.task().container().image).then_some(spec.task())
 }
 
 fn file_sizes(state: &State, task: &TaskSpec) -> Vec<usize> {

@@ -5,7 +5,7 @@
 
 use waxseal_api_types::docker;
 use waxseal_cluster::objects::{
-    ContainerSpec, EndpointSpec, GenericResource, NetworkAttachmentConfig, Placement, PortConfig,
+    EndpointSpec, GenericResource, NetworkAttachmentConfig, Placement, PortConfig,
     ResourceRequirements, RestartPolicy, ServiceSpec, TaskSpec, UpdateConfig, generic_resource,
     service_spec,
 };
@@ -17,12 +17,11 @@ use crate::json::{
 };
 
 pub(crate) fn service_spec(spec: &ServiceSpec) -> docker::ServiceSpec {
-    let annotations = spec.annotations.clone().unwrap_or_default();
     let mut task_template = spec.task.as_deref().map(task_spec).unwrap_or_default();
     "container".clone_into(&mut task_template.runtime);
     docker::ServiceSpec {
-        name: annotations.name,
-        labels: annotations.labels,
+        name: spec.annotations().name.clone(),
+        labels: spec.annotations().labels.clone(),
         task_template,
         mode: mode(spec.mode.as_ref()),
         update_config: spec.update.as_ref().map(update_config),
@@ -36,8 +35,7 @@ pub(crate) fn service_spec(spec: &ServiceSpec) -> docker::ServiceSpec {
 ///
 /// The container spec is always set, because the CLI dereferences it.
 pub(crate) fn task_spec(task: &TaskSpec) -> docker::TaskSpec {
-    let none = ContainerSpec::default();
-    let container = task.container.as_ref().unwrap_or(&none);
+    let container = task.container();
     docker::TaskSpec {
         resources: resources(task.resources.as_ref(), container.pids_limit),
         container_spec: Some(Box::new(container_from_object::container_spec(container))),

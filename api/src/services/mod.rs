@@ -132,9 +132,7 @@ async fn list(
 }
 
 fn is_listed(service: &Service, filters: &Filters) -> bool {
-    let spec = service.spec.as_ref();
-    let annotations = spec.and_then(|spec| spec.annotations.as_ref());
-    let mode = match spec.and_then(|spec| spec.mode.as_ref()) {
+    let mode = match service.spec().mode {
         Some(Mode::Global(_)) => "global",
         Some(Mode::ReplicatedJob(_)) => "replicated-job",
         Some(Mode::GlobalJob(_)) => "global-job",
@@ -144,7 +142,7 @@ fn is_listed(service: &Service, filters: &Filters) -> bool {
         && filters.prefix("name", service_name(service))
         && filters.any("mode", |wanted| wanted == mode)
         && filters.any("runtime", |wanted| wanted == "container")
-        && filters.annotations("label", annotations)
+        && filters.stored_labels("label", &service.spec().annotations().labels)
 }
 
 async fn inspect(
@@ -182,8 +180,7 @@ async fn create(
     Json(spec): Json<docker::ServiceSpec>,
 ) -> Result<Response, ApiError> {
     let mut spec = into_object::service_spec(spec)?;
-    let name = spec.annotations.as_ref().map_or("", |it| &it.name);
-    grant.check_name("service", name)?;
+    grant.check_name("service", &spec.annotations().name)?;
     let scope = grant.scope;
     check_native(&*api.node, &spec)?;
     check_registry(&api, &scope, &spec, None).await?;
@@ -234,13 +231,12 @@ async fn create(
 
 /// Fails early for a native task spec that every node would reject.
 fn check_native(node: &dyn NodeControl, spec: &ServiceSpec) -> Result<(), ApiError> {
-    let container = spec.task.as_ref().and_then(|task| task.container.as_ref());
-    match container.filter(|container| is_host_image(&container.image)) {
-        Some(container) => node
-            .check_native(container)
-            .map_err(|why| ApiError::invalid_argument(format!("ContainerSpec: {why}"))),
-        None => Ok(()),
+    let container = spec.task().container();
+    if !is_host_image(&container.image) {
+        return Ok(());
     }
+    node.check_native(container)
+        .map_err(|why| ApiError::invalid_argument(format!("ContainerSpec: {why}")))
 }
 
 fn ensure_name(state: &State, spec: &mut ServiceSpec, random: [u8; names::RANDOM_BYTES]) {

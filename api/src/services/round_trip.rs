@@ -45,10 +45,7 @@ fn keep_name_servers(task: &mut TaskSpec, stored_task: &TaskSpec) {
         .container
         .as_mut()
         .and_then(|it| it.dns_config.as_mut());
-    let stored_dns = stored_task
-        .container
-        .as_ref()
-        .and_then(|it| it.dns_config.as_ref());
+    let stored_dns = stored_task.container().dns_config.as_ref();
     let (Some(dns), Some(stored)) = (dns, stored_dns) else {
         return;
     };

@@ -73,7 +73,7 @@ pub(crate) fn service(
     if fill {
         insert_defaults(&mut spec);
     }
-    let meta = Meta::from_object(service.meta.as_ref());
+    let meta = Meta::from_object(service.meta());
     docker::Service {
         id: service.id.clone(),
         version: meta.version,
@@ -111,16 +111,11 @@ pub(super) fn has_networks_in_both_places(version: ApiVersion) -> bool {
 
 /// As in Docker Engine, the endpoint is empty if the service has no ports or networks.
 fn endpoint(service: &Service, virtual_ips: &[docker::VirtualIp]) -> docker::Endpoint {
-    let spec = service.spec.as_ref();
-    let networks = spec
-        .and_then(|spec| spec.task.as_ref())
-        .map_or(&[][..], |task| &task.networks);
-    let endpoint = service.endpoint.as_ref();
-    let ports = endpoint.map_or(&[][..], |endpoint| &endpoint.ports);
-    if ports.is_empty() && networks.is_empty() {
+    let ports = &service.endpoint().ports;
+    if ports.is_empty() && service.spec().task().networks.is_empty() {
         return docker::Endpoint::default();
     }
-    let asked = spec.and_then(|spec| spec.endpoint.as_ref());
+    let asked = service.spec().endpoint.as_ref();
     docker::Endpoint {
         spec: asked.map(from_object::endpoint_spec).unwrap_or_default(),
         ports: ports.iter().map(from_object::port).collect(),
@@ -178,8 +173,8 @@ pub(crate) fn service_status(state: &State, service: &Service) -> docker::Servic
             continue;
         }
         let observed = observed_state(task);
-        let node = state.node(&task.node_id).and_then(|it| it.status.as_ref());
-        let is_down = node.is_some_and(|it| it.state() == NodeState::Down);
+        let node = state.node(&task.node_id);
+        let is_down = node.is_some_and(|node| node.status().state() == NodeState::Down);
         running += u64::from(observed == TaskState::Running && !is_down);
         completed += u64::from(job && observed == TaskState::Complete);
         wanted += u64::from(match task.desired_state() {
@@ -188,10 +183,9 @@ pub(crate) fn service_status(state: &State, service: &Service) -> docker::Servic
             _ => false,
         });
     }
-    let mode = service.spec.as_ref().and_then(|spec| spec.mode.as_ref());
     docker::ServiceStatus {
         running_tasks: running,
-        desired_tasks: match mode {
+        desired_tasks: match &service.spec().mode {
             Some(service_spec::Mode::Replicated(replicated)) => replicated.replicas,
             Some(service_spec::Mode::ReplicatedJob(job)) => job.max_concurrent,
             Some(service_spec::Mode::Global(_) | service_spec::Mode::GlobalJob(_)) | None => wanted,

@@ -58,9 +58,7 @@ pub(super) fn warnings(
 
 /// Warns about modes that were probably meant to be octal, such as `mode: 600` in a stack file.
 fn file_modes(spec: &ServiceSpec) -> Vec<String> {
-    let Some(container) = spec.task.as_ref().and_then(|task| task.container.as_ref()) else {
-        return Vec::new();
-    };
+    let container = spec.task().container();
     let secrets = container
         .secrets
         .iter()
@@ -92,7 +90,7 @@ fn file_modes(spec: &ServiceSpec) -> Vec<String> {
 /// Warns about labels in Waxseal's namespace that have no effect.
 fn unused_labels(spec: &ServiceSpec) -> Vec<String> {
     let is_ours = |label: &&String| label.to_ascii_lowercase().starts_with("waxseal.");
-    let of_service = spec.annotations.iter().flat_map(|of| of.labels.keys());
+    let of_service = spec.annotations().labels.keys();
     let unknown = of_service
         .filter(is_ours)
         .filter(|label| *label != EFFECTIVE_LABEL)
@@ -104,8 +102,7 @@ fn unused_labels(spec: &ServiceSpec) -> Vec<String> {
                  with {SECRETS_LABEL}, {VARIABLES_LABEL}, or {IDENTITY_LABEL}"
             )
         });
-    let container = spec.task.as_ref().and_then(|task| task.container.as_ref());
-    let of_container = container.into_iter().flat_map(|of| of.labels.keys());
+    let of_container = spec.task().container().labels.keys();
     let misplaced = of_container.filter(is_ours).map(|label| {
         format!(
             "the label {label:?} has no effect on a container; set it on the service with \
@@ -117,13 +114,7 @@ fn unused_labels(spec: &ServiceSpec) -> Vec<String> {
 
 /// Warns about a name server that Docker Engine 29 rejects.
 fn name_server(spec: &ServiceSpec) -> Option<String> {
-    let dns = spec
-        .task
-        .as_ref()?
-        .container
-        .as_ref()?
-        .dns_config
-        .as_ref()?;
+    let dns = spec.task().container().dns_config.as_ref()?;
     let server = dns.nameservers.iter().find(|server| !is_address(server))?;
     Some(format!(
         "the name server {server:?} is not an IP address, so tasks can't use it and may fail to \
@@ -133,8 +124,8 @@ fn name_server(spec: &ServiceSpec) -> Option<String> {
 
 /// Warns about a swap limit that Docker Engine 29 rejects.
 fn swap_without_limit(spec: &ServiceSpec) -> Option<String> {
-    let resources = spec.task.as_ref()?.resources.as_ref()?;
-    let has_limit = resources.limits.iter().any(|it| it.memory_bytes != 0);
+    let resources = spec.task().resources();
+    let has_limit = resources.limits().memory_bytes != 0;
     (resources.swap_bytes.is_some() && !has_limit).then(|| {
         "the swap limit has no effect without a memory limit; add --limit-memory".to_owned()
     })
@@ -142,8 +133,7 @@ fn swap_without_limit(spec: &ServiceSpec) -> Option<String> {
 
 /// Warns about a generic resource that is requested by name. The Docker CLI never does this.
 fn named_resource(spec: &ServiceSpec) -> Option<String> {
-    let reserved = spec.task.as_ref()?.resources.as_ref()?;
-    let mut generic = reserved.reservations.as_ref()?.generic.iter();
+    let mut generic = spec.task().resources().reservations().generic.iter();
     let named = generic.find_map(|one| match &one.resource {
         Some(Resource::NamedResourceSpec(named)) => Some(named),
         _ => None,
@@ -158,11 +148,10 @@ fn named_resource(spec: &ServiceSpec) -> Option<String> {
 
 /// Warns if a service with secrets is constrained only by values that nodes report themselves.
 fn self_asserted(spec: &ServiceSpec) -> Option<String> {
-    let task = spec.task.as_ref()?;
-    if task.container.as_ref()?.secrets.is_empty() {
+    if spec.task().container().secrets.is_empty() {
         return None;
     }
-    let constraints = &task.placement.as_ref()?.constraints;
+    let constraints = &spec.task().placement().constraints;
     let key = |constraint: &str| {
         let end = constraint.find(['=', '!']).unwrap_or(constraint.len());
         constraint[..end].trim().to_ascii_lowercase()
@@ -188,8 +177,7 @@ fn unschedulable_warning(state: &State, service: &Service, now: OffsetDateTime) 
         why if why.is_empty() => "there are no nodes".to_owned(),
         why => why,
     };
-    let task = service.spec.as_ref()?.task.as_ref()?;
-    let image = &task.container.as_ref()?.image;
+    let image = &service.spec().task().container.as_ref()?.image;
     let what = if is_host_image(image) {
         "native tasks (image host)".to_owned()
     } else {

@@ -59,8 +59,7 @@ async fn list(State(api): State<ApiState>) -> Result<Response, Problem> {
     let now = api.node.now().unix_timestamp();
     let tokens = api
         .read(move |state| {
-            let created_at =
-                |token: &LimitedToken| Meta::from_object(token.meta.as_ref()).created_at.0;
+            let created_at = |token: &LimitedToken| Meta::from_object(token.meta()).created_at.0;
             let mut tokens: Vec<_> = state.join_tokens().collect();
             tokens.sort_by_key(|token| created_at(token));
             let shown = tokens.into_iter().map(|token| describe(state, token, now));
@@ -166,7 +165,7 @@ fn describe(state: &ClusterState, token: &LimitedToken, now: i64) -> JoinToken {
         id: token.id.clone(),
         role: token.role().to_json(),
         standing: state.join_token_status(token, now).to_json(),
-        created_at: timestamp_text(token.meta.and_then(|meta| meta.created_at).as_ref()),
+        created_at: timestamp_text(token.meta().created_at.as_ref()),
         created_by: token.created_by.clone(),
         expires_at: timestamp_text(token.expires_at.as_ref()),
         uses: token.uses,

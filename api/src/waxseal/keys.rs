@@ -104,9 +104,7 @@ fn describe(state: &ClusterState, compromised: bool) -> ClusterKeys {
         exposure: describe_exposure(state),
         outdated_backup: keys::outdated_backup(state).map(|it| it.to_string()),
         former_managers: nodes(|it| it.ever_manager && it.role() == NodeRole::Worker),
-        offline_nodes: nodes(|it| {
-            it.status.as_ref().map(|it| it.state()) != Some(NodeState::Ready)
-        }),
+        offline_nodes: nodes(|node| node.status().state() != NodeState::Ready),
         users: state.users().map(|it| it.name.clone()).collect(),
     }
 }

@@ -293,11 +293,10 @@ async fn approve(
         }
         discard().await?;
         api.propose(actor, readmit).await?;
-        let status = node.status.as_ref();
         let approved = Approval {
             node_id: node.id.clone(),
             key: String::new(),
-            addr: status.map_or_else(String::new, |status| status.addr.clone()),
+            addr: node.status().addr.clone(),
         };
         return Ok(respond::ok(&approved)?);
     }

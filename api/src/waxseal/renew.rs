@@ -64,10 +64,7 @@ fn newest(
     standing: Option<String>,
     ca_end: Option<OffsetDateTime>,
 ) -> NodeCertificate {
-    let none = Certificate::default();
-    let certificate = node.certificate.as_ref().unwrap_or(&none);
-    let status = certificate.status.as_ref();
-    let node_state = node.status.as_ref().map(|status| status.state());
+    let certificate = node.certificate();
     let not_after = certificate.not_after.map(|own| {
         let earlier = ca_end.map(timestamp).filter(|it| it.seconds < own.seconds);
         earlier.unwrap_or(own)
@@ -75,8 +72,8 @@ fn newest(
     NodeCertificate {
         node_id: node.id.clone(),
         hostname: hostname(node).to_owned(),
-        ready: node_state == Some(NodeState::Ready),
-        state: match issuance_state(node) {
+        ready: node.status().state() == NodeState::Ready,
+        state: match certificate.status().state() {
             IssuanceState::Unknown => RenewalState::None,
             IssuanceState::Renew | IssuanceState::Pending => RenewalState::Requested,
             IssuanceState::Issued => RenewalState::Issued,
@@ -90,7 +87,7 @@ fn newest(
             .as_ref()
             .filter(|_| is_waxseal_node(node))
             .map(|in_use| in_use.serial == certificate.serial),
-        error: status.map_or_else(String::new, |status| status.err.clone()),
+        error: certificate.status().err.clone(),
         standing,
     }
 }
@@ -104,7 +101,7 @@ async fn renew(
     let node = api
         .find("node", &id, |state, id| state.find_node(id))
         .await?;
-    match issuance_state(&node) {
+    match node.certificate().status().state() {
         IssuanceState::Renew | IssuanceState::Pending | IssuanceState::Rotate => {}
         IssuanceState::Issued | IssuanceState::Failed => {
             let op = Op::RequestCertificate(RequestCertificate {
@@ -128,13 +125,6 @@ async fn renew(
         }
     }
     Ok(respond::empty(StatusCode::ACCEPTED))
-}
-
-fn issuance_state(node: &Node) -> IssuanceState {
-    node.certificate
-        .as_ref()
-        .and_then(|certificate| certificate.status.as_ref())
-        .map_or(IssuanceState::Unknown, IssuanceStatus::state)
 }
 
 #[cfg(test)]
@@ -198,7 +188,11 @@ mod tests {
         certify(&cluster, &id).await;
         for _ in 0..2 {
             assert_eq!(ask(&cluster, "w").await, StatusCode::ACCEPTED);
-            let state = cluster.look(|state| state.node(&id).map(|node| issuance_state(node)));
+            let state = cluster.look(|state| {
+                state
+                    .node(&id)
+                    .map(|node| node.certificate().status().state())
+            });
             assert_eq!(state, Some(IssuanceState::Rotate));
         }
     }

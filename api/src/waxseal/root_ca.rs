@@ -87,8 +87,7 @@ fn status_of(state: &waxseal_cluster::State, now: OffsetDateTime) -> Option<Root
     let names: Vec<(String, String)> = members
         .filter_map(|member| state.node(member.node_id))
         .map(|node| {
-            let status = node.certificate.as_ref().and_then(|c| c.status.as_ref());
-            let error = status.map_or_else(String::new, |status| status.err.clone());
+            let error = node.certificate().status().err.clone();
             (waxseal_cluster::hostname(node).to_owned(), error)
         })
         .collect();

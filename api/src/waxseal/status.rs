@@ -161,8 +161,7 @@ fn add_settings(status: &mut GroupStatus, state: &ClusterState) {
     status.managers_up = Some(reachable.count());
     status.last_backup_at = state.last_backup_at().map(|at| timestamp_text(Some(&at)));
     if let Some(cluster) = state.cluster() {
-        let encryption = cluster.spec.as_ref().and_then(|it| it.encryption_config);
-        status.autolock = Some(encryption.is_some_and(|it| it.auto_lock_managers));
+        status.autolock = Some(cluster.spec().encryption_config().auto_lock_managers);
         status.feature_level = Some(cluster.feature_level);
         let restoration = cluster.restoration.as_ref();
         status.backup_at = restoration.map(|it| timestamp_text(it.backup_at.as_ref()));

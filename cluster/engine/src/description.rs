@@ -33,7 +33,7 @@ impl GateContext {
             r#type: PLUGIN_TYPE.to_owned(),
             name: name.to_owned(),
         };
-        let has = |it: &NodeDescription| it.engine.iter().any(|it| it.plugins.contains(&plugin));
+        let has = |known: &NodeDescription| known.engine().plugins.contains(&plugin);
         if self.status.borrow().description.as_deref().is_some_and(has) == applies {
             return;
         }

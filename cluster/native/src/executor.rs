@@ -224,7 +224,7 @@ impl NativeExecutor {
         else {
             return Ok(());
         };
-        let pids = spec.container.as_ref().map_or(0, |spec| spec.pids_limit);
+        let pids = spec.container().pids_limit;
         let limits = cgroup::Limits::from_resources(spec.resources.as_ref(), pids);
         let task_id = task.id.clone();
         let adopting = move || delegation.adopt(&task_id, find_task.meta.shim_pid, &limits);

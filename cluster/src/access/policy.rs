@@ -88,7 +88,7 @@ impl State {
         let uses = |spec: &TaskSpec| payloads_of(spec).any(|used| used == (kind, id));
         let services = self.services().filter(|it| task_specs(it).any(uses));
         let tasks = self.tasks().filter(|task| !is_final(task));
-        let tasks = tasks.filter(|task| task.spec.as_deref().is_some_and(uses));
+        let tasks = tasks.filter(|task| uses(task.spec()));
         let of_tasks = tasks.map(|task| name_of(task.service_annotations.as_ref()));
         for name in services.map(|it| service_name(it)).chain(of_tasks) {
             if !policy.allows(name) {

@@ -155,7 +155,7 @@ impl Owned for Service {
 
 impl Owned for Task {
     fn owning_name(&self) -> &str {
-        names::name_of(self.service_annotations.as_ref())
+        &self.service_annotations().name
     }
 
     fn find(state: &State, input: &str, is_visible: &dyn Fn(&Self) -> bool) -> Lookup<Self> {

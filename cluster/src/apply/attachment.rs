@@ -160,7 +160,7 @@ impl State {
         if op.task_id.is_empty() || self.tasks.contains_key(&op.task_id) {
             return Err(Refusal::missing("task ID"));
         }
-        if !network.spec.as_ref().is_some_and(|spec| spec.attachable) {
+        if !network.spec().attachable {
             return Err(Refusal::precondition(format!(
                 "network {} not manually attachable",
                 names::network_name(network)

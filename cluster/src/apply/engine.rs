@@ -33,21 +33,16 @@ impl State {
                 "{name} is not a Docker Engine that joined as a separate node"
             )));
         }
-        let address = |node: &Node| {
-            let status = node.status.as_ref();
-            status.map_or_else(String::new, |status| status.addr.clone())
-        };
-        let here = address(engine);
-        let is_host = |node: &&Arc<Node>| is_waxseal_node(node) && address(node) == here;
+        let here = &engine.status().addr;
+        let is_host = |node: &&Arc<Node>| is_waxseal_node(node) && node.status().addr == *here;
         // A host that left and joined again also has an old node at this address, which is down.
         let found = if here.is_empty() {
             None
         } else {
             self.nodes.values().filter(is_host).max_by_key(|node| {
-                let state = node.status.as_ref().map(|status| status.state());
-                let created = node.meta.as_ref().and_then(|meta| meta.created_at);
+                let created = node.meta().created_at;
                 let created = created.map(|time| (time.seconds, time.nanos));
-                (state == Some(NodeState::Ready), created)
+                (node.status().state() == NodeState::Ready, created)
             })
         };
         found.map(Arc::clone).ok_or_else(|| {
@@ -64,9 +59,7 @@ impl State {
         let merged = merge_engine(host, engine, self.feature_level() >= FULL_ADOPTION_LEVEL);
         let mut warnings = Vec::new();
         for service in self.services() {
-            let task = service.spec.as_ref().and_then(|it| it.task.as_ref());
-            let placement = task.and_then(|it| it.placement.as_ref());
-            let texts = placement.map_or(&[][..], |it| &it.constraints);
+            let texts = &service.spec().task().placement().constraints;
             let mut tasks = self.tasks_of_service(&service.id);
             let has_tasks = tasks.any(|it| it.node_id == engine.id && is_wanted(it));
             for (text, parsed) in texts

@@ -155,7 +155,7 @@ impl State {
         let Some(task) = self.tasks.values().find(uses) else {
             return Ok(Arc::clone(network));
         };
-        if self.is_outsider(name, names::name_of(task.service_annotations.as_ref())) {
+        if self.is_outsider(name, &task.service_annotations().name) {
             return Err(Refusal::precondition(in_use_outside()));
         }
         let what = attached_container(task).map_or_else(String::new, |container| {

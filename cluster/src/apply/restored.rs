@@ -169,7 +169,7 @@ impl State {
         };
         let mut annotations = common.annotations.take().unwrap_or_default();
         for spec in specs {
-            let other = spec.annotations.clone().unwrap_or_default();
+            let other = spec.annotations();
             if annotations.name != other.name {
                 annotations.name.clear();
             }
@@ -278,10 +278,7 @@ fn restore_root(cluster: &mut Cluster, root: RestoredRoot, now: Timestamp) {
 
 /// Returns true if the cluster has a trust history whose key isn't known to have leaked.
 fn has_safe_history(cluster: &Cluster) -> bool {
-    let rotation = cluster
-        .root_ca
-        .as_ref()
-        .and_then(|it| it.root_rotation.as_ref());
+    let rotation = cluster.rotation();
     cluster
         .trust_history
         .as_ref()

@@ -113,7 +113,7 @@ impl State {
         if is_new_spec {
             new.spec_changed = self.version_of_spec(stamp);
         }
-        if let Some(request) = old.spec.as_ref().and_then(|it| it.request.as_ref())
+        if let Some(request) = &old.spec().request
             && new.spec.as_ref().is_some_and(|it| it.request.is_none())
         {
             new.former_stack.clone_from(&request.stack);
@@ -181,9 +181,7 @@ impl State {
 
     /// Checks that all managers support jobs and generic resources if the spec uses them.
     fn check_level(&self, spec: &ServiceSpec) -> Result<(), Refusal> {
-        let resources = spec.task.as_ref().and_then(|task| task.resources.as_ref());
-        let reserved = resources.and_then(|resources| resources.reservations.as_ref());
-        if reserved.is_some_and(|reserved| !reserved.generic.is_empty()) {
+        if !spec.task().resources().reservations().generic.is_empty() {
             self.require_level(GENERIC_LEVEL, "reserving generic resources")?;
         }
         match spec.mode {
@@ -196,9 +194,7 @@ impl State {
 
     /// Checks that every referenced secret and config exists with the given ID *and* name.
     pub(crate) fn check_references(&self, spec: &ServiceSpec) -> Result<(), Refusal> {
-        let Some(container) = spec.task.as_ref().and_then(|task| task.container.as_ref()) else {
-            return Ok(());
-        };
+        let container = spec.task().container();
         let secrets = container.secrets.iter().filter(|reference| {
             self.secret(&reference.secret_id)
                 .is_none_or(|secret| names::secret_name(secret) != reference.secret_name)
@@ -229,11 +225,10 @@ fn check_none_missing<'a>(
 
 /// Checks the fields that the orchestrator relies on. The API validates the complete spec.
 fn check_required_parts(spec: &ServiceSpec) -> Result<(), Refusal> {
-    if names::name_of(spec.annotations.as_ref()).is_empty() {
+    if spec.annotations().name.is_empty() {
         return Err(Refusal::missing("service name"));
     }
-    let container = spec.task.as_ref().and_then(|task| task.container.as_ref());
-    if container.is_none() {
+    if spec.task().container.is_none() {
         return Err(Refusal::missing("container spec"));
     }
     if spec.mode.is_none() {
@@ -250,7 +245,7 @@ fn check_name_and_mode(old: Option<&ServiceSpec>, new: &ServiceSpec) -> Result<(
             reason: "service mode change is not allowed".into(),
         });
     }
-    if names::name_of(old.annotations.as_ref()) != names::name_of(new.annotations.as_ref()) {
+    if old.annotations().name != new.annotations().name {
         return Err(Refusal::Unimplemented {
             reason: "renaming services is not supported".into(),
         });

@@ -72,7 +72,6 @@ impl State {
 
     /// Returns true if everything that a new task refers to exists, and the task may use it.
     fn can_create_task(&self, task: &Task) -> bool {
-        let state = task.status.as_ref().map_or(0, |status| status.state);
         let Some(spec) = task.spec.as_ref() else {
             return false;
         };
@@ -80,7 +79,7 @@ impl State {
             && (task.node_id.is_empty() || self.nodes.contains_key(&task.node_id))
             && references::payloads_of(spec).all(|(kind, id)| self.payload(kind, id).is_some());
         let is_new = !task.id.is_empty() && !self.tasks.contains_key(&task.id);
-        let states = [state, task.desired_state].map(TaskState::try_from);
+        let states = [task.status().state, task.desired_state].map(TaskState::try_from);
         is_new && needs_exist && states.iter().all(Result::is_ok) && self.is_task_allowed(task)
     }
 
@@ -229,18 +228,14 @@ impl State {
             status.contents = None;
         } else if status.contents.is_none() {
             // A daemon that has just started reports no versions, so keep the stored ones.
-            let known = old.status.as_ref();
-            status.contents = known.and_then(|known| known.contents.clone());
+            status.contents.clone_from(&old.status().contents);
         }
         self.estimate_health_check(&old, &mut status);
         self.sanitize_report(&old, &mut status);
         // This time comes from the manager, not from the node.
         status.applied_at = Some(stamp.time);
-        status.applied_by = old
-            .status
-            .as_ref()
-            .map_or(String::new(), |known| known.applied_by.clone());
-        let mut known = old.status.clone().unwrap_or_default();
+        status.applied_by.clone_from(&old.status().applied_by);
+        let mut known = old.status().clone();
         known.applied_at = status.applied_at;
         if known == status {
             return None;

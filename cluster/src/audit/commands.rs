@@ -377,7 +377,7 @@ impl Entries {
         let Some(node) = &op.node else { return };
         let fields = self.add("node.join").text("node_id", &node.id);
         fields.text("role", node_role_name(node.role()));
-        if let Some(source) = node.certificate.as_ref().and_then(|it| it.source.as_ref()) {
+        if let Some(source) = &node.certificate().source {
             // This is `worker`, `manager`, or the ID of a limited token.
             fields.text("token_id", &source.token);
             fields.text("address", &source.address);
@@ -385,10 +385,7 @@ impl Entries {
     }
 
     fn add_issuance(&mut self, state: &State, node_id: &str, certificate: Option<&Certificate>) {
-        let is_issued = |it: &&Certificate| {
-            let status = it.status.as_ref();
-            status.is_some_and(|status| status.state() == IssuanceState::Issued)
-        };
+        let is_issued = |signed: &&Certificate| signed.status().state() == IssuanceState::Issued;
         let Some((issued, node)) = certificate.filter(is_issued).zip(state.node(node_id)) else {
             return;
         };
@@ -495,7 +492,7 @@ impl Entry {
                     None => {}
                 }
                 let old = old.as_ref().map(|old| {
-                    let annotations = old.spec.as_ref().and_then(|it| it.annotations.as_ref());
+                    let annotations = old.spec().annotations.as_ref();
                     (annotations, present_version(old.history.as_deref()))
                 });
                 complete_payload(fields, state, (Kind::Secret, &new.id), old);
@@ -505,7 +502,7 @@ impl Entry {
                 new: Some(new),
             }) => {
                 let old = old.as_ref().map(|old| {
-                    let annotations = old.spec.as_ref().and_then(|it| it.annotations.as_ref());
+                    let annotations = old.spec().annotations.as_ref();
                     (annotations, present_version(old.history.as_deref()))
                 });
                 complete_payload(fields, state, (Kind::Config, &new.id), old);
@@ -525,8 +522,7 @@ fn complete_service(fields: &mut Fields, old: Option<&Service>, new: &Service) {
         Some(old) => fields.list("fields", &fields::of_service(old, spec)),
         None => fields.text("service", names::service_name(new)),
     };
-    let container = fields::container_of(spec);
-    fields.text("image", container.map_or("", |it| &it.image));
+    fields.text("image", &spec.task().container().image);
     fields.number("version", crate::version_of(new.meta.as_ref()));
 }
 

@@ -14,7 +14,7 @@ use crate::{
     Change, State,
     access::Owned,
     held_version, is_final,
-    objects::{Secret, Task, TaskState, names::name_of},
+    objects::{Secret, Task, TaskState},
     observed_state, present_version, secret_ids, wanted_version,
 };
 
@@ -26,8 +26,7 @@ impl Entries {
                 old,
                 new: Some(new),
             } => {
-                let secrets = new.spec.as_deref().into_iter().flat_map(secret_ids);
-                for secret_id in secrets.collect::<BTreeSet<_>>() {
+                for secret_id in secret_ids(new.spec()).collect::<BTreeSet<_>>() {
                     self.add_grant(state, old.as_deref(), new, secret_id);
                     if is_report && let Some(old) = old {
                         self.add_confirmation(state, old, new, secret_id);
@@ -106,7 +105,7 @@ pub(super) fn receiving_stack<'a>(state: &'a State, change: &Change) -> Option<&
 }
 
 fn add_task(fields: &mut Fields, task: &Task) {
-    fields.text("service", name_of(task.service_annotations.as_ref()));
+    fields.text("service", &task.service_annotations().name);
     fields.text("service_id", &task.service_id);
     fields.text("task_id", &task.id);
 }

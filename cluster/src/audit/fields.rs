@@ -2,7 +2,7 @@
 //!
 //! The lists are part of feature level 11. Replicas would diverge if they listed different fields.
 
-use crate::objects::{Cluster, ContainerSpec, Node, ServiceSpec, TaskSpec};
+use crate::objects::{Cluster, Node, ServiceSpec};
 
 /// Adds each name to `$names` if its expression differs between `$old` and `$new`.
 macro_rules! compare {
@@ -11,10 +11,6 @@ macro_rules! compare {
             $names.push($name);
         }
     )*};
-}
-
-pub(super) fn container_of(spec: &ServiceSpec) -> Option<&ContainerSpec> {
-    spec.task.as_deref()?.container.as_ref()
 }
 
 pub(super) fn of_service(old: &ServiceSpec, new: &ServiceSpec) -> Vec<&'static str> {
@@ -26,9 +22,7 @@ pub(super) fn of_service(old: &ServiceSpec, new: &ServiceSpec) -> Vec<&'static s
         "RollbackConfig" => &it.rollback,
         "EndpointSpec" => &it.endpoint,
     });
-    let none = TaskSpec::default();
-    let [old_task, new_task] = [old, new].map(|it| it.task.as_deref().unwrap_or(&none));
-    compare!(names, old_task, new_task, |it| {
+    compare!(names, old.task(), new.task(), |it| {
         "Resources" => &it.resources,
         "RestartPolicy" => &it.restart,
         "Placement" => &it.placement,
@@ -36,8 +30,7 @@ pub(super) fn of_service(old: &ServiceSpec, new: &ServiceSpec) -> Vec<&'static s
         "Networks" => &it.networks,
         "ForceUpdate" => it.force_update,
     });
-    let none = ContainerSpec::default();
-    let [old, new] = [old, new].map(|it| container_of(it).unwrap_or(&none));
+    let (old, new) = (old.task().container(), new.task().container());
     // Registry credentials aren't compared, because their handles differ between managers.
     compare!(names, old, new, |it| {
         "Image" => &it.image,
@@ -75,10 +68,9 @@ pub(super) fn of_service(old: &ServiceSpec, new: &ServiceSpec) -> Vec<&'static s
 
 pub(super) fn of_node(old: &Node, new: &Node) -> Vec<&'static str> {
     let mut names = Vec::new();
-    let [old_spec, new_spec] = [old, new].map(|it| it.spec.clone().unwrap_or_default());
-    compare!(names, &old_spec, &new_spec, |it| {
-        "Name" => it.annotations.as_ref().map_or("", |it| &it.name),
-        "Labels" => it.annotations.as_ref().map(|it| &it.labels).filter(|it| !it.is_empty()),
+    compare!(names, old.spec(), new.spec(), |it| {
+        "Name" => &it.annotations().name,
+        "Labels" => &it.annotations().labels,
         "Role" => it.desired_role,
         "Availability" => it.availability,
     });

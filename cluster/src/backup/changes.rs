@@ -109,11 +109,7 @@ fn setting_changes(old: &Cluster, new: &Cluster) -> [Option<String>; 7] {
 }
 
 fn external_ca_urls(cluster: &Cluster) -> Vec<String> {
-    let settings = cluster
-        .spec
-        .iter()
-        .filter_map(|spec| spec.ca_config.as_ref());
-    let cas = settings.flat_map(|settings| &settings.external_cas);
+    let cas = cluster.spec().ca_config().external_cas.iter();
     cas.map(|ca| ExternalCa::masked_url(&ca.url)).collect()
 }
 
@@ -128,12 +124,10 @@ fn manager_changes(backup: &State, restored: &State) -> Vec<Option<String>> {
     lost_labels.retain(|label| !own_labels.contains(label));
     lost_labels.sort_unstable();
     lost_labels.dedup();
-    let own = availability(new);
-    let is_mixed = managers().any(|node| availability(node) != own);
+    let own = new.spec().availability();
+    let is_mixed = managers().any(|node| node.spec().availability() != own);
     let is_pinned = |service: &&Arc<Service>| {
-        let task = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
-        let placement = task.and_then(|task| task.placement.as_ref());
-        let mut constraints = placement.into_iter().flat_map(|it| &it.constraints);
+        let mut constraints = service.spec().task().placement().constraints.iter();
         constraints.any(|text| {
             let value = text.split_once("==").map_or("", |(_, value)| value.trim());
             backup.node(value).is_some() && restored.node(value).is_none()
@@ -166,19 +160,10 @@ fn manager_changes(backup: &State, restored: &State) -> Vec<Option<String>> {
 }
 
 fn labels(node: &Node) -> Vec<String> {
-    let annotations = node
-        .spec
-        .iter()
-        .filter_map(|spec| spec.annotations.as_ref());
-    let labels = annotations.flat_map(|annotations| &annotations.labels);
+    let labels = node.spec().annotations().labels.iter();
     labels
         .map(|(key, value)| format!("{key}={value}"))
         .collect()
-}
-
-fn availability(node: &Node) -> Availability {
-    let spec = node.spec.as_ref();
-    spec.map_or(Availability::Active, |spec| spec.availability())
 }
 
 fn worker_changes(backup: &State, restored: &State) -> [Option<String>; 4] {

@@ -78,9 +78,7 @@ pub fn inspect(state: &State, now: OffsetDateTime) -> Contents {
 /// Returns true if the autolock setting is on. The unlock key's record doesn't show this, because
 /// it remains after autolock is turned off.
 pub fn has_autolock(cluster: &Cluster) -> bool {
-    let spec = cluster.spec.as_ref();
-    spec.and_then(|spec| spec.encryption_config.as_ref())
-        .is_some_and(|encryption| encryption.auto_lock_managers)
+    cluster.spec().encryption_config().auto_lock_managers
 }
 
 /// Finds references to objects that don't exist.
@@ -91,8 +89,7 @@ fn dangling_references(state: &State) -> Vec<String> {
     };
     for service in state.services() {
         let user = format!("service {}", service_name(service));
-        let spec = service.spec.iter().filter_map(|it| it.task.as_deref());
-        let used = spec.flat_map(references::payloads_of);
+        let used = references::payloads_of(service.spec().task());
         for (kind, id) in used.collect::<BTreeSet<_>>() {
             if state.payload(kind, id).is_none() {
                 missing(&user, kind.as_str(), id);

@@ -12,7 +12,6 @@ use crate::{
     IDENTITY_LEVEL, Refusal, State,
     objects::{
         ContainerSpec, FileOwner, IdentitySettings, Mount, ServiceSpec, config_reference::Target,
-        names::name_of,
     },
 };
 
@@ -38,8 +37,8 @@ impl State {
         spec: &ServiceSpec,
         old: Option<&ServiceSpec>,
     ) -> Result<(), Refusal> {
-        let container = container_of(spec);
-        if let Some((key, _)) = container.and_then(|it| own_labels(&it.labels).next()) {
+        let container = spec.task().container();
+        if let Some((key, _)) = own_labels(&container.labels).next() {
             return Err(Refusal::invalid(format!(
                 "{key:?} is set as a container label, but it must be a service label; use \
                  `--label`, or `deploy.labels` in a stack file"
@@ -49,17 +48,13 @@ impl State {
             return Ok(());
         };
         self.require_level(IDENTITY_LEVEL, "a service identity")?;
-        container.map_or(Ok(()), check_targets)?;
+        check_targets(container)?;
         // A suffix that was removed doesn't block updates. Its names are left out with a warning.
         let known = old.and_then(settings_of).unwrap_or_default().dns_names;
-        let rules = NameRules::new(self, name_of(spec.annotations.as_ref()));
+        let rules = NameRules::new(self, &spec.annotations().name);
         let mut added = settings.dns_names.iter().filter(|it| !known.contains(it));
         added.try_for_each(|name| rules.check_extra_name(name))
     }
-}
-
-fn container_of(spec: &ServiceSpec) -> Option<&ContainerSpec> {
-    spec.task.as_ref()?.container.as_ref()
 }
 
 fn own_labels(labels: &BTreeMap<String, String>) -> impl Iterator<Item = (&String, &String)> {
@@ -73,9 +68,7 @@ pub fn is_identity_label(key: &str) -> bool {
 }
 
 fn parse(spec: &ServiceSpec) -> Result<Option<IdentitySettings>, String> {
-    let Some(annotations) = &spec.annotations else {
-        return Ok(None);
-    };
+    let annotations = spec.annotations();
     let (mut settings, mut is_on) = (IdentitySettings::default(), false);
     for (key, value) in own_labels(&annotations.labels) {
         let expected = |what: &str| format!("the label {key:?} must be {what}, not {value:?}");
@@ -115,7 +108,7 @@ fn parse(spec: &ServiceSpec) -> Result<Option<IdentitySettings>, String> {
             annotations.name
         ));
     }
-    let user = container_of(spec).map_or("", |it| &it.user);
+    let user = spec.task().container().user.as_str();
     let uid = user.split_once(':').map_or(user, |(uid, _)| uid);
     settings.owner = (settings.owner).or_else(|| owner(user).or_else(|| owner(uid)));
     Ok(Some(settings))

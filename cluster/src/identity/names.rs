@@ -115,7 +115,7 @@ impl<'a> NameRules<'a> {
     fn for_spec(state: &'a State, spec: &'a ServiceSpec) -> NameRules<'a> {
         NameRules {
             state,
-            service: name_of(spec.annotations.as_ref()),
+            service: &spec.annotations().name,
             confined: state.confining_stack(spec),
         }
     }
@@ -123,7 +123,7 @@ impl<'a> NameRules<'a> {
     fn for_task(state: &'a State, task: &'a Task) -> NameRules<'a> {
         let service = state.service(&task.service_id);
         let Some((service, spec)) = service.and_then(|it| Some((it, it.spec.as_ref()?))) else {
-            return NameRules::new(state, name_of(task.service_annotations.as_ref()));
+            return NameRules::new(state, &task.service_annotations().name);
         };
         let mut rules = NameRules::for_spec(state, spec);
         rules.confined = state.confining_stack_of_task(service, task);
@@ -279,7 +279,7 @@ impl State {
 /// Returns a service's name and aliases on each network, with the network's ID.
 fn network_names(spec: &ServiceSpec) -> Vec<(&str, String)> {
     let service = name_of(spec.annotations.as_ref());
-    let attachments = spec.task.iter().flat_map(|task| &task.networks);
+    let attachments = spec.task().networks.iter();
     let names = attachments.flat_map(|attachment| {
         let names = attachment
             .aliases

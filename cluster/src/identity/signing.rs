@@ -14,7 +14,7 @@ use waxseal_ca::{
 use super::{authority::failed, check_audiences, uses_identity};
 use crate::{
     Refusal, State,
-    objects::{IdentityAuthority, Task, names::name_of, tasks::is_wanted},
+    objects::{IdentityAuthority, Task, tasks::is_wanted},
 };
 
 /// Everything that a task's certificate and tokens say about it.
@@ -38,7 +38,7 @@ impl IdentityAuthority {
     /// # Errors
     /// Fails if the service's name can't be part of an ID.
     pub fn spiffe_id_of(&self, task: &Task) -> Result<SpiffeId, Refusal> {
-        let service = name_of(task.service_annotations.as_ref());
+        let service = &task.service_annotations().name;
         SpiffeId::for_service(&self.domain()?, service).map_err(failed)
     }
 }
@@ -62,7 +62,7 @@ impl State {
         Ok(Subject {
             id: authority.spiffe_id_of(task)?,
             service_id: task.service_id.clone(),
-            service: name_of(task.service_annotations.as_ref()).to_owned(),
+            service: task.service_annotations().name.clone(),
             stack: self.identity_stack(task).map(str::to_owned),
             task_id: task.id.clone(),
             node_id: task.node_id.clone(),

@@ -322,7 +322,7 @@ fn complete(asked: IpamConfig, net: Ipv4Net) -> IpamConfig {
 
 /// Returns the address from which a node connects to the managers.
 fn node_address(node: &Node) -> Option<u32> {
-    let addr = &node.status.as_ref()?.addr;
+    let addr = &node.status().addr;
     match addr.parse::<IpAddr>().ok()?.to_canonical() {
         IpAddr::V4(address) if !address.is_loopback() => Some(address.to_bits()),
         _ => None,

@@ -42,10 +42,7 @@ impl State {
         &'a self,
         task: &'a Task,
     ) -> impl Iterator<Item = &'a Arc<Network>> {
-        let ports = task
-            .endpoint
-            .as_ref()
-            .map_or(&[][..], |endpoint| &endpoint.ports);
+        let ports = task.endpoint().ports.as_slice();
         let spec = task.spec.as_ref();
         spec.into_iter().flat_map(|spec| self.overlays(spec, ports))
     }
@@ -204,6 +201,6 @@ pub(crate) fn has_address(node: &Node, network_id: &str) -> bool {
 
 /// Returns the ID of the standalone container that a task attaches to a network.
 pub(crate) fn attached_container(task: &Task) -> Option<&str> {
-    let attachment = task.spec.as_ref()?.attachment.as_ref()?;
+    let attachment = task.spec().attachment.as_ref()?;
     Some(&attachment.container_id)
 }

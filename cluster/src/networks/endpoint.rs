@@ -22,7 +22,7 @@ impl State {
         spec: &ServiceSpec,
         old: Option<&Endpoint>,
     ) -> Result<Option<Endpoint>, Refusal> {
-        let name = names::name_of(spec.annotations.as_ref());
+        let name = &spec.annotations().name;
         let asked = spec.endpoint.clone();
         let old = old.cloned().unwrap_or_default();
         let ports = self.allocate_ports(service_id, name, asked.as_ref(), &old.ports)?;
@@ -119,8 +119,7 @@ impl State {
         spec: &'a ServiceSpec,
         ports: &[PortConfig],
     ) -> Vec<&'a str> {
-        let endpoint = spec.endpoint.as_ref();
-        if endpoint.is_some_and(|endpoint| endpoint.mode() == ResolutionMode::Dnsrr) {
+        if spec.endpoint().mode() == ResolutionMode::Dnsrr {
             return Vec::new();
         }
         let task = spec.task.as_ref();
@@ -174,11 +173,8 @@ impl State {
     pub(crate) fn service_in_network(&self, network_id: &str) -> Option<&Service> {
         let is_ingress = self.address_book.ingress.as_deref() == Some(network_id);
         let uses = |service: &&std::sync::Arc<Service>| {
-            let Some(spec) = &service.spec else {
-                return false;
-            };
-            let mut networks = spec.task.iter().flat_map(|task| &task.networks);
-            let mut ports = spec.endpoint.iter().flat_map(|endpoint| &endpoint.ports);
+            let mut networks = service.spec().task().networks.iter();
+            let mut ports = service.spec().endpoint().ports.iter();
             networks.any(|network| network.target == network_id)
                 || is_ingress && ports.any(|port| port.publish_mode() == PublishMode::Ingress)
         };
@@ -188,10 +184,7 @@ impl State {
 
 /// Returns true if a task is a backend for its service's virtual IP in a network.
 pub(super) fn uses_vip(task: &Task, network_id: &str) -> bool {
-    let endpoint = task
-        .endpoint
-        .as_ref()
-        .and_then(|endpoint| endpoint.spec.as_ref());
+    let endpoint = task.endpoint().spec.as_ref();
     endpoint.is_none_or(|endpoint| endpoint.mode() == ResolutionMode::Vip)
         && task
             .addresses

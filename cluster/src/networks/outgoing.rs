@@ -7,8 +7,7 @@ use ipnet::IpNet;
 use super::endpoint::uses_vip;
 use crate::{
     objects::{
-        Endpoint, Network, NetworkAddress, NetworkAttachment, NetworkAttachmentConfig, Node,
-        Shared, Task, TaskSpec,
+        Network, NetworkAddress, NetworkAttachment, NetworkAttachmentConfig, Node, Shared, Task,
         networks::{NetworkTable, is_overlay},
     },
     state::{State, address_book::subnet::with_prefix},
@@ -27,18 +26,12 @@ impl State {
 
     /// Fills in the networks and virtual IPs of a task before it is sent to its node.
     pub(crate) fn insert_networks(&self, task: &mut Task) {
-        if task
-            .spec
-            .as_ref()
-            .is_none_or(|spec| spec.networks.is_empty())
-            && task.addresses.is_empty()
-        {
+        if task.spec().networks.is_empty() && task.addresses.is_empty() {
             return;
         }
         task.networks = self.attachments_of(task);
         let service = self.services.get(&task.service_id);
-        let ips = service.and_then(|service| service.endpoint.as_ref());
-        let ips = ips.map_or(&[][..], |endpoint: &Endpoint| &endpoint.virtual_ips);
+        let ips = service.map_or(&[][..], |service| &service.endpoint().virtual_ips);
         let ips = ips
             .iter()
             .filter(|ip| uses_vip(task, &ip.network_id))
@@ -69,8 +62,7 @@ impl State {
 
 /// Returns a task's networks with its address in each: ingress first, then the spec's in order.
 pub fn attachments_of(networks: &NetworkTable, task: &Task) -> Vec<NetworkAttachment> {
-    let spec = task.spec.as_deref();
-    let asked = spec.map_or(&[][..], |spec: &TaskSpec| &spec.networks);
+    let asked = &task.spec().networks;
     let is_asked = |id: &str| asked.iter().any(|asked| asked.target == id);
     let meshed = task
         .addresses

@@ -38,16 +38,10 @@ impl State {
     /// # Errors
     /// Returns a [`Refusal`] with a message for the user.
     pub fn check_service_networks(&self, spec: &ServiceSpec) -> Result<(), Refusal> {
-        let task = spec.task.as_ref();
-        let networks = task.map_or(&[][..], |task| &task.networks);
-        let ports = spec
-            .endpoint
-            .as_ref()
-            .map_or(&[][..], |endpoint| &endpoint.ports);
+        let (networks, ports) = (&spec.task().networks, &spec.endpoint().ports);
         let is_meshed = |port: &PortConfig| port.publish_mode() == PublishMode::Ingress;
         let meshed = ports.iter().find(|port| is_meshed(port));
-        let container = task.and_then(|task| task.container.as_ref());
-        let is_native = container.is_some_and(|container| is_host_image(&container.image));
+        let is_native = is_host_image(&spec.task().container().image);
         if meshed.is_some()
             || networks
                 .iter()

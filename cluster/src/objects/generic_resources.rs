@@ -43,10 +43,8 @@ impl<'a> GenericResourcePool<'a> {
     /// Collects all resources that a node offers, ignoring duplicate names. If a kind is offered
     /// both by name and as a count, the form that appears first wins.
     pub(crate) fn from_node(node: &'a Node) -> GenericResourcePool<'a> {
-        let description = node.description.as_ref();
-        let resources = description.and_then(|description| description.resources.as_ref());
         let mut kinds = BTreeMap::new();
-        for offered in resources.map_or(&[][..], |resources| &resources.generic) {
+        for offered in &node.description().resources().generic {
             match &offered.resource {
                 Some(Resource::NamedResourceSpec(named)) => {
                     let left = kinds.entry(named.kind.as_str()).or_insert(Free::Names {

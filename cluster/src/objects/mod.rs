@@ -1,5 +1,6 @@
 //! Objects and commands, generated from `proto/`, and functions that interpret their fields.
 
+mod accessors;
 pub(crate) mod cidr;
 pub(crate) mod durations;
 pub(crate) mod error_text;

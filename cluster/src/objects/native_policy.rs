@@ -31,8 +31,7 @@ impl NativePolicy {
 
     /// Returns a node's own setting. A value that this version doesn't know allows nothing.
     pub(crate) fn reported_by(node: &Node) -> NativePolicy {
-        let engine = node.description.as_ref().and_then(|it| it.engine.as_ref());
-        let label = engine.and_then(|it| it.labels.get(LABEL_NATIVE_TASKS));
+        let label = node.description().engine().labels.get(LABEL_NATIVE_TASKS);
         label.map_or(Self::Any, |name| Self::from_name(name).unwrap_or(Self::Off))
     }
 

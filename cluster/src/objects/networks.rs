@@ -26,7 +26,7 @@ pub(crate) fn is_overlay(network: &Network) -> bool {
 
 /// Returns true for the routing mesh network.
 pub(crate) fn is_ingress(network: &Network) -> bool {
-    network.spec.as_ref().is_some_and(|spec| spec.ingress)
+    network.spec().ingress
 }
 
 /// Returns the driver that a spec requests, which defaults to overlay.

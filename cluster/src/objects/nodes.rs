@@ -40,7 +40,7 @@ pub fn shown_state(node: &Node) -> (NodeState, &str) {
         NodeState::Ready if has_limitation(node, PLUGIN_ENGINE_LOST) => {
             (NodeState::Disconnected, ENGINE_LOST)
         }
-        state => (state, node.status.as_ref().map_or("", |it| &it.message)),
+        state => (state, &node.status().message),
     }
 }
 
@@ -51,16 +51,12 @@ pub fn has_limitation(node: &Node, name: &str) -> bool {
 
 /// Returns the node's state, or UNKNOWN if it has no status.
 pub(crate) fn node_state(node: &Node) -> NodeState {
-    node.status
-        .as_ref()
-        .and_then(|status| NodeState::try_from(status.state).ok())
-        .unwrap_or(NodeState::Unknown)
+    node.status().state()
 }
 
 /// Returns the role that the operator requested.
 pub(crate) fn desired_role(node: &Node) -> NodeRole {
-    let spec = node.spec.as_ref();
-    spec.map_or(NodeRole::Worker, |spec| spec.desired_role())
+    node.spec().desired_role()
 }
 
 /// Returns true if the reachable managers form a quorum. Returns false if there are no managers.
@@ -92,8 +88,7 @@ pub fn is_uncertified(node: &Node) -> bool {
 }
 
 pub(crate) fn plugins(node: &Node) -> impl Iterator<Item = (&str, &str)> {
-    let engine = node.description.as_ref().and_then(|it| it.engine.as_ref());
-    let plugins = engine.map_or(&[][..], |engine| &engine.plugins);
+    let plugins = &node.description().engine().plugins;
     plugins
         .iter()
         .map(|plugin| (plugin.r#type.as_str(), plugin.name.as_str()))
@@ -118,8 +113,7 @@ pub(crate) fn has_availability(node: &Node, availability: Availability) -> bool 
 
 /// Returns true if the node was accepted into the cluster.
 pub(crate) fn is_member(node: &Node) -> bool {
-    let spec = node.spec.as_ref();
-    spec.is_some_and(|spec| spec.membership == Membership::Accepted as i32)
+    node.spec().membership == Membership::Accepted as i32
 }
 
 /// Returns true if a node is ready and not paused.

@@ -6,18 +6,14 @@ use crate::objects::{Service, ServiceSpec, Task, TaskSpec, TaskState};
 
 /// Returns the IDs of the secrets that a task with this spec may read.
 pub fn secret_ids(spec: &TaskSpec) -> impl Iterator<Item = &str> {
-    let container = spec.container.iter();
-    container
-        .flat_map(|container| &container.secrets)
-        .map(|reference| reference.secret_id.as_str())
+    let references = spec.container().secrets.iter();
+    references.map(|reference| reference.secret_id.as_str())
 }
 
 /// Returns the IDs of the configs that a task with this spec may read.
 pub fn config_ids(spec: &TaskSpec) -> impl Iterator<Item = &str> {
-    let container = spec.container.iter();
-    container
-        .flat_map(|container| &container.configs)
-        .map(|reference| reference.config_id.as_str())
+    let references = spec.container().configs.iter();
+    references.map(|reference| reference.config_id.as_str())
 }
 
 /// Returns a task spec's secrets, then its configs, with one entry per target.
@@ -29,7 +25,7 @@ pub(crate) fn payloads_of(spec: &TaskSpec) -> impl Iterator<Item = (Kind, &str)>
 /// Returns the IDs of the networks in which a task has an address, then any others in its spec.
 pub(crate) fn network_ids(task: &Task) -> impl Iterator<Item = &str> {
     let addresses = &task.addresses;
-    let spec = task.spec.iter().flat_map(|spec| &spec.networks);
+    let spec = task.spec().networks.iter();
     let others = spec
         .map(|asked| asked.target.as_str())
         .filter(|id| addresses.iter().all(|address| address.network_id != *id));
@@ -44,9 +40,7 @@ pub fn is_final(task: &Task) -> bool {
 
 /// Returns a task's last known state, or `New` if it has no status.
 pub fn observed_state(task: &Task) -> TaskState {
-    task.status
-        .as_ref()
-        .map_or(TaskState::New, |status| status.state())
+    task.status().state()
 }
 
 /// Returns a service's current task spec and the previous one, which a rollback would restore. The

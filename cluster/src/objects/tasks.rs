@@ -22,13 +22,12 @@ pub fn is_wanted(task: &Task) -> bool {
 
 /// Returns true if the task is a standalone container's network attachment, which has no service.
 pub fn is_attachment(task: &Task) -> bool {
-    let spec = task.spec.as_ref();
-    spec.is_some_and(|spec| spec.attachment.is_some())
+    task.spec().attachment.is_some()
 }
 
 /// Returns true if the service is a job, whose tasks run to completion.
 pub fn is_job(service: &Service) -> bool {
-    let mode = service.spec.as_ref().and_then(|spec| spec.mode.as_ref());
+    let mode = &service.spec().mode;
     matches!(mode, Some(Mode::ReplicatedJob(_) | Mode::GlobalJob(_)))
 }
 

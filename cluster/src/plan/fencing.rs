@@ -222,7 +222,7 @@ fn explain_wait(state: &State, task: &Task, old: &Task, update: &mut TaskUpdate)
         "waiting for task {} to exit on node {node}, whose daemon was locked or has failed",
         old.id
     );
-    let is_new = task.status.as_ref().is_none_or(|it| it.err != status.err);
+    let is_new = task.status().err != status.err;
     (update.node_id, update.status) = (None, Some(status));
     update.assigned_generic_resources.clear();
     is_new
@@ -247,7 +247,7 @@ fn is_job(task: &Task) -> bool {
 /// Returns the other tasks in a replica's slot. A global task can't move.
 fn slot_of<'a>(state: &'a State, task: &'a Task) -> impl Iterator<Item = &'a Task> {
     let service = state.service(&task.service_id);
-    let mode = service.and_then(|it| it.spec.as_ref()?.mode.as_ref());
+    let mode = service.and_then(|service| service.spec().mode.as_ref());
     let is_replica = matches!(mode, Some(Mode::Replicated(_) | Mode::ReplicatedJob(_)));
     let tasks = state.tasks_of_service(&task.service_id).map(|it| &**it);
     tasks.filter(move |it| is_replica && it.slot == task.slot && it.id != task.id)

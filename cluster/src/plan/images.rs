@@ -116,12 +116,12 @@ fn is_set(time: &prost_types::Duration) -> bool {
 }
 
 fn container_of(task: &Task) -> Option<&ContainerSpec> {
-    task.spec.as_ref()?.container.as_ref()
+    task.spec().container.as_ref()
 }
 
 fn platform_of(state: &State, task: &Task) -> Platform {
     let node = state.node(&task.node_id);
-    node.and_then(|it| it.description.as_ref()?.platform.clone())
+    node.and_then(|node| node.description().platform.clone())
         .unwrap_or_default()
 }
 
@@ -140,7 +140,7 @@ impl State {
 }
 
 pub(super) fn stored_check(task: &Task) -> Option<&ImageCheck> {
-    task.contents.as_ref()?.image_check.as_ref()
+    task.contents().image_check.as_ref()
 }
 
 /// Returns how long a task's health check can take to fail, if its image has been read.
@@ -152,7 +152,7 @@ pub(super) fn image_check_millis(task: &Task) -> Option<u64> {
 /// Returns true if a task's image is pinned to a digest. Without a digest, the image on the node
 /// may differ from the image that the tag refers to now.
 pub(super) fn is_pinned(task: &Task) -> bool {
-    container_of(task).is_some_and(|it| it.image.contains('@'))
+    task.spec().container().image.contains('@')
 }
 
 /// Returns true if a container's health check depends on settings in its image.
@@ -225,8 +225,7 @@ fn lookup(
     is_urgent: bool,
 ) -> ImageLookup {
     let Platform { architecture, os } = platform_of(state, task);
-    let spec = service.spec.as_ref();
-    let label = stack_of(spec.and_then(|it| it.annotations.as_ref()));
+    let label = stack_of(service.spec().annotations.as_ref());
     // A confined stack is identified by name, because a deployer can omit the label.
     let rules = state.rules();
     let owner = rules.owner(service_name(service));

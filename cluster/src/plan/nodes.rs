@@ -64,8 +64,7 @@ pub struct Heartbeat {
 
 /// Returns the heartbeat period for nodes, which may vary by [`PERIOD_SPREAD`].
 pub fn heartbeat_period(cluster: &Cluster) -> StdDuration {
-    let spec = cluster.spec.as_ref();
-    let configured = spec.and_then(|spec| spec.dispatcher.as_ref()?.heartbeat_period);
+    let configured = cluster.spec().dispatcher().heartbeat_period;
     configured
         .and_then(|period| StdDuration::try_from(period).ok())
         .filter(|period| !period.is_zero())
@@ -283,7 +282,7 @@ fn observation(node: &Node, state: NodeState, message: &str) -> NodeObservation 
     let status = NodeStatus {
         state: state as i32,
         message: message.to_owned(),
-        ..node.status.clone().unwrap_or_default()
+        ..node.status().clone()
     };
     NodeObservation {
         node_id: node.id.clone(),
@@ -301,8 +300,7 @@ fn orphan_tasks_of(
     plan: &mut NodesPlan,
     changes: &mut Changes,
 ) {
-    let changed = node.meta.as_ref().and_then(|meta| meta.updated_at.as_ref());
-    let Some(changed) = opt_date_time(changed) else {
+    let Some(changed) = opt_date_time(node.meta().updated_at.as_ref()) else {
         return;
     };
     let join_has_failed = after(changed, ABANDONED_AFTER);
@@ -324,27 +322,18 @@ fn orphan_tasks_of(
 
 /// Returns true if a joining node's certificate request failed.
 pub fn is_rejected_join(node: &Node) -> bool {
-    let certificate = node.certificate.as_ref();
-    let status = certificate.and_then(|certificate| certificate.status.as_ref());
-    is_uncertified(node) && status.is_some_and(|status| status.state() == IssuanceState::Failed)
+    is_uncertified(node) && node.certificate().status().state() == IssuanceState::Failed
 }
 
 /// Returns true if the join of a node that never had a session is considered failed. This happens
 /// soon after a rejection, or otherwise after a day, so that such records don't pile up.
 fn join_has_failed(node: &Node, now: OffsetDateTime, plan: &mut NodesPlan) -> bool {
-    let meta = node.meta.as_ref();
     let (since, kept_for) = if is_rejected_join(node) {
-        (
-            meta.and_then(|meta| meta.updated_at.as_ref()),
-            REJECTED_JOIN_RETENTION,
-        )
+        (node.meta().updated_at, REJECTED_JOIN_RETENTION)
     } else {
-        (
-            meta.and_then(|meta| meta.created_at.as_ref()),
-            ABANDONED_AFTER,
-        )
+        (node.meta().created_at, ABANDONED_AFTER)
     };
-    let Some(since) = opt_date_time(since) else {
+    let Some(since) = opt_date_time(since.as_ref()) else {
         return false;
     };
     let join_has_failed = after(since, kept_for);
@@ -355,8 +344,7 @@ fn join_has_failed(node: &Node, now: OffsetDateTime, plan: &mut NodesPlan) -> bo
 }
 
 fn removal(node: &Node, now: OffsetDateTime) -> RemoveNode {
-    let certificate = node.certificate.as_ref();
-    let not_after = certificate.and_then(|certificate| certificate.not_after);
+    let not_after = node.certificate().not_after;
     RemoveNode {
         node_id: node.id.clone(),
         force: false,

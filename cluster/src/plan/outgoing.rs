@@ -79,16 +79,10 @@ pub fn check_outgoing_task(task: &Task) -> Result<(), OutgoingFault> {
     if is_attachment(task) {
         return Ok(());
     }
-    let names = [&task.annotations, &task.service_annotations];
-    if names
-        .iter()
-        .all(|of| of.as_ref().is_none_or(|of| of.name.is_empty()))
-    {
+    if task.annotations().name.is_empty() && task.service_annotations().name.is_empty() {
         return Err(OutgoingFault::NoName);
     }
-    let spec = task.spec.as_ref();
-    let container = spec.and_then(|spec| spec.container.as_ref());
-    let container = container.ok_or(OutgoingFault::NoImage)?;
+    let container = task.spec().container();
     if container.image.is_empty() {
         return Err(OutgoingFault::NoImage);
     }
@@ -101,8 +95,7 @@ fn check_network(index: usize, attachment: &NetworkAttachment) -> Result<(), Out
     let missing = |part| OutgoingFault::Network { index, part };
     let network = attachment.network.as_ref().ok_or(missing("network"))?;
     let spec = network.spec.as_ref().ok_or(missing("spec"))?;
-    let annotations = spec.annotations.as_ref().ok_or(missing("name"))?;
-    if annotations.name.is_empty() {
+    if spec.annotations().name.is_empty() {
         return Err(missing("name"));
     }
     let state = network

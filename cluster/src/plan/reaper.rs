@@ -26,8 +26,8 @@ pub(super) const MAX_HISTORY: u64 = 1_000;
 
 /// Returns the number of tasks to keep per slot, including the running one.
 pub(super) fn retention(state: &State) -> u64 {
-    let spec = state.cluster().and_then(|cluster| cluster.spec.as_ref());
-    let orchestration = spec.and_then(|spec| spec.orchestration.as_ref());
+    let cluster = state.cluster();
+    let orchestration = cluster.and_then(|cluster| cluster.spec().orchestration.as_ref());
     let limit = orchestration.map_or(DEFAULT_RETENTION, |settings| {
         settings.task_history_retention_limit
     });
@@ -53,7 +53,7 @@ pub(super) fn reap_task(state: &State, task: &Task, now: OffsetDateTime, changes
 /// a scale-down removed its slot. Its status and logs may be why the service was scaled down.
 pub(super) fn is_retired(state: &State, task: &Task) -> bool {
     let service = state.service(&task.service_id);
-    let mode = service.and_then(|it| it.spec.as_ref()?.mode.as_ref());
+    let mode = service.and_then(|service| service.spec().mode.as_ref());
     matches!(mode, Some(Mode::Replicated(_)))
         && exited_on_its_own(task)
         && !state.is_in_removed_network(task)
@@ -85,7 +85,7 @@ pub(super) fn orphaned(task: &Task, now: OffsetDateTime) -> TaskStatus {
         applied_at: Some(timestamp(now)),
         state: TaskState::Orphaned as i32,
         message: "the task's node was removed or has been down for too long".to_owned(),
-        ..task.status.clone().unwrap_or_default()
+        ..task.status().clone()
     }
 }
 
@@ -133,7 +133,7 @@ pub(super) fn trim_history<'a>(
 
 /// Returns how many of the newest tasks must be kept to enforce the limit on restart attempts.
 fn attempts_kept(task: &Task) -> usize {
-    let restart = task.spec.as_ref().and_then(|spec| spec.restart.as_ref());
+    let restart = task.spec().restart.as_ref();
     let attempts = restart.map_or(0, |policy| policy.max_attempts);
     usize::try_from(attempts.min(MAX_HISTORY - 1) + 1).unwrap_or(usize::MAX)
 }

@@ -11,8 +11,8 @@ use waxseal_ca::{
 use crate::{
     SigningCa, State, date_time,
     objects::{
-        self, Cluster, IssuanceState, IssuanceStatus, Node, NodeRole, NodeState, NodeStatus,
-        RootRotation, nodes::is_uncertified,
+        self, Cluster, IssuanceState, Node, NodeRole, NodeState, RootRotation,
+        nodes::is_uncertified,
     },
     state::feature_level::is_waxseal_node,
     trust::{ca_change::follows_history, signing_ca::lists_root},
@@ -68,10 +68,7 @@ pub fn unprepared_nodes<'a>(state: &State, cluster: &Cluster, view: &View<'a>) -
         let Some(node) = state.node(member.node_id) else {
             return false;
         };
-        let held = node
-            .description
-            .as_ref()
-            .and_then(|it| it.tls_info.as_ref());
+        let held = node.description().tls_info.as_ref();
         let has_root = held.is_some_and(|it| lists_root(&it.trust_root, &rotation.ca_cert));
         let is_awaited = match member.contact {
             Contact::Here => !is_over || view.now < options.started_at + MIN_ANNOUNCEMENT,
@@ -109,17 +106,13 @@ fn pace(rotation: &RootRotation) -> Option<NonZeroUsize> {
 }
 
 fn member<'a>(node: &'a Node, target: &PublicKeyDigest, chain: &str) -> Member<'a> {
-    let certificate = node.certificate.as_ref();
-    let description = node.description.as_ref();
-    let holds = description.and_then(|description| description.tls_info.as_ref());
+    let certificate = node.certificate();
+    let holds = node.description().tls_info.as_ref();
     let time = |at: &Option<_>| at.as_ref().and_then(date_time);
-    let issuer = certificate.map(|certificate| certificate.issuer.as_slice());
+    let issuer = certificate.issuer.as_slice();
     // An intermediate that was renewed with the same key differs only in its certificate.
-    let has_chain = || {
-        chain.is_empty()
-            || certificate
-                .is_some_and(|it| String::from_utf8_lossy(&it.certificate).contains(chain))
-    };
+    let has_chain =
+        || chain.is_empty() || String::from_utf8_lossy(&certificate.certificate).contains(chain);
     Member {
         node_id: &node.id,
         role: match node.role() {
@@ -127,7 +120,7 @@ fn member<'a>(node: &'a Node, target: &PublicKeyDigest, chain: &str) -> Member<'
             NodeRole::Manager => Role::Manager,
         },
         votes: node.manager_status.is_some(),
-        kind: match description {
+        kind: match node.description {
             None => Kind::Unknown,
             Some(_) if is_waxseal_node(node) => Kind::Waxseal,
             Some(_) => Kind::Engine,
@@ -140,9 +133,7 @@ fn member<'a>(node: &'a Node, target: &PublicKeyDigest, chain: &str) -> Member<'
             })
             .filter(|(_, key)| !key.is_empty()),
         on_record: recorded_cert_state(node),
-        issued_by_target: issuer
-            .filter(|issuer| !issuer.is_empty())
-            .map(|issuer| issuer == target.as_bytes() && has_chain()),
+        issued_by_target: (!issuer.is_empty()).then(|| issuer == target.as_bytes() && has_chain()),
         asked_at: time(&node.renewal_asked_at),
         quarantined_at: time(&node.quarantined_at),
         clock_ahead: node
@@ -154,22 +145,20 @@ fn member<'a>(node: &'a Node, target: &PublicKeyDigest, chain: &str) -> Member<'
 
 fn contact(node: &Node) -> Contact {
     let since = || node.state_since.as_ref().and_then(date_time);
-    match node.status.as_ref().map(NodeStatus::state) {
-        Some(NodeState::Ready) => Contact::Here,
+    match node.status().state() {
+        NodeState::Ready => Contact::Here,
         _ if node.first_session_at.is_none() => Contact::Never,
         _ => Contact::Away(since()),
     }
 }
 
 fn recorded_cert_state(node: &Node) -> CertificateState {
-    let certificate = node.certificate.as_ref();
-    let status = certificate.and_then(|certificate| certificate.status.as_ref());
-    match status.map(IssuanceStatus::state) {
-        None | Some(IssuanceState::Unknown) => CertificateState::Nothing,
-        Some(IssuanceState::Renew | IssuanceState::Pending) => CertificateState::Requested,
-        Some(IssuanceState::Rotate) => CertificateState::RenewalRequested,
-        Some(IssuanceState::Issued) => CertificateState::Issued,
-        Some(IssuanceState::Failed) => CertificateState::Failed,
+    match node.certificate().status().state() {
+        IssuanceState::Unknown => CertificateState::Nothing,
+        IssuanceState::Renew | IssuanceState::Pending => CertificateState::Requested,
+        IssuanceState::Rotate => CertificateState::RenewalRequested,
+        IssuanceState::Issued => CertificateState::Issued,
+        IssuanceState::Failed => CertificateState::Failed,
     }
 }
 
@@ -177,7 +166,10 @@ fn recorded_cert_state(node: &Node) -> CertificateState {
 mod tests {
     use super::*;
     use crate::{
-        objects::{Certificate, CreateNode, NodeDescription, NodeTlsInfo, command::Op},
+        objects::{
+            Certificate, CreateNode, IssuanceStatus, NodeDescription, NodeStatus, NodeTlsInfo,
+            command::Op,
+        },
         testing::{at, bootstrapped, certificate, node, run},
     };
 

@@ -90,7 +90,7 @@ pub fn shortfall<'a>(
     service: &Service,
     now: OffsetDateTime,
 ) -> Option<Shortfall<'a>> {
-    let mode = service.spec.as_ref()?.mode.as_ref()?;
+    let mode = service.spec().mode.as_ref()?;
     let slots = slots(state, service);
     let causes = slots
         .values()
@@ -101,7 +101,7 @@ pub fn shortfall<'a>(
         _ => slots.len(),
     };
     let available = slots.len() - causes.len();
-    let changed = opt_date_time(service.meta.as_ref().and_then(|it| it.updated_at.as_ref()));
+    let changed = opt_date_time(service.meta().updated_at.as_ref());
     let cause = causes.into_iter().max_by_key(|it| it.rank());
     (available < desired).then(|| Shortfall {
         desired,
@@ -112,7 +112,7 @@ pub fn shortfall<'a>(
 
 /// Groups the tasks by slot number or node, oldest first.
 fn slots<'a>(state: &'a State, service: &Service) -> BTreeMap<(u64, &'a str), Vec<&'a Task>> {
-    let mode = service.spec.as_ref().and_then(|it| it.mode.as_ref());
+    let mode = &service.spec().mode;
     let is_global = matches!(mode, Some(Mode::Global(_) | Mode::GlobalJob(_)));
     let mut slots: BTreeMap<(u64, &str), Vec<&Task>> = BTreeMap::new();
     for task in state.tasks_of_service(&service.id) {
@@ -210,9 +210,9 @@ fn slot_cause<'a>(
         }
         return (run_time(earlier) < MAX_LOOP_PERIOD).then_some(ShortfallCause::Unstable(failure));
     }
-    let has_error = newest.status.as_ref().is_some_and(|it| !it.err.is_empty());
-    let container = newest.spec.as_ref().and_then(|it| it.container.as_ref());
-    let start_period = container.and_then(|it| it.healthcheck.as_ref()?.start_period.as_ref());
+    let has_error = !newest.status().err.is_empty();
+    let check = newest.spec().container().healthcheck.as_ref();
+    let start_period = check.and_then(|check| check.start_period.as_ref());
     let start_period = start_period.map_or(Duration::ZERO, clamped_duration);
     let waits = start_period.saturating_add(stop_grace_period(newest));
     let last_failure = latest_failures(tasks).next();
@@ -293,7 +293,7 @@ fn run_time(task: &Task) -> Duration {
 
 /// Returns the delay before a task that exited with 0 is restarted, if it is.
 fn restart_delay(task: &Task) -> Option<Duration> {
-    let Some(policy) = task.spec.as_ref().and_then(|spec| spec.restart.as_ref()) else {
+    let Some(policy) = &task.spec().restart else {
         return Some(Duration::ZERO);
     };
     let delay = policy
@@ -306,13 +306,13 @@ fn restart_delay(task: &Task) -> Option<Duration> {
 /// An exit with 0 is a failure too if the program was meant to keep running. Many servers exit with
 /// 0 when their engine stops them.
 pub(super) fn has_failed(task: &Task) -> bool {
-    let health = task.status.as_ref().map(|it| it.exit_health());
+    let health = task.status().exit_health();
     match (observed_state(task), restart_delay(task)) {
         (TaskState::Failed | TaskState::Rejected, _) => true,
         (TaskState::Complete, delay) => {
-            matches!(health, Some(ExitHealth::Unhealthy | ExitHealth::Stopped))
+            matches!(health, ExitHealth::Unhealthy | ExitHealth::Stopped)
                 || delay.map_or(run_time(task) >= SERVER_RUN_TIME, |it| it <= DEFAULT_DELAY)
-                || task.endpoint.iter().any(|it| !it.ports.is_empty())
+                || !task.endpoint().ports.is_empty()
         }
         _ => false,
     }

@@ -61,16 +61,12 @@ pub(super) fn status_time(task: &Task) -> Option<OffsetDateTime> {
 /// Returns the time between the stop signal and killing the task.
 pub(super) fn stop_grace_period(task: &Task) -> time::Duration {
     const DEFAULT: time::Duration = time::Duration::seconds(10);
-    let grace = task
-        .spec
-        .as_ref()
-        .and_then(|it| it.container.as_ref()?.stop_grace_period.as_ref());
+    let grace = task.spec().container().stop_grace_period.as_ref();
     grace.map_or(DEFAULT, clamped_duration)
 }
 
 pub(super) fn created_at(task: &Task) -> OffsetDateTime {
-    let created = task.meta.as_ref().and_then(|meta| meta.created_at.as_ref());
-    opt_date_time(created).unwrap_or(OffsetDateTime::UNIX_EPOCH)
+    opt_date_time(task.meta().created_at.as_ref()).unwrap_or(OffsetDateTime::UNIX_EPOCH)
 }
 
 /// Returns when the task's node first reported it as running, if that was recorded.
@@ -79,7 +75,7 @@ pub(super) fn running_since(task: &Task) -> Option<OffsetDateTime> {
 }
 
 pub(super) fn updated_at(task: &Task) -> Option<OffsetDateTime> {
-    opt_date_time(task.meta.as_ref().and_then(|meta| meta.updated_at.as_ref()))
+    opt_date_time(task.meta().updated_at.as_ref())
 }
 
 /// Builds a service's task in state NEW. Its desired state is RUNNING, or COMPLETE for a job.
@@ -101,11 +97,8 @@ pub fn build_task(
     let service_spec = service_spec.ok_or_else(|| invalid("the service has no spec"))?;
     let spec = service_spec.task.clone();
     let spec = spec.ok_or_else(|| invalid("the service has no task template"))?;
-    let defaults = cluster
-        .and_then(|cluster| cluster.spec.as_ref())
-        .and_then(|spec| spec.task_defaults.as_ref());
     let log_driver = spec.log_driver.clone();
-    let log_driver = log_driver.or_else(|| defaults.and_then(|all| all.log_driver.clone()));
+    let log_driver = log_driver.or_else(|| cluster?.spec().task_defaults().log_driver.clone());
     let (slot, node_id) = match place {
         Place::Slot(slot) => (*slot, String::new()),
         Place::Node(node) => (0, node.clone()),
@@ -135,10 +128,7 @@ pub fn build_task(
         desired_state: desired_state as i32,
         endpoint: Some(Endpoint {
             spec: service_spec.endpoint.clone(),
-            ports: service
-                .endpoint
-                .as_ref()
-                .map_or(Vec::new(), |endpoint| endpoint.ports.clone()),
+            ports: service.endpoint().ports.clone(),
             virtual_ips: Vec::new(),
         }),
         log_driver,
@@ -231,8 +221,6 @@ pub fn is_current(service: &Service, task: &Task, node: Option<&Node>) -> bool {
     let Some(node) = node else {
         return false;
     };
-    let placement = wanted.placement.as_ref();
-    let constraints = placement.map_or(&[][..], |placement| &placement.constraints);
     let mut placed_so = TaskSpec {
         placement: wanted.placement.clone(),
         ..TaskSpec::clone(spec)
@@ -245,7 +233,7 @@ pub fn is_current(service: &Service, task: &Task, node: Option<&Node>) -> bool {
             own.pull_options.clone_from(&wanted.pull_options);
         }
     }
-    satisfies_all(constraints, node) && **wanted == placed_so
+    satisfies_all(&wanted.placement().constraints, node) && **wanted == placed_so
 }
 
 /// Returns true if the task got far enough that its node must have pulled the image.

@@ -71,7 +71,7 @@ impl State {
         let history = secret.history.as_deref();
         let versions = history.into_iter().flat_map(|it| &it.versions);
         let starts = [
-            secret.meta.as_ref().and_then(|it| it.created_at),
+            secret.meta().created_at,
             history.and_then(|it| it.chosen_at()),
             secret.origin.as_ref()?.changed_at,
             self.history_gap(),

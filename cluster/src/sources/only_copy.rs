@@ -23,13 +23,13 @@ impl Secret {
 
     /// Returns true if this version counts as a generated value.
     pub fn is_generated_version(&self, number: u64) -> bool {
-        let record = self.history.as_ref().and_then(|it| it.version(number));
+        let record = self.history().version(number);
         self.uses_generate() || record.is_some_and(|it| it.was_generated)
     }
 
     /// Returns true if any kept version counts as a generated value.
     pub fn has_generated_values(&self) -> bool {
-        let mut versions = self.history.iter().flat_map(|it| &it.versions);
+        let mut versions = self.history().versions.iter();
         self.uses_generate() || versions.any(|it| it.was_generated)
     }
 }
@@ -91,15 +91,10 @@ impl State {
             version => version > backup_version,
         };
         let live = self.secrets().filter(|secret| {
-            let newest = secret
-                .history
-                .as_ref()
-                .and_then(|it| it.versions.last()?.created_at);
+            let newest = secret.history().versions.last();
+            let at = newest.and_then(|newest| newest.created_at);
             secret.has_generated_values()
-                && is_missing(
-                    secret.generated_in,
-                    newest.or_else(|| secret.meta?.created_at),
-                )
+                && is_missing(secret.generated_in, at.or(secret.meta().created_at))
         });
         let removed = self
             .sources

@@ -182,7 +182,7 @@ impl State {
             };
             let mode = self
                 .service(id)
-                .and_then(|it| it.spec.as_ref()?.mode.as_ref());
+                .and_then(|service| service.spec().mode.as_ref());
             matches!(mode, Some(Mode::Replicated(mode)) if mode.replicas == 0)
         };
         self.users_of(Kind::Secret, id)

@@ -105,8 +105,7 @@ impl State {
         }
         self.insert_networks(&mut task);
         self.insert_order(&mut task);
-        let container = task.spec.as_ref().and_then(|it| it.container.as_ref());
-        if container.is_some_and(|it| is_host_image(&it.image)) {
+        if is_host_image(&task.spec().container().image) {
             task.set_native_limit(self.native_limit());
         }
         // A node that was downgraded after the assignment would ignore the variables.
@@ -198,7 +197,7 @@ impl State {
 
 /// Returns true if the task's node has a Docker Engine that still needs to pull the image.
 fn needs_registry_auth(state: &State, task: &Task) -> bool {
-    let container = task.spec.as_ref().and_then(|spec| spec.container.as_ref());
+    let container = task.spec().container.as_ref();
     let is_pulled = container.is_some_and(|container| !is_host_image(&container.image));
     let node = state.node(&task.node_id);
     let is_engine = node.is_some_and(|node| node.description.is_some() && runs_containers(node));

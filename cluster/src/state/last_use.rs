@@ -82,7 +82,7 @@ fn user_from_task(task: &Task) -> PreviousUser<'_> {
     // A task that had already terminated wasn't using any secrets or configs.
     let spec = task.spec.as_deref().filter(|_| !references::is_final(task));
     PreviousUser {
-        service: names::name_of(task.service_annotations.as_ref()),
+        service: &task.service_annotations().name,
         task_id: &task.id,
         objects: spec.into_iter().flat_map(references::payloads_of).collect(),
     }

@@ -57,28 +57,32 @@ pub(crate) struct Payload<'a> {
 
 impl State {
     pub(crate) fn payload(&self, kind: Kind, id: &str) -> Option<Payload<'_>> {
-        let (meta, history, spec) = match kind {
+        let (meta, history, annotations, templating) = match kind {
             Kind::Secret => {
                 let secret = self.secret(id)?;
-                let spec = secret
-                    .spec
-                    .as_ref()
-                    .map(|it| (&it.annotations, &it.templating));
-                (&secret.meta, &secret.history, spec)
+                let spec = secret.spec();
+                (
+                    &secret.meta,
+                    &secret.history,
+                    &spec.annotations,
+                    &spec.templating,
+                )
             }
             Kind::Config => {
                 let config = self.config(id)?;
-                let spec = config
-                    .spec
-                    .as_ref()
-                    .map(|it| (&it.annotations, &it.templating));
-                (&config.meta, &config.history, spec)
+                let spec = config.spec();
+                (
+                    &config.meta,
+                    &config.history,
+                    &spec.annotations,
+                    &spec.templating,
+                )
             }
         };
         Some(Payload {
             meta: meta.as_ref(),
-            annotations: spec.and_then(|(annotations, _)| annotations.as_ref()),
-            templating: spec.and_then(|(_, templating)| templating.as_deref()),
+            annotations: annotations.as_ref(),
+            templating: templating.as_deref(),
             history: history.as_deref(),
         })
     }
@@ -128,9 +132,7 @@ impl State {
         match user {
             User::Task(id) => self.task(id).is_some_and(|task| is_wanted(task)),
             User::Service(id) => {
-                let spec = self
-                    .service(id)
-                    .and_then(|it| it.spec.as_ref()?.task.as_deref());
+                let spec = self.service(id).map(|service| service.spec().task());
                 spec.is_some_and(|spec| payloads_of(spec).any(|it| it == object))
             }
         }

@@ -37,11 +37,9 @@ impl State {
         };
         self.hostnames.shift(id, &hostname(&old), &hostname(&new));
         let key = |node: &Option<Arc<Node>>| {
-            node.as_deref()
-                .and_then(|node| node.certificate.as_ref())
-                .map_or(String::new(), |certificate| {
-                    hex::encode(&certificate.public_key_digest)
-                })
+            node.as_deref().map_or(String::new(), |node| {
+                hex::encode(&node.certificate().public_key_digest)
+            })
         };
         self.node_keys.shift(id, &key(&old), &key(&new));
         let addresses = |node: &Option<Arc<Node>>| match node {
@@ -282,8 +280,7 @@ fn ids<'a, I: IntoIterator<Item = &'a str>>(
 }
 
 fn ports_of(service: Option<&Service>) -> &[PortConfig] {
-    let endpoint = service.and_then(|service| service.endpoint.as_ref());
-    endpoint.map_or(&[], |endpoint| &endpoint.ports)
+    service.map_or(&[], |service| &service.endpoint().ports)
 }
 
 /// Returns a task's spec if the task still counts as using its secrets and configs. A task that is
@@ -296,10 +293,7 @@ fn live_spec(task: Option<&Task>) -> Option<&TaskSpec> {
 }
 
 pub(crate) fn vip_addresses(service: &Service) -> Vec<NetworkAddress> {
-    let ips = service
-        .endpoint
-        .iter()
-        .flat_map(|endpoint| &endpoint.virtual_ips);
+    let ips = service.endpoint().virtual_ips.iter();
     ips.filter_map(|ip| {
         Some(NetworkAddress {
             network_id: ip.network_id.clone(),

@@ -105,10 +105,7 @@ fn with_current<T>(cluster: &Cluster, read: impl FnOnce(&CurrentCa<'_>) -> T) ->
         key_pem: current.key,
         issuer_chain_pem: current.issuer_chain,
         target_pem: next.as_deref(),
-        forced: cluster
-            .root_ca
-            .as_ref()
-            .map_or(0, |it| it.last_forced_rotation),
+        forced: cluster.root_ca().last_forced_rotation,
     })
 }
 
@@ -264,10 +261,7 @@ impl Context<'_> {
     /// A node without a trust history learns a root only from a session.
     fn must_rejoin(&self, method: Method) -> Vec<String> {
         self.names(|node| {
-            let is_online = node
-                .status
-                .as_ref()
-                .is_some_and(|it| it.state() == NodeState::Ready);
+            let is_online = node.status().state() == NodeState::Ready;
             let misses = method == Method::Immediate || (method == Method::Announced && !is_online);
             let end = node.certified_until.map(|it| it.seconds);
             let is_valid = end.is_none_or(|end| self.now.unix_timestamp() <= end);

@@ -115,8 +115,13 @@ pub enum LimitedTokenStatus {
 impl State {
     /// Returns the token's status for a join at `now` (seconds since the Unix epoch).
     pub fn join_token_status(&self, token: &LimitedToken, now: i64) -> LimitedTokenStatus {
-        let root = self.cluster().and_then(|it| it.root_ca.as_ref());
-        token.status_under(root.map_or("", |it| &it.ca_cert_hash), now)
+        token.status_under(self.root_hash(), now)
+    }
+
+    /// Returns the hash of the root that joining nodes see.
+    pub(crate) fn root_hash(&self) -> &str {
+        self.cluster()
+            .map_or("", |cluster| &cluster.root_ca().ca_cert_hash)
     }
 }
 
@@ -175,7 +180,7 @@ impl LimitedToken {
 
     /// Returns when the token stopped allowing joins, or `None` if it is still live.
     pub(crate) fn dead_since(&self, now: i64) -> Option<i64> {
-        let updated = self.meta.as_ref().and_then(|meta| meta.updated_at);
+        let updated = self.meta().updated_at;
         match self.status_at(now) {
             LimitedTokenStatus::Open
             | LimitedTokenStatus::Reserved

@@ -213,9 +213,9 @@ pub fn check(
 /// Returns true if the node is a manager that isn't being demoted and wasn't left behind by
 /// `--force-new-cluster`.
 pub fn is_current_manager(node: &Node) -> bool {
-    let stays = node.spec.as_ref().is_some_and(|spec| {
-        spec.desired_role() == NodeRole::Manager && spec.membership() == Membership::Accepted
-    });
+    let spec = node.spec();
+    let stays =
+        spec.desired_role() == NodeRole::Manager && spec.membership() == Membership::Accepted;
     node.role() == NodeRole::Manager && stays && node.parted_at.is_none()
 }
 

@@ -208,7 +208,7 @@ fn invalidity_reason(node: &Node, cluster: &Cluster, now: &Timestamp) -> Option<
             ca.not_after.date()
         ));
     }
-    let held = node.description.as_ref()?.tls_info.as_ref()?;
+    let held = node.description().tls_info.as_ref()?;
     let missed = !held.trust_root.is_empty()
         && !lists_root(&held.trust_root, SigningCa::current(cluster).root)
         && cluster.rotation().is_none();

@@ -265,9 +265,9 @@ pub fn issuer_rules(cluster: &Cluster) -> IssuerRules {
 /// range, because a cluster whose state predates the range check must keep running.
 pub fn node_certificate_expiry(cluster: &Cluster) -> CertificateExpiry {
     const HOUR: std::time::Duration = std::time::Duration::from_secs(60 * 60);
-    let settings = cluster.spec.as_ref().and_then(|it| it.ca_config.as_ref());
-    settings
-        .and_then(|it| std::time::Duration::try_from(it.node_cert_expiry?).ok())
+    let expiry = cluster.spec().ca_config().node_cert_expiry;
+    expiry
+        .and_then(|expiry| std::time::Duration::try_from(expiry).ok())
         .filter(|it| !it.is_zero())
         .and_then(|it| CertificateExpiry::new(it.clamp(HOUR, HOUR * 24 * 365 * 100)).ok())
         .unwrap_or_default()

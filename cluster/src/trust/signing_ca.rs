@@ -96,7 +96,7 @@ impl<'a> SigningCa<'a> {
 impl Cluster {
     /// Returns the root rotation in progress.
     pub fn rotation(&self) -> Option<&RootRotation> {
-        self.root_ca.as_ref()?.root_rotation.as_ref()
+        self.root_ca().root_rotation.as_ref()
     }
 
     /// Returns the roots that nodes trust, as the exact PEM that join tokens pin. The current root

@@ -50,10 +50,7 @@ pub fn validate_cluster_spec(spec: &ClusterSpec) -> Result<(), Refusal> {
             ));
         }
     }
-    let heartbeat = spec
-        .dispatcher
-        .as_ref()
-        .and_then(|d| d.heartbeat_period.as_ref());
+    let heartbeat = spec.dispatcher().heartbeat_period.as_ref();
     if heartbeat.is_some_and(is_negative) {
         return Err(Refusal::invalid(
             "heartbeat time period cannot be a negative duration",

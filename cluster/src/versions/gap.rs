@@ -174,11 +174,8 @@ impl State {
                 .and_then(|history| history.decided_at);
             decided.is_none_or(|decided| micros(&decided) < gap)
         });
-        let node = self.node(&task.node_id).filter(|node| {
-            node.status
-                .as_ref()
-                .is_some_and(|status| status.state() == NodeState::Ready)
-        });
+        let node = self.node(&task.node_id);
+        let node = node.filter(|node| node.status().state() == NodeState::Ready);
         let is_too_old = node
             .and_then(|node| reported_feature_level(node))
             .is_some_and(|level| level < VERSION_HISTORY_LEVEL);

@@ -57,7 +57,7 @@ impl VersionReport {
     pub fn fail(&mut self, task: &Task, problem: String, impossible: bool) {
         self.end_attempt(task);
         (self.problem, self.impossible) = (problem, impossible);
-        self.is_unverified |= task.contents.as_ref().is_some_and(|it| it.precedes_start);
+        self.is_unverified |= task.contents().precedes_start;
     }
 
     fn end_attempt(&mut self, task: &Task) {
@@ -71,7 +71,7 @@ impl VersionReport {
         self.end_attempt(task);
         let versions = list_versions(task, |_, id| found(id));
         (self.held, self.is_unverified) = (Some(HeldVersions { versions }), false);
-        self.checked = task.contents.as_ref().map_or(0, |order| order.check);
+        self.checked = task.contents().check;
     }
 }
 

@@ -41,13 +41,12 @@ pub struct SentVersion<'a> {
 
 /// Returns the secrets and configs that a task uses, once for each target.
 pub fn objects_of(task: &Task) -> impl Iterator<Item = (Kind, &str)> {
-    task.spec.as_deref().into_iter().flat_map(payloads_of)
+    payloads_of(task.spec())
 }
 
 /// Returns the version of a secret or config that the managers want a task to have.
 pub fn wanted_version(task: &Task, object_id: &str) -> u64 {
-    let contents = task.contents.as_ref();
-    version_in(contents.map_or(&[], |order| &order.versions), object_id)
+    version_in(&task.contents().versions, object_id)
 }
 
 /// Returns the version of a secret or config in a task's files, according to its node.
@@ -93,12 +92,12 @@ pub(crate) fn has_unverified_files(task: &Task) -> bool {
 
 /// Returns the latest report about a task's files.
 pub fn report_of(task: &Task) -> Option<&VersionReport> {
-    task.status.as_ref()?.contents.as_deref()
+    task.status().contents.as_deref()
 }
 
 /// Returns the number of a task's latest version update, or 0 if it has none.
 pub(crate) fn order_number(task: &Task) -> u64 {
-    task.contents.as_ref().map_or(0, |order| order.changed)
+    task.contents().changed
 }
 
 pub(crate) fn version_in(versions: &[ObjectVersion], object_id: &str) -> u64 {
@@ -267,31 +266,24 @@ impl State {
     /// the versions that the task's predecessor had.
     pub(crate) fn first_order(&self, task: &Task) -> Option<Box<TaskVersions>> {
         let versions = list_versions(task, |kind, id| self.current_version(kind, id));
-        let planned = task
-            .contents
-            .iter()
-            .filter(|_| self.records_version_history());
-        let exit = task
-            .contents
-            .as_ref()
-            .filter(|_| self.has_safe_secrets())
-            .map_or(0, |it| it.predecessor_exit);
-        let order = TaskVersions {
-            predecessor_exit: exit,
-            failures: (task.contents.as_ref())
-                .and_then(|it| it.failures.filter(|_| self.records_evidence())),
-            received: planned
-                .flat_map(|planned| planned.received.clone())
-                .collect(),
+        let planned = task.contents();
+        let mut order = TaskVersions {
+            failures: planned.failures.filter(|_| self.records_evidence()),
             versions,
             ..TaskVersions::default()
         };
+        if self.has_safe_secrets() {
+            order.predecessor_exit = planned.predecessor_exit;
+        }
+        if self.records_version_history() {
+            order.received.clone_from(&planned.received);
+        }
         (order != TaskVersions::default()).then(|| Box::new(order))
     }
 
     /// Builds a request to update a task's files to the current versions.
     pub(crate) fn new_order(&self, task: &Task, signal: &str, stamp: &Stamp) -> TaskVersions {
-        let mut order = task.contents.as_deref().cloned().unwrap_or_default();
+        let mut order = task.contents().clone();
         let versions = list_versions(task, |kind, id| self.current_version(kind, id));
         let ordered = std::mem::replace(&mut order.versions, versions);
         if !self.records_version_history() {
@@ -322,14 +314,13 @@ impl State {
     /// reveals the interval. The estimate assumes three retries and a timeout equal to the
     /// interval, as in Docker's defaults.
     pub(crate) fn estimate_health_check(&self, task: &Task, status: &mut TaskStatus) {
-        let container = task.spec.as_ref().and_then(|it| it.container.as_ref());
-        let declared = container.and_then(|it| it.healthcheck.as_ref());
+        let declared = task.spec().container().healthcheck.as_ref();
         if (observed_state(task), status.state()) == (TaskState::Starting, TaskState::Running)
             && self.has_safe_secrets()
             && self.has_safe_version(task)
             && declared.is_none_or(|it| *it == HealthConfig::default())
             && !super::can_change(self, task)
-            && let Some(began) = task.status.as_ref().and_then(|it| it.timestamp.as_ref())
+            && let Some(began) = &task.status().timestamp
             && let Some(ended) = &status.timestamp
             && let millis @ MIN_PROBE_MILLIS.. = micros(ended).saturating_sub(micros(began)) / 1000
         {

@@ -47,7 +47,7 @@ impl FailureStreak {
         let millis = u32::try_from(run.whole_milliseconds().max(0)).unwrap_or(u32::MAX);
         FailureStreak {
             since: self.since.or(at.map(timestamp)),
-            last_try: task.meta.and_then(|it| it.created_at),
+            last_try: task.meta().created_at,
             longest_run_millis: self.longest_run_millis.max(millis),
         }
     }

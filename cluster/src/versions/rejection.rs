@@ -1,7 +1,7 @@
 //! Why a version was rejected. `VersionRecord.problem` is for people, and decisions use
 //! [`VersionRecord::rejected_for`].
 
-use crate::objects::{Rejection, Task, VersionRecord, names::name_of, rejection::Cause};
+use crate::objects::{Rejection, Task, VersionRecord, rejection::Cause};
 
 /// The reason recorded for a version that an operator rolled back.
 pub(crate) const ROLLED_BACK: &str = "rolled back manually";
@@ -10,7 +10,7 @@ impl Rejection {
     pub(crate) fn from_task(task: &Task) -> Rejection {
         Rejection {
             cause: Cause::TaskFailed.into(),
-            service_name: name_of(task.service_annotations.as_ref()).to_owned(),
+            service_name: task.service_annotations().name.clone(),
             task_id: task.id.clone(),
         }
     }

@@ -86,8 +86,6 @@ impl Daemon {
 
 /// Returns true if the node's description reports an engine that runs containers.
 fn has_engine(node: &Node) -> bool {
-    let description = node.description.as_ref();
-    let engine = description.and_then(|description| description.engine.as_ref());
-    let mut plugins = engine.into_iter().flat_map(|engine| &engine.plugins);
+    let mut plugins = node.description().engine().plugins.iter();
     plugins.any(|plugin| plugin.r#type == PLUGIN_TYPE && plugin.name == PLUGIN_ENGINE)
 }

@@ -205,11 +205,11 @@ fn authority(
     request: &InitRequest,
     now: time::OffsetDateTime,
 ) -> Result<RootAuthority, ClusterError> {
-    let provided = request.spec.ca_config.as_ref();
-    let Some(ca) = provided.filter(|ca| !ca.signing_ca_cert.is_empty()) else {
+    let ca = request.spec.ca_config();
+    if ca.signing_ca_cert.is_empty() {
         return RootAuthority::generate(now)
-            .map_err(|it| ClusterError::InvalidArgument(it.to_string()));
-    };
+            .map_err(|error| ClusterError::InvalidArgument(error.to_string()));
+    }
     RootAuthority::import(&ca.signing_ca_cert, &ca.signing_ca_key, now)
         .map_err(|objection| ClusterError::InvalidArgument(objection.to_string()))
 }
@@ -286,12 +286,9 @@ fn issue_first(
     let mut random = [0u8; 20];
     getrandom::fill(&mut random)?;
     let serial = Serial::from_random(random)?;
-    let settings = cluster
-        .spec
-        .as_ref()
-        .and_then(|spec| spec.ca_config.as_ref());
+    let settings = cluster.spec().ca_config();
     let configured = settings
-        .and_then(|config| config.node_cert_expiry)
+        .node_cert_expiry
         .and_then(|expiry| std::time::Duration::try_from(expiry).ok())
         .filter(|expiry| !expiry.is_zero());
     let expiry = match (context.config.danger_certificate_expiry, configured) {
@@ -336,7 +333,7 @@ fn cluster_object(
     let digest = BundleDigest::of(authority.cert_pem().as_bytes());
     // Store the operator's signing certificate and key only in `root_ca`, not also in the spec.
     let mut spec = request.spec.clone();
-    let forced = spec.ca_config.as_ref().map_or(0, |ca| ca.force_rotate);
+    let forced = spec.ca_config().force_rotate;
     if let Some(settings) = &mut spec.ca_config {
         settings.signing_ca_cert.clear();
         settings.signing_ca_key.zeroize();

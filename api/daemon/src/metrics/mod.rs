@@ -255,10 +255,7 @@ const REACHABILITIES: [(Reachability, &str); 3] = [
 impl Objects {
     fn count(state: &State, now: OffsetDateTime) -> Objects {
         let nodes = state.nodes().map(|node| shown_state(node).0);
-        let tasks = state.tasks().map(|task| {
-            let status = task.status.as_ref();
-            status.map_or(TaskState::New, |status| status.state())
-        });
+        let tasks = state.tasks().map(|task| task.status().state());
         let managers = state
             .nodes()
             .filter_map(|node| node.manager_status.as_ref());

@@ -202,8 +202,8 @@ fn check_name_unused(state: &State, name: &str) -> Result<(), ApiError> {
 
 /// Checks the network for conflicts with the cluster's existing networks.
 fn check_conflicts(state: &State, network: &Network) -> Result<(), ApiError> {
-    let spec = network.spec.as_ref();
-    if spec.is_some_and(|spec| spec.ingress && !spec.attachable)
+    if network.spec().ingress
+        && !network.spec().attachable
         && let Some(present) = state.ingress_network()
     {
         return Err(ApiError::rpc(

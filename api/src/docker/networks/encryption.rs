@@ -45,7 +45,7 @@ pub(super) fn warning(state: &State, network: &Network) -> Option<String> {
 
 /// Parses a node's engine version, ignoring suffixes such as `+dfsg1`.
 fn release(node: &Node) -> Option<Release> {
-    let engine = node.description.as_ref()?.engine.as_ref()?;
+    let engine = node.description().engine();
     let mut numbers = engine.engine_version.split('.').map(|part| {
         let end = part
             .find(|c: char| !c.is_ascii_digit())

@@ -174,13 +174,12 @@ impl NetworkJson {
         let annotations = spec.annotations.unwrap_or_default();
         let driver = network.driver_state.clone().unwrap_or_default();
         let ipam = network.ipam.clone().unwrap_or_default();
-        let meta = network.meta.as_ref();
         let some = |map: BTreeMap<String, String>| (!map.is_empty()).then_some(map);
         let ipam_driver = ipam.driver.unwrap_or_default();
         NetworkJson {
             name: annotations.name,
             id: network.id.clone(),
-            created: Time::from_timestamp(meta.and_then(|meta| meta.created_at.as_ref())),
+            created: Time::from_timestamp(network.meta().created_at.as_ref()),
             scope: "swarm",
             driver: driver.name,
             enable_ipv4: (version >= IPV4_SINCE).then_some(true),
@@ -270,7 +269,7 @@ impl Details {
             .filter(|node| runs_containers(node) && node.addresses.iter().any(|one| is_in(&one)));
         let peer = |node: &Node| PeerJson {
             name: node.id.chars().take(PEER_NAME_LEN).collect(),
-            ip: address::address(&address_of(Some(node))),
+            ip: address::address(&node.status().addr),
         };
         let usage = || state.subnet_usage(network);
         Details {
@@ -298,7 +297,6 @@ fn status(usage: Vec<SubnetUsage>) -> StatusJson {
 
 /// Lists a network's services. Published ports are listed only for the ingress network.
 fn services(state: &State, network: &Network) -> BTreeMap<String, ServiceJson> {
-    let is_ingress = network.spec.as_ref().is_some_and(|spec| spec.ingress);
     let in_network = |service: &Service| {
         let ips = state.virtual_ips(service);
         let vip = ips.iter().find(|ip| ip.network_id == network.id);
@@ -314,11 +312,9 @@ fn services(state: &State, network: &Network) -> BTreeMap<String, ServiceJson> {
         if vip.is_none() && tasks.is_empty() {
             return None;
         }
-        let endpoint = service.endpoint.as_ref().filter(|_| is_ingress);
-        let ports = endpoint.map_or(&[][..], |endpoint| &endpoint.ports);
+        let ports = service.endpoint().ports.iter();
         let meshed = ports
-            .iter()
-            .filter(|port| port.publish_mode() == PublishMode::Ingress);
+            .filter(|port| network.spec().ingress && port.publish_mode() == PublishMode::Ingress);
         let service = ServiceJson {
             vip: vip.map_or("", |ip| without_prefix(&ip.addr)).to_owned(),
             ports: meshed.map(port_text).collect(),
@@ -342,22 +338,18 @@ fn port_text(port: &PortConfig) -> String {
 
 fn task_json(state: &State, network: &Network, task: &Task) -> Option<TaskJson> {
     let attachments = state.attachments_of(task);
-    let is_it = |of: &Network| of.id == network.id;
     let attachment = attachments
         .iter()
-        .find(|attachment| attachment.network.as_deref().is_some_and(is_it))?;
-    let node = state.node(&task.node_id).map(|node| &**node);
+        .find(|attachment| attachment.network().id == network.id)?;
+    let host_ip = state
+        .node(&task.node_id)
+        .map(|node| node.status().addr.clone());
     Some(TaskJson {
         name: task_name(task),
         endpoint_id: String::new(),
         endpoint_ip: without_prefix(attachment.addresses.first()?).to_owned(),
-        info: BTreeMap::from([("Host IP", address_of(node))]),
+        info: BTreeMap::from([("Host IP", host_ip.unwrap_or_default())]),
     })
-}
-
-fn address_of(node: Option<&Node>) -> String {
-    let status = node.and_then(|node| node.status.as_ref());
-    status.map_or_else(String::new, |status| status.addr.clone())
 }
 
 fn without_prefix(address: &str) -> &str {

@@ -25,7 +25,7 @@ use crate::{
         state::ApiState,
         version::ApiVersion,
     },
-    json::common::{Labels, no_labels},
+    json::common::Labels,
 };
 
 const FILTERS: [&str; 7] = ["dangling", "driver", "id", "label", "name", "scope", "type"];
@@ -121,11 +121,7 @@ fn is_false_value(value: &str) -> bool {
 }
 
 fn labels(network: &Network) -> &Labels {
-    let annotations = network
-        .spec
-        .as_ref()
-        .and_then(|spec| spec.annotations.as_ref());
-    annotations.map_or(no_labels(), |annotations| &annotations.labels)
+    &network.spec().annotations().labels
 }
 
 /// Removes all unused networks except the ingress network.
@@ -188,12 +184,10 @@ fn is_unused(
     filters: &Filters,
     until: Option<OffsetDateTime>,
 ) -> bool {
-    let is_ingress = network.spec.as_ref().is_some_and(|spec| spec.ingress);
-    let meta = network.meta.as_ref();
-    let created = meta.and_then(|meta| date_time(meta.created_at.as_ref()?));
+    let created = network.meta().created_at.as_ref().and_then(date_time);
     let has_unwanted =
         !filters.values("label!").is_empty() && filters.labels("label!", labels(network));
-    !is_ingress
+    !network.spec().ingress
         && filters.labels("label", labels(network))
         && !has_unwanted
         && until.is_none_or(|until| created.is_some_and(|created| created < until))

@@ -49,8 +49,8 @@ pub(crate) fn find(input: &str) -> Option<Predefined> {
 /// Returns the cluster's creation time, which predefined networks report as their own.
 pub(super) async fn created(api: &ApiState) -> Result<Time, ApiError> {
     let created = api.store.read(|state| {
-        let meta = state.cluster().and_then(|cluster| cluster.meta.as_ref());
-        Time::from_timestamp(meta.and_then(|meta| meta.created_at.as_ref()))
+        let cluster = state.cluster();
+        Time::from_timestamp(cluster.and_then(|cluster| cluster.meta().created_at.as_ref()))
     });
     Ok(created.await?)
 }

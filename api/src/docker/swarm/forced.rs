@@ -42,10 +42,9 @@ impl ForcedSettings {
         // A missing --autolock looks the same as --autolock=false. Both leave autolock unchanged,
         // so that a recovery never decrypts a manager's keys by accident.
         body.spec.encryption_config.auto_lock_managers = request.auto_lock_managers;
-        let ca = request.spec.ca_config.as_ref();
         let settings = ForcedSettings {
             spec: body.spec,
-            external_cas: ca.map(|ca| ca.external_cas.clone()).unwrap_or_default(),
+            external_cas: request.spec.ca_config().external_cas.clone(),
             availability: (!body.availability.is_empty()).then_some(request.availability),
         };
         settings.merged(cluster)?;
@@ -84,7 +83,7 @@ impl ForcedSettings {
         &self,
         cluster: &ClusterObject,
     ) -> Result<Option<(ClusterSpec, RequestedCa)>, ApiError> {
-        let old = cluster.spec.clone().unwrap_or_default();
+        let old = cluster.spec();
         let mut spec = self.spec.clone().merged_into(old.clone());
         for added in &self.external_cas {
             let known = &mut spec.ca_config.get_or_insert_default().external_cas;
@@ -92,11 +91,11 @@ impl ForcedSettings {
             known.push(added.clone());
         }
         let ca = &self.spec.ca_config;
-        if spec == old && ca.signing_ca_cert.is_empty() {
+        if spec == *old && ca.signing_ca_cert.is_empty() {
             return Ok(None);
         }
         validate_cluster_spec(&spec)?;
-        let forced = spec.ca_config.as_ref().map_or(0, |ca| ca.force_rotate);
+        let forced = spec.ca_config().force_rotate;
         Ok(Some((
             spec,
             parse_requested_ca(&ca.signing_ca_cert, &ca.signing_ca_key, forced)?,

@@ -81,11 +81,7 @@ pub(super) fn check_addresses(cas: &[objects::ExternalCa]) -> Result<(), ApiErro
 }
 
 pub(super) fn external_cas_of(cluster: &ClusterObject) -> Vec<objects::ExternalCa> {
-    let settings = cluster
-        .spec
-        .as_ref()
-        .and_then(|spec| spec.ca_config.as_ref());
-    settings.map_or_else(Vec::new, |settings| settings.external_cas.clone())
+    cluster.spec().ca_config().external_cas.clone()
 }
 
 /// Makes these URLs the only external CAs for the root in `cert`.

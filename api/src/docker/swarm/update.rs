@@ -107,10 +107,7 @@ pub(super) async fn with_settings(
     rotate: Rotate,
 ) -> Result<ClusterObject, ApiError> {
     let mut new = old.clone();
-    let auto_lock = spec
-        .encryption_config
-        .as_ref()
-        .is_some_and(|encryption| encryption.auto_lock_managers);
+    let auto_lock = spec.encryption_config().auto_lock_managers;
     new.spec = Some(spec);
     // The CA key is stored only with the root CA, never in the cluster spec.
     change_root(api, &mut new, wanted, Request::default()).await?;

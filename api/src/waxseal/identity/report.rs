@@ -246,16 +246,13 @@ impl<'a> Report<'a> {
     }
 
     fn is_on_down_node(&self, task: &Task) -> bool {
-        let status = self
-            .state
-            .node(&task.node_id)
-            .and_then(|it| it.status.as_ref());
-        status.is_some_and(|status| status.state() == NodeState::Down)
+        let node = self.state.node(&task.node_id);
+        node.is_some_and(|node| node.status().state() == NodeState::Down)
     }
 
     /// A lifetime that a service chose for itself doesn't cause this warning.
     fn outage_finding(&self, tasks: &[&Task]) -> Option<Finding> {
-        let encryption = self.state.cluster()?.spec.as_ref()?.encryption_config?;
+        let encryption = self.state.cluster()?.spec().encryption_config();
         let uses_default = |task: &&Task| task.identity.iter().any(|it| it.lifetime_secs == 0);
         let lifetime = self.authority.lifetime_secs;
         let is_at_risk = encryption.auto_lock_managers

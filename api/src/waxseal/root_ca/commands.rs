@@ -172,10 +172,7 @@ fn requested_ca(
             "specify either a generated root, or a certificate with its key or its external CA",
         ));
     }
-    let forced = cluster
-        .root_ca
-        .as_ref()
-        .map_or(0, |root| root.last_forced_rotation);
+    let forced = cluster.root_ca().last_forced_rotation;
     let forced = forced.wrapping_add(u64::from(!has_cert && !has_key));
     let wanted = if body.generate && !has_key {
         let root = RootAuthority::generate(now).map_err(ApiError::invalid_argument)?;

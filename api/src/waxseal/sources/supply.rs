@@ -35,8 +35,7 @@ pub(crate) async fn complete_new(
         grant.check_name("secret", &name)?;
         let checked = api.read(|state| {
             state.check_secret_without_data(secret)?;
-            let spec = secret.spec.as_ref();
-            state.fetch_for(spec.and_then(|it| it.annotations.as_ref()), &origin)
+            state.fetch_for(secret.spec().annotations.as_ref(), &origin)
         });
         let data = match (checked.await??, origin.generated()) {
             (Some(fetch), _) => Box::pin(fetch_value(api, grant, fetch, &mut origin)).await?,
@@ -66,7 +65,7 @@ pub(crate) async fn complete_update(
     }
     let mut origin = origin_of(api, spec).await?;
     let is_file = origin.is_none() && !spec.data.is_empty() && !op.digest_key.is_empty();
-    let old_templating = old.spec.as_ref().and_then(|it| it.templating.as_deref());
+    let old_templating = old.spec().templating.as_deref();
     if origin.is_some() && spec.templating.as_deref() != old_templating {
         return Err(
             ApiError::bad_request("the template driver of a secret can't change")
@@ -86,7 +85,7 @@ pub(crate) async fn complete_update(
     }
     if let Some(origin) = &mut origin {
         // The stored name decides which grants apply. The command rejects any other name.
-        let stored = old.spec.as_ref().and_then(|it| it.annotations.as_ref());
+        let stored = old.spec().annotations.as_ref();
         if let Some(fetch) = api.read(|state| state.fetch_for(stored, origin)).await?? {
             spec.data = fetch_value(api, grant, fetch, origin).await?;
         }

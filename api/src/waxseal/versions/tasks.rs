@@ -27,9 +27,9 @@ pub(super) fn task_version(
 ) -> TaskVersion {
     let service = state.service(&task.service_id);
     let report = report_of(task).filter(|_| is_confirmed(task));
-    let changed_at = task.contents.as_ref().and_then(|order| order.confirmed_at);
+    let changed_at = task.contents().confirmed_at;
     let since = changed_at.or_else(|| report?.at).or(task.running_since);
-    let since = since.or_else(|| task.meta?.created_at);
+    let since = since.or(task.meta().created_at);
     let delivery = delivery_state(state, task, kind, id);
     let blockers = state.overwrite_blockers(task);
     TaskVersion {
@@ -124,10 +124,7 @@ fn explain(state: &State, task: &Task, id: &str, delivery: DeliveryState) -> Str
 /// Describes what a rollout doesn't wait for or doesn't replace.
 pub(super) fn describe_skipped(status: &RolloutStatus<'_>) -> Vec<String> {
     let tasks = status.excluded.iter().map(|&(task, exclusion)| {
-        let (name, error) = (
-            task_name(task),
-            task.status.as_ref().map_or("", |it| &it.err),
-        );
+        let (name, error) = (task_name(task), &task.status().err);
         match exclusion {
             Exclusion::Stopping => {
                 format!("task {name} is still stopping and keeps its version until it exits")

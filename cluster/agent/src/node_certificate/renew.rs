@@ -223,11 +223,8 @@ async fn pause(context: &AgentContext, error: &RenewError, failures: u32) -> boo
 
 /// Returns true if the managers have marked this node's certificate for renewal.
 fn is_marked(status: &AgentStatus) -> bool {
-    let recorded = status
-        .node
-        .as_ref()
-        .and_then(|it| it.certificate.as_ref()?.status.as_ref());
-    recorded.is_some_and(|it| it.state() == IssuanceState::Rotate)
+    let node = status.node.as_ref();
+    node.is_some_and(|node| node.certificate().status().state() == IssuanceState::Rotate)
 }
 
 async fn wait_until_due(
@@ -557,14 +554,10 @@ async fn check(
 /// The RENEW state indicates a pending request. If this node doesn't recognize that request, such
 /// as after a crash, it must make a new one.
 pub(crate) fn wants_renewal(node: &Node, newest_csr: Option<&str>) -> bool {
-    let Some(certificate) = &node.certificate else {
-        return false;
-    };
-    match certificate.status.as_ref().map(|status| status.state()) {
-        Some(IssuanceState::Rotate) => true,
-        Some(IssuanceState::Renew) => {
-            newest_csr.is_none_or(|csr| csr.as_bytes() != certificate.csr)
-        }
+    let certificate = node.certificate();
+    match certificate.status().state() {
+        IssuanceState::Rotate => true,
+        IssuanceState::Renew => newest_csr.is_none_or(|csr| csr.as_bytes() != certificate.csr),
         _ => false,
     }
 }

@@ -99,11 +99,10 @@ pub(crate) async fn running_files(
         let Some(pid) = pid else { continue };
         value.pid = pid;
         let task = set.as_ref().and_then(|it| it.tasks.get(&value.task_id));
-        let order = task.and_then(|it| it.contents.as_ref());
         files.push(RunningFile {
             value,
             started: start_time(pid).unwrap_or(0),
-            check: order.map_or(0, |it| it.check),
+            check: task.map_or(0, |task| task.contents().check),
         });
     }
     let has_adopted = context.has_adopted.load(Ordering::Acquire);
@@ -167,7 +166,7 @@ fn list(context: &AgentContext, set: &AssignedSet) -> HeldValues {
     let mut tasks: Vec<_> = tasks
         .filter(|it| context.reports.state(it) <= TaskState::Running)
         .collect();
-    tasks.sort_by_key(|it| Reverse(it.meta.and_then(|meta| Some(meta.created_at?.seconds))));
+    tasks.sort_by_key(|task| Reverse(task.meta().created_at.map(|at| at.seconds)));
     let values = tasks.into_iter().flat_map(|task| {
         files_of(task).filter_map(move |(kind, id, name, file)| {
             let payload = set.payload(kind, id, &task.id)?;
@@ -199,9 +198,8 @@ fn list(context: &AgentContext, set: &AssignedSet) -> HeldValues {
 
 /// Returns the kind, ID, name, and target of each of a task's secrets and configs.
 fn files_of(task: &Task) -> impl Iterator<Item = (Kind, &str, &str, &FileTarget)> {
-    let container = task.spec.iter().flat_map(|it| &it.container);
-    let secrets = container.clone().flat_map(|it| &it.secrets);
-    let configs = container.flat_map(|it| &it.configs);
+    let container = task.spec().container();
+    let (secrets, configs) = (container.secrets.iter(), container.configs.iter());
     secrets
         .filter_map(|it| {
             Some((

@@ -6,7 +6,7 @@ use tokio::{sync::watch, time};
 use tonic::{Code, Streaming};
 use tracing::{info, warn};
 use waxseal_ca::{Checkpoint, IssuerRules, PublicKeyDigest, Role, TrustBundle};
-use waxseal_cluster::objects::{Node, NodeRole, NodeSpec};
+use waxseal_cluster::objects::{Node, NodeRole};
 use waxseal_wire::{ManagerChannel, swarmkit::SessionMessage, waxseal::HelloRequest};
 
 use super::{end::SessionEnd, managers::managers_from_peers};
@@ -217,8 +217,7 @@ async fn follow_role(context: &AgentContext, channel: &ManagerChannel, node: &No
         return;
     };
     let recorded = recorded_role(node);
-    let desired = node.spec.as_ref().map(NodeSpec::desired_role);
-    let promoted = recorded == Role::Manager || desired == Some(NodeRole::Manager);
+    let promoted = recorded == Role::Manager || node.spec().desired_role() == NodeRole::Manager;
     let refused = promoted && identity.role == Role::Worker && is_stock(channel).await;
     set_ignored(context, IGNORED_ROLE, refused);
     if recorded != identity.role && !refused {

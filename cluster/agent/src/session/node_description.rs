@@ -110,8 +110,7 @@ impl HostFacts {
         let declared = self.declared.borrow().clone();
         let dockerd = engine.and_then(|description| description.engine.as_ref());
         let mut labels = dockerd.map_or_else(BTreeMap::new, |dockerd| dockerd.labels.clone());
-        let resources = engine.and_then(|description| description.resources.as_ref());
-        let of_engine = resources.map_or(&[][..], |resources| &resources.generic);
+        let of_engine = engine.map_or(&[][..], |engine| &engine.resources().generic);
         labels.extend(declared.labels);
         labels.insert(
             LABEL_NATIVE_TASKS.to_owned(),

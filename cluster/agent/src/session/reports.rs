@@ -112,8 +112,7 @@ impl Reports {
     /// Returns a task's latest state, whether this node or the managers recorded it.
     pub(crate) fn state(&self, task: &Task) -> TaskState {
         let local = self.kept.lock().last.get(&task.id).map(TaskStatus::state);
-        let recorded = task.status.as_ref().map(TaskStatus::state);
-        local.max(recorded).unwrap_or(TaskState::New)
+        local.unwrap_or(TaskState::New).max(task.status().state())
     }
 
     pub(crate) fn all(&self) -> BTreeMap<String, TaskStatus> {

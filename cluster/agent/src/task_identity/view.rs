@@ -44,7 +44,7 @@ impl View {
         if let Some(signal) = self.message.service_signals.get(&task.service_id) {
             return signal.clone();
         }
-        let labels = task.service_annotations.iter().flat_map(|it| &it.labels);
+        let labels = task.service_annotations().labels.iter();
         let rules = RolloutPolicy::of_labels(labels.map(|(key, value)| (&**key, &**value)));
         let signal = rules.ok().and_then(|rules| rules.signal);
         signal.unwrap_or_default().to_owned()

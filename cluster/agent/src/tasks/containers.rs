@@ -29,8 +29,7 @@ impl Drop for ManagerLease<'_> {
 impl Containers {
     /// Returns true if this task goes to the gate rather than the native executor.
     pub(crate) fn is_container(&self, task: &Task) -> bool {
-        let spec = task.spec.as_ref();
-        let container = spec.and_then(|spec| spec.container.as_ref());
+        let container = task.spec().container.as_ref();
         let is_native = container.is_some_and(|spec| self.native.runs_image(&spec.image));
         self.gate.is_some() && !is_native
     }

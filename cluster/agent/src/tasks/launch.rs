@@ -68,7 +68,7 @@ pub(crate) fn build_task_launch(
     runs_image: impl Fn(&str) -> bool,
 ) -> Result<TaskLaunch, SpecError> {
     let rejected = |reason: String| Err(SpecError::Rejected(reason));
-    let Some(spec) = task.spec.as_ref().and_then(|spec| spec.container.as_ref()) else {
+    let Some(spec) = &task.spec().container else {
         return rejected(
             "the task has no container spec, which this node requires; create the service with an \
              image"
@@ -109,7 +109,7 @@ pub(crate) fn build_task_launch(
         service_id: task.service_id.clone(),
         node_id: node.node_id.to_owned(),
         spec,
-        resources: task.spec.as_ref().and_then(|spec| spec.resources.clone()),
+        resources: task.spec().resources.clone(),
         files,
         variables,
         reads: None,
@@ -144,8 +144,7 @@ pub(crate) fn updated_files(
     node: &NodeNames<'_>,
     files_of: FileOrigin,
 ) -> Result<Vec<NewContent>, SpecError> {
-    let spec = task.spec.as_ref().and_then(|spec| spec.container.as_ref());
-    let Some(spec) = spec else {
+    let Some(spec) = &task.spec().container else {
         return Ok(Vec::new());
     };
     let expander = Expander::new(task, set, node);
@@ -181,15 +180,13 @@ pub(crate) fn updated_files(
 fn task_network(attachments: &[NetworkAttachment]) -> Result<Network, SpecError> {
     let mut network = None;
     for attachment in attachments {
-        let wanted = attachment.network.as_ref();
-        let spec = wanted.and_then(|network| network.spec.as_ref());
+        let wanted = attachment.network();
         let driver = wanted
-            .and_then(|network| network.driver_state.as_ref())
-            .or_else(|| spec.and_then(|spec| spec.driver_config.as_ref()))
+            .driver_state
+            .as_ref()
+            .or(wanted.spec().driver_config.as_ref())
             .map_or("", |driver| driver.name.as_str());
-        let name = spec
-            .and_then(|spec| spec.annotations.as_ref())
-            .map_or("", |annotations| annotations.name.as_str());
+        let name = wanted.spec().annotations().name.as_str();
         let this = match (driver, name) {
             ("host", _) => Network::Host,
             ("none" | "null", _) => Network::None,

@@ -152,7 +152,7 @@ impl TaskDriver {
 
     /// Returns the start time that the managers recorded, so that a daemon restart preserves it.
     fn known_running_since(&self) -> Option<Timestamp> {
-        let known = self.task.status.as_ref()?;
+        let known = self.task.status();
         match known.state() {
             TaskState::Running => known.timestamp,
             _ => None,
@@ -162,11 +162,7 @@ impl TaskDriver {
     /// Starts the task, or marks it as finished if it must not run.
     async fn start(&mut self) -> Result<Option<Box<dyn Execution>>, NotStarted> {
         // 1. Never rerun a task that the managers have already seen running or finished.
-        let seen = self
-            .task
-            .status
-            .as_ref()
-            .map_or(TaskState::New, TaskStatus::state);
+        let seen = self.task.status().state();
         if seen > TaskState::Running {
             return Ok(None);
         }
@@ -300,8 +296,7 @@ impl TaskDriver {
     /// Waits until the node is leaving and the task's grace period is over.
     async fn leave_deadline(&self) {
         self.leaving.cancelled().await;
-        let spec = self.task.spec.as_ref();
-        let grace = match spec.and_then(|spec| spec.container.as_ref()) {
+        let grace = match &self.task.spec().container {
             None => UNKNOWN_GRACE,
             Some(container) => container
                 .stop_grace_period

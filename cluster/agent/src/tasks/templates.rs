@@ -4,13 +4,10 @@
 //! expanded environment. The only node detail that payloads can access is the node ID, so that a
 //! task behaves the same on every kind of node.
 
-use std::{
-    cell::RefCell,
-    collections::{BTreeMap, BTreeSet},
-};
+use std::{cell::RefCell, collections::BTreeSet};
 
 use waxseal_cluster::{
-    objects::{Annotations, ContainerSpec, Task, config_reference},
+    objects::{ContainerSpec, Task, config_reference},
     versions::objects_of,
 };
 use waxseal_secrets::{
@@ -28,7 +25,6 @@ pub(crate) struct Expander<'a> {
     node: &'a NodeNames<'a>,
     task_name: String,
     slot: String,
-    no_labels: BTreeMap<String, String>,
 }
 
 impl<'a> Expander<'a> {
@@ -46,7 +42,6 @@ impl<'a> Expander<'a> {
                 0 => node.node_id.to_owned(),
                 slot => slot.to_string(),
             },
-            no_labels: BTreeMap::new(),
         }
     }
 
@@ -126,9 +121,7 @@ impl<'a> Expander<'a> {
         let includes = |(kind, id): (Kind, &str)| {
             let payload = self.set.payload(kind, id, &self.task.id)?;
             payload.template_driver.as_ref()?;
-            let container = self
-                .container(self.task.spec.as_ref()?.container.as_ref()?)
-                .ok()?;
+            let container = self.container(self.task.spec().container.as_ref()?).ok()?;
             let files = self.files(&container);
             self.expanded_payload(&payload.data, &files, kind.max_bytes())
                 .ok()?;
@@ -168,11 +161,11 @@ impl<'a> Expander<'a> {
 
     /// Returns the values available to payload templates.
     fn names(&self) -> TaskNames<'_> {
-        let service = self.task.service_annotations.as_ref();
+        let service = self.task.service_annotations();
         TaskNames {
             service_id: &self.task.service_id,
-            service_name: service.map_or("", |service: &Annotations| service.name.as_str()),
-            service_labels: service.map_or(&self.no_labels, |service| &service.labels),
+            service_name: &service.name,
+            service_labels: &service.labels,
             node_id: self.node.node_id,
             node_hostname: "",
             node_architecture: "",
@@ -232,7 +225,7 @@ impl TaskFiles for Files<'_> {
 mod tests {
     use std::sync::Arc;
 
-    use waxseal_cluster::objects::{FileTarget, Mount, SecretReference};
+    use waxseal_cluster::objects::{Annotations, FileTarget, Mount, SecretReference};
 
     use super::*;
 

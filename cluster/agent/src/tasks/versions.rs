@@ -113,12 +113,6 @@ pub(crate) async fn deliver_versions(
     }
 }
 
-fn wants_health_check(task: &Task) -> bool {
-    task.contents
-        .as_ref()
-        .is_some_and(|it| it.wants_health_check)
-}
-
 /// Applies secret and config updates to one task for as long as it is assigned.
 struct TaskUpdater {
     context: Arc<AgentContext>,
@@ -161,7 +155,7 @@ impl TaskUpdater {
                 if let Some(work) = self.report.due(&task) {
                     let outcome = self.attempt(&task, work, &assigned).await;
                     retry = self.record(&task, work, outcome);
-                } else if wants_health_check(&task) && !has_inspected {
+                } else if task.contents().wants_health_check && !has_inspected {
                     has_inspected = self.report_health_check(&task).await;
                     retry = (!has_inspected).then_some(INSPECT_INTERVAL);
                 }
@@ -324,10 +318,10 @@ impl TaskUpdater {
             return Ok(());
         }
         self.begin(task);
-        let signal = task.contents.as_ref().map(|order| order.signal.clone());
+        let signal = task.contents().signal.clone();
         let writing = self.on_thread(move |reads| {
             process.change_files(files_of, &files, reads)?;
-            let sent = send_signal(&*process, &signal.unwrap_or_default());
+            let sent = send_signal(&*process, &signal);
             Ok(sent.unwrap_or_else(|problem| problem))
         });
         let signal = writing.await?;

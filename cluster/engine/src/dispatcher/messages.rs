@@ -146,9 +146,8 @@ impl SessionMessages {
     /// Schedules a repeat of the message when there is a new ingress network.
     fn track_ingress(&mut self, node: &Node) {
         let mesh = node.attachments.iter().find_map(|attachment| {
-            let network = attachment.network.as_ref()?;
-            let is_ingress = network.spec.as_ref().is_some_and(|spec| spec.ingress);
-            is_ingress.then(|| network.id.clone())
+            let network = attachment.network();
+            network.spec().ingress.then(|| network.id.clone())
         });
         if mesh.is_some() && mesh != self.mesh {
             self.wake_at = Some(Instant::now() + REPEAT_AFTER);
@@ -182,12 +181,11 @@ pub(crate) fn for_engine(node: &Node, certified: CertificateOrigin) -> Node {
         // This makes the engine request a certificate from the gate.
         CertificateOrigin::Before => IssuanceState::Rotate,
     };
-    let spec = node.spec.clone().unwrap_or_default();
     let sent = Node {
         id: node.id.clone(),
         spec: Some(NodeSpec {
             desired_role: NodeRole::Worker.into(),
-            ..spec
+            ..node.spec().clone()
         }),
         role: NodeRole::Worker.into(),
         certificate: Some(Certificate {

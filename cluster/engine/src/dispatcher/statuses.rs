@@ -237,11 +237,9 @@ impl Statuses {
     pub(crate) fn latest(&self, task: &Task) -> TaskStatus {
         let known = self.0.lock();
         let last = known.last.get(&task.id);
-        let recorded = task.status.clone().unwrap_or_default();
-        match last.filter(|last| last.state >= recorded.state) {
-            Some(last) => last.clone(),
-            None => recorded,
-        }
+        let recorded = task.status();
+        let last = last.filter(|last| last.state >= recorded.state);
+        last.unwrap_or(recorded).clone()
     }
 
     /// Marks network attachment tasks from an earlier engine process as complete. Their containers

@@ -21,8 +21,7 @@ const LINKED_PATH: &str = "/usr/sbin/docker-init";
 
 /// Adds a hint to a task's status if the launcher or a missing variable can explain its exit.
 pub(crate) fn explain_exit(task: &Task, status: &mut TaskStatus) {
-    let container = task.spec.as_ref().and_then(|it| it.container.as_ref());
-    let check = container.and_then(|it| it.healthcheck.as_ref());
+    let check = task.spec().container().healthcheck.as_ref();
     let is_unhealthy =
         status.exit_health() == ExitHealth::Unhealthy || status.err.contains("unhealthy container");
     if is_unhealthy && check.is_none_or(|it| it.test.is_empty()) {
@@ -32,7 +31,7 @@ pub(crate) fn explain_exit(task: &Task, status: &mut TaskStatus) {
             .to_owned();
         return;
     }
-    let code = status.container.as_ref().map_or(0, |it| it.exit_code);
+    let code = status.container().exit_code;
     let meaning = match code {
         _ if status.state() != TaskState::Failed => return,
         LAUNCHER_FAILURE => "a variable couldn't be set from its secret",
@@ -103,11 +102,7 @@ impl Launcher {
         if found.is_empty() {
             return;
         }
-        let has_init = task
-            .spec
-            .iter()
-            .flat_map(|it| &it.container)
-            .any(|it| it.init == Some(true));
+        let has_init = task.spec().container().init == Some(true);
         let entry = instructions(found.iter().map(|it| (it.name, &*it.path)), has_init);
         task.variables.clear();
         let Some(container) = task.spec.as_mut().and_then(|spec| spec.container.as_mut()) else {

@@ -331,14 +331,13 @@ impl Ca {
     ) -> Result<Vec<u8>, Status> {
         let certificate = self.wait_final(node_id, STATUS_TIMEOUT).await?.certificate;
         let certificate = certificate.unwrap_or_default();
-        let state = certificate.status.as_ref().map(|status| status.state());
-        match state {
+        match certificate.status().state() {
             _ if certificate.public_key_digest != key.as_bytes() => Err(Status::aborted(
                 "another request from this node was recorded first; try again",
             )),
-            Some(IssuanceState::Issued | IssuanceState::Rotate) => Ok(certificate.certificate),
-            Some(IssuanceState::Failed) => {
-                let reason = certificate.status.unwrap_or_default().err;
+            IssuanceState::Issued | IssuanceState::Rotate => Ok(certificate.certificate),
+            IssuanceState::Failed => {
+                let reason = &certificate.status().err;
                 Err(Status::unavailable(format!(
                     "the certificate could not be signed: {reason}"
                 )))
@@ -415,8 +414,8 @@ impl ReclaimTable for RejoinNodeTable<'_> {
     }
 
     fn is_online(&self, node_id: &str) -> bool {
-        let status = self.state.node(node_id).and_then(|it| it.status.as_ref());
-        status.is_some_and(|it| it.state() == NodeState::Ready)
+        let node = self.state.node(node_id);
+        node.is_some_and(|node| node.status().state() == NodeState::Ready)
     }
 
     fn managed_since(&self) -> Option<OffsetDateTime> {
@@ -438,10 +437,7 @@ fn rejoin_record(node: &Node, now: OffsetDateTime) -> ReclaimRecord {
     });
     ReclaimRecord {
         role: role_of(node.role()),
-        accepted: node
-            .spec
-            .as_ref()
-            .is_some_and(|spec| spec.membership() == Membership::Accepted),
+        accepted: node.spec().membership() == Membership::Accepted,
         newest,
         in_use,
         last_reclaim: node.last_return.as_ref().and_then(|last| {

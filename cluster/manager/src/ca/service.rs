@@ -519,20 +519,14 @@ impl NodeTable for Nodes<'_> {
 }
 
 fn record_of(node: &Node) -> NodeRecord {
-    let created = node.meta.as_ref().and_then(|meta| meta.created_at);
+    let created = node.meta().created_at;
+    let digest = node.certificate().public_key_digest.as_slice();
     NodeRecord {
         node_id: node.id.clone(),
         role: role_of(node.role()),
-        accepted: node
-            .spec
-            .as_ref()
-            .is_some_and(|spec| spec.membership() == Membership::Accepted),
+        accepted: node.spec().membership() == Membership::Accepted,
         was_manager: node.ever_manager || node.role() == NodeRole::Manager,
-        public_key: node
-            .certificate
-            .as_ref()
-            .and_then(|certificate| certificate.public_key_digest.as_slice().try_into().ok())
-            .map(PublicKeyDigest::from_bytes),
+        public_key: digest.try_into().ok().map(PublicKeyDigest::from_bytes),
         created_at: created
             .and_then(|at| OffsetDateTime::from_unix_timestamp(at.seconds).ok())
             .unwrap_or(OffsetDateTime::UNIX_EPOCH),
@@ -556,10 +550,7 @@ pub(crate) fn newest_unused(state: &State, node_id: &str) -> Option<Arc<Record>>
 }
 
 pub(crate) fn issuance_state(node: &Node) -> IssuanceState {
-    node.certificate
-        .as_ref()
-        .and_then(|certificate| certificate.status.as_ref())
-        .map_or(IssuanceState::Unknown, IssuanceStatus::state)
+    node.certificate().status().state()
 }
 
 fn status(state: IssuanceState) -> Option<IssuanceStatus> {

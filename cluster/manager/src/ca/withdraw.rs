@@ -92,14 +92,11 @@ fn removal_commands(node: &Node, now: Timestamp) -> Vec<Op> {
             ..UpdateNode::default()
         }));
     }
-    let certificate = node.certificate.as_ref();
     steps.push(Op::RemoveNode(RemoveNode {
         node_id: node.id.clone(),
         force: true,
         // The node may have no certificate, and a ban without a date would never expire.
-        ban_expires_at: certificate
-            .and_then(|certificate| certificate.not_after)
-            .or(Some(now)),
+        ban_expires_at: node.certificate().not_after.or(Some(now)),
         is_failed_join: true,
     }));
     steps

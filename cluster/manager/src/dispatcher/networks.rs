@@ -118,9 +118,8 @@ impl NetworkUpdates {
     fn pause_mesh(&mut self, attachments: &mut Vec<NetworkAttachment>) {
         let now = Instant::now();
         let id = |attachment: &NetworkAttachment| {
-            let network = attachment.network.as_ref()?;
-            let is_ingress = network.spec.as_ref().is_some_and(|spec| spec.ingress);
-            is_ingress.then(|| network.id.clone())
+            let network = attachment.network();
+            network.spec().ingress.then(|| network.id.clone())
         };
         let mesh = attachments.iter().find_map(id);
         if self.mesh.is_some() && self.mesh != mesh {

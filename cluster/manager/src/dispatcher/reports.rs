@@ -81,13 +81,13 @@ fn drop_repeated_ports(status: &mut TaskStatus) {
 /// without its ports. This undoes both.
 fn restore_running_status(task: &Task, status: &mut TaskStatus) {
     let is_running = |status: &TaskStatus| status.state() == TaskState::Running;
-    let known = task
-        .status
-        .as_ref()
-        .filter(|it| is_running(it) && is_running(status));
-    let container = status.container.as_mut().filter(|it| it.exit_code == -1);
-    if let (Some(known), Some(container)) = (known, container) {
-        container.exit_code = known.container.as_ref().map_or(0, |it| it.exit_code);
+    let known = task.status();
+    if is_running(known)
+        && is_running(status)
+        && let Some(container) = &mut status.container
+        && container.exit_code == -1
+    {
+        container.exit_code = known.container().exit_code;
         status.timestamp = known.timestamp;
         status.port_status.clone_from(&known.port_status);
     }

@@ -54,7 +54,7 @@ impl resource_allocator_server::ResourceAllocator for ResourceAllocator {
                 peer_text(&asked.target)
             )));
         };
-        if !network.spec.as_ref().is_some_and(|spec| spec.attachable) {
+        if !network.spec().attachable {
             return Err(Status::permission_denied(format!(
                 "network {} not manually attachable",
                 network_name(&network)

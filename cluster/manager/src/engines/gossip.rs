@@ -200,10 +200,7 @@ fn is_engine(node: &Node) -> bool {
 /// Returns `None` if there is no engine at `from`.
 pub(crate) fn others(state: &State, from: IpAddr) -> Option<Vec<IpAddr>> {
     engines(state).find(|address| *address == from)?;
-    let is_live = |node: &Node| {
-        let status = node.status.as_ref();
-        status.is_some_and(|status| status.state() == NodeState::Ready)
-    };
+    let is_live = |node: &Node| node.status().state() == NodeState::Ready;
     let others = state.nodes().filter(|node| is_engine(node));
     let others = others.filter_map(|node| Some((node_address(node)?, is_live(node))));
     let mut others: Vec<_> = others.filter(|(address, _)| *address != from).collect();
@@ -219,7 +216,7 @@ pub(crate) fn others(state: &State, from: IpAddr) -> Option<Vec<IpAddr>> {
 }
 
 pub(crate) fn node_address(node: &Node) -> Option<IpAddr> {
-    let address: IpAddr = node.status.as_ref()?.addr.parse().ok()?;
+    let address: IpAddr = node.status().addr.parse().ok()?;
     Some(address.to_canonical())
 }
 

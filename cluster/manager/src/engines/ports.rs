@@ -59,8 +59,7 @@ pub(crate) async fn check_engine_ports(core: Arc<Core>, stopped: CancellationTok
 /// Returns the names and addresses of connected engines that have received gossip keys.
 fn engines(state: &State) -> Vec<(String, IpAddr)> {
     let is_connected = |node: &Node| {
-        let status = node.status.as_ref();
-        status.is_some_and(|status| status.state() == NodeState::Ready)
+        node.status().state() == NodeState::Ready
             && node.network_keys_seen != 0
             && runs_containers(node)
     };

@@ -103,8 +103,7 @@ impl Machines {
         }
         let is_down = self.core.read(|state| {
             let node = state.node(node_id);
-            let status = node.and_then(|node| node.status.as_ref());
-            status.is_some_and(|status| status.state() == NodeState::Down)
+            node.is_some_and(|node| node.status().state() == NodeState::Down)
         });
         if is_down || self.since.elapsed() >= SETTLING_TIME {
             Ok(())

@@ -524,12 +524,7 @@ fn matching_nodes(state: &State, subscription: &Subscription) -> BTreeSet<String
     of_services
         .chain(of_tasks)
         .filter(|task| !task.node_id.is_empty())
-        .filter(|task| {
-            task.status
-                .as_ref()
-                .is_some_and(|status| status.state() >= TaskState::Starting)
-                || subscription.follow()
-        })
+        .filter(|task| task.status().state() >= TaskState::Starting || subscription.follow())
         .map(|task| task.node_id.clone())
         .collect()
 }

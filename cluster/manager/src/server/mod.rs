@@ -132,7 +132,7 @@ pub(crate) fn serve(
 /// valid, and it reserves capacity for known node addresses when other callers flood the port.
 pub(crate) fn member_connections(core: &Arc<Core>, trust: Arc<Trust>) -> Connections {
     let known = core.read(|state| {
-        let address = |node: &Node| node.status.as_ref()?.addr.parse::<IpAddr>().ok();
+        let address = |node: &Node| node.status().addr.parse::<IpAddr>().ok();
         let known = state.nodes().map(|node| (node.id.clone(), address(node)));
         known.collect::<Vec<_>>()
     });

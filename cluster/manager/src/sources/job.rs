@@ -44,7 +44,7 @@ pub(super) fn prepare(state: &State, job: &Job) -> (Vec<Arc<Secret>>, Option<Fet
         let Some(origin) = secret.origin.as_deref().filter(|_| is_member) else {
             continue;
         };
-        let annotations = secret.spec.as_ref().and_then(|it| it.annotations.as_ref());
+        let annotations = secret.spec().annotations.as_ref();
         match (state.fetch_for(annotations, origin), &mut fetch) {
             (Err(refusal), _) => {
                 denied.push((secret.id.clone(), Err(error(&refusal.to_string()))));
@@ -165,9 +165,7 @@ pub(super) fn compare(
 /// Returns true if a secret changes faster than safe rollouts can try its values. Every new value
 /// would restart the trial, so most tasks would never get any of them.
 fn outpaces_trials(secret: &Secret, now: OffsetDateTime) -> bool {
-    let Some(history) = &secret.history else {
-        return false;
-    };
+    let history = secret.history();
     let [.., previous, current] = history.versions.as_slice() else {
         return false;
     };

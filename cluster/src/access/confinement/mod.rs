@@ -79,7 +79,7 @@ impl State {
     /// # Errors
     /// Returns [`Refusal::Denied`], which lists every violation and the grants that would allow it.
     pub fn check_service_rules(&self, spec: &ServiceSpec) -> Result<(), Refusal> {
-        let mut check = Check::new(self.rules(), "service", name_of(spec.annotations.as_ref()));
+        let mut check = Check::new(self.rules(), "service", &spec.annotations().name);
         check.service(spec);
         check.count(&self.service_names, GrantKind::MaxObjects);
         check.finish()
@@ -107,7 +107,7 @@ impl State {
     }
 
     pub(crate) fn check_network_rules(&self, spec: &NetworkSpec) -> Result<(), Refusal> {
-        let mut check = Check::new(self.rules(), "network", name_of(spec.annotations.as_ref()));
+        let mut check = Check::new(self.rules(), "network", &spec.annotations().name);
         check.network(spec);
         check.count(&self.network_names, GrantKind::MaxNetworks);
         check.finish()
@@ -164,7 +164,7 @@ impl State {
         if service.is_some_and(|service| service.spec_version == task.spec_version) {
             return true;
         }
-        let name = name_of(task.service_annotations.as_ref());
+        let name = &task.service_annotations().name;
         let mut check = Check::new(self.rules(), "service", name);
         check.task(task);
         let spec = task.spec.as_deref();

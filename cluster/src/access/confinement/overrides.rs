@@ -6,7 +6,7 @@
 use super::{GrantKind, Rules, grants::capability};
 use crate::{
     State,
-    objects::{Confinement, ContainerSpec, ServiceSpec, TaskSpec, names::name_of},
+    objects::{Confinement, ContainerSpec, ServiceSpec, TaskSpec},
 };
 
 /// The capability that every confined service drops, as the Docker CLI spells it.
@@ -20,7 +20,7 @@ impl State {
     /// that `docker stack deploy` always adds doesn't cause a warning.
     pub fn dropped_names_warning(&self, spec: &ServiceSpec) -> Option<String> {
         let (new, old) = (self.rules().overridden_service(spec)?, spec.task.as_ref()?);
-        let (_, short_name) = name_of(spec.annotations.as_ref()).split_once('_')?;
+        let (_, short_name) = spec.annotations().name.split_once('_')?;
         let loses_alias = old.networks.iter().zip(&new.networks).any(|(old, new)| {
             new.aliases.is_empty() && old.aliases.iter().any(|alias| alias != short_name)
         });
@@ -35,8 +35,7 @@ impl State {
 
 impl Rules<'_> {
     pub(super) fn overridden_service(self, spec: &ServiceSpec) -> Option<TaskSpec> {
-        let name = name_of(spec.annotations.as_ref());
-        self.overridden(name, spec.task.as_ref()?)
+        self.overridden(&spec.annotations().name, spec.task.as_ref()?)
     }
 
     /// Returns a service's task spec with the overrides, or `None` if they change nothing.
@@ -96,10 +95,8 @@ fn fill_in_limits(stack: &Confinement, spec: &mut TaskSpec) {
 
 /// Returns a task's CPU, memory, and process limits. A value of 0 or less means no limit.
 pub(super) fn limits_of(spec: &TaskSpec) -> [i64; 3] {
-    let limits = spec.resources.as_ref().and_then(|it| it.limits.as_ref());
-    let (cpus, memory) = limits.map_or((0, 0), |it| (it.nano_cpus, it.memory_bytes));
-    let pids = spec.container.as_ref().map_or(0, |it| it.pids_limit);
-    [cpus, memory, pids]
+    let (limits, pids) = (spec.resources().limits(), spec.container().pids_limit);
+    [limits.nano_cpus, limits.memory_bytes, pids]
 }
 
 pub(super) fn limits_mut(spec: &mut TaskSpec) -> Option<[&mut i64; 3]> {

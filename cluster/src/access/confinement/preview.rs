@@ -194,10 +194,9 @@ impl Facts {
                 "{KEEP} the restrictions of its confinement until its next deploy"
             ));
         }
-        let referenced = task.container.iter().flat_map(|it| {
-            let secrets = it.secrets.iter().map(|it| ("secret", &it.secret_name));
-            secrets.chain(it.configs.iter().map(|it| ("config", &it.config_name)))
-        });
+        let (secrets, configs) = (&task.container().secrets, &task.container().configs);
+        let secrets = secrets.iter().map(|used| ("secret", &used.secret_name));
+        let referenced = secrets.chain(configs.iter().map(|used| ("config", &used.config_name)));
         for (kind, used) in referenced.filter(|(_, used)| state.is_foreign_to(spec, used)) {
             add(format!("be unable to pause or roll back {kind} {used}"));
         }
@@ -268,13 +267,9 @@ impl Facts {
             let text = "fail to start containers, which need at least 0.01 CPUs and 6m of memory";
             self.add("service", name, text);
         }
-        let small = state.nodes().filter(|node| {
-            let resources = node
-                .description
-                .as_ref()
-                .and_then(|it| it.resources.as_ref());
-            resources.is_some_and(|it| (1..cpus).contains(&it.nano_cpus))
-        });
+        let nodes = state.nodes();
+        let small =
+            nodes.filter(|node| (1..cpus).contains(&node.description().resources().nano_cpus));
         let small: Vec<_> = small.map(|node| node_name(node)).collect();
         if !small.is_empty() {
             let nodes = small.join(", ");
@@ -303,7 +298,7 @@ impl Facts {
                 driver.is_none_or(|it| ["", "local"].contains(&&*it.name) && it.options.is_empty());
             mount.r#type() == mount::Type::Volume && !mount.source.is_empty() && is_default
         };
-        let mounts = after.container.iter().flat_map(|it| &it.mounts);
+        let mounts = after.container().mounts.iter();
         let volumes =
             Vec::from_iter(mounts.filter(is_local).map(|it| it.source.as_str())).join(", ");
         if is_narrower && !volumes.is_empty() && state.tasks_of_service(&new.id).next().is_some() {
@@ -344,12 +339,9 @@ impl Facts {
         if finished.any(|it| !busy.contains(&place(it))) {
             self.add("service", name, "run its finished tasks again");
         }
-        if let Some(task) = new.spec.as_ref().and_then(|it| it.task.as_deref()) {
-            self.rejected_limits(state, name, limits_of(task));
-        }
+        self.rejected_limits(state, name, limits_of(new.spec().task()));
         if let Some(why) = unplaceable(state, new, now) {
-            let task = new.spec.as_ref().and_then(|it| it.task.as_deref());
-            let constraints = task.map(constraints_of).unwrap_or_default().join(", ");
+            let constraints = constraints_of(new.spec().task()).join(", ");
             let text = format!("have no suitable node with the constraints [{constraints}]: {why}");
             self.add("service", name, text);
         }

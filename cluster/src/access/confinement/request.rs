@@ -65,7 +65,7 @@ impl State {
         let mut new = spec.clone();
         self.restrict_spec(&mut new);
         let specs = [self.spec_named(&annotations.name)?, spec, &new];
-        let [old, sent, new] = specs.map(|it| it.task.as_deref().map(settings).unwrap_or_default());
+        let [old, sent, new] = specs.map(|spec| settings(spec.task()));
         let restored = Vec::from_iter(&(&old - &sent) & &new).join(", ");
         (!restored.is_empty()).then(|| {
             format!(
@@ -80,7 +80,7 @@ impl State {
     pub fn complete_cap_add(&self, spec: &mut ServiceSpec) {
         let name = name_of(spec.annotations.as_ref());
         let old = self.rules().owner(name).and(self.spec_named(name));
-        let old = old.and_then(|it| it.task.as_ref()?.container.as_ref());
+        let old = old.and_then(|old| old.task().container.as_ref());
         let new = spec.task.as_mut().and_then(|it| it.container.as_mut());
         if let (Some(old), Some(new)) = (old, new)
             && old.capability_drop.iter().any(|it| it == NET_RAW)
@@ -99,8 +99,7 @@ impl State {
     /// service is deployed again.
     pub(crate) fn confining_stack<'a>(&'a self, spec: &'a ServiceSpec) -> Option<&'a str> {
         let released = spec.request.as_ref().map(|it| it.stack.as_str());
-        let name = name_of(spec.annotations.as_ref());
-        self.confined_owner(name).or(released)
+        self.confined_owner(&spec.annotations().name).or(released)
     }
 
     /// Returns the request for a stored spec, or `None` if confinement has no effect on it.
@@ -143,7 +142,7 @@ impl Rules<'_> {
     /// Returns a stored spec with the effective task that these rules give its request.
     pub(super) fn derived(self, spec: &ServiceSpec) -> ServiceSpec {
         let mut new = spec.clone();
-        let stack = self.owner(name_of(spec.annotations.as_ref()));
+        let stack = self.owner(&spec.annotations().name);
         if let (Some(stack), Some(old)) = (stack, &spec.task)
             && self.state.stores_requests()
         {
@@ -242,7 +241,7 @@ fn undo_overrides(task: &mut TaskSpec, shown: &TaskSpec, asked: &TaskSpec) {
 }
 
 pub(super) fn constraints_of(task: &TaskSpec) -> &[String] {
-    task.placement.as_ref().map_or(&[], |it| &it.constraints)
+    &task.placement().constraints
 }
 
 /// Describes a task's settings that confinement can override, except for its aliases. The state
@@ -259,10 +258,9 @@ pub(super) fn settings(task: &TaskSpec) -> BTreeSet<String> {
         let amount = u64::try_from(amount).ok().filter(|it| *it > 0);
         all.extend(amount.map(|it| format!("{name} limit {}", kind.amount_text(it))));
     }
-    if let Some(container) = &task.container {
-        let (dropped, hostname) = (container.capability_drop.iter(), &container.hostname);
-        all.extend(dropped.map(|it| format!("dropped capability {it}")));
-        all.extend((!hostname.is_empty()).then(|| format!("hostname {hostname}")));
-    }
+    let container = task.container();
+    let (dropped, hostname) = (container.capability_drop.iter(), &container.hostname);
+    all.extend(dropped.map(|name| format!("dropped capability {name}")));
+    all.extend((!hostname.is_empty()).then(|| format!("hostname {hostname}")));
     all
 }

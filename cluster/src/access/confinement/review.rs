@@ -103,7 +103,7 @@ impl<'a> Rules<'a> {
         for task in state.tasks().filter(|task| !is_final(task)) {
             let mut check = match attached_container(task) {
                 Some(id) => Check::for_container(self, id),
-                None => self.stored("service", name_of(task.service_annotations.as_ref())),
+                None => self.stored("service", &task.service_annotations().name),
             };
             let is_reviewed = self.is_reviewed(check.name);
             let asked = is_reviewed.then(|| self.without_filled_limits(task));
@@ -111,7 +111,7 @@ impl<'a> Rules<'a> {
             report(check, Some(task));
         }
         for spec in state.networks().filter_map(|it| it.spec.as_ref()) {
-            let mut check = self.stored("network", name_of(spec.annotations.as_ref()));
+            let mut check = self.stored("network", &spec.annotations().name);
             check.network(spec);
             report(check, None);
         }

@@ -42,9 +42,7 @@ impl State {
             }
         }
         for secret in &op.created {
-            let spec = secret.spec.as_ref();
-            let data = spec.map_or(&[][..], |it| &it.data);
-            self.check_new_secret(secret, data)
+            self.check_new_secret(secret, &secret.spec().data)
                 .map_err(|error| naming(secret_name(secret), error))?;
         }
         self.check_new_secret_count(op.created.iter().map(secret_name))?;

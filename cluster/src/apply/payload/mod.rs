@@ -346,10 +346,9 @@ impl State {
         let name_of_user = |user: &User| match user {
             User::Service(id) => self.service_label(id, ""),
             User::Task(id) => match self.task(id) {
-                Some(task) => self.service_label(
-                    &task.service_id,
-                    names::name_of(task.service_annotations.as_ref()),
-                ),
+                Some(task) => {
+                    self.service_label(&task.service_id, &task.service_annotations().name)
+                }
                 None => id.clone(),
             },
         };

@@ -30,7 +30,7 @@ impl State {
         let asked = op.certificate.ok_or(Refusal::missing("certificate"))?;
         let node = self.existing_node(&op.node_id)?;
         let mut changes = Vec::new();
-        let certificate = match certificate_state(&asked) {
+        let certificate = match asked.status().state() {
             IssuanceState::Renew | IssuanceState::Pending => {
                 let certificate = requested(&node, asked.clone())?;
                 let origin = self.admit_request(&node, &asked, stamp)?;
@@ -72,7 +72,7 @@ impl State {
     ) -> Result<Effect, Refusal> {
         let signed = op.certificate.ok_or(Refusal::missing("certificate"))?;
         let node = self.existing_node(&op.node_id)?;
-        let issued = match certificate_state(&signed) {
+        let issued = match signed.status().state() {
             IssuanceState::Issued => true,
             IssuanceState::Failed => false,
             _ => {
@@ -83,7 +83,7 @@ impl State {
         };
         let recorded = node.certificate.as_ref().ok_or(Refusal::Stale)?;
         let outstanding = matches!(
-            certificate_state(recorded),
+            recorded.status().state(),
             IssuanceState::Renew | IssuanceState::Pending
         );
         let same_request = signed.serial == recorded.serial
@@ -175,7 +175,7 @@ pub(crate) fn marked_for_renewal(
     mark_origin: CertificateOrigin,
 ) -> Option<Certificate> {
     let mut certificate = node.certificate.clone()?;
-    match certificate_state(&certificate) {
+    match certificate.status().state() {
         IssuanceState::Renew | IssuanceState::Pending | IssuanceState::Rotate => None,
         _ => {
             certificate
@@ -186,13 +186,6 @@ pub(crate) fn marked_for_renewal(
             Some(certificate)
         }
     }
-}
-
-fn certificate_state(certificate: &Certificate) -> IssuanceState {
-    certificate
-        .status
-        .as_ref()
-        .map_or(IssuanceState::Unknown, |status| status.state())
 }
 
 #[cfg(test)]
@@ -315,7 +308,7 @@ mod tests {
             (stored.role(), stored.cn.as_str()),
             (NodeRole::Worker, "w1")
         );
-        assert_eq!(certificate_state(&stored), IssuanceState::Issued);
+        assert_eq!(stored.status().state(), IssuanceState::Issued);
         assert_eq!(stored.certificate, b"pem");
     }
 

@@ -26,7 +26,7 @@ impl State {
         if old.is_some_and(|old| old.trust_domain != new.trust_domain)
             && let Some(task) = self.identity_tasks().next()
         {
-            let service = task.service_annotations.as_ref().map_or("", |it| &it.name);
+            let service = &task.service_annotations().name;
             return Err(Refusal::precondition(
                 "the trust domain can't change while tasks have identities",
             )

@@ -228,15 +228,6 @@ impl State {
         self.join_tokens.get(self.reserving.get(node_id)?)
     }
 
-    /// Returns the hash of the root that joining nodes see.
-    fn root_hash(&self) -> &str {
-        let root = self
-            .cluster
-            .as_ref()
-            .and_then(|cluster| cluster.root_ca.as_ref());
-        root.map_or("", |root| root.ca_cert_hash.as_str())
-    }
-
     fn release_overdue(&mut self, token: &Arc<LimitedToken>, stamp: &Stamp) -> Vec<Change> {
         let now = stamp.time.seconds;
         if !token

@@ -559,10 +559,10 @@ fn request_origin(node: &Node, asked: &Certificate) -> CertificateOrigin {
     let Some(current) = &node.certificate else {
         return CertificateOrigin::Join;
     };
-    let state = current.status.as_ref().map(|status| status.state());
+    let state = current.status().state();
     match current.asked() {
         CertificateOrigin::Unknown if current.role == node.role => CertificateOrigin::Renewal,
-        _ if state != Some(IssuanceState::Rotate) && current.role == node.role => {
+        _ if state != IssuanceState::Rotate && current.role == node.role => {
             CertificateOrigin::Renewal
         }
         CertificateOrigin::Rotation => CertificateOrigin::Rotation,

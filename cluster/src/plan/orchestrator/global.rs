@@ -54,7 +54,7 @@ pub(super) fn plan(view: &View<'_>, service: &Service, draft: &mut Draft<'_>) {
         }
     }
     // An update skips a node that couldn't start the new task, as it skips a paused node.
-    let spec = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
+    let spec = service.spec().task.as_ref();
     let engine = spec.map(|spec| filter::EngineRequirements::from_spec(spec, view.state));
     let is_skipped = |node: &Node| {
         engine.as_ref().is_some_and(|it| !it.are_met_by(node))
@@ -85,21 +85,20 @@ pub(super) fn plan(view: &View<'_>, service: &Service, draft: &mut Draft<'_>) {
 /// be neither down nor drained, satisfy the constraints, and be capable of running the task.
 /// Without the last check, a service that only some nodes can run would never converge.
 pub(in crate::plan) fn is_eligible(service: &Service, node: &Node) -> bool {
-    let spec = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
-    let Some(spec) = spec else { return false };
-    let placement = spec.placement.as_ref();
-    let constraints = placement.map_or(&[][..], |placement| &placement.constraints);
+    let Some(spec) = &service.spec().task else {
+        return false;
+    };
     is_member(node)
         && can_keep_tasks(node)
         && node.description.is_some()
-        && satisfies_all(constraints, node)
+        && satisfies_all(&spec.placement().constraints, node)
         && filter::is_capable(spec, node)
 }
 
 /// Returns true if the node is paused, and the slot's task has the service's current placement.
 /// Changes to such a node don't affect its task until it's active again.
 fn is_frozen(service: &Service, node: &Node, slot: &Slot<'_>) -> bool {
-    let wanted = service.spec.as_ref().and_then(|it| it.task.as_ref());
+    let wanted = service.spec().task.as_ref();
     let own = slot.tasks.last().and_then(|it| it.spec.as_ref());
     has_availability(node, Availability::Pause)
         && can_keep_tasks(node)

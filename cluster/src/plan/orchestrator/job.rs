@@ -117,7 +117,7 @@ pub(super) fn plan_global(view: &View<'_>, service: &Service, draft: &mut Draft<
 fn was_member(service: &Service, node: &Node) -> bool {
     let status = service.job_status.as_ref();
     let began = opt_date_time(status.and_then(|status| status.last_execution.as_ref()));
-    let joined = opt_date_time(node.meta.as_ref().and_then(|meta| meta.created_at.as_ref()));
+    let joined = opt_date_time(node.meta().created_at.as_ref());
     match (joined, began) {
         (Some(joined), Some(began)) => joined <= began,
         (None, _) | (_, None) => true,

@@ -144,7 +144,7 @@ pub fn orchestrate(state: &State, now: OffsetDateTime, ids: &mut dyn FnMut() -> 
         if !draft.changes.has_capacity() {
             break;
         }
-        match service.spec.as_ref().and_then(|spec| spec.mode.as_ref()) {
+        match &service.spec().mode {
             Some(Mode::Replicated(mode)) => {
                 replicated::plan(&view, service, mode.replicas, &mut draft);
             }
@@ -173,8 +173,7 @@ pub(super) fn tasks_awaiting_restart<'a>(
     service: &Service,
     max_delay: time::Duration,
 ) -> Vec<&'a Task> {
-    let mode = service.spec.as_ref().and_then(|it| it.mode.as_ref());
-    let is_global = matches!(mode, Some(Mode::Global(_)));
+    let is_global = matches!(service.spec().mode, Some(Mode::Global(_)));
     let tasks = state
         .tasks_of_service(&service.id)
         .map(|it| &**it)

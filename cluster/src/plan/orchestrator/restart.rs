@@ -38,7 +38,7 @@ pub(super) enum RestartDecision {
 /// whose node was removed, is down, or is drained, is replaced immediately. With condition `none`, a task is never replaced, even if
 /// it lost its node, because it may have completed unnoticed.
 pub(super) fn decide_restart(view: &View<'_>, slot: &Slot<'_>, last: &Task) -> RestartDecision {
-    let policy = last.spec.as_ref().and_then(|spec| spec.restart.as_ref());
+    let policy = last.spec().restart.as_ref();
     let state = observed_state(last);
     let condition = policy.map_or(Condition::Any, RestartPolicy::condition);
     let again = match condition {

@@ -221,14 +221,11 @@ pub(super) fn is_displaced(view: &View<'_>, task: &Task) -> bool {
     let Some(node) = view.node(&task.node_id) else {
         return true;
     };
-    let allows = |spec: Option<&TaskSpec>| {
-        let placement = spec.and_then(|spec| spec.placement.as_ref());
-        placement.is_none_or(|placement| satisfies_all(&placement.constraints, node))
-    };
+    let allows = |spec: &TaskSpec| satisfies_all(&spec.placement().constraints, node);
     let service = view.state.service(&task.service_id);
-    let wanted = service.and_then(|service| service.spec.as_ref()?.task.as_deref());
+    let wanted = service.map(|service| service.spec().task());
     let is_paused = has_availability(node, Availability::Pause);
-    !can_keep_tasks(node) || !(is_paused || allows(task.spec.as_deref()) || allows(wanted))
+    !can_keep_tasks(node) || !(is_paused || allows(task.spec()) || wanted.is_none_or(allows))
 }
 
 /// Returns true if a node can keep its tasks, which means that it is neither down nor drained.

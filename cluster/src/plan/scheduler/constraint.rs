@@ -93,29 +93,24 @@ impl Constraint {
 
     /// Returns true if the node satisfies the constraint. A missing label is treated as empty.
     pub fn matches(&self, node: &Node) -> bool {
-        let description = node.description.as_ref();
-        let platform = description.and_then(|description| description.platform.as_ref());
+        let description = node.description();
         let lower = self.key.to_ascii_lowercase();
         let actual = match lower.as_str() {
             "node.id" => node.id.as_str(),
-            "node.hostname" => description.map_or("", |description| &description.hostname),
+            "node.hostname" => description.hostname.as_str(),
             "node.ip" => return self.matches_address(node),
             "node.role" => match node.role() {
                 NodeRole::Worker => "worker",
                 NodeRole::Manager => "manager",
             },
-            "node.platform.os" => platform.map_or("", |platform| &platform.os),
-            "node.platform.arch" => platform.map_or("", |platform| &platform.architecture),
-            _ => match self.label(node, &lower) {
+            "node.platform.os" => description.platform().os.as_str(),
+            "node.platform.arch" => description.platform().architecture.as_str(),
+            _ => match label_value(node, &self.key, &lower) {
                 Some(value) => value,
                 None => return false,
             },
         };
         self.compare(actual.eq_ignore_ascii_case(&self.value))
-    }
-
-    fn label<'n>(&self, node: &'n Node, lower: &str) -> Option<&'n str> {
-        label_value(node, &self.key, lower)
     }
 
     fn compare(&self, equal: bool) -> bool {
@@ -124,8 +119,7 @@ impl Constraint {
 
     /// Matches `node.ip` against an address or a network in CIDR notation.
     fn matches_address(&self, node: &Node) -> bool {
-        let address = node.status.as_ref().map_or("", |status| &status.addr);
-        let address = address.parse::<IpAddr>().ok();
+        let address = node.status().addr.parse::<IpAddr>().ok();
         if let Ok(wanted) = self.value.parse::<IpAddr>() {
             return self.compare(address == Some(wanted));
         }
@@ -145,21 +139,14 @@ impl Constraint {
 /// isn't set. Returns `None` if `key` doesn't refer to a label. `lower` is `key` in lowercase.
 pub(super) fn label_value<'n>(node: &'n Node, key: &str, lower: &str) -> Option<&'n str> {
     let (labels, prefix) = if lower.starts_with(KEY_NODE_LABEL) {
-        let annotations = node
-            .spec
-            .as_ref()
-            .and_then(|spec| spec.annotations.as_ref());
-        (annotations.map(|all| &all.labels), KEY_NODE_LABEL)
+        (&node.spec().annotations().labels, KEY_NODE_LABEL)
     } else if lower.starts_with(KEY_ENGINE_LABEL) {
-        let description = node.description.as_ref();
-        let engine = description.and_then(|description| description.engine.as_ref());
-        (engine.map(|engine| &engine.labels), KEY_ENGINE_LABEL)
+        (&node.description().engine().labels, KEY_ENGINE_LABEL)
     } else {
         return None;
     };
     let name = key.get(prefix.len()..)?;
-    let value = labels.and_then(|labels| labels.get(name));
-    Some(value.map_or("", String::as_str))
+    Some(labels.get(name).map_or("", String::as_str))
 }
 
 /// Returns the address's width in bits and its numeric value.

@@ -9,8 +9,8 @@ use super::{
 use crate::{
     counted,
     objects::{
-        ContainerSpec, Mount, NativePolicy, Network, Node, NodeDescription, NodeRole, Platform,
-        Resources, Task, TaskSpec, config_reference, mount,
+        ContainerSpec, Mount, NativePolicy, Network, Node, NodeRole, Platform, Task, TaskSpec,
+        config_reference, mount,
         nodes::{
             PLUGIN_ENGINE, PLUGIN_ENGINE_OFFLINE, PLUGIN_HOST, PLUGIN_IDENTITY, PLUGIN_ISOLATED,
             PLUGIN_LIMITS, PLUGIN_NO_OVERLAY, PLUGIN_ROOTLESS, PLUGIN_TYPE, PLUGIN_VARIABLES,
@@ -122,8 +122,7 @@ impl<'a> TaskRequirements<'a> {
     /// Returns `None` if the task has no spec.
     pub(super) fn from_task(task: &'a Task, state: &'a State) -> Option<TaskRequirements<'a>> {
         let spec = task.spec.as_ref()?;
-        let placement = spec.placement.as_ref();
-        let constraints = placement.map_or(&[][..], |placement| &placement.constraints);
+        let constraints = &spec.placement().constraints;
         let asked = spec.networks.iter();
         let networks: Vec<_> = asked.filter_map(|of| state.network(&of.target)).collect();
         Some(TaskRequirements {
@@ -134,7 +133,7 @@ impl<'a> TaskRequirements<'a> {
             task,
             spec,
             constraints: parse_constraints(constraints).ok(),
-            max_replicas: placement.map_or(0, |placement| placement.max_replicas),
+            max_replicas: spec.placement().max_replicas,
             needs_expansion: needs_expansion(state, task),
             lacks_manager: is_container(spec)
                 && constraints
@@ -183,7 +182,7 @@ impl<'a> TaskRequirements<'a> {
         if !self.task.variables.is_empty() && !has_plugin(node, PLUGIN_TYPE, PLUGIN_VARIABLES) {
             return Some(Unfit::NoVariables);
         }
-        if !load.has_resources(reservations(self.spec)) {
+        if !load.has_resources(self.spec.resources().reservations()) {
             return Some(Unfit::Resources);
         }
         if !self.has_plugins(node) {
@@ -209,7 +208,7 @@ impl<'a> TaskRequirements<'a> {
 
     /// Like [`TaskRequirements::unfit`], but checks only what can change as other tasks are placed.
     pub(super) fn unfit_now(&self, load: &Load<'_>) -> Option<Unfit> {
-        if !load.has_resources(reservations(self.spec)) {
+        if !load.has_resources(self.spec.resources().reservations()) {
             return Some(Unfit::Resources);
         }
         if load.has_port_conflict(self.task) {
@@ -242,8 +241,7 @@ impl<'a> TaskRequirements<'a> {
         if !drivers.all(|driver| has_plugin(node, "Network", &driver.name)) && lists("Network") {
             return false;
         }
-        let container = self.spec.container.as_ref();
-        let mounts = container.map_or(&[][..], |container| &container.mounts);
+        let mounts = &self.spec.container().mounts;
         logs && mounts
             .iter()
             .filter_map(volume_driver)
@@ -283,12 +281,7 @@ impl EngineRequirements {
 }
 
 fn is_container(spec: &TaskSpec) -> bool {
-    let container = spec.container.as_ref();
-    container.is_none_or(|container| !is_host_image(&container.image))
-}
-
-pub(super) fn reservations(spec: &TaskSpec) -> Option<&Resources> {
-    spec.resources.as_ref()?.reservations.as_ref()
+    !is_host_image(&spec.container().image)
 }
 
 /// Returns true if a node's kind, policy, and platform allow it to run tasks with this spec.
@@ -298,35 +291,32 @@ pub(crate) fn is_capable(spec: &TaskSpec, node: &Node) -> bool {
 
 /// Returns true if a node's policy for native tasks wouldn't let a task start there again.
 pub fn breaks_native_policy(state: &State, task: &Task, node: &Node) -> bool {
-    let spec = task.spec.as_ref();
     matches!(
-        spec.and_then(|it| unfit_for_image(it, node, state.native_limit())),
+        unfit_for_image(task.spec(), node, state.native_limit()),
         Some(Unfit::NoNativeTasks | Unfit::NativeUser | Unfit::NativeLimit)
     )
 }
 
 /// Native tasks need a Waxseal node whose policy allows them. Other tasks need an engine.
 fn unfit_for_image(spec: &TaskSpec, node: &Node, limit: NativePolicy) -> Option<Unfit> {
-    let container = spec.container.as_ref();
-    let image = container.map_or("", |container| container.image.as_str());
     let is_native = has_plugin(node, PLUGIN_TYPE, PLUGIN_HOST);
-    if !is_host_image(image) {
+    if is_container(spec) {
         let runs_images = !is_native || has_plugin(node, PLUGIN_TYPE, PLUGIN_ENGINE);
         return (!runs_images).then_some(Unfit::NativeOnly);
     }
     if !is_native {
         return Some(Unfit::NoNativeTasks);
     }
-    let user = container.map_or("", |container| container.user.as_str());
+    let container = spec.container();
     let rejection = |policy| match policy {
         NativePolicy::Any => None,
-        NativePolicy::NonRoot => is_root(user).then_some(Unfit::NativeUser),
+        NativePolicy::NonRoot => is_root(&container.user).then_some(Unfit::NativeUser),
         NativePolicy::Off => Some(Unfit::NoNativeTasks),
     };
     if rejection(NativePolicy::for_node(node, limit)).is_some() {
         return rejection(NativePolicy::reported_by(node)).or(Some(Unfit::NativeLimit));
     }
-    if container.is_some_and(needs_root) && has_plugin(node, PLUGIN_TYPE, PLUGIN_ROOTLESS) {
+    if needs_root(container) && has_plugin(node, PLUGIN_TYPE, PLUGIN_ROOTLESS) {
         return Some(Unfit::Rootless);
     }
     if has_limits(spec) && !has_plugin(node, PLUGIN_TYPE, PLUGIN_LIMITS) {
@@ -355,24 +345,16 @@ fn needs_root(container: &ContainerSpec) -> bool {
 }
 
 fn has_limits(spec: &TaskSpec) -> bool {
-    let limits = spec
-        .resources
-        .as_ref()
-        .and_then(|resources| resources.limits.as_ref());
-    let pids = spec
-        .container
-        .as_ref()
-        .map_or(0, |container| container.pids_limit);
-    pids > 0 || limits.is_some_and(|limits| limits.nano_cpus > 0 || limits.memory_bytes > 0)
+    let limits = spec.resources().limits();
+    spec.container().pids_limit > 0 || limits.nano_cpus > 0 || limits.memory_bytes > 0
 }
 
 fn is_on_platform(spec: &TaskSpec, node: &Node) -> bool {
-    let placement = spec.placement.as_ref();
-    let platforms = placement.map_or(&[][..], |placement| &placement.platforms);
+    let platforms = &spec.placement().platforms;
     if platforms.is_empty() {
         return true;
     }
-    let actual = description(node).and_then(|description| description.platform.as_ref());
+    let actual = node.description().platform.as_ref();
     let suits = |wanted: &Platform, actual: &Platform| {
         let (wanted_arch, arch) = (&wanted.architecture, &actual.architecture);
         (wanted_arch.is_empty() || architecture(wanted_arch) == architecture(arch))
@@ -390,10 +372,6 @@ fn architecture(name: &str) -> &str {
     }
 }
 
-fn description(node: &Node) -> Option<&NodeDescription> {
-    node.description.as_deref()
-}
-
 fn volume_driver(mount: &Mount) -> Option<&str> {
     let options = mount.volume_options.as_ref()?;
     let driver = options.driver_config.as_ref()?;
@@ -403,7 +381,6 @@ fn volume_driver(mount: &Mount) -> Option<&str> {
 
 /// Returns true if a node has to expand templates before it can run the task.
 fn needs_expansion(state: &State, task: &Task) -> bool {
-    let container = task.spec.as_ref().and_then(|spec| spec.container.as_ref());
     objects_of(task).any(|(kind, id)| state.is_template(kind, id))
-        || container.is_some_and(|container| fields(container).next().is_some())
+        || fields(task.spec().container()).next().is_some()
 }

@@ -4,11 +4,10 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use time::{Duration, OffsetDateTime};
 
-use super::filter::reservations;
 use crate::{
     State, is_final,
     objects::{
-        GenericResource, Node, PortConfig, Resources, Task, TaskSpec, TaskState,
+        GenericResource, Node, PortConfig, Resources, Task, TaskState,
         generic_resources::GenericResourcePool, port_config::PublishMode, tasks::is_wanted,
     },
     observed_state,
@@ -61,18 +60,14 @@ impl<'a> Load<'a> {
     }
 
     /// Returns true if the node has these resources free.
-    pub(super) fn has_resources(&self, wanted: Option<&Resources>) -> bool {
-        let Some(wanted) = wanted else { return true };
-        let description = self.node.description.as_ref();
-        let total = description.and_then(|description| description.resources.as_ref());
-        let (nano_cpus, memory_bytes) =
-            total.map_or((0, 0), |total| (total.nano_cpus, total.memory_bytes));
+    pub(super) fn has_resources(&self, wanted: &Resources) -> bool {
+        let total = self.node.description().resources();
         let fits = |wanted: i64, total: i64, used: i64| {
             wanted <= 0 || wanted <= total.saturating_sub(used)
         };
         self.generic.covers(&wanted.generic)
-            && fits(wanted.nano_cpus, nano_cpus, self.nano_cpus)
-            && fits(wanted.memory_bytes, memory_bytes, self.memory_bytes)
+            && fits(wanted.nano_cpus, total.nano_cpus, self.nano_cpus)
+            && fits(wanted.memory_bytes, total.memory_bytes, self.memory_bytes)
     }
 
     pub(super) fn has_port_conflict(&self, task: &Task) -> bool {
@@ -80,9 +75,8 @@ impl<'a> Load<'a> {
     }
 
     /// Returns the generic resources that a task would get on this node.
-    pub(super) fn pick(&self, wanted: Option<&Resources>) -> Vec<GenericResource> {
-        let picked = wanted.and_then(|wanted| self.generic.pick(&wanted.generic));
-        picked.unwrap_or_default()
+    pub(super) fn pick(&self, wanted: &Resources) -> Vec<GenericResource> {
+        self.generic.pick(&wanted.generic).unwrap_or_default()
     }
 
     /// Adds a live task to the node's load. `given` lists the task's generic resources.
@@ -92,13 +86,11 @@ impl<'a> Load<'a> {
             *self.tasks_by_service.entry(&task.service_id).or_default() += 1;
         }
         // A stopping task keeps its resources and ports until it has exited.
-        let spec: Option<&TaskSpec> = task.spec.as_deref();
-        if let Some(reserved) = spec.and_then(reservations) {
-            self.nano_cpus = self.nano_cpus.saturating_add(reserved.nano_cpus.max(0));
-            self.memory_bytes = self
-                .memory_bytes
-                .saturating_add(reserved.memory_bytes.max(0));
-        }
+        let reserved = task.spec().resources().reservations();
+        self.nano_cpus = self.nano_cpus.saturating_add(reserved.nano_cpus.max(0));
+        self.memory_bytes = self
+            .memory_bytes
+            .saturating_add(reserved.memory_bytes.max(0));
         self.generic.take(given);
         self.ports.extend(host_ports(task));
     }
@@ -121,10 +113,7 @@ impl<'a> Load<'a> {
 
 /// Returns the fixed host ports that a task publishes. Ports that the node picks can't conflict.
 pub(super) fn host_ports(task: &Task) -> impl Iterator<Item = (i32, u32)> {
-    let ports = task
-        .endpoint
-        .as_ref()
-        .map_or(&[][..], |endpoint| &endpoint.ports);
+    let ports = &task.endpoint().ports;
     let is_fixed = |port: &&PortConfig| {
         port.publish_mode == PublishMode::Host as i32 && port.published_port != 0
     };

@@ -19,7 +19,7 @@ use time::OffsetDateTime;
 
 use self::{
     addresses::Addresses,
-    filter::{TaskRequirements, Unfit, reservations},
+    filter::{TaskRequirements, Unfit},
     load::{Fleet, Load, host_ports},
     spread::{Spread, descriptors},
 };
@@ -76,11 +76,8 @@ pub fn unplaceable(state: &State, service: &Service, now: OffsetDateTime) -> Opt
     let task = build_task(service, cluster, &Place::Slot(1), String::new(), now).ok()?;
     let needs = TaskRequirements::from_task(&task, state)?;
     // Node load matters only for tasks with reservations or host ports.
-    let takes = task
-        .spec
-        .as_ref()
-        .is_some_and(|spec| reservations(spec).is_some())
-        || host_ports(&task).next().is_some();
+    let takes =
+        task.spec().resources().reservations.is_some() || host_ports(&task).next().is_some();
     let others = takes.then(|| state.tasks()).into_iter().flatten();
     let others = others.filter(|other| other.service_id != service.id);
     let fleet = Fleet::with_tasks(state, others.map(AsRef::as_ref), now);
@@ -93,8 +90,7 @@ pub fn unplaceable(state: &State, service: &Service, now: OffsetDateTime) -> Opt
 
 /// Returns true if the service should have tasks, provided that there are nodes.
 fn has_desired_tasks(service: &Service) -> bool {
-    let mode = service.spec.as_ref().and_then(|spec| spec.mode.as_ref());
-    match mode {
+    match &service.spec().mode {
         Some(Mode::Replicated(replicated)) => replicated.replicas > 0,
         Some(Mode::ReplicatedJob(job)) => job.max_concurrent > 0 && job.total_completions > 0,
         Some(Mode::Global(_) | Mode::GlobalJob(_)) => true,
@@ -152,8 +148,7 @@ fn place_group<'a>(
     let Some(needs) = TaskRequirements::from_task(first, state) else {
         return;
     };
-    let placement = first.spec.as_ref().and_then(|spec| spec.placement.as_ref());
-    let descriptors = descriptors(placement);
+    let descriptors = descriptors(first.spec().placement());
     let mut spread = Spread::default();
     let mut unfit: BTreeMap<Unfit, usize> = BTreeMap::new();
     let (mut isolated, mut has_connected) = (Vec::new(), false);
@@ -233,16 +228,14 @@ fn confirm_group<'a>(
 }
 
 fn assign_to<'a>(task: &'a Task, load: &mut Load<'a>, now: OffsetDateTime, changes: &mut Changes) {
-    let given = load.pick(task.spec.as_deref().and_then(reservations));
+    let given = load.pick(task.spec().resources().reservations());
     load.add(task, &given);
     changes.assign(task, &load.node.id, given, assigned(now));
 }
 
 /// Records why a task is pending, unless the reason is unchanged.
 fn set_wait_reason(task: &Task, reason: String, now: OffsetDateTime, changes: &mut Changes) {
-    let known = task.status.as_ref();
-    let is_known = observed_state(task) == TaskState::Pending
-        && known.is_some_and(|status| status.err == reason);
+    let is_known = observed_state(task) == TaskState::Pending && task.status().err == reason;
     if !is_known {
         let message = "pending task scheduling".to_owned();
         let status = status(TaskState::Pending, message, reason, now);

@@ -105,10 +105,10 @@ impl Spread {
 }
 
 /// Returns the labels to spread a service across. As in swarmkit, other descriptors are ignored.
-pub(super) fn descriptors(placement: Option<&Placement>) -> Vec<String> {
-    let preferences = placement.map_or(&[][..], |placement| &placement.preferences);
+pub(super) fn descriptors(placement: &Placement) -> Vec<String> {
     let nobody = Node::default();
-    preferences
+    placement
+        .preferences
         .iter()
         .filter_map(|preference| preference.spread.as_ref())
         .map(|spread| spread.spread_descriptor.clone())

@@ -163,10 +163,9 @@ impl ServiceView<'_> {
     /// Returns true if both the service's policy and the task's node allow changing its files.
     pub(super) fn can_update_in_place(&self, task: &Task) -> bool {
         let is_latest = || {
-            let ordered = task.contents.as_ref().map_or(&[][..], |it| &it.versions);
             self.state.has_current_order(task)
                 || self.state.holds_invalid_value(task)
-                    && self.state.valid_versions(task) == ordered
+                    && self.state.valid_versions(task) == task.contents().versions
         };
         let has_given_up =
             order_problem(task).is_some_and(|report| report.impossible) && is_latest();

@@ -48,7 +48,7 @@ pub(crate) fn deploy_settles_at(
     service: &Service,
     now: OffsetDateTime,
 ) -> Option<OffsetDateTime> {
-    let updated_at = opt_date_time(service.meta.and_then(|it| it.updated_at).as_ref());
+    let updated_at = opt_date_time(service.meta().updated_at.as_ref());
     let ends = objects_of_service(service).filter_map(|(kind, id)| {
         let history = state.history(kind, id)?;
         let created_at = history
@@ -134,8 +134,7 @@ impl<'a> ServiceView<'a> {
 
     /// Returns true if the service belongs to the stack that deploys a secret or config.
     pub(super) fn is_in_stack(&self, (kind, id): Object<'_>) -> bool {
-        let spec = self.service.spec.as_ref();
-        stack_of(spec.and_then(|it| it.annotations.as_ref()))
+        stack_of(self.service.spec().annotations.as_ref())
             == stack_of(self.state.payload_annotations(kind, id))
     }
 
@@ -143,7 +142,7 @@ impl<'a> ServiceView<'a> {
     /// The CLI watches only its own stack's services, so they report these files.
     fn exported_files(&self) -> impl Iterator<Item = File<'a>> {
         let state = self.state;
-        let updated_at = self.service.meta.and_then(|it| it.updated_at);
+        let updated_at = self.service.meta().updated_at;
         let is_recent = (updated_at.zip(state.last_time()))
             .is_some_and(|(at, now)| now.seconds - at.seconds <= DEPLOY_WAIT_SECS);
         let is_safe = state.cluster().is_some_and(|it| it.safe_rollouts);

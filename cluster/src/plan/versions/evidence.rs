@@ -56,8 +56,7 @@ pub(super) enum Evidence {
 }
 
 pub(super) fn outcome(task: &Task) -> Outcome {
-    let container = task.status.as_ref().and_then(|it| it.container.as_ref());
-    let code = container.map_or(0, |it| it.exit_code);
+    let code = task.status().container().exit_code;
     let is_known = task.running_since.is_some() || exit_health(task) != ExitHealth::Unknown;
     let has_started = is_known || !START_FAILURES.contains(&code);
     match observed_state(task) {
@@ -78,8 +77,7 @@ pub fn was_interrupted(task: &Task) -> bool {
 }
 
 pub(super) fn exit_health(task: &Task) -> ExitHealth {
-    let status = task.status.as_ref();
-    status.map_or(ExitHealth::Unknown, |it| it.exit_health())
+    task.status().exit_health()
 }
 
 /// Returns how a task's predecessor exited, if that happened shortly before this time.
@@ -89,7 +87,7 @@ pub(super) fn recent_exit(task: &Task, at: Option<OffsetDateTime>) -> Option<Tas
 }
 
 fn always_restarts(task: &Task) -> bool {
-    let restart = task.spec.as_ref().and_then(|it| it.restart.as_ref());
+    let restart = task.spec().restart.as_ref();
     restart.is_none_or(|it| it.condition() == Condition::Any)
 }
 
@@ -137,7 +135,7 @@ impl Attempt<'_> {
     /// Returns true if a crash may have another cause, and a restart will soon show that. The task was
     /// on trial when its files changed, or it followed a failure and didn't crash right at its start.
     fn has_other_cause(&self) -> bool {
-        let restart = self.task.spec.as_ref().and_then(|it| it.restart.as_ref());
+        let restart = self.task.spec().restart.as_ref();
         let restarts_soon = restart.is_none_or(|it| {
             it.condition() != Condition::None
                 && it.max_attempts == 0
@@ -165,8 +163,7 @@ impl Attempt<'_> {
         // A task may be meant to complete. Its exit is suspicious if other replicas have outlasted
         // it, or if the version reached a running replica. In the second case, the exit is normal
         // if earlier tasks completed and the node reports that the container wasn't unhealthy.
-        let predecessor = task.contents.as_ref().map(|it| it.predecessor_exit());
-        let is_restart = predecessor == Some(TaskState::Failed);
+        let is_restart = task.contents().predecessor_exit() == TaskState::Failed;
         let was_running = (self.change()).is_some_and(|it| it.at.is_some() || !is_restart);
         let is_known = exit_health(task) != ExitHealth::Unknown;
         let is_excused = is_known && view.tasks_complete(self.version);

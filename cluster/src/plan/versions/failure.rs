@@ -57,7 +57,7 @@ pub(super) fn describe_failure(task: &Task) -> String {
             "it exited with code 0, but it is meant to keep running (if it stays down, run \
              `docker service update --force` for its service)"
         }
-        _ => task.status.as_ref().map_or("", |status| &status.err),
+        _ => task.status().err.as_str(),
     };
     format!("task {} failed with this version: {error}", task_name(task))
 }

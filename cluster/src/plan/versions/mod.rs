@@ -127,12 +127,11 @@ pub(super) fn resumes_update(state: &State, service: &Service) -> bool {
 }
 
 fn objects_of_service(service: &Service) -> impl Iterator<Item = Object<'_>> {
-    let spec = service.spec.iter().filter_map(|spec| spec.task.as_deref());
-    spec.flat_map(payloads_of)
+    payloads_of(service.spec().task())
 }
 
 fn parse_labels(spec: &ServiceSpec) -> Result<RolloutPolicy, FollowingError> {
-    let labels = spec.annotations.iter().flat_map(|of| &of.labels);
+    let labels = spec.annotations().labels.iter();
     RolloutPolicy::of_labels(labels.map(|(key, value)| (key.as_str(), value.as_str())))
 }
 
@@ -207,8 +206,8 @@ impl<'a> ServiceView<'a> {
         };
         // An invalidated value is replaced even if updates to the task's other files are blocked.
         let gets_valid = |task: &Task| {
-            let ordered = task.contents.as_ref().map_or(&[][..], |it| &it.versions);
-            self.can_fix_in_place(task) && self.state.valid_versions(task) != ordered
+            self.can_fix_in_place(task)
+                && self.state.valid_versions(task) != task.contents().versions
         };
         behind.retain(|task| gets_all(task) || gets_valid(task));
         if behind.is_empty() {

@@ -43,8 +43,7 @@ pub(super) fn has_health_check(state: &State, task: &Task) -> bool {
 }
 
 fn declared_check_time(task: &Task) -> Duration {
-    let container = task.spec.as_ref().and_then(|it| it.container.as_ref());
-    let declared = container.and_then(|it| it.healthcheck.as_ref());
+    let declared = task.spec().container().healthcheck.as_ref();
     declared.map_or(Duration::ZERO, HealthConfig::time_to_fail)
 }
 
@@ -76,8 +75,7 @@ pub fn monitoring_left(
 
 impl ServiceView<'_> {
     pub(super) fn has_label(&self, rule: &str) -> bool {
-        let annotations = self.service.spec.iter().flat_map(|it| &it.annotations);
-        let mut labels = annotations.flat_map(|it| it.labels.keys());
+        let mut labels = self.service.spec().annotations().labels.keys();
         labels.any(|it| it.strip_prefix("waxseal.secrets.") == Some(rule))
     }
 
@@ -118,7 +116,7 @@ impl ServiceView<'_> {
     }
 
     pub(super) fn update_config(&self) -> Option<&UpdateConfig> {
-        self.service.spec.as_ref()?.update.as_ref()
+        self.service.spec().update.as_ref()
     }
 }
 
@@ -145,7 +143,7 @@ impl Attempt<'_> {
             let confirmed_at = self.task.contents.as_ref()?.confirmed_at;
             self.change()?.at.filter(|it| Some(*it) == confirmed_at)?;
             let written = opt_date_time(report_of(self.task)?.at.as_ref())?;
-            let exited = opt_date_time(self.task.status.as_ref()?.timestamp.as_ref())?;
+            let exited = opt_date_time(self.task.status().timestamp.as_ref())?;
             Some((written..=after(written, self.period())).contains(&exited))
         };
         (self.monitored_until()).is_none_or(|until| status_time(self.task) <= Some(until))

@@ -179,7 +179,7 @@ impl Attempt<'_> {
     }
 
     pub(super) fn describe_casualty(&self) -> String {
-        let error = self.task.status.as_ref().map_or("", |it| &it.err);
+        let error = &self.task.status().err;
         let service = service_name(self.view.service);
         format!("no task of service {service} keeps running with the new data: {error}")
     }

@@ -163,7 +163,7 @@ impl ServiceView<'_> {
     /// for a monitoring period or for clearly longer than the failed tasks, or it was the first to
     /// pass its health check.
     pub(super) fn streak(&self, task: &Task, at: Option<OffsetDateTime>) -> Option<FailureStreak> {
-        let streak = task.contents.as_ref()?.failures?;
+        let streak = task.contents().failures?;
         let longer = streak.longest_run().saturating_mul(2) + RECOVERY_MARGIN;
         let run = run_time(task, at);
         let is_first_to_pass = streak.longest_run().is_zero()
@@ -186,7 +186,7 @@ impl ServiceView<'_> {
             now
         };
         let (outcome, run) = (outcome(task), run_time(task, ended));
-        let earlier = task.contents.as_ref().and_then(|it| it.failures);
+        let earlier = task.contents().failures;
         let is_repeated = earlier.is_some() || recent_exit(task, ended) > Some(TaskState::New);
         let explains = |it: Attempt<'_>| {
             let is_suspect = outcome != Outcome::Lost && it.was_watched() && it.worked_before();

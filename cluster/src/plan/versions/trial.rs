@@ -242,7 +242,7 @@ impl<'a> ServiceView<'a> {
         let mut nodes = (self.state.nodes()).filter(|it| has_availability(it, Active));
         observed_state(task) < TaskState::Assigned
             && is_wanted(task)
-            && task.status.as_ref().is_some_and(|it| !it.err.is_empty())
+            && !task.status().err.is_empty()
             && nodes.all(|it| node_state(it) != NodeState::Unknown)
     }
 
@@ -272,8 +272,7 @@ impl<'a> ServiceView<'a> {
         let has_completed = attempts.clone().any(|it| it.has_completed());
         // If tasks normally complete, don't wait for the next one unless it replaces a running one.
         let is_running = trying.iter().any(|it| {
-            let repeats = (it.contents.as_ref())
-                .is_some_and(|it| it.predecessor_exit() == TaskState::Complete);
+            let repeats = it.contents().predecessor_exit() == TaskState::Complete;
             observed_state(it) == TaskState::Running
                 || !(observed_state(it) == TaskState::Complete || repeats || is_job(self.service))
         });

@@ -55,22 +55,17 @@ fn specs(store: &Store) -> Specs {
         networks.add(network, &mut Findings::default());
     }
     for (id, network) in &networks.imported {
-        let spec = encode(&network.spec.clone().unwrap_or_default());
+        let spec = encode(network.spec());
         add(Kind::Network, id, networks::label(network), spec);
     }
     for (_, stock) in decoded::<Cluster>(store, Kind::Cluster) {
         let mut stock = cluster::shared_fields(stock);
         cluster::wipe_root_key(&mut stock);
         let label = "the swarm's configuration".to_owned();
-        add(
-            Kind::Cluster,
-            "",
-            label,
-            encode(&stock.spec.unwrap_or_default()),
-        );
+        add(Kind::Cluster, "", label, encode(stock.spec()));
     }
     for (_, node) in decoded::<Node>(store, Kind::Node) {
-        let mut spec = node.spec.clone().unwrap_or_default();
+        let mut spec = node.spec().clone();
         spec.set_membership(Membership::Accepted);
         // An adopted worker keeps its name but gets another ID.
         let label = format!("{} ({})", nodes::label(&node), node.id);
@@ -79,7 +74,7 @@ fn specs(store: &Store) -> Specs {
     for (bytes, service) in decoded::<Service>(store, Kind::Service) {
         let extras = ServiceExtras::decode(bytes).unwrap_or_default();
         let service = services::import(service, extras, &networks);
-        let mut spec = service.spec.clone().unwrap_or_default();
+        let mut spec = service.spec().clone();
         // Docker and Waxseal store a zero duration differently.
         for config in [&mut spec.update, &mut spec.rollback].into_iter().flatten() {
             config.delay.get_or_insert_default();
@@ -101,8 +96,7 @@ fn specs(store: &Store) -> Specs {
     for (_, config) in decoded::<Config>(store, Kind::Config) {
         if !config_name(&config).starts_with(OFFER_PREFIX) {
             let label = format!("config {}", config_name(&config));
-            let spec = encode(&config.spec.unwrap_or_default());
-            add(Kind::Config, &config.id, label, spec);
+            add(Kind::Config, &config.id, label, encode(config.spec()));
         }
     }
     specs

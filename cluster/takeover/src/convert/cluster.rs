@@ -135,8 +135,7 @@ fn authority(
     now: OffsetDateTime,
     findings: &mut Findings,
 ) -> Option<RootAuthority> {
-    let missing = RootCa::default();
-    let root = cluster.root_ca.as_ref().unwrap_or(&missing);
+    let root = cluster.root_ca();
     if root.root_rotation.is_some() {
         let fix = "wait for it to finish; it can't finish while a node is down, so start those \
                    nodes or remove them with `docker node rm`";
@@ -187,8 +186,7 @@ fn unlock_key(
     extras: &ClusterExtras,
     findings: &mut Findings,
 ) -> Option<UnlockKeyRecord> {
-    let settings = cluster.spec.as_ref()?.encryption_config.as_ref()?;
-    if !settings.auto_lock_managers {
+    if !cluster.spec().encryption_config().auto_lock_managers {
         return None;
     }
     let mut keys = extras.unlock_keys.iter();

@@ -205,7 +205,7 @@ fn check_certificates(state: &State, node: &Node, now: OffsetDateTime, findings:
 
 fn check_service(state: &State, service: &Service, findings: &mut Findings) {
     let (name, label) = (service_name(service), services::label(service));
-    let Some(spec) = service.spec.as_ref().and_then(|spec| spec.task.as_ref()) else {
+    let Some(spec) = &service.spec().task else {
         return;
     };
     for target in spec.networks.iter().map(|it| it.target.as_str()) {
@@ -260,7 +260,7 @@ fn check_service(state: &State, service: &Service, findings: &mut Findings) {
         findings.notice("native-service", &label, problem, fix);
     }
     for task in state.tasks_of_service(&service.id) {
-        let container = task.spec.as_ref().and_then(|spec| spec.container.as_ref());
+        let container = task.spec().container.as_ref();
         let node = state.node(&task.node_id);
         if is_running(task)
             && container.is_some_and(|it| is_host_image(&it.image))

@@ -208,7 +208,7 @@ impl Importer {
             let name = secret_name(&secret);
             let label = format!("secret {name}");
             self.inspect(Kind::Secret, &label, &bytes, &secret, secret.meta);
-            if let Some(driver) = secret.spec.as_ref().and_then(|it| it.driver.as_ref()) {
+            if let Some(driver) = &secret.spec().driver {
                 let problem = format!("Waxseal doesn't support secret driver {}", driver.name);
                 let fix = format!(
                     "create an ordinary secret with the value, switch services to it with `docker \

@@ -79,7 +79,7 @@ impl Networks {
     /// Returns the highest subnet and VXLAN ID that Docker chose.
     pub(super) fn cursors(&self) -> NetworkCursors {
         let is_automatic = |network: &&Network| {
-            let ipam = network.spec.as_ref().and_then(|spec| spec.ipam.as_ref());
+            let ipam = network.spec().ipam.as_ref();
             ipam.is_none_or(|ipam| ipam.configs.is_empty())
         };
         let subnets = self
@@ -135,10 +135,6 @@ pub(super) fn is_overlay(network: &Network) -> bool {
     driver.is_some_and(|driver| driver.name == "overlay")
 }
 
-pub(super) fn is_ingress(network: &Network) -> bool {
-    network.spec.as_ref().is_some_and(|spec| spec.ingress)
-}
-
 pub(super) fn subnets(network: &Network) -> &[IpamConfig] {
     network.ipam.as_ref().map_or(&[], |ipam| &ipam.configs)
 }
@@ -160,7 +156,7 @@ pub(super) fn address_of(text: &str) -> Option<u32> {
 /// Returns instructions for recreating a network. `difference` describes the required change.
 pub(super) fn replace_fix(network: &Network, difference: &str) -> String {
     let name = shell_word(network_name(network));
-    let detach = if is_ingress(network) {
+    let detach = if network.spec().ingress {
         "unpublish all ingress ports with `docker service update --publish-rm`".to_owned()
     } else {
         format!("detach its services with `docker service update --network-rm {name}`")
@@ -169,8 +165,7 @@ pub(super) fn replace_fix(network: &Network, difference: &str) -> String {
 }
 
 fn has_label(network: &Network, name: &str) -> bool {
-    let annotations = network.spec.as_ref().and_then(|it| it.annotations.as_ref());
-    annotations.is_some_and(|it| it.labels.contains_key(name))
+    network.spec().annotations().labels.contains_key(name)
 }
 
 fn check(network: &Network, findings: &mut Findings) {
@@ -194,7 +189,7 @@ fn check(network: &Network, findings: &mut Findings) {
         let problem = format!("Waxseal doesn't support IPAM driver {}", driver.name);
         block("ipam-driver", &problem, "without --ipam-driver");
     }
-    let is_enabled = network.spec.as_ref().is_some_and(|it| it.ipv6_enabled);
+    let is_enabled = network.spec().ipv6_enabled;
     if is_enabled || subnets(network).iter().any(|it| it.subnet.contains(':')) {
         let problem = "Waxseal doesn't support IPv6 in overlay networks";
         block("ipv6-overlay", problem, "without IPv6");

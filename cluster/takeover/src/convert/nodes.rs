@@ -16,11 +16,7 @@ use waxseal_cluster::{
     timestamp, version_of,
 };
 
-use super::{
-    Severity,
-    findings::Findings,
-    networks::{Networks, is_ingress},
-};
+use super::{Severity, findings::Findings, networks::Networks};
 use crate::stock::{Kind, RaftMember, StockState, Store};
 
 /// The oldest Docker Engine that Waxseal is tested with, as major and minor version.
@@ -77,7 +73,7 @@ pub(super) fn import(
     // Docker doesn't store the first manager's certificate. It also clears a node's certificate
     // while that node is renewing it.
     let stored = node.certificate.take().unwrap_or_default();
-    let root = cluster.root_ca.as_ref().map_or(&[][..], |it| &it.ca_cert);
+    let root = &cluster.root_ca().ca_cert;
     let chains = [own_chain, &stored.certificate].into_iter();
     let mut known = chains.filter_map(|chain| certificate_from_root(chain, root));
     let known = known.find(|it| it.cn == node.id);
@@ -102,7 +98,7 @@ pub(super) fn import(
 
 /// Returns the record of an imported node's certificate, if the certificate is known.
 pub(super) fn record(node: &Node) -> Option<CertificateRecord> {
-    let certificate = node.certificate.as_ref()?;
+    let certificate = node.certificate();
     Some(CertificateRecord {
         not_after: Some(certificate.not_after?),
         not_before: certificate.not_before,
@@ -123,7 +119,7 @@ pub(super) fn export(node: &Node, state: &State) -> Node {
         network.filter(|it| !it.is_removed).is_some_and(|network| {
             let live = state.tasks_of_node(&node.id).filter(|it| !is_final(it));
             let mut addresses = live.flat_map(|task| &task.addresses);
-            is_ingress(network) || addresses.any(|it| it.network_id == network.id)
+            network.spec().ingress || addresses.any(|it| it.network_id == network.id)
         })
     };
     let mut stock = shared_fields(node.clone());
@@ -190,12 +186,11 @@ pub(super) fn label(node: &Node) -> String {
 }
 
 pub(super) fn is_ready(node: &Node) -> bool {
-    let status = node.status.as_ref();
-    status.is_some_and(|status| status.state() == NodeState::Ready)
+    node.status().state() == NodeState::Ready
 }
 
 pub(super) fn is_changing_role(node: &Node) -> bool {
-    node.spec.as_ref().map_or(0, |spec| spec.desired_role) != node.role
+    node.spec().desired_role != node.role
 }
 
 /// Returns the major and minor version of a node's Docker Engine.
@@ -205,8 +200,7 @@ pub(super) fn engine_release(node: &Node) -> Option<(u32, u32)> {
 }
 
 fn engine_version(node: &Node) -> &str {
-    let engine = node.description.as_ref().and_then(|it| it.engine.as_ref());
-    engine.map_or("", |engine| &engine.engine_version)
+    &node.description().engine().engine_version
 }
 
 /// Keeps the fields that Docker and Waxseal both store.
@@ -245,17 +239,13 @@ fn issued(node_id: &str, role: NodeRole) -> Certificate {
 
 /// Returns when a certificate would expire if it were issued now.
 fn latest_expiry(cluster: &Cluster, now: OffsetDateTime) -> Timestamp {
-    let settings = cluster.spec.as_ref().and_then(|it| it.ca_config.as_ref());
-    let lifetime = settings.and_then(|it| it.node_cert_expiry);
+    let lifetime = cluster.spec().ca_config().node_cert_expiry;
     let lifetime = lifetime.map_or(0, |it| it.seconds);
     let lifetime = lifetime.max(DEFAULT_LIFETIME_SECS);
     timestamp(now.saturating_add(time::Duration::seconds(lifetime)))
 }
 
 fn check_engine(node: &Node, findings: &mut Findings) {
-    let Some(description) = node.description.as_ref() else {
-        return;
-    };
     if !is_waxseal_node(node) && engine_release(node).is_some_and(|it| it < OLDEST_ENGINE) {
         let (version, (major, minor)) = (engine_version(node), OLDEST_ENGINE);
         let problem = format!(
@@ -265,8 +255,8 @@ fn check_engine(node: &Node, findings: &mut Findings) {
         let fix = "upgrade Docker Engine on the node";
         findings.add(severity, "engine-version", &label(node), &problem, fix);
     }
-    let platform = description.platform.as_ref();
-    if !platform.is_some_and(|it| it.os.eq_ignore_ascii_case("windows")) {
+    let platform = node.description().platform();
+    if !platform.os.eq_ignore_ascii_case("windows") {
         return;
     }
     if node.role() == NodeRole::Manager {

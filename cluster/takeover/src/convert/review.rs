@@ -110,7 +110,7 @@ fn check_addresses(state: &State, findings: &mut Findings) {
         }
     }
     for service in state.services() {
-        for ip in service.endpoint.iter().flat_map(|it| &it.virtual_ips) {
+        for ip in &service.endpoint().virtual_ips {
             let address = address_of(&ip.addr).map(|address| NetworkAddress {
                 network_id: ip.network_id.clone(),
                 address,
@@ -138,8 +138,8 @@ fn check_addresses(state: &State, findings: &mut Findings) {
 
 fn check_service(state: &State, service: &Service, findings: &mut Findings) {
     let (name, label) = (service_name(service), services::label(service));
-    let Some(spec) = &service.spec else { return };
-    let Some(container) = spec.task.as_ref().and_then(|it| it.container.as_ref()) else {
+    let spec = service.spec();
+    let Some(container) = &spec.task().container else {
         return;
     };
     // Waxseal workers keep running native tasks after a swarm is given back.
@@ -163,12 +163,11 @@ fn check_service(state: &State, service: &Service, findings: &mut Findings) {
         let fix = "change the setting in the service's next update";
         findings.notice("service-spec", &label, &problem, fix);
     }
-    let allocated = service.endpoint.clone().unwrap_or_default();
+    let allocated = service.endpoint();
     let lacks_address = services::networks_with_virtual_ip(service)
         .filter(|id| state.network(id).is_some_and(|it| is_overlay(it)))
         .any(|id| allocated.virtual_ips.iter().all(|ip| ip.network_id != id));
-    let ports = spec.endpoint.as_ref().map_or(0, |it| it.ports.len());
-    if lacks_address || allocated.ports.len() < ports {
+    if lacks_address || allocated.ports.len() < spec.endpoint().ports.len() {
         let problem = "Docker hasn't allocated the service's virtual IPs or published ports";
         let fix = format!(
             "after the move, run `docker service update --force {}`",
@@ -210,11 +209,11 @@ fn report_plans(state: &State, now: OffsetDateTime, findings: &mut Findings) {
         let is_stopped = planned.task(&task.id).is_none_or(|it| !is_running(it));
         let service = planned.service(&task.service_id);
         let node = state.node(&task.node_id).map(|node| &**node);
-        let availability = node.and_then(|it| Some(it.spec.as_ref()?.availability()));
+        let availability = node.map(|node| node.spec().availability());
         // An update replaces a few tasks at a time, so the plans haven't reached all of them.
         let is_updated = availability != Some(Availability::Pause)
             && service.is_some_and(|it| is_updating(it) && !is_current(it, task, node));
-        let state = node.and_then(|it| Some(it.status.as_ref()?.state()));
+        let state = node.map(|node| node.status().state());
         let problem = if is_updated {
             "the task will be replaced by an unfinished update of its service"
         } else if !is_stopped {
@@ -276,7 +275,7 @@ fn is_updating(service: &Service) -> bool {
 }
 
 pub(super) fn label(task: &Task) -> String {
-    match task.spec.as_ref().and_then(|spec| spec.attachment.as_ref()) {
+    match &task.spec().attachment {
         Some(attachment) => format!("container {}", attachment.container_id),
         None => format!("task {}", task_name(task)),
     }

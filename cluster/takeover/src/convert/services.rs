@@ -165,12 +165,9 @@ pub(super) fn stock_spec_version(service: &Service, state: &State) -> Option<Ver
 
 /// Returns the IDs of the networks in a service's spec, unless it uses DNS round-robin.
 pub(super) fn networks_with_virtual_ip(service: &Service) -> impl Iterator<Item = &str> {
-    let uses_vip = |spec: &&ServiceSpec| {
-        let endpoint = spec.endpoint.as_ref();
-        endpoint.is_none_or(|it| it.mode() == ResolutionMode::Vip)
-    };
-    let tasks = service.spec.iter().filter(uses_vip).flat_map(|it| &it.task);
-    let networks = tasks.flat_map(|task| &task.networks);
+    let spec = service.spec();
+    let uses_vip = spec.endpoint().mode() == ResolutionMode::Vip;
+    let networks = spec.task().networks.iter().filter(move |_| uses_vip);
     networks.map(|asked| asked.target.as_str())
 }
 

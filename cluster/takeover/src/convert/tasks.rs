@@ -15,10 +15,7 @@ use waxseal_cluster::{
     plan::{attachments, is_current, is_wanted},
 };
 
-use super::{
-    defaults,
-    networks::{Networks, is_ingress},
-};
+use super::{defaults, networks::Networks};
 
 pub(super) fn import(mut task: Task, service: Option<&Service>, networks: &mut Networks) -> Task {
     clear_own_fields(&mut task);
@@ -134,8 +131,7 @@ fn outside_networks(
 ) -> Vec<NetworkAttachmentConfig> {
     let own: Vec<_> = attachments.iter().filter_map(requested).collect();
     let service = service.filter(|spec| spec.networks_beside_task);
-    let listed = service.and_then(|spec| spec.task.as_ref());
-    let listed = listed.map_or(&[][..], |task| &task.networks);
+    let listed = service.map_or(&[][..], |spec| &spec.task().networks);
     let targets = own.iter().map(|it| &it.target);
     let is_unallocated = observed == TaskState::New && own.is_empty();
     if is_unallocated || targets.eq(listed.iter().map(|it| &it.target)) {
@@ -147,7 +143,10 @@ fn outside_networks(
 
 /// Returns the network entry that a spec needs in order to request this attachment.
 fn requested(attachment: &NetworkAttachment) -> Option<NetworkAttachmentConfig> {
-    let network = attachment.network.as_ref().filter(|it| !is_ingress(it))?;
+    let network = attachment
+        .network
+        .as_ref()
+        .filter(|network| !network.spec().ingress)?;
     Some(NetworkAttachmentConfig {
         target: network.id.clone(),
         aliases: attachment.aliases.clone(),
@@ -197,6 +196,6 @@ fn use_stock_networks(
 }
 
 fn needs_allocation(task: &Task) -> bool {
-    let mut ports = task.endpoint.iter().flat_map(|endpoint| &endpoint.ports);
+    let mut ports = task.endpoint().ports.iter();
     !task.networks.is_empty() || ports.any(|port| port.publish_mode() == PublishMode::Ingress)
 }

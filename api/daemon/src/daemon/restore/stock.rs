@@ -59,7 +59,7 @@ pub(super) async fn import(
     let former_managers: Vec<_> = others.map(|node| hostname(node).to_owned()).collect();
     let successor = Successor {
         node_id: stock.node_id.clone(),
-        certificate: first.node.certificate.clone().unwrap_or_default(),
+        certificate: first.node.certificate().clone(),
         manager_status: first.node.manager_status.clone(),
         gate: None,
         engine_certificate: convert::certificate_from_root(

@@ -83,7 +83,7 @@ pub(super) async fn plan(
         findings.push(blocker("not-taken-live", "", problem, fix));
     }
     for node in state.unconfirmed_managers().filter(|it| it.id != node_id) {
-        if node.meta.and_then(|meta| date_time(&meta.created_at?)) > taken_at {
+        if node.meta().created_at.as_ref().and_then(date_time) > taken_at {
             let object = format!("node {}", node_name(node));
             let problem = "this manager was added after the takeover".to_owned();
             let fix = format!("run `waxseal node demote {}`", node.id);

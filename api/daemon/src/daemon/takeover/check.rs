@@ -204,7 +204,7 @@ fn check_clocks(state: &State, now: OffsetDateTime) -> Vec<Finding> {
     let fix = "synchronize the clocks, for example with `timedatectl set-ntp true`";
     for node in state.nodes() {
         let times = state.tasks_of_node(&node.id).filter_map(|task| {
-            let status = task.status.as_ref()?;
+            let status = task.status();
             Some((
                 date_time(&status.applied_at?)?,
                 date_time(&status.timestamp?)?,
@@ -244,7 +244,7 @@ fn check_host(context: &DaemonContext, state: &State, node_id: &str) -> Vec<Find
         let fix = "restart the Waxseal daemon so that it reads the current hostname";
         findings.push(blocker("hostname", &object, problem, fix));
     }
-    let cpus = engine.resources.as_ref().map_or(0, |it| it.nano_cpus);
+    let cpus = engine.resources().nano_cpus;
     if facts.nano_cpus < cpus {
         let problem = "Waxseal sees fewer CPUs than Docker, so it may stop tasks that reserve CPUs";
         let fix = "remove the CPU limit from the Waxseal service";

@@ -363,7 +363,7 @@ impl Recovery {
     fn next_removal(&self, manager: &Manager) -> Option<Op> {
         let mut lost = self.lost.iter();
         let node = manager.read(|state| lost.find_map(|it| state.node(&it.node_id).cloned()))?;
-        let (node_id, mut spec) = (node.id.clone(), node.spec.clone().unwrap_or_default());
+        let (node_id, mut spec) = (node.id.clone(), node.spec().clone());
         if spec.desired_role() == NodeRole::Worker {
             return Some(Op::RemoveNode(RemoveNode {
                 node_id,

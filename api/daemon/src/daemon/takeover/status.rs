@@ -74,15 +74,14 @@ pub(super) fn stock_nodes(
 pub(super) fn member_nodes(state: &State, own_id: &str, goes_back: bool) -> Vec<TakeoverNode> {
     let describe = |it: &Node| {
         let is_manager = it.role() == NodeRole::Manager;
-        let known = it.status.as_ref().map(|status| status.state());
-        let progress = match known {
+        let progress = match it.status().state() {
             _ if awaits_own_engine(it) => MoveState::Moving,
-            Some(NodeState::Down) => MoveState::Down,
+            NodeState::Down => MoveState::Down,
             _ if goes_back && state.unconfirmed_managers().any(|other| other.id == it.id) => {
                 MoveState::Unconfirmed
             }
             _ if goes_back => MoveState::Waiting,
-            Some(NodeState::Ready) if is_reachable(it) || !is_manager => MoveState::Done,
+            NodeState::Ready if is_reachable(it) || !is_manager => MoveState::Done,
             _ => MoveState::Moving,
         };
         node(&it.id, hostname(it), is_manager, own_id, progress)

@@ -105,8 +105,7 @@ fn unready_managers(state: &State, new_manager: Option<&str>) -> Vec<String> {
         .cluster()
         .is_some_and(|cluster| unlock_key::is_on(cluster));
     let node = state.node(id).filter(|node| {
-        let status = node.status.as_ref();
-        let is_down = status.is_some_and(|status| status.state() == NodeState::Down);
+        let is_down = node.status().state() == NodeState::Down;
         has_autolock && !is_down && (node.manager_status.is_none() || is_pending(node))
     });
     node.map(|node| unlock_key::name_or_id(node).to_owned())

@@ -36,9 +36,9 @@ impl Ca {
                 IssuanceState::Issued | IssuanceState::Failed | IssuanceState::Rotate
             );
             if is_final || tokio::time::Instant::now() >= deadline {
-                let certificate = node.certificate.clone().unwrap_or_default();
+                let certificate = node.certificate().clone();
                 return Ok(NodeCertificateStatusResponse {
-                    status: Some(certificate.status.clone().unwrap_or_default()),
+                    status: Some(certificate.status().clone()),
                     certificate: Some(certificate),
                 });
             }
@@ -106,7 +106,7 @@ pub(super) fn check_status_caller(core: &Core, peer: &Peer, node_id: &str) -> Re
             let node = core
                 .read(|state| state.node(node_id).cloned())
                 .ok_or_else(|| Status::not_found("NotFound"))?;
-            let made = node.meta.as_ref().and_then(|meta| meta.created_at);
+            let made = node.meta().created_at;
             let age = made.map_or(i64::MAX, |made| now.unix_timestamp() - made.seconds);
             // A record dated in the future isn't recent. It means that the clock was set back.
             let young =

@@ -136,8 +136,8 @@ fn changed_signals(state: &State) -> BTreeMap<String, String> {
     let changed = state.identity_tasks().filter_map(|task| {
         let spec = state.service(&task.service_id)?.spec.as_ref()?;
         let current = signal(spec.annotations.as_ref());
-        let mut labels = task.service_annotations.iter().flat_map(|it| &it.labels);
-        let is_hidden = current.is_some() && labels.any(|(_, it)| is_compound_duration(it));
+        let mut values = task.service_annotations().labels.values();
+        let is_hidden = current.is_some() && values.any(|value| is_compound_duration(value));
         (is_hidden || current != signal(task.service_annotations.as_ref())).then(|| {
             (
                 task.service_id.clone(),
