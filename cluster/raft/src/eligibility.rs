@@ -38,8 +38,8 @@ pub(crate) enum Ineligible {
     HeldElsewhere,
     #[error("this manager's disk is full")]
     DiskFull,
-    #[error("this manager's disk is slow")]
-    DiskSlow,
+    #[error("this manager's disk is not responding")]
+    DiskStalled,
     #[error("this manager's Raft log was deleted")]
     LogRemoved,
     #[error("another election or a leadership transfer is in progress")]
@@ -73,9 +73,8 @@ fn check_log(
 
 /// Checks that this manager may accept a leadership transfer.
 pub(crate) fn may_take_over(group: &Group) -> Result<(), Ineligible> {
-    // An election on such a disk would outlast a lease, so keep the current leader.
-    if group.has_slow_disk() || group.has_stalled_disk() {
-        return Err(Ineligible::DiskSlow);
+    if group.has_stalled_disk() {
+        return Err(Ineligible::DiskStalled);
     }
     may_lead(group).and_then(|()| check_disk(group))
 }

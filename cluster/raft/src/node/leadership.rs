@@ -207,9 +207,14 @@ impl RaftNode {
             if self.is_alone() || self.leading_vote().is_none() {
                 continue;
             }
-            let is_slow = self.is_leader()
+            let mut is_slow = self.is_leader()
                 && self.has_slow_disk()
                 && slow_transfer_at.is_none_or(|at| at.elapsed() > SLOW_TRANSFER_INTERVAL);
+            if is_slow {
+                slow_transfer_at = Some(Instant::now());
+                // If all disks are slow, an election would only cause an outage.
+                is_slow = !self.are_other_disks_slow().await;
+            }
             if self.has_right_time() == Some(false) {
                 tracing::error!("{CLOCK_WARNING}; transferring leadership");
             } else if is_slow || (self.is_leader() && self.has_stalled_disk()) {
@@ -226,9 +231,6 @@ impl RaftNode {
             if let Err(error) = self.transfer_leadership(None).await {
                 tracing::warn!(%error, "no other manager took over as leader");
                 self.disk_space.no_successor();
-            }
-            if is_slow {
-                slow_transfer_at = Some(Instant::now());
             }
         }
     }
