@@ -57,12 +57,12 @@ impl VersionReport {
     pub fn fail(&mut self, task: &Task, problem: String, impossible: bool) {
         self.end_attempt(task);
         (self.problem, self.impossible) = (problem, impossible);
-        self.is_unverified |= task.contents().precedes_start;
     }
 
     fn end_attempt(&mut self, task: &Task) {
         (self.attempt, self.arriving) = (order_number(task), None);
         (self.problem, self.impossible) = (String::new(), false);
+        self.is_unverified |= task.contents().precedes_start;
     }
 
     /// Records the result of a check. `found` returns the version in an object's file, or
