@@ -23,7 +23,13 @@ fn a_restart_does_not_cancel_the_erasure_of_a_removed_secret() -> Result<()> {
         manager.cli.ok_line("secret rm old")?;
         manager.restart()?;
         manager.reaches("active")?;
-        let before = [files(&manager, "log-")?, files(&manager, ".snap")?];
+        // An unfinished snapshot has a random name, and it must not count as a replacement.
+        let before = eventually("no snapshot is being written", ERASED, || {
+            let before = [files(&manager, "log-")?, files(&manager, ".snap")?];
+            let mut names = before.iter().flatten();
+            ensure!(names.all(|name| !name.to_string_lossy().ends_with(".tmp")));
+            Ok(before)
+        })?;
         // The replaced files stay for ten more minutes, so look for their replacements.
         eventually("the log and the snapshot are replaced", ERASED, || {
             let now = [files(&manager, "log-")?, files(&manager, ".snap")?];
