@@ -55,8 +55,8 @@ pub trait NodeControl: Send + Sync {
     fn report(&self, _local: &LocalNode) -> NodeReport {
         NodeReport::default()
     }
-    /// Connects to the other managers, and returns the error for each one that didn't respond, by
-    /// node ID. Returns `None` if this node can't probe them.
+    /// Probes the other managers and returns the connection errors, keyed by node ID. Returns
+    /// `None` if this node can't probe them.
     async fn probe_managers(&self) -> Option<BTreeMap<String, String>> {
         None
     }

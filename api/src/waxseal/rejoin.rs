@@ -215,7 +215,7 @@ fn rejoining_node(
     })
 }
 
-/// Returns a node's hostname, or the one that it claims if it has never described itself.
+/// Returns a node's hostname. A node without a description uses the name in its rejoin request.
 fn shown_hostname(node: &Node) -> &str {
     match (&node.description, &node.pending_return) {
         (None, Some(pending)) => &pending.hostname,

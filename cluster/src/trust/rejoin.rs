@@ -133,8 +133,8 @@ pub fn may_have_lost_record(state: &State, serial: &[u8]) -> bool {
         && state.certificate(serial).is_none()
 }
 
-/// Returns a message for the operator, including the command to run, if a node's certificate is no
-/// longer valid or may have been copied. Returns `None` if the node is healthy.
+/// Tells the operator what to run if a node's certificate is invalid or may have been copied.
+/// Returns `None` if the node is healthy.
 pub fn status_message(node: &Node, cluster: &Cluster, now: &Timestamp) -> Option<String> {
     let copied = possible_clone(node, now).map(|clone| {
         let addr = &clone.addr;

@@ -186,7 +186,7 @@ mod tests {
         for expected in log.chunks(2) {
             assert_eq!(lines.next().await.unwrap().unwrap(), expected);
         }
-        // The subscription ends when its reader is dropped, even if no more lines arrive.
+        // Dropping the reader ends the subscription, even when the log is idle.
         drop(lines);
         new_leader.batches.closed().await;
     }

@@ -231,8 +231,8 @@ impl Manager {
         Box::pin(test_managers(&self.core, &self.raft))
     }
 
-    /// Connects to each of the other managers. Returns the error for each one that didn't respond,
-    /// by node ID. This doesn't need a leader, and takes at most a second.
+    /// Probes the other managers and returns the connection errors, keyed by node ID. This doesn't
+    /// need a leader, and takes at most a second.
     pub fn probe_managers(&self) -> BoxFuture<'_, BTreeMap<String, String>> {
         Box::pin(self.raft.probe_members(&self.core.node_id))
     }

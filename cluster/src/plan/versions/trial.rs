@@ -64,8 +64,8 @@ struct Trial<'a> {
     /// Tasks that have the version or are about to receive it, including tasks that are restarting
     /// or have exited.
     trying: Vec<&'a Task>,
-    /// Like `trying`, but for replicas that keep failing or have no node. The trial passes if one
-    /// of them survives, but it doesn't wait for that.
+    /// Like `trying`, but for replicas that keep failing or have no node. A surviving replica
+    /// passes the trial, but the trial doesn't wait for these replicas.
     stalled: Vec<&'a Task>,
     /// The tasks that get the version now, in order to try it.
     chosen: Vec<&'a Task>,
