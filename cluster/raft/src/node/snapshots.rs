@@ -188,7 +188,7 @@ impl RaftNode {
         stopped: CancellationToken,
     ) {
         let mut next_check = Instant::now();
-        let (mut waits, mut kept) = (false, None);
+        let (mut waits, mut kept, mut has_requested) = (false, None, false);
         let mut erasure = Erasure::default();
         // The previous process may have stopped before it could erase a removed payload.
         if self.log.usage_since(None).segments > 1 {
@@ -214,10 +214,10 @@ impl RaftNode {
             let now = Instant::now();
             let taken_index = taken.map(|id| id.index);
             // Skip this while a snapshot is being written, since another may not be needed. The
-            // first snapshot is due immediately, so that a copy of the directory taken during
-            // writes can be opened.
+            // first snapshot is due as soon as an entry is applied, so that a copy of the directory
+            // taken during writes can be opened.
             let usage = self.log.usage_since(taken_index);
-            let is_first = taken.is_none() && usage.entries > 0;
+            let is_first = !has_requested && taken.is_none() && applied.is_some();
             let snapshot_bytes = self.snapshots.latest().map_or(0, |it| it.file_bytes());
             let is_due = policy.is_due(usage, snapshot_bytes)
                 || is_first
@@ -244,7 +244,7 @@ impl RaftNode {
                 }
                 match ready {
                     Ok(()) => {
-                        waits = false;
+                        (waits, has_requested) = (false, true);
                         if self.openraft.trigger().snapshot().await.is_err() {
                             return;
                         }
