@@ -11,7 +11,7 @@ use time::{Duration, OffsetDateTime};
 
 use super::{
     Attempt, DeliveryState, Object, ServiceView, delivery_state, last_received_change,
-    monitoring_left, objects_of_service,
+    monitoring_left, objects_of_service, pending_rejection,
 };
 use crate::{
     State,
@@ -222,7 +222,9 @@ impl<'a> ServiceView<'a> {
     fn obstacle(&self, file: File<'_>, now: OffsetDateTime) -> Option<String> {
         let (object @ (kind, id), history) = file;
         let name = &self.state.payload_annotations(kind, id)?.name;
-        let casualty = self.casualty(object, now);
+        // If the leader is about to reject the version, the client waits for that result.
+        let casualty = (self.casualty(object, now))
+            .filter(|_| pending_rejection(self.state, object).is_none());
         if let Some(casualty) = casualty.filter(|it| it.is_on_trial() && it.worked_before()) {
             let reason = casualty.describe_casualty();
             return Some(format!("{kind} {name} has changed, but {reason}"));

@@ -382,3 +382,17 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_deploy_waits_for_the_rollback_of_its_only_task() {
+    let mut simulation = Simulation::new([plain(""), plain("")]);
+    start(&mut simulation);
+    for name in SERVICES {
+        simulation.world.scale(name, 1);
+    }
+    simulation.run(&Event::Wait(5), false);
+    simulation.bad.insert("bad".into(), 4);
+    send(&mut simulation, &["bad".into(), "first".into()], |_| ());
+    assert!(!converges(&mut simulation, "a"));
+    assert_eq!(simulation.current(OBJECTS[0]), "first");
+}
