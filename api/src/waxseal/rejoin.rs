@@ -238,7 +238,6 @@ async fn set_window(
     Caller(actor): Caller,
     Json(body): Json<ReturnWindowRequest>,
 ) -> Result<Response, Problem> {
-    check_level(&api).await?;
     let secs = body.secs.ok_or_else(|| {
         ApiError::bad_request("the secs field is required")
             .hint("specify the rejoin window in seconds")
@@ -259,7 +258,6 @@ async fn approve(
     Caller(actor): Caller,
     Json(body): Json<ApproveRequest>,
 ) -> Result<Response, Problem> {
-    check_level(&api).await?;
     let node = api.find("node", &id, find_waiting).await?;
     let now = api.node.now();
     let pending = rejoin::pending_rejoin(&node, &timestamp(now));
@@ -364,19 +362,6 @@ async fn approve_restored(
         api.propose(actor, op).await?;
     }
     Ok(respond::ok(&Approvals { node_ids })?)
-}
-
-/// Rejects the change if some managers are too old to record it.
-async fn check_level(api: &ApiState) -> Result<(), Problem> {
-    if api.read(rejoin::supports_rejoin_records).await? {
-        return Ok(());
-    }
-    Err(ApiError::rpc(
-        Code::FailedPrecondition,
-        "some managers in this swarm are too old to record this change",
-    )
-    .hint("upgrade waxseal on all managers")
-    .into())
 }
 
 #[cfg(test)]

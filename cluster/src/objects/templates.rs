@@ -40,9 +40,7 @@ pub(crate) fn find_invalid_template(container: &ContainerSpec) -> Option<(String
 }
 
 /// Returns the fields that contain template actions.
-pub(crate) fn fields(
-    container: &ContainerSpec,
-) -> impl Iterator<Item = (TemplatedField<'_>, &str)> {
+fn fields(container: &ContainerSpec) -> impl Iterator<Item = (TemplatedField<'_>, &str)> {
     let env = container
         .env
         .iter()

@@ -477,12 +477,3 @@ pub(super) fn limiting_node(id: &str) -> Node {
     ));
     node
 }
-
-/// Returns a ready native worker that expands templates.
-pub(super) fn expanding_node(id: &str) -> Node {
-    let mut node = native_node(id);
-    let level = crate::feature_level_plugin(crate::TEMPLATES_LEVEL);
-    let plugins = &mut engine(&mut node).plugins;
-    plugins.push(plugin(crate::objects::nodes::PLUGIN_TYPE, &level));
-    node
-}

@@ -3,6 +3,9 @@
 //! A cluster's feature level limits what its members may write to the state and the log. It rises
 //! once all managers support the new level, and it never falls. A binary with a lower level won't
 //! start as a manager.
+//!
+//! The first release ran at level 5. Lower levels matter only for replaying old logs, so code that
+//! plans or proposes changes doesn't check for them.
 
 use std::sync::Arc;
 
@@ -17,27 +20,8 @@ use crate::{
     state::State,
 };
 
-/// The highest feature level that this binary supports.
-///
-/// | Level | What it added |
-/// |---|---|
-/// | 1 | Single-manager clusters |
-/// | 2 | Multiple managers, role changes, and removal of manager statuses |
-/// | 3 | Root rotation, certificate records, and limited join tokens |
-/// | 4 | Jobs, task start times, templates, and intermediate CAs under the same root |
-/// | 5 | Assignment of generic resources to tasks |
-/// | 6 | More kinds of roots (RSA, P-521, any subject), and records of managers that lead another swarm |
-/// | 7 | Overlay networks, virtual IPs, and the routing mesh |
-/// | 8 | Nodes that run both native tasks and, through the host's Docker Engine, containers |
-/// | 9 | Secret and config versions, restored clusters whose nodes wait for approval, unlock key shares, and peer unlock |
-/// | 10 | Rollback history for secrets and configs, new versions from stack files, peer unlock that follows key rotations, and takeovers |
-/// | 11 | Users, confined stacks, policies for secrets and configs, and the audit log |
-/// | 12 | Identities for services |
-/// | 13 | Generated secrets, sources, sealed files, and imports |
-/// | 14 | The signed trust history |
-/// | 15 | Safe rollouts, store revisions, protection of all generated versions, requested specs, subnets by size, compound durations in labels, and records of recoveries |
-/// | 16 | Secrets in environment variables |
-/// | 17 | Revocation of managers in both directions, and replacing all of the cluster's keys |
+/// The highest feature level that this binary supports. `docs/concepts/feature-levels.md` lists
+/// what each level added.
 pub const FEATURE_LEVEL: u32 = 17;
 
 /// Minimum level for certificate records and limited join tokens.
@@ -397,6 +381,12 @@ mod tests {
         // Add a row for each version. Never change the row of a released version.
         const RELEASES: [(&str, u32); 4] =
             [("0.1.0", 5), ("0.2.0", 9), ("0.3.0", 16), ("0.4.0", 17)];
+        for pair in RELEASES[2..].windows(2) {
+            assert!(
+                pair[1].1 <= pair[0].1 + 1,
+                "add at most one level per release"
+            );
+        }
         let version = env!("CARGO_PKG_VERSION");
         assert_eq!(
             RELEASES.iter().find(|release| release.0 == version),

@@ -19,9 +19,6 @@ use crate::{
     state::{State, feature_level::is_waxseal_node},
 };
 
-/// Minimum feature level for recording rejoins.
-pub const REJOIN_LEVEL: u32 = 3;
-
 /// Default rejoin window: a node can rejoin without operator approval for 30 days after its
 /// certificate becomes invalid.
 ///
@@ -43,11 +40,6 @@ pub const MAX_PENDING_REJOINS: usize = 256;
 pub const APPROVAL_LIFETIME: Duration = Duration::from_secs(DAY_SECS);
 
 const DAY_SECS: u64 = 24 * 60 * 60;
-
-/// Returns true if all managers can store rejoin records.
-pub fn supports_rejoin_records(state: &State) -> bool {
-    state.feature_level() >= REJOIN_LEVEL
-}
 
 /// Returns how long after its certificate becomes invalid a node can rejoin without operator
 /// approval. Zero means that approval is always required.

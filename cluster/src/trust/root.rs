@@ -14,7 +14,6 @@ use crate::{
         Cluster, JoinTokens as TokenTexts, Laggards, PastIssuer, PastRoot, RootCa, RootRotation,
         timestamps::date_time,
     },
-    state::feature_level::ISSUERS_LEVEL,
     timestamp,
 };
 
@@ -120,10 +119,6 @@ pub fn abort_rotation(cluster: &mut Cluster, now: Timestamp) {
         return;
     };
     cluster.signer_trouble = None;
-    // Older managers can't read this record, and they don't support other issuers anyway.
-    if cluster.feature_level < ISSUERS_LEVEL {
-        return;
-    }
     // If both roots have certified the same intermediate, only the other root is withdrawn.
     let key = PublicKeyDigest::of_certificate_pem;
     let (root, chain) = (&rotation.ca_cert, &rotation.issuer_chain);

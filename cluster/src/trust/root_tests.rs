@@ -165,7 +165,7 @@ impl Rooted {
         let now = OffsetDateTime::UNIX_EPOCH + time::Duration::days(20_000);
         let root = RootAuthority::generate(now).unwrap();
         let mut cluster = Cluster::clone(bootstrapped().cluster().unwrap());
-        cluster.feature_level = ISSUERS_LEVEL;
+        cluster.feature_level = crate::ISSUERS_LEVEL;
         cluster.root_ca = Some(RootCa {
             ca_cert: root.cert_pem().into(),
             ..RootCa::default()
@@ -303,16 +303,6 @@ fn an_intermediate_that_replaces_a_rotation_leaves_both_roots_accepted() {
     let rules = issuer_rules(&rooted.cluster);
     assert_eq!(rules.only, Some(vec![key(&below)]));
     assert_eq!(rules.refused, [key(&aborted)]);
-}
-
-#[test]
-fn older_managers_get_no_records_of_aborted_roots() {
-    let (mut rooted, _) = Rooted::new();
-    rooted.cluster.feature_level = ISSUERS_LEVEL - 1;
-    let target = rooted.root();
-    rooted.rotate(&target, 2);
-    abort_rotation(&mut rooted.cluster, at(3));
-    assert_eq!(rooted.cluster.past_issuers, []);
 }
 
 #[test]

@@ -71,7 +71,7 @@ pub(crate) async fn note(core: &Arc<Core>, sighting: Sighting) {
             known.serial == serial && known.addr == addr && now - at < REFRESH_SECS
         })
     });
-    if is_known || !core.read(rejoin::supports_rejoin_records) {
+    if is_known {
         return;
     }
     tracing::warn!(

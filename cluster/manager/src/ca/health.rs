@@ -9,7 +9,7 @@ use tokio::{
 };
 use waxseal_ca::{Csr, IssuedCertificate, NodeProfile};
 use waxseal_cluster::{
-    Backoff, ROTATION_LEVEL,
+    Backoff,
     objects::{NoteSigner, SignerTrouble, command::Op},
     timestamp,
 };
@@ -236,13 +236,6 @@ fn has_recorded_failure(core: &Core) -> bool {
 
 /// Records the CA's health in the cluster state so that every manager can show it.
 async fn record_ca_health(core: &Core, error: Option<String>) {
-    let knows = core.read(|state| {
-        let cluster = state.cluster();
-        cluster.is_some_and(|cluster| cluster.feature_level >= ROTATION_LEVEL)
-    });
-    if !knows {
-        return;
-    }
     let trouble = error.map(|error| SignerTrouble {
         since: Some(timestamp(core.clock.now())),
         error,

@@ -8,7 +8,7 @@ use waxseal_ca::{
     PublicKeyDigest, RootAuthority, chain::MAX_CHAIN_CERTIFICATES,
 };
 use waxseal_cluster::{
-    ROTATION_LEVEL, SigningCa, date_time, node_certificate_expiry,
+    SigningCa, date_time, node_certificate_expiry,
     objects::{Cluster, JoinTokens as TokenTexts, PastRoot, RootCa, RootRotation},
     signing_certificate,
     trust::expiry::node_cas,
@@ -36,8 +36,6 @@ pub(crate) struct Issuer {
     pub(crate) not_after: OffsetDateTime,
     /// Digest of the signing key.
     pub(crate) key: PublicKeyDigest,
-    /// True if all managers support the issuer key in certificate records.
-    names_issuer: bool,
     pub(crate) tokens: JoinTokens,
     pub(crate) expiry: CertificateExpiry,
     /// Certificates that are appended to each leaf, in order.
@@ -109,20 +107,10 @@ impl Issuer {
                 .ok_or(IssuerError::NoRoot)?,
             not_after: first_to_expire.validity.not_after,
             signer,
-            names_issuer: cluster.feature_level >= ROTATION_LEVEL,
             tokens: JoinTokens::parse(worker, manager)?,
             expiry,
             intermediates: intermediates(root, &cluster.past_roots, SigningCa::of(cluster)),
         })
-    }
-
-    /// Returns the issuer key digest to store in a certificate's record.
-    pub(crate) fn recorded_key(&self) -> Vec<u8> {
-        if self.names_issuer {
-            self.key.as_bytes().to_vec()
-        } else {
-            Vec::new()
-        }
     }
 
     /// Builds a chain from a signed leaf and the certificates that link it to older roots.

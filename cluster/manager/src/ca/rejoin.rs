@@ -144,12 +144,6 @@ impl Ca {
             )));
         }
         let _place = self.issuing_permit().await?;
-        if !self.core.read(rejoin::supports_rejoin_records) {
-            return Err(Status::failed_precondition(
-                "some managers in this cluster do not support rejoining; upgrade Waxseal on all \
-                 managers",
-            ));
-        }
         let issuer = self.usable_issuer()?;
         // 2. Check the token, if there is one. Either role's token admits only a worker.
         let mut trust = None;

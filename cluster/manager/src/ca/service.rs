@@ -422,7 +422,7 @@ impl Ca {
         let signed = self.signed(issuer, node_id, role, &request, checked).await;
         let certificate = match signed {
             Ok(issued) => Certificate {
-                issuer: issuer.recorded_key(),
+                issuer: issuer.key.as_bytes().to_vec(),
                 not_before: Some(timestamp(issued.identity.not_before)),
                 not_after: Some(timestamp(issued.identity.not_after)),
                 certificate: issued.pem.into_bytes(),

@@ -24,10 +24,7 @@ use waxseal_cluster::{
     },
     plan::{PERIOD_SPREAD, heartbeat_period},
     random_id, serial_of,
-    trust::{
-        admission::{Admission, Call, Hold},
-        rejoin,
-    },
+    trust::admission::{Admission, Call, Hold},
 };
 use waxseal_wire::{
     Peer as Caller,
@@ -118,32 +115,21 @@ impl Dispatcher {
         .to_canonical()
     }
 
-    /// Returns the certificate serial for the node's record, if all managers support that field.
-    fn session_serial(&self, identity: &NodeIdentity) -> Vec<u8> {
-        if self.core.read(rejoin::supports_rejoin_records) {
-            identity.serial.as_bytes().to_vec()
-        } else {
-            Vec::new()
-        }
-    }
-
-    /// Returns the node's reported clock if it changed and all managers support that field.
+    /// Returns the node's reported clock if it changed.
     fn reported_clock<T>(&self, session: &Session, request: &Request<T>) -> Option<NodeClock> {
         let now = self.core.clock.now();
         self.core.read(|state| {
             let node = state.node(&session.node_id).map(|node| &**node);
-            let told = session.clock.reported(request, node, now);
-            told.filter(|_| rejoin::supports_rejoin_records(state))
+            session.clock.reported(request, node, now)
         })
     }
 
     /// Estimates a Docker Engine's clock from its reports and records it in the background.
     fn guess_clock(&self, session: &Session, reports: &[TaskReport]) {
         let now = self.core.clock.now();
-        let clock = self.core.read(|state| {
-            let guessed = session.clock.guess(state, &session.node_id, reports, now);
-            guessed.filter(|_| rejoin::supports_rejoin_records(state))
-        });
+        let clock = self
+            .core
+            .read(|state| session.clock.guess(state, &session.node_id, reports, now));
         if clock.is_none() {
             return;
         }
@@ -282,7 +268,7 @@ impl dispatcher_server::Dispatcher for Dispatcher {
             }),
             session_started: true,
             clock,
-            session_serial: self.session_serial(&identity),
+            session_serial: identity.serial.as_bytes().to_vec(),
             ..NodeObservation::default()
         };
         self.core

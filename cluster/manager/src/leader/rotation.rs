@@ -12,7 +12,7 @@ use waxseal_ca::{
     rotation::{self, Action, Pace, Plan, Progress},
 };
 use waxseal_cluster::{
-    Change, ROTATION_LEVEL, Renewed, SigningCa, TokenSecrets, close_issuers, finish_rotation,
+    Change, Renewed, SigningCa, TokenSecrets, close_issuers, finish_rotation,
     objects::{
         Cluster, MarkForRenewal, Node, NodeState, NodeStatus, QuarantineNodes, RemoveNode,
         UpdateCluster, command::Op,
@@ -126,9 +126,6 @@ impl Rotation {
         let (pace, known) = (&self.pace, &mut self.known);
         self.core.read(|state| {
             let cluster = state.cluster()?;
-            if cluster.feature_level < ROTATION_LEVEL {
-                return None;
-            }
             // Parse the issuer only once per version of the cluster object, until a CA expires.
             let version = version_of(cluster.meta.as_ref());
             if known

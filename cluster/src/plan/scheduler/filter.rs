@@ -17,13 +17,8 @@ use crate::{
             awaits_own_engine, has_plugin, is_member, plugins, takes_new_tasks,
         },
         tasks::is_host_image,
-        templates::fields,
     },
-    state::{
-        State,
-        feature_level::{TEMPLATES_LEVEL, reported_feature_level},
-    },
-    versions::objects_of,
+    state::State,
 };
 
 /// Reasons why a node can't run a task, in the order in which they are checked.
@@ -47,8 +42,6 @@ pub(super) enum Unfit {
     NativeOnly,
     /// The node can't enforce resource limits on native tasks.
     NoLimits,
-    /// The node can't expand templates.
-    NoTemplates,
     /// The node is a stock engine, or a Waxseal node that can't deliver identities.
     NoIdentities,
     /// The node is a stock engine, or a Waxseal node that can't set variables from secrets.
@@ -82,7 +75,6 @@ impl Unfit {
             Unfit::NativeLimit => "native task not allowed by the cluster's --native-tasks limit",
             Unfit::NativeOnly => "only native tasks (image host) supported",
             Unfit::NoLimits => "resource limits for native tasks not supported",
-            Unfit::NoTemplates => "templates not supported (upgrade waxseal)",
             Unfit::NoIdentities => "identities not supported",
             Unfit::NoVariables => "secrets in environment variables not supported",
             Unfit::Resources => "insufficient resources",
@@ -103,7 +95,6 @@ pub(super) struct TaskRequirements<'a> {
     /// `None` if the constraints are malformed, in which case no node satisfies them.
     constraints: Option<Vec<Constraint>>,
     max_replicas: u64,
-    needs_expansion: bool,
     networks: Vec<&'a Arc<Network>>,
     /// Nodes that still have a removed network with the same name or subnet as one of `networks`.
     nodes_in_former_networks: BTreeSet<&'a str>,
@@ -134,7 +125,6 @@ impl<'a> TaskRequirements<'a> {
             spec,
             constraints: parse_constraints(constraints).ok(),
             max_replicas: spec.placement().max_replicas,
-            needs_expansion: needs_expansion(state, task),
             lacks_manager: is_container(spec)
                 && constraints
                     .iter()
@@ -169,12 +159,6 @@ impl<'a> TaskRequirements<'a> {
             .or_else(|| unfit_for_image(self.spec, node, self.native_limit))
         {
             return Some(unfit);
-        }
-        // Docker Engines always expand templates. Waxseal nodes need a high enough feature level.
-        if self.needs_expansion
-            && reported_feature_level(node).is_some_and(|level| level < TEMPLATES_LEVEL)
-        {
-            return Some(Unfit::NoTemplates);
         }
         if self.task.identity.is_some() && !has_plugin(node, PLUGIN_TYPE, PLUGIN_IDENTITY) {
             return Some(Unfit::NoIdentities);
@@ -377,10 +361,4 @@ fn volume_driver(mount: &Mount) -> Option<&str> {
     let driver = options.driver_config.as_ref()?;
     (mount.r#type == mount::Type::Volume as i32 && !driver.name.is_empty())
         .then_some(driver.name.as_str())
-}
-
-/// Returns true if a node has to expand templates before it can run the task.
-fn needs_expansion(state: &State, task: &Task) -> bool {
-    objects_of(task).any(|(kind, id)| state.is_template(kind, id))
-        || fields(task.spec().container()).next().is_some()
 }

@@ -22,8 +22,8 @@ use crate::{
     },
     observed_state,
     plan::testing::{
-        World, container, description, engine, engine_node, expanding_node, global, limiting_node,
-        native_node, replicated, task_spec,
+        World, container, description, engine, engine_node, global, limiting_node, native_node,
+        replicated, task_spec,
     },
 };
 
@@ -298,11 +298,6 @@ fn no_node_fits() {
         ),
         (
             one(native_node("n1")),
-            web(|spec| container(spec).env = vec!["A={{.Task.ID}}".to_owned()]),
-            also_manager("templates not supported (upgrade waxseal) on 1 node"),
-        ),
-        (
-            one(native_node("n1")),
             on_platform("", "windows"),
             also_manager("unsupported platform on 1 node"),
         ),
@@ -355,7 +350,7 @@ fn the_node_fits() {
         (native_node("n1"), on_platform("amd64", "linux")),
         (native_node("n1"), on_platform("", "")),
         (
-            expanding_node("n1"),
+            native_node("n1"),
             web(|spec| container(spec).hostname = "{{.Task.ID}}".to_owned()),
         ),
         (
