@@ -156,9 +156,6 @@ impl World {
         let state = Arc::new(RwLock::new(self.state));
         let clock = Arc::new(ManualClock::at(now));
         Arc::new(Core {
-            log_damage: Default::default(),
-            failed_links: Default::default(),
-            unlock_test: Default::default(),
             node_id: "m1".into(),
             cluster_id: CLUSTER.into(),
             advertise_addr: "192.0.2.1:2377".into(),
@@ -168,9 +165,7 @@ impl World {
             clock,
             tls: Default::default(),
             timings: Arc::default(),
-            closed_ports: Default::default(),
             unknown_nodes: Default::default(),
-            pending_recoveries: Default::default(),
         })
     }
 }

@@ -3,13 +3,11 @@
 mod unknown_nodes;
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
     sync::{Arc, Weak},
     time::Instant,
 };
 
-use parking_lot::{Mutex, RwLock};
-use tokio_util::task::TaskTracker;
+use parking_lot::RwLock;
 use waxseal_ca::{Clock, LiveTls};
 use waxseal_cluster::{
     Applied, State, Wiped, encode_command,
@@ -18,11 +16,9 @@ use waxseal_cluster::{
 };
 
 use self::unknown_nodes::UnknownNodes;
-use crate::{
-    config::UnlockTest, error::ProposeError, leader_client::LeaderClient, replica::Timings,
-};
+use crate::{error::ProposeError, leader_client::LeaderClient, replica::Timings};
 
-/// Context shared by the manager's services and loops.
+/// A manager's identity, and its access to the state. A component keeps its own data elsewhere.
 pub(crate) struct Core {
     pub(crate) node_id: String,
     pub(crate) cluster_id: String,
@@ -37,16 +33,7 @@ pub(crate) struct Core {
     /// This node's own credentials.
     pub(crate) tls: Weak<LiveTls>,
     pub(crate) timings: Arc<Timings>,
-    /// Names of the Docker Engines whose gossip port is unreachable.
-    pub(crate) closed_ports: Mutex<BTreeSet<String>>,
-    /// The damage that the latest check of the Raft log found.
-    pub(crate) log_damage: Mutex<Option<String>>,
-    /// The number of consecutive failed connections and the latest error, by the manager's node ID.
-    pub(crate) failed_links: Mutex<BTreeMap<String, (u32, String)>>,
     pub(crate) unknown_nodes: UnknownNodes,
-    /// Non-empty if this manager may have lost changes, until the state records the recovery.
-    pub(crate) pending_recoveries: TaskTracker,
-    pub(crate) unlock_test: UnlockTest,
 }
 
 impl Core {

@@ -65,6 +65,7 @@ pub(crate) struct Dispatcher {
     pub(crate) core: Arc<Core>,
     pub(crate) sessions: Arc<Sessions>,
     pub(crate) leadership: Arc<OwnLeadership>,
+    pub(crate) pending_recoveries: TaskTracker,
     pub(crate) tasks: TaskTracker,
 }
 

@@ -19,10 +19,11 @@ const MAX_LOGGED_BYTES: usize = 256;
 
 /// Records which of a node's values are at risk, and fails if there are any.
 pub(super) async fn check(
-    Dispatcher { core, sessions, .. }: &Dispatcher,
+    dispatcher: &Dispatcher,
     node_id: &str,
     request: &mut SessionRequest,
 ) -> Result<(), Status> {
+    let Dispatcher { core, sessions, .. } = dispatcher;
     let held = HeldValues {
         values: std::mem::take(&mut request.held_values),
         is_partial: request.has_unlisted_values,
@@ -33,7 +34,7 @@ pub(super) async fn check(
         level >= VARIABLES_LEVEL
             && (held.is_partial || !state.keeps_tasks_running(node_id, &held.values))
     };
-    if !core.pending_recoveries.is_empty() && core.read(must_wait) {
+    if !dispatcher.pending_recoveries.is_empty() && core.read(must_wait) {
         return Err(Status::unavailable(
             "the leader hasn't recorded the cluster's recovery yet; run `waxseal doctor` on a \
              manager if this persists",

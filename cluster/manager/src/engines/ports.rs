@@ -4,6 +4,7 @@
 
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Duration};
 
+use parking_lot::Mutex;
 use tokio::{
     net::TcpStream,
     time::{sleep, timeout},
@@ -23,9 +24,12 @@ use crate::{context::Core, engines::gossip};
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// Names of the Docker Engines whose gossip port is unreachable.
+pub(crate) type ClosedPorts = Arc<Mutex<BTreeSet<String>>>;
+
 /// Reports the nodes that overlay networks can't reach.
-pub(crate) fn problems(core: &Core) -> Vec<ManagerProblem> {
-    let closed: Vec<String> = core.closed_ports.lock().iter().cloned().collect();
+pub(crate) fn problems(core: &Core, closed: &ClosedPorts) -> Vec<ManagerProblem> {
+    let closed: Vec<String> = closed.lock().iter().cloned().collect();
     let without_mesh = core.read(|state| {
         let nodes = nodes_without_ingress(state).into_iter();
         nodes.map(str::to_owned).collect::<Vec<_>>()
@@ -37,7 +41,11 @@ pub(crate) fn problems(core: &Core) -> Vec<ManagerProblem> {
 }
 
 /// Checks all engines periodically.
-pub(crate) async fn check_engine_ports(core: Arc<Core>, stopped: CancellationToken) {
+pub(crate) async fn check_engine_ports(
+    core: Arc<Core>,
+    closed: ClosedPorts,
+    stopped: CancellationToken,
+) {
     let checking = async {
         let mut suspects = BTreeSet::new();
         loop {
@@ -49,7 +57,7 @@ pub(crate) async fn check_engine_ports(core: Arc<Core>, stopped: CancellationTok
                     failed.insert(name);
                 }
             }
-            *core.closed_ports.lock() = failed.intersection(&suspects).cloned().collect();
+            *closed.lock() = failed.intersection(&suspects).cloned().collect();
             suspects = failed;
         }
     };

@@ -19,7 +19,7 @@ use waxseal_wire::{
 };
 
 use crate::{
-    authorize, context::Core, leader::LeaderSlot, leader_client::wire_result,
+    authorize, config::UnlockTest, context::Core, leader::LeaderSlot, leader_client::wire_result,
     log_lines::IncompleteLogs, replica::Replica,
 };
 
@@ -28,6 +28,7 @@ pub(crate) struct ControlService {
     pub(crate) core: Arc<Core>,
     pub(crate) replica: Replica,
     pub(crate) slot: LeaderSlot,
+    pub(crate) unlock_test: UnlockTest,
 }
 
 impl ControlService {
@@ -181,7 +182,7 @@ impl control_server::Control for ControlService {
         request: Request<TestUnlockRequest>,
     ) -> Result<Response<NodeReport>, Status> {
         self.check(&request, 0)?;
-        let report = self.core.unlock_test.run().await.map(Response::new);
+        let report = self.unlock_test.run().await.map(Response::new);
         report.ok_or_else(|| Status::unavailable("this manager is starting or stopping"))
     }
 

@@ -2,10 +2,12 @@
 //! log, and two managers that can't connect to each other.
 
 use std::{
+    collections::BTreeMap,
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use waxseal_cluster::{
@@ -28,13 +30,31 @@ const MAX_INTERVAL: Duration = Duration::from_secs(3600);
 /// enough time to restart.
 const MIN_FAILURES: u32 = 3;
 
+/// The results of the latest checks.
+#[derive(Default)]
+pub(crate) struct LatentFaults {
+    log_damage: Mutex<Option<String>>,
+    /// The number of consecutive failed connections and the latest error, by the manager's node ID.
+    failed_links: Mutex<BTreeMap<String, (u32, String)>>,
+}
+
 /// Runs the checks until `stopped` is canceled.
-pub(crate) async fn watch(core: Arc<Core>, raft: Replica, stopped: CancellationToken) {
-    let both = async { tokio::join!(watch_log(&core, &raft), watch_links(&core, &raft)) };
+pub(crate) async fn watch(
+    core: Arc<Core>,
+    raft: Replica,
+    faults: Arc<LatentFaults>,
+    stopped: CancellationToken,
+) {
+    let both = async {
+        tokio::join!(
+            watch_log(&raft, &faults),
+            watch_links(&core, &raft, &faults)
+        )
+    };
     stopped.run_until_cancelled(both).await;
 }
 
-async fn watch_log(core: &Core, raft: &Replica) {
+async fn watch_log(raft: &Replica, faults: &LatentFaults) {
     let mut pause = INTERVAL;
     loop {
         sleep(pause).await;
@@ -52,12 +72,12 @@ async fn watch_log(core: &Core, raft: &Replica) {
             pause = RECHECK_INTERVAL;
         }
         // Omit the error's advice, because a restart would lose the intact state in memory.
-        *core.log_damage.lock() = damage.map(|error| error.problem());
+        *faults.log_damage.lock() = damage.map(|error| error.problem());
     }
 }
 
 /// Opens new connections, because a firewall may still allow the established ones.
-async fn watch_links(core: &Core, raft: &Replica) {
+async fn watch_links(core: &Core, raft: &Replica, faults: &LatentFaults) {
     let mut pause = INTERVAL;
     loop {
         sleep(pause).await;
@@ -70,7 +90,7 @@ async fn watch_links(core: &Core, raft: &Replica) {
         } else {
             RECHECK_INTERVAL
         };
-        let mut links = core.failed_links.lock();
+        let mut links = faults.failed_links.lock();
         let before = std::mem::take(&mut *links);
         for (id, error) in failed {
             let count = before
@@ -88,10 +108,10 @@ fn reachable_name(core: &Core, node_id: &str) -> Option<String> {
     })
 }
 
-pub(crate) fn problems(core: &Core) -> Vec<ManagerProblem> {
-    let damage = core.log_damage.lock().clone();
+pub(crate) fn problems(core: &Core, faults: &LatentFaults) -> Vec<ManagerProblem> {
+    let damage = faults.log_damage.lock().clone();
     let damage = damage.map(ManagerProblem::LogDamaged);
-    let links = core.failed_links.lock().clone();
+    let links = faults.failed_links.lock().clone();
     let links = links.into_iter().filter_map(|(id, (count, error))| {
         let name = reachable_name(core, &id).filter(|_| count >= MIN_FAILURES)?;
         Some(ManagerProblem::LinkDown { name, error })

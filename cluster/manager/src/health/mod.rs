@@ -19,7 +19,11 @@ use waxseal_cluster::{
 use waxseal_raft::{Condition, Leader, RaftId, ticks::next_tick};
 use waxseal_raft_store::LogFull;
 
-use crate::{context::Core, engines::ports, replica::Replica};
+use crate::{
+    context::Core,
+    engines::ports::{self, ClosedPorts},
+    replica::Replica,
+};
 
 /// Interval at which the log flushes entries that are waiting to be batched.
 const FLUSH_INTERVAL: Duration = Duration::from_millis(250);
@@ -28,10 +32,22 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval at which the log's end position is written to the vote file.
 const VOTE_FILE_INTERVAL: Duration = Duration::from_secs(60);
 
+/// The results of the periodic checks that run in their own tasks.
+#[derive(Clone, Default)]
+pub(crate) struct Checks {
+    pub(crate) closed_ports: ClosedPorts,
+    pub(crate) faults: Arc<latent::LatentFaults>,
+}
+
 impl Replica {
     /// Monitors the log and the disk until `stopped` is canceled, and logs every manager's
     /// problems.
-    pub(crate) async fn keep_healthy(self, core: Arc<Core>, stopped: CancellationToken) {
+    pub(crate) async fn keep_healthy(
+        self,
+        core: Arc<Core>,
+        checks: Checks,
+        stopped: CancellationToken,
+    ) {
         let (mut checked_at, mut vote_file_written_at) = (None::<Instant>, Instant::now());
         let mut reported = BTreeSet::new();
         loop {
@@ -52,7 +68,7 @@ impl Replica {
             self.check_files().await;
             self.check_disk_space();
             self.record_parted(&core).await;
-            let now = self.problems(&core);
+            let now = self.problems(&core, &checks);
             for warning in now.difference(&reported) {
                 tracing::warn!("{warning}");
             }
@@ -164,10 +180,10 @@ impl Replica {
 
     /// Returns the problems with the managers' logs and disks, and the nodes that networks can't
     /// reach.
-    pub(crate) fn problems(&self, core: &Core) -> BTreeSet<ManagerProblem> {
+    pub(crate) fn problems(&self, core: &Core, checks: &Checks) -> BTreeSet<ManagerProblem> {
         let mut problems = self.problems_of_managers(core);
-        problems.extend(ports::problems(core));
-        problems.extend(latent::problems(core));
+        problems.extend(ports::problems(core, &checks.closed_ports));
+        problems.extend(latent::problems(core, &checks.faults));
         problems.extend(self.audit.problems());
         problems.extend(self.demotion_problems(core));
         problems

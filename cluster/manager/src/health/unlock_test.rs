@@ -7,13 +7,17 @@ use tokio::time::timeout;
 use waxseal_cluster::objects::NodeReport;
 use waxseal_wire::waxseal::TestUnlockRequest;
 
-use crate::{config::UnlockTest, context::Core, dispatcher::sanitize_report, replica::Replica};
+use crate::{config::UnlockTest, dispatcher::sanitize_report, replica::Replica};
 
 /// Runs the test on all managers concurrently, and returns the reports of those that responded.
-pub(crate) async fn test_managers(core: &Core, raft: &Replica) -> Vec<NodeReport> {
+pub(crate) async fn test_managers(
+    node_id: &str,
+    own_test: &UnlockTest,
+    raft: &Replica,
+) -> Vec<NodeReport> {
     let tests = raft.members().into_iter().map(async |member| {
-        let mut report = if member.node_id == core.node_id {
-            core.unlock_test.run().await?
+        let mut report = if member.node_id == node_id {
+            own_test.run().await?
         } else {
             let channel = raft
                 .peers

@@ -124,6 +124,8 @@ pub(crate) struct LeaderTasks {
     pub(crate) images: ImageReader,
     pub(crate) stores: Arc<Stores>,
     pub(crate) slot: LeaderSlot,
+    /// Non-empty if this manager may have lost changes, until the state records the recovery.
+    pub(crate) pending_recoveries: TaskTracker,
     /// Stops the leader's tasks permanently.
     pub(crate) stopped: CancellationToken,
     /// Reports why the leader's tasks couldn't start.
@@ -239,7 +241,14 @@ impl LeaderTasks {
         let runner = &components.runner;
         runner.spawn(Arc::clone(&components).follow_changes(changes));
         runner.spawn(Arc::clone(&components).follow_managers());
-        let routes = routes(&components, leadership, &identities, &tasks, &stopped);
+        let routes = routes(
+            &components,
+            leadership,
+            &identities,
+            &self.pending_recoveries,
+            &tasks,
+            &stopped,
+        );
         Ok(ActiveLeader {
             subscriptions,
             ca,
@@ -260,6 +269,7 @@ fn routes(
     components: &Components,
     leadership: OwnLeadership,
     identities: &Arc<Identities>,
+    pending_recoveries: &TaskTracker,
     tasks: &TaskTracker,
     stopped: &CancellationToken,
 ) -> Routes {
@@ -274,6 +284,7 @@ fn routes(
         leadership: Arc::new(leadership),
         core: Arc::clone(core),
         sessions: Arc::clone(sessions),
+        pending_recoveries: pending_recoveries.clone(),
         tasks: tasks.clone(),
     };
     let log_broker = LogBroker {

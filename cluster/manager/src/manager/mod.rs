@@ -36,9 +36,10 @@ use waxseal_wire::{
 
 use crate::{
     ca::{ExternalSigner, OwnCertificate, OwnNode, certify_temporarily},
+    config::UnlockTest,
     context::Core,
     error::{ExternalConfigError, ProposeError},
-    health::unlock_test::test_managers,
+    health::{Checks, unlock_test::test_managers},
     leader::LeaderSlot,
     leader_client::{LogsError, ReadError, across_leaders},
     log_lines::LogLines,
@@ -62,6 +63,9 @@ pub struct Manager {
     tls: Arc<LiveTls>,
     slot: LeaderSlot,
     stores: Arc<Stores>,
+    checks: Checks,
+    unlock_test: UnlockTest,
+    pending_recoveries: TaskTracker,
     /// Taken when the manager stops.
     listening: Mutex<Option<Listening>>,
     tasks: TaskTracker,
@@ -228,7 +232,11 @@ impl Manager {
     /// Asks each manager to test its unlock methods, and returns the updated reports of those that
     /// responded. This doesn't need a leader.
     pub fn test_unlock(&self) -> BoxFuture<'_, Vec<NodeReport>> {
-        Box::pin(test_managers(&self.core, &self.raft))
+        Box::pin(test_managers(
+            &self.core.node_id,
+            &self.unlock_test,
+            &self.raft,
+        ))
     }
 
     /// Probes the other managers and returns the connection errors, keyed by node ID. This doesn't
@@ -269,7 +277,7 @@ impl Manager {
 
     /// Returns the problems with the managers' logs, disks, and connections.
     pub fn problems(&self) -> BTreeSet<ManagerProblem> {
-        self.raft.problems(&self.core)
+        self.raft.problems(&self.core, &self.checks)
     }
 
     /// Explains what a node's demotion is waiting for, and what the operator can do.

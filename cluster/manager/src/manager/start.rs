@@ -27,7 +27,7 @@ use crate::{
     engines::{gossip::introduce_engines, ports::check_engine_ports},
     error::StartError,
     forward::connection::LeaderConnection,
-    health::latent,
+    health::{Checks, latent},
     leader::{LeaderSlot, LeaderTasks, rotation::extend_history},
     leader_client::LeaderClient,
     manager::Manager,
@@ -124,17 +124,12 @@ impl Manager {
             cluster_id: config.owner.cluster_id.clone(),
             advertise_addr: config.advertise_addr.clone(),
             feature_level: config.feature_level(),
-            log_damage: Default::default(),
-            failed_links: Default::default(),
-            unlock_test: config.unlock_test.clone(),
             state,
             leader_client: Arc::new(leader_client),
             clock: Arc::clone(&config.clock),
             tls: Arc::downgrade(&config.tls),
             timings: Arc::clone(&replica.status.timings),
-            closed_ports: Default::default(),
             unknown_nodes: Default::default(),
-            pending_recoveries: Default::default(),
         });
         let connection = LeaderConnection {
             peers: replica.peers.clone(),
@@ -155,11 +150,13 @@ impl Manager {
             tls: Arc::clone(&config.tls),
             certificate_expiry: config.danger_certificate_expiry,
             slot: LeaderSlot::default(),
+            pending_recoveries: TaskTracker::new(),
             stopped: stopped.clone(),
             trouble: watch::Sender::default(),
         };
         // 1. Start the common tasks. The manager is a follower until confirmed as leader.
-        spawn_common_tasks(&leader_tasks, time, &tasks, &ended);
+        let checks = Checks::default();
+        spawn_common_tasks(&leader_tasks, &checks, time, &tasks, &ended);
         // 2. With `ForceNew`, record that the previous managers are no longer members before they
         //    can connect, since they still consider this manager part of their cluster.
         if matches!(start, Start::ForceNew) {
@@ -177,6 +174,9 @@ impl Manager {
             slot: leader_tasks.slot.clone(),
             stores: Arc::clone(&leader_tasks.stores),
             core,
+            checks,
+            pending_recoveries: leader_tasks.pending_recoveries.clone(),
+            unlock_test: config.unlock_test.clone(),
             raft: replica,
             tls: Arc::clone(&config.tls),
             listening: Mutex::new(Some(listening)),
@@ -287,7 +287,7 @@ impl Manager {
 
     fn record_recovery(&self, cause: Cause) -> impl Future<Output = Option<()>> + use<> {
         let recording = recovery::record(Arc::clone(&self.core), self.raft.log.clone(), cause);
-        let recording = self.core.pending_recoveries.track_future(recording);
+        let recording = self.pending_recoveries.track_future(recording);
         self.stopped.clone().run_until_cancelled_owned(recording)
     }
 
@@ -486,6 +486,7 @@ async fn raise_incarnation(core: &Core, replica: &Replica) -> Result<(), StartEr
 
 fn spawn_common_tasks(
     leader_tasks: &LeaderTasks,
+    checks: &Checks,
     time: Arc<LeaderClock>,
     tasks: &TaskTracker,
     ended: &CancellationToken,
@@ -515,13 +516,21 @@ fn spawn_common_tasks(
     tasks.spawn(node().track_leader(move || time.load_newest(), ended.clone()));
     tasks.spawn(node().run_elections(stopped.clone()));
     let (core, stopped) = (|| Arc::clone(core), || stopped.clone());
-    tasks.spawn(replica.clone().keep_healthy(core(), stopped()));
-    tasks.spawn(latent::watch(core(), replica.clone(), stopped()));
+    tasks.spawn(
+        replica
+            .clone()
+            .keep_healthy(core(), checks.clone(), stopped()),
+    );
+    let Checks {
+        closed_ports,
+        faults,
+    } = checks.clone();
+    tasks.spawn(latent::watch(core(), replica.clone(), faults, stopped()));
     tasks.spawn(replica.clone().keep_audit_log(core(), stopped()));
     tasks.spawn(replica.clone().keep_address(stopped()));
     tasks.spawn(replica.clone().keep_trust(stopped()));
     let dropping = Arc::clone(&leader_tasks.stores).drop_outdated_clients(core());
     tasks.spawn(stopped().run_until_cancelled_owned(dropping));
     tasks.spawn(introduce_engines(core(), changes.clone(), stopped()));
-    tasks.spawn(check_engine_ports(core(), stopped()));
+    tasks.spawn(check_engine_ports(core(), closed_ports, stopped()));
 }

@@ -59,6 +59,7 @@ pub(crate) fn serve(
         core: Arc::clone(core),
         replica: replica.clone(),
         slot: slot.clone(),
+        unlock_test: config.unlock_test.clone(),
     };
     let raft = RaftService::new(Arc::clone(core), replica.clone(), tasks.clone());
     let ca = CaServer::new(CaService(Arc::clone(core)))
