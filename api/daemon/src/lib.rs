@@ -18,6 +18,9 @@ mod config;
 // The errors that keep a member from running.
 mod error;
 
+// The files that record the node's membership.
+mod storage;
+
 // The resources that the components share.
 mod context;
 

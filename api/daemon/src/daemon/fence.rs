@@ -91,6 +91,7 @@ impl Fencing {
     async fn step(&mut self, daemon: &Daemon) -> Option<()> {
         let context = &daemon.context;
         let Some(node) = context
+            .storage
             .node_file()
             .ok()
             .filter(|it| !it.other_managers().is_empty())

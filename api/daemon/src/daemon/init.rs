@@ -22,6 +22,7 @@ use zeroize::Zeroize;
 
 use crate::{
     address::{local_addresses, manager::is_local, resolve_advertise, resolve_listen},
+    config::DaemonConfig,
     context::DaemonContext,
     error::{AnyError, internal},
     files::{
@@ -29,6 +30,7 @@ use crate::{
         node_file::{NodeFile, Phase},
     },
     member::{Member, local_manager::LocalManager},
+    storage::NodeStorage,
 };
 
 /// The addresses of a cluster's first manager.
@@ -43,14 +45,14 @@ pub(crate) struct Addresses {
 impl Addresses {
     /// Validates and resolves the requested addresses.
     pub(crate) fn resolve(
-        context: &DaemonContext,
+        config: &DaemonConfig,
         listen: &str,
         advertise: &str,
     ) -> Result<Addresses, ClusterError> {
         let local = local_addresses()?;
         let (listen_asked, advertise_asked) = (listen.to_owned(), advertise.to_owned());
         let listen = resolve_listen(listen, &local)?;
-        let default = context.config.default_advertise_addr.as_deref();
+        let default = config.default_advertise_addr.as_deref();
         Ok(Addresses {
             listen,
             advertise: resolve_advertise(advertise, default, listen, &local)?,
@@ -73,7 +75,11 @@ pub(crate) fn plan(
 ) -> Result<InitPlan, ClusterError> {
     context.take_data_path(&request.data_path_addr)?;
     Ok(InitPlan {
-        addresses: Addresses::resolve(context, &request.listen_addr, &request.advertise_addr)?,
+        addresses: Addresses::resolve(
+            &context.config,
+            &request.listen_addr,
+            &request.advertise_addr,
+        )?,
         request,
     })
 }
@@ -128,8 +134,8 @@ pub(crate) async fn start_first(
     start: Start,
 ) -> Result<Member, ClusterError> {
     // 1. Mark the init as in progress, then write the keys that the log needs.
-    let written = write_first_keys(context, addresses, first, unlock_key, incarnation)?;
-    let mut node_file = context.node_file().map_err(internal)?;
+    let written = write_first_keys(&context.storage, addresses, first, unlock_key, incarnation)?;
+    let mut node_file = context.storage.node_file().map_err(internal)?;
     // 2. Write the initial state to the log and start the manager.
     let chain_pem = written.credentials.chain_pem().to_owned();
     let local_manager =
@@ -142,6 +148,7 @@ pub(crate) async fn start_first(
         keys.save_certificate(&chain_pem).map_err(internal)?;
         node_file.phase = Phase::Member.into();
         context
+            .storage
             .change_node_file(|file| file.phase = node_file.phase)
             .map_err(internal)
     };
@@ -166,7 +173,7 @@ pub(crate) struct WrittenKeys {
 
 /// Writes `node.pb`, marked as incomplete, and then a manager's keys.
 pub(crate) fn write_first_keys(
-    context: &DaemonContext,
+    storage: &NodeStorage,
     addresses: &Addresses,
     first: FirstNode,
     unlock_key: Option<UnlockKey>,
@@ -183,10 +190,10 @@ pub(crate) fn write_first_keys(
         incarnation,
         ..NodeFile::joining(&header.cluster_id, &header.node_id)
     };
-    context.write_node_file(&node_file).map_err(internal)?;
-    let disk = &context.config.disk;
+    storage.write_node_file(&node_file).map_err(internal)?;
+    let disk = &storage.disk;
     let keys =
-        Keys::create(disk, &context.root.swarm(), first.keys, unlock_key).map_err(internal)?;
+        Keys::create(disk, &storage.root.swarm(), first.keys, unlock_key).map_err(internal)?;
     keys.save_trust(first.trust.pem()).map_err(internal)?;
     Ok(WrittenKeys {
         keys,

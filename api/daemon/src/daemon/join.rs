@@ -17,6 +17,7 @@ use crate::{
         manager::{ManagerAddresses, is_local, manager_addresses},
         resolve_advertise, resolve_listen, source_address, with_default_port,
     },
+    config::DaemonConfig,
     context::DaemonContext,
     daemon::{Control, Daemon, leave::undo_join, status::view::View},
     error::{MemberError, internal},
@@ -179,7 +180,7 @@ async fn begin(
     mut request: JoinRequest,
 ) -> Result<(WrittenJoin, Withdrawal), ClusterError> {
     // Validate the request before contacting any manager.
-    Addresses::from_join_request(context, &request)?;
+    Addresses::from_join_request(&context.config, &request)?;
     if request.join_token.is_empty() {
         return Err(ClusterError::InvalidArgument(NO_TOKEN.to_owned())
             .because(ErrorReason::JoinTokenInvalid));
@@ -203,7 +204,7 @@ async fn begin(
     // A hostname can have several addresses. Only now do we know which one responded, and therefore
     // which local address routes to the manager.
     request.remote_addrs = vec![joined.manager_address.to_string()];
-    let addresses = Addresses::from_join_request(context, &request)?;
+    let addresses = Addresses::from_join_request(&context.config, &request)?;
     Ok((
         WrittenJoin::write(context, joined, addresses).await?,
         withdrawal,
@@ -260,11 +261,14 @@ impl WrittenJoin {
             kek_epoch: unlock.epoch,
         };
         // 2. Mark the join as in progress, then write the keys and certificates.
-        context.write_node_file(&node_file).map_err(internal)?;
+        context
+            .storage
+            .write_node_file(&node_file)
+            .map_err(internal)?;
         let file = KeyFile::new(header, &credentials.key().pkcs8_pem(), raft).map_err(internal)?;
         let keys = Keys::create(
             &context.config.disk,
-            &context.root.swarm(),
+            &context.storage.root.swarm(),
             file,
             unlock.key,
         )
@@ -297,7 +301,7 @@ impl WrittenJoin {
             Phase::Member
         };
         self.node_file.phase = phase.into();
-        context.write_node_file(&self.node_file)?;
+        context.storage.write_node_file(&self.node_file)?;
         let local_manager = LocalManager::new(context, self.keys, self.trust, self.credentials)?;
         if is_manager {
             local_manager.join_group(canceled).await?;
@@ -328,12 +332,12 @@ struct Addresses {
 impl Addresses {
     /// Validates the requested addresses for both roles.
     fn from_join_request(
-        context: &DaemonContext,
+        config: &DaemonConfig,
         request: &JoinRequest,
     ) -> Result<Addresses, ClusterError> {
         let (listen, advertise) = (&request.listen_addr, &request.advertise_addr);
-        let as_worker = advertised(context, request)?;
-        let default = context.config.default_advertise_addr.as_deref();
+        let as_worker = advertised(config, request)?;
+        let default = config.default_advertise_addr.as_deref();
         let as_manager = manager_addresses(default, listen, advertise, &request.remote_addrs);
         Ok(Addresses {
             listen_asked: listen.clone(),
@@ -346,10 +350,10 @@ impl Addresses {
 
 /// Returns the requested advertise address, or else the local address that routes to the manager. A
 /// worker doesn't listen, but a requested address must still be valid.
-fn advertised(context: &DaemonContext, request: &JoinRequest) -> Result<String, ClusterError> {
+fn advertised(config: &DaemonConfig, request: &JoinRequest) -> Result<String, ClusterError> {
     let local = local_addresses()?;
     let listen = resolve_listen(&request.listen_addr, &local)?;
-    let default = context.config.default_advertise_addr.as_deref();
+    let default = config.default_advertise_addr.as_deref();
     if request.advertise_addr.is_empty() && default.is_none() {
         return Ok(source_text(&request.remote_addrs));
     }

@@ -90,7 +90,7 @@ impl Daemon {
                 return Err(refused);
             }
             Control::Member(member) if !is_withdrawn => {
-                let file = self.context.node_file();
+                let file = self.context.storage.node_file();
                 is_joining = file.is_ok_and(|file| file.phase() == Phase::JoiningRaft);
                 if let Some(manager) = member.local_manager.manager() {
                     demote_before_leaving(&manager, &member.node_file.node_id).await;
@@ -103,7 +103,7 @@ impl Daemon {
             _ => {}
         }
         // Remove the membership marker, so that the next start doesn't report the files as lost.
-        let noted = self.context.root.record_role(None);
+        let noted = self.context.storage.root.record_role(None);
         noted.map_err(|error| {
             ClusterError::Internal(format!("cannot write to the data directory: {error}"))
         })?;
@@ -133,10 +133,10 @@ impl Daemon {
             }
         }
         // A join or a role change may have rewritten `node.pb` before it stopped.
-        if self.context.has_complete_files() {
+        if self.context.storage.has_complete_files() {
             self.mark_files_for_removal();
         }
-        self.context.root.clear_swarm().map_err(|error| {
+        self.context.storage.root.clear_swarm().map_err(|error| {
             ClusterError::Internal(format!("failed to remove the cluster's files: {error}"))
         })
     }
@@ -145,6 +145,7 @@ impl Daemon {
     fn mark_files_for_removal(&self) {
         let marked = self
             .context
+            .storage
             .change_node_file(|file| file.phase = Phase::Incomplete.into());
         if let Err(error) = marked {
             tracing::warn!(%error, "failed to update node.pb; removing the directory anyway");
@@ -156,7 +157,7 @@ impl Daemon {
         // A new manager's state is pending until its first session.
         let is_pending = view.state == LocalNodeState::Pending && !view.remotes.is_empty();
         let has_joined = || {
-            let file = self.context.node_file();
+            let file = self.context.storage.node_file();
             file.is_ok_and(|file| file.manager && file.phase() == Phase::Member)
         };
         !view.is_moving && (self.context.has_vote_request() || (is_pending && has_joined()))
@@ -202,7 +203,7 @@ impl Daemon {
     /// Leaves a cluster that failed to start and whose state exists only on this node. The files
     /// are kept because the problem may be repairable.
     async fn keep_files_and_leave(&self, control: &mut Control) -> Result<(), ClusterError> {
-        let root = &self.context.root;
+        let root = &self.context.storage.root;
         let aside = root.set_swarm_aside(self.now()).map_err(|error| {
             ClusterError::Internal(format!(
                 "{} holds the only known copy of the swarm's state and could not be renamed: \

@@ -111,7 +111,9 @@ impl Daemon {
             agent: Some(member.agent.status()),
             ..View::bare(self.after(LocalNodeEvent::Ready))
         };
-        self.context.record_role(member.local_manager.is_manager());
+        self.context
+            .storage
+            .record_role(member.local_manager.is_manager());
         self.watch_local_manager(&member.local_manager);
         self.assign_engine(&member.node_file);
         self.set_view(view);
@@ -179,7 +181,7 @@ impl Daemon {
         self.set_view(View {
             error: cause,
             node_addr: addr.to_owned(),
-            state_copy: StateCopy::from_disk(&self.context),
+            state_copy: StateCopy::from_disk(&self.context.storage),
             ..View::bare(state)
         });
     }
@@ -229,8 +231,11 @@ impl Daemon {
             return Err(ClusterError::AlreadyInSwarm);
         }
         self.ensure_no_cluster_state()?;
-        let addresses =
-            Addresses::resolve(&self.context, &request.listen_addr, &request.advertise_addr)?;
+        let addresses = Addresses::resolve(
+            &self.context.config,
+            &request.listen_addr,
+            &request.advertise_addr,
+        )?;
         self.publish_transition(LocalNodeEvent::Begin);
         let started = restore_cluster(&self.context, addresses, request).await;
         let (member, restored) = started.inspect_err(|_| self.reset_to_inactive())?;
@@ -241,8 +246,8 @@ impl Daemon {
     /// Fails if cluster state appeared after the daemon started, such as from a disk mounted late
     /// or a copied backup. Otherwise, a failed init or join would delete that state.
     pub(crate) fn ensure_no_cluster_state(&self) -> Result<(), ClusterError> {
-        let swarm = self.context.root.swarm();
-        match self.context.root.has_swarm() {
+        let swarm = self.context.storage.root.swarm();
+        match self.context.storage.root.has_swarm() {
             Ok(false) => Ok(()),
             Ok(true) if !self.is_settled() => Err(ClusterError::Storage(
                 "this node is still loading its state from disk; try again in a moment".to_owned(),
@@ -278,6 +283,7 @@ impl Daemon {
         let managers = member.agent.known_managers().add(addr);
         let kept = managers.iter().map(Into::into).collect();
         self.context
+            .storage
             .change_node_file(|file| file.managers = kept)
             .map_err(internal)
     }
@@ -359,7 +365,9 @@ impl Daemon {
                 ))),
             },
             (None, LocalNodeState::Active) if view.is_manager() => Err(ClusterError::Preparing),
-            (_, LocalNodeState::Pending) if self.context.root.read_role_marker() == Some(true) => {
+            (_, LocalNodeState::Pending)
+                if self.context.storage.root.read_role_marker() == Some(true) =>
+            {
                 Err(ClusterError::Preparing)
             }
             (_, LocalNodeState::Locked) => Err(ClusterError::Locked),
@@ -381,7 +389,7 @@ impl Daemon {
     }
 
     pub(crate) fn clear_files(&self) {
-        if let Err(error) = self.context.root.clear_swarm() {
+        if let Err(error) = self.context.storage.root.clear_swarm() {
             tracing::error!(%error, "failed to remove the files left by an unsuccessful init or join");
         }
     }

@@ -28,6 +28,7 @@ impl AddressFollower {
         let home = self
             .local_manager
             .context
+            .storage
             .node_file()
             .ok()
             .and_then(|file| {
@@ -54,7 +55,7 @@ impl AddressFollower {
     fn new_addresses(&self, home: Option<ManagerAddresses>) -> Option<ManagerAddresses> {
         self.local_manager.manager()?;
         let context = &self.local_manager.context;
-        let file = context.node_file().ok()?;
+        let file = context.storage.node_file().ok()?;
         let default = context.config.default_advertise_addr.as_deref();
         let is_back = |home: &ManagerAddresses| {
             home.advertise.to_string() != file.advertise_addr && is_local(&home.advertise)
@@ -68,7 +69,9 @@ impl AddressFollower {
         tracing::info!(advertise = %moved.advertise, "the host's address has changed; restarting the manager with the new address");
         let prepare = || {
             let context = &self.local_manager.context;
-            Ok(context.change_node_file(|file| moved.record(file))?)
+            Ok(context
+                .storage
+                .change_node_file(|file| moved.record(file))?)
         };
         self.local_manager.restart(prepare).await?;
         if let Some(own) = self.local_manager.own_address() {

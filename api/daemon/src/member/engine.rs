@@ -22,7 +22,7 @@ pub(super) async fn follow_engine_address(local_manager: Arc<LocalManager>) {
     };
     let mut seen = AddressDebouncer::default();
     while local_manager.pause(POLL_INTERVAL).await {
-        let file = context.node_file().ok();
+        let file = context.storage.node_file().ok();
         let now = file.as_ref().and_then(engine_address);
         if let Some(address) = seen.observe(now) {
             gate.change_address(address);

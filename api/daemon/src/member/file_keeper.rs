@@ -12,7 +12,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Watches `node.pb` and the files in `certificates`.
 pub(super) async fn keep_files(local_manager: Arc<LocalManager>) {
-    let swarm = local_manager.context.root.swarm();
+    let swarm = local_manager.context.storage.root.swarm();
     let home = device_and_inode(&swarm);
     while local_manager.pause(until_tick(CHECK_INTERVAL)).await {
         // If the disk was unmounted, don't write to the bare mount point.
@@ -31,7 +31,7 @@ async fn restore(local_manager: &LocalManager) -> Result<(), MemberError> {
         context, tls, keys, ..
     } = local_manager;
     // 1. Wait until the init or join has written all of its files. It writes `node.pb` last.
-    if !context.has_complete_files() {
+    if !context.storage.has_complete_files() {
         return Ok(());
     }
     // 2. After that, any missing file must have been deleted.
@@ -44,7 +44,7 @@ async fn restore(local_manager: &LocalManager) -> Result<(), MemberError> {
     for name in restored {
         report(name);
     }
-    if context.restore_node_file()? {
+    if context.storage.restore_node_file()? {
         report(NODE_FILE);
     }
     Ok(())

@@ -81,7 +81,7 @@ impl LocalManager {
         let tls = LiveTls::new(Arc::new(trust), Some(credentials), clock);
         // A manager switches to the rules in its state once that is loaded.
         tls.set_issuer_rules(issuers);
-        Keys::load_history(&context.root.swarm(), &tls);
+        Keys::load_history(&context.storage.root.swarm(), &tls);
         Ok(Arc::new(LocalManager {
             context: Arc::clone(context),
             tls,
@@ -193,12 +193,13 @@ impl LocalManager {
     }
 
     async fn start_from_files(&self, canceled: &CancellationToken) -> Result<(), MemberError> {
-        let file = self.context.node_file()?;
+        let file = self.context.storage.node_file()?;
         if file.log_void {
             // Replace the keys first, because nothing may be written with the old ones.
             self.keys.lock().await.renew_raft_keys(new_raft_keys()?)?;
-            self.context.clear_raft_dir()?;
+            self.context.storage.clear_raft_dir()?;
             self.context
+                .storage
                 .change_node_file(|file| file.log_void = false)?;
         }
         let mut start = file.manager_start();
@@ -228,7 +229,7 @@ impl LocalManager {
 
     async fn start_manager(&self, start: Start) -> Result<Manager, MemberError> {
         self.check_log(&start)?;
-        let file = self.context.node_file()?;
+        let file = self.context.storage.node_file()?;
         let config = self.config(&*self.keys.lock().await, &file)?;
         let disk = Arc::clone(&self.context.config.disk);
         let manager = Manager::start_on(disk, config, start).await?;
@@ -244,11 +245,12 @@ impl LocalManager {
     /// Records that the manager is in the Raft group, after joining or forcing a new cluster.
     fn record_raft_membership(&self, manager: &Manager) -> Result<(), NodeFileError> {
         let incarnation = manager.read(|state| state.cluster().map(|c| c.incarnation));
-        match self.context.node_file()?.phase() {
+        match self.context.storage.node_file()?.phase() {
             // The node that creates a cluster becomes a member once its certificate is written.
             Phase::Incomplete | Phase::Member => Ok(()),
             Phase::JoiningRaft | Phase::ForcingNewCluster => self
                 .context
+                .storage
                 .change_node_file(|file| file.enter(incarnation.unwrap_or_default())),
         }
     }
@@ -256,7 +258,7 @@ impl LocalManager {
     /// Fails if an existing log has disappeared. With a new log, this manager would forget its
     /// votes and the entries that it acknowledged, which the other managers rely on.
     fn check_log(&self, start: &Start) -> Result<(), MemberError> {
-        let path = self.context.raft_dir();
+        let path = self.context.storage.raft_dir();
         match start {
             Start::Bootstrap(_) | Start::Join(_) | Start::Restore(_) => Ok(()),
             Start::Resume | Start::ForceNew => {
@@ -286,7 +288,7 @@ impl LocalManager {
                 raft_id: raft.raft_id,
             },
             deks: raft.deks(),
-            dir: context.raft_dir(),
+            dir: context.storage.raft_dir(),
             listen,
             advertise_addr: node_file.advertise_addr.clone(),
             tls: Arc::clone(&self.tls),

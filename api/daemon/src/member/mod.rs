@@ -20,7 +20,7 @@ use waxseal_manager::StartError;
 
 use crate::{
     address::{local_addresses, manager::is_local, resolve_advertise, resolve_listen},
-    context::DaemonContext,
+    config::DaemonConfig,
     error::MemberError,
     files::node_file::{NodeFile, Phase},
     member::{
@@ -45,12 +45,12 @@ impl Member {
         let context = &local_manager.context;
         if !local_manager.is_manager() {
             local_manager.clear_former_log().await?;
-        } else if context.node_file()?.phase() != Phase::JoiningRaft {
+        } else if context.storage.node_file()?.phase() != Phase::JoiningRaft {
             // While the node is joining, the supervisor starts the manager in the background.
             local_manager.start().await?;
         }
         // Starting the manager may have changed `node.pb`.
-        let node_file = context.remember_node_file()?;
+        let node_file = context.storage.remember_node_file()?;
         let agent = start_agent(&node_file, &local_manager)?;
         let tasks = TaskTracker::new();
         let follower = UnlockKeyFollower {
@@ -102,19 +102,22 @@ impl Member {
                     .to_owned(),
             ));
         }
-        let former = context.node_file().map_err(|error| internal(&error))?;
+        let former = context
+            .storage
+            .node_file()
+            .map_err(|error| internal(&error))?;
         let mut file = former.clone();
         if let Some(request) = request {
-            apply_requested_addresses(context, &mut file, request)?;
+            apply_requested_addresses(&context.config, &mut file, request)?;
         }
         file.phase = Phase::ForcingNewCluster.into();
         // This log now defines the cluster, even if it was about to be discarded for a new join.
         file.log_void = false;
-        let prepare = || Ok(context.write_node_file(&file)?);
+        let prepare = || Ok(context.storage.write_node_file(&file)?);
         if let Err(error) = self.local_manager.restart(prepare).await {
             if matches!(error, MemberError::Manager(StartError::NothingToForce)) {
                 // Go back to trying to join the Raft group.
-                let restored = context.change_node_file(|file| {
+                let restored = context.storage.change_node_file(|file| {
                     (file.phase, file.log_void) = (former.phase, former.log_void);
                 });
                 restored.map_err(|error| internal(&error))?;
@@ -123,7 +126,10 @@ impl Member {
         }
         let own = self.local_manager.own_address();
         self.agent.use_managers(own.into_iter().collect());
-        self.node_file = context.node_file().map_err(|error| internal(&error))?;
+        self.node_file = context
+            .storage
+            .node_file()
+            .map_err(|error| internal(&error))?;
         Ok(self.node_file.node_id.clone())
     }
 
@@ -178,7 +184,7 @@ fn start_agent(
 
 /// Applies newly requested addresses. Addresses that weren't specified stay unchanged.
 fn apply_requested_addresses(
-    context: &DaemonContext,
+    config: &DaemonConfig,
     file: &mut NodeFile,
     request: &InitRequest,
 ) -> Result<(), ClusterError> {
@@ -190,7 +196,7 @@ fn apply_requested_addresses(
     }
     if !request.advertise_addr.is_empty() {
         let listen = resolve_listen(&file.listen_addr, &local)?;
-        let default = context.config.default_advertise_addr.as_deref();
+        let default = config.default_advertise_addr.as_deref();
         let advertise = resolve_advertise(&request.advertise_addr, default, listen, &local)?;
         file.advertise_addr = advertise.to_string();
         file.advertise_local = is_local(&advertise);

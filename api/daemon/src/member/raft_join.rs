@@ -21,11 +21,11 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl DaemonContext {
     pub(crate) fn has_vote_request(&self) -> bool {
-        self.root.swarm().join(VOTE_REQUESTED).exists()
+        self.storage.root.swarm().join(VOTE_REQUESTED).exists()
     }
 
     pub(crate) fn forget_vote_request(&self) -> io::Result<()> {
-        remove_durably(&self.root.swarm(), VOTE_REQUESTED)
+        remove_durably(&self.storage.root.swarm(), VOTE_REQUESTED)
     }
 
     fn record_vote_request(&self) -> io::Result<()> {
@@ -33,7 +33,7 @@ impl DaemonContext {
         if leaving.is_err() && !self.has_vote_request() {
             return Err(io::Error::other("the node is leaving the swarm"));
         }
-        let swarm = self.root.swarm();
+        let swarm = self.storage.root.swarm();
         let mut options = OpenOptions::new();
         options
             .create(true)
@@ -46,7 +46,7 @@ impl DaemonContext {
 
     /// Asks the managers to undo this node's join. Returns true once they have removed the node.
     pub(crate) async fn withdraw_join(&self, tls: &LiveTls) -> bool {
-        let Ok(file) = self.node_file() else {
+        let Ok(file) = self.storage.node_file() else {
             return false;
         };
         Withdrawal::for_node(tls, file.other_managers(), &self.clock)

@@ -26,7 +26,7 @@ impl LocalManager {
         credentials: &Arc<NodeCredentials>,
         trust: &Arc<TrustBundle>,
     ) -> Result<(), MemberError> {
-        let file = self.context.node_file()?;
+        let file = self.context.storage.node_file()?;
         let remotes = file.remotes();
         // 1. Do everything that can fail before writing anything.
         let listen_asked = match file.listen_asked.as_str() {
@@ -38,10 +38,10 @@ impl LocalManager {
         let unlock = fetch_unlock_key(&remotes, &self.tls, trust, credentials).await?;
         let raft = new_raft_keys()?;
         // 2. Remove the files of an earlier membership.
-        self.context.clear_raft_dir()?;
+        self.context.storage.clear_raft_dir()?;
         // 3. Record the addresses and the pending Raft join. The node remains a worker until the
         //    key file has Raft keys.
-        self.context.change_node_file(|file| {
+        self.context.storage.change_node_file(|file| {
             file.phase = Phase::JoiningRaft.into();
             file.manager = true;
             addresses.record(file);
@@ -52,7 +52,7 @@ impl LocalManager {
         let mut keys = self.keys.lock().await;
         keys.save_trust(trust.pem())?;
         keys.become_manager(credentials.chain_pem(), credentials.key(), raft, unlock)?;
-        self.context.record_role(true);
+        self.context.storage.record_role(true);
         Ok(())
     }
 
@@ -72,17 +72,17 @@ impl LocalManager {
             keys.become_worker(credentials.chain_pem(), credentials.key())?;
         }
         // 3. Remove the log. The next start completes an interrupted removal.
-        if let Err(error) = self.context.clear_raft_dir() {
+        if let Err(error) = self.context.storage.clear_raft_dir() {
             let error = chain_text(&error);
             tracing::warn!(%error, "failed to remove the demoted manager's Raft log; it will be removed at the next \
                  start");
         }
-        self.context.change_node_file(|file| {
+        self.context.storage.change_node_file(|file| {
             file.phase = Phase::Member.into();
             file.manager = false;
             file.renewal_due = false;
         })?;
-        self.context.record_role(false);
+        self.context.storage.record_role(false);
         Ok(())
     }
 
@@ -90,7 +90,7 @@ impl LocalManager {
     pub(super) async fn clear_former_log(&self) -> Result<(), MemberError> {
         match self.keys.lock().await.file().raft {
             Some(_) => Ok(()),
-            None => self.context.clear_raft_dir(),
+            None => self.context.storage.clear_raft_dir(),
         }
     }
 
@@ -104,6 +104,7 @@ impl LocalManager {
         keys.save_trust(trust.pem())?;
         keys.save_identity(credentials.chain_pem(), credentials.key())?;
         self.context
+            .storage
             .change_node_file(|file| file.renewal_due = false)?;
         Ok(())
     }
@@ -162,12 +163,12 @@ impl IdentityStore for LocalManager {
 
     fn save_engine_address(&self, address: IpAddr) -> io::Result<()> {
         let (context, text) = (&self.context, address.to_string());
-        let mut file = context.node_file().map_err(io::Error::other)?;
+        let mut file = context.storage.node_file().map_err(io::Error::other)?;
         // Other nodes look for a manager and its engine at the manager's address.
         if file.manager || host_of(&file.advertise_addr) == text {
             return Ok(());
         }
-        let saved = context.change_node_file(|file| {
+        let saved = context.storage.change_node_file(|file| {
             (file.advertise_addr, file.advertise_asked) = (text.clone(), text.clone());
         });
         saved.map_err(io::Error::other)?;
@@ -186,6 +187,7 @@ impl IdentityStore for LocalManager {
         Box::pin(async move {
             let managers = managers.iter().map(Into::into).collect();
             self.context
+                .storage
                 .change_node_file(|file| file.managers = managers)
                 .map_err(io::Error::other)
         })

@@ -102,7 +102,7 @@ impl Supervisor {
             return Ok(());
         }
         let local_manager = &self.local_manager;
-        let others = local_manager.context.node_file()?.other_managers();
+        let others = local_manager.context.storage.node_file()?.other_managers();
         let incarnation = manager.read(|state| state.cluster().map(|c| c.incarnation));
         let raft_id = local_manager
             .keys
@@ -128,7 +128,7 @@ impl Supervisor {
                 );
                 local_manager.stop().await;
                 // Join as a new member, without the old log.
-                local_manager.context.change_node_file(|file| {
+                local_manager.context.storage.change_node_file(|file| {
                     file.phase = Phase::JoiningRaft.into();
                     file.log_void = true;
                 })?;

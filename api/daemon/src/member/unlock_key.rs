@@ -56,6 +56,7 @@ impl LocalManager {
             // Record this before the key file gets the new epoch. A crash between the two writes
             // then causes an extra renewal rather than a missed one.
             self.context
+                .storage
                 .change_node_file(|file| file.renewal_due = true)?;
         }
         let former = keys.unlock_key().map(UnlockKey::duplicate);
@@ -103,7 +104,7 @@ impl UnlockKeyFollower {
             return Ok(());
         };
         self.local_manager.apply_unlock_key(&manager).await?;
-        let file = NodeFile::read(&self.local_manager.context.node_file_path())?;
+        let file = NodeFile::read(&self.local_manager.context.storage.node_file_path())?;
         if file.is_some_and(|file| file.renewal_due) {
             self.renewals.request();
         }

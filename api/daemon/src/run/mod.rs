@@ -121,7 +121,10 @@ async fn serve(
     }
     let mut server = Server::new(Arc::new(DaemonCluster(Arc::clone(&daemon))).into());
     if let Some(socket) = config.engine.clone() {
-        server = server.with_engine(socket, context.root.path().join(ENGINE_VERSION_FILE));
+        server = server.with_engine(
+            socket,
+            context.storage.root.path().join(ENGINE_VERSION_FILE),
+        );
     }
     let _metrics = metrics::serve(&daemon).await?;
     // 4. Start the node. Meanwhile, the API serves requests that don't depend on it.

@@ -65,7 +65,7 @@ impl Daemon {
             Ok(Some(file)) if file.phase() == Phase::Incomplete => {
                 // An init or join was interrupted, and no caller was told that it succeeded.
                 tracing::info!("the last init or join was interrupted; removing its files");
-                if let Err(error) = self.context.root.clear_swarm() {
+                if let Err(error) = self.context.storage.root.clear_swarm() {
                     tracing::error!(%error, "failed to remove the files left by the interrupted init or join");
                 }
                 self.context.identities.clear();
@@ -82,17 +82,17 @@ impl Daemon {
     /// join write `node.pb` first, and leave removes it last, so a key file alone implies
     /// membership.
     pub(crate) fn member_file(&self) -> Result<Option<NodeFile>, MemberError> {
-        if let Some(file) = NodeFile::read(&self.context.node_file_path())? {
+        if let Some(file) = NodeFile::read(&self.context.storage.node_file_path())? {
             return Ok(Some(file));
         }
-        let header = Keys::header(&self.context.root.swarm())?;
+        let header = Keys::header(&self.context.storage.root.swarm())?;
         Ok(header.map(|header| NodeFile::lost(&header.cluster_id, &header.node_id)))
     }
 
     /// Checks a state directory that has no `node.pb`. Enters the error state if the directory has
     /// other files, or if it is empty although this node was a member (a sign of a missing disk).
     fn check_empty(self: &Arc<Daemon>, control: &mut Control) {
-        let root = &self.context.root;
+        let root = &self.context.storage.root;
         let swarm = root.swarm();
         let swarm = swarm.display();
         let cause = match root.has_swarm() {
@@ -104,12 +104,12 @@ impl Daemon {
                 "{swarm} is empty, but this node was part of a swarm when the daemon last ran. \
                  Mount the disk if it isn't mounted, or restore the directory and restart the \
                  daemon; {}",
-                StateCopy::from_disk(&self.context).recovery_hint()
+                StateCopy::from_disk(&self.context.storage).recovery_hint()
             ),
             Ok(true) => format!(
                 "{swarm} contains cluster state, but {NODE_FILE} and the key file are missing; \
                  restore them from a backup; {}",
-                StateCopy::from_disk(&self.context).recovery_hint()
+                StateCopy::from_disk(&self.context.storage).recovery_hint()
             ),
             Err(error) => format!("cannot read {swarm}: {error}"),
         };
@@ -149,7 +149,7 @@ impl Daemon {
     ) -> Result<Member, MemberError> {
         let now = self.context.clock.now();
         let disk = &self.context.config.disk;
-        let mut keys = Keys::open(disk, &self.context.root.swarm(), unlock_key)?;
+        let mut keys = Keys::open(disk, &self.context.storage.root.swarm(), unlock_key)?;
         keys.sync()?;
         if file.is_lost() {
             file = restore_node_file(&self.context, keys.file()).await?;
@@ -168,7 +168,7 @@ impl Daemon {
         if let Some(addresses) = restart_addresses(default, &file) {
             tracing::info!(advertise = %addresses.advertise, previous = %file.advertise_addr, "the host's address has changed; the manager will advertise the new address");
             addresses.record(&mut file);
-            self.context.write_node_file(&file)?;
+            self.context.storage.write_node_file(&file)?;
         }
         Member::start(LocalManager::new(&self.context, keys, trust, credentials)?).await
     }
@@ -183,7 +183,7 @@ impl Daemon {
         if error.is_loss() {
             cause = format!(
                 "{cause}; {}",
-                StateCopy::from_disk(&self.context).recovery_hint()
+                StateCopy::from_disk(&self.context.storage).recovery_hint()
             );
         }
         self.enter_error_state(control, cause, addr);

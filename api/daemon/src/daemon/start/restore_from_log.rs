@@ -69,7 +69,9 @@ pub(crate) async fn restore_certificates(
                 return Err(lost.into());
             };
             // This certificate is temporary. Renew it as soon as the manager is running.
-            context.change_node_file(|file| file.renewal_due = true)?;
+            context
+                .storage
+                .change_node_file(|file| file.renewal_due = true)?;
             let key = own_key().map_err(KeysError::from)?;
             match NodeCredentials::new(&certified.chain_pem, key, &trust, now) {
                 Ok(credentials) => credentials,
@@ -132,7 +134,7 @@ pub(crate) async fn restore_node_file(
         incarnation: content.incarnation().unwrap_or_default(),
         ..file
     };
-    context.write_node_file(&restored)?;
+    context.storage.write_node_file(&restored)?;
     tracing::warn!("node.pb was missing and has been restored from the Raft log");
     Ok(restored)
 }
@@ -153,7 +155,9 @@ async fn read_log(
         return Ok(None);
     };
     let disk = &context.config.disk;
-    if waxseal_raft_store::is_blank(&**disk, &context.raft_dir()).map_err(StartError::from)? {
+    if waxseal_raft_store::is_blank(&**disk, &context.storage.raft_dir())
+        .map_err(StartError::from)?
+    {
         return Ok(None);
     }
     let owner = Owner {
@@ -162,7 +166,7 @@ async fn read_log(
         raft_id: raft.raft_id,
     };
     let level = context.config.danger_feature_level.unwrap_or(FEATURE_LEVEL);
-    let dir = context.raft_dir();
+    let dir = context.storage.raft_dir();
     let content = LogContent::read(Arc::clone(disk), dir, owner, raft.deks(), level).await?;
     Ok(Some(content))
 }

@@ -9,7 +9,7 @@ use std::{
 
 use waxseal_ca::Clock;
 
-use crate::{context::DaemonContext, daemon::Daemon};
+use crate::{daemon::Daemon, storage::NodeStorage};
 
 /// Polling interval for clock changes and new mounts.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -40,9 +40,9 @@ impl ClockReference {
 /// Returns the lines of `/proc/self/mountinfo` for mounts under the data root. Only mounts trigger
 /// a retry, because they make all files appear together. Copied files arrive one at a time, and a
 /// node must not start with only some of them.
-fn mounts(context: &DaemonContext) -> BTreeSet<String> {
+fn mounts(storage: &NodeStorage) -> BTreeSet<String> {
     let table = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    let root = context.root.path();
+    let root = storage.root.path();
     mounts_below(&table, &root.canonicalize().unwrap_or(root.to_owned()))
 }
 
@@ -64,7 +64,7 @@ impl Daemon {
         let daemon = Arc::downgrade(self);
         let (clock, stopped) = (Arc::clone(&self.context.clock), self.stopped.clone());
         let reference = ClockReference::new(&*clock);
-        let before = mounts(&self.context);
+        let before = mounts(&self.context.storage);
         tokio::spawn(async move {
             loop {
                 let pause = tokio::time::sleep(POLL_INTERVAL);
@@ -74,7 +74,8 @@ impl Daemon {
                 let Some(daemon) = daemon.upgrade() else {
                     return;
                 };
-                let is_repaired = reference.was_set(&*clock) || mounts(&daemon.context) != before;
+                let is_repaired =
+                    reference.was_set(&*clock) || mounts(&daemon.context.storage) != before;
                 if is_repaired || (is_full && reference.since.elapsed() >= FULL_DISK_RETRY_INTERVAL)
                 {
                     tracing::info!(

@@ -92,7 +92,7 @@ impl Daemon {
                 .any(|gate| gate.status().borrow().is_in_docker_swarm),
             came_late: view.state == LocalNodeState::Inactive
                 && self.is_settled()
-                && self.context.root.has_swarm().unwrap_or(false),
+                && self.context.storage.root.has_swarm().unwrap_or(false),
         };
         let mut warnings = self.host_warnings(&unlock_methods, engine.as_ref());
         warnings.extend(expiry::warnings(&view, self.now()));
@@ -139,7 +139,7 @@ impl Daemon {
             _ if problems.clock_trouble.is_some() => Situation::WrongClock,
             _ if view.is_moving => Situation::Takeover,
             LocalNodeState::Locked => {
-                let file = self.context.node_file().ok()?;
+                let file = self.context.storage.node_file().ok()?;
                 let others = file.managers.iter().filter(|it| it.node_id != file.node_id);
                 let managers = others.count() + 1;
                 (managers > 1).then_some(Situation::LockedManager { managers })?
@@ -272,7 +272,7 @@ impl Daemon {
 
     fn data_root_warnings(&self, came_late: bool) -> Vec<Warning> {
         let mut warnings = Vec::new();
-        let aside = self.context.root.set_aside_dirs().into_iter();
+        let aside = self.context.storage.root.set_aside_dirs().into_iter();
         warnings.extend(aside.map(|path| {
             WarningCode::LeftoverState.warning(format!(
                 "{} contains files and keys from a swarm that this node left after failing to \
@@ -283,7 +283,7 @@ impl Daemon {
         if came_late {
             warnings.push(WarningCode::StateAppearedLate.warning(format!(
                 "{} contains swarm state that appeared after the daemon started",
-                self.context.root.swarm().display()
+                self.context.storage.root.swarm().display()
             )));
         }
         warnings

@@ -6,8 +6,8 @@
 use waxseal_api::health::Situation;
 
 use crate::{
-    context::DaemonContext,
     files::node_file::{NodeFile, Phase},
+    storage::NodeStorage,
 };
 
 /// Whether this node has a copy of the cluster state, and whether it is the only one.
@@ -24,13 +24,13 @@ pub(crate) enum StateCopy {
 
 impl StateCopy {
     /// Reads `node.pb`. If that fails, looks for a Raft log or a marker left by a manager.
-    pub(crate) fn from_disk(context: &DaemonContext) -> StateCopy {
-        match NodeFile::read(&context.node_file_path()) {
+    pub(crate) fn from_disk(storage: &NodeStorage) -> StateCopy {
+        match NodeFile::read(&storage.node_file_path()) {
             Ok(Some(file)) => StateCopy::from_node_file(&file),
             Ok(None) | Err(_) => {
-                let disk = &*context.config.disk;
-                let is_blank = waxseal_raft_store::is_blank(disk, &context.raft_dir());
-                let was_manager = context.root.read_role_marker() == Some(true);
+                let disk = &*storage.disk;
+                let is_blank = waxseal_raft_store::is_blank(disk, &storage.raft_dir());
+                let was_manager = storage.root.read_role_marker() == Some(true);
                 // An unreadable or unmounted directory may still contain a copy.
                 if is_blank.unwrap_or(false) && !was_manager {
                     StateCopy::None

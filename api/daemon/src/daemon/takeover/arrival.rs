@@ -30,7 +30,7 @@ pub(super) async fn assist(
     progress: &Progress,
 ) -> Result<(), AnyError> {
     let (files, now) = (StockFiles::new(&progress.engine_dir), context.clock.now());
-    let (identity, cluster_id) = (files.identity()?, context.node_file()?.cluster_id);
+    let (identity, cluster_id) = (files.identity()?, context.storage.node_file()?.cluster_id);
     let is_unusable =
         identity.role == Role::Manager || identity.not_after < now || files.has_log_key()?;
     let is_in_cluster = identity.cluster_id == cluster_id;

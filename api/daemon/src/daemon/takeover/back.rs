@@ -37,7 +37,8 @@ use super::{
     status::member_nodes,
 };
 use crate::{
-    context::DaemonContext, error::AnyError, files::keys::Keys, member::local_manager::LocalManager,
+    config::DaemonConfig, context::DaemonContext, error::AnyError, files::keys::Keys,
+    member::local_manager::LocalManager, storage::NodeStorage,
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -51,14 +52,16 @@ pub(super) async fn plan(
     node_id: &str,
 ) -> Result<(TakeoverPlan, Vec<Finding>), AnyError> {
     let cluster = state.cluster().ok_or("the swarm has no cluster object")?;
-    let progress = Progress::read(context)?.filter(|it| it.node_id == node_id);
-    let copy = progress.as_ref().and_then(|it| it.copy_path(context));
+    let progress = Progress::read(&context.storage)?.filter(|it| it.node_id == node_id);
+    let copy = progress
+        .as_ref()
+        .and_then(|it| it.copy_path(&context.storage));
     let taken_at = state.takeover().and_then(|it| date_time(&it.at?));
     let mut findings = block_in_place(|| convert::check_export(state, context.clock.now()));
     if let Some(progress) = &progress {
         findings.extend(check_join_address(context, progress, taken_at).await?);
     }
-    findings.extend(check_listeners(context));
+    findings.extend(check_listeners(&context.config));
     let mut changes = Vec::new();
     if let Some(copy) = copy {
         let key = unlock_key(state);
@@ -113,8 +116,8 @@ pub(super) async fn plan(
 }
 
 /// Lists where this host's daemon serves the swarm, other than on its main sockets.
-fn check_listeners(context: &DaemonContext) -> Vec<Finding> {
-    let config = &context.config;
+fn check_listeners(config: &DaemonConfig) -> Vec<Finding> {
+    let config = &config;
     let sockets = (config.sockets.iter()).map(|it| format!("socket {}", it.path.display()));
     let tcp = config.tcp.iter().flat_map(|(addresses, _)| addresses);
     let users = config
@@ -135,9 +138,9 @@ fn check_listeners(context: &DaemonContext) -> Vec<Finding> {
 }
 
 /// Returns the address at which this host's engine joined the stock swarm, if it still uses it.
-fn join_address(context: &DaemonContext, progress: &Progress) -> Option<String> {
+fn join_address(storage: &NodeStorage, progress: &Progress) -> Option<String> {
     StockFiles::new(&progress.engine_dir).joined_in_this_run()?;
-    StockFiles::new(progress.copy_path(context)?).join_address()
+    StockFiles::new(progress.copy_path(storage)?).join_address()
 }
 
 /// Checks that this host's engine will find a manager at the address at which it joined.
@@ -158,13 +161,13 @@ async fn check_join_address(
             RESTART,
         )));
     }
-    let Some(address) = join_address(context, progress) else {
+    let Some(address) = join_address(&context.storage, progress) else {
         return Ok(None);
     };
-    let trust = Arc::new(Keys::public_trust(&context.root.swarm(), context.clock.now())?.0);
+    let trust = Arc::new(Keys::public_trust(&context.storage.root.swarm(), context.clock.now())?.0);
     let found = probe(
         (&address, None),
-        &context.node_file()?.cluster_id,
+        &context.storage.node_file()?.cluster_id,
         &trust,
         &context.clock,
     )
@@ -187,7 +190,10 @@ pub(super) async fn await_turn(
     gate: &Gate,
     activity: &Activity,
 ) -> Result<Option<(String, String)>, AnyError> {
-    let (context, file) = (&local_manager.context, local_manager.context.node_file()?);
+    let (context, file) = (
+        &local_manager.context,
+        local_manager.context.storage.node_file()?,
+    );
     let first = |state: &State| state.takeover().map(|it| it.first_to_return.clone());
     if manager.read(first).as_ref() == Some(&file.node_id) {
         if !gate.status().borrow().connected {
@@ -268,7 +274,9 @@ fn workers_to_release(state: &State) -> Option<String> {
 /// Waits briefly for the stock manager through which this host's engine will join the Raft group.
 async fn await_join_address(local_manager: &LocalManager, cluster_id: &str) -> io::Result<()> {
     let (context, trust) = (&local_manager.context, local_manager.tls.trust());
-    let Some(address) = Progress::read(context)?.and_then(|it| join_address(context, &it)) else {
+    let Some(address) =
+        Progress::read(&context.storage)?.and_then(|it| join_address(&context.storage, &it))
+    else {
         return Ok(());
     };
     let returned = async {

@@ -123,7 +123,7 @@ pub(super) async fn plan(
     let managers = nodes.iter().filter(|node| node.is_manager());
     let managers = join_all(managers.map(|node| check_manager(node, &local.node_id))).await;
     let mut findings: Vec<_> = managers.into_iter().flatten().collect();
-    if let Err(error) = addresses(context, &stock) {
+    if let Err(error) = addresses(&context.config, &stock) {
         let problem = format!(
             "Waxseal can't use this manager's address: {}",
             chain_text(&*error)

@@ -52,10 +52,10 @@ const MOVING_TEXT: &str =
 impl Daemon {
     /// Resumes an interrupted move at startup. Returns false if the node should start as usual.
     pub(super) fn resume_move(self: &Arc<Daemon>, control: &mut Control) -> Result<bool, AnyError> {
-        let Some(mut progress) = Progress::read(&self.context)? else {
+        let Some(mut progress) = Progress::read(&self.context.storage)? else {
             return Ok(false);
         };
-        let file = self.context.node_file().ok();
+        let file = self.context.storage.node_file().ok();
         let is_member = file.as_ref().is_some_and(|it| it.phase() == Phase::Member);
         let is_released = match (progress.step(), &file) {
             (Step::Taken | Step::Returned, _) => return Ok(false),
@@ -65,8 +65,8 @@ impl Daemon {
             (step, _) => step == Step::Returning,
         };
         if is_member && !is_released {
-            progress.save(&self.context, Step::Taken)?;
-            progress::remove_final_state(&self.context)?;
+            progress.save(&self.context.storage, Step::Taken)?;
+            progress::remove_final_state(&self.context.storage)?;
             return Ok(false);
         }
         let gate = self.gate()?;
@@ -82,7 +82,8 @@ impl Daemon {
     /// an engine briefly opens the port whenever it restarts its swarm component. Returns false if
     /// no takeover is in progress.
     pub(super) fn await_manager_port(self: &Arc<Daemon>, control: &mut Control) -> bool {
-        let (Ok(gate), Ok(Some(progress))) = (self.gate(), Progress::read(&self.context)) else {
+        let (Ok(gate), Ok(Some(progress))) = (self.gate(), Progress::read(&self.context.storage))
+        else {
             return false;
         };
         let is_arriving = progress.step() == Step::Taken && gate.is_engine_moving();
@@ -192,7 +193,8 @@ impl Daemon {
 
     /// Performs the steps of a move that need a running member, on a host that was taken over.
     pub(super) fn follow_moves(self: &Arc<Daemon>, local_manager: &Arc<LocalManager>) {
-        let (Ok(gate), Ok(Some(progress))) = (self.gate(), Progress::read(&self.context)) else {
+        let (Ok(gate), Ok(Some(progress))) = (self.gate(), Progress::read(&self.context.storage))
+        else {
             return;
         };
         if progress.step() != Step::Taken || progress.node_id != self.view().node_id {
@@ -262,7 +264,7 @@ impl Daemon {
         let mut control = self.control.lock().await;
         if matches!(&*control, Control::Member(it) if Arc::ptr_eq(&it.local_manager, local_manager))
         {
-            progress.save(&self.context, Step::Returning)?;
+            progress.save(&self.context.storage, Step::Returning)?;
             if let Control::Member(member) = std::mem::replace(&mut *control, Control::Inactive) {
                 self.begin_release(
                     &mut control,
@@ -293,7 +295,7 @@ impl Daemon {
 
     /// Gives the unlock key to a takeover that is waiting for it.
     pub(crate) fn unlock_move(&self, key: UnlockKey) -> Result<(), ClusterError> {
-        let (disk, swarm) = (&self.context.config.disk, self.context.root.swarm());
+        let (disk, swarm) = (&self.context.config.disk, self.context.storage.root.swarm());
         match Keys::open(disk, &swarm, Some(key.duplicate())).map_err(MemberError::from) {
             Ok(_) => self.activity.set_key(Some(key)),
             Err(error) if error.needs_key() => return Err(ClusterError::WrongUnlockKey),

@@ -20,6 +20,7 @@ use waxseal_engine::Gate;
 use waxseal_takeover::{convert, stock::StockState};
 
 use crate::{
+    config::DaemonConfig,
     context::DaemonContext,
     daemon::init::{Addresses, first_node, write_first_keys},
     error::AnyError,
@@ -103,12 +104,9 @@ impl Offer {
 }
 
 /// The addresses of a stock manager, which the daemon takes over.
-pub(super) fn addresses(
-    context: &DaemonContext,
-    stock: &StockState,
-) -> Result<Addresses, AnyError> {
+pub(super) fn addresses(config: &DaemonConfig, stock: &StockState) -> Result<Addresses, AnyError> {
     let listen = &stock.addresses.listen_addr;
-    Ok(Addresses::resolve(context, listen, &stock.own.addr)?)
+    Ok(Addresses::resolve(config, listen, &stock.own.addr)?)
 }
 
 /// Writes the files of a manager that has this node ID but hasn't joined the Raft group yet.
@@ -130,12 +128,20 @@ pub(super) fn write_node_files(
         advertise,
         Availability::Active,
     )?;
-    context.root.clear_swarm()?;
-    let written = write_first_keys(context, addresses, first, unlock_key, cluster.incarnation)?;
+    context.storage.root.clear_swarm()?;
+    let written = write_first_keys(
+        &context.storage,
+        addresses,
+        first,
+        unlock_key,
+        cluster.incarnation,
+    )?;
     written
         .keys
         .save_certificate(written.credentials.chain_pem())?;
-    context.change_node_file(|file| file.phase = Phase::JoiningRaft.into())?;
+    context
+        .storage
+        .change_node_file(|file| file.phase = Phase::JoiningRaft.into())?;
     Ok(())
 }
 

@@ -15,7 +15,7 @@ use super::{
     last_log::{self, LastLog},
     peers::Peer,
 };
-use crate::{context::DaemonContext, files::data_root::make_dir};
+use crate::{context::DaemonContext, files::data_root::make_dir, storage::NodeStorage};
 
 const FILE: &str = "progress.pb";
 /// The format that this binary writes.
@@ -73,17 +73,17 @@ pub(super) enum Step {
     Returned = 4,
 }
 
-fn directory(context: &DaemonContext) -> PathBuf {
-    context.root.path().join("takeover")
+fn directory(storage: &NodeStorage) -> PathBuf {
+    storage.root.path().join("takeover")
 }
 
 /// Returns the file that holds the swarm's final state until Docker's first manager has stored it.
-pub(super) fn final_state_path(context: &DaemonContext) -> PathBuf {
-    directory(context).join("final-state")
+pub(super) fn final_state_path(storage: &NodeStorage) -> PathBuf {
+    directory(storage).join("final-state")
 }
 
-pub(super) fn remove_final_state(context: &DaemonContext) -> io::Result<()> {
-    match fs::remove_file(final_state_path(context)) {
+pub(super) fn remove_final_state(storage: &NodeStorage) -> io::Result<()> {
+    match fs::remove_file(final_state_path(storage)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed,
     }
@@ -100,8 +100,8 @@ impl Progress {
     }
 
     /// Returns `None` if no move has been started.
-    pub(super) fn read(context: &DaemonContext) -> io::Result<Option<Progress>> {
-        let path = directory(context).join(FILE);
+    pub(super) fn read(storage: &NodeStorage) -> io::Result<Option<Progress>> {
+        let path = directory(storage).join(FILE);
         let failed = |cause: &dyn std::fmt::Display| {
             io::Error::other(format!("cannot read {}: {cause}", path.display()))
         };
@@ -120,27 +120,23 @@ impl Progress {
         }
     }
 
-    pub(super) fn save(&mut self, context: &DaemonContext, step: Step) -> io::Result<()> {
-        let directory = directory(context);
+    pub(super) fn save(&mut self, storage: &NodeStorage, step: Step) -> io::Result<()> {
+        let directory = directory(storage);
         make_dir(&directory)?;
-        File::open(context.root.path())?.sync_all()?;
+        File::open(storage.root.path())?.sync_all()?;
         let next = Progress {
             step: step.into(),
             ..self.clone()
         };
-        write_atomically(
-            &*context.config.disk,
-            &directory.join(FILE),
-            &next.encode_to_vec(),
-        )?;
+        write_atomically(&*storage.disk, &directory.join(FILE), &next.encode_to_vec())?;
         *self = next;
         Ok(())
     }
 
     /// Removes the record of a takeover that was canceled, but not its copy.
-    pub(super) fn discard(self, context: &DaemonContext) -> io::Result<()> {
-        fs::remove_file(directory(context).join(FILE))?;
-        File::open(directory(context))?.sync_all()
+    pub(super) fn discard(self, storage: &NodeStorage) -> io::Result<()> {
+        fs::remove_file(directory(storage).join(FILE))?;
+        File::open(directory(storage))?.sync_all()
     }
 
     /// Returns false for the empty swarm that `docker swarm init --force-new-cluster` creates on a
@@ -149,8 +145,8 @@ impl Progress {
         self.swarm_created_at.is_empty() || self.swarm_created_at == created_at
     }
 
-    pub(super) fn copy_path(&self, context: &DaemonContext) -> Option<PathBuf> {
-        (!self.copy.is_empty()).then(|| directory(context).join(&self.copy))
+    pub(super) fn copy_path(&self, storage: &NodeStorage) -> Option<PathBuf> {
+        (!self.copy.is_empty()).then(|| directory(storage).join(&self.copy))
     }
 
     /// Makes `copy` the latest copy, and removes the previous copy from the same takeover.
@@ -160,12 +156,12 @@ impl Progress {
         copy: PendingCopy,
         step: Step,
     ) -> io::Result<()> {
-        let previous = self.copy_path(context);
+        let previous = self.copy_path(&context.storage);
         let mut next = Progress {
             copy: copy.keep(context, "docker")?,
             ..self.clone()
         };
-        next.save(context, step)?;
+        next.save(&context.storage, step)?;
         *self = next;
         previous.map_or(Ok(()), |previous| remove_tree(&previous))
     }
@@ -175,9 +171,9 @@ impl Progress {
 pub(super) struct PendingCopy(PathBuf);
 
 impl PendingCopy {
-    pub(super) fn new(context: &DaemonContext, source: &Path) -> io::Result<PendingCopy> {
-        let copy = PendingCopy(directory(context).join("incomplete"));
-        make_dir(&directory(context))?;
+    pub(super) fn new(storage: &NodeStorage, source: &Path) -> io::Result<PendingCopy> {
+        let copy = PendingCopy(directory(storage).join("incomplete"));
+        make_dir(&directory(storage))?;
         remove_tree(&copy.0)?;
         copy_tree(source, &copy.0).map_err(|error| {
             let (from, to) = (source.display(), copy.0.display());
@@ -192,7 +188,7 @@ impl PendingCopy {
 
     /// Gives the copy a permanent name that starts with `prefix`, and returns that name.
     pub(super) fn keep(self, context: &DaemonContext, prefix: &str) -> io::Result<String> {
-        let directory = directory(context);
+        let directory = directory(&context.storage);
         let mut time = context.clock.now().unix_timestamp();
         while directory.join(format!("{prefix}-{time}")).exists() {
             time += 1;
@@ -212,28 +208,28 @@ impl Drop for PendingCopy {
 }
 
 /// Returns the copies on this host, oldest first. They all contain keys and secrets.
-pub(super) fn leftovers(context: &DaemonContext) -> Vec<PathBuf> {
-    let entries = fs::read_dir(directory(context)).into_iter().flatten();
+pub(super) fn leftovers(storage: &NodeStorage) -> Vec<PathBuf> {
+    let entries = fs::read_dir(directory(storage)).into_iter().flatten();
     let paths = entries.flatten().map(|entry| entry.path());
     let mut copies: Vec<_> = paths.filter(|path| path.is_dir()).collect();
     copies.sort_by_key(|path| {
         let time = path.to_str().and_then(|it| it.rsplit_once('-'));
         time.and_then(|it| it.1.parse::<u64>().ok())
     });
-    copies.extend(last_log(context).and_then(|it| it.path().map(Path::to_owned)));
+    copies.extend(last_log(storage).and_then(|it| it.path().map(Path::to_owned)));
     copies
 }
 
-fn last_log(context: &DaemonContext) -> Option<LastLog> {
-    let progress = Progress::read(context).ok()??;
+fn last_log(storage: &NodeStorage) -> Option<LastLog> {
+    let progress = Progress::read(storage).ok()??;
     Some(LastLog::new(&StockFiles::new(progress.engine_dir)))
 }
 
 /// Removes all copies and the progress record.
-pub(super) fn wipe(context: &DaemonContext) -> io::Result<()> {
-    last_log(context).map_or(Ok(()), |it| it.remove())?;
-    remove_tree(&directory(context))?;
-    File::open(context.root.path())?.sync_all()
+pub(super) fn wipe(storage: &NodeStorage) -> io::Result<()> {
+    last_log(storage).map_or(Ok(()), |it| it.remove())?;
+    remove_tree(&directory(storage))?;
+    File::open(storage.root.path())?.sync_all()
 }
 
 fn copy_tree(from: &Path, to: &Path) -> io::Result<()> {

@@ -78,7 +78,7 @@ impl Daemon {
         self.settled.cancelled().await;
         let (view, progress) = (
             self.view(),
-            Progress::read(&self.context).map_err(internal)?,
+            Progress::read(&self.context.storage).map_err(internal)?,
         );
         if view.state == LocalNodeState::Locked || self.is_move_locked() {
             return Err(ClusterError::Locked);
@@ -157,8 +157,9 @@ impl Daemon {
             }
             Control::Inactive | Control::Locked { .. } | Control::Error => {}
         }
-        let is_joining = (self.context.node_file()).is_ok_and(|it| it.phase() != Phase::Member);
-        match Progress::read(&self.context) {
+        let is_joining =
+            (self.context.storage.node_file()).is_ok_and(|it| it.phase() != Phase::Member);
+        match Progress::read(&self.context.storage) {
             Ok(Some(progress)) if is_joining => Some(progress),
             _ => {
                 self.restart_from_files(control).await;
@@ -171,7 +172,7 @@ impl Daemon {
 impl Recovery {
     async fn step(&self) -> Result<Outcome, AnyError> {
         let daemon = &self.daemon;
-        let progress = Progress::read(&daemon.context)?.ok_or("the move was canceled")?;
+        let progress = Progress::read(&daemon.context.storage)?.ok_or("the move was canceled")?;
         let view = daemon.view();
         if view.state == LocalNodeState::Locked || daemon.is_move_locked() {
             return Err(
@@ -247,8 +248,12 @@ impl Recovery {
         peers: &'a [Peer],
         kinds: &[Controller],
     ) -> Result<Option<(&'a Peer, u64)>, AnyError> {
-        let (context, file) = (&self.daemon.context, self.daemon.context.node_file()?);
-        let trust = Arc::new(Keys::public_trust(&context.root.swarm(), context.clock.now())?.0);
+        let (context, file) = (
+            &self.daemon.context,
+            self.daemon.context.storage.node_file()?,
+        );
+        let trust =
+            Arc::new(Keys::public_trust(&context.storage.root.swarm(), context.clock.now())?.0);
         let others = peers.iter().filter(|it| it.node_id != file.node_id);
         let probes = others.map(async |peer| {
             let node = (&*peer.addr, Some(&*peer.node_id));
@@ -388,7 +393,7 @@ impl Recovery {
             let problem = daemon.activity.report().problem;
             Outcome::Pending(problem.unwrap_or_else(|| "the manager is still starting".to_owned()))
         };
-        let file = daemon.context.node_file()?;
+        let file = daemon.context.storage.node_file()?;
         let is_joining = !daemon.is_moving();
         // A lost manager's address may have been redirected, so let the first attempt finish.
         let local = daemon.view().local_manager.clone();
@@ -488,13 +493,13 @@ impl Recovery {
             cancel_join(cancel, task).await;
         }
         let canceled = async {
-            let progress = Progress::read(&daemon.context)?;
+            let progress = Progress::read(&daemon.context.storage)?;
             let files = |it: &Progress| StockFiles::new(&it.engine_dir);
             let is_stuck =
                 |it: &Progress| it.step() == Step::Returning && !files(it).has_snapshot();
             if let Some(mut progress) = progress.filter(is_stuck) {
                 self.gate.forget();
-                progress.save(&daemon.context, Step::Taken)?;
+                progress.save(&daemon.context.storage, Step::Taken)?;
                 // The engine knows only the lost manager, so it has to join the gate again.
                 StockApi::new(&self.gate).leave().await?;
             }

@@ -28,7 +28,7 @@ use super::{
     offer::{authority, certify_engine, unlock_key},
     progress::{PendingCopy, Progress, Step, final_state_path, remove_final_state},
 };
-use crate::{context::DaemonContext, error::AnyError};
+use crate::{context::DaemonContext, error::AnyError, storage::NodeStorage};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// For this long, a stock manager without a leader isn't reported as a problem.
@@ -42,7 +42,10 @@ pub(super) fn prepare(
     state: &State,
     progress: &Progress,
 ) -> Result<Renewal, AnyError> {
-    let (file, files) = (context.node_file()?, StockFiles::new(&progress.engine_dir));
+    let (file, files) = (
+        context.storage.node_file()?,
+        StockFiles::new(&progress.engine_dir),
+    );
     let authority = authority(state, context.clock.now())?;
     let exported = convert::export(state).map_err(|it| as_error(&it))?;
     let node = (exported.store.objects(Kind::Node)).find(|(id, _)| *id == file.node_id);
@@ -60,7 +63,11 @@ pub(super) fn prepare(
         };
         let sealed =
             FirstSnapshot::new(&own, exported.index, &exported.store).seal(key.as_ref())?;
-        write_atomically(&*context.config.disk, &final_state_path(context), &sealed)?;
+        write_atomically(
+            &*context.config.disk,
+            &final_state_path(&context.storage),
+            &sealed,
+        )?;
         files.handover().prepare(&own, exported.index)?;
         activity.set_key(key);
     }
@@ -90,15 +97,15 @@ pub(super) fn prepare(
 
 /// Sends the final state to the first stock manager if it is waiting for that.
 async fn send_final_state(
-    context: &DaemonContext,
+    storage: &NodeStorage,
     activity: &Activity,
     progress: &Progress,
 ) -> Result<(), AnyError> {
     let handover = StockFiles::new(&progress.engine_dir).handover();
     if progress.first_id != progress.node_id || handover.finish()? {
-        return Ok(remove_final_state(context)?);
+        return Ok(remove_final_state(storage)?);
     }
-    let (path, key) = (final_state_path(context), activity.key());
+    let (path, key) = (final_state_path(storage), activity.key());
     let read = || fs::read(&path).map(|sealed| FirstSnapshot::open(&sealed, key.as_ref()));
     let snapshot = block_in_place(read).map_err(|it| format!("{}: {it}", path.display()))?;
     activity.set_locked(snapshot.is_none() && key.is_none());
@@ -137,8 +144,9 @@ pub(super) async fn release(
     }
     loop {
         let done = async {
-            send_final_state(context, activity, &progress).await?;
-            let is_done = is_stock_manager(context, &StockApi::new(gate), &progress, began).await?;
+            send_final_state(&context.storage, activity, &progress).await?;
+            let is_done =
+                is_stock_manager(&context.storage, &StockApi::new(gate), &progress, began).await?;
             if is_done {
                 gate.forget();
                 block_in_place(|| set_state_aside(context, &mut progress))?;
@@ -155,7 +163,7 @@ pub(super) async fn release(
 }
 
 async fn is_stock_manager(
-    context: &DaemonContext,
+    storage: &NodeStorage,
     api: &StockApi,
     progress: &Progress,
     began: Instant,
@@ -170,7 +178,7 @@ async fn is_stock_manager(
         "error" => {
             // With each attempt, the engine stores the address at which it first joined. That
             // manager may be gone, so a restart must not use it.
-            let (file, engine_dir) = (context.node_file()?, Path::new(&progress.engine_dir));
+            let (file, engine_dir) = (storage.node_file()?, Path::new(&progress.engine_dir));
             let (listen, advertise) = (&file.listen_addr, &file.advertise_addr);
             write_engine_addresses(engine_dir, listen, advertise, &progress.first_addr)?;
             Err(format!(
@@ -193,10 +201,11 @@ async fn is_stock_manager(
 }
 
 fn set_state_aside(context: &DaemonContext, progress: &mut Progress) -> Result<(), AnyError> {
-    if context.root.has_swarm()? {
-        PendingCopy::new(context, &context.root.swarm())?.keep(context, "waxseal")?;
+    if context.storage.root.has_swarm()? {
+        PendingCopy::new(&context.storage, &context.storage.root.swarm())?
+            .keep(context, "waxseal")?;
     }
-    context.root.record_role(None)?;
-    context.root.clear_swarm()?;
-    Ok(progress.save(context, Step::Returned)?)
+    context.storage.root.record_role(None)?;
+    context.storage.root.clear_swarm()?;
+    Ok(progress.save(&context.storage, Step::Returned)?)
 }

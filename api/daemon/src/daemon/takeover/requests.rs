@@ -67,7 +67,7 @@ impl Takeover for DaemonCluster {
         let daemon = &self.0;
         daemon.settled.cancelled().await;
         let (view, report) = (daemon.view(), daemon.activity.report());
-        let progress = Progress::read(&daemon.context).map_err(internal)?;
+        let progress = Progress::read(&daemon.context.storage).map_err(internal)?;
         let gate = daemon.context.gate.as_ref();
         let status = match (view.manager(), progress.as_ref().zip(gate)) {
             (Some(manager), _) => manager.read(|state| {
@@ -100,7 +100,7 @@ impl Takeover for DaemonCluster {
             activity: report.text.clone(),
             problem: silent.or(report.problem),
             warning: warning.map(str::to_owned).or(status.warning),
-            leftovers: texts(progress::leftovers(&daemon.context)),
+            leftovers: texts(progress::leftovers(&daemon.context.storage)),
             ..status
         })
     }
@@ -122,7 +122,7 @@ impl Takeover for DaemonCluster {
 
     async fn back(&self, actor: Actor) -> Result<(), ClusterError> {
         refuse_blockers(&self.0.check_way_back().await?.1).map_err(refused)?;
-        let progress = Progress::read(&self.0.context).map_err(internal)?;
+        let progress = Progress::read(&self.0.context.storage).map_err(internal)?;
         let progress = progress.ok_or_else(|| refused("this host wasn't taken over"))?;
         let confirm = GiveBack {
             step: give_back::Step::Confirm.into(),
@@ -186,7 +186,7 @@ impl Takeover for DaemonCluster {
             _ => return Err(refused(MOVING_TEXT)),
         }
         if request.wipe {
-            block_in_place(|| progress::wipe(context)).map_err(internal)?;
+            block_in_place(|| progress::wipe(&context.storage)).map_err(internal)?;
             finished.wiped = status.leftovers;
         } else {
             finished.leftovers = status.leftovers;
@@ -226,7 +226,7 @@ impl Daemon {
         self.ensure_no_cluster_state()?;
         let mut progress = Progress::new(local.files.path(), &local.node_id);
         progress
-            .save(&self.context, Step::Waiting)
+            .save(&self.context.storage, Step::Waiting)
             .map_err(internal)?;
         self.begin_run(&mut control, gate, progress);
         Ok(())
@@ -256,7 +256,7 @@ impl Daemon {
             // With `force`, this host can also give up as long as it has no part in a Raft group.
             let is_outside = force
                 && !self.context.has_vote_request()
-                && (self.context.node_file())
+                && (self.context.storage.node_file())
                     .is_ok_and(|it| it.phase() == node_file::Phase::JoiningRaft);
             let can_cancel = |progress: &Progress| match progress.step() {
                 Step::Waiting => true,
@@ -264,7 +264,7 @@ impl Daemon {
                 Step::Taken => is_outside,
                 Step::Returning | Step::Returned => false,
             };
-            let progress = Progress::read(&self.context).map_err(internal)?;
+            let progress = Progress::read(&self.context.storage).map_err(internal)?;
             let progress = progress.filter(|it| can_cancel(it) && self.is_moving());
             progress
                 .ok_or_else(|| refused("it's too late to cancel; run `waxseal takeover status`"))
@@ -278,7 +278,7 @@ impl Daemon {
         let withdrawn = async {
             let progress = waiting()?;
             let (api, files) = (StockApi::new(&gate), StockFiles::new(&progress.engine_dir));
-            let is_demoted = was_demoted(&self.context, &files);
+            let is_demoted = was_demoted(&self.context.storage, &files);
             match api.withdraw_offer(&progress.node_id).await {
                 Err(error) if !force && !is_demoted => Err(refused(format!(
                     "can't withdraw this host's confirmation: {}. The takeover may have already \
@@ -304,8 +304,8 @@ impl Daemon {
             block_in_place(|| self.dispose_of_copies(&progress, has_other_copy))
                 .map_err(internal)?;
             gate.forget();
-            self.context.root.clear_swarm().map_err(internal)?;
-            progress.discard(&self.context).map_err(internal)
+            self.context.storage.root.clear_swarm().map_err(internal)?;
+            progress.discard(&self.context.storage).map_err(internal)
         });
         // On success or failure, the files on disk determine how to continue.
         self.restart_from_files(&mut control).await;
@@ -322,12 +322,12 @@ impl Daemon {
         }
         match (
             has_other_copy,
-            progress.copy_path(&self.context),
+            progress.copy_path(&self.context.storage),
             last_log.path(),
         ) {
             (true, Some(copy), _) => remove_tree(&copy)?,
             (false, _, Some(log)) => {
-                PendingCopy::new(&self.context, log)?.keep(&self.context, "docker")?;
+                PendingCopy::new(&self.context.storage, log)?.keep(&self.context, "docker")?;
             }
             _ => {}
         }

@@ -51,6 +51,7 @@ use crate::{
         node_file::{ManagerAddress, NodeFile, Phase},
     },
     member::{Member, engine::engine_address, local_manager::LocalManager},
+    storage::NodeStorage,
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -94,6 +95,7 @@ impl Run {
             if progress.step() == Step::Taken
                 && self
                     .context
+                    .storage
                     .node_file()
                     .is_ok_and(|it| it.phase() == Phase::Member)
             {
@@ -122,8 +124,9 @@ impl Run {
         peers: &[Peer],
     ) -> Result<Vec<(ManagerAddress, Controller)>, AnyError> {
         let context = &self.context;
-        let file = context.node_file()?;
-        let trust = Arc::new(Keys::public_trust(&context.root.swarm(), context.clock.now())?.0);
+        let file = context.storage.node_file()?;
+        let trust =
+            Arc::new(Keys::public_trust(&context.storage.root.swarm(), context.clock.now())?.0);
         let mut others = file.managers.clone();
         add_addresses(&mut others, peers);
         let others = others.iter().filter(|it| it.node_id != file.node_id);
@@ -151,7 +154,7 @@ impl Run {
                 .unwrap_or_default()
                 .into_iter();
             if let Some((manager, _)) = others.find(|(_, kind)| *kind == Controller::Waxseal)
-                && !was_demoted(&self.context, files)
+                && !was_demoted(&self.context.storage, files)
             {
                 return manager;
             }
@@ -193,7 +196,7 @@ impl Run {
             StockApi::new(&self.gate),
             StockFiles::new(&progress.engine_dir),
         );
-        if was_demoted(&self.context, &files) {
+        if was_demoted(&self.context.storage, &files) {
             self.activity.waiting("this host can't take part");
             return Err("this node was demoted; run `waxseal takeover cancel`".into());
         }
@@ -222,7 +225,7 @@ impl Run {
             // Docker has a leader again, so the earlier attempt can no longer take effect.
             files.unblock_new_swarm()?;
             progress.replaces_leader = false;
-            progress.save(&self.context, Step::Waiting)?;
+            progress.save(&self.context.storage, Step::Waiting)?;
         }
         self.activity.set_key(api.unlock_key().await?);
         let (tls, offers) = self.publish_offer(&api, &files, &nodes, progress).await?;
@@ -243,12 +246,12 @@ impl Run {
     }
 
     fn has_node_files(&self) -> bool {
-        let file = self.context.node_file();
+        let file = self.context.storage.node_file();
         file.is_ok_and(|file| file.phase() == Phase::JoiningRaft)
     }
 
     pub(super) fn open_keys(&self) -> Result<Keys, AnyError> {
-        let (disk, swarm) = (&self.context.config.disk, self.context.root.swarm());
+        let (disk, swarm) = (&self.context.config.disk, self.context.storage.root.swarm());
         let keys = Keys::open(disk, &swarm, self.activity.key()).map_err(MemberError::from);
         self.activity
             .set_locked(keys.as_ref().is_err_and(MemberError::needs_key));
@@ -260,7 +263,7 @@ impl Run {
         let (context, now) = (&self.context, self.context.clock.now());
         let keys = Keys::open(
             &context.config.disk,
-            &context.root.swarm(),
+            &context.storage.root.swarm(),
             self.activity.key(),
         );
         let keys = keys.ok().filter(|_| self.has_node_files())?;
@@ -309,9 +312,9 @@ impl Run {
     /// Copies the stock manager's files, and writes this node's files from them.
     fn prepare(&self, files: &StockFiles, progress: &mut Progress) -> Result<(), AnyError> {
         let (context, key) = (&self.context, self.activity.key());
-        let copy = PendingCopy::new(context, files.path())?;
+        let copy = PendingCopy::new(&context.storage, files.path())?;
         let stock = stock::read(copy.path(), key.as_ref())?;
-        let addresses = addresses(context, &stock)?;
+        let addresses = addresses(&context.config, &stock)?;
         self.gate.set_data_path(&stock.addresses.data_path_addr);
         let state = unblocked(import(stock, context.clock.now())?.0)?;
         progress.replace_copy(context, copy, Step::Waiting)?;
@@ -337,14 +340,15 @@ impl Run {
             let known = next.former_peers.iter().chain(&next.peers);
             next.former_peers = peers::without(known, &peers);
             next.peers = peers;
-            next.save(&self.context, progress.step())?;
+            next.save(&self.context.storage, progress.step())?;
             *progress = next;
         }
-        let mut known = self.context.node_file()?.managers;
+        let mut known = self.context.storage.node_file()?.managers;
         let before = known.clone();
         add_addresses(&mut known, &progress.peers);
         if known != before {
             self.context
+                .storage
                 .change_node_file(|file| file.managers = known)?;
         }
         Ok(())
@@ -370,7 +374,7 @@ impl Run {
     fn initial_state(&self, stock: StockState, progress: &Progress) -> Result<State, AnyError> {
         let (keys, file, now) = (
             self.open_keys()?,
-            self.context.node_file()?,
+            self.context.storage.node_file()?,
             self.context.clock.now(),
         );
         let (imported, offers) = import(stock, now)?;
@@ -421,7 +425,7 @@ impl Run {
         }
         self.activity.switching("stopping Docker's managers");
         // 2. Leave this manager as the only one, so that its log has every change.
-        let manager = connect_locally(&self.context.node_file()?, &own, tls).await?;
+        let manager = connect_locally(&self.context.storage.node_file()?, &own, tls).await?;
         for other in &others {
             manager.remove(other).await?;
         }
@@ -466,7 +470,7 @@ impl Run {
             block_in_place(|| {
                 let last_log = LastLog::new(&files);
                 let log = last_log.path().ok_or("Docker's log is missing")?;
-                let copy = PendingCopy::new(&self.context, log)?;
+                let copy = PendingCopy::new(&self.context.storage, log)?;
                 self.initial_state(stock::read(copy.path(), keys.unlock_key())?, progress)?;
                 files.block_new_swarm()?;
                 Ok(progress.replace_copy(&self.context, copy, Step::Stopping)?)
@@ -491,7 +495,7 @@ impl Run {
     ) -> Result<(PendingCopy, StockState), AnyError> {
         let deadline = Instant::now() + STOP_TIMEOUT;
         let copy = || -> Result<_, AnyError> {
-            let copy = PendingCopy::new(&self.context, files.path())?;
+            let copy = PendingCopy::new(&self.context.storage, files.path())?;
             let stock = stock::read(copy.path(), self.activity.key().as_ref())?;
             Ok((copy, stock))
         };
@@ -521,18 +525,22 @@ impl Run {
         let mut keys = self.open_keys()?;
         let trust = keys.trust(now)?;
         let credentials = keys.credentials(&trust, now)?;
-        let is_member = context.node_file()?.phase() == Phase::Member;
+        let is_member = context.storage.node_file()?.phase() == Phase::Member;
         let state = match beginning {
             Beginning::Join(manager) => {
                 // An earlier attempt may have received part of a lost manager's log.
                 let starts_over = !context.has_vote_request();
-                if starts_over && context.raft_dir().exists() {
-                    context.change_node_file(|file| file.log_void = true)?;
+                if starts_over && context.storage.raft_dir().exists() {
+                    context
+                        .storage
+                        .change_node_file(|file| file.log_void = true)?;
                 }
                 if starts_over {
                     keys.forget_history()?;
                 }
-                context.change_node_file(|file| file.managers = vec![manager.clone()])?;
+                context
+                    .storage
+                    .change_node_file(|file| file.managers = vec![manager.clone()])?;
                 None
             }
             Beginning::Resume => None,
@@ -542,9 +550,11 @@ impl Run {
                 None => {
                     // An earlier attempt may have written part of a log with the current keys.
                     keys.renew_raft_keys(new_raft_keys()?)?;
-                    context.clear_raft_dir()?;
+                    context.storage.clear_raft_dir()?;
                     keys.forget_history()?;
-                    let copy = progress.copy_path(context).ok_or("the copy is missing")?;
+                    let copy = progress
+                        .copy_path(&context.storage)
+                        .ok_or("the copy is missing")?;
                     let key = keys.unlock_key().map(UnlockKey::duplicate);
                     let read = || self.initial_state(stock::read(&copy, key.as_ref())?, progress);
                     Some(Box::new(block_in_place(read)?))
@@ -554,11 +564,12 @@ impl Run {
         let local_manager = LocalManager::new(context, keys, trust, credentials)?;
         if let Some(state) = state {
             context
+                .storage
                 .change_node_file(|file| (file.managers, file.log_void) = (Vec::new(), false))?;
             local_manager.start_first(Start::Restore(state)).await?;
         }
         let started = async {
-            progress.save(context, Step::Taken)?;
+            progress.save(&context.storage, Step::Taken)?;
             Ok::<_, AnyError>(Member::start(Arc::clone(&local_manager)).await?)
         };
         let member = started.await;
@@ -581,8 +592,8 @@ fn add_addresses(known: &mut Vec<ManagerAddress>, peers: &[Peer]) {
 }
 
 /// Returns true if Docker has made this host's engine a worker while the takeover was waiting.
-pub(super) fn was_demoted(context: &DaemonContext, files: &StockFiles) -> bool {
-    let (Ok(identity), Ok(file)) = (files.identity(), context.node_file()) else {
+pub(super) fn was_demoted(storage: &NodeStorage, files: &StockFiles) -> bool {
+    let (Ok(identity), Ok(file)) = (files.identity(), storage.node_file()) else {
         return false;
     };
     file.phase() != Phase::Member

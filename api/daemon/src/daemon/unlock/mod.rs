@@ -76,7 +76,7 @@ impl Daemon {
         if !matches!(*control, Control::Locked { .. }) {
             return Ok(());
         }
-        let (disk, swarm) = (&self.context.config.disk, self.context.root.swarm());
+        let (disk, swarm) = (&self.context.config.disk, self.context.storage.root.swarm());
         let mut keys = keys.iter();
         let right = keys.find(|key| Keys::open(disk, &swarm, Some(key.duplicate())).is_ok());
         match right {
@@ -128,7 +128,7 @@ impl Daemon {
             way: way.name().to_owned(),
             from,
         };
-        let (disk, root) = (&*self.context.config.disk, self.context.root.path());
+        let (disk, root) = (&*self.context.config.disk, self.context.storage.root.path());
         if let Err(error) = self.context.unlocks.add(disk, root, entry) {
             tracing::warn!(%error, "failed to save this unlock to the history; it won't be listed after a restart");
         }

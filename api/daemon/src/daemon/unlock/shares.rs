@@ -19,7 +19,7 @@ impl Daemon {
         let refused =
             |error: &dyn std::fmt::Display| ClusterError::InvalidArgument(error.to_string());
         let share = Share::parse(&text).map_err(|error| refused(&error))?;
-        let swarm = self.context.root.swarm();
+        let swarm = self.context.storage.root.swarm();
         let header = Keys::header(&swarm)
             .map_err(internal)?
             .ok_or_else(|| ClusterError::Internal("the key file is missing".to_owned()))?;

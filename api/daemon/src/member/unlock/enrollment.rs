@@ -110,7 +110,7 @@ impl LocalManager {
         manager: &Manager,
         times: &mut Option<EnrollmentTimes>,
     ) -> Result<(), PeersError> {
-        let node = self.context.node_file()?;
+        let node = self.context.storage.node_file()?;
         let held = self.held_key().await;
         let cluster = manager.read(cluster_unlock_state).unwrap_or_default();
         // During a rotation, the key file may be sealed with either key.

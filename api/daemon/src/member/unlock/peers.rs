@@ -69,7 +69,7 @@ pub(crate) enum PeersError {
 
 impl DaemonContext {
     pub(super) fn machine_file(&self) -> PathBuf {
-        self.root.swarm().join(FILE)
+        self.storage.root.swarm().join(FILE)
     }
 
     /// Returns true if this manager has run under a policy that allows peer unlock.
@@ -91,7 +91,7 @@ impl DaemonContext {
     pub(crate) async fn ask_managers(&self) -> Result<Vec<UnlockKey>, PeersError> {
         let file = read(&self.machine_file())?;
         let key = NodeKey::from_pkcs8_pem(file.key())?;
-        let node = self.node_file()?;
+        let node = self.storage.node_file()?;
         let tls = self.locked_tls()?;
         let mut failed = PeersError::NoManager;
         for manager in node.other_managers() {
@@ -118,7 +118,7 @@ impl DaemonContext {
 
     /// Verifies and saves a manager's address while this manager is locked.
     pub(crate) async fn add_locked_peer(&self, addr: &str) -> Result<(), PeersError> {
-        let (tls, node) = (self.locked_tls()?, self.node_file()?);
+        let (tls, node) = (self.locked_tls()?, self.storage.node_file()?);
         let channel = connect_without_certificate(&tls, &node.cluster_id, addr).await?;
         let manager = channel
             .server()
@@ -127,12 +127,12 @@ impl DaemonContext {
     }
 
     fn add_managers(&self, mut added: Vec<ManagerAddress>) -> Result<(), PeersError> {
-        let node = self.node_file()?;
+        let node = self.storage.node_file()?;
         added.retain(|it| {
             it.node_id != node.node_id && !node.other_managers().contains(&it.address)
         });
         if !added.is_empty() {
-            self.change_node_file(|file| {
+            self.storage.change_node_file(|file| {
                 file.managers.splice(..0, added.iter().map(Into::into));
             })?;
         }
@@ -141,10 +141,10 @@ impl DaemonContext {
 
     /// Loads the files that verify other managers, which aren't encrypted.
     pub(crate) fn locked_tls(&self) -> Result<Arc<LiveTls>, KeysError> {
-        let (trust, rules) = Keys::public_trust(&self.root.swarm(), self.clock.now())?;
+        let (trust, rules) = Keys::public_trust(&self.storage.root.swarm(), self.clock.now())?;
         let tls = LiveTls::new(Arc::new(trust), None, Arc::clone(&self.clock));
         tls.set_issuer_rules(rules);
-        Keys::load_history(&self.root.swarm(), &tls);
+        Keys::load_history(&self.storage.root.swarm(), &tls);
         Ok(tls)
     }
 

@@ -157,7 +157,7 @@ impl LocalManager {
         way: UnlockMethod,
     ) -> Result<Vec<UnlockKey>, String> {
         // Every write is based on a read, so this also orders the writes after the orphan's.
-        let running = RunningSave::in_dir(self.context.root.path());
+        let running = RunningSave::in_dir(self.context.storage.root.path());
         self.stores
             .orphan_ended
             .get_or_init(|| running.end_orphan())
@@ -195,7 +195,7 @@ impl LocalManager {
             }
             Store::Command(command) => {
                 self.stores.is_saving.store(true, Ordering::Relaxed);
-                let running = RunningSave::in_dir(self.context.root.path());
+                let running = RunningSave::in_dir(self.context.storage.root.path());
                 let saved = command::save(command, &SavedKeys::encode(keys), &running).await;
                 self.stores.is_saving.store(false, Ordering::Relaxed);
                 saved.map_err(|error| {
